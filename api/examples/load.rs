@@ -6,7 +6,11 @@
 //! requests and placements per second, and the median and 99th percentile latency. Intended for the
 //! cell of the `serve` example.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a tool: it says so and ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a developer tool may print and panic"
+)]
 
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -22,20 +26,20 @@ fn main() {
     let (connections, seconds, batch) = (number(1, 64), number(2, 10), number(3, 1));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let request = request(batch);
-    let mut times: Vec<Duration> = runtime.block_on(async {
+    let mut latencies: Vec<Duration> = runtime.block_on(async {
         let end = Instant::now() + Duration::from_secs(seconds);
-        let asking: Vec<_> = (0..connections)
-            .map(|_| tokio::spawn(ask(address.clone(), request.clone(), end)))
+        let clients: Vec<_> = (0..connections)
+            .map(|_| tokio::spawn(run_client(address.clone(), request.clone(), end)))
             .collect();
-        let mut times = Vec::new();
-        for one in asking {
-            times.extend(one.await.unwrap());
+        let mut latencies = Vec::new();
+        for one in clients {
+            latencies.extend(one.await.unwrap());
         }
-        times
+        latencies
     });
-    times.sort_unstable();
-    let at = |permille: usize| times.get(times.len() * permille / 1000).copied();
-    let rate = times.len() as f64 / seconds as f64;
+    latencies.sort_unstable();
+    let at = |permille: usize| latencies.get(latencies.len() * permille / 1000).copied();
+    let rate = latencies.len() as f64 / seconds as f64;
     println!(
         "{rate:.0} requests/s, {:.0} places/s, p50 {:?}, p99 {:?}",
         rate * batch as f64,
@@ -61,28 +65,28 @@ fn request(batch: u64) -> Vec<u8> {
     format!("{head}{body}").into_bytes()
 }
 
-async fn ask(address: String, request: Vec<u8>, end: Instant) -> Vec<Duration> {
+async fn run_client(address: String, request: Vec<u8>, end: Instant) -> Vec<Duration> {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.set_nodelay(true).unwrap();
-    let mut times = Vec::new();
+    let mut latencies = Vec::new();
     let mut answer = Vec::new();
     while Instant::now() < end {
-        let began = Instant::now();
+        let started = Instant::now();
         stream.write_all(&request).await.unwrap();
         answer.clear();
         read(&mut stream, &mut answer).await;
-        let told = String::from_utf8_lossy(&answer[..answer.len().min(600)]);
-        assert!(answer.starts_with(b"HTTP/1.1 201"), "{told}");
-        times.push(began.elapsed());
+        let response_head = String::from_utf8_lossy(&answer[..answer.len().min(600)]);
+        assert!(answer.starts_with(b"HTTP/1.1 201"), "{response_head}");
+        latencies.push(started.elapsed());
     }
-    times
+    latencies
 }
 
 /// Reads one complete HTTP response.
 async fn read(stream: &mut TcpStream, answer: &mut Vec<u8>) {
     loop {
-        let got = stream.read_buf(answer).await.unwrap();
-        assert!(got > 0, "the answer was cut off");
+        let bytes_read = stream.read_buf(answer).await.unwrap();
+        assert!(bytes_read > 0, "the answer was cut off");
         let Some(head) = answer.windows(4).position(|four| four == b"\r\n\r\n") else { continue };
         let text = String::from_utf8_lossy(&answer[..head]).to_lowercase();
         let length = text.lines().find_map(|line| line.strip_prefix("content-length: "));

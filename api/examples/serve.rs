@@ -7,7 +7,11 @@
 //! api/tests/schemathesis.toml run http://127.0.0.1:7301/v1/openapi.json`. Waits are capped at one
 //! second, so that unsatisfiable requests do not stall a test run.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a tool: it says so and ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a developer tool may print and panic"
+)]
 
 #[path = "../tests/cell/mod.rs"]
 mod cell;
@@ -42,7 +46,7 @@ fn main() {
             cell.join(facts(number, size)).await;
         }
         cell.scheduler.watch().wait_for(|fleet| fleet.knows_networks()).await.unwrap();
-        furnish(&cell, size).await;
+        create_example_objects(&cell, size).await;
         println!("serving http://{}/v1/openapi.json", cell.api);
         std::future::pending::<()>().await;
     });
@@ -57,11 +61,11 @@ fn facts(number: usize, size: Size) -> HostFacts {
 }
 
 /// Creates the objects that the examples in the OpenAPI document refer to.
-async fn furnish(cell: &Cell, size: Size) {
+async fn create_example_objects(cell: &Cell, size: Size) {
     cell.load_busybox().await;
-    make_volumes(cell).await;
-    schedule(cell).await;
-    let_in(cell).await;
+    create_volumes(cell).await;
+    create_volume_schedules(cell).await;
+    create_container_networks(cell).await;
     add_datastores(cell, size).await;
     post(cell, "/v1/clusters", json!({"name": "spare"})).await;
     post(cell, "/v1/endpoints", json!({"name": "spare"})).await;
@@ -93,9 +97,9 @@ async fn furnish(cell: &Cell, size: Size) {
     }
     let body = json!({"name": "spare", "grant": {"kind": "api", "role": "viewer"}});
     post(cell, "/v1/tokens", body).await;
-    let_join(cell).await;
-    hold(cell).await;
-    set_moving(cell, size).await;
+    create_join_token(cell).await;
+    create_reservations(cell).await;
+    set_up_migrations(cell, size).await;
     lose_hosts(cell, size).await;
 }
 
@@ -104,7 +108,7 @@ async fn post(cell: &Cell, path: &str, body: Value) {
     assert!(answer.status < 300, "{path}: {answer:?}");
 }
 
-async fn make_volumes(cell: &Cell) {
+async fn create_volumes(cell: &Cell) {
     for label in [DEFAULT_STORE, "spare"] {
         let place = StorePlace::Datastore { datastore: node::SHARED, folder: "default".to_owned() };
         cell.set_store(label, place).await;
@@ -119,7 +123,7 @@ async fn make_volumes(cell: &Cell) {
     cell.created("holder", &["true"], json!({"HostConfig": {"Binds": ["data:/data"]}})).await;
 }
 
-async fn schedule(cell: &Cell) {
+async fn create_volume_schedules(cell: &Cell) {
     let select = json!([{"op": "in", "label": "app", "values": ["db"]}]);
     let body = json!({"select": select, "every_minutes": 1440, "keep": 7}).to_string();
     let headers = [("content-type", "application/json")];
@@ -132,7 +136,7 @@ async fn schedule(cell: &Cell) {
 
 /// Creates two container networks: `lan`, which matches the API example, and `spare-lan`, for the
 /// deletion example.
-async fn let_in(cell: &Cell) {
+async fn create_container_networks(cell: &Cell) {
     let range = json!({"range": "10.7.0.128/25", "dns": ["10.7.0.53"]});
     for (name, subnet, more) in [("lan", 7, range), ("spare-lan", 8, json!({}))] {
         let mut body = json!({
@@ -161,16 +165,16 @@ async fn add_datastores(cell: &Cell, size: Size) {
     lost.name = "lost".to_owned();
     facts.datastores.insert(DatastoreId::from_bytes([0x5a; 16]), spare);
     cell.join(facts).await;
-    let mut given_up = node::facts(HOSTS + 3, size);
-    given_up.datastores.insert(DatastoreId::from_bytes([0x10; 16]), lost);
-    let path = format!("/v1/hosts/{}", given_up.name);
-    join_and_die(cell, given_up).await;
+    let mut removed_host = node::facts(HOSTS + 3, size);
+    removed_host.datastores.insert(DatastoreId::from_bytes([0x10; 16]), lost);
+    let path = format!("/v1/hosts/{}", removed_host.name);
+    join_and_kill(cell, removed_host).await;
     let answer = http::delete(cell.api, &path).await;
     assert!(answer.status < 300, "{answer:?}");
 }
 
 /// Creates the join token from the `POST /v1/join` example. The token's secret is public.
-async fn let_join(cell: &Cell) {
+async fn create_join_token(cell: &Cell) {
     let example = include_str!("../src/v1/join_example.json");
     let example: Value = serde_json::from_str(example).unwrap();
     let credential: Credential = example["token"].as_str().unwrap().parse().unwrap();
@@ -196,7 +200,7 @@ async fn let_join(cell: &Cell) {
 }
 
 /// Creates the reservations that the API examples refer to.
-async fn hold(cell: &Cell) {
+async fn create_reservations(cell: &Cell) {
     let demand = Demand { cpu: MilliCpus(100), memory: Bytes::mib(64), ..Demand::default() };
     let items = (1..=3).map(|number| {
         let mut id = [0; 16];
@@ -225,8 +229,10 @@ async fn hold(cell: &Cell) {
 
 /// Sets up the migration examples: the VM `mobile` can be migrated, the VM `moving` keeps migrating
 /// until cancelled, and the host `idle` can be drained.
-async fn set_moving(cell: &Cell, size: Size) {
-    for (name, command) in [("mobile", vec!["sleep"]), ("moving", vec!["sleep", node::RESTLESS])] {
+async fn set_up_migrations(cell: &Cell, size: Size) {
+    for (name, command) in
+        [("mobile", vec!["sleep"]), ("moving", vec!["sleep", node::NEVER_CONVERGES])]
+    {
         let body = json!({
             "image": "busybox", "name": name, "command": command, "start": true,
             "demand": {"cpu_millis": 100, "memory_bytes": 64 << 20},
@@ -242,13 +248,13 @@ async fn set_moving(cell: &Cell, size: Size) {
 /// Adds two unresponsive hosts: `lost` for the removal example and `dead` for the fencing example.
 async fn lose_hosts(cell: &Cell, size: Size) {
     let lose = |name: &str, number| {
-        join_and_die(cell, HostFacts { name: name.to_owned(), ..facts(number, size) })
+        join_and_kill(cell, HostFacts { name: name.to_owned(), ..facts(number, size) })
     };
     tokio::join!(lose("lost", HOSTS + 1), lose("dead", HOSTS + 4));
 }
 
 /// Joins a host, kills it, and waits until the cell marks it as silent.
-async fn join_and_die(cell: &Cell, facts: HostFacts) {
+async fn join_and_kill(cell: &Cell, facts: HostFacts) {
     let name = facts.name.clone();
     cell.join(facts).await.kill();
     let mut fleets = cell.scheduler.watch();

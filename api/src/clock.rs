@@ -8,7 +8,7 @@ pub fn now() -> Timestamp {
     Timestamp(u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX))
 }
 
-#[expect(clippy::disallowed_methods, reason = "the edge where wall-clock time comes in")]
+#[expect(clippy::disallowed_methods, reason = "the single place that reads the wall clock")]
 fn since_epoch() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

@@ -52,10 +52,10 @@ enum PrefetchError {
 impl ImagePrefetcher<'_> {
     /// Prefetches the image for a container VM that is about to be created. `query` is the
     /// placement query for the VM's datastore.
-    pub async fn before_create(&self, fleet: &Fleet, image: &Image, ask: &PlacementQuery<'_>) {
+    pub async fn before_create(&self, fleet: &Fleet, image: &Image, query: &PlacementQuery<'_>) {
         if !is_everywhere(fleet, image)
             && let Some(datastore) =
-                scan::decide_datastore(fleet, &PlacementQuery { image: None, ..*ask })
+                scan::decide_datastore(fleet, &PlacementQuery { image: None, ..*query })
         {
             self.prefetch(fleet, image, datastore).await;
         }
@@ -68,8 +68,8 @@ impl ImagePrefetcher<'_> {
             return;
         }
         self.prefetch(fleet, image, datastore).await;
-        for spare in failover_datastores(fleet, image, datastore) {
-            self.prefetch(fleet, image, spare).await;
+        for failover_datastore in failover_datastores(fleet, image, datastore) {
+            self.prefetch(fleet, image, failover_datastore).await;
         }
     }
 

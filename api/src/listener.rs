@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_http_stays_on_loopback() {
+    fn plain_http_is_allowed_only_on_loopback() {
         let at = |address: &str, tls| Listener { address: address.parse().unwrap(), tls };
         assert!(at("127.0.0.1:1", false).validate().is_ok());
         assert!(at("[::1]:1", false).validate().is_ok());

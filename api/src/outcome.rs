@@ -24,12 +24,12 @@ pub struct SchedulerStopping;
 pub async fn settled<T>(
     fleets: &mut watch::Receiver<Arc<Fleet>>,
     index: u64,
-    mut question: impl FnMut(&Fleet) -> Option<T>,
+    mut check: impl FnMut(&Fleet) -> Option<T>,
 ) -> Result<T, SchedulerStopping> {
     loop {
         let fleet = fleets.borrow_and_update().clone();
         if fleet.index() >= index
-            && let Some(answer) = question(&fleet)
+            && let Some(answer) = check(&fleet)
         {
             return Ok(answer);
         }
@@ -160,11 +160,11 @@ fn refused_file_server(fleet: &Fleet, vm: &ContainerVm) -> Option<StartOutcome> 
 /// Whether the retained events show that the container's process started running after `index`.
 fn has_run_since(fleet: &Fleet, id: ContainerId, index: u64) -> bool {
     let is_running = |state: u8| VmState::NAMES.get(usize::from(state)) == Some(&"running");
-    let began = |event: &Event| {
+    let is_start_event = |event: &Event| {
         event.subject == Subject::ContainerVm(id)
             && matches!(event.what, FleetEventKind::State(state) if is_running(state))
     };
-    fleet.events_after(index).is_ok_and(|mut events| events.any(began))
+    fleet.events_after(index).is_ok_and(|mut events| events.any(is_start_event))
 }
 
 /// Whether the container VM is starting or running.
@@ -297,7 +297,7 @@ mod tests {
     use berth_model::PlacementRefusal;
 
     #[test]
-    fn a_rejection_names_the_objects_that_the_fleet_knows() {
+    fn rejection_message_replaces_known_ids_with_names() {
         let mut cell = Cell::new(1);
         cell.wait_with_volume(1, true);
         let message = |rejection| rejection_message(&cell.fleet, &rejection);

@@ -67,7 +67,7 @@ impl ImagePrefetcher<'_> {
         id: ContainerId,
         mut index: u64,
         turn: StartTurn,
-        mut question: impl FnMut(&Fleet) -> Option<StartOutcome>,
+        mut check: impl FnMut(&Fleet) -> Option<StartOutcome>,
     ) -> Result<StartOutcome, outcome::SchedulerStopping> {
         let mut fleets = self.scheduler.watch();
         if let StartTurn(Some(_turn)) = turn {
@@ -79,7 +79,7 @@ impl ImagePrefetcher<'_> {
             tokio::time::timeout(TURN_MAX, decided).await.unwrap_or(Ok(()))?;
         }
         for _ in 0..RETRIES_MAX {
-            let outcome = outcome::settled(&mut fleets, index, &mut question).await?;
+            let outcome = outcome::settled(&mut fleets, index, &mut check).await?;
             if !matches!(outcome, StartOutcome::Refused(_)) {
                 return Ok(outcome);
             }
@@ -89,7 +89,7 @@ impl ImagePrefetcher<'_> {
                 None => break,
             }
         }
-        outcome::settled(&mut fleets, index, question).await
+        outcome::settled(&mut fleets, index, check).await
     }
 
     /// Relocates the container VM if that helps. Returns the log index of the relocation, if any.

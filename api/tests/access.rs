@@ -13,7 +13,7 @@ use berth_wire::tls::{Identity, Pin, Role, Tls, Trust};
 use futures_util::StreamExt as _;
 use serde_json::{Value, json};
 
-use crate::cell::volumes::Trouble;
+use crate::cell::volumes::JobFault;
 use crate::cell::{Cell, SMALL, http, node, with_cell};
 
 /// Creates a token as the local user and returns its secret.
@@ -22,19 +22,25 @@ async fn token(cell: &Cell, name: &str, role: &str, endpoint: Option<&str>) -> S
     if let Some(endpoint) = endpoint {
         body["endpoint"] = json!(endpoint);
     }
-    let made = http::post(cell.api, "/v1/tokens", &body.to_string()).await;
-    assert_eq!(made.status, 201, "{made:?}");
-    made.json()["secret"].as_str().unwrap().to_owned()
+    let created = http::post(cell.api, "/v1/tokens", &body.to_string()).await;
+    assert_eq!(created.status, 201, "{created:?}");
+    created.json()["secret"].as_str().unwrap().to_owned()
 }
 
-async fn ask(cell: &Cell, secret: &str, method: &str, path: &str, body: &str) -> http::Answer {
-    let shown = format!("Bearer {secret}");
-    let headers = [("authorization", shown.as_str()), ("content-type", "application/json")];
+async fn request_with_token(
+    cell: &Cell,
+    secret: &str,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> http::Response {
+    let authorization = format!("Bearer {secret}");
+    let headers = [("authorization", authorization.as_str()), ("content-type", "application/json")];
     http::request(cell.api, method, path, &headers, body).await
 }
 
 #[test]
-fn a_role_may_do_its_part_and_a_revoked_token_nothing() {
+fn roles_limit_operations_and_revoked_token_is_refused() {
     with_cell(1, |cell| async move {
         let viewer = token(&cell, "eyes", "viewer", None).await;
         let operator = token(&cell, "hands", "operator", None).await;
@@ -47,28 +53,30 @@ fn a_role_may_do_its_part_and_a_revoked_token_nothing() {
             ("POST", "/v1/clusters", cluster, false, false),
             ("GET", "/v1/tokens", "", false, false),
         ] {
-            for (secret, may) in [(&viewer, viewer_may), (&operator, operator_may), (&admin, true)]
+            for (secret, allowed) in
+                [(&viewer, viewer_may), (&operator, operator_may), (&admin, true)]
             {
-                let answer = ask(&cell, secret, method, path, body).await;
-                assert_eq!(answer.status < 300, may, "{method} {path}: {answer:?}");
-                assert!(may || answer.status == 403, "{method} {path}: {answer:?}");
+                let answer = request_with_token(&cell, secret, method, path, body).await;
+                assert_eq!(answer.status < 300, allowed, "{method} {path}: {answer:?}");
+                assert!(allowed || answer.status == 403, "{method} {path}: {answer:?}");
             }
         }
         let list = http::get(cell.api, "/v1/tokens").await;
         let digits = viewer.rsplit('-').next().unwrap();
         assert!(list.text().contains("eyes") && !list.text().contains(digits), "{list:?}");
         assert_eq!(http::delete(cell.api, "/v1/tokens/eyes").await.status, 204);
-        let refused = ask(&cell, &viewer, "GET", "/v1/hosts", "").await;
+        let refused = request_with_token(&cell, &viewer, "GET", "/v1/hosts", "").await;
         assert_eq!((refused.status, refused.header("www-authenticate")), (401, Some("Bearer")));
     });
 }
 
 #[test]
-fn a_stream_of_events_ends_with_the_token_that_opened_it() {
+fn deleting_token_ends_its_event_stream() {
     with_cell(0, |cell| async move {
-        let shown = format!("Bearer {}", token(&cell, "eyes", "viewer", None).await);
-        let headers = [("authorization", shown.as_str()), ("accept", "text/event-stream")];
-        let mut stream = http::Open::send(cell.api, "GET", "/v1/events", &headers, "").await;
+        let authorization = format!("Bearer {}", token(&cell, "eyes", "viewer", None).await);
+        let headers = [("authorization", authorization.as_str()), ("accept", "text/event-stream")];
+        let mut stream =
+            http::OpenResponse::send(cell.api, "GET", "/v1/events", &headers, "").await;
         assert_eq!(stream.status, 200);
         assert_eq!(http::delete(cell.api, "/v1/tokens/eyes").await.status, 204);
         // A complete body shows that the server ended the stream cleanly.
@@ -77,13 +85,13 @@ fn a_stream_of_events_ends_with_the_token_that_opened_it() {
 }
 
 #[test]
-fn docker_streams_end_with_the_token_that_opened_them() {
+fn deleting_token_ends_its_docker_streams() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("own", &["sleep"], json!({})).await;
         assert_eq!(cell.post(&format!("/containers/{id}/start")).await.status, 204);
-        let shown = format!("Bearer {}", token(&cell, "hands", "operator", None).await);
-        let plain = [("authorization", shown.as_str())];
+        let authorization = format!("Bearer {}", token(&cell, "hands", "operator", None).await);
+        let plain = [("authorization", authorization.as_str())];
         let upgrade = [plain[0], ("connection", "Upgrade"), ("upgrade", "tcp")];
         let attach = format!("/v1.50/containers/{id}/attach?stdout=1&stream=1");
         let logs = format!("/v1.50/containers/{id}/logs?stdout=1&follow=1");
@@ -94,7 +102,7 @@ fn docker_streams_end_with_the_token_that_opened_them() {
             ("POST", &attach, &plain),
             ("POST", &attach, &upgrade),
         ] {
-            let stream = http::Open::send(cell.docker, method, path, headers, "").await;
+            let stream = http::OpenResponse::send(cell.docker, method, path, headers, "").await;
             assert!([200, 101].contains(&stream.status), "{path}: {}", stream.head);
             streams.push(stream);
         }
@@ -111,7 +119,7 @@ fn docker_streams_end_with_the_token_that_opened_them() {
 /// Every operation in the OpenAPI document requires authentication unless it is explicitly declared
 /// public.
 #[test]
-fn nobody_gets_anything_but_what_is_for_all() {
+fn anonymous_caller_reaches_only_public_operations() {
     with_cell(0, |cell| async move {
         let document = v1::document().unwrap();
         let mut open = Vec::new();
@@ -134,51 +142,53 @@ fn nobody_gets_anything_but_what_is_for_all() {
 }
 
 #[test]
-fn a_tenant_sees_and_changes_what_is_theirs() {
+fn tenant_accesses_only_own_container_vms() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         assert_eq!(http::post(cell.api, "/v1/endpoints", r#"{"name": "team"}"#).await.status, 201);
         let own = cell.created("own", &["sleep"], json!({})).await;
         let body = json!({"image": "busybox", "name": "alien", "command": ["sleep"]});
-        let alien = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
-        let alien = alien.json()["id"].as_str().unwrap().to_owned();
+        let foreign = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
+        let foreign = foreign.json()["id"].as_str().unwrap().to_owned();
         let tenant = token(&cell, "tenant", "operator", Some("default")).await;
 
-        let list = ask(&cell, &tenant, "GET", "/v1/container-vms", "").await.json();
+        let list = request_with_token(&cell, &tenant, "GET", "/v1/container-vms", "").await.json();
         let ids: Vec<&Value> =
             list["items"].as_array().unwrap().iter().map(|vm| &vm["id"]).collect();
         assert_eq!(ids, [&json!(own)]);
-        let get = async |path: String| ask(&cell, &tenant, "GET", &path, "").await.status;
+        let get =
+            async |path: String| request_with_token(&cell, &tenant, "GET", &path, "").await.status;
         assert_eq!(get(format!("/v1/container-vms/{own}")).await, 200);
-        for theirs in [alien.as_str(), &alien[..12], "alien", "system%2Falien"] {
-            assert_eq!(get(format!("/v1/container-vms/{theirs}")).await, 404, "{theirs}");
+        for foreign_key in [foreign.as_str(), &foreign[..12], "alien", "system%2Falien"] {
+            assert_eq!(get(format!("/v1/container-vms/{foreign_key}")).await, 404, "{foreign_key}");
         }
         assert_eq!(get("/v1/container-vms?endpoint=team".to_owned()).await, 403);
         assert_eq!(get("/v1/hosts".to_owned()).await, 403);
-        let delete = format!("/v1/container-vms/{alien}");
-        assert_eq!(ask(&cell, &tenant, "DELETE", &delete, "").await.status, 404);
+        let delete = format!("/v1/container-vms/{foreign}");
+        assert_eq!(request_with_token(&cell, &tenant, "DELETE", &delete, "").await.status, 404);
     });
 }
 
 #[test]
-fn where_a_volume_lies_is_for_operators_of_the_cell() {
+fn only_cell_operators_may_move_volumes() {
     with_cell(0, |cell| async move {
         let mut facts = node::facts(1, SMALL);
         let shared = facts.datastores[&node::SHARED].clone();
         let spare = DatastoreFacts { name: "spare".to_owned(), ..shared };
         facts.datastores.insert(DatastoreId::from_bytes([0xaa; 16]), spare);
         let host = cell.join(facts).await;
-        host.played.jobs.troubles.lock().unwrap().push_back(Trouble::Hangs);
+        host.fake.jobs.faults.lock().unwrap().push_back(JobFault::Hangs);
         let (datastore, folder) = (node::SHARED, "default".to_owned());
         cell.set_store(DEFAULT_STORE, StorePlace::Datastore { datastore, folder }).await;
-        let made = http::post(cell.docker, "/v1.50/volumes/create", r#"{"Name": "data"}"#).await;
-        assert_eq!(made.status, 201, "{made:?}");
+        let created = http::post(cell.docker, "/v1.50/volumes/create", r#"{"Name": "data"}"#).await;
+        assert_eq!(created.status, 201, "{created:?}");
         let tenant = token(&cell, "tenant", "operator", Some("default")).await;
         let operator = token(&cell, "hands", "operator", None).await;
         let begin = r#"{"kind": "move", "datastore": "spare"}"#;
         for (method, body) in [("POST", begin), ("DELETE", "")] {
             for (secret, status) in [(&tenant, 403), (&operator, 200)] {
-                let answer = ask(&cell, secret, method, "/v1/volumes/data/jobs", body).await;
+                let answer =
+                    request_with_token(&cell, secret, method, "/v1/volumes/data/jobs", body).await;
                 assert_eq!(answer.status, status, "{method}: {answer:?}");
             }
         }
@@ -186,42 +196,42 @@ fn where_a_volume_lies_is_for_operators_of_the_cell() {
 }
 
 #[test]
-fn backups_that_schedules_made_are_for_operators_of_the_cell_to_delete() {
+fn only_cell_operators_may_delete_scheduled_backups() {
     with_cell(1, |cell| async move {
         let (datastore, folder) = (node::SHARED, "default".to_owned());
         cell.set_store(DEFAULT_STORE, StorePlace::Datastore { datastore, folder }).await;
-        let made = http::post(cell.docker, "/v1.50/volumes/create", r#"{"Name": "data"}"#).await;
-        assert_eq!(made.status, 201, "{made:?}");
+        let created = http::post(cell.docker, "/v1.50/volumes/create", r#"{"Name": "data"}"#).await;
+        assert_eq!(created.status, 201, "{created:?}");
         let tenant = token(&cell, "tenant", "operator", Some("default")).await;
         for (series, status) in [("nightly", 403), ("manual", 200)] {
             let backup = format!("data/{series}-20261217T084123Z");
             let body = json!({"kind": "drop-backup", "store": "vault", "backup": backup});
             let (path, body) = ("/v1/volumes/data/jobs", body.to_string());
-            let answer = ask(&cell, &tenant, "POST", path, &body).await;
+            let answer = request_with_token(&cell, &tenant, "POST", path, &body).await;
             assert_eq!(answer.status, status, "{series}: {answer:?}");
         }
     });
 }
 
 #[test]
-fn the_docker_endpoint_holds_its_callers_to_the_same_roles() {
+fn docker_api_enforces_token_roles() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         assert_eq!(http::post(cell.api, "/v1/endpoints", r#"{"name": "team"}"#).await.status, 201);
         let viewer = token(&cell, "eyes", "viewer", Some("default")).await;
-        let stranger = token(&cell, "stranger", "operator", Some("team")).await;
-        let ask = async |secret: &str, method, path| {
-            let shown = format!("Bearer {secret}");
-            let headers = [("authorization", shown.as_str())];
+        let other_tenant = token(&cell, "stranger", "operator", Some("team")).await;
+        let send = async |secret: &str, method, path| {
+            let authorization = format!("Bearer {secret}");
+            let headers = [("authorization", authorization.as_str())];
             http::request(cell.docker, method, path, &headers, "").await
         };
-        assert_eq!(ask(&viewer, "GET", "/v1.50/containers/json").await.status, 200);
-        let refused = ask(&viewer, "POST", "/v1.50/containers/create").await;
+        assert_eq!(send(&viewer, "GET", "/v1.50/containers/json").await.status, 200);
+        let refused = send(&viewer, "POST", "/v1.50/containers/create").await;
         assert_eq!(refused.status, 403);
         assert!(refused.message().contains("an operator"), "{refused:?}");
-        assert_eq!(ask(&viewer, "GET", "/v1.50/images/busybox/json").await.status, 200);
-        assert_eq!(ask(&stranger, "GET", "/v1.50/images/busybox/json").await.status, 404);
-        assert_eq!(ask("berth-x", "GET", "/v1.50/_ping").await.status, 401);
+        assert_eq!(send(&viewer, "GET", "/v1.50/images/busybox/json").await.status, 200);
+        assert_eq!(send(&other_tenant, "GET", "/v1.50/images/busybox/json").await.status, 404);
+        assert_eq!(send("berth-x", "GET", "/v1.50/_ping").await.status, 401);
         let headers = [("origin", "http://evil.example")];
         let page = http::request(cell.docker, "GET", "/v1.50/info", &headers, "").await;
         assert_eq!(page.status, 401);
@@ -240,7 +250,7 @@ pub async fn serve(cell: &Cell) -> Serving {
 }
 
 #[test]
-fn with_tls_a_client_shows_a_token_or_a_certificate() {
+fn tls_client_authenticates_with_token_or_certificate() {
     with_cell(1, |cell| async move {
         let serving = serve(&cell).await;
         let servers = [format!("https://{}", serving.address())];
@@ -258,10 +268,10 @@ fn with_tls_a_client_shows_a_token_or_a_certificate() {
             endpoint: None,
             lifetime_seconds: Some(3600),
         };
-        let made = admin.create_token(&request).await.unwrap();
-        assert!(!format!("{made:?}").contains(&made.secret));
-        let shown: Credential = made.secret.parse().unwrap();
-        let viewer = anonymous.showing(&shown).unwrap();
+        let created = admin.create_token(&request).await.unwrap();
+        assert!(!format!("{created:?}").contains(&created.secret));
+        let credential: Credential = created.secret.parse().unwrap();
+        let viewer = anonymous.with_token(&credential).unwrap();
         assert_eq!(viewer.hosts(&ListQuery::default()).await.unwrap().items.len(), 1);
         let denied = viewer.delete_host("host-1", &WriteOptions::NONE).await.unwrap_err();
         assert_eq!(denied.problem().unwrap().code, "forbidden");
@@ -276,7 +286,7 @@ fn with_tls_a_client_shows_a_token_or_a_certificate() {
 }
 
 #[test]
-fn a_revoked_certificate_is_refused_and_its_streams_end() {
+fn revoked_certificate_is_refused_and_loses_open_streams() {
     with_cell(1, |cell| async move {
         let serving = serve(&cell).await;
         let servers = [format!("https://{}", serving.address())];
@@ -298,7 +308,7 @@ fn a_revoked_certificate_is_refused_and_its_streams_end() {
         let refused = alice.hosts(&ListQuery::default()).await.unwrap_err();
         assert!(refused.problem().is_none_or(|problem| problem.code == "unauthenticated"));
         // The client tries to resume the event stream, but every reconnection is refused.
-        while events.next().await.expect("an error is the last").is_ok() {}
+        while events.next().await.expect("the stream ends with an error").is_ok() {}
         bob.hosts(&ListQuery::default()).await.unwrap();
         let renewed = client(&cell.identity(Role::Client, "alice"));
         renewed.hosts(&ListQuery::default()).await.unwrap();
@@ -316,17 +326,17 @@ fn a_revoked_certificate_is_refused_and_its_streams_end() {
 }
 
 #[test]
-fn a_machine_joins_once_with_a_token_that_names_the_authority() {
+fn join_token_pins_the_ca_and_works_once() {
     with_cell(0, |cell| async move {
         let serving = serve(&cell).await;
         let servers = [format!("https://{}", serving.address())];
         let body = json!({"name": "rack-1", "grant": {"kind": "join-node"}});
-        let made = http::post(cell.api, "/v1/tokens", &body.to_string()).await.json();
-        let token: JoinToken = made["secret"].as_str().unwrap().parse().unwrap();
+        let created = http::post(cell.api, "/v1/tokens", &body.to_string()).await.json();
+        let token: JoinToken = created["secret"].as_str().unwrap().parse().unwrap();
 
-        let anybody = Trust::anybody().unwrap();
-        let stranger = Client::with(&servers, Security::Authority(&anybody)).unwrap();
-        let pem = stranger.authority().await.unwrap();
+        let trust_any = Trust::accept_any_server().unwrap();
+        let unverified = Client::with(&servers, Security::Authority(&trust_any)).unwrap();
+        let pem = unverified.authority().await.unwrap();
         assert!(Trust::pinned(pem.as_bytes(), Pin([0; 32])).is_err());
         let trust = Trust::pinned(pem.as_bytes(), Pin(token.authority)).unwrap();
         let client = Client::with(&servers, Security::Authority(&trust)).unwrap();
@@ -345,7 +355,8 @@ fn a_machine_joins_once_with_a_token_that_names_the_authority() {
 
         let machine = tempfile::tempdir().unwrap();
         let (authorities, certificate) = (&joined.authorities, &joined.certificate);
-        let files = pki::keep(machine.path(), "node", authorities, certificate, &key).unwrap();
+        let files =
+            pki::store_credentials(machine.path(), "node", authorities, certificate, &key).unwrap();
         assert_eq!(Tls::load(&files).unwrap().identity(), &identity);
         let again = client.join(&request).await;
         let used_up = matches!(&again, Err(ClientError::Problem(p)) if p.code == "unauthenticated");
@@ -355,7 +366,7 @@ fn a_machine_joins_once_with_a_token_that_names_the_authority() {
 }
 
 #[test]
-fn a_joining_machine_learns_which_network_driver_most_hosts_have() {
+fn join_response_reports_majority_network_driver() {
     with_cell(0, |cell| async move {
         let mut nodes = Vec::new();
         for (number, driver, clusters) in [(1, "switch", 0), (2, "kernel", 1), (3, "switch", 0)] {
@@ -366,14 +377,14 @@ fn a_joining_machine_learns_which_network_driver_most_hosts_have() {
             cell.until(|fleet| fleet.hosts().len() == number).await;
             let serving = serve(&cell).await;
             let body = json!({"name": format!("host-{number}"), "grant": {"kind": "join-node"}});
-            let made = http::post(cell.api, "/v1/tokens", &body.to_string()).await.json();
-            let token: JoinToken = made["secret"].as_str().unwrap().parse().unwrap();
+            let created = http::post(cell.api, "/v1/tokens", &body.to_string()).await.json();
+            let token: JoinToken = created["secret"].as_str().unwrap().parse().unwrap();
             let request = JoinRequest {
                 token: token.credential.reveal(),
                 signing_request: pki::request().unwrap().0,
             };
             let (servers, trust) =
-                ([format!("https://{}", serving.address())], Trust::anybody().unwrap());
+                ([format!("https://{}", serving.address())], Trust::accept_any_server().unwrap());
             let client = Client::with(&servers, Security::Authority(&trust)).unwrap();
             assert_eq!(client.join(&request).await.unwrap().kernel_driver_clusters.len(), clusters);
             serving.shutdown().await;
@@ -382,7 +393,7 @@ fn a_joining_machine_learns_which_network_driver_most_hosts_have() {
 }
 
 #[test]
-fn a_process_may_ask_only_about_itself_and_not_once_it_is_revoked() {
+fn node_certificate_covers_only_own_host_until_revoked() {
     use berth_model::view::{CertificateRequest, ReplicaRequest, ShutdownRequest};
     with_cell(2, |cell| async move {
         let serving = serve(&cell).await;

@@ -80,7 +80,7 @@ async fn expect_reason(caller: &Caller, container: &str, text: &str) {
 }
 
 #[test]
-fn the_label_chooses_the_cluster_of_containers_and_volumes() {
+fn cluster_label_selects_cluster_of_containers_and_volumes() {
     with_cell(0, |cell| async move {
         let (admin, red) = two_hosts(&cell, Storage::Separate).await;
         for cluster in CLUSTERS {
@@ -105,7 +105,7 @@ fn the_label_chooses_the_cluster_of_containers_and_volumes() {
 }
 
 #[test]
-fn the_endpoint_s_default_cluster_applies_unless_a_label_names_another() {
+fn endpoint_default_cluster_applies_unless_label_overrides() {
     with_cell(0, |cell| async move {
         let (admin, red) = two_hosts(&cell, Storage::Separate).await;
         admin.set_policy("red", json!({"default_cluster": "west"})).await.expect(200);
@@ -122,7 +122,7 @@ fn the_endpoint_s_default_cluster_applies_unless_a_label_names_another() {
 }
 
 #[test]
-fn an_unknown_and_a_foreign_cluster_are_refused_alike() {
+fn unknown_and_forbidden_clusters_get_identical_errors() {
     with_cell(0, |cell| async move {
         let (admin, red) = two_hosts(&cell, Storage::Separate).await;
         admin.set_policy("red", json!({"clusters": ["main"]})).await.expect(200);
@@ -157,7 +157,7 @@ fn an_unknown_and_a_foreign_cluster_are_refused_alike() {
 }
 
 #[test]
-fn each_cluster_can_have_its_own_default_volume_store() {
+fn each_cluster_can_have_own_default_volume_store() {
     with_cell(0, |cell| async move {
         let (admin, red) = two_hosts(&cell, Storage::Separate).await;
         let stores = "/endpoints/red/volume-stores";
@@ -180,7 +180,7 @@ fn each_cluster_can_have_its_own_default_volume_store() {
 }
 
 #[test]
-fn an_unused_volume_follows_its_first_container_and_then_stays() {
+fn unused_volume_is_relocated_for_first_container_only() {
     with_cell(0, |cell| async move {
         let (_, red) = one_host(&cell, Storage::Separate).await;
         red.docker("POST /volumes/create", json!({"Name": "db"})).await.expect(201);
@@ -198,7 +198,7 @@ fn an_unused_volume_follows_its_first_container_and_then_stays() {
 }
 
 #[test]
-fn only_a_container_that_never_started_leaves_a_full_cluster() {
+fn only_never_started_container_spills_over_from_full_cluster() {
     with_cell(0, |cell| async move {
         let (_, red) = one_host(&cell, Storage::Separate).await;
         red.run("stopped", with_memory(2500)).await;
@@ -222,7 +222,7 @@ fn only_a_container_that_never_started_leaves_a_full_cluster() {
         red.start("late").await.expect(204);
         assert_eq!(cluster_of(&red, "late").await, "west");
         assert_eq!(datastore_of(&red, "db").await, "west");
-        assert!(!west.played.brought.lock().unwrap().is_empty(), "the image was not copied");
+        assert!(!west.fake.image_transfers.lock().unwrap().is_empty(), "the image was not copied");
         expect_reason(&red, "late", "main had no room").await;
     });
 }
@@ -247,7 +247,7 @@ fn concurrent_starts_fill_both_clusters() {
 }
 
 #[test]
-fn a_rule_spreads_concurrent_starts_over_clusters() {
+fn spread_rule_distributes_concurrent_starts_over_clusters() {
     with_cell(0, |cell| async move {
         let (_, red) = one_host(&cell, Storage::Separate).await;
         let rule = json!({"name": "spread", "select": [{"op": "exists", "label": "app"}],
@@ -266,7 +266,7 @@ fn a_rule_spreads_concurrent_starts_over_clusters() {
 }
 
 #[test]
-fn a_running_container_migrates_to_another_cluster_with_its_disks() {
+fn running_container_migrates_across_clusters_with_disks() {
     with_cell(0, |cell| async move {
         let (admin, red) = two_hosts(&cell, Storage::Mirrored).await;
         let mut body = pinned("main");
@@ -298,7 +298,7 @@ fn a_running_container_migrates_to_another_cluster_with_its_disks() {
 }
 
 #[test]
-fn a_migration_that_cannot_take_the_disks_is_refused_with_the_reason() {
+fn cold_migration_without_shared_datastore_is_refused_with_reason() {
     with_cell(0, |cell| async move {
         let (admin, red) = two_hosts(&cell, Storage::Separate).await;
         red.run("web", pinned("main")).await;
@@ -310,15 +310,15 @@ fn a_migration_that_cannot_take_the_disks_is_refused_with_the_reason() {
 }
 
 #[test]
-fn a_drain_empties_a_cluster_and_moves_pinned_containers_only_on_request() {
+fn cluster_drain_moves_pinned_containers_only_on_request() {
     with_cell(0, |cell| async move {
         let (admin, red) = one_host(&cell, Storage::Shared).await;
         red.run("free", EMPTY).await;
         red.run("pinned", pinned("main")).await;
         join(&cell, 2, Storage::Shared).await;
 
-        let begun = admin.v1("POST /clusters/main/drain", EMPTY).await.expect(200);
-        assert_eq!(begun["draining"], true);
+        let drain = admin.v1("POST /clusters/main/drain", EMPTY).await.expect(200);
+        assert_eq!(drain["draining"], true);
         cell.until(|fleet| fleet.ended_migration_count() == 1).await;
         assert_eq!(cluster_of(&red, "free").await, "west");
         let left = admin.get("/clusters/main/drain").await["left"].clone();
@@ -342,7 +342,7 @@ fn a_drain_empties_a_cluster_and_moves_pinned_containers_only_on_request() {
 }
 
 #[test]
-fn what_if_covers_the_loss_of_a_cluster_and_follows_the_failover_policy() {
+fn what_if_cluster_loss_follows_failover_policy() {
     with_cell(0, |cell| async move {
         let (admin, red) = one_host(&cell, Storage::Shared).await;
         red.run("free", EMPTY).await;
@@ -365,7 +365,7 @@ fn what_if_covers_the_loss_of_a_cluster_and_follows_the_failover_policy() {
 }
 
 #[test]
-fn what_only_one_cluster_or_host_reaches_is_listed_as_stranded() {
+fn data_reachable_from_single_cluster_or_host_is_stranded() {
     for (storage, expected) in
         [(Storage::Separate, &["berth-files", "idle"][..]), (Storage::Shared, &[])]
     {

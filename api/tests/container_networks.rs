@@ -9,9 +9,9 @@ use crate::cell::{Cell, http, with_cell, with_networks};
 
 const NETWORKS: &str = "/v1/endpoints/default/container-networks";
 
-async fn put(cell: &Cell, name: &str, more: Value) -> http::Answer {
+async fn put(cell: &Cell, name: &str, extra: Value) -> http::Response {
     let mut body = json!({"uplink": "front", "subnet": "10.7.0.0/24", "gateway": "10.7.0.1"});
-    for (member, value) in more.as_object().into_iter().flatten() {
+    for (member, value) in extra.as_object().into_iter().flatten() {
         body[member] = value.clone();
     }
     let headers = [("content-type", "application/json")];
@@ -20,23 +20,29 @@ async fn put(cell: &Cell, name: &str, more: Value) -> http::Answer {
 }
 
 /// Returns the HTTP status and the problem code.
-fn refused(answer: &http::Answer) -> (u16, Value) {
+fn refused(answer: &http::Response) -> (u16, Value) {
     (answer.status, answer.json()["code"].clone())
 }
 
 #[test]
-fn an_operator_makes_one_that_clients_see_join_and_cannot_remove() {
+fn docker_clients_can_join_but_not_remove_container_network() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         let range = json!({"range": "10.7.0.128/25", "dns": ["10.7.0.53"]});
-        let made = put(&cell, "lan", range.clone()).await;
-        assert_eq!(made.status, 200, "{made:?}");
-        let made = made.json();
-        assert_eq!((&made["trust"], &made["hosts"]), (&json!("published"), &json!(["host-1"])));
+        let external = put(&cell, "lan", range.clone()).await;
+        assert_eq!(external.status, 200, "{external:?}");
+        let external = external.json();
+        assert_eq!(
+            (&external["trust"], &external["hosts"]),
+            (&json!("published"), &json!(["host-1"]))
+        );
         assert_eq!(put(&cell, "lan", range).await.status, 200, "it is there, and the same");
 
-        let shown = cell.get("/networks/lan").await.json();
-        assert_eq!((&shown["Driver"], &shown["Scope"]), (&json!("external"), &json!("local")));
+        let inspected = cell.get("/networks/lan").await.json();
+        assert_eq!(
+            (&inspected["Driver"], &inspected["Scope"]),
+            (&json!("external"), &json!("local"))
+        );
         let body = json!({
             "Image": "busybox", "Cmd": ["sleep"], "HostConfig": {"NetworkMode": "lan"},
             "NetworkingConfig": {"EndpointsConfig": {
@@ -55,15 +61,15 @@ fn an_operator_makes_one_that_clients_see_join_and_cannot_remove() {
         let text = "lan is a container network; an operator can remove it with berth network \
              delete";
         assert_eq!((removed.status, removed.message()), (403, text.to_owned()));
-        let held = http::delete(cell.api, &format!("{NETWORKS}/lan")).await;
-        assert_eq!(refused(&held), (409, json!("in-use")));
+        let in_use = http::delete(cell.api, &format!("{NETWORKS}/lan")).await;
+        assert_eq!(refused(&in_use), (409, json!("in-use")));
         let list = http::get(cell.api, NETWORKS).await.json();
         assert_eq!(list["items"][0]["container_vms"], 1, "{list}");
     });
 }
 
 #[test]
-fn one_that_nobody_is_on_stays_until_its_operator_deletes_it() {
+fn unused_container_network_survives_prune_until_operator_deletes() {
     with_networks(1, |cell| async move {
         assert_eq!(put(&cell, "lan", json!({})).await.status, 200);
         let pruned = cell.post("/networks/prune").await;
@@ -77,7 +83,7 @@ fn one_that_nobody_is_on_stays_until_its_operator_deletes_it() {
 }
 
 #[test]
-fn what_an_operator_cannot_have_is_refused_by_name() {
+fn conflicting_container_network_definitions_are_refused() {
     with_networks(1, |cell| async move {
         assert_eq!(put(&cell, "lan", json!({})).await.status, 200);
         let other = put(&cell, "lan", json!({"trust": "open"})).await;
@@ -85,8 +91,8 @@ fn what_an_operator_cannot_have_is_refused_by_name() {
         assert!(other.text().contains("delete it first"), "{other:?}");
         let overlapping = put(&cell, "lan-2", json!({})).await;
         assert_eq!(refused(&overlapping), (409, json!("in-use")));
-        let made = cell.send("/networks/create", json!({"Name": "own"})).await;
-        assert_eq!(made.status, 201, "{made:?}");
+        let created = cell.send("/networks/create", json!({"Name": "own"})).await;
+        assert_eq!(created.status, 201, "{created:?}");
         let taken = put(&cell, "own", json!({"subnet": "10.8.0.0/24"})).await;
         assert_eq!(refused(&taken), (409, json!("name-taken")));
         let own = http::delete(cell.api, &format!("{NETWORKS}/own")).await;
@@ -95,19 +101,19 @@ fn what_an_operator_cannot_have_is_refused_by_name() {
 }
 
 #[test]
-fn an_operator_says_which_addresses_are_kept() {
+fn operator_sets_address_retention_of_container_network() {
     with_networks(1, |cell| async move {
-        let wrong = put(&cell, "lan", json!({"keep_addresses": "some"})).await;
-        assert_eq!(wrong.status, 422, "{wrong:?}");
-        assert!(["drawn", "all"].iter().all(|name| wrong.text().contains(name)), "{wrong:?}");
-        let served = json!({"keep_addresses": "all", "dhcp": true, "dns": ["10.7.0.53"]});
-        assert_eq!(refused(&put(&cell, "lan", served).await), (409, json!("contradiction")));
+        let invalid = put(&cell, "lan", json!({"keep_addresses": "some"})).await;
+        assert_eq!(invalid.status, 422, "{invalid:?}");
+        assert!(["drawn", "all"].iter().all(|name| invalid.text().contains(name)), "{invalid:?}");
+        let with_dhcp = json!({"keep_addresses": "all", "dhcp": true, "dns": ["10.7.0.53"]});
+        assert_eq!(refused(&put(&cell, "lan", with_dhcp).await), (409, json!("contradiction")));
         for _ in 0..2 {
-            let made = put(&cell, "lan", json!({"keep_addresses": "all"})).await;
-            assert_eq!(made.json()["keep_addresses"], "all", "{made:?}");
+            let created = put(&cell, "lan", json!({"keep_addresses": "all"})).await;
+            assert_eq!(created.json()["keep_addresses"], "all", "{created:?}");
         }
-        let shown = cell.get("/networks/lan").await.json();
-        assert_eq!(shown["Options"], json!({"berth.keep-addresses": "all"}));
+        let inspected = cell.get("/networks/lan").await.json();
+        assert_eq!(inspected["Options"], json!({"berth.keep-addresses": "all"}));
         assert_eq!(refused(&put(&cell, "lan", json!({})).await), (409, json!("conflict")));
         let other =
             put(&cell, "lab", json!({"subnet": "10.8.0.0/24", "gateway": "10.8.0.1"})).await;
@@ -116,11 +122,11 @@ fn an_operator_says_which_addresses_are_kept() {
 }
 
 #[test]
-fn what_a_client_cannot_have_on_one_is_refused_by_name() {
+fn unsupported_client_options_on_container_network_are_refused() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
-        let served = json!({"dhcp": true, "dns": ["10.7.0.53"]});
-        assert_eq!(put(&cell, "lan", served).await.status, 200);
+        let with_dhcp = json!({"dhcp": true, "dns": ["10.7.0.53"]});
+        assert_eq!(put(&cell, "lan", with_dhcp).await.status, 200);
         let create = |host: Value, endpoint: Value| {
             let mut host = host;
             host["NetworkMode"] = json!("lan");
@@ -157,7 +163,7 @@ fn what_a_client_cannot_have_on_one_is_refused_by_name() {
 }
 
 #[test]
-fn what_runs_where_one_is_not_reached_is_to_be_started_elsewhere() {
+fn connect_is_refused_when_host_lacks_network_uplink() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         assert_eq!(put(&cell, "lan", json!({"uplink": "elsewhere"})).await.status, 200);
@@ -171,18 +177,18 @@ fn what_runs_where_one_is_not_reached_is_to_be_started_elsewhere() {
 }
 
 #[test]
-fn whom_no_server_gives_an_address_is_not_connected() {
+fn connect_fails_when_dhcp_server_grants_no_lease() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
-        let served = json!({"dhcp": true, "dns": ["10.7.0.53"]});
-        assert_eq!(put(&cell, "lan", served).await.status, 200);
+        let with_dhcp = json!({"dhcp": true, "dns": ["10.7.0.53"]});
+        assert_eq!(put(&cell, "lan", with_dhcp).await.status, 200);
         assert_eq!(cell.send("/networks/create", json!({"Name": "own"})).await.status, 201);
         for (name, network) in [("web", "bridge"), ("guest", "lan")] {
             let host = json!({"HostConfig": {"NetworkMode": network}});
             cell.created(name, &["sleep"], host).await;
             assert_eq!(cell.post(&format!("/containers/{name}/start")).await.status, 204);
         }
-        cell.nodes[0].played.no_leases.store(true, Ordering::Relaxed);
+        cell.nodes[0].fake.no_leases.store(true, Ordering::Relaxed);
         let refused = cell.send("/networks/lan/connect", json!({"Container": "web"})).await;
         let text = "no DHCP server on network lan gave container web an address in time; the \
              container was not connected";
@@ -197,21 +203,21 @@ fn whom_no_server_gives_an_address_is_not_connected() {
 }
 
 #[test]
-fn while_a_host_knows_no_networks_there_are_none() {
+fn container_networks_need_network_support_on_hosts() {
     with_cell(1, |cell| async move {
         assert_eq!(refused(&put(&cell, "lan", json!({})).await), (409, json!("not-supported")));
     });
 }
 
 #[test]
-fn a_tenant_makes_none() {
+fn tenant_cannot_create_container_network() {
     with_networks(1, |cell| async move {
         let body = json!({
             "name": "tenant", "endpoint": "default", "grant": {"kind": "api", "role": "admin"},
         });
-        let made = http::post(cell.api, "/v1/tokens", &body.to_string()).await;
-        assert_eq!(made.status, 201, "{made:?}");
-        let secret = format!("Bearer {}", made.json()["secret"].as_str().unwrap());
+        let created = http::post(cell.api, "/v1/tokens", &body.to_string()).await;
+        assert_eq!(created.status, 201, "{created:?}");
+        let secret = format!("Bearer {}", created.json()["secret"].as_str().unwrap());
         let headers = [("content-type", "application/json"), ("authorization", secret.as_str())];
         let path = format!("{NETWORKS}/lan");
         let body = json!({"uplink": "front", "subnet": "10.7.0.0/24", "gateway": "10.7.0.1"});
@@ -221,18 +227,18 @@ fn a_tenant_makes_none() {
 }
 
 #[test]
-fn a_container_vm_of_the_placement_api_goes_out_by_bridge_and_is_reached_by_nobody() {
+fn v1_container_vm_gets_outbound_only_nic_on_default_bridge() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         for (endpoint, address) in [("default", "172.17.0.2"), ("system", "172.17.0.2")] {
             let body = json!({
                 "image": "busybox", "command": ["sleep"], "start": true, "endpoint": endpoint,
             });
-            let made = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
-            assert_eq!(made.status, 201, "{made:?}");
-            let made = made.json();
-            assert_eq!(made["addresses"], json!([address]));
-            let id: ContainerId = made["id"].as_str().unwrap().parse().unwrap();
+            let created = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
+            assert_eq!(created.status, 201, "{created:?}");
+            let created = created.json();
+            assert_eq!(created["addresses"], json!([address]));
+            let id: ContainerId = created["id"].as_str().unwrap().parse().unwrap();
             let fleet = cell.scheduler.watch().borrow().clone();
             let vm = fleet.container(id).unwrap();
             let [nic] = &vm.spec.network.attachments().unwrap().nics[..] else { panic!("{vm:?}") };
@@ -243,23 +249,23 @@ fn a_container_vm_of_the_placement_api_goes_out_by_bridge_and_is_reached_by_nobo
 }
 
 #[test]
-fn a_policy_says_which_hosts_serve_published_ports() {
+fn cluster_policy_selects_hosts_serving_published_ports() {
     with_networks(1, |cell| async move {
         let headers = [("content-type", "application/json")];
         let put = async |body: Value| {
             let body = body.to_string();
             http::request(cell.api, "PUT", "/v1/policies/main", &headers, &body).await
         };
-        for (said, ports) in [
+        for (policy, ports) in [
             (json!({"published_ports": "where-it-runs"}), "where-it-runs"),
             (json!({}), "every-host"),
         ] {
-            let set = put(said).await;
+            let set = put(policy).await;
             assert_eq!(set.status, 200, "{set:?}");
             assert_eq!(set.json()["policy"]["published_ports"], ports);
         }
         let body = json!({"name": "edge", "policy": {"published_ports": "where-it-runs"}});
-        let made = http::post(cell.api, "/v1/clusters", &body.to_string()).await;
-        assert_eq!(refused(&made), (409, json!("contradiction")));
+        let created = http::post(cell.api, "/v1/clusters", &body.to_string()).await;
+        assert_eq!(refused(&created), (409, json!("contradiction")));
     });
 }

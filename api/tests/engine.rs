@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 use crate::cell::{Cell, http, with_cell};
 
 /// Waits until the container satisfies `condition`, then inspects it.
-async fn settled(cell: &Cell, name: &str, wanted: impl Fn(&ContainerVm) -> bool) -> Value {
+async fn inspect_when(cell: &Cell, name: &str, condition: impl Fn(&ContainerVm) -> bool) -> Value {
     let mut fleets = cell.scheduler.watch();
-    let is_so = |fleet: &std::sync::Arc<berth_scheduler::Fleet>| {
-        fleet.containers().any(|vm| vm.name == name && wanted(vm))
+    let is_met = |fleet: &std::sync::Arc<berth_scheduler::Fleet>| {
+        fleet.containers().any(|vm| vm.name == name && condition(vm))
     };
-    fleets.wait_for(is_so).await.unwrap();
+    fleets.wait_for(is_met).await.unwrap();
     cell.get(&format!("/containers/{name}/json")).await.json()
 }
 
@@ -21,16 +21,20 @@ fn is_exited(vm: &ContainerVm) -> bool {
 }
 
 #[test]
-fn a_container_that_fails_is_started_again_as_often_as_its_policy_says() {
+fn on_failure_policy_restarts_up_to_retry_count() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let policy = json!({"Name": "on-failure", "MaximumRetryCount": 2});
-        let more = json!({"HostConfig": {"RestartPolicy": policy}});
-        cell.created("again", &["exit", "3"], more).await;
+        let extra = json!({"HostConfig": {"RestartPolicy": policy}});
+        cell.created("again", &["exit", "3"], extra).await;
         assert_eq!(cell.post("/containers/again/start").await.status, 204);
-        let shown = settled(&cell, "again", |vm| is_exited(vm) && vm.restarts.count == 2).await;
-        assert_eq!((&shown["RestartCount"], &shown["State"]["ExitCode"]), (&json!(2), &json!(3)));
-        assert_eq!(shown["HostConfig"]["RestartPolicy"], policy);
+        let inspected =
+            inspect_when(&cell, "again", |vm| is_exited(vm) && vm.restarts.count == 2).await;
+        assert_eq!(
+            (&inspected["RestartCount"], &inspected["State"]["ExitCode"]),
+            (&json!(2), &json!(3))
+        );
+        assert_eq!(inspected["HostConfig"]["RestartPolicy"], policy);
         let both = json!({"Image": "busybox", "HostConfig": {
             "AutoRemove": true, "RestartPolicy": {"Name": "always"},
         }});
@@ -40,29 +44,29 @@ fn a_container_that_fails_is_started_again_as_often_as_its_policy_says() {
 }
 
 #[test]
-fn one_that_is_between_two_runs_shows_it_and_can_be_stopped() {
+fn container_in_restart_backoff_shows_restarting_and_can_be_stopped() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let more = json!({"HostConfig": {"RestartPolicy": {"Name": "always"}}});
-        cell.created("loop1", &["exit", "1"], more).await;
+        let extra = json!({"HostConfig": {"RestartPolicy": {"Name": "always"}}});
+        cell.created("loop1", &["exit", "1"], extra).await;
         cell.post("/containers/loop1/start").await;
         // The restart backoff doubles each time. After four restarts it is long enough to inspect
         // the container.
         let due = |vm: &ContainerVm| vm.restarts.due.is_some() && vm.restarts.count >= 4;
-        let shown = settled(&cell, "loop1", due).await;
-        let state = &shown["State"];
+        let inspected = inspect_when(&cell, "loop1", due).await;
+        let state = &inspected["State"];
         assert_eq!((&state["Status"], &state["Restarting"]), (&json!("restarting"), &json!(true)));
         let busy = http::delete(cell.docker, "/containers/loop1").await;
         assert_eq!((busy.status, busy.message().contains("restarting")), (409, true), "{busy:?}");
         assert_eq!(cell.post("/containers/loop1/stop").await.status, 204);
-        let down = settled(&cell, "loop1", is_exited).await;
+        let down = inspect_when(&cell, "loop1", is_exited).await;
         assert_eq!(down["State"]["Status"], "exited");
         assert_eq!(http::delete(cell.docker, "/containers/loop1").await.status, 204);
     });
 }
 
 #[test]
-fn a_health_check_is_shown_in_ps_inspect_and_filters() {
+fn health_status_appears_in_ps_inspect_and_filters() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let check = json!({"Test": ["CMD", "true"], "Interval": 1_000_000_000});
@@ -71,12 +75,12 @@ fn a_health_check_is_shown_in_ps_inspect_and_filters() {
         for name in ["well", "bare"] {
             assert_eq!(cell.post(&format!("/containers/{name}/start")).await.status, 204);
         }
-        let is_well = |vm: &ContainerVm| vm.health == Some(berth_model::Health::Healthy);
-        let shown = settled(&cell, "well", is_well).await;
-        let health = &shown["State"]["Health"];
+        let is_healthy = |vm: &ContainerVm| vm.health == Some(berth_model::Health::Healthy);
+        let inspected = inspect_when(&cell, "well", is_healthy).await;
+        let health = &inspected["State"]["Health"];
         assert_eq!((&health["Status"], &health["FailingStreak"]), (&json!("healthy"), &json!(0)));
         assert_eq!(health["Log"][0]["Output"], "fine");
-        assert_eq!(shown["Config"]["Healthcheck"], check);
+        assert_eq!(inspected["Config"]["Healthcheck"], check);
         let list = async |filter: &str| {
             let path = format!("/containers/json?filters={filter}");
             cell.get(&path).await.json()
@@ -89,33 +93,33 @@ fn a_health_check_is_shown_in_ps_inspect_and_filters() {
 }
 
 #[test]
-fn events_of_the_past_are_told_in_order_whoever_asks_when() {
+fn past_events_are_replayed_in_order() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let more = json!({"HostConfig": {"AutoRemove": true}});
-        let id = cell.created("short", &["exit", "3"], more).await;
+        let extra = json!({"HostConfig": {"AutoRemove": true}});
+        let id = cell.created("short", &["exit", "3"], extra).await;
         let path = format!("/v1.50/containers/{id}/wait?condition=removed");
-        let mut wait = http::Open::send(cell.docker, "POST", &path, &[], "").await;
+        let mut wait = http::OpenResponse::send(cell.docker, "POST", &path, &[], "").await;
         cell.post("/containers/short/start").await;
         wait.body().await.unwrap();
         // With an `until` time in the past, the response ends after the last matching event.
-        let told = cell.get("/events?since=1&until=99999999999.9").await;
-        assert_eq!(told.status, 400, "a time beyond the wire's is refused: {told:?}");
+        let events = cell.get("/events?since=1&until=99999999999.9").await;
+        assert_eq!(events.status, 400, "a time beyond the wire's is refused: {events:?}");
         let until = cell.scheduler.watch().borrow().time().0 / 1000 + 1;
-        let told = cell.get(&format!("/events?since=1&until={until}")).await.text();
+        let events = cell.get(&format!("/events?since=1&until={until}")).await.text();
         let lines: Vec<Value> =
-            told.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+            events.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let actions: Vec<&str> =
             lines.iter().map(|line| line["Action"].as_str().unwrap()).collect();
         let all = ["load", "create", "connect", "start", "disconnect", "die", "destroy"];
         assert_eq!(actions, all);
         assert_eq!(lines[5]["Actor"]["Attributes"]["exitCode"], "3");
         for past in [format!("since=0&until={until}"), format!("until={until}")] {
-            let told = cell.get(&format!("/events?{past}")).await.text();
-            assert_eq!(told.lines().count(), all.len(), "{past}");
+            let events = cell.get(&format!("/events?{past}")).await.text();
+            assert_eq!(events.lines().count(), all.len(), "{past}");
         }
-        let odd = cell.get("/events?since=9&until=5").await;
-        assert_eq!(odd.message(), "`since` time (9) cannot be after `until` time (5)");
+        let invalid = cell.get("/events?since=9&until=5").await;
+        assert_eq!(invalid.message(), "`since` time (9) cannot be after `until` time (5)");
         let filter = "%7B%22event%22%3A%7B%22die%22%3Atrue%7D%7D";
         let died = cell.get(&format!("/events?since=1&until={until}&filters={filter}")).await;
         assert_eq!(died.text().lines().count(), 1);
@@ -123,7 +127,7 @@ fn events_of_the_past_are_told_in_order_whoever_asks_when() {
 }
 
 #[test]
-fn an_update_shows_and_prune_takes_what_is_down() {
+fn update_changes_limits_and_prune_removes_stopped_containers() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         cell.created("up", &["sleep"], json!({})).await;
@@ -136,8 +140,8 @@ fn an_update_shows_and_prune_takes_what_is_down() {
         let limits = json!({"NanoCpus": 500_000_000, "PidsLimit": 50, "CpuShares": 512});
         let done = update(limits).await;
         assert_eq!((done.status, done.json()), (200, json!({"Warnings": []})));
-        let shown = cell.get("/containers/up/json").await.json();
-        let host = &shown["HostConfig"];
+        let inspected = cell.get("/containers/up/json").await.json();
+        let host = &inspected["HostConfig"];
         assert_eq!((&host["NanoCpus"], &host["PidsLimit"]), (&json!(500_000_000), &json!(50)));
         assert_eq!(host["CpuShares"], 512);
         for (shares, warning) in [
@@ -150,8 +154,8 @@ fn an_update_shows_and_prune_takes_what_is_down() {
         ] {
             let done = update(json!({"CpuShares": shares})).await.json();
             assert!(done["Warnings"][0].as_str().unwrap().starts_with(warning), "{done}");
-            let shown = cell.get("/containers/up/json").await.json();
-            assert_eq!(shown["HostConfig"]["CpuShares"], shares);
+            let inspected = cell.get("/containers/up/json").await.json();
+            assert_eq!(inspected["HostConfig"]["CpuShares"], shares);
         }
         let large = update(json!({"Memory": 64_u64 << 30})).await;
         assert!(large.message().contains("stop it first"), "{large:?}");
@@ -159,16 +163,16 @@ fn an_update_shows_and_prune_takes_what_is_down() {
         assert!(reserved.message().contains("valid memory reservation"), "{reserved:?}");
         assert_eq!(update(json!({"Ulimits": [{"Name": "core"}]})).await.status, 400);
         let filter = "%7B%22label%21%22%3A%5B%22keep%22%5D%7D";
-        let kept = cell.post(&format!("/containers/prune?filters={filter}")).await.json();
-        assert_eq!(kept["ContainersDeleted"], json!([]));
+        let filtered_prune = cell.post(&format!("/containers/prune?filters={filter}")).await.json();
+        assert_eq!(filtered_prune["ContainersDeleted"], json!([]));
         let pruned = cell.post("/containers/prune").await.json();
         assert_eq!(pruned["ContainersDeleted"].as_array().unwrap().len(), 1);
         let until = cell.scheduler.watch().borrow().time().0 / 1000 + 1;
         let filter = "%7B%22event%22%3A%7B%22prune%22%3Atrue%7D%7D";
-        let told = cell.get(&format!("/events?until={until}&filters={filter}")).await.text();
-        let told: Value = serde_json::from_str(told.lines().last().unwrap()).unwrap();
+        let events = cell.get(&format!("/events?until={until}&filters={filter}")).await.text();
+        let events: Value = serde_json::from_str(events.lines().last().unwrap()).unwrap();
         let actor = json!({"ID": "", "Attributes": {"reclaimed": "0"}});
-        assert_eq!((&told["Type"], &told["Actor"]), (&json!("container"), &actor));
+        assert_eq!((&events["Type"], &events["Actor"]), (&json!("container"), &actor));
         let left = cell.get("/containers/json?all=1&size=1").await.json();
         assert_eq!((&left[0]["Names"][0], &left[0]["SizeRw"]), (&json!("/up"), &json!(1 << 20)));
     });

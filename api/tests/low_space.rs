@@ -12,7 +12,7 @@ use crate::cell::{Cell, SMALL, WAIT_TIMEOUT, http};
 
 /// Fake free-space probe. Reads the number of bytes from the file `free` in the replica's
 /// directory.
-fn told(directory: &Path) -> io::Result<u64> {
+fn fake_free_bytes(directory: &Path) -> io::Result<u64> {
     match std::fs::read_to_string(directory.join("free")) {
         Ok(text) => text.parse().map_err(io::Error::other),
         Err(_) => Ok(1 << 40),
@@ -21,7 +21,7 @@ fn told(directory: &Path) -> io::Result<u64> {
 
 /// Sets the reported free space to `bytes`, and waits until the scheduler's metrics show that value
 /// and the state `low`.
-async fn leave(cell: &Cell, bytes: u64, low: bool) {
+async fn set_free_bytes(cell: &Cell, bytes: u64, low: bool) {
     // Write and rename, so that the probe never reads a partial file.
     let directory = cell.replica_directory();
     std::fs::write(directory.join("new"), bytes.to_string()).unwrap();
@@ -30,10 +30,10 @@ async fn leave(cell: &Cell, bytes: u64, low: bool) {
         format!("\nberth_data_free_bytes {bytes}\n"),
         format!("\nberth_data_low {}\n", u8::from(low)),
     ];
-    let mut looks = tokio::time::interval(Duration::from_millis(50));
+    let mut poll = tokio::time::interval(Duration::from_millis(50));
     let seen = async {
         loop {
-            looks.tick().await;
+            poll.tick().await;
             let text = http::get(cell.api, "/metrics").await.text();
             if lines.iter().all(|line| text.contains(line)) {
                 return;
@@ -43,14 +43,14 @@ async fn leave(cell: &Cell, bytes: u64, low: bool) {
     tokio::time::timeout(WAIT_TIMEOUT, seen).await.unwrap();
 }
 
-async fn send(cell: &Cell, path: &str, body: Value) -> http::Answer {
+async fn send(cell: &Cell, path: &str, body: Value) -> http::Response {
     http::post(cell.api, path, &body.to_string()).await
 }
 
 #[test]
-fn a_nearly_full_disk_refuses_what_is_new_and_lets_the_rest_go_on() {
-    let story = async {
-        let space = SpaceOptions { low_water: 1000, probe: told };
+fn nearly_full_disk_refuses_creation_but_serves_other_requests() {
+    let test = async {
+        let space = SpaceOptions { low_water: 1000, probe: fake_free_bytes };
         let cell = Cell::start_on(2, SMALL, Limits::default(), "127.0.0.1:0", space).await;
         cell.load_busybox().await;
         let running = cell.created("before", &["sleep"], json!({})).await;
@@ -60,7 +60,7 @@ fn a_nearly_full_disk_refuses_what_is_new_and_lets_the_rest_go_on() {
         assert_eq!(held.status, 201, "{held:?}");
         let held = held.json()["items"][0]["id"].as_str().unwrap().to_owned();
 
-        leave(&cell, 999, true).await;
+        set_free_bytes(&cell, 999, true).await;
         let vm = json!({"image": "busybox", "name": "after", "command": ["sleep"]});
         for (path, body) in [
             ("/v1/clusters", json!({"name": "new"})),
@@ -89,13 +89,13 @@ fn a_nearly_full_disk_refuses_what_is_new_and_lets_the_rest_go_on() {
 
         // Hysteresis: free space slightly above the low-water mark does not end the low-space
         // state.
-        leave(&cell, 1001, true).await;
+        set_free_bytes(&cell, 1001, true).await;
         assert_eq!(send(&cell, "/v1/placements", place.clone()).await.status, 507);
-        leave(&cell, 2000, false).await;
+        set_free_bytes(&cell, 2000, false).await;
         assert_eq!(send(&cell, "/v1/placements", place).await.status, 201);
         assert_eq!(send(&cell, "/v1/container-vms", vm).await.status, 201);
     };
     actix_rt::System::new().block_on(async {
-        tokio::time::timeout(WAIT_TIMEOUT, story).await.expect("the story ends in time");
+        tokio::time::timeout(WAIT_TIMEOUT, test).await.expect("the test finishes in time");
     });
 }

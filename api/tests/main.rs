@@ -3,7 +3,7 @@
 //! All tests are in one binary, because each additional binary would link berth again and take 200
 //! MB.
 
-#![allow(clippy::unwrap_used, reason = "what goes wrong here fails the test")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod access;
 mod availability;
@@ -12,12 +12,12 @@ mod clients;
 mod clusters;
 mod conformance;
 mod container_networks;
-mod cut_off;
 mod docker;
 mod engine;
-mod holding;
 mod low_space;
 mod monitoring;
 mod placement;
+mod quorum_loss;
+mod reservations;
 mod tenants;
 mod volume_jobs;

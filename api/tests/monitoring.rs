@@ -18,7 +18,7 @@ async fn status(tls: &Tls, method: &str, url: String) -> Option<u16> {
 }
 
 #[test]
-fn a_monitor_reads_only_metrics_and_targets_until_it_is_revoked() {
+fn monitor_certificate_reads_only_metrics_and_targets_until_revoked() {
     with_cell(1, |cell| async move {
         let serving = serve(&cell).await;
         let servers = [format!("https://{}", serving.address())];
@@ -54,7 +54,7 @@ fn a_monitor_reads_only_metrics_and_targets_until_it_is_revoked() {
 }
 
 #[test]
-fn a_scheduler_has_as_many_series_with_many_container_vms_as_with_one() {
+fn metric_series_count_is_independent_of_vm_count() {
     with_cell(2, |cell| async move {
         let red = cell.tenant("red").await;
         let series = async || {
@@ -85,7 +85,7 @@ async fn pages(caller: &Caller, path: &str) -> Vec<String> {
 }
 
 #[test]
-fn lists_are_searched_and_paged_in_name_order_within_the_callers_scope() {
+fn list_search_and_name_ordered_paging_respect_caller_scope() {
     with_cell(1, |cell| async move {
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
         for name in ["web-10", "db", "web-2", "Web-3", "web-1"] {
@@ -103,7 +103,7 @@ fn lists_are_searched_and_paged_in_name_order_within_the_callers_scope() {
 }
 
 #[test]
-fn a_tenant_gets_only_its_own_overview_and_events() {
+fn tenant_sees_only_own_overview_and_events() {
     with_cell(2, |cell| async move {
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
         let id = red.run("web", EMPTY).await;
@@ -124,7 +124,7 @@ fn a_tenant_gets_only_its_own_overview_and_events() {
 }
 
 #[test]
-fn the_console_is_served_at_every_path_below_its_root() {
+fn console_is_served_at_every_path_under_ui() {
     with_cell(0, |cell| async move {
         for (path, kind) in [("/ui/hosts/h1", "text/html"), ("/ui/app.js", "text/javascript")] {
             let page = http::get(cell.api, path).await;

@@ -7,13 +7,13 @@ use serde_json::json;
 use crate::cell;
 use crate::cell::{http, with_cell};
 
-fn problem(answer: &http::Answer) -> ProblemView {
+fn problem(answer: &http::Response) -> ProblemView {
     assert_eq!(answer.header("content-type"), Some("application/problem+json"), "{answer:?}");
     serde_json::from_slice(&answer.body).unwrap()
 }
 
 #[test]
-fn a_container_vm_is_created_started_stopped_and_deleted() {
+fn container_vm_is_created_started_stopped_and_deleted() {
     with_cell(2, |cell| async move {
         cell.load_busybox().await;
         let body = json!({"image": "busybox", "name": "api-1", "command": ["sleep"],
@@ -43,7 +43,7 @@ fn a_container_vm_is_created_started_stopped_and_deleted() {
 
 /// Each host has its own local datastore.
 #[test]
-fn an_image_is_copied_to_where_it_is_used_first_and_binds_nobody_to_its_host() {
+fn image_is_copied_on_first_use_without_constraining_placement() {
     with_cell(0, |cell| async move {
         let mut nodes = Vec::new();
         for number in 1..=2_u8 {
@@ -57,13 +57,15 @@ fn an_image_is_copied_to_where_it_is_used_first_and_binds_nobody_to_its_host() {
         for number in [1, 2, 1, 2] {
             let body = json!({"image": "busybox", "command": ["sleep"], "start": true,
                 "demand": {"host_labels": {"number": number.to_string()}}});
-            let made = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
-            assert_eq!(made.status, 201, "{made:?}");
-            assert_eq!(made.json()["host"], format!("host-{number}"));
+            let created = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
+            assert_eq!(created.status, 201, "{created:?}");
+            assert_eq!(created.json()["host"], format!("host-{number}"));
         }
-        let brought: Vec<_> =
-            nodes.iter().flat_map(|node| node.played.brought.lock().unwrap().clone()).collect();
-        let [order] = brought.as_slice() else { panic!("{brought:?}") };
+        let transfers: Vec<_> = nodes
+            .iter()
+            .flat_map(|node| node.fake.image_transfers.lock().unwrap().clone())
+            .collect();
+        let [order] = transfers.as_slice() else { panic!("{transfers:?}") };
         assert_ne!(order.from, order.to);
         let body = json!({"Image": "busybox", "Cmd": ["sleep"]});
         assert_eq!(cell.create("", body).await.status, 201);
@@ -71,7 +73,7 @@ fn an_image_is_copied_to_where_it_is_used_first_and_binds_nobody_to_its_host() {
 }
 
 #[test]
-fn a_dry_run_places_and_explains_without_doing() {
+fn dry_run_explains_placement_without_creating_vm() {
     with_cell(2, |cell| async move {
         cell.load_busybox().await;
         let explain = |memory: u64| {
@@ -83,9 +85,9 @@ fn a_dry_run_places_and_explains_without_doing() {
         };
         let fits = explain(64 << 20).await;
         assert!(fits["place"]["host"].as_str().unwrap().starts_with("host-"), "{fits}");
-        let not = explain(64 << 30).await;
-        assert_eq!(not["explanation"]["refused"]["capacity"], 2, "{not}");
-        assert!(not["explanation"]["relaxation"].is_string(), "{not}");
+        let too_large = explain(64 << 30).await;
+        assert_eq!(too_large["explanation"]["refused"]["capacity"], 2, "{too_large}");
+        assert!(too_large["explanation"]["relaxation"].is_string(), "{too_large}");
         assert_eq!(http::get(cell.api, "/v1/container-vms").await.json()["items"], json!([]));
         let body =
             json!({"image": "busybox", "demand": {"memory_bytes": 64_u64 << 30}}).to_string();
@@ -96,45 +98,47 @@ fn a_dry_run_places_and_explains_without_doing() {
 }
 
 #[test]
-fn what_could_not_be_created_and_started_is_not_there() {
+fn failed_create_with_start_leaves_no_vm() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let hosts = http::get(cell.api, "/v1/hosts").await.json();
-        let whole = hosts["items"][0]["capacity"]["memory_bytes"].as_u64().unwrap();
+        let host_memory = hosts["items"][0]["capacity"]["memory_bytes"].as_u64().unwrap();
         // The VM fits on the empty host, but not next to the reservation.
-        let held = json!({"reserve": true, "request": {"demand": {"memory_bytes": whole / 2}}});
+        let held =
+            json!({"reserve": true, "request": {"demand": {"memory_bytes": host_memory / 2}}});
         let held = http::post(cell.api, "/v1/placements", &held.to_string()).await;
         assert_eq!(held.status, 201, "{held:?}");
         let body = json!({"image": "busybox", "name": "late", "command": ["sleep"], "start": true,
-            "demand": {"memory_bytes": whole / 8 * 5}});
+            "demand": {"memory_bytes": host_memory / 8 * 5}});
         let refused = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
         assert_eq!(problem(&refused).code, "no-room");
-        let there = async || http::get(cell.api, "/v1/container-vms").await.json();
-        assert_eq!(there().await["items"], json!([]));
+        let list_vms = async || http::get(cell.api, "/v1/container-vms").await.json();
+        assert_eq!(list_vms().await["items"], json!([]));
         let held = held.json()["items"][0]["id"].as_str().unwrap().to_owned();
         assert_eq!(http::delete(cell.api, &format!("/v1/placements/{held}")).await.status, 204);
-        let made = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
-        assert_eq!(made.status, 201, "the name is free again: {made:?}");
+        let created = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
+        assert_eq!(created.status, 201, "the name is free again: {created:?}");
     });
 }
 
 /// The VM has run before, and the refused start is rolled back without a trace in the VM's state.
 /// The retry must not report success.
 #[test]
-fn a_start_that_was_refused_is_refused_again_under_its_key() {
+fn refused_start_is_refused_again_on_idempotent_retry() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let hosts = http::get(cell.api, "/v1/hosts").await.json();
-        let whole = hosts["items"][0]["capacity"]["memory_bytes"].as_u64().unwrap();
+        let host_memory = hosts["items"][0]["capacity"]["memory_bytes"].as_u64().unwrap();
         let body = json!({"image": "busybox", "name": "late", "command": ["true"], "start": true,
-            "demand": {"memory_bytes": whole / 8 * 5}});
-        let made = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
-        assert_eq!(made.status, 201, "{made:?}");
+            "demand": {"memory_bytes": host_memory / 8 * 5}});
+        let created = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
+        assert_eq!(created.status, 201, "{created:?}");
         let state = async || http::get(cell.api, "/v1/container-vms/late").await.json();
         while state().await["state"]["phase"] != "exited" {
             tokio::task::yield_now().await;
         }
-        let held = json!({"reserve": true, "request": {"demand": {"memory_bytes": whole / 2}}});
+        let held =
+            json!({"reserve": true, "request": {"demand": {"memory_bytes": host_memory / 2}}});
         let held = http::post(cell.api, "/v1/placements", &held.to_string()).await;
         assert_eq!(held.status, 201, "{held:?}");
         let headers = [("idempotency-key", "start-2")];
@@ -147,7 +151,7 @@ fn a_start_that_was_refused_is_refused_again_under_its_key() {
 }
 
 #[test]
-fn one_idempotency_key_has_one_effect() {
+fn idempotency_key_creates_at_most_one_container_vm() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let headers = [("idempotency-key", "order-77"), ("content-type", "application/json")];
@@ -167,7 +171,7 @@ fn one_idempotency_key_has_one_effect() {
 
 /// Simulates a lost response: the retry arrives after the program has exited.
 #[test]
-fn a_start_that_is_asked_for_again_is_told_that_it_ran() {
+fn idempotent_retry_of_start_succeeds_after_exit() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let body = json!({"image": "busybox", "name": "short", "command": ["true"]}).to_string();
@@ -204,8 +208,8 @@ fn lists_are_paged_by_opaque_tokens() {
         }
         names.sort_by_key(ToString::to_string);
         assert_eq!(json!(names), json!(["host-1", "host-2", "host-3"]));
-        let invented = http::get(cell.api, "/v1/hosts?page=xyz").await;
-        assert_eq!(problem(&invented).code, "unknown-token");
+        let bogus_token = http::get(cell.api, "/v1/hosts?page=xyz").await;
+        assert_eq!(problem(&bogus_token).code, "unknown-token");
         let first = http::get(cell.api, "/v1/hosts?limit=1").await.json();
         let elsewhere = format!("/v1/clusters?page={}", first["next"].as_str().unwrap());
         assert_eq!(problem(&http::get(cell.api, &elsewhere).await).code, "unknown-token");
@@ -213,7 +217,7 @@ fn lists_are_paged_by_opaque_tokens() {
 }
 
 #[test]
-fn trouble_is_a_problem_that_names_it() {
+fn request_errors_are_descriptive_problem_documents() {
     with_cell(1, |cell| async move {
         let get = |path: &'static str| http::get(cell.api, path);
         assert_eq!(problem(&get("/v1/frob").await).status, 404);
@@ -231,17 +235,20 @@ fn trouble_is_a_problem_that_names_it() {
 }
 
 #[test]
-fn clusters_and_endpoints_are_made_and_shown() {
+fn clusters_and_endpoints_can_be_created_and_listed() {
     with_cell(1, |cell| async move {
         let body = r#"{"name":"edge","policy":{"strategy":"pack"}}"#;
-        let made = http::post(cell.api, "/v1/clusters", body).await;
-        assert_eq!((made.status, made.json()["policy"]["strategy"].clone()), (201, json!("pack")));
+        let created = http::post(cell.api, "/v1/clusters", body).await;
+        assert_eq!(
+            (created.status, created.json()["policy"]["strategy"].clone()),
+            (201, json!("pack"))
+        );
         let again = http::post(cell.api, "/v1/clusters", body).await;
         assert_eq!(problem(&again).code, "name-taken");
         let body = r#"{"name":"team","cold_boot":true}"#;
-        let made = http::post(cell.api, "/v1/endpoints", body).await;
-        assert_eq!(made.json()["default_memory_bytes"], 512 << 20);
-        assert_eq!(made.json()["cold_boot"], true);
+        let created = http::post(cell.api, "/v1/endpoints", body).await;
+        assert_eq!(created.json()["default_memory_bytes"], 512 << 20);
+        assert_eq!(created.json()["cold_boot"], true);
         for (body, cold) in [("{}", true), (r#"{"cold_boot":false}"#, false)] {
             let json = [("content-type", "application/json")];
             let put = http::request(cell.api, "PUT", "/v1/endpoints/team", &json, body).await;
@@ -261,7 +268,7 @@ fn clusters_and_endpoints_are_made_and_shown() {
 }
 
 #[test]
-fn probes_and_metrics_answer() {
+fn health_readiness_and_metrics_routes_respond() {
     with_cell(1, |cell| async move {
         assert_eq!(http::get(cell.api, "/healthz").await.text(), "ok\n");
         assert_eq!(http::get(cell.api, "/readyz").await.json()["ready"], true);
@@ -276,7 +283,7 @@ fn probes_and_metrics_answer() {
 }
 
 #[test]
-fn the_client_crate_speaks_all_of_it_and_skips_a_dead_scheduler() {
+fn client_crate_manages_vm_and_skips_dead_scheduler() {
     use berth_client::view::{ContainerVmRequest, StopRequest};
     use berth_client::{Client, ClientError, ListQuery, WriteOptions};
     with_cell(2, |cell| async move {
@@ -296,21 +303,21 @@ fn the_client_crate_speaks_all_of_it_and_skips_a_dead_scheduler() {
         let place = client.try_container_vm(&request).await.unwrap();
         assert!(place.place.is_some());
         let wait = WriteOptions::waiting();
-        let made = client.create_container_vm(&request, &wait).await.unwrap();
-        assert_eq!(made.state.phase(), "running");
+        let created = client.create_container_vm(&request, &wait).await.unwrap();
+        assert_eq!(created.state.phase(), "running");
         let taken = client.create_container_vm(&request, &wait).await.unwrap_err();
         assert_eq!(taken.problem().unwrap().code, "name-taken", "{taken}");
         let stopped =
             client.stop_container_vm("system/by-client", &StopRequest::default(), &wait).await;
         assert_eq!(stopped.unwrap().state.phase(), "exited");
-        client.delete_container_vm(&made.id, &wait).await.unwrap();
-        let gone = client.container_vm(&made.id).await.unwrap_err();
+        client.delete_container_vm(&created.id, &wait).await.unwrap();
+        let gone = client.container_vm(&created.id).await.unwrap_err();
         assert!(matches!(gone, ClientError::Problem(_)), "{gone:?}");
     });
 }
 
 #[test]
-fn beyond_loopback_a_client_needs_a_certificate_of_the_cell() {
+fn non_loopback_listener_requires_tls_client_certificate() {
     use berth_api::{Listener, ServeError, v1};
     use berth_client::{Client, ListQuery};
     use berth_wire::tls::Role;
@@ -339,10 +346,10 @@ fn beyond_loopback_a_client_needs_a_certificate_of_the_cell() {
 }
 
 #[test]
-fn a_new_cluster_follows_its_hosts_cpus_and_an_existing_one_keeps_its_model() {
+fn new_cluster_defaults_to_auto_cpu_model_and_put_preserves_model() {
     with_cell(0, |cell| async move {
-        let made = http::post(cell.api, "/v1/clusters", r#"{"name": "edge"}"#).await;
-        assert_eq!(made.json()["policy"]["cpu_model"], "auto");
+        let created = http::post(cell.api, "/v1/clusters", r#"{"name": "edge"}"#).await;
+        assert_eq!(created.json()["policy"]["cpu_model"], "auto");
         let headers = [("content-type", "application/json")];
         for (cluster, body, model) in [
             ("edge", "{}", "auto"),

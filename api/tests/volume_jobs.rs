@@ -16,8 +16,8 @@ use berth_wire::pki::Authority;
 use berth_wire::tls::Role;
 use std::collections::BTreeMap;
 
-use crate::cell::node::{self, Node, Played};
-use crate::cell::volumes::Trouble;
+use crate::cell::node::{self, FakeState, Node};
+use crate::cell::volumes::JobFault;
 use crate::cell::{SMALL, WAIT_TIMEOUT, free_address, identity, with_cell};
 
 const VOLUME: VolumeId = VolumeId::from_bytes([7; 16]);
@@ -37,7 +37,7 @@ async fn submit(scheduler: &Scheduler, endpoint: EndpointId, body: CommandBody) 
 }
 
 /// Creates a volume and starts a snapshot job on it.
-async fn begin(scheduler: &Scheduler) {
+async fn start_snapshot_job(scheduler: &Scheduler) {
     let mut fleets = scheduler.watch();
     fleets.wait_for(|fleet| fleet.feature_level() >= FeatureLevel::VOLUMES).await.unwrap();
     fleets.wait_for(|fleet| fleet.datastore(node::SHARED).is_some()).await.unwrap();
@@ -66,20 +66,20 @@ async fn begin(scheduler: &Scheduler) {
 }
 
 /// Waits for the job to end, and returns its final state and the volume's number of snapshots.
-async fn end(scheduler: &Scheduler) -> (JobState, usize) {
+async fn wait_for_job_end(scheduler: &Scheduler) -> (JobState, usize) {
     let mut fleets = scheduler.watch();
     let ended = fleets.wait_for(|fleet| {
         let job = fleet.volume(VOLUME).and_then(|volume| volume.job.as_ref());
-        job.is_some_and(|job| !job.state.goes_on())
+        job.is_some_and(|job| !job.state.is_in_progress())
     });
     let fleet = ended.await.unwrap().clone();
     let volume = fleet.volume(VOLUME).unwrap();
     (volume.job.as_ref().unwrap().state.clone(), volume.snapshots.len())
 }
 
-async fn asked(played: &Played, times: usize) {
-    let mut asked = played.jobs.asked.subscribe();
-    asked.wait_for(|all| all.len() >= times).await.unwrap();
+async fn wait_for_requests(fake: &FakeState, times: usize) {
+    let mut received = fake.jobs.received.subscribe();
+    received.wait_for(|all| all.len() >= times).await.unwrap();
 }
 
 fn done() -> (JobState, usize) {
@@ -87,46 +87,46 @@ fn done() -> (JobState, usize) {
 }
 
 #[test]
-fn a_job_is_done_by_a_node_and_recorded() {
+fn volume_job_runs_on_node_and_result_is_recorded() {
     with_cell(1, |cell| async move {
-        begin(&cell.scheduler).await;
-        assert_eq!(end(&cell.scheduler).await, done());
-        assert_eq!(cell.nodes[0].played.jobs.asked.borrow().len(), 1);
+        start_snapshot_job(&cell.scheduler).await;
+        assert_eq!(wait_for_job_end(&cell.scheduler).await, done());
+        assert_eq!(cell.nodes[0].fake.jobs.received.borrow().len(), 1);
     });
 }
 
 #[test]
-fn what_a_node_refuses_or_leaves_is_asked_for_again() {
+fn refused_or_interrupted_volume_job_is_retried() {
     with_cell(1, |cell| async move {
-        let played = &cell.nodes[0].played;
-        played.jobs.troubles.lock().unwrap().extend([Trouble::Hangs, Trouble::Refused]);
-        begin(&cell.scheduler).await;
-        asked(played, 1).await;
-        played.cut_streams();
-        assert_eq!(end(&cell.scheduler).await, done());
-        assert_eq!(played.jobs.asked.borrow().len(), 3);
+        let fake = &cell.nodes[0].fake;
+        fake.jobs.faults.lock().unwrap().extend([JobFault::Hangs, JobFault::Refused]);
+        start_snapshot_job(&cell.scheduler).await;
+        wait_for_requests(fake, 1).await;
+        fake.cut_streams();
+        assert_eq!(wait_for_job_end(&cell.scheduler).await, done());
+        assert_eq!(fake.jobs.received.borrow().len(), 3);
     });
 }
 
 #[test]
-fn a_node_hears_that_a_job_is_to_end_and_says_how_it_did() {
+fn cancellation_reaches_node_and_job_is_recorded_as_failed() {
     with_cell(1, |cell| async move {
-        let played = &cell.nodes[0].played;
-        played.jobs.troubles.lock().unwrap().push_back(Trouble::Hangs);
-        begin(&cell.scheduler).await;
-        asked(played, 1).await;
-        let since = played.jobs.asked.borrow()[0].job.as_ref().unwrap().since;
+        let fake = &cell.nodes[0].fake;
+        fake.jobs.faults.lock().unwrap().push_back(JobFault::Hangs);
+        start_snapshot_job(&cell.scheduler).await;
+        wait_for_requests(fake, 1).await;
+        let since = fake.jobs.received.borrow()[0].job.as_ref().unwrap().since;
         let report = Box::new(JobReport { state: JobState::Cancelled, snapshots: None });
         let cancel = CommandBody::TellVolumeJob { id: VOLUME, since, report };
         submit(&cell.scheduler, EndpointId::SYSTEM, cancel).await;
         let why = "it was cancelled".to_owned();
-        assert_eq!(end(&cell.scheduler).await, (JobState::Failed { why }, 0));
+        assert_eq!(wait_for_job_end(&cell.scheduler).await, (JobState::Failed { why }, 0));
     });
 }
 
 #[test]
-fn another_leader_takes_a_job_over() {
-    let story = async {
+fn new_leader_resumes_volume_job() {
+    let test = async {
         let directory = tempfile::tempdir().unwrap();
         let name = CellId::random(&mut rand::rng()).to_string();
         let authority = Authority::create(&name, &directory.path().join("ca")).unwrap();
@@ -156,11 +156,11 @@ fn another_leader_takes_a_job_over() {
         let leader = schedulers.remove(usize::try_from(leader).unwrap() - 1);
         let facts = node::facts(1, SMALL);
         let node = Node::start(facts, &authority, &directory, &leader).await;
-        node.played.jobs.troubles.lock().unwrap().push_back(Trouble::Hangs);
-        begin(&leader).await;
-        asked(&node.played, 1).await;
+        node.fake.jobs.faults.lock().unwrap().push_back(JobFault::Hangs);
+        start_snapshot_job(&leader).await;
+        wait_for_requests(&node.fake, 1).await;
         leader.shutdown().await;
-        assert_eq!(end(&schedulers[0]).await, done());
+        assert_eq!(wait_for_job_end(&schedulers[0]).await, done());
         for serving in serving {
             serving.shutdown().await;
         }
@@ -169,6 +169,6 @@ fn another_leader_takes_a_job_over() {
         }
     };
     actix_rt::System::new().block_on(async {
-        tokio::time::timeout(WAIT_TIMEOUT, story).await.expect("the story ends in time");
+        tokio::time::timeout(WAIT_TIMEOUT, test).await.expect("the test finishes in time");
     });
 }

@@ -50,7 +50,7 @@ mod tests {
     use clap::CommandFactory as _;
 
     #[test]
-    fn each_subcommand_is_listed_once_under_its_group() {
+    fn each_subcommand_is_listed_in_exactly_one_group() {
         let command = crate::Arguments::command();
         let help = grouped(command.clone()).render_long_help().to_string();
         for subcommand in command.get_subcommands().filter(|command| !command.is_hide_set()) {

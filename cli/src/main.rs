@@ -87,10 +87,10 @@ enum Verb {
         #[command(subcommand)]
         verb: verbs::cluster::incident::Verb,
     },
-    Capacity(Box<verbs::placement::ask::CapacityArguments>),
+    Capacity(Box<verbs::placement::capacity::CapacityArguments>),
     WhatIf {
         #[command(subcommand)]
-        question: verbs::placement::ask::WhatIf,
+        question: verbs::placement::capacity::WhatIf,
     },
     Events(verbs::events::Arguments),
     Audit(verbs::audit::Arguments),
@@ -268,7 +268,7 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Up(arguments) => {
             start_logging("warn")?;
             if arguments.own_session {
-                daemon::make_session()?;
+                daemon::create_session()?;
             }
             actix_rt::System::new().block_on(berth_local_cell::up(
                 arguments,
@@ -294,8 +294,8 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::SupportBundle(arguments) => {
             verb(start_logging("warn"), verbs::inspect::bundle::run(arguments))
         }
-        Verb::Monitoring { verb: asked } => {
-            verb(start_logging("warn"), verbs::monitoring::run(asked))
+        Verb::Monitoring { verb: subcommand } => {
+            verb(start_logging("warn"), verbs::monitoring::run(subcommand))
         }
         Verb::Openapi => {
             verbs::output::structured(verbs::output::Format::Json, &berth_api::v1::document()?)
@@ -318,8 +318,12 @@ fn run(arguments: Arguments) -> Result<()> {
         Verb::Delete(arguments) => {
             verb(start_logging("warn"), verbs::container::change::delete(arguments))
         }
-        Verb::Migrate(asked) => verb(start_logging("warn"), verbs::mobility::migrate(asked)),
-        Verb::Balance(asked) => verb(start_logging("warn"), verbs::mobility::balance::run(asked)),
+        Verb::Migrate(subcommand) => {
+            verb(start_logging("warn"), verbs::mobility::migrate(subcommand))
+        }
+        Verb::Balance(subcommand) => {
+            verb(start_logging("warn"), verbs::mobility::balance::run(subcommand))
+        }
         Verb::Place(arguments) => {
             verb(start_logging("warn"), verbs::placement::place::run(*arguments))
         }
@@ -334,14 +338,14 @@ fn run(arguments: Arguments) -> Result<()> {
             verb(start_logging("warn"), verbs::cluster::policy::run(policy))
         }
         Verb::Ha { verb: ha } => verb(start_logging("warn"), verbs::cluster::ha::run(ha)),
-        Verb::Incident { verb: asked } => {
-            verb(start_logging("warn"), verbs::cluster::incident::run(asked))
+        Verb::Incident { verb: subcommand } => {
+            verb(start_logging("warn"), verbs::cluster::incident::run(subcommand))
         }
         Verb::Capacity(arguments) => {
-            verb(start_logging("warn"), verbs::placement::ask::capacity(*arguments))
+            verb(start_logging("warn"), verbs::placement::capacity::capacity(*arguments))
         }
         Verb::WhatIf { question } => {
-            verb(start_logging("warn"), verbs::placement::ask::what_if(question))
+            verb(start_logging("warn"), verbs::placement::capacity::what_if(question))
         }
         Verb::Events(arguments) => verb(start_logging("warn"), verbs::events::run(arguments)),
         Verb::Backup(arguments) => {
@@ -386,7 +390,9 @@ fn run(arguments: Arguments) -> Result<()> {
             verbs::output::line(&format!("{} is a valid {role} configuration", file.display()))
         }
         Verb::Config { verb: ConfigVerb::Example { role } } => verbs::output::text(role.example()),
-        Verb::Ca { verb: asked } => verb(start_logging("warn"), verbs::auth::ca::run(asked)),
+        Verb::Ca { verb: subcommand } => {
+            verb(start_logging("warn"), verbs::auth::ca::run(subcommand))
+        }
         Verb::Token { verb: token } => verb(start_logging("warn"), verbs::auth::token::run(token)),
         Verb::Init(arguments) => verb(start_logging("warn"), setup::init::run(*arguments)),
         Verb::Join(arguments) => verb(start_logging("warn"), setup::join::run(*arguments)),

@@ -17,12 +17,12 @@ Every subcommand of `berth`. The sections after the table explain the syntax tha
 
 /// A shared flag must not have the same name as a subcommand's own flag.
 #[test]
-fn the_command_line_is_consistent() {
+fn clap_command_definitions_are_consistent() {
     Arguments::command().debug_assert();
 }
 
 #[test]
-fn the_cli_reference_is_current() {
+fn cli_reference_is_current() {
     let mut root = Arguments::command().disable_help_subcommand(true);
     root.build();
     let mut page = format!("{INTRODUCTION}\n| Task | Commands |\n|---|---|\n");
@@ -48,7 +48,7 @@ fn the_cli_reference_is_current() {
 }
 
 #[test]
-fn the_examples_in_the_help_parse() {
+fn example_commands_in_help_parse() {
     let root = Arguments::command();
     let examples: Vec<_> = with_descendants(&root).into_iter().flat_map(examples).collect();
     assert!(examples.len() > 50, "{} examples", examples.len());
@@ -56,7 +56,7 @@ fn the_examples_in_the_help_parse() {
 }
 
 #[test]
-fn the_commands_in_the_manual_parse() {
+fn example_commands_in_manual_parse() {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     let mut found = Vec::new();
     for folder in [".", "docs", "docs/decisions"] {

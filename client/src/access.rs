@@ -26,7 +26,7 @@ impl Security<'_> {
 
     pub(crate) fn config(self) -> Result<rustls::ClientConfig, rustls::Error> {
         match self {
-            Security::Plain => trusting_nobody(),
+            Security::Plain => config_without_roots(),
             Security::Authority(trust) => Ok((*trust.client_config()).clone()),
             Security::Certificate(tls) => Ok((*tls.client_config_for(Role::Scheduler)).clone()),
         }
@@ -35,7 +35,7 @@ impl Security<'_> {
 
 /// Returns a TLS configuration with no trusted roots. `reqwest` needs a configuration even for
 /// plain HTTP.
-fn trusting_nobody() -> Result<rustls::ClientConfig, rustls::Error> {
+fn config_without_roots() -> Result<rustls::ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     Ok(rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -46,8 +46,8 @@ fn trusting_nobody() -> Result<rustls::ClientConfig, rustls::Error> {
 impl Client {
     /// Sends `token` with every request. Fails if any scheduler URL would expose the token over
     /// plain HTTP to another machine.
-    pub fn showing(mut self, token: &Credential) -> Result<Self, ClientError> {
-        if let Some(server) = self.servers.iter().find(|server| is_in_the_clear(server)) {
+    pub fn with_token(mut self, token: &Credential) -> Result<Self, ClientError> {
+        if let Some(server) = self.servers.iter().find(|server| is_remote_plaintext(server)) {
             return Err(ClientError::TokenInTheClear(server.clone()));
         }
         let text = format!("Bearer {}", token.reveal());
@@ -60,7 +60,7 @@ impl Client {
 
 /// Returns whether `server` is a plain HTTP URL of another machine. Every host name except
 /// `localhost` counts as remote.
-fn is_in_the_clear(server: &str) -> bool {
+fn is_remote_plaintext(server: &str) -> bool {
     let Some(rest) = server.strip_prefix("http://") else { return false };
     let authority = rest.split('/').next().unwrap_or_default();
     let host = match authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -68,6 +68,14 @@ fn is_in_the_clear(server: &str) -> bool {
         None => authority.split(':').next().unwrap_or_default(),
     };
     !(host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()))
+}
+
+// Released names.
+#[doc(hidden)]
+impl Client {
+    pub fn showing(self, token: &Credential) -> Result<Self, ClientError> {
+        self.with_token(token)
+    }
 }
 
 #[cfg(test)]
@@ -79,21 +87,21 @@ mod tests {
     }
 
     #[test]
-    fn a_token_does_not_travel_in_the_clear() {
+    fn token_over_plain_http_is_allowed_only_on_loopback() {
         let token = Credential::random(&mut rand::rng());
-        for here in ["http://127.0.0.1:7101", "http://localhost", "http://[::1]:7101/"] {
-            assert!(client(here).showing(&token).is_ok(), "{here}");
+        for loopback in ["http://127.0.0.1:7101", "http://localhost", "http://[::1]:7101/"] {
+            assert!(client(loopback).with_token(&token).is_ok(), "{loopback}");
         }
-        for beyond in ["http://192.0.2.1:7101", "http://api.example", "http://127.0.0.1.example"] {
-            let refused = client(beyond).showing(&token);
-            assert!(matches!(refused, Err(ClientError::TokenInTheClear(_))), "{beyond}");
+        for remote in ["http://192.0.2.1:7101", "http://api.example", "http://127.0.0.1.example"] {
+            let refused = client(remote).with_token(&token);
+            assert!(matches!(refused, Err(ClientError::TokenInTheClear(_))), "{remote}");
         }
     }
 
     #[test]
-    fn a_client_does_not_show_its_token_in_debug_output() {
+    fn debug_output_omits_token() {
         let token = Credential::random(&mut rand::rng());
-        let client = client("http://127.0.0.1:1").showing(&token).unwrap();
+        let client = client("http://127.0.0.1:1").with_token(&token).unwrap();
         let text = token.reveal();
         let secret = text.rsplit('-').next().unwrap();
         assert!(!format!("{client:?} {token:?}").contains(secret));

@@ -1,12 +1,12 @@
 //! Downloads a backup of the cell as a byte stream.
 
-use crate::{Asked, Client, ClientError};
+use crate::{Client, ClientError, RequestKind};
 use futures_util::stream::{self, Stream};
 use std::time::Duration;
 
 /// Timeout for a whole download, longer than any backup takes. The scheduler closes a stalled
 /// stream earlier.
-const LIFE: Duration = Duration::from_secs(6 * 3600);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 impl Client {
     /// Streams a backup of the cell in chunks. An error ends the stream. With `stale`, accepts the
@@ -17,8 +17,10 @@ impl Client {
     ) -> Result<impl Stream<Item = Result<Vec<u8>, ClientError>> + Send + use<>, ClientError> {
         let consistency = stale.then_some(("consistency", "stale"));
         let response = self
-            .send(Asked::Read, "/v1/backup", |request| {
-                request.query(&consistency.into_iter().collect::<Vec<_>>()).timeout(LIFE)
+            .send(RequestKind::Read, "/v1/backup", |request| {
+                request
+                    .query(&consistency.into_iter().collect::<Vec<_>>())
+                    .timeout(DOWNLOAD_TIMEOUT)
             })
             .await?;
         Ok(stream::unfold(Some(response), |response| async move {

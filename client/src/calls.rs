@@ -9,7 +9,7 @@ use crate::view::{
     ListView, NetworkView, NewTokenView, PolicyRequest, RevocationRequest, RevocationView,
     RevocationsView, StopRequest, TokenRequest, TokenView, TrialView, WhatIfRequest, WhatIfView,
 };
-use crate::{Asked, Client, ClientError};
+use crate::{Client, ClientError, RequestKind};
 use reqwest::Method;
 
 impl Client {
@@ -285,13 +285,13 @@ impl Client {
     /// Counts how many more container VMs of a given size fit, currently and after the worst single
     /// host failure.
     pub async fn capacity(&self, request: &CapacityRequest) -> Result<CapacityView, ClientError> {
-        self.ask("/v1/capacity", request).await
+        self.post_idempotent("/v1/capacity", request).await
     }
 
     /// Simulates the loss of hosts or the drain of a host, and returns where their workloads would
     /// be placed.
     pub async fn what_if(&self, request: &WhatIfRequest) -> Result<WhatIfView, ClientError> {
-        self.ask("/v1/what-if", request).await
+        self.post_idempotent("/v1/what-if", request).await
     }
 
     pub async fn tokens(&self, query: &ListQuery) -> Result<ListView<TokenView>, ClientError> {
@@ -300,7 +300,7 @@ impl Client {
 
     /// Creates a token. Only this response contains the secret.
     pub async fn create_token(&self, request: &TokenRequest) -> Result<NewTokenView, ClientError> {
-        self.ask_once("/v1/tokens", request).await
+        self.post_once("/v1/tokens", request).await
     }
 
     /// Revokes a token on all schedulers.
@@ -323,13 +323,13 @@ impl Client {
 
     /// Fetches the cell's CA certificates, in PEM format.
     pub async fn authority(&self) -> Result<String, ClientError> {
-        let answer = self.send(Asked::Read, "/v1/authority", |request| request).await?;
-        crate::answer::text(answer).await
+        let response = self.send(RequestKind::Read, "/v1/authority", |request| request).await?;
+        crate::response::text(response).await
     }
 
     /// Exchanges a join token and a signing request for a new machine's certificate.
     pub async fn join(&self, request: &JoinRequest) -> Result<JoinedView, ClientError> {
-        self.ask_once("/v1/join", request).await
+        self.post_once("/v1/join", request).await
     }
 
     /// Requests a certificate for a key, or renews the certificate that this client presents.
@@ -337,7 +337,7 @@ impl Client {
         &self,
         request: &CertificateRequest,
     ) -> Result<CertificateView, ClientError> {
-        self.ask("/v1/certificates", request).await
+        self.post_idempotent("/v1/certificates", request).await
     }
 
     /// Fetches the OpenAPI document of the API.

@@ -22,7 +22,7 @@ impl Client {
 
     /// Like [`Client::what_if`], but can also simulate the loss of a cluster.
     pub async fn what_if_with(&self, request: &WhatIfOptions) -> Result<WhatIfView, ClientError> {
-        self.ask("/v1/what-if", request).await
+        self.post_idempotent("/v1/what-if", request).await
     }
 
     pub async fn explain_cluster(&self, container: &str) -> Result<ClusterChoiceView, ClientError> {

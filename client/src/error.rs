@@ -1,6 +1,6 @@
 //! Errors of the `/v1` client.
 
-use crate::answer::MAX_LENGTH;
+use crate::response::MAX_LENGTH;
 use berth_model::view::ProblemView;
 use rustls::AlertDescription;
 use std::error::Error as _;
@@ -53,7 +53,7 @@ pub enum ClientError {
 
 impl ClientError {
     /// Converts the error of a request that received no response.
-    pub(crate) fn of_request(server: &str, source: reqwest::Error) -> Self {
+    pub(crate) fn from_request_error(server: &str, source: reqwest::Error) -> Self {
         let server = server.to_owned();
         match refusal(&source) {
             Some(source) => ClientError::CertificateRefused { server, source },
@@ -92,33 +92,33 @@ impl ClientError {
 
     /// Returns whether the error is specific to this scheduler, so that another scheduler may
     /// succeed.
-    pub fn is_of_the_server(&self) -> bool {
-        let is_unheard = matches!(
+    pub fn is_server_unavailable(&self) -> bool {
+        let is_transport_error = matches!(
             self,
             ClientError::Unreachable { .. }
                 | ClientError::Silent(_)
                 | ClientError::CertificateRefused { .. }
                 | ClientError::Answer(_)
         );
-        is_unheard || matches!(self.status(), Some(429 | 503 | 504))
+        is_transport_error || matches!(self.status(), Some(429 | 503 | 504))
     }
 
     /// Returns whether the request may have taken effect despite the error.
-    pub(crate) fn may_be_done(&self) -> bool {
+    pub(crate) fn may_have_taken_effect(&self) -> bool {
         if let ClientError::Unreachable { source, .. } = self {
             return !source.is_connect();
         }
-        let is_lost = matches!(
+        let is_outcome_unknown = matches!(
             self,
             ClientError::Silent(_) | ClientError::Answer(_) | ClientError::Status { .. }
         );
-        is_lost || self.problem().is_some_and(|problem| problem.code == "unconfirmed")
+        is_outcome_unknown || self.problem().is_some_and(|problem| problem.code == "unconfirmed")
     }
 
     /// Ranks the errors from several schedulers; the highest is reported. An error with an unknown
     /// outcome ranks first, then a problem document, then all other errors.
-    pub(crate) fn weight(&self) -> u8 {
-        if self.may_be_done() { 2 } else { u8::from(self.problem().is_some()) }
+    pub(crate) fn report_priority(&self) -> u8 {
+        if self.may_have_taken_effect() { 2 } else { u8::from(self.problem().is_some()) }
     }
 }
 
@@ -127,17 +127,17 @@ fn refusal(error: &reqwest::Error) -> Option<rustls::Error> {
     let mut cause = error.source();
     while let Some(error) = cause {
         // `io::Error::source` skips the wrapped error, so use `get_ref`.
-        let within = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-        let alert = within.and_then(|within| within.downcast_ref::<rustls::Error>());
+        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+        let alert = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>());
         if let Some(refusal @ rustls::Error::AlertReceived(alert)) = alert {
-            return REFUSALS.contains(alert).then(|| refusal.clone());
+            return CERTIFICATE_ALERTS.contains(alert).then(|| refusal.clone());
         }
         cause = error.source();
     }
     None
 }
 
-const REFUSALS: [AlertDescription; 6] = [
+const CERTIFICATE_ALERTS: [AlertDescription; 6] = [
     AlertDescription::BadCertificate,
     AlertDescription::CertificateExpired,
     AlertDescription::CertificateRevoked,
@@ -145,3 +145,11 @@ const REFUSALS: [AlertDescription; 6] = [
     AlertDescription::UnknownCA,
     AlertDescription::AccessDenied,
 ];
+
+// Released names.
+#[doc(hidden)]
+impl ClientError {
+    pub fn is_of_the_server(&self) -> bool {
+        self.is_server_unavailable()
+    }
+}

@@ -4,9 +4,9 @@
 //! interruptions and schedulers. An expired revision ends the stream with the API's problem
 //! document. The API does the filtering.
 
-use crate::answer::EventMeter;
+use crate::response::EventMeter;
 use crate::view::{EventPageView, ProblemView, RevisionView};
-use crate::{Asked, Client, ClientError};
+use crate::{Client, ClientError, RequestKind};
 use berth_model::revision::OpaqueRevision;
 use eventsource_stream::{Event, EventStreamError, Eventsource as _};
 use futures_util::StreamExt as _;
@@ -40,12 +40,12 @@ impl EventsQuery {
 }
 
 /// Idle timeout of an event stream. The API sends a heartbeat every 10 s.
-const SILENCE: Duration = Duration::from_secs(40);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Overall timeout of one stream connection. Very long, because the idle timeout detects dead
 /// connections.
-const LIFE: Duration = Duration::from_secs(86_400);
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(86_400);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 impl Client {
     /// Returns the newest revision, the starting point for a stream of future events.
@@ -87,7 +87,7 @@ impl Client {
         &self,
         query: EventsQuery,
     ) -> impl Stream<Item = Result<RevisionView, ClientError>> + Send + use<> {
-        let reader = Reader { client: self.clone(), query, messages: None, failed: 0 };
+        let reader = Reader { client: self.clone(), query, messages: None, failed_attempts: 0 };
         stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
             match reader.next().await {
@@ -105,7 +105,7 @@ struct Reader {
     query: EventsQuery,
     messages: Option<Messages>,
     /// Number of consecutive failed attempts, which sets the backoff.
-    failed: u32,
+    failed_attempts: u32,
 }
 
 impl Reader {
@@ -113,7 +113,7 @@ impl Reader {
         loop {
             match self.step().await {
                 Ok(revision) => {
-                    self.failed = 0;
+                    self.failed_attempts = 0;
                     self.query.after = Some(revision.revision.clone());
                     return Ok(revision);
                 }
@@ -123,8 +123,10 @@ impl Reader {
                     // Try another scheduler first, because the scheduler that accepted the request
                     // may be faulty.
                     self.client.servers.rotate_left(1);
-                    let pause = PAUSE_MIN.saturating_mul(1 << self.failed.min(6)).min(PAUSE_MAX);
-                    self.failed += 1;
+                    let pause = BACKOFF_MIN
+                        .saturating_mul(1 << self.failed_attempts.min(6))
+                        .min(BACKOFF_MAX);
+                    self.failed_attempts += 1;
                     tokio::time::sleep(pause).await;
                 }
             }
@@ -153,7 +155,7 @@ impl Reader {
                     return Err(ClientError::StreamEnded);
                 }
             };
-            if let Some(revision) = understood(&event)? {
+            if let Some(revision) = parse_event(&event)? {
                 return Ok(revision);
             }
             // A heartbeat advances the resume position past revisions that had no matching events.
@@ -166,7 +168,7 @@ impl Reader {
 
 /// Parses a server-sent event. Returns `None` for other event types, such as heartbeats or types
 /// added by a later version.
-fn understood(event: &Event) -> Result<Option<RevisionView>, ClientError> {
+fn parse_event(event: &Event) -> Result<Option<RevisionView>, ClientError> {
     match event.event.as_str() {
         "revision" => serde_json::from_str(&event.data).map(Some).map_err(ClientError::Content),
         "gone" => {
@@ -182,41 +184,41 @@ impl Client {
     async fn stream(&self, query: &EventsQuery) -> Result<Messages, ClientError> {
         let query = query.query();
         let response = self
-            .send(Asked::Read, "/v1/events", |request| {
-                request.query(&query).header("accept", "text/event-stream").timeout(LIFE)
+            .send(RequestKind::Read, "/v1/events", |request| {
+                request.query(&query).header("accept", "text/event-stream").timeout(STREAM_TIMEOUT)
             })
             .await?;
         // Any received bytes reset the idle timeout, whatever their content.
-        let begun = (response, EventMeter::default());
-        let bytes = stream::unfold(begun, |(mut response, mut meter)| async move {
-            let piece = match tokio::time::timeout(SILENCE, response.chunk()).await {
+        let initial_state = (response, EventMeter::default());
+        let bytes = stream::unfold(initial_state, |(mut response, mut meter)| async move {
+            let piece = match tokio::time::timeout(STREAM_IDLE_TIMEOUT, response.chunk()).await {
                 Ok(Ok(Some(chunk))) => meter.count(&chunk).map(|()| chunk),
                 Ok(Err(source)) => Err(ClientError::Answer(source)),
                 Ok(Ok(None)) | Err(_) => return None,
             };
             Some((piece, (response, meter)))
         });
-        Ok(events_in(bytes.boxed()).boxed())
+        Ok(parse_events(bytes.boxed()).boxed())
     }
 }
 
 /// The UTF-8 byte order mark (BOM). `eventsource-stream` panics if a stream begins with it.
-const MARK: &[u8] = "\u{feff}".as_bytes();
+const BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// Parses a stream of byte chunks into server-sent events, skipping a leading BOM.
-fn events_in<B: AsRef<[u8]>, E>(
-    pieces: impl Stream<Item = Result<B, E>>,
+fn parse_events<B: AsRef<[u8]>, E>(
+    chunks: impl Stream<Item = Result<B, E>>,
 ) -> impl Stream<Item = Result<Event, EventStreamError<E>>> {
-    let mut begun = false;
-    let mut unmarked = move |piece: B| {
-        let piece = piece.as_ref();
+    let mut is_past_bom = false;
+    let mut strip_bom = move |chunk: B| {
+        let chunk = chunk.as_ref();
         // Strip bytewise, since the BOM may span chunks. No meaningful line starts with a BOM byte.
-        let is_mark = |byte: &&u8| !begun && MARK.contains(byte);
-        let mark = piece.iter().take_while(is_mark).count();
-        begun |= mark < piece.len();
-        piece[mark..].to_vec()
+        let is_bom_byte = |byte: &&u8| !is_past_bom && BOM.contains(byte);
+        let bom_length = chunk.iter().take_while(is_bom_byte).count();
+        is_past_bom |= bom_length < chunk.len();
+        chunk[bom_length..].to_vec()
     };
-    pieces.map(move |piece| piece.map(&mut unmarked)).eventsource()
+    chunks.map(move |chunk| chunk.map(&mut strip_bom)).eventsource()
 }
 
 /// Returns whether `error` is permanent, so that reconnecting would not help.
@@ -267,15 +269,17 @@ data: "code": "gone", "request_id": "1"}
 "#;
 
     #[test]
-    fn streams_of_events() {
+    fn server_sent_event_streams() {
         let seeds = [STREAM.to_owned(), format!("{STREAM}{GONE}")].map(String::into_bytes);
         let words =
             ["\n\n", "\r", "data:", "event: gone\n", "event: revision\n", "\u{feff}", "null"];
         Fuzz::new(seeds).with_words(&words).run(|input| -> Result<(), String> {
-            let pieces = stream::iter(input.chunks(500).map(Ok::<_, Infallible>));
-            let mut messages = std::pin::pin!(events_in(pieces));
-            while let Some(event) = messages.next().now_or_never().expect("all of it is there") {
-                match understood(&event.map_err(|error| error.to_string())?) {
+            let chunks = stream::iter(input.chunks(500).map(Ok::<_, Infallible>));
+            let mut messages = std::pin::pin!(parse_events(chunks));
+            while let Some(event) =
+                messages.next().now_or_never().expect("the whole input is available")
+            {
+                match parse_event(&event.map_err(|error| error.to_string())?) {
                     // A problem document is a valid end of a stream.
                     Ok(_) | Err(ClientError::Problem(_)) => {}
                     Err(error) => {

@@ -14,7 +14,6 @@
 //! The client does not retry on the same scheduler and does not cache responses.
 
 mod access;
-mod answer;
 mod availability;
 mod backup;
 mod calls;
@@ -27,6 +26,7 @@ mod networks;
 mod options;
 mod placing;
 mod replicas;
+mod response;
 mod tenants;
 #[cfg(test)]
 mod tests;
@@ -39,11 +39,11 @@ pub use events::EventsQuery;
 pub use options::{ListQuery, WriteOptions};
 pub use tenants::AuditQuery;
 
-use answer::{read, refuse_problems};
 use berth_model::IdempotencyKey;
 use berth_wire::tls::Tls;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use reqwest::{Method, RequestBuilder, Response};
+use response::{error_for_status, read};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
@@ -54,7 +54,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// request that races with the close is lost.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a whole request. Allows for writes with `wait`, which take as long as a VM start.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(330);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(330);
 /// Timeout for the response headers of a read. Allows for a backup request, which first queues and
 /// waits for a leader.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,18 +70,18 @@ pub struct Client {
     /// Whether reads accept possibly stale state from the queried scheduler.
     stale: bool,
     /// Timeout for a scheduler to start responding to a read.
-    patience: Duration,
+    read_timeout: Duration,
 }
 
 /// The kind of a request, which determines when it may be retried on another scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Asked {
+enum RequestKind {
     /// A `GET`. Also retried on the next scheduler if the response times out.
     Read,
     /// Safe to repeat, because the request carries an idempotency key or changes nothing.
-    Again(Method),
+    Idempotent(Method),
     /// A `POST` that takes effect each time. Retried only if it certainly had no effect.
-    Once,
+    NonIdempotent,
 }
 
 impl Client {
@@ -109,13 +109,13 @@ impl Client {
         }
         let mut builder = reqwest::Client::builder()
             .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(ANSWER_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT)
             .pool_idle_timeout(IDLE_TIMEOUT)
             .no_proxy()
             .user_agent(concat!("berth-client/", env!("CARGO_PKG_VERSION")));
         builder = builder.use_preconfigured_tls(security.config().map_err(ClientError::Tls)?);
         let http = builder.build().map_err(ClientError::Setup)?;
-        Ok(Self { http, servers, authorization: None, stale: false, patience: READ_TIMEOUT })
+        Ok(Self { http, servers, authorization: None, stale: false, read_timeout: READ_TIMEOUT })
     }
 
     /// Makes reads of the cell and of single objects accept the queried scheduler's possibly stale
@@ -127,41 +127,41 @@ impl Client {
     /// Sends the request to each scheduler in turn until a scheduler can serve it.
     async fn send(
         &self,
-        asked: Asked,
+        kind: RequestKind,
         path: &str,
-        finish: impl Fn(RequestBuilder) -> RequestBuilder,
+        customize: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, ClientError> {
-        let mut failed = ClientError::NoServer;
+        let mut best_error = ClientError::NoServer;
         for server in &self.servers {
-            let method = match &asked {
-                Asked::Read => Method::GET,
-                Asked::Again(method) => method.clone(),
-                Asked::Once => Method::POST,
+            let method = match &kind {
+                RequestKind::Read => Method::GET,
+                RequestKind::Idempotent(method) => method.clone(),
+                RequestKind::NonIdempotent => Method::POST,
             };
             let mut request = self.http.request(method, format!("{server}{path}"));
             if let Some(authorization) = &self.authorization {
                 request = request.header(AUTHORIZATION, authorization.clone());
             }
-            let answer = answer_of(server, finish(request));
-            let answer = match asked {
-                Asked::Read => tokio::time::timeout(self.patience, answer)
+            let result = send_request(server, customize(request));
+            let result = match kind {
+                RequestKind::Read => tokio::time::timeout(self.read_timeout, result)
                     .await
                     .unwrap_or_else(|_| Err(ClientError::Silent(server.clone()))),
-                Asked::Again(_) | Asked::Once => answer.await,
+                RequestKind::Idempotent(_) | RequestKind::NonIdempotent => result.await,
             };
-            match answer {
-                Err(error) if error.is_of_the_server() => {
-                    if asked == Asked::Once && error.may_be_done() {
+            match result {
+                Err(error) if error.is_server_unavailable() => {
+                    if kind == RequestKind::NonIdempotent && error.may_have_taken_effect() {
                         return Err(error);
                     }
-                    if error.weight() >= failed.weight() {
-                        failed = error;
+                    if error.report_priority() >= best_error.report_priority() {
+                        best_error = error;
                     }
                 }
-                answer => return answer,
+                result => return result,
             }
         }
-        Err(failed)
+        Err(best_error)
     }
 
     async fn get<T: DeserializeOwned>(
@@ -169,7 +169,7 @@ impl Client {
         path: &str,
         query: &[(&str, String)],
     ) -> Result<T, ClientError> {
-        read(self.send(Asked::Read, path, |request| request.query(query)).await?).await
+        read(self.send(RequestKind::Read, path, |request| request.query(query)).await?).await
     }
 
     /// Fetches the cell or a single object, honouring [`Client::reading_stale`].
@@ -187,12 +187,12 @@ impl Client {
     ) -> Result<T, ClientError> {
         let fresh = || IdempotencyKey::random(&mut rand::rng());
         let key = options.key.unwrap_or_else(fresh).to_string();
-        let if_match = options.if_match.as_ref().map(|held| format!("\"{}\"", held.0));
+        let if_match = options.if_match.as_ref().map(|revision| format!("\"{}\"", revision.0));
         let response = self
-            .send(Asked::Again(method), path, |request| {
+            .send(RequestKind::Idempotent(method), path, |request| {
                 let request = request.query(&options.query()).header("idempotency-key", &key);
                 let request = match &if_match {
-                    Some(held) => request.header("if-match", held),
+                    Some(revision) => request.header("if-match", revision),
                     None => request,
                 };
                 match body {
@@ -207,23 +207,23 @@ impl Client {
 
 impl Client {
     /// Sends a `POST` that changes no state and is therefore safe to retry.
-    async fn ask<B: Serialize + ?Sized, T: DeserializeOwned>(
+    async fn post_idempotent<B: Serialize + ?Sized, T: DeserializeOwned>(
         &self,
         path: &str,
         body: &B,
     ) -> Result<T, ClientError> {
-        let asked = Asked::Again(Method::POST);
-        read(self.send(asked, path, |request| request.json(body)).await?).await
+        let kind = RequestKind::Idempotent(Method::POST);
+        read(self.send(kind, path, |request| request.json(body)).await?).await
     }
 
     /// Sends a `POST` whose response cannot be replayed, such as a new secret. It is retried only
     /// if it certainly had no effect.
-    async fn ask_once<B: Serialize + ?Sized, T: DeserializeOwned>(
+    async fn post_once<B: Serialize + ?Sized, T: DeserializeOwned>(
         &self,
         path: &str,
         body: &B,
     ) -> Result<T, ClientError> {
-        read(self.send(Asked::Once, path, |request| request.json(body)).await?).await
+        read(self.send(RequestKind::NonIdempotent, path, |request| request.json(body)).await?).await
     }
 
     async fn delete(&self, path: &str, options: &WriteOptions) -> Result<(), ClientError> {
@@ -231,9 +231,9 @@ impl Client {
     }
 }
 
-async fn answer_of(server: &str, request: RequestBuilder) -> Result<Response, ClientError> {
+async fn send_request(server: &str, request: RequestBuilder) -> Result<Response, ClientError> {
     match request.send().await {
-        Ok(response) => refuse_problems(response).await,
-        Err(source) => Err(ClientError::of_request(server, source)),
+        Ok(response) => error_for_status(response).await,
+        Err(source) => Err(ClientError::from_request_error(server, source)),
     }
 }

@@ -1,7 +1,7 @@
 //! API calls for cell summaries, container VM logs and usage, and Prometheus.
 
 use crate::options::segment;
-use crate::{Asked, Client, ClientError, WriteOptions};
+use crate::{Client, ClientError, RequestKind, WriteOptions};
 use berth_model::view::{
     CallerView, CertificateView, EventPageView, LogsView, MonitorCertificateRequest,
     MonitorRevocationRequest, MonitorRevocationView, OverviewView, PlacementReasonsView,
@@ -50,7 +50,8 @@ impl Client {
 
     /// Returns the metrics of the first scheduler that responds, in Prometheus format.
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        crate::answer::text(self.send(Asked::Read, "/metrics", |request| request).await?).await
+        crate::response::text(self.send(RequestKind::Read, "/metrics", |request| request).await?)
+            .await
     }
 
     pub async fn prometheus_targets(&self) -> Result<Vec<TargetGroupView>, ClientError> {
@@ -61,7 +62,7 @@ impl Client {
         &self,
         request: &MonitorCertificateRequest,
     ) -> Result<CertificateView, ClientError> {
-        self.ask("/v1/monitors/certificates", request).await
+        self.post_idempotent("/v1/monitors/certificates", request).await
     }
 
     pub async fn revoke_monitor_certificates(

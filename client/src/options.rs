@@ -126,13 +126,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_one_segment_of_a_path() {
+    fn segment_percent_encodes_reserved_characters() {
         assert_eq!(segment("a/b c"), "a%2Fb%20c");
         assert_eq!(segment("web-1_x.y"), "web-1_x.y");
     }
 
     #[test]
-    fn a_query_says_only_what_was_asked() {
+    fn query_contains_only_options_that_are_set() {
         assert!(ListQuery::default().query().is_empty());
         let query = ListQuery { labels: vec!["a=b".into()], stale: true, ..ListQuery::default() };
         let want = [("label", "a=b".to_owned()), ("consistency", "stale".to_owned())];

@@ -12,17 +12,17 @@ use tokio::net::{TcpListener, TcpSocket};
 /// A mock scheduler that sends a fixed response and records every request.
 struct Server {
     url: String,
-    heard: Arc<Mutex<Vec<String>>>,
+    received_requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Server {
     async fn start(status: u16, content: &'static str, body: String) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let heard = Arc::new(Mutex::new(Vec::new()));
-        let requests = heard.clone();
+        let received_requests = Arc::new(Mutex::new(Vec::new()));
+        let requests = received_requests.clone();
         let length = body.len();
-        let answer = format!(
+        let response = format!(
             "HTTP/1.1 {status} so\r\ncontent-type: {content}\r\ncontent-length: {length}\r\n\
              connection: close\r\n\r\n{body}"
         );
@@ -30,17 +30,17 @@ impl Server {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = Vec::new();
-                while !is_whole(&request) {
+                while !is_complete(&request) {
                     if stream.read_buf(&mut request).await.unwrap_or(0) == 0 {
                         break;
                     }
                 }
                 requests.lock().unwrap().push(String::from_utf8(request).unwrap());
                 // The client may have disconnected, which does not matter here.
-                let _ = stream.write_all(answer.as_bytes()).await;
+                let _ = stream.write_all(response.as_bytes()).await;
             }
         });
-        Server { url, heard }
+        Server { url, received_requests }
     }
 
     /// Starts a server that responds to every request with this problem document.
@@ -56,12 +56,12 @@ impl Server {
         Self::start(200, "text/event-stream", events.to_owned()).await
     }
 
-    fn heard(&self) -> Vec<String> {
-        self.heard.lock().unwrap().clone()
+    fn received_requests(&self) -> Vec<String> {
+        self.received_requests.lock().unwrap().clone()
     }
 }
 
-fn is_whole(request: &[u8]) -> bool {
+fn is_complete(request: &[u8]) -> bool {
     let text = String::from_utf8_lossy(request);
     let Some((head, body)) = text.split_once("\r\n\r\n") else { return false };
     let length = header(head, "content-length").map_or(0_usize, |length| length.parse().unwrap());
@@ -77,69 +77,70 @@ fn client(servers: &[&str]) -> Client {
     Client::new(&servers.iter().map(ToString::to_string).collect::<Vec<_>>(), None).unwrap()
 }
 
-fn code<T: std::fmt::Debug>(answer: Result<T, ClientError>) -> String {
-    answer.unwrap_err().problem().unwrap().code.clone()
+fn code<T: std::fmt::Debug>(response: Result<T, ClientError>) -> String {
+    response.unwrap_err().problem().unwrap().code.clone()
 }
 
 #[tokio::test]
-async fn a_write_goes_on_under_its_key_to_a_scheduler_that_can_serve() {
+async fn write_fails_over_to_next_scheduler_with_same_idempotency_key() {
     for (status, code) in [(503, "no-leader"), (504, "timed-out"), (429, "too-many")] {
-        let cut_off = Server::with_problem(status, code).await;
-        let well = Server::start(204, "text/plain", String::new()).await;
-        let client = client(&[&cut_off.url, &well.url]);
+        let unavailable = Server::with_problem(status, code).await;
+        let healthy = Server::start(204, "text/plain", String::new()).await;
+        let client = client(&[&unavailable.url, &healthy.url]);
         client.delete_cluster("edge", &WriteOptions::NONE).await.unwrap();
-        let (first, second) = (cut_off.heard(), well.heard());
+        let (first, second) = (unavailable.received_requests(), healthy.received_requests());
         let key = |requests: &[String]| header(&requests[0], "idempotency-key").map(str::to_owned);
         assert!(key(&first).is_some() && key(&first) == key(&second), "{first:?} {second:?}");
     }
 }
 
 #[tokio::test]
-async fn of_several_failures_the_one_that_says_most_is_told() {
+async fn most_informative_scheduler_error_is_reported() {
     // Bind the port without listening, so that connections are refused.
     let port = TcpSocket::new_v4().unwrap();
     port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let dead = format!("http://{}", port.local_addr().unwrap());
-    let unsure = Server::with_problem(503, "unconfirmed").await;
-    let cut_off = Server::with_problem(503, "no-leader").await;
+    let unconfirmed = Server::with_problem(503, "unconfirmed").await;
+    let unavailable = Server::with_problem(503, "no-leader").await;
     let delete = async |servers: &[&str]| {
         code(client(servers).delete_cluster("edge", &WriteOptions::NONE).await)
     };
-    assert_eq!(delete(&[&cut_off.url, &dead]).await, "no-leader");
-    assert_eq!(delete(&[&unsure.url, &cut_off.url, &dead]).await, "unconfirmed");
+    assert_eq!(delete(&[&unavailable.url, &dead]).await, "no-leader");
+    assert_eq!(delete(&[&unconfirmed.url, &unavailable.url, &dead]).await, "unconfirmed");
 }
 
 #[tokio::test]
-async fn a_secret_is_not_asked_for_twice_where_it_may_have_been_made() {
+async fn token_creation_is_not_retried_after_unknown_outcome() {
     let request = TokenRequest {
         name: "ci".to_owned(),
         grant: GrantView::Api { role: berth_model::Access::Viewer },
         endpoint: None,
         lifetime_seconds: None,
     };
-    let unsure = Server::with_problem(503, "unconfirmed").await;
-    let cut_off = Server::with_problem(503, "no-leader").await;
+    let unconfirmed = Server::with_problem(503, "unconfirmed").await;
+    let unavailable = Server::with_problem(503, "no-leader").await;
     let last = Server::with_problem(409, "name-taken").await;
     let create =
         async |first: &Server| code(client(&[&first.url, &last.url]).create_token(&request).await);
-    assert_eq!(create(&unsure).await, "unconfirmed");
-    assert!(last.heard().is_empty());
-    assert_eq!(create(&cut_off).await, "name-taken");
+    assert_eq!(create(&unconfirmed).await, "unconfirmed");
+    assert!(last.received_requests().is_empty());
+    assert_eq!(create(&unavailable).await, "name-taken");
 }
 
-const NEWS: &str = "event: revision\nid: r7\ndata: {\"revision\": \"r7\", \"events\": []}\n\n";
+const REVISION_EVENT: &str =
+    "event: revision\nid: r7\ndata: {\"revision\": \"r7\", \"events\": []}\n\n";
 
 #[tokio::test]
-async fn events_are_followed_past_schedulers_that_hang_or_have_none() {
+async fn event_stream_fails_over_from_hung_or_closing_scheduler() {
     // A listener that completes TCP handshakes but never responds.
     let stuck = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stuck = format!("http://{}", stuck.local_addr().unwrap());
     // A stream that ends immediately, as on a replica that is partitioned from its peers.
     let ending = Server::streaming("").await;
-    let well = Server::streaming(NEWS).await;
+    let healthy = Server::streaming(REVISION_EVENT).await;
     for first in [&stuck, &ending.url] {
-        let mut client = client(&[first, &well.url]);
-        client.patience = Duration::from_millis(200);
+        let mut client = client(&[first, &healthy.url]);
+        client.read_timeout = Duration::from_millis(200);
         let mut events = pin!(client.follow(Some(OpaqueRevision("r6".to_owned()))));
         let revision = events.next().await.unwrap().unwrap();
         assert_eq!(revision.revision.0, "r7");
@@ -147,13 +148,13 @@ async fn events_are_followed_past_schedulers_that_hang_or_have_none() {
 }
 
 #[tokio::test]
-async fn an_idle_connection_is_closed_by_the_client() {
+async fn client_closes_idle_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = client(&[&format!("http://{}", listener.local_addr().unwrap())]);
     let serve = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut request = Vec::new();
-        while !is_whole(&request) {
+        while !is_complete(&request) {
             assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
         }
         stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();

@@ -7,9 +7,9 @@
 //! An ordinary build runs a smoke test: it mutates the seeds for `BERTH_FUZZ` seconds (default 2),
 //! keeps inputs that cause a new kind of error as further seeds, and prints a failing input in hex.
 
-mod change;
 #[cfg(fuzzing)]
 mod guided;
+mod mutate;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -22,7 +22,7 @@ const BURST: usize = 64;
 /// Maximum size of the seed corpus. Further inputs with new errors add little.
 const SEEDS_MAX: usize = 4096;
 /// Maximum number of mutations per input.
-const CHANGES_MAX: usize = 6;
+const MUTATIONS_MAX: usize = 6;
 
 /// The configuration of a fuzz run: seeds, dictionary and memory limit.
 #[derive(Clone, Debug)]
@@ -67,24 +67,24 @@ impl Fuzz {
         if guided::run(&self, &mut parse) {
             return;
         }
-        let (began, mut random) = (now(), rand::rng());
-        let (mut tried, mut refusals) = (0_u64, BTreeSet::new());
-        while began.elapsed() < duration() {
+        let (started, mut random) = (now(), rand::rng());
+        let (mut tried, mut error_kinds) = (0_u64, BTreeSet::new());
+        while started.elapsed() < duration() {
             for _ in 0..BURST {
                 let mut input = self.seeds[random.random_range(0..self.seeds.len())].clone();
-                for _ in 0..random.random_range(1..=CHANGES_MAX) {
-                    change::change(&mut input, &self.seeds, &self.words, &mut random);
+                for _ in 0..random.random_range(1..=MUTATIONS_MAX) {
+                    mutate::mutate(&mut input, &self.seeds, &self.words, &mut random);
                 }
-                if let Some(refusal) = self.try_one(&input, &mut parse)
+                if let Some(error_kind) = self.try_one(&input, &mut parse)
                     && self.seeds.len() < SEEDS_MAX
-                    && refusals.insert(refusal)
+                    && error_kinds.insert(error_kind)
                 {
                     self.seeds.push(input);
                 }
                 tried += 1;
             }
         }
-        eprintln!("{tried} inputs, {} kinds of refusals", refusals.len());
+        eprintln!("{tried} inputs, {} kinds of refusals", error_kinds.len());
     }
 
     /// Returns the parser's error, if any.
@@ -94,12 +94,12 @@ impl Fuzz {
         parse: &mut impl FnMut(&[u8]) -> Result<T, E>,
     ) -> Option<E> {
         let mut error = None;
-        let taken = allocation_counter::measure(|| error = parse(input).err());
-        let most = self.memory + self.memory_per_byte * input.len();
+        let allocations = allocation_counter::measure(|| error = parse(input).err());
+        let limit = self.memory + self.memory_per_byte * input.len();
         assert!(
-            taken.bytes_max <= most as u64,
+            allocations.bytes_max <= limit as u64,
             "{} bytes of memory for {} bytes of input",
-            taken.bytes_max,
+            allocations.bytes_max,
             input.len()
         );
         error
@@ -111,23 +111,23 @@ impl Fuzz {
         input: &[u8],
         parse: &mut impl FnMut(&[u8]) -> Result<T, E>,
     ) -> Option<String> {
-        let shown = Shown(input);
-        let refusal = self.parse_within_memory(input, parse);
-        drop(shown);
-        Some(kind(&refusal?.to_string()))
+        let guard = PrintOnPanic(input);
+        let error = self.parse_within_memory(input, parse);
+        drop(guard);
+        Some(kind(&error?.to_string()))
     }
 }
 
 /// Reduces an error message to its kind, by removing input-specific numbers and quoted text.
-fn kind(refusal: &str) -> String {
-    let pieces = refusal.split(['"', '`', '\'']).step_by(2);
+fn kind(error: &str) -> String {
+    let pieces = error.split(['"', '`', '\'']).step_by(2);
     pieces.flat_map(str::chars).filter(|c| c.is_alphabetic()).take(200).collect()
 }
 
 /// A guard that prints the input if it is dropped during a panic.
-struct Shown<'a>(&'a [u8]);
+struct PrintOnPanic<'a>(&'a [u8]);
 
-impl Drop for Shown<'_> {
+impl Drop for PrintOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("the input was, in hex: {}", hex::encode(self.0));
@@ -143,7 +143,7 @@ fn duration() -> Duration {
     Duration::from_secs(seconds)
 }
 
-#[expect(clippy::disallowed_methods, reason = "inputs are made up for so long and no longer")]
+#[expect(clippy::disallowed_methods, reason = "the smoke test runs for a fixed wall-clock time")]
 fn now() -> Instant {
     Instant::now()
 }
@@ -155,7 +155,7 @@ mod tests {
 
     /// Fuzzes a parser of `len u8 | 7 | payload` with the bug `fault` injected. Returns whether the
     /// fuzzer found a failure.
-    fn broken(fault: fn(&[u8])) -> bool {
+    fn finds_fault(fault: fn(&[u8])) -> bool {
         let parse = |input: &[u8]| {
             let [length, 7, rest @ ..] = input else { return Err("no header") };
             fault(input);
@@ -166,25 +166,25 @@ mod tests {
     }
 
     #[test]
-    fn refusals_of_one_kind_are_known_again() {
+    fn errors_differing_only_in_values_have_same_kind() {
         assert_eq!(kind("field `a1` is 7 bytes long"), kind("field `b` is 12 bytes long"));
         assert_ne!(kind("too long"), kind("too short"));
     }
 
     #[test]
-    fn a_sound_parser_passes() {
-        assert!(!broken(|_| ()));
+    fn correct_parser_passes() {
+        assert!(!finds_fault(|_| ()));
     }
 
     #[test]
-    fn a_length_that_is_believed_is_found() {
-        assert!(broken(|input| {
+    fn unchecked_length_field_is_detected() {
+        assert!(finds_fault(|input| {
             let _ = input[2..][usize::from(input[0]) - 1];
         }));
     }
 
     #[test]
-    fn memory_for_a_length_that_lies_is_found() {
-        assert!(broken(|input| drop(vec![0_u8; usize::from(input[0]) << 16])));
+    fn excessive_allocation_from_length_field_is_detected() {
+        assert!(finds_fault(|input| drop(vec![0_u8; usize::from(input[0]) << 16])));
     }
 }

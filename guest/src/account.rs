@@ -20,8 +20,8 @@ pub struct Account {
 
 /// Resolves `user` with the passwd and group files under the current root. A missing file counts as
 /// empty.
-pub fn look_up(user: &str, further_groups: &[String]) -> Result<Account, String> {
-    resolve(user, further_groups, &read(PASSWD)?, &read(GROUP)?)
+pub fn look_up(user: &str, extra_groups: &[String]) -> Result<Account, String> {
+    resolve(user, extra_groups, &read(PASSWD)?, &read(GROUP)?)
 }
 
 fn read(path: &str) -> Result<String, String> {
@@ -32,12 +32,12 @@ fn read(path: &str) -> Result<String, String> {
     let file = match opened {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(String::new()),
-        Err(error) => return Err(format!("open {path}: {}", crate::error::plain(&error))),
+        Err(error) => return Err(format!("open {path}: {}", crate::error::os_error_text(&error))),
     };
     let mut bytes = Vec::new();
     file.take(FILE_MAX)
         .read_to_end(&mut bytes)
-        .map_err(|error| format!("read {path}: {}", crate::error::plain(&error)))?;
+        .map_err(|error| format!("read {path}: {}", crate::error::os_error_text(&error)))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -58,7 +58,7 @@ pub fn names() -> Result<BTreeMap<u32, String>, String> {
 /// Resolves `user`, `user:group` and the numeric forms; empty means root.
 pub fn resolve(
     user: &str,
-    further_groups: &[String],
+    extra_groups: &[String],
     passwd: &str,
     group: &str,
 ) -> Result<Account, String> {
@@ -90,9 +90,9 @@ pub fn resolve(
             format!("unable to find group {group_part}: no matching entries in group file")
         })?;
     }
-    for further in further_groups {
-        let found = named_group(group, further)?
-            .ok_or_else(|| format!("Unable to find group {further}"))?;
+    for extra in extra_groups {
+        let found =
+            named_group(group, extra)?.ok_or_else(|| format!("Unable to find group {extra}"))?;
         groups.push(found);
     }
     let mut unique = vec![gid];
@@ -151,7 +151,7 @@ mod parsers {
 
     /// The image supplies both files, and the caller that starts a process supplies the user name.
     #[test]
-    fn files_of_accounts() {
+    fn passwd_and_group_files() {
         let files = "root:x:0:0:root:/root:/bin/sh\napp:x:1000:1001::/home/app:/bin/sh\n\0\
                      root:x:0:\naudio:x:29:app\n";
         let seeds = ["", "app", "1000:29", "app:audio"].map(|user| format!("{user}\0{files}"));
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_numbers_are_looked_up() {
+    fn users_resolve_by_name_or_uid() {
         check("", Ok(account(0, 0, &[0, 10], "/root")));
         check("root", Ok(account(0, 0, &[0, 10], "/root")));
         check("app", Ok(account(1000, 1001, &[1001, 10, 29], "/home/app")));
@@ -195,34 +195,34 @@ mod tests {
     }
 
     #[test]
-    fn a_given_group_replaces_memberships() {
+    fn explicit_group_replaces_memberships() {
         check("app:www", Ok(account(1000, 33, &[33], "/home/app")));
         check("app:77", Ok(account(1000, 77, &[77], "/home/app")));
         check(":audio", Ok(account(0, 29, &[29], "/root")));
     }
 
     #[test]
-    fn a_number_without_an_entry_will_do() {
+    fn numeric_id_needs_no_passwd_entry() {
         check("4242", Ok(account(4242, 0, &[0], "/")));
         check("4242:4343", Ok(account(4242, 4343, &[4343], "/")));
     }
 
     #[test]
-    fn an_unknown_name_fails_in_dockers_words() {
+    fn unknown_name_fails_with_docker_error_text() {
         check("nope", Err("unable to find user nope: no matching entries in passwd file"));
         check("app:nope", Err("unable to find group nope: no matching entries in group file"));
         check("99999999999", Err("uids and gids must be in range 0-2147483647"));
     }
 
     #[test]
-    fn an_image_without_account_files_has_root() {
+    fn image_without_account_files_resolves_to_root() {
         assert_eq!(resolve("", &[], "", ""), Ok(account(0, 0, &[0], "/")));
     }
 
     #[test]
-    fn further_groups_are_added_once() {
-        let further = ["audio".to_string(), "10".to_string(), "500".to_string()];
-        let found = resolve("app", &further, PASSWD, GROUP);
+    fn extra_groups_are_added_without_duplicates() {
+        let extra = ["audio".to_string(), "10".to_string(), "500".to_string()];
+        let found = resolve("app", &extra, PASSWD, GROUP);
         assert_eq!(found, Ok(account(1000, 1001, &[1001, 10, 29, 500], "/home/app")));
     }
 }

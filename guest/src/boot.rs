@@ -2,7 +2,7 @@
 
 use crate::devices::{Port, Uevents};
 use crate::error::{AgentError, ErrorContext as _};
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::{devices, kernel_limits, modules, network, resolver, syscalls};
 use berth_model::guest::AGENT_PORT;
 use rustix::mount::{MountFlags, mount};
@@ -12,7 +12,7 @@ use std::fs;
 
 /// The agent's open file limit. Each of up to 1,000 execs needs four descriptors, and the kernel's
 /// default for PID 1 is 1,024.
-const DESCRIPTORS: u64 = 16 << 10;
+const OPEN_FILES_MAX: u64 = 16 << 10;
 
 /// The descriptors that boot opens for the agent's event loop.
 pub struct Machine {
@@ -33,13 +33,13 @@ pub fn boot() -> Result<Machine, AgentError> {
     // VM.
     fs::write("/proc/self/oom_score_adj", "-1000")
         .during(|| "protect the agent from the OOM killer")?;
-    let limit = Rlimit { current: Some(DESCRIPTORS), maximum: Some(DESCRIPTORS) };
+    let limit = Rlimit { current: Some(OPEN_FILES_MAX), maximum: Some(OPEN_FILES_MAX) };
     setrlimit(Resource::Nofile, limit).during(|| "set the agent's open file limit")?;
     kernel_limits::lift();
-    network::begin()?;
+    network::init()?;
     fs::create_dir_all("/run").during(|| "make /run")?;
     // Not fatal: a container can start without the resolver.
-    resolver::start().unwrap_or_else(|trouble| say(&trouble.text()));
+    resolver::start().unwrap_or_else(|error| log_to_console(&error.text()));
     let agent = devices::open_port(AGENT_PORT, &mut uevents)?;
     Ok(Machine { agent, uevents, signals })
 }
@@ -63,14 +63,14 @@ fn mount_kernel_file_systems() -> Result<(), AgentError> {
 /// the host only while 32 blocks are free, and the smallest VMs never have 32 free blocks of the
 /// default 2 MiB. Larger VMs keep the default, which avoids splitting the host's huge pages.
 fn report_smaller_blocks() {
-    const SMALL_MACHINE: u64 = 128 << 20;
+    const SMALL_VM: u64 = 128 << 20;
     const ORDER: &str = "/sys/module/page_reporting/parameters/page_reporting_order";
     /// Blocks of 2^6 pages, 256 KiB.
     const SMALL_BLOCKS: &str = "6";
     let memory = rustix::system::sysinfo();
-    if memory.totalram.saturating_mul(memory.mem_unit.into()) <= SMALL_MACHINE
+    if memory.totalram.saturating_mul(memory.mem_unit.into()) <= SMALL_VM
         && let Err(error) = fs::write(ORDER, SMALL_BLOCKS)
     {
-        say(&format!("freed memory may not be returned to the host: {ORDER}: {error}"));
+        log_to_console(&format!("freed memory may not be returned to the host: {ORDER}: {error}"));
     }
 }

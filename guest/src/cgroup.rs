@@ -128,7 +128,8 @@ pub fn sample(interface: Option<&str>) -> Sample {
     let io = read("io.stat");
     let cpu = read("cpu.stat");
     let cpu = |name: &str| field(&cpu, name).unwrap_or(0).saturating_mul(1000);
-    let (machine_cpu_ns, cpus) = machine(&fs::read_to_string("/proc/stat").unwrap_or_default());
+    let (machine_cpu_ns, cpus) =
+        parse_cpu_totals(&fs::read_to_string("/proc/stat").unwrap_or_default());
     Sample {
         cpu_ns: cpu("usage_usec"),
         cpu_user_ns: cpu("user_usec"),
@@ -150,7 +151,7 @@ pub fn sample(interface: Option<&str>) -> Sample {
 }
 
 /// Parses /proc/stat. Returns the total time of all vCPUs in nanoseconds, and the number of vCPUs.
-fn machine(stat: &str) -> (u64, u32) {
+fn parse_cpu_totals(stat: &str) -> (u64, u32) {
     /// Nanoseconds per /proc/stat tick (`USER_HZ` is 100).
     const TICK: u64 = 10_000_000;
     // Skip the `guest` and `guest_nice` columns, which `user` and `nice` already include.
@@ -193,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_spent_when_files_hold_next_to_none_of_it() {
+    fn memory_is_exhausted_when_little_is_reclaimable() {
         let stat = |file: u64| {
             format!("anon 33173504\nfile {file}\ninactive_file {file}\nactive_file 4096\n")
         };
@@ -203,13 +204,13 @@ mod tests {
     }
 
     #[test]
-    fn files_of_the_kernel_are_read() {
+    fn cgroup_and_proc_stat_files_are_parsed() {
         assert_eq!(field("low 0\noom 3\noom_kill 2\n", "oom_kill"), Some(2));
         let io = "254:16 rbytes=100 wbytes=5 rios=1\n254:0 rbytes=7 wbytes=0\n";
         assert_eq!((total(io, "rbytes="), total(io, "wbytes=")), (107, 5));
         assert_eq!(number("max\n"), 0);
         let stat = "cpu  1 2 3 4 5 6 7 8 9 9\ncpu0 1 2 3 4 5 6 7 8 9 9\nintr 5\n";
-        assert_eq!(machine(stat), (360_000_000, 1));
-        assert_eq!(machine(""), (0, 0));
+        assert_eq!(parse_cpu_totals(stat), (360_000_000, 1));
+        assert_eq!(parse_cpu_totals(""), (0, 0));
     }
 }

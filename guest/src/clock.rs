@@ -6,7 +6,7 @@ use rustix::time::{ClockId, Timespec};
 
 const SECOND: u64 = 1_000_000_000;
 /// Largest clock offset that is slewed instead of stepped, so that programs see no jump.
-const SMALL: u64 = SECOND / 2;
+const SLEW_MAX: u64 = SECOND / 2;
 
 /// Nanoseconds since 1970 UTC, by the guest's clock.
 pub fn wall_ns() -> u64 {
@@ -60,21 +60,21 @@ impl WallClock {
         }
     }
 
-    fn correct(&mut self, host: u64, own: u64) -> Correction {
+    fn correct(&mut self, host: u64, guest: u64) -> Correction {
         let before = self.ahead.take();
-        let (behind, ahead) = (host.saturating_sub(own), own.saturating_sub(host));
-        if behind > SMALL {
+        let (behind, ahead) = (host.saturating_sub(guest), guest.saturating_sub(host));
+        if behind > SLEW_MAX {
             return Correction::Set;
         }
         if behind > 0 {
             return Correction::Gain(behind);
         }
-        if ahead <= SMALL {
+        if ahead <= SLEW_MAX {
             return Correction::Lose(ahead);
         }
         // Queued samples were taken at different times but arrive together, so their offsets
         // differ. Two matching offsets mean that the clock really is ahead.
-        if before.is_some_and(|before| before.abs_diff(ahead) <= SMALL) {
+        if before.is_some_and(|before| before.abs_diff(ahead) <= SLEW_MAX) {
             return Correction::Set;
         }
         self.ahead = Some(ahead);
@@ -101,15 +101,15 @@ mod tests {
 
     /// Checks the corrections for a series of (host time, guest time on arrival) samples, in
     /// milliseconds.
-    fn check(words: &[(u64, u64)], expected: &[Correction]) {
+    fn check(samples: &[(u64, u64)], expected: &[Correction]) {
         let mut clock = WallClock::default();
-        let done: Vec<Correction> =
-            words.iter().map(|(host, own)| clock.correct(host * MS, own * MS)).collect();
-        assert_eq!(done, expected);
+        let corrections: Vec<Correction> =
+            samples.iter().map(|(host, guest)| clock.correct(host * MS, guest * MS)).collect();
+        assert_eq!(corrections, expected);
     }
 
     #[test]
-    fn small_differences_are_no_jumps() {
+    fn small_offsets_are_slewed() {
         check(
             &[(10_000, 9_700), (20_000, 20_000), (30_000, 30_020)],
             &[Correction::Gain(300 * MS), Correction::Lose(0), Correction::Lose(20 * MS)],
@@ -117,12 +117,12 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_stood_still_catches_up_at_once() {
+    fn clock_far_behind_is_stepped_forward() {
         check(&[(90_000, 10_000)], &[Correction::Set]);
     }
 
     #[test]
-    fn words_that_waited_do_not_set_the_clock_back() {
+    fn stale_samples_do_not_set_clock_back() {
         check(
             &[(10_000, 60_000), (30_000, 60_001), (50_000, 60_002), (60_000, 60_003)],
             &[Correction::Wait, Correction::Wait, Correction::Wait, Correction::Lose(3 * MS)],
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_stays_ahead_is_set_back() {
+    fn clock_that_stays_ahead_is_stepped_back() {
         check(
             &[(10_000, 70_000), (20_000, 80_100), (30_000, 30_000)],
             &[Correction::Wait, Correction::Set, Correction::Lose(0)],

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_filter_allows_dockers_devices_and_no_others() {
+    fn default_filter_allows_only_docker_devices() {
         let program = filter(&[]);
         let allows = |kind, access, major, minor| run(&program, kind, access, major, minor);
         for minor in 0..300 {
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_requested_rule_allows_what_it_names() {
+    fn requested_rule_allows_only_its_devices_and_access() {
         let (kind, access, path) = (DeviceKind::Block, Device::READ, String::new());
         let loops = Device { kind, major: Some(7), minor: None, access, path };
         let program = filter(std::slice::from_ref(&loops));

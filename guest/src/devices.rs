@@ -15,7 +15,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Timeout for a device to appear. Under load with TCG, a hot-plug can take over a second.
-const APPEAR_NS: u64 = 20_000_000_000;
+const APPEAR_TIMEOUT_NS: u64 = 20_000_000_000;
 
 pub type Port = OwnedFd;
 
@@ -43,7 +43,7 @@ impl Uevents {
         what: &str,
         mut find: impl FnMut() -> Result<Option<T>, AgentError>,
     ) -> Result<T, AgentError> {
-        let deadline = clock::uptime_ns() + APPEAR_NS;
+        let deadline = clock::uptime_ns() + APPEAR_TIMEOUT_NS;
         loop {
             if let Some(found) = find()? {
                 return Ok(found);
@@ -74,7 +74,8 @@ impl Uevents {
 pub fn open_port(name: &str, uevents: &mut Uevents) -> Result<Port, AgentError> {
     use rustix::fs::{Mode, OFlags, open};
     let device = uevents.wait_for(&format!("virtio-serial port {name}"), || {
-        Ok(named("/sys/class/virtio-ports", "name", name).filter(|device| device.exists()))
+        Ok(find_by_attribute("/sys/class/virtio-ports", "name", name)
+            .filter(|device| device.exists()))
     })?;
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     open(&device, flags, Mode::empty()).during(|| format!("open port {name}"))
@@ -83,7 +84,7 @@ pub fn open_port(name: &str, uevents: &mut Uevents) -> Result<Port, AgentError> 
 /// Waits for the block device with this virtio-blk serial.
 pub fn disk(serial: &str, uevents: &mut Uevents) -> Result<PathBuf, AgentError> {
     uevents.wait_for(&format!("disk with serial {serial}"), || {
-        Ok(named("/sys/block", "serial", serial).filter(|device| has_appeared(device)))
+        Ok(find_by_attribute("/sys/block", "serial", serial).filter(|device| has_appeared(device)))
     })
 }
 
@@ -106,7 +107,7 @@ pub fn interface(macs: &[[u8; 6]], uevents: &mut Uevents) -> Result<String, Agen
         macs.iter().map(|mac| mac.map(|byte| format!("{byte:02x}")).join(":")).collect();
     let text = texts.join(" or ");
     let device = uevents.wait_for(&format!("network interface {text}"), || {
-        Ok(texts.iter().find_map(|mac| named("/sys/class/net", "address", mac)))
+        Ok(texts.iter().find_map(|mac| find_by_attribute("/sys/class/net", "address", mac)))
     })?;
     device
         .file_name()
@@ -117,7 +118,7 @@ pub fn interface(macs: &[[u8; 6]], uevents: &mut Uevents) -> Result<String, Agen
 
 /// Returns `/dev/<entry>` for the entry of the sysfs directory `class` whose `attribute` equals
 /// `value`.
-fn named(class: &str, attribute: &str, value: &str) -> Option<PathBuf> {
+fn find_by_attribute(class: &str, attribute: &str, value: &str) -> Option<PathBuf> {
     let entries = fs::read_dir(class).ok()?;
     entries.filter_map(Result::ok).find_map(|entry| {
         let found = fs::read_to_string(entry.path().join(attribute)).ok()?;

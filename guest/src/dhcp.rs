@@ -20,9 +20,9 @@ use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 
 const SECOND: u64 = 1_000_000_000;
 /// How long an address is kept when its remaining lease time is unknown.
-const UNKNOWN: u64 = 60 * SECOND;
+const UNKNOWN_LEASE_TIME: u64 = 60 * SECOND;
 /// Minimum interval between requests.
-const PAUSE: u64 = 4 * SECOND;
+const RETRY_MIN: u64 = 4 * SECOND;
 /// Minimum message length. Some servers and relays drop shorter messages.
 const MESSAGE_MIN: usize = 300;
 /// How long after a request to check for the reply.
@@ -38,10 +38,10 @@ pub struct Renewal {
     /// The server that last granted the lease.
     server: Ipv4Addr,
     /// The rebinding time: from then on, requests are broadcast to all servers.
-    anybody: u64,
-    ask: u64,
+    rebind_at: u64,
+    request_at: u64,
     /// When to check for a reply.
-    look: Option<u64>,
+    check_at: Option<u64>,
     /// Expiry time of the lease. `None` once the address is lost.
     end: Option<u64>,
     /// The outstanding request, if any.
@@ -52,7 +52,7 @@ pub struct Renewal {
 struct Exchange {
     socket: UdpSocket,
     /// The DHCP transaction ID, which matches replies to this request.
-    number: u32,
+    xid: u32,
 }
 
 #[derive(Clone, Copy)]
@@ -65,8 +65,8 @@ struct Ports {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DhcpReply {
     /// The lease was renewed.
-    Lent(GuestLease),
-    Refused,
+    Ack(GuestLease),
+    Nak,
 }
 
 /// The outcome of a renewal.
@@ -74,7 +74,7 @@ enum DhcpReply {
 pub enum RenewalOutcome {
     Held,
     /// The lease has ended, and the address may be assigned to another client.
-    Over,
+    Lost,
 }
 
 impl Renewal {
@@ -87,78 +87,78 @@ impl Renewal {
             address: nic.address,
             lease,
             server: lease.server,
-            anybody: now,
-            ask: now,
-            look: None,
-            end: Some(now + UNKNOWN),
+            rebind_at: now,
+            request_at: now,
+            check_at: None,
+            end: Some(now + UNKNOWN_LEASE_TIME),
             exchange: None,
             ports: Ports { client: DHCP_CLIENT_PORT, server: DHCP_SERVER_PORT },
         };
         if lease.seconds != 0 {
-            renewal.begin(lease, now);
+            renewal.start_lease(lease, now);
         }
         Some(renewal)
     }
 
     /// Whether the node's configuration of `nic` describes the lease that is already being renewed.
-    pub fn is_of(&self, nic: &GuestNic) -> bool {
+    pub fn matches(&self, nic: &GuestNic) -> bool {
         let is_known = |lease: GuestLease| lease.seconds == 0 || lease == self.lease;
         (nic.mac, nic.address) == (self.mac, self.address) && nic.lease.is_some_and(is_known)
     }
 
     /// Returns the time of the next step, or `None` once the address is lost.
     pub fn due(&self) -> Option<u64> {
-        let next = self.ask.min(self.end?);
-        Some(self.look.map_or(next, |look| look.min(next)))
+        let next = self.request_at.min(self.end?);
+        Some(self.check_at.map_or(next, |check_at| check_at.min(next)))
     }
 
     /// Handles any reply, checks for expiry, and sends a request if a renewal is due.
-    pub fn go_on(&mut self, now: u64) -> Result<RenewalOutcome, AgentError> {
-        let Some(end) = self.end else { return Ok(RenewalOutcome::Over) };
-        self.look = None;
+    pub fn advance(&mut self, now: u64) -> Result<RenewalOutcome, AgentError> {
+        let Some(end) = self.end else { return Ok(RenewalOutcome::Lost) };
+        self.check_at = None;
         match self.answer() {
-            Some(DhcpReply::Lent(lease)) => self.begin(lease, now),
+            Some(DhcpReply::Ack(lease)) => self.start_lease(lease, now),
             None if now < end => {}
-            Some(DhcpReply::Refused) | None => {
+            Some(DhcpReply::Nak) | None => {
                 (self.end, self.exchange) = (None, None);
-                return Ok(RenewalOutcome::Over);
+                return Ok(RenewalOutcome::Lost);
             }
         }
-        if now >= self.ask {
+        if now >= self.request_at {
             // Schedule the retry before sending, so that a failed send also waits for the interval.
-            self.ask = now + (end.saturating_sub(now) / 4).max(PAUSE);
-            self.look = Some(now + REPLY_TIMEOUT);
+            self.request_at = now + (end.saturating_sub(now) / 4).max(RETRY_MIN);
+            self.check_at = Some(now + REPLY_TIMEOUT);
             self.send_request(now)?;
         }
         Ok(RenewalOutcome::Held)
     }
 
     /// Starts the timers of a lease that begins at `now`.
-    fn begin(&mut self, lease: GuestLease, now: u64) {
+    fn start_lease(&mut self, lease: GuestLease, now: u64) {
         let time = u64::from(lease.seconds) * SECOND;
         self.server = lease.server;
-        (self.ask, self.anybody) = (now + time / 2, now + time / 8 * 7);
+        (self.request_at, self.rebind_at) = (now + time / 2, now + time / 8 * 7);
         (self.end, self.exchange) = (Some(now + time), None);
     }
 
     fn send_request(&mut self, now: u64) -> Result<(), AgentError> {
         let [a, b, c, d, ..] = now.to_le_bytes();
-        let number = u32::from_le_bytes([a, b, c, d]);
-        let doing = || format!("renew address {}", self.address);
+        let xid = u32::from_le_bytes([a, b, c, d]);
+        let context = || format!("renew address {}", self.address);
         let socket = match self.exchange.take() {
             Some(exchange) => exchange.socket,
-            None => self.open().during(doing)?,
+            None => self.open().during(context)?,
         };
-        let question = self.build_request(number);
-        let anybody = (now >= self.anybody).then_some(Ipv4Addr::BROADCAST);
+        let request = self.build_request(xid);
+        let broadcast = (now >= self.rebind_at).then_some(Ipv4Addr::BROADCAST);
         // Also unicast while rebinding: the host's firewall may admit replies only from addresses
         // that the guest has contacted.
         let server = Some(self.server).filter(|server| !server.is_unspecified());
-        let mut asked = anybody.into_iter().chain(server);
-        let asked =
-            asked.try_for_each(|to| socket.send_to(&question, (to, self.ports.server)).map(drop));
-        self.exchange = Some(Exchange { socket, number });
-        asked.during(doing)
+        let mut sent = broadcast.into_iter().chain(server);
+        let sent =
+            sent.try_for_each(|to| socket.send_to(&request, (to, self.ports.server)).map(drop));
+        self.exchange = Some(Exchange { socket, xid });
+        sent.during(context)
     }
 
     /// Opens the client socket. It binds to the wildcard address, because some servers broadcast
@@ -172,10 +172,10 @@ impl Renewal {
         Ok(socket.into())
     }
 
-    fn build_request(&self, number: u32) -> Vec<u8> {
-        let asked = DhcpRepr {
+    fn build_request(&self, xid: u32) -> Vec<u8> {
+        let request = DhcpRepr {
             message_type: DhcpMessageType::Request,
-            transaction_id: number,
+            transaction_id: xid,
             secs: 0,
             client_hardware_address: EthernetAddress(self.mac),
             client_ip: self.address,
@@ -197,37 +197,38 @@ impl Renewal {
             rebind_duration: None,
             additional_options: &[],
         };
-        let mut message = vec![0; asked.buffer_len().max(MESSAGE_MIN)];
-        let _always_fits = asked.emit(&mut DhcpPacket::new_unchecked(message.as_mut_slice()));
+        let mut message = vec![0; request.buffer_len().max(MESSAGE_MIN)];
+        let _always_fits = request.emit(&mut DhcpPacket::new_unchecked(message.as_mut_slice()));
         message
     }
 
     fn answer(&self) -> Option<DhcpReply> {
         let exchange = self.exchange.as_ref()?;
-        let mut room = [0; 1500];
+        let mut buffer = [0; 1500];
         loop {
             // An error means that no more datagrams are pending.
-            let length = exchange.socket.recv(&mut room).ok()?;
-            if let Some(answer) = self.read(exchange.number, &room[..length]) {
+            let length = exchange.socket.recv(&mut buffer).ok()?;
+            if let Some(answer) = self.read(exchange.xid, &buffer[..length]) {
                 return Some(answer);
             }
         }
     }
 
     /// Returns `None` if the message is for another client or is not a reply to this request.
-    fn read(&self, number: u32, message: &[u8]) -> Option<DhcpReply> {
+    fn read(&self, xid: u32, message: &[u8]) -> Option<DhcpReply> {
         let packet = DhcpPacket::new_checked(message).ok()?;
-        let said = DhcpRepr::parse(&packet).ok()?;
-        if said.transaction_id != number || said.client_hardware_address.0 != self.mac {
+        let reply = DhcpRepr::parse(&packet).ok()?;
+        if reply.transaction_id != xid || reply.client_hardware_address.0 != self.mac {
             return None;
         }
-        if said.message_type == DhcpMessageType::Nak {
-            return Some(DhcpReply::Refused);
+        if reply.message_type == DhcpMessageType::Nak {
+            return Some(DhcpReply::Nak);
         }
-        let is_given = said.message_type == DhcpMessageType::Ack && said.your_ip == self.address;
-        let seconds = said.lease_duration.filter(|_| is_given)?;
-        let server = said.server_identifier.unwrap_or(self.server);
-        Some(DhcpReply::Lent(GuestLease { server, seconds }))
+        let is_granted =
+            reply.message_type == DhcpMessageType::Ack && reply.your_ip == self.address;
+        let seconds = reply.lease_duration.filter(|_| is_granted)?;
+        let server = reply.server_identifier.unwrap_or(self.server);
+        Some(DhcpReply::Ack(GuestLease { server, seconds }))
     }
 }
 
@@ -243,7 +244,7 @@ mod tests {
     /// Returns the renewal state at uptime 0, using the in-process `server`.
     fn renewal(seconds: u32, server: &UdpSocket) -> Renewal {
         let lease = GuestLease { server: Ipv4Addr::LOCALHOST, seconds };
-        let mut renewal = Renewal::new(&nic(lease), "lo", 0).expect("it is lent for a time");
+        let mut renewal = Renewal::new(&nic(lease), "lo", 0).expect("the lease is finite");
         renewal.ports = Ports { client: 0, server: server.local_addr().unwrap().port() };
         renewal
     }
@@ -266,14 +267,14 @@ mod tests {
         UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()
     }
 
-    fn answer(question: &[u8], kind: DhcpMessageType, seconds: u32) -> Vec<u8> {
-        let asked = DhcpPacket::new_checked(question).unwrap();
-        let asked = DhcpRepr::parse(&asked).unwrap();
-        assert_eq!((asked.message_type, asked.client_ip), (DhcpMessageType::Request, ADDRESS));
+    fn answer(request: &[u8], kind: DhcpMessageType, seconds: u32) -> Vec<u8> {
+        let parsed = DhcpPacket::new_checked(request).unwrap();
+        let parsed = DhcpRepr::parse(&parsed).unwrap();
+        assert_eq!((parsed.message_type, parsed.client_ip), (DhcpMessageType::Request, ADDRESS));
         let lease_duration = Some(seconds);
-        let said = DhcpRepr { message_type: kind, your_ip: ADDRESS, lease_duration, ..asked };
-        let mut message = vec![0; said.buffer_len()];
-        said.emit(&mut DhcpPacket::new_unchecked(message.as_mut_slice())).unwrap();
+        let reply = DhcpRepr { message_type: kind, your_ip: ADDRESS, lease_duration, ..parsed };
+        let mut message = vec![0; reply.buffer_len()];
+        reply.emit(&mut DhcpPacket::new_unchecked(message.as_mut_slice())).unwrap();
         message
     }
 
@@ -285,58 +286,62 @@ mod tests {
         kind: DhcpMessageType,
     ) -> RenewalOutcome {
         let due = renewal.due().unwrap();
-        assert_eq!(renewal.go_on(due).unwrap(), RenewalOutcome::Held);
-        let mut question = [0; 1500];
-        let (length, client) = server.recv_from(&mut question).unwrap();
-        server.send_to(&answer(&question[..length], kind, 2 * MINUTE), client).unwrap();
+        assert_eq!(renewal.advance(due).unwrap(), RenewalOutcome::Held);
+        let mut request = [0; 1500];
+        let (length, client) = server.recv_from(&mut request).unwrap();
+        server.send_to(&answer(&request[..length], kind, 2 * MINUTE), client).unwrap();
         let socket = &renewal.exchange.as_ref().unwrap().socket;
         let limit = Timespec { tv_sec: 10, tv_nsec: 0 };
         assert_eq!(poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&limit)), Ok(1));
-        renewal.go_on(renewal.due().unwrap()).unwrap()
+        renewal.advance(renewal.due().unwrap()).unwrap()
     }
 
     #[test]
-    fn an_address_is_renewed_at_half_its_time_and_for_as_long_as_the_server_says() {
+    fn lease_is_renewed_at_half_time_for_granted_duration() {
         let server = server();
         let mut renewal = renewal(MINUTE, &server);
         assert_eq!(renewal.due(), Some(30 * SECOND));
         assert_eq!(answered(&mut renewal, &server, DhcpMessageType::Ack), RenewalOutcome::Held);
         // The new lease starts when the reply is read, one second after the request.
         assert_eq!(renewal.due(), Some((31 + 60) * SECOND));
-        assert_eq!(answered(&mut renewal, &server, DhcpMessageType::Nak), RenewalOutcome::Over);
+        assert_eq!(answered(&mut renewal, &server, DhcpMessageType::Nak), RenewalOutcome::Lost);
         assert_eq!(renewal.due(), None);
     }
 
     #[test]
-    fn silence_is_borne_to_the_end_of_the_time() {
+    fn address_is_kept_until_expiry_without_replies() {
         let server = server();
         let mut renewal = renewal(MINUTE, &server);
         // Disable rebinding, so that the test does not broadcast on its interface.
-        renewal.anybody = u64::MAX;
+        renewal.rebind_at = u64::MAX;
         let mut now = 0;
         while let Some(due) = renewal.due() {
             assert!(due > now, "it does not turn in circles");
             now = due;
-            let fate = renewal.go_on(now).unwrap();
-            assert_eq!(fate == RenewalOutcome::Over, now >= 60 * SECOND, "{now}");
+            let outcome = renewal.advance(now).unwrap();
+            assert_eq!(outcome == RenewalOutcome::Lost, now >= 60 * SECOND, "{now}");
         }
         assert_eq!(now, 60 * SECOND);
     }
 
     #[test]
-    fn what_a_node_repeats_or_has_forgotten_changes_nothing() {
+    fn repeated_or_unknown_lease_matches_running_renewal() {
         let (server, of) = (Ipv4Addr::LOCALHOST, |seconds, server| GuestLease { server, seconds });
         let renewal = Renewal::new(&nic(of(MINUTE, server)), "lo", 0).unwrap();
         let none = Ipv4Addr::UNSPECIFIED;
         for (lease, is_same) in
             [(of(MINUTE, server), true), (of(0, none), true), (of(2 * MINUTE, server), false)]
         {
-            assert_eq!(renewal.is_of(&nic(lease)), is_same, "{lease:?}");
+            assert_eq!(renewal.matches(&nic(lease)), is_same, "{lease:?}");
         }
         let other = GuestNic { address: Ipv4Addr::new(10, 7, 0, 10), ..nic(of(0, none)) };
-        assert!(!renewal.is_of(&other));
+        assert!(!renewal.matches(&other));
         let unknown = Renewal::new(&other, "lo", 5).unwrap();
-        assert_eq!((unknown.due(), unknown.anybody), (Some(5), 5), "it asks at once, and anybody");
+        assert_eq!(
+            (unknown.due(), unknown.rebind_at),
+            (Some(5), 5),
+            "it asks at once, and anybody"
+        );
         assert!(Renewal::new(&nic(of(u32::MAX, server)), "lo", 0).is_none());
     }
 
@@ -344,10 +349,10 @@ mod tests {
         use super::*;
 
         #[test]
-        fn answers_of_dhcp_servers() {
+        fn dhcp_server_replies() {
             let renewal = renewal(MINUTE, &server());
-            let said = answer(&renewal.build_request(7), DhcpMessageType::Ack, MINUTE);
-            Fuzz::new([said]).run(|input| renewal.read(7, input).ok_or("not for it"));
+            let reply = answer(&renewal.build_request(7), DhcpMessageType::Ack, MINUTE);
+            Fuzz::new([reply]).run(|input| renewal.read(7, input).ok_or("not for it"));
         }
     }
 }

@@ -25,8 +25,8 @@ pub fn environment(spec: &[String], hostname: &str, terminal: bool, home: &str) 
 }
 
 /// Returns the value of a variable, if it is set.
-pub fn value<'a>(entries: &'a [String], wanted: &str) -> Option<&'a str> {
-    entries.iter().find_map(|entry| entry.strip_prefix(wanted)?.strip_prefix('='))
+pub fn value<'a>(entries: &'a [String], variable: &str) -> Option<&'a str> {
+    entries.iter().find_map(|entry| entry.strip_prefix(variable)?.strip_prefix('='))
 }
 
 fn name(entry: &str) -> &str {
@@ -43,14 +43,14 @@ mod tests {
     }
 
     #[test]
-    fn defaults_stand_where_the_spec_says_nothing() {
+    fn defaults_fill_in_missing_variables() {
         let path = format!("PATH={DEFAULT_PATH}");
         check(&[], false, &[&path, "HOSTNAME=box", "HOME=/root"]);
         check(&["A=b"], true, &[&path, "HOSTNAME=box", "TERM=xterm", "A=b", "HOME=/root"]);
     }
 
     #[test]
-    fn the_spec_replaces_in_place_and_unsets() {
+    fn spec_overrides_in_place_and_unsets_variables() {
         check(
             &["PATH=/x", "HOME=/y", "HOSTNAME", "A=1", "A=2="],
             false,

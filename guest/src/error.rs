@@ -26,7 +26,7 @@ impl AgentError {
     /// Formats the operation and its cause as one line.
     pub fn text(&self) -> String {
         match &self.cause {
-            Some(cause) => format!("{}: {}", self.doing, plain(cause)),
+            Some(cause) => format!("{}: {}", self.doing, os_error_text(cause)),
             None => self.doing.clone(),
         }
     }
@@ -34,17 +34,20 @@ impl AgentError {
 
 /// Adds the attempted operation to the error of a failed call.
 pub trait ErrorContext<T> {
-    fn during<D: Display>(self, doing: impl FnOnce() -> D) -> Result<T, AgentError>;
+    fn during<D: Display>(self, operation: impl FnOnce() -> D) -> Result<T, AgentError>;
 }
 
 impl<T, E: Into<std::io::Error>> ErrorContext<T> for Result<T, E> {
-    fn during<D: Display>(self, doing: impl FnOnce() -> D) -> Result<T, AgentError> {
-        self.map_err(|cause| AgentError { doing: doing().to_string(), cause: Some(cause.into()) })
+    fn during<D: Display>(self, operation: impl FnOnce() -> D) -> Result<T, AgentError> {
+        self.map_err(|cause| AgentError {
+            doing: operation().to_string(),
+            cause: Some(cause.into()),
+        })
     }
 }
 
 /// Formats an OS error as Go programs do: in lower case, without the error number.
-pub fn plain(error: &std::io::Error) -> String {
+pub fn os_error_text(error: &std::io::Error) -> String {
     let text = error.to_string();
     let bare = text.split(" (os error").next().unwrap_or(&text);
     // English error texts do not start with an acronym, so lowercasing the whole text is safe.
@@ -56,9 +59,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trouble_reads_as_one_line() {
+    fn error_formats_as_one_line() {
         let missing: Result<(), _> = Err(std::io::Error::from_raw_os_error(libc::ENOENT));
-        let trouble = missing.during(|| "mount base disk").unwrap_err();
-        assert_eq!(trouble.text(), "mount base disk: no such file or directory");
+        let error = missing.during(|| "mount base disk").unwrap_err();
+        assert_eq!(error.text(), "mount base disk: no such file or directory");
     }
 }

@@ -24,30 +24,30 @@ impl HealthMonitor {
     /// Returns the start time of the next check, given that the previous check ended at `now`.
     pub fn next(&self, now: u64) -> u64 {
         let starting = self.report.health == Health::Starting && self.in_start_period(now);
-        let pause = if starting { self.check.start_interval_ms } else { self.check.interval_ms };
-        now.saturating_add(pause.saturating_mul(MS))
+        let interval = if starting { self.check.start_interval_ms } else { self.check.interval_ms };
+        now.saturating_add(interval.saturating_mul(MS))
     }
 
     /// Returns the deadline of a check that starts at `now`.
-    pub fn patience(&self, now: u64) -> u64 {
+    pub fn check_deadline(&self, now: u64) -> u64 {
         now.saturating_add(self.check.timeout_ms.saturating_mul(MS))
     }
 
     /// Records the result of a check that started at `started_at`.
-    pub fn note(&mut self, result: CheckResult, began: u64) {
-        let well = result.code == 0;
+    pub fn record(&mut self, result: CheckResult, started_at: u64) {
+        let passed = result.code == 0;
         let report = &mut self.report;
         if report.log.len() >= HealthCheck::LOG_MAX {
             report.log.remove(0);
         }
         report.log.push(result);
-        if well {
+        if passed {
             report.failing = 0;
             report.health = Health::Healthy;
             return;
         }
         // Failures during the start period do not count until the first success.
-        if report.health == Health::Starting && self.in_start_period(began) {
+        if report.health == Health::Starting && self.in_start_period(started_at) {
             return;
         }
         self.report.failing += 1;
@@ -82,24 +82,24 @@ mod tests {
     /// Records one check per second with these exit codes. Returns the status and failure count
     /// after each check.
     fn check(watch: &mut HealthMonitor, codes: &[i32]) -> String {
-        let mut said = Vec::new();
+        let mut states = Vec::new();
         for (code, second) in codes.iter().zip(1..) {
             let result =
                 CheckResult { began_ns: 0, ended_ns: 0, code: *code, output: String::new() };
-            watch.note(result, second * SECOND);
-            said.push(format!("{}{}", watch.report.health.name(), watch.report.failing));
+            watch.record(result, second * SECOND);
+            states.push(format!("{}{}", watch.report.health.name(), watch.report.failing));
         }
-        said.join(" ")
+        states.join(" ")
     }
 
     #[test]
-    fn so_many_failures_in_a_row_make_it_unhealthy_and_one_success_healthy() {
-        let told = check(&mut watch(0), &[1, 0, -1, 7, 0]);
-        assert_eq!(told, "starting1 healthy0 healthy1 unhealthy2 healthy0");
+    fn consecutive_failures_mark_unhealthy_and_one_success_recovers() {
+        let states = check(&mut watch(0), &[1, 0, -1, 7, 0]);
+        assert_eq!(states, "starting1 healthy0 healthy1 unhealthy2 healthy0");
     }
 
     #[test]
-    fn failures_of_the_start_do_not_count_until_it_was_well() {
+    fn start_period_failures_are_ignored_until_first_success() {
         assert_eq!(
             check(&mut watch(3_500), &[1, 1, 1, 1]),
             "starting0 starting0 starting0 starting1"
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_checked_more_often_while_it_starts() {
+    fn start_interval_applies_while_starting() {
         let mut watch = watch(5_000);
         assert_eq!(watch.next(SECOND), 3 * SECOND);
         assert_eq!(watch.next(6 * SECOND), 16 * SECOND);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn five_checks_are_remembered() {
+    fn log_keeps_last_five_checks() {
         let mut watch = watch(0);
         check(&mut watch, &[1, 2, 3, 4, 5, 6]);
         let codes: Vec<i32> = watch.report.log.iter().map(|result| result.code).collect();

@@ -17,7 +17,7 @@ pub struct HostFiles {
     /// The container's own names, as listed in /etc/hosts.
     names: String,
     /// The lines of /etc/hosts that precede the container's own addresses.
-    others: String,
+    preamble: String,
     hosts: String,
     resolver: String,
 }
@@ -30,20 +30,20 @@ impl HostFiles {
         } else {
             format!("{}.{} {}", spec.hostname, spec.domain_name, spec.hostname)
         };
-        let others = others(&spec.extra_hosts);
-        let hosts = nics.map_or_else(|| others.clone(), |nics| hosts(&others, &names, nics));
+        let preamble = preamble(&spec.extra_hosts);
+        let hosts = nics.map_or_else(|| preamble.clone(), |nics| hosts(&preamble, &names, nics));
         let resolver = nics.map(resolver).unwrap_or_default();
         write("hostname", &format!("{}\n", spec.hostname))?;
         write(HOSTS, &hosts)?;
         write(RESOLVER, &resolver)?;
         crate::resolver::forward_to(nics.map_or(&[], |nics| &nics.dns))?;
-        Ok(HostFiles { names, others, hosts, resolver })
+        Ok(HostFiles { names, preamble, hosts, resolver })
     }
 
     /// Updates the files and the DNS forwarder after the container's NICs have changed.
-    pub fn follow(&mut self, nics: &GuestNics) -> Result<(), AgentError> {
+    pub fn update(&mut self, nics: &GuestNics) -> Result<(), AgentError> {
         crate::resolver::forward_to(&nics.dns)?;
-        let hosts = hosts(&self.others, &self.names, nics);
+        let hosts = hosts(&self.preamble, &self.names, nics);
         rewrite(HOSTS, &mut self.hosts, hosts)?;
         rewrite(RESOLVER, &mut self.resolver, resolver(nics))
     }
@@ -51,14 +51,15 @@ impl HostFiles {
 
 /// Rewrites a file in place, because it is bind-mounted. A file that the container has modified is
 /// left unchanged.
-fn rewrite(name: &str, known: &mut String, now: String) -> Result<(), AgentError> {
+fn rewrite(name: &str, last_written: &mut String, content: String) -> Result<(), AgentError> {
     let path = format!("{HOST_FILES}/{name}");
     // Compare the length first: the container may have made the file too large to read into memory.
-    let is_as_long = fs::metadata(&path).is_ok_and(|there| there.len() == known.len() as u64);
-    let is_ours = || fs::read(&path).is_ok_and(|there| there == known.as_bytes());
-    if *known != now && is_as_long && is_ours() {
-        write(name, &now)?;
-        *known = now;
+    let same_length =
+        fs::metadata(&path).is_ok_and(|found| found.len() == last_written.len() as u64);
+    let is_unmodified = || fs::read(&path).is_ok_and(|found| found == last_written.as_bytes());
+    if *last_written != content && same_length && is_unmodified() {
+        write(name, &content)?;
+        *last_written = content;
     }
     Ok(())
 }
@@ -68,7 +69,7 @@ fn write(name: &str, content: &str) -> Result<(), AgentError> {
     fs::write(&path, content).during(|| format!("write {path}"))
 }
 
-fn others(extra_hosts: &[(String, String)]) -> String {
+fn preamble(extra_hosts: &[(String, String)]) -> String {
     let mut text = String::from(
         "127.0.0.1\tlocalhost\n\
          ::1\tlocalhost ip6-localhost ip6-loopback\n\
@@ -83,8 +84,8 @@ fn others(extra_hosts: &[(String, String)]) -> String {
     text
 }
 
-fn hosts(others: &str, names: &str, nics: &GuestNics) -> String {
-    let mut text = others.to_owned();
+fn hosts(preamble: &str, names: &str, nics: &GuestNics) -> String {
+    let mut text = preamble.to_owned();
     for nic in &nics.nics {
         let _never_fails = writeln!(text, "{}\t{names}", nic.address);
         if let Some((address, _)) = nic.address6 {

@@ -2,7 +2,7 @@
 //! container long before its own limits do. The memory that these resources use is charged to the
 //! container's cgroup.
 
-use crate::power::say;
+use crate::power::log_to_console;
 use std::fs;
 
 /// Roughly the values of a systemd host with 64 GiB of memory. `--sysctl` overrides them.
@@ -39,11 +39,11 @@ pub fn lift() {
     let first = |text: &str| text.split_whitespace().next()?.parse::<u64>().ok();
     for (name, value) in LIMITS {
         let path = format!("/proc/sys/{name}");
-        let lifted = fs::read_to_string(&path).and_then(|now| {
-            if first(&now) < first(value) { fs::write(&path, value) } else { Ok(()) }
+        let lifted = fs::read_to_string(&path).and_then(|current| {
+            if first(&current) < first(value) { fs::write(&path, value) } else { Ok(()) }
         });
         if let Err(error) = lifted {
-            say(&format!("write {value} to {path}: {error}"));
+            log_to_console(&format!("write {value} to {path}: {error}"));
         }
     }
 }

@@ -45,7 +45,7 @@ mod volumes;
 fn main() {
     if std::env::args_os().nth(1).is_some_and(|word| word == berth_model::guest::WARM_UP_ARGUMENT) {
         // The warm-up container prints a line and exits.
-        let _nobody_may_listen = rustix::io::write(rustix::stdio::stdout(), b"rehearsed\n");
+        let _best_effort = rustix::io::write(rustix::stdio::stdout(), b"rehearsed\n");
         return;
     }
     if std::env::args_os().next().is_some_and(|program| program == modprobe::PROGRAM) {
@@ -61,10 +61,10 @@ fn main() {
         eprintln!("berth-guest runs only as PID 1 of a container VM");
         std::process::exit(1);
     }
-    power::panic_means_power_off();
+    power::power_off_on_panic();
     let reason = match boot::boot().and_then(agent::run) {
         Ok(why) => why.to_string(),
-        Err(trouble) => trouble.text(),
+        Err(error) => error.text(),
     };
     power::off(&reason)
 }

@@ -11,7 +11,7 @@
 
 use crate::clock;
 use crate::error::{AgentError, ErrorContext as _};
-use crate::power::say;
+use crate::power::log_to_console;
 use berth_model::guest::{MODULE_CHUNK_MAX, ModuleChunk, ModuleRequest};
 use berth_wire::codec;
 use rustix::io::Errno;
@@ -51,7 +51,7 @@ pub fn load(name: &str) -> bool {
     for module in resolve(&index, name) {
         match load_order(&index, module).into_iter().try_for_each(insert) {
             Ok(()) => is_loaded = true,
-            Err(trouble) => say(&trouble.text()),
+            Err(error) => log_to_console(&error.text()),
         }
     }
     is_loaded
@@ -61,14 +61,14 @@ pub fn load(name: &str) -> bool {
 /// index uses underscores.
 fn resolve<'a>(index: &'a str, name: &str) -> Vec<&'a str> {
     let name = name.replace('-', "_");
-    let fits = |pattern: &str| {
+    let is_match = |pattern: &str| {
         pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix))
     };
     let modules = index.lines().filter_map(|line| {
         let mut words = line.split(' ');
         match (words.next()?, words.next()?) {
             ("module", module) if module == name => Some(module),
-            ("alias", pattern) if fits(pattern) => words.next(),
+            ("alias", pattern) if is_match(pattern) => words.next(),
             _ => None,
         }
     });
@@ -110,13 +110,13 @@ fn fetch(module: &str) -> Result<Vec<u8>, AgentError> {
 }
 
 fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u8>, AgentError> {
-    let doing = format!("fetch module {} of kernel {}", request.name, request.kernel);
-    socket.set_read_timeout(Some(RETRY)).during(|| &doing)?;
-    socket.set_write_timeout(Some(RETRY)).during(|| &doing)?;
+    let context = format!("fetch module {} of kernel {}", request.name, request.kernel);
+    socket.set_read_timeout(Some(RETRY)).during(|| &context)?;
+    socket.set_write_timeout(Some(RETRY)).during(|| &context)?;
     let (mut file, mut buffer) = (Vec::new(), vec![0; MODULE_CHUNK_MAX + 1024]);
     let mut deadline = clock::uptime_ns() + TIMEOUT_NS;
     while clock::uptime_ns() < deadline {
-        socket.send_to(&codec::encode(&request), RELAY).during(|| &doing)?;
+        socket.send_to(&codec::encode(&request), RELAY).during(|| &context)?;
         // A response to an earlier, retried request may arrive first.
         let mut answers = std::iter::from_fn(|| {
             let length = socket.recv(&mut buffer).ok()?;
@@ -124,7 +124,7 @@ fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u
         });
         let Some(chunk) = answers.find(|chunk| chunk.request == request) else { continue };
         if chunk.bytes.is_empty() {
-            return Err(AgentError::new(format!("{doing}: the host does not have it")));
+            return Err(AgentError::new(format!("{context}: the host does not have it")));
         }
         file.extend(chunk.bytes);
         request.offset = file.len() as u64;
@@ -133,7 +133,7 @@ fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u
         }
         deadline = clock::uptime_ns() + TIMEOUT_NS;
     }
-    Err(AgentError::new(format!("{doing}: the node does not respond")))
+    Err(AgentError::new(format!("{context}: the node does not respond")))
 }
 
 #[cfg(test)]
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_aliases_lead_to_modules_after_their_dependencies() {
+    fn names_and_aliases_resolve_in_dependency_order() {
         let index = "module loop\nalias block_major_7_* loop\nmodule nf_nat crc nf_conntrack\n\
                      alias crypto_aes aes_ti\nalias crypto_aes aesni\n";
         assert_eq!(resolve(index, "nf-nat"), ["nf_nat"]);

@@ -5,7 +5,7 @@
 //! modules come from the host: see [`crate::modprobe`].
 
 use crate::error::{AgentError, ErrorContext as _};
-use crate::power::say;
+use crate::power::log_to_console;
 use std::fs::{self, File};
 
 /// List of the modules that every guest loads at boot.
@@ -18,7 +18,7 @@ pub fn load(list: &str) -> Result<(), AgentError> {
     consume(list, |path| {
         let file = File::open(path).during(|| format!("open {path}"))?;
         match rustix::system::finit_module(&file, c"", 0) {
-            Err(rustix::io::Errno::EXIST) => say(&format!("module {path} is built in")),
+            Err(rustix::io::Errno::EXIST) => log_to_console(&format!("module {path} is built in")),
             loaded => loaded.during(|| format!("load module {path}"))?,
         }
         Ok(())

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_ends_within_its_credit_at_a_border_of_records() {
+    fn log_stops_within_credit_at_record_boundary() {
         let mut output = Output::new(100_000);
         let mut log = Vec::new();
         run(&mut output, &mut log);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn more_credit_lets_it_go_on() {
+    fn raised_credit_resumes_output() {
         let mut output = Output::new(10);
         let mut log = Vec::new();
         run(&mut output, &mut log);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_takes_nothing_bounds_the_buffer() {
+    fn buffer_is_bounded_when_port_is_blocked() {
         let mut output = Output::new(u64::MAX);
         while output.room() > 0 {
             let room = output.room();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exit_fits_even_without_credit() {
+    fn exit_record_is_accepted_without_credit() {
         let mut output = Output::new(0);
         output.accept_exit(1, b"exit");
         assert_eq!(output.waiting().len(), HEADER + 4);

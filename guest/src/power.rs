@@ -10,10 +10,10 @@ use std::path::PathBuf;
 /// Syncs the disks and powers off. If the kernel refuses, PID 1 aborts, which panics the kernel.
 /// `panic=-1` on the kernel command line then stops the VM.
 pub fn off(reason: &str) -> ! {
-    say(&format!("power off: {reason}"));
-    sync_disks().unwrap_or_else(|error| say(&error.text()));
-    if let Err(refused) = reboot(RebootCommand::PowerOff) {
-        say(&format!("power-off failed: {refused}"));
+    log_to_console(&format!("power off: {reason}"));
+    sync_disks().unwrap_or_else(|error| log_to_console(&error.text()));
+    if let Err(errno) = reboot(RebootCommand::PowerOff) {
+        log_to_console(&format!("power-off failed: {errno}"));
     }
     std::process::abort()
 }
@@ -33,11 +33,11 @@ pub fn sync_disks() -> Result<(), AgentError> {
 
 /// Installs a panic hook that powers off the VM. A crash needs no hook, because the kernel panics
 /// when PID 1 dies.
-pub fn panic_means_power_off() {
+pub fn power_off_on_panic() {
     std::panic::set_hook(Box::new(|panic| off(&format!("the agent panicked: {panic}"))));
 }
 
 /// Prints one line on the console, which the node stores in a file.
-pub fn say(text: &str) {
+pub fn log_to_console(text: &str) {
     eprintln!("berth-guest: {text}");
 }

@@ -2,7 +2,7 @@
 //! be executed.
 
 use crate::environment;
-use crate::error::plain;
+use crate::error::os_error_text;
 use berth_model::guest::StartFailure;
 use rustix::fs::{Access, FileType, access, stat};
 use rustix::io::Errno;
@@ -30,7 +30,7 @@ pub fn find(name: &str, environment: &[String]) -> Result<String, StartFailure> 
 
 /// Formats the stderr message for a failed exec of an existing program.
 pub fn exec_failure(path: &str, error: &std::io::Error) -> String {
-    format!("exec {path}: {}\n", plain(error))
+    format!("exec {path}: {}\n", os_error_text(error))
 }
 
 /// Checks that `path` is executable. On failure, returns the error and whether `stat` itself
@@ -53,7 +53,7 @@ fn failure(name: &str, text: &str, errno: Errno) -> StartFailure {
 }
 
 fn errno_text(errno: Errno) -> String {
-    plain(&errno.into())
+    os_error_text(&errno.into())
 }
 
 #[cfg(test)]
@@ -69,13 +69,13 @@ mod tests {
     }
 
     #[test]
-    fn programs_are_found_along_the_path() {
+    fn programs_are_found_in_path() {
         check("sh", Ok("/bin/sh"));
         check("/bin/sh", Ok("/bin/sh"));
     }
 
     #[test]
-    fn verdicts_are_dockers() {
+    fn lookup_failures_match_docker_codes_and_texts() {
         check("no-such", Err((127, r#"exec: "no-such": executable file not found in $PATH"#)));
         check("/no", Err((127, r#"exec: "/no": stat /no: no such file or directory"#)));
         check("/etc", Err((126, r#"exec: "/etc": is a directory"#)));

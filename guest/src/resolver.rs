@@ -35,19 +35,19 @@ const REFUSED: u8 = 5;
 
 /// Starts the resolver process. The loopback interface must be up.
 pub fn start() -> Result<(), AgentError> {
-    let doing = || "start the resolver at 127.0.0.11";
-    let udp = UdpSocket::bind((ADDRESS, 0)).during(doing)?;
-    let tcp = TcpListener::bind((ADDRESS, 0)).during(doing)?;
+    let context = || "start the resolver at 127.0.0.11";
+    let udp = UdpSocket::bind((ADDRESS, 0)).during(context)?;
+    let tcp = TcpListener::bind((ADDRESS, 0)).during(context)?;
     let raw = rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::RAW));
-    let raw = raw.during(doing)?;
-    let sockets = bpf::socket_map(&[(UDP, &udp), (TCP, &tcp)]).during(doing)?;
-    let namespace = File::open("/proc/self/ns/net").during(doing)?;
-    let link = bpf::attach_socket_lookup(&namespace, &lookup_program(&sockets)).during(doing)?;
-    if syscalls::fork().during(doing)? != 0 {
+    let raw = raw.during(context)?;
+    let sockets = bpf::socket_map(&[(UDP, &udp), (TCP, &tcp)]).during(context)?;
+    let namespace = File::open("/proc/self/ns/net").during(context)?;
+    let link = bpf::attach_socket_lookup(&namespace, &lookup_program(&sockets)).during(context)?;
+    if syscalls::fork().during(context)? != 0 {
         return Ok(());
     }
-    let kept = [udp.as_raw_fd(), tcp.as_raw_fd(), raw.as_raw_fd(), link.as_raw_fd()];
-    if syscalls::close_all_but(&kept).is_ok() {
+    let keep_open = [udp.as_raw_fd(), tcp.as_raw_fd(), raw.as_raw_fd(), link.as_raw_fd()];
+    if syscalls::close_all_but(&keep_open).is_ok() {
         let raw: &'static OwnedFd = Box::leak(Box::new(raw));
         spawn(move || tcp.incoming().flatten().for_each(|it| spawn(|| drop(serve_tcp(it)))));
         serve_udp(&udp, raw);
@@ -86,7 +86,7 @@ fn lookup_program(sockets: &OwnedFd) -> Vec<u64> {
         (JUMP_UNEQUAL, 2, 0, 15, PORT.into()),
         (LOAD_32, 2, 6, PROTOCOL, 0),
         (STORE_32, 10, 2, -4, 0),
-        (SET_64, 1, IS_MAP, 0, bpf::number(sockets)),
+        (SET_64, 1, IS_MAP, 0, bpf::fd_number(sockets)),
         (0, 0, 0, 0, 0),
         (COPY, 2, 10, 0, 0),
         (ADD, 2, 0, 0, (-4_i32).cast_unsigned()),
@@ -127,8 +127,8 @@ fn serve_udp(socket: &UdpSocket, raw: &'static OwnedFd) {
         let Ok((length, SocketAddr::V4(client))) = socket.recv_from(&mut buffer) else { continue };
         let query = buffer[..length].to_vec();
         spawn(move || {
-            if let Some(answer) = resolve(&query, &servers(), ask_udp) {
-                let _client_asks_again =
+            if let Some(answer) = resolve(&query, &servers(), query_udp) {
+                let _client_retries =
                     sendto(raw, &reply_packet(client, &answer), SendFlags::empty(), &client);
             }
         });
@@ -147,7 +147,7 @@ fn reply_packet(client: SocketAddrV4, answer: &[u8]) -> Vec<u8> {
 fn serve_tcp(mut client: TcpStream) -> io::Result<()> {
     client.set_read_timeout(Some(TIMEOUT))?;
     client.set_write_timeout(Some(TIMEOUT))?;
-    while let Some(answer) = resolve(&read_message(&mut client)?, &servers(), ask_tcp) {
+    while let Some(answer) = resolve(&read_message(&mut client)?, &servers(), query_tcp) {
         write_message(&mut client, &answer)?;
     }
     Ok(())
@@ -180,7 +180,7 @@ fn resolve(
     }))
 }
 
-fn ask_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
@@ -193,7 +193,7 @@ fn ask_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-fn ask_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+fn query_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     write_message(&mut stream, query)?;
@@ -231,11 +231,11 @@ mod tests {
     }
 
     #[test]
-    fn the_next_server_is_asked_only_if_one_fails() {
+    fn next_server_is_queried_only_after_failure() {
         const NXDOMAIN: u8 = 3;
         assert_eq!(check(&[15, 2, 5, 0]), 0);
         assert_eq!(check(&[3, 0]), NXDOMAIN);
         assert_eq!([check(&[]), check(&[15, 5])], [SERVFAIL; 2]);
-        assert_eq!(resolve(&[0; 11], &[], ask_udp), None);
+        assert_eq!(resolve(&[0; 11], &[], query_udp), None);
     }
 }

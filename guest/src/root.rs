@@ -83,7 +83,7 @@ impl Root {
             unmount(target, UnmountFlags::empty()).during(|| format!("unmount {target}"))
         });
         for error in [volumes].into_iter().chain(disks).filter_map(Result::err) {
-            power::say(&error.text());
+            power::log_to_console(&error.text());
         }
         flushed
     }

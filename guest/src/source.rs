@@ -222,7 +222,7 @@ impl Poller {
 
     /// Watches a descriptor for `EPOLLPRI` notifications only. The descriptor is never read or
     /// written.
-    pub fn add_notice(&self, token: Token, fd: &OwnedFd) -> Result<(), AgentError> {
+    pub fn add_notification(&self, token: Token, fd: &OwnedFd) -> Result<(), AgentError> {
         let flags = EventFlags::PRI | EventFlags::ET;
         epoll::add(&self.0, fd, EventData::new_u64(token.number()), flags)
             .during(|| format!("watch {token}"))
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_is_filled_with_all_that_is_there() {
+    fn fill_combines_reads_until_buffer_is_full() {
         // Like a port, a datagram socket returns at most one write per read.
         let (ours, theirs) = std::os::unix::net::UnixDatagram::pair().unwrap();
         ours.set_nonblocking(true).unwrap();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_survive_the_kernel() {
+    fn tokens_round_trip_through_epoll_data() {
         let mut tokens = vec![
             Token::Signals,
             Token::Agent,

@@ -16,7 +16,7 @@
 
 use crate::cgroup;
 use crate::error::{AgentError, ErrorContext as _};
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::source::{Poller, Token};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal};
@@ -63,7 +63,7 @@ impl StallWatch {
         let trigger = rustix::fs::open(&path, flags, Mode::empty())
             .during(|| format!("open {path} to watch for memory stalls"))?;
         rustix::io::write(&trigger, TRIGGER).during(|| format!("set a trigger on {path}"))?;
-        poller.add_notice(Token::MemoryStall, &trigger)?;
+        poller.add_notification(Token::MemoryStall, &trigger)?;
         Ok(StallWatch { _trigger: trigger, streak: Streak::default(), killed: false })
     }
 
@@ -79,8 +79,8 @@ impl StallWatch {
         self.streak = Streak::default();
         let Some(pid) = cgroup::largest_process() else { return };
         let seconds = u64::from(ROUNDS) * WINDOW_NS / SECOND;
-        let number = shown(pid);
-        say(&format!(
+        let number = raw_pid(pid);
+        log_to_console(&format!(
             "killing process {number}: the container has been stalled on memory for \
              {seconds} s"
         ));
@@ -88,12 +88,12 @@ impl StallWatch {
             Ok(()) => self.killed = true,
             // The process has already exited.
             Err(rustix::io::Errno::SRCH) => {}
-            Err(error) => say(&format!("cannot kill process {number}: {error}")),
+            Err(error) => log_to_console(&format!("cannot kill process {number}: {error}")),
         }
     }
 }
 
-fn shown(pid: Pid) -> i32 {
+fn raw_pid(pid: Pid) -> i32 {
     pid.as_raw_nonzero().get()
 }
 
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_windows_in_a_row_are_the_end() {
+    fn three_consecutive_stalled_windows_reach_limit() {
         let mut streak = Streak::default();
         assert!(!streak.extend(100 * SECOND));
         assert!(!streak.extend(110 * SECOND));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_in_between_starts_the_count_again() {
+    fn gap_between_stalls_resets_streak() {
         let mut streak = Streak::default();
         assert!(!streak.extend(0));
         assert!(!streak.extend(10 * SECOND));

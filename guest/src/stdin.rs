@@ -12,15 +12,15 @@ pub struct Stdin {
     start: usize,
     received: u64,
     /// Total bytes that were written to the process or discarded.
-    taken: u64,
+    consumed: u64,
     /// The credit that was last reported to the node.
-    told: u64,
+    reported: u64,
     ended: bool,
 }
 
 impl Stdin {
     pub fn new() -> Stdin {
-        Stdin { told: STDIN_WINDOW, ..Stdin::default() }
+        Stdin { reported: STDIN_WINDOW, ..Stdin::default() }
     }
 
     pub fn push(&mut self, bytes: Vec<u8>) {
@@ -46,9 +46,9 @@ impl Stdin {
     }
 
     /// Consumes the first `count` bytes of [`Self::pieces`].
-    pub fn took(&mut self, count: usize) {
+    pub fn consume(&mut self, count: usize) {
         self.start += count;
-        self.taken += count as u64;
+        self.consumed += count as u64;
         while let Some(piece) = self.queue.front().filter(|piece| piece.len() <= self.start) {
             self.start -= piece.len();
             self.queue.pop_front();
@@ -60,7 +60,7 @@ impl Stdin {
     pub fn discard(&mut self) {
         self.queue.clear();
         self.start = 0;
-        self.taken = self.received;
+        self.consumed = self.received;
     }
 
     /// Whether the input has ended and is fully consumed, so that the process should see EOF.
@@ -73,14 +73,14 @@ impl Stdin {
     }
 
     pub fn upto(&self) -> u64 {
-        self.taken + STDIN_WINDOW
+        self.consumed + STDIN_WINDOW
     }
 
     /// The credit to report, once it exceeds the last reported credit by at least half a window.
-    pub fn credit_to_tell(&mut self) -> Option<u64> {
+    pub fn credit_to_report(&mut self) -> Option<u64> {
         let upto = self.upto();
-        (upto >= self.told + STDIN_WINDOW / 2).then(|| {
-            self.told = upto;
+        (upto >= self.reported + STDIN_WINDOW / 2).then(|| {
+            self.reported = upto;
             upto
         })
     }
@@ -91,34 +91,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_write_may_end_inside_a_later_piece() {
+    fn vectored_write_may_end_inside_later_chunk() {
         let mut stdin = Stdin::new();
         ["ab", "c", "def", "g"].into_iter().for_each(|piece| stdin.push(piece.into()));
-        stdin.took(4);
+        stdin.consume(4);
         assert_eq!(stdin.pieces().iter().flat_map(|it| it.to_vec()).collect::<Vec<_>>(), b"efg");
     }
 
     #[test]
-    fn credit_follows_what_the_process_took() {
+    fn credit_grows_as_input_is_consumed() {
         let mut stdin = Stdin::new();
         let window = usize::try_from(STDIN_WINDOW).unwrap();
         stdin.push(vec![1; window / 2]);
         stdin.push(vec![1; window / 2]);
-        assert_eq!(stdin.credit_to_tell(), None);
+        assert_eq!(stdin.credit_to_report(), None);
         while !stdin.front().is_empty() {
-            stdin.took(stdin.front().len().min(1000));
+            stdin.consume(stdin.front().len().min(1000));
         }
-        assert_eq!(stdin.credit_to_tell(), Some(2 * STDIN_WINDOW));
-        assert_eq!(stdin.credit_to_tell(), None);
+        assert_eq!(stdin.credit_to_report(), Some(2 * STDIN_WINDOW));
+        assert_eq!(stdin.credit_to_report(), None);
     }
 
     #[test]
-    fn the_end_comes_after_the_bytes() {
+    fn eof_follows_queued_bytes() {
         let mut stdin = Stdin::new();
         stdin.push(b"x".to_vec());
         stdin.end();
         assert!(!stdin.at_end());
-        stdin.took(1);
+        stdin.consume(1);
         assert!(stdin.at_end());
     }
 }

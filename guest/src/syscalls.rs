@@ -2,7 +2,7 @@
 //! [`bpf`] and in [`interfaces`].
 //!
 //! The agent is single-threaded. Calls that rely on this say so.
-#![expect(unsafe_code, reason = "PID 1 needs calls that no crate wraps; each says why it is sound")]
+#![expect(unsafe_code, reason = "PID 1 needs calls that no crate wraps; each has a SAFETY comment")]
 
 pub mod bpf;
 pub mod interfaces;
@@ -45,9 +45,9 @@ pub fn block_signals() -> Result<OwnedFd> {
 /// Reads the next signal from a signalfd and returns its number.
 pub fn next_signal(signals: &OwnedFd) -> Result<c_int> {
     // `struct signalfd_siginfo`, whose first field is the signal number.
-    let mut told = [0; 128];
-    rustix::io::read(signals, &mut told)?;
-    let [a, b, c, d, ..] = told;
+    let mut info = [0; 128];
+    rustix::io::read(signals, &mut info)?;
+    let [a, b, c, d, ..] = info;
     Ok(c_int::from_ne_bytes([a, b, c, d]))
 }
 
@@ -129,11 +129,12 @@ pub fn unshare_cgroup() -> Result<()> {
 
 /// Closes every descriptor above stderr except `keep_open`. Only for a forked child, which must not
 /// use or drop the closed descriptors afterwards.
-pub fn close_all_but(kept: &[RawFd]) -> Result<()> {
-    let mut kept: Vec<u32> = kept.iter().filter_map(|fd| u32::try_from(*fd).ok()).collect();
-    kept.sort_unstable();
+pub fn close_all_but(keep_open: &[RawFd]) -> Result<()> {
+    let mut keep_open: Vec<u32> =
+        keep_open.iter().filter_map(|fd| u32::try_from(*fd).ok()).collect();
+    keep_open.sort_unstable();
     let mut from = 3;
-    for fd in kept.into_iter().chain([u32::MAX]) {
+    for fd in keep_open.into_iter().chain([u32::MAX]) {
         if fd > from {
             // SAFETY: the child uses only the kept descriptors afterwards, and exits without
             // running destructors.
@@ -219,11 +220,11 @@ pub fn add_entropy(urandom: &impl AsFd, bytes: &[u8]) -> Result<()> {
 /// still in progress.
 pub fn slew_clock(microseconds: i64) -> Result<()> {
     // SAFETY: `struct timex` contains only integers, so all zeros is a valid value.
-    let mut order: libc::timex = unsafe { std::mem::zeroed() };
-    order.modes = libc::ADJ_OFFSET_SINGLESHOT;
-    order.offset = microseconds;
+    let mut timex: libc::timex = unsafe { std::mem::zeroed() };
+    timex.modes = libc::ADJ_OFFSET_SINGLESHOT;
+    timex.offset = microseconds;
     // SAFETY: the kernel reads and writes one `struct timex`.
-    check(unsafe { libc::adjtimex(&mut order) }).map(drop)
+    check(unsafe { libc::adjtimex(&mut timex) }).map(drop)
 }
 
 /// Grows a mounted ext4 file system to `blocks` blocks. `mounted` is any open file on the file

@@ -9,7 +9,7 @@
 use crate::devices::{self, Uevents};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::modules;
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::syscalls;
 use berth_model::files::TREE;
 use berth_model::guest::GuestSpec;
@@ -115,8 +115,8 @@ impl Volumes {
         let forking = || format!("fork to grow volume {}", disk.name);
         let child = syscalls::fork().during(forking)?;
         if child == 0 {
-            if let Err(trouble) = disk.grow_to(size, &self.growing) {
-                say(&trouble.text());
+            if let Err(error) = disk.grow_to(size, &self.growing) {
+                log_to_console(&error.text());
             }
             syscalls::exit_now(0);
         }
@@ -136,7 +136,7 @@ impl Volumes {
         let stopped = self.growing.iter().try_for_each(|process| {
             // The kernel completes the current resize step, and the next start resumes the resize.
             let _it_may_have_ended = pidfd_send_signal(process, Signal::KILL);
-            await_end(process)
+            wait_for_exit(process)
         });
         let unmounted: Vec<_> = self
             .disks
@@ -159,7 +159,7 @@ impl Disk {
         disk.mount_at(&home).during(|| format!("mount volume {} (ext4)", disk.name))?;
         if writes {
             // Not fatal: the volume remains usable at its old size.
-            disk.grow().unwrap_or_else(|trouble| say(&trouble.text()));
+            disk.grow().unwrap_or_else(|error| log_to_console(&error.text()));
         }
         Ok(disk)
     }
@@ -183,11 +183,11 @@ impl Disk {
     /// Waits for the `earlier` resize processes and for the disk to reach `size`, then grows the
     /// file system. Runs in a forked child.
     fn grow_to(&self, size: Bytes, earlier: &[OwnedFd]) -> Result<(), AgentError> {
-        let kept: Vec<_> = earlier.iter().map(|process| process.as_raw_fd()).collect();
+        let keep_open: Vec<_> = earlier.iter().map(|process| process.as_raw_fd()).collect();
         // Close inherited descriptors: the container would not see EOF on a pipe that this child
         // holds open.
-        syscalls::close_all_but(&kept).during(|| "close the agent's descriptors")?;
-        earlier.iter().try_for_each(await_end)?;
+        syscalls::close_all_but(&keep_open).during(|| "close the agent's descriptors")?;
+        earlier.iter().try_for_each(wait_for_exit)?;
         let what = format!("the new size of volume {}", self.name);
         Uevents::open()?.wait_for(&what, || Ok((self.size()? >= size.0).then_some(())))?;
         self.grow()
@@ -200,13 +200,13 @@ impl Disk {
         File::open(&self.device)
             .and_then(|device| device.read_exact_at(&mut superblock, SUPERBLOCK as u64))
             .during(growing)?;
-        let (blocks, block_size) = extent(&superblock);
-        let room = self.size()? / block_size;
-        if room <= blocks {
+        let (blocks, block_size) = geometry(&superblock);
+        let disk_blocks = self.size()? / block_size;
+        if disk_blocks <= blocks {
             return Ok(());
         }
         let mounted = File::open(home(self.volume)).during(growing)?;
-        syscalls::grow_file_system(&mounted, room).during(growing)
+        syscalls::grow_file_system(&mounted, disk_blocks).during(growing)
     }
 
     /// Returns the size of the block device, in bytes.
@@ -219,7 +219,7 @@ impl Disk {
     }
 }
 
-fn await_end(process: &OwnedFd) -> Result<(), AgentError> {
+fn wait_for_exit(process: &OwnedFd) -> Result<(), AgentError> {
     poll(&mut [PollFd::new(process, PollFlags::IN)], None)
         .map(drop)
         .during(|| "wait for a volume to grow")
@@ -229,7 +229,7 @@ fn await_end(process: &OwnedFd) -> Result<(), AgentError> {
 const SUPERBLOCK: usize = 1024;
 
 /// Returns the block count and block size of an ext4 file system.
-fn extent(superblock: &[u8; SUPERBLOCK]) -> (u64, u64) {
+fn geometry(superblock: &[u8; SUPERBLOCK]) -> (u64, u64) {
     let number = |at: usize| {
         let [a, b, c, d] = [0, 1, 2, 3].map(|byte| superblock[at + byte]);
         u64::from(u32::from_le_bytes([a, b, c, d]))
@@ -242,12 +242,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_superblock_tells_how_large_a_file_system_is() {
+    fn file_system_size_is_read_from_superblock() {
         let mut superblock = [0; SUPERBLOCK];
         superblock[0x4..0x8].copy_from_slice(&7u32.to_le_bytes());
-        assert_eq!(extent(&superblock), (7, 1024));
+        assert_eq!(geometry(&superblock), (7, 1024));
         superblock[0x18] = 2;
         superblock[0x150] = 1;
-        assert_eq!(extent(&superblock), (7 + (1 << 32), 4096));
+        assert_eq!(geometry(&superblock), (7 + (1 << 32), 4096));
     }
 }

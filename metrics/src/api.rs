@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_registered_once_and_show_what_was_counted() {
+    fn response_is_counted_and_second_registration_fails() {
         let registry = Registry::new();
         let metrics = ApiMetrics::register(&registry).unwrap();
         metrics.answered(DOCKER, "GET", "/_ping", 200, 0.002);

@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_certificate_is_told_in_seconds() {
+    fn certificate_expiry_is_exported_in_seconds() {
         let registry = Registry::new();
         register(&registry, 1_797_543_227_000).unwrap();
         let text = crate::exposition::text(&registry).unwrap();

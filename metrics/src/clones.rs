@@ -23,7 +23,7 @@ pub struct CloneMetrics {
 /// Creates unregistered metrics, which are never exported.
 impl Default for CloneMetrics {
     fn default() -> CloneMetrics {
-        CloneMetrics::new().expect("names and labels are right, as a test shows")
+        CloneMetrics::new().expect("the metric names and labels are valid")
     }
 }
 
@@ -82,13 +82,13 @@ impl CloneMetrics {
     }
 
     /// Counts a VM start. `boot` is one of [`BOOTS`].
-    pub fn began(&self, boot: &str) {
+    pub fn record_boot(&self, boot: &str) {
         self.boots.with_label_values(&[boot]).inc();
     }
 
     /// Counts a cold boot. `reason` is one of [`REASONS`].
-    pub fn began_cold(&self, reason: &str) {
-        self.began("cold");
+    pub fn record_cold_boot(&self, reason: &str) {
+        self.record_boot("cold");
         self.cold.with_label_values(&[reason]).inc();
     }
 
@@ -102,15 +102,27 @@ impl CloneMetrics {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl CloneMetrics {
+    pub fn began_cold(&self, reason: &str) {
+        self.record_cold_boot(reason)
+    }
+
+    pub fn began(&self, boot: &str) {
+        self.record_boot(boot)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_way_to_begin_shows_before_its_first_time() {
+    fn boot_series_exist_before_first_use() {
         let registry = Registry::new();
         let metrics = CloneMetrics::register(&registry).unwrap();
-        metrics.began_cold("numa");
+        metrics.record_cold_boot("numa");
         let text = crate::exposition::text(&registry).unwrap();
         assert!(text.contains("berth_node_vm_boots_total{boot=\"spare\"} 0"), "{text}");
         assert!(text.contains("berth_node_vm_boots_total{boot=\"cold\"} 1"), "{text}");

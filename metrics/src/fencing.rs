@@ -19,7 +19,7 @@ pub struct FencingMetrics {
     pub frozen: IntGauge,
     freezes: IntCounter,
     kills: IntCounter,
-    obeyed: IntCounter,
+    fences_completed: IntCounter,
     pub watched: IntGauge,
     pub fences_written: IntCounter,
     pub witness_failures: IntCounter,
@@ -59,7 +59,7 @@ impl FencingMetrics {
                 "berth_node_keeper_kills_total",
                 "Container VMs that the keeper killed.",
             )?,
-            obeyed: counter(
+            fences_completed: counter(
                 registry,
                 "berth_node_keeper_fences_obeyed_total",
                 "Fences that the keeper completed: none of the fenced runs was left on this host.",
@@ -90,27 +90,37 @@ impl FencingMetrics {
                 "Probes of another host's lock on a datastore.",
             )?,
         };
-        metrics.standing_is(CONNECTIVITY_STATES[0]);
+        metrics.set_connectivity(CONNECTIVITY_STATES[0]);
         Ok(metrics)
     }
 
     /// Sets the host's connectivity state, which must be one of [`CONNECTIVITY_STATES`].
-    pub fn standing_is(&self, standing: &str) {
+    pub fn set_connectivity(&self, standing: &str) {
         for each in CONNECTIVITY_STATES {
             self.standing.with_label_values(&[each]).set(i64::from(each == standing));
         }
     }
 
     /// Updates the counters to the totals that the keeper reports since its start.
-    pub fn keeper_counted(&self, freezes: u64, kills: u64, obeyed: u64) {
-        for (counter, count) in
-            [(&self.freezes, freezes), (&self.kills, kills), (&self.obeyed, obeyed)]
-        {
+    pub fn keeper_counted(&self, freezes: u64, kills: u64, fences_completed: u64) {
+        for (counter, count) in [
+            (&self.freezes, freezes),
+            (&self.kills, kills),
+            (&self.fences_completed, fences_completed),
+        ] {
             // A lower total means that the keeper has restarted.
             if count < counter.get() {
                 counter.reset();
             }
             counter.inc_by(count - counter.get());
         }
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl FencingMetrics {
+    pub fn standing_is(&self, standing: &str) {
+        self.set_connectivity(standing)
     }
 }

@@ -434,14 +434,14 @@ impl NodeMetrics {
         self.datastore_probe.with_label_values(&label).set(probe_seconds);
         self.datastore_reachable.with_label_values(&label).set(i64::from(space.is_some()));
         if let Some((capacity, free)) = space {
-            let whole = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-            self.datastore_capacity.with_label_values(&label).set(whole(capacity));
-            self.datastore_free.with_label_values(&label).set(whole(free));
+            let saturating_i64 = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+            self.datastore_capacity.with_label_values(&label).set(saturating_i64(capacity));
+            self.datastore_free.with_label_values(&label).set(saturating_i64(free));
         }
     }
 
-    pub fn lease_is(&self, datastore: &str, kept: bool) {
-        self.lease_kept.with_label_values(&[datastore]).set(i64::from(kept));
+    pub fn lease_is(&self, datastore: &str, is_renewed: bool) {
+        self.lease_kept.with_label_values(&[datastore]).set(i64::from(is_renewed));
     }
 
     /// Updates the counters to the totals that the switch reports since its start, keyed by
@@ -525,7 +525,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_series_has_the_prefix_and_shows_before_its_first_event() {
+    fn node_series_are_prefixed_and_start_at_zero() {
         let registry = Registry::new();
         let metrics = NodeMetrics::register(&registry).unwrap();
         metrics.session_is("registered");

@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_register_once_and_are_all_ours() {
+    fn raft_metrics_are_prefixed_and_register_only_once() {
         let registry = Registry::new();
         let metrics = RaftMetrics::register(&registry).unwrap();
         assert!(RaftMetrics::register(&registry).is_err());
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_has_one_role() {
+    fn exactly_one_role_series_is_set() {
         let metrics = RaftMetrics::register(&Registry::new()).unwrap();
         metrics.set_role("leader");
         metrics.set_role("candidate");

@@ -31,7 +31,7 @@ pub fn record(metric: &dyn Collector) {
 }
 
 #[test]
-fn the_metrics_reference_is_current() {
+fn metrics_reference_is_up_to_date() {
     let mut page = INTRODUCTION.to_owned();
     let registry = Registry::new();
     let mut section = |title: &str| {

@@ -88,7 +88,7 @@ const VM_STATES: [&str; 7] =
 /// Values of the `state` label for hosts.
 const HOST_STATES: [&str; 3] = ["connected", "silent", "maintenance"];
 /// Values of the `reason` label: why a node session ended.
-const ENDS: [&str; 5] = ["closed", "broken", "replaced", "redirected", "silent"];
+const SESSION_END_REASONS: [&str; 5] = ["closed", "broken", "replaced", "redirected", "silent"];
 /// Values of the `actor` label for mailbox metrics.
 const ACTORS: [&str; 2] = ["dispatcher", "node_session"];
 
@@ -169,7 +169,7 @@ impl SchedulerMetrics {
                  (connection or protocol error), `replaced` (by a newer session), `redirected` (to \
                  another replica) or `silent` (the node was unresponsive).",
                 "reason",
-                &ENDS,
+                &SESSION_END_REASONS,
             )?,
             registrations_refused: counter(
                 registry,
@@ -461,7 +461,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_series_shows_before_its_first_event_and_registers_once() {
+    fn scheduler_series_exist_from_startup_and_register_only_once() {
         let registry = Registry::new();
         SchedulerMetrics::register(&registry).unwrap();
         assert!(SchedulerMetrics::register(&registry).is_err());
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn placement_requests_that_a_full_disk_refuses_are_counted() {
+    fn low_space_placement_requests_are_counted() {
         let registry = Registry::new();
         let metrics = SchedulerMetrics::register(&registry).unwrap();
         metrics.placer().answered("low_space", 0.1);

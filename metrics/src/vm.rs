@@ -45,7 +45,7 @@ pub struct VmMetrics {
     stalls: prometheus::IntCounter,
     hypervisors: prometheus::IntGauge,
     owners: IntGaugeVec,
-    each: PerVmMetrics,
+    per_vm: PerVmMetrics,
 }
 
 /// The metrics that have one series per container VM.
@@ -164,7 +164,7 @@ impl VmMetrics {
                  endpoint's name.",
                 &["container", "endpoint_id"],
             )?,
-            each: PerVmMetrics::register(registry)?,
+            per_vm: PerVmMetrics::register(registry)?,
         };
         metrics.start_at_zero();
         Ok(metrics)
@@ -218,7 +218,7 @@ impl VmMetrics {
     }
 
     /// Counts a start. `outcome` is one of [`OUTCOMES`].
-    pub fn began(&self, outcome: &str) {
+    pub fn record_start(&self, outcome: &str) {
         self.starts.with_label_values(&[outcome]).inc();
     }
 
@@ -252,23 +252,23 @@ impl VmMetrics {
     }
 
     pub fn sampled(&self, container: &str, name: &str, sample: &VmSample) {
-        let (each, labels) = (&self.each, [container, name]);
-        advance_counter(&each.cpu, &labels, sample.cpu_seconds);
-        each.memory.with_label_values(&labels).set(sample.memory_bytes as f64);
-        each.memory_limit.with_label_values(&labels).set(sample.memory_limit_bytes as f64);
-        each.processes.with_label_values(&labels).set(sample.processes as f64);
-        advance_counter(&each.disk, &[container, name, "read"], sample.disk_read_bytes as f64);
+        let (per_vm, labels) = (&self.per_vm, [container, name]);
+        advance_counter(&per_vm.cpu, &labels, sample.cpu_seconds);
+        per_vm.memory.with_label_values(&labels).set(sample.memory_bytes as f64);
+        per_vm.memory_limit.with_label_values(&labels).set(sample.memory_limit_bytes as f64);
+        per_vm.processes.with_label_values(&labels).set(sample.processes as f64);
+        advance_counter(&per_vm.disk, &[container, name, "read"], sample.disk_read_bytes as f64);
         advance_counter(
-            &each.disk,
+            &per_vm.disk,
             &[container, name, "written"],
             sample.disk_written_bytes as f64,
         );
         advance_counter(
-            &each.network,
+            &per_vm.network,
             &[container, name, "received"],
             sample.received_bytes as f64,
         );
-        advance_counter(&each.network, &[container, name, "sent"], sample.sent_bytes as f64);
+        advance_counter(&per_vm.network, &[container, name, "sent"], sample.sent_bytes as f64);
     }
 
     pub fn owned_by(&self, container: &str, endpoint_id: &str) {
@@ -281,18 +281,18 @@ impl VmMetrics {
     }
 
     pub fn log_size(&self, container: &str, name: &str, bytes: u64) {
-        self.each.log.with_label_values(&[container, name]).set(bytes as f64);
+        self.per_vm.log.with_label_values(&[container, name]).set(bytes as f64);
     }
 
     pub fn hypervisor_used(&self, container: &str, name: &str, cpu_seconds: f64, resident: u64) {
         let labels = [container, name];
-        advance_counter(&self.each.hypervisor_cpu, &labels, cpu_seconds);
-        self.each.hypervisor_memory.with_label_values(&labels).set(resident as f64);
+        advance_counter(&self.per_vm.hypervisor_cpu, &labels, cpu_seconds);
+        self.per_vm.hypervisor_memory.with_label_values(&labels).set(resident as f64);
     }
 
     /// Removes a container VM's series when its run ends.
     pub fn forget(&self, container: &str, name: &str) {
-        self.each.forget(container, name);
+        self.per_vm.forget(container, name);
     }
 }
 
@@ -385,12 +385,20 @@ impl PerVmMetrics {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl VmMetrics {
+    pub fn began(&self, outcome: &str) {
+        self.record_start(outcome)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_series_of_a_container_vm_vanish_with_it() {
+    fn forget_removes_all_series_of_container_vm() {
         let registry = Registry::new();
         let metrics = VmMetrics::register(&registry).unwrap();
         let text = || crate::exposition::text(&registry).unwrap();

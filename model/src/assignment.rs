@@ -105,8 +105,8 @@ impl Assignment {
         base: Option<&Assignment>,
         encode: impl Fn(&ContainerId, &VmOrder) -> Vec<u8>,
     ) -> AssignmentUpdate {
-        let nothing = BTreeMap::new();
-        let held = base.map_or(&nothing, |b| &b.vms);
+        let empty = BTreeMap::new();
+        let held = base.map_or(&empty, |b| &b.vms);
         AssignmentUpdate {
             generation: self.generation,
             base: base.map(|b| b.generation),

@@ -149,7 +149,7 @@ impl DockerEventBody {
                 (name.len(), None)
             }
         };
-        let deed = match &self.deed {
+        let action_bytes = match &self.deed {
             DockerAction::Renamed { before: text }
             | DockerAction::PathRead { path: text }
             | DockerAction::PathWritten { path: text }
@@ -190,6 +190,6 @@ impl DockerEventBody {
         };
         // Add 64 bytes per label for its map entry.
         let pair = |(name, value): (&String, &String)| name.len() + value.len() + 64;
-        names + deed + labels.into_iter().flatten().map(pair).sum::<usize>()
+        names + action_bytes + labels.into_iter().flatten().map(pair).sum::<usize>()
     }
 }

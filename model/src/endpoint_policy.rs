@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_ranges_are_read_as_they_are_printed() {
+    fn port_ranges_round_trip_as_text() {
         for text in ["80", "8000-8099", "1-65535"] {
             assert_eq!(text.parse::<PortRange>().unwrap().to_string(), text);
         }
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_policies_name_the_value() {
+    fn invalid_policy_error_names_offending_value() {
         let none = EndpointPolicy::default;
         let ports = ["80-90", "90"].map(|text| text.parse().unwrap()).to_vec();
         let cases = [

@@ -174,13 +174,13 @@ impl FileVersion {
     /// Whether the user changed the owner since `last`. A different owner in another checkout does
     /// not count.
     pub fn edits_owner(&self, last: &FileVersion) -> bool {
-        (self.uid, self.gid) != (last.uid, last.gid) && !self.is_elsewhere(last)
+        (self.uid, self.gid) != (last.uid, last.gid) && !self.is_other_checkout(last)
     }
 
     /// Whether the user changed the mode since `last`. For another checkout, only the owner's
     /// execute bit counts, because umasks do not affect it.
     pub fn edits_mode(&self, last: &FileVersion) -> bool {
-        (self.mode ^ last.mode) & if self.is_elsewhere(last) { 0o100 } else { 0o7777 } != 0
+        (self.mode ^ last.mode) & if self.is_other_checkout(last) { 0o100 } else { 0o7777 } != 0
     }
 
     /// The directories that are known to have this version.
@@ -190,7 +190,7 @@ impl FileVersion {
 
     /// Whether `last` came from another checkout. Records of earlier releases have no origin, so
     /// their owner is compared instead.
-    fn is_elsewhere(&self, last: &FileVersion) -> bool {
+    fn is_other_checkout(&self, last: &FileVersion) -> bool {
         let differs =
             if last.origin.is_empty() { self.uid != last.uid } else { self.origin != last.origin };
         differs && !self.origin.is_empty()
@@ -271,14 +271,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stored_copy_keeps_its_text() {
+    fn stored_copy_mount_round_trips_as_text() {
         let text = r#"{"source":"/app/nginx.conf","path":"/etc/nginx.conf"}"#;
         assert!(matches!(Mount::read(text), Mount::Copy(_)));
         assert_eq!(Mount::read(text).text(), text);
     }
 
     #[test]
-    fn paths_are_compared_by_their_components() {
+    fn paths_are_compared_by_component() {
         assert!(overlap("/app", "/app/conf") && overlap("/app/conf", "/app"));
         assert!(!overlap("/app", "/apple"));
         assert!(is_valid_path("/a b/..c"));

@@ -222,18 +222,18 @@ id!(
 impl IdempotencyKey {
     /// Prefix that marks a short-lived key. A random client key has this prefix with a probability
     /// of 1 in 2^48.
-    const FLEETING: [u8; 6] = [0xff; 6];
+    const TRANSIENT_PREFIX: [u8; 6] = [0xff; 6];
 
     /// Generates a short-lived key for a command whose client sent none. The key only deduplicates
     /// the proposer's own retries.
     pub fn fleeting(source: &mut impl rand::RngCore) -> Self {
         let mut key = Self::random(source);
-        key.0[..Self::FLEETING.len()].copy_from_slice(&Self::FLEETING);
+        key.0[..Self::TRANSIENT_PREFIX.len()].copy_from_slice(&Self::TRANSIENT_PREFIX);
         key
     }
 
     pub fn is_fleeting(&self) -> bool {
-        self.0.starts_with(&Self::FLEETING)
+        self.0.starts_with(&Self::TRANSIENT_PREFIX)
     }
 }
 
@@ -324,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_survives_its_text_form() {
+    fn id_round_trips_as_text_and_json() {
         let id = HostId::from_bytes([7; 16]);
         assert_eq!(id.to_string().parse::<HostId>().unwrap(), id);
         let json = serde_json::to_string(&id).unwrap();
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_ordered_as_their_text_is() {
+    fn id_order_matches_text_order() {
         let mut bytes = [7; 32];
         let middle = ContainerId::from_bytes(bytes);
         for position in 0..32 {
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_have_serials_of_their_own() {
+    fn volume_serials_are_distinct_and_fit_virtio_blk() {
         let mut bytes = [7; 16];
         let one = VolumeId::from_bytes(bytes).serial();
         assert_eq!(one, "v0707070707070707070");
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_of_another_kind_is_refused() {
+    fn id_of_another_kind_fails_to_parse() {
         let text = HostId::from_bytes([7; 16]).to_string();
         assert!(text.parse::<ClusterId>().is_err());
         assert!("abc".parse::<ContainerId>().is_err());

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_newer_qemu_with_the_same_devices_is_an_upgrade() {
+    fn upgrade_requires_newer_qemu_with_same_devices() {
         let check =
             |target: &str| is_upgrade("qemu.pc-q35-7.2.kvm.switch", &format!("qemu.{target}"));
         assert!(check("pc-q35-10.0.kvm.switch"));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_migrates_to_a_newer_machine_type_of_rhel_only() {
+    fn rhel_upgrade_requires_newer_rhel_machine_type() {
         let label = |version: &str| format!("qemu.pc-q35-{version}.kvm.kernel");
         for (from, to, fits) in [
             ("rhel9.2.0", "rhel9.4.0", true),

@@ -262,7 +262,7 @@ impl Trust {
     }
 
     /// Whether this level allows outbound connections to the outside.
-    pub const fn goes_out(self) -> bool {
+    pub const fn allows_outbound(self) -> bool {
         match self {
             Trust::Closed | Trust::Peers => false,
             Trust::Outbound | Trust::Published | Trust::Open => true,
@@ -292,7 +292,7 @@ impl Attachments {
 
     /// Returns the NIC that has the default route and receives published ports, or `None` if all
     /// networks are internal. Requires [`Nic::found`] to be set.
-    pub fn way_out(&self) -> Option<&Nic> {
+    pub fn default_route_nic(&self) -> Option<&Nic> {
         let outward = self.nics.iter().filter_map(|nic| {
             let network = nic.found.as_deref().filter(|network| !network.internal)?;
             Some((nic, network))
@@ -323,6 +323,21 @@ impl fmt::Display for Protocol {
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}->{}/{}", self.address, self.taken, self.port, self.protocol)
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Attachments {
+    pub fn way_out(&self) -> Option<&Nic> {
+        self.default_route_nic()
+    }
+}
+
+#[doc(hidden)]
+impl Trust {
+    pub const fn goes_out(self) -> bool {
+        self.allows_outbound()
     }
 }
 
@@ -360,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_out_is_by_priority_then_by_name() {
+    fn default_route_nic_is_chosen_by_priority_then_name() {
         let nic = |priority, found: Network| Nic {
             network: found.id,
             address: Ipv4Addr::new(172, 18, 0, found.id.as_bytes()[0]),
@@ -374,9 +389,11 @@ mod tests {
             rates: Rates::default(),
             trust: None,
         };
-        let mut has = Attachments::default();
-        let out = |has: &Attachments| has.way_out().map(|nic| nic.address.octets()[3]);
-        for (priority, found, way) in [
+        let mut attachments = Attachments::default();
+        let out = |attachments: &Attachments| {
+            attachments.default_route_nic().map(|nic| nic.address.octets()[3])
+        };
+        for (priority, found, expected) in [
             (9, network(2, "a", true), None),
             (0, network(3, "c", false), Some(3)),
             (0, network(4, "b", false), Some(4)),
@@ -384,8 +401,8 @@ mod tests {
             (1, network(6, "e", false), Some(6)),
             (-1, network(7, "a", false), Some(6)),
         ] {
-            has.nics.push(nic(priority, found));
-            assert_eq!(out(&has), way);
+            attachments.nics.push(nic(priority, found));
+            assert_eq!(out(&attachments), expected);
         }
     }
 }

@@ -124,14 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn a_printed_size_is_read_back() {
+    fn printed_size_parses_back() {
         for bytes in [0, 1023, 1 << 10, 3 << 19, 512 << 20, 5 << 39] {
             assert_eq!(size(&Bytes(bytes).to_string(), Bytes::ZERO), Some(Bytes(bytes)));
         }
     }
 
     #[test]
-    fn rates_are_decimal_unless_their_unit_is_binary() {
+    fn rates_are_decimal_unless_unit_is_binary() {
         assert_eq!(
             ["10M", "1.5 mb/s", "1MiB/s"].map(rate),
             [10_000_000, 1_500_000, 1 << 20].map(Some)
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_of_a_duration_add_up() {
+    fn duration_components_are_summed() {
         let read = |text| duration(text, Duration::from_secs(1)).map(|time| time.as_millis());
         for text in
             ["5400", "5400s", "90m", "1h30m", "1h 30m", "1.5h", "90 min", "1 hour 30 minutes"]
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_are_escaped_and_other_text_stays() {
+    fn only_control_characters_are_escaped() {
         let text = "é\x1b[2J\r\u{9b}\u{202e}\n";
         assert_eq!(escape_line(text), r"é\u001b[2J\r\u009b\u202e\n");
         assert_eq!(escape_lines(text), "é\\u001b[2J\\r\\u009b\u{202e}\n");

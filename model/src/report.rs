@@ -73,7 +73,7 @@ impl Fact {
     /// Estimates the encoded size of the fact, in bytes, without significantly underestimating it.
     pub fn bytes(&self) -> usize {
         /// Allowance for IDs, numbers and flags.
-        const SMALL: usize = 256;
+        const FIXED_BYTES: usize = 256;
         match self {
             Fact::VmStarted { .. }
             | Fact::Discarded { .. }
@@ -82,12 +82,14 @@ impl Fact {
             | Fact::ExecEnded { .. }
             | Fact::NicLeased { .. }
             | Fact::VmMoving { .. }
-            | Fact::VmMoved { .. } => SMALL,
-            Fact::VmStayed { reason, .. } => SMALL + reason.len(),
+            | Fact::VmMoved { .. } => FIXED_BYTES,
+            Fact::VmStayed { reason, .. } => FIXED_BYTES + reason.len(),
             Fact::VmExited { exit, .. } | Fact::VmStartFailed { exit, .. } => {
-                SMALL + exit.error.len()
+                FIXED_BYTES + exit.error.len()
             }
-            Fact::VmFound(found) => 4 * SMALL + found.run.name.len() + found.run.spec.text_bytes(),
+            Fact::VmFound(found) => {
+                4 * FIXED_BYTES + found.run.name.len() + found.run.spec.text_bytes()
+            }
         }
     }
 }

@@ -65,7 +65,7 @@ impl Revision {
         bytes
     }
 
-    fn check(bytes: &[u8]) -> [u8; 2] {
+    fn checksum(bytes: &[u8]) -> [u8; 2] {
         use sha2::Digest as _;
         let digest = sha2::Sha256::digest(bytes);
         [digest[0], digest[1]]
@@ -76,12 +76,12 @@ impl Revision {
     /// The text contains only the first half of the cell's ID, which is enough to distinguish
     /// cells.
     pub fn parse(text: &str, cell: CellId) -> Result<Revision, RevisionError> {
-        let wrong = || RevisionError(text.chars().take(80).collect());
+        let invalid = || RevisionError(text.chars().take(80).collect());
         let bytes: [u8; 22] =
-            hex::decode(text).ok().and_then(|b| b.try_into().ok()).ok_or_else(wrong)?;
-        let (body, check) = bytes.split_at(20);
-        if check != Self::check(body) || body[..8] != cell.as_bytes()[..8] {
-            return Err(wrong());
+            hex::decode(text).ok().and_then(|b| b.try_into().ok()).ok_or_else(invalid)?;
+        let (body, checksum) = bytes.split_at(20);
+        if checksum != Self::checksum(body) || body[..8] != cell.as_bytes()[..8] {
+            return Err(invalid());
         }
         let incarnation = u32::from_be_bytes(body[8..12].try_into().expect("four bytes"));
         let index = u64::from_be_bytes(body[12..].try_into().expect("eight bytes"));
@@ -92,7 +92,7 @@ impl Revision {
 impl fmt::Display for Revision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = self.bytes();
-        write!(f, "{}{}", hex::encode(bytes), hex::encode(Self::check(&bytes)))
+        write!(f, "{}{}", hex::encode(bytes), hex::encode(Self::checksum(&bytes)))
     }
 }
 
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn incarnations_rise_and_give_epochs_that_none_before_them_gave() {
+    fn incarnations_increase_and_never_reuse_epochs() {
         let restored = Timestamp(1_700_000_000_999);
         let first = Incarnation(0).next(restored);
         assert_eq!(first, Incarnation(1_700_000_000));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_survives_its_text_form_and_refuses_other_cells() {
+    fn revision_round_trips_as_text_and_refuses_other_cells() {
         let cell = CellId::from_bytes([3; 16]);
         let revision = Revision { cell, incarnation: Incarnation(1), index: 77 };
         let text = revision.to_string();

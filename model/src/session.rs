@@ -110,13 +110,21 @@ pub struct Schedulers {
 
 impl Schedulers {
     /// Whether the addresses and revocations equal those in `sent`, so that a node needs no update.
-    pub fn says_no_more_than(&self, told: &Schedulers) -> bool {
-        (&self.addresses, &self.revoked) == (&told.addresses, &told.revoked)
+    pub fn has_same_content(&self, sent: &Schedulers) -> bool {
+        (&self.addresses, &self.revoked) == (&sent.addresses, &sent.revoked)
     }
 
     /// Whether this information should replace `held`. A deposed leader may still send stale
     /// information.
     pub fn follows(&self, held: &Schedulers) -> bool {
         self.cell != held.cell || (self.incarnation, self.as_of) >= (held.incarnation, held.as_of)
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Schedulers {
+    pub fn says_no_more_than(&self, sent: &Schedulers) -> bool {
+        self.has_same_content(sent)
     }
 }

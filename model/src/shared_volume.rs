@@ -157,14 +157,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_storage_network_has_a_volume() {
+    fn only_storage_network_ids_map_to_volumes() {
         let volume = VolumeId::from_bytes([7; 16]);
         assert_eq!(NetworkId::of_storage(volume).shared_volume(), Some(volume));
         assert_eq!(NetworkId::from_bytes([7; 32]).shared_volume(), None);
     }
 
     #[test]
-    fn a_stored_mount_keeps_its_link() {
+    fn stored_mount_preserves_storage_link() {
         let text = r#"{"volume":"volume-07070707070707070707070707070707","path":"/data","read_only":false,"copy":true,"link":{"address":"198.18.0.3","slot":15}}"#;
         assert_eq!(Mount::read(text).text(), text);
         let link = StorageLink { address: Ipv4Addr::new(198, 18, 0, 3), slot: 15 };

@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_read_as_operators_write_them() {
+    fn bytes_display_in_binary_units() {
         assert_eq!(Bytes(0).to_string(), "0 B");
         assert_eq!(Bytes(1023).to_string(), "1023 B");
         assert_eq!(Bytes::mib(512).to_string(), "512 MiB");
@@ -195,31 +195,31 @@ mod tests {
     }
 
     #[test]
-    fn what_is_rounded_up_is_never_told_too_small() {
-        for (bytes, told) in [
+    fn rounded_up_bytes_never_display_too_small() {
+        for (bytes, expected) in [
             (Bytes::mib(6553), "6.4 GiB"),
             (Bytes::gib(2), "2 GiB"),
             (Bytes(Bytes::gib(1).0 - 1), "1 GiB"),
             (Bytes(1023), "1023 B"),
             (Bytes::ZERO, "0 B"),
         ] {
-            assert_eq!(bytes.rounded_up().to_string(), told);
+            assert_eq!(bytes.rounded_up().to_string(), expected);
         }
         for tenths in 10..100 {
             // The value that parsing `1.1g` yields: a tenth of a unit is rounded down to whole
             // bytes.
             let written = Bytes(Bytes::gib(tenths).0 / 10);
-            let told = match tenths % 10 {
+            let expected = match tenths % 10 {
                 0 => format!("{} GiB", tenths / 10),
                 tenth => format!("{}.{tenth} GiB", tenths / 10),
             };
-            assert_eq!((written.to_string(), written.rounded_up()), (told, written));
+            assert_eq!((written.to_string(), written.rounded_up()), (expected, written));
         }
         assert!(Bytes(u64::MAX).rounded_up() >= Bytes(u64::MAX));
     }
 
     #[test]
-    fn a_fraction_of_a_cpu_needs_a_whole_virtual_cpu() {
+    fn fractional_cpu_rounds_up_to_whole_vcpu() {
         assert_eq!(MilliCpus(1).vcpus(), 1);
         assert_eq!(MilliCpus(1500).vcpus(), 2);
         assert_eq!(MilliCpus(1500).to_string(), "1.500 cpu");

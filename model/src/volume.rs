@@ -88,15 +88,15 @@ impl Volume {
 
     /// Returns the operation in progress, even if its cancellation was requested.
     pub fn work(&self) -> Option<&VolumeWork> {
-        self.job.as_ref().filter(|job| job.state.goes_on()).map(|job| &job.work)
+        self.job.as_ref().filter(|job| job.state.is_in_progress()).map(|job| &job.work)
     }
 
     /// Returns the space charged to the volume's endpoint: the disk size, plus the disk size again
     /// for each snapshot, including a snapshot in progress. Backups are not charged.
     pub fn charge(&self) -> Bytes {
-        let taken = match self.work() {
+        let snapshot_pending = match self.work() {
             Some(VolumeWork::Snapshot { name, keep: _ }) => {
-                !self.snapshots.iter().any(|there| there.name == *name)
+                !self.snapshots.iter().any(|snapshot| snapshot.name == *name)
             }
             Some(
                 VolumeWork::DropSnapshot { .. }
@@ -110,7 +110,7 @@ impl Volume {
             )
             | None => false,
         };
-        let disks = 1 + self.snapshots.len() as u64 + u64::from(taken);
+        let disks = 1 + self.snapshots.len() as u64 + u64::from(snapshot_pending);
         Bytes(self.size.0.saturating_mul(disks))
     }
 
@@ -156,7 +156,7 @@ pub enum JobState {
 
 impl JobState {
     /// Whether the job is unfinished. A cancelled job is unfinished until it has ended cleanly.
-    pub const fn goes_on(&self) -> bool {
+    pub const fn is_in_progress(&self) -> bool {
         match self {
             JobState::Going { .. } | JobState::Cancelled => true,
             JobState::Done { .. } | JobState::Failed { .. } => false,
@@ -456,7 +456,7 @@ impl Mount {
             Mount::Device(device) => serde_json::to_string(device),
             Mount::Copy(copy) => serde_json::to_string(copy),
         };
-        json.expect("texts and numbers under names")
+        json.expect("mounts serialize to JSON")
     }
 
     /// Returns the mount point inside the container.
@@ -488,6 +488,14 @@ impl Mount {
 /// precedence over [`DEFAULT_STORE`].
 pub fn default_store_of(cluster: &str) -> String {
     format!("{DEFAULT_STORE}.{cluster}")
+}
+
+// Released names.
+#[doc(hidden)]
+impl JobState {
+    pub const fn goes_on(&self) -> bool {
+        self.is_in_progress()
+    }
 }
 
 #[cfg(test)]
@@ -542,27 +550,27 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_survives_its_text() {
+    fn mount_round_trips_through_text() {
         let nfs = VolumePlace::Nfs { export: export(), directory: "data".to_owned() };
-        let told = [mount(on(DATASTORE, "main")), mount(nfs)];
-        let kept = VolumeMount { found: None, ..told[0].clone() };
-        for mount in told.into_iter().chain([kept]).map(Mount::Volume) {
+        let resolved = [mount(on(DATASTORE, "main")), mount(nfs)];
+        let stored = VolumeMount { found: None, ..resolved[0].clone() };
+        for mount in resolved.into_iter().chain([stored]).map(Mount::Volume) {
             assert_eq!(Mount::read(&mount.text()), mount);
             assert_eq!(mount.path(), "/data");
         }
     }
 
     #[test]
-    fn what_the_fleet_keeps_of_a_mount_stays_as_it_is() {
-        let kept = VolumeMount { found: None, ..mount(on(DATASTORE, "main")) };
+    fn stored_mount_encoding_is_stable() {
+        let stored = VolumeMount { found: None, ..mount(on(DATASTORE, "main")) };
         assert_eq!(
-            Mount::Volume(kept).text(),
+            Mount::Volume(stored).text(),
             r#"{"volume":"volume-07070707070707070707070707070707","path":"/data","read_only":true,"copy":false}"#
         );
     }
 
     #[test]
-    fn what_is_no_volume_is_a_directory() {
+    fn unrecognized_mount_text_parses_as_directory() {
         for text in ["/data", "data", "", "{", "{}", r#"{"volume":"data","path":"/data"}"#] {
             let mount = Mount::read(text);
             assert_eq!(mount, Mount::Own(text.to_owned()));
@@ -571,8 +579,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_tells_its_series() {
-        for (name, told) in [
+    fn series_is_parsed_from_timestamped_name() {
+        for (name, expected) in [
             ("nightly-20261217T084123Z", Some("nightly")),
             ("before-upgrade-20261217T084123Z", Some("before-upgrade")),
             ("nightly", None),
@@ -583,43 +591,46 @@ mod tests {
             ("20261217T084123Z", None),
             ("nightly-2026121äT08412Z", None),
         ] {
-            assert_eq!(series(name), told, "{name}");
+            assert_eq!(series(name), expected, "{name}");
         }
     }
 
     /// Returns a 1 GiB volume with a job of the given operation and state.
-    fn at_work(place: VolumePlace, work: VolumeWork, state: JobState) -> Volume {
+    fn volume_with_job(place: VolumePlace, work: VolumeWork, state: JobState) -> Volume {
         let found = mount(place).found.expect("a volume");
         Volume { job: Some(VolumeJob { work, since: Timestamp(1), state }), ..*found }
     }
 
     #[test]
-    fn each_snapshot_is_charged_as_the_disk_is() {
+    fn each_snapshot_is_charged_at_full_disk_size() {
         let disk = || on(DATASTORE, "main");
         let gib = |volume: &Volume| volume.charge().0 >> 30;
         let name = || "a".to_owned();
         let going = || JobState::Going { permille: 0 };
         let take = || VolumeWork::Snapshot { name: name(), keep: 0 };
-        let mut volume = at_work(disk(), take(), going());
+        let mut volume = volume_with_job(disk(), take(), going());
         assert_eq!(gib(&volume), 2);
         // The snapshot exists, but its job has not yet been reported as done.
         volume.snapshots.push(VolumeSnapshot { name: name(), taken_at: Timestamp(2) });
         assert_eq!(gib(&volume), 2);
-        for (work, state, told) in [
+        for (work, state, expected) in [
             (take(), JobState::Cancelled, 2),
             (take(), JobState::Done { note: String::new() }, 1),
             (take(), JobState::Failed { why: String::new() }, 1),
             (VolumeWork::DropSnapshot { name: name() }, going(), 1),
             (VolumeWork::BackUp { store: name(), name: name(), keep: 0 }, going(), 1),
         ] {
-            let volume = at_work(disk(), work, state);
-            assert_eq!(gib(&volume), told, "{:?}", volume.job);
-            assert_eq!(volume.work().is_some(), volume.job.is_some_and(|job| job.state.goes_on()));
+            let volume = volume_with_job(disk(), work, state);
+            assert_eq!(gib(&volume), expected, "{:?}", volume.job);
+            assert_eq!(
+                volume.work().is_some(),
+                volume.job.is_some_and(|job| job.state.is_in_progress())
+            );
         }
     }
 
     #[test]
-    fn a_move_takes_room_on_both_datastores_until_it_is_cleared_up() {
+    fn move_charges_both_datastores_until_cleanup_ends() {
         let other = DatastoreId::from_bytes([0xd1; 16]);
         let going = || JobState::Going { permille: 0 };
         let done = || JobState::Done { note: String::new() };
@@ -627,15 +638,18 @@ mod tests {
         let both = vec![(DATASTORE, Bytes::gib(1)), (other, Bytes::gib(1))];
         let leave = || VolumeWork::Move { to: other };
         let clear = || VolumeWork::Clear { datastore: other, end: done() };
-        assert_eq!(charged(at_work(on(DATASTORE, "main"), leave(), going())), both);
-        assert_eq!(charged(at_work(on(DATASTORE, "main"), clear(), JobState::Cancelled)), both);
-        assert_eq!(charged(at_work(on(DATASTORE, "main"), clear(), done())), both[..1]);
+        assert_eq!(charged(volume_with_job(on(DATASTORE, "main"), leave(), going())), both);
+        assert_eq!(
+            charged(volume_with_job(on(DATASTORE, "main"), clear(), JobState::Cancelled)),
+            both
+        );
+        assert_eq!(charged(volume_with_job(on(DATASTORE, "main"), clear(), done())), both[..1]);
         let nfs = VolumePlace::Nfs { export: export(), directory: "data".to_owned() };
-        assert!(charged(at_work(nfs, leave(), going())).is_empty());
+        assert!(charged(volume_with_job(nfs, leave(), going())).is_empty());
     }
 
     #[test]
-    fn a_store_holds_what_lies_in_its_folder() {
+    fn store_holds_only_volumes_in_its_location() {
         let other = DatastoreId::from_bytes([0xd1; 16]);
         let folder = || "main".to_owned();
         let one = StorePlace::Datastore { datastore: DATASTORE, folder: folder() };

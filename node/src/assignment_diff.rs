@@ -115,7 +115,7 @@ pub fn diff(
     let ordered = assignment
         .vms
         .iter()
-        .filter_map(|(container, order)| follow(*container, local.get(container), order));
+        .filter_map(|(container, order)| step_for_order(*container, local.get(container), order));
     let unwanted = local
         .iter()
         .filter(|(container, _)| !assignment.vms.contains_key(container))
@@ -123,7 +123,11 @@ pub fn diff(
     ordered.chain(unwanted).collect()
 }
 
-fn follow(container: ContainerId, local: Option<&LocalVm>, order: &VmOrder) -> Option<DiffStep> {
+fn step_for_order(
+    container: ContainerId,
+    local: Option<&LocalVm>,
+    order: &VmOrder,
+) -> Option<DiffStep> {
     match &order.want {
         Want::Run(run) => keep_running(container, local, order, run, RunIntent::Run),
         Want::Pause(run) => keep_running(container, local, order, run, RunIntent::Freeze),
@@ -153,7 +157,7 @@ fn keep_running(
     local: Option<&LocalVm>,
     order: &VmOrder,
     run: &RunOrder,
-    wish: RunIntent,
+    intent: RunIntent,
 ) -> Option<DiffStep> {
     let start = || DiffStep::Start {
         container,
@@ -163,11 +167,11 @@ fn keep_running(
     };
     match local {
         None | Some(LocalVm::Discarded { .. }) => Some(start()),
-        Some(LocalVm::Run { epoch, ending }) if *epoch == order.epoch => match (wish, ending) {
+        Some(LocalVm::Run { epoch, ending }) if *epoch == order.epoch => match (intent, ending) {
             (RunIntent::Stop(stop), StopSent::NotAsked | StopSent::Adopted | StopSent::Frozen) => {
                 Some(DiffStep::Stop { container, order: stop })
             }
-            (RunIntent::Stop(stop), StopSent::Stopping(told)) if stop != *told => {
+            (RunIntent::Stop(stop), StopSent::Stopping(sent)) if stop != *sent => {
                 Some(DiffStep::Stop { container, order: stop })
             }
             (RunIntent::Run, StopSent::Adopted | StopSent::Frozen) => {
@@ -186,8 +190,8 @@ fn keep_running(
             }
             StopSent::Killed => None,
         },
-        Some(LocalVm::Ended { epoch, told }) if *epoch == order.epoch => {
-            (!told).then_some(DiffStep::ReportExit { container, epoch: *epoch })
+        Some(LocalVm::Ended { epoch, told: sent }) if *epoch == order.epoch => {
+            (!sent).then_some(DiffStep::ReportExit { container, epoch: *epoch })
         }
         Some(LocalVm::Ended { epoch, .. }) if *epoch < order.epoch => Some(start()),
         // An order for an older epoch than this host has seen comes from a cell that lost the
@@ -214,8 +218,8 @@ fn discard(
             ..
         }) => Some(DiffStep::Kill { container }),
         Some(LocalVm::Run { ending: StopSent::Killed, .. } | LocalVm::Discarding) => None,
-        Some(LocalVm::Discarded { told }) => {
-            (!told).then_some(DiffStep::ReportDiscarded { container })
+        Some(LocalVm::Discarded { told: reported }) => {
+            (!reported).then_some(DiffStep::ReportDiscarded { container })
         }
     }
 }

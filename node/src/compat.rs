@@ -61,7 +61,7 @@ pub mod in_root {
         };
     }
     pub mod switch {
-        pub use berth_node_base::nic::cables;
+        pub use berth_node_base::nic::nic_socket_directory as cables;
         pub use berth_node_switch::*;
         pub use berth_node_switch::{
             DhcpLease as Lease, LeaseRequest as Wish, NetworkStateChange as Change,
@@ -137,7 +137,7 @@ pub mod in_volumes {
     pub mod twins {
         pub use crate::volumes::mirror_copy::*;
         pub use crate::volumes::mirror_copy::{
-            CopyDirectory as Room, MirrorCopy as Twin, has_arrived as has_come,
+            CopyDirectory as Room, MirrorCopy as Twin, mark_arrived as has_come,
         };
     }
     pub mod work {

@@ -25,9 +25,9 @@ use tokio::sync::watch;
 /// Time without a leader before probing starts. Longer than an election.
 const PROBE_DELAY: Duration = Duration::from_secs(2);
 /// Probe timeout, long enough to retransmit a lost first packet.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between probe rounds.
-const PAUSE: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of probing one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,28 +42,30 @@ enum ProbeReply {
 /// runs.
 pub async fn run(
     mut contact: watch::Receiver<LeaderContact>,
-    word: watch::Sender<NodeHeartbeat>,
+    heartbeat: watch::Sender<NodeHeartbeat>,
     metrics: FencingMetrics,
 ) {
-    let stand = |standing| {
-        if word.borrow().standing != standing {
+    let set_connectivity = |standing| {
+        if heartbeat.borrow().standing != standing {
             tracing::warn!(standing = name(standing), "host connectivity changed");
         }
-        word.send_modify(|word| word.standing = standing);
-        metrics.standing_is(name(standing));
+        heartbeat.send_modify(|heartbeat| heartbeat.standing = standing);
+        metrics.set_connectivity(name(standing));
     };
     loop {
         let now = contact.borrow_and_update().clone();
         let lease_seconds = now.terms.as_ref().map(|terms| terms.lease_seconds);
-        word.send_modify(|word| word.lease_seconds = lease_seconds.filter(|seconds| *seconds > 0));
+        heartbeat.send_modify(|heartbeat| {
+            heartbeat.lease_seconds = lease_seconds.filter(|seconds| *seconds > 0)
+        });
         if now.has_leader {
-            stand(HostConnectivity::Connected);
+            set_connectivity(HostConnectivity::Connected);
         }
         let search = async {
             tokio::time::sleep(PROBE_DELAY).await;
             loop {
-                stand(probe(&now).await);
-                tokio::time::sleep(PAUSE).await;
+                set_connectivity(probe(&now).await);
+                tokio::time::sleep(PROBE_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -81,12 +83,12 @@ async fn probe(contact: &LeaderContact) -> HostConnectivity {
     let landmarks = contact.terms.iter().flat_map(|terms| terms.landmarks.iter().cloned());
     let schedulers = contact.schedulers.iter().map(SocketAddr::to_string);
     let all: BTreeSet<String> = schedulers.chain(landmarks).collect();
-    let ask = |address: String| async move {
-        tokio::time::timeout(ANSWER_LIMIT, probe_peer(&address))
+    let probe_with_timeout = |address: String| async move {
+        tokio::time::timeout(PROBE_TIMEOUT, probe_peer(&address))
             .await
             .unwrap_or(ProbeReply::Silence)
     };
-    let mut replies: FuturesUnordered<_> = all.into_iter().map(ask).collect();
+    let mut replies: FuturesUnordered<_> = all.into_iter().map(probe_with_timeout).collect();
     let mut standing = HostConnectivity::Partitioned;
     while let Some(reply) = replies.next().await {
         match reply {
@@ -154,8 +156,8 @@ mod tests {
     }
 
     #[actix_rt::test]
-    async fn a_host_is_isolated_when_none_but_itself_answers() {
-        if !is_alone(module_path!(), "a_host_is_isolated_when_none_but_itself_answers") {
+    async fn host_is_isolated_when_no_other_host_responds() {
+        if !is_alone(module_path!(), "host_is_isolated_when_no_other_host_responds") {
             return;
         }
         // Simulates another host that refuses all connections. It exists until its stdin is closed.
@@ -179,15 +181,18 @@ mod tests {
     }
 
     #[actix_rt::test]
-    async fn the_keeper_is_told_the_lease_and_whether_there_is_a_leader() {
+    async fn heartbeat_reports_lease_duration_and_connectivity() {
         let (contacts, seen) = watch::channel(contact(&[]));
-        let (word, mut words) = watch::channel(NodeHeartbeat::default());
+        let (heartbeat, mut heartbeats) = watch::channel(NodeHeartbeat::default());
         let metrics = FencingMetrics::register(&berth_metrics::Registry::new()).unwrap();
-        actix_rt::spawn(run(seen, word, metrics));
+        actix_rt::spawn(run(seen, heartbeat, metrics));
         for standing in [HostConnectivity::Partitioned, HostConnectivity::Connected] {
-            let wanted = NodeHeartbeat { standing, lease_seconds: Some(7) };
-            let told = tokio::time::timeout(DEADLINE, words.wait_for(|word| *word == wanted));
-            told.await.unwrap().unwrap();
+            let expected = NodeHeartbeat { standing, lease_seconds: Some(7) };
+            let reported = tokio::time::timeout(
+                DEADLINE,
+                heartbeats.wait_for(|heartbeat| *heartbeat == expected),
+            );
+            reported.await.unwrap().unwrap();
             contacts.send_modify(|contact| contact.has_leader = true);
         }
     }

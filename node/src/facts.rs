@@ -69,7 +69,7 @@ pub struct FencingSafeguards {
 /// Collects the facts of this host.
 pub struct FactsCollector {
     settings: Settings,
-    machine: StaticHostFacts,
+    static_facts: StaticHostFacts,
     registrar: Registrar,
     metrics: NodeMetrics,
     /// The last information reported by the switch. Cached because the switch keeps running while
@@ -103,7 +103,7 @@ impl FencingSafeguards {
 
     fn add_labels(&self, labels: &mut BTreeMap<String, String>) {
         let locks = self.locks.borrow().clone();
-        locks.iter().for_each(|(datastore, found)| found.tell(labels, datastore));
+        locks.iter().for_each(|(datastore, found)| found.write_labels(labels, datastore));
         let is_strong = *self.is_strong.borrow() && !locks.values().any(|found| found.are_broken());
         let fences = if is_strong { FENCES_STRONG } else { FENCES_WEAK };
         labels.insert(FENCES_LABEL.to_owned(), fences.to_owned());
@@ -113,21 +113,21 @@ impl FencingSafeguards {
 impl FactsCollector {
     pub fn new(
         settings: Settings,
-        machine: StaticHostFacts,
+        static_facts: StaticHostFacts,
         registrar: Registrar,
         metrics: NodeMetrics,
     ) -> FactsCollector {
-        FactsCollector { settings, machine, registrar, metrics, switch: None }
+        FactsCollector { settings, static_facts, registrar, metrics, switch: None }
     }
 
     pub fn gather(&mut self) -> Result<HostFacts, FactsError> {
-        let survey = self.registrar.survey_with(|name| self.machine.guard.has_lapsed(name));
+        let survey = self.registrar.survey_with(|name| self.static_facts.guard.has_lapsed(name));
         let settings = &self.settings;
         let mut labels = settings.labels.clone();
-        for DatastoreCheck { datastore, took, space, trouble } in &survey.looks {
+        for DatastoreCheck { datastore, took, space, trouble: error } in &survey.looks {
             self.metrics.datastore_is(datastore, took.as_secs_f64(), *space);
-            if let Some(trouble) = trouble {
-                labels.insert(format!("{DATASTORE_LABEL}{datastore}"), trouble.name().to_owned());
+            if let Some(error) = error {
+                labels.insert(format!("{DATASTORE_LABEL}{datastore}"), error.name().to_owned());
             }
         }
         let capacity = capacity(settings)?;
@@ -136,17 +136,17 @@ impl FactsCollector {
         labels.insert(SHARED_VOLUMES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(FILES_LABEL.to_owned(), KNOWN.to_owned());
         labels.insert(OFFLINE_COPIES_LABEL.to_owned(), KNOWN.to_owned());
-        labels.insert(METRICS_LABEL.to_owned(), self.machine.metrics_address.to_string());
-        if let Some(GuestCpu { level, vendor }) = self.machine.cpu.clone() {
+        labels.insert(METRICS_LABEL.to_owned(), self.static_facts.metrics_address.to_string());
+        if let Some(GuestCpu { level, vendor }) = self.static_facts.cpu.clone() {
             labels.insert(CPU_LEVEL_LABEL.to_owned(), level.to_string());
             labels.extend(vendor.map(|vendor| (CPU_VENDOR_LABEL.to_owned(), vendor)));
         }
-        labels.insert(MIGRATES_LABEL.to_owned(), self.machine.compatibility.clone());
-        if self.machine.accelerator != Accelerator::Simulated {
+        labels.insert(MIGRATES_LABEL.to_owned(), self.static_facts.compatibility.clone());
+        if self.static_facts.accelerator != Accelerator::Simulated {
             labels.insert(MIRRORS_LABEL.to_owned(), KNOWN.to_owned());
         }
-        self.machine.guard.add_labels(&mut labels);
-        self.switch = self.machine.networks.introduction().or(self.switch.take());
+        self.static_facts.guard.add_labels(&mut labels);
+        self.switch = self.static_facts.networks.switch_info().or(self.switch.take());
         self.add_network_labels(&mut labels);
         for store in &settings.backup_stores {
             labels.insert(format!("{BACKUPS_LABEL}{}", store.name), KNOWN.to_owned());
@@ -155,13 +155,13 @@ impl FactsCollector {
             name: settings.host_name.clone(),
             cluster: settings.cluster.clone(),
             capacity,
-            accelerator: self.machine.accelerator,
-            vm_overhead: overhead(self.machine.accelerator),
+            accelerator: self.static_facts.accelerator,
+            vm_overhead: overhead(self.static_facts.accelerator),
             datastores: survey.facts,
-            stream_address: self.machine.stream_address.clone(),
+            stream_address: self.static_facts.stream_address.clone(),
             boot_id: read("/proc/sys/kernel/random/boot_id")?,
             kernel: read("/proc/sys/kernel/osrelease")?,
-            hypervisor: self.machine.hypervisor.clone(),
+            hypervisor: self.static_facts.hypervisor.clone(),
             build: berth_node_base::BUILD.to_owned(),
             labels,
             supply: self.supply(capacity)?,
@@ -171,11 +171,12 @@ impl FactsCollector {
     /// Adds the labels that other hosts need to reach this host's containers and to avoid its own
     /// ports and addresses.
     fn add_network_labels(&self, labels: &mut BTreeMap<String, String>) {
-        let mut own_ports = self.machine.networks.reserved();
+        let mut own_ports = self.static_facts.networks.reserved();
         let mut publishing = None;
         if let Some(introduction) = &self.switch {
-            let SwitchInfo { switch, vxlan, own_ports: told, publish_namespace } = introduction;
-            own_ports.extend(told);
+            let SwitchInfo { switch, vxlan, own_ports: switch_ports, publish_namespace } =
+                introduction;
+            own_ports.extend(switch_ports);
             publishing = publish_namespace.as_deref();
             if let Some(address) = switch {
                 labels.insert(NETWORKS_LABEL.to_owned(), KNOWN.to_owned());
@@ -185,8 +186,8 @@ impl FactsCollector {
                 labels.insert(VXLAN_LABEL.to_owned(), vxlan.to_string());
             }
         }
-        labels.insert(OWN_PORTS_LABEL.to_owned(), listed(own_ports));
-        labels.insert(ADDRESSES_LABEL.to_owned(), listed(addresses::known(publishing)));
+        labels.insert(OWN_PORTS_LABEL.to_owned(), comma_separated(own_ports));
+        labels.insert(ADDRESSES_LABEL.to_owned(), comma_separated(addresses::known(publishing)));
     }
 
     fn supply(&self, capacity: Resources) -> Result<Supply, FactsError> {
@@ -205,12 +206,12 @@ impl FactsCollector {
             domain: settings.domain.clone(),
             networks: settings.networks.clone(),
             resources: settings.resources.clone(),
-            shares: self.machine.shares,
+            shares: self.static_facts.shares,
         })
     }
 }
 
-fn listed(values: impl IntoIterator<Item = impl ToString>) -> String {
+fn comma_separated(values: impl IntoIterator<Item = impl ToString>) -> String {
     let texts: Vec<String> = values.into_iter().map(|value| value.to_string()).collect();
     texts.join(",")
 }
@@ -276,7 +277,7 @@ mod tests {
     use berth_node_base::topology::Node;
 
     #[test]
-    fn memory_is_read_from_what_the_kernel_says() {
+    fn total_memory_is_parsed_from_meminfo() {
         let text = "MemTotal:       24691228 kB\nMemFree:        20000000 kB\n";
         assert_eq!(total_memory(text), Some(Bytes::kib(24_691_228)));
         assert_eq!(total_memory("MemTotal: much\n"), None);
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_numa_node_gets_its_share_of_what_container_vms_may_use() {
+    fn numa_node_gets_proportional_share_of_capacity() {
         let nodes = vec![
             node(0, 0..2, Bytes::gib(3)),
             node(1, 2..8, Bytes::gib(3)),
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_has_everything_and_no_node_binds_nothing() {
+    fn single_numa_node_gets_all_capacity_and_empty_topology_none() {
         let capacity = Resources { cpu: MilliCpus(1500), memory: Bytes::mib(700) };
         let mut topology = Topology { cores: 1, threads: 1, nodes: vec![] };
         assert_eq!(numa_nodes(&topology, capacity), []);
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_boot_has_an_id() {
+    fn boot_id_is_stable_uuid() {
         assert_eq!(boot_id().unwrap(), boot_id().unwrap());
         assert_eq!(boot_id().unwrap().len(), 36);
     }

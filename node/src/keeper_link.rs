@@ -38,25 +38,26 @@ pub struct KeeperClient {
 
 /// Sends heartbeats to the keeper for the node's lifetime, and keeps reconnecting while the keeper
 /// is unreachable.
-pub async fn run_keeper_client(attendant: KeeperClient) {
+pub async fn run_keeper_client(client: KeeperClient) {
     let mut clock = tokio::time::interval(PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-    let (mut missed, mut asked) = (None, BTreeSet::new());
+    let (mut logged_error, mut stop_requested) = (None, BTreeSet::new());
     loop {
         clock.tick().await;
-        let error = match attendant.run_connection(&mut clock, &mut missed, &mut asked).await {
-            Ok(never) => match never {},
-            Err(error) => with_causes(&error),
-        };
-        attendant.metrics.keeper_connected.set(0);
-        attendant.set_strong(false);
-        attendant.set_late(BTreeMap::new());
-        if missed.as_ref() != Some(&error) {
+        let error =
+            match client.run_connection(&mut clock, &mut logged_error, &mut stop_requested).await {
+                Ok(never) => match never {},
+                Err(error) => with_causes(&error),
+            };
+        client.metrics.keeper_connected.set(0);
+        client.set_strong(false);
+        client.set_late(BTreeMap::new());
+        if logged_error.as_ref() != Some(&error) {
             tracing::warn!(
                 error,
                 "cannot connect to the keeper; this host's leases are not being renewed"
             );
-            missed = Some(error);
+            logged_error = Some(error);
         }
     }
 }
@@ -65,14 +66,14 @@ impl KeeperClient {
     async fn run_connection(
         &self,
         clock: &mut tokio::time::Interval,
-        missed: &mut Option<String>,
-        asked: &mut BTreeSet<RunId>,
+        logged_error: &mut Option<String>,
+        stop_requested: &mut BTreeSet<RunId>,
     ) -> Result<Infallible, ControlError> {
         let mut link =
             ControlLink::connect(&socket(&self.run_directory), &control::hello()).await?;
         loop {
-            let word = *self.word.borrow();
-            let status = match link.ask(&ToKeeper::Word(word)).await? {
+            let heartbeat = *self.word.borrow();
+            let status = match link.ask(&ToKeeper::Word(heartbeat)).await? {
                 FromKeeper::Status(status) => status,
                 FromKeeper::Judged(judgement) => {
                     KeeperStatus { judgement, ..KeeperStatus::default() }
@@ -83,15 +84,15 @@ impl KeeperClient {
             if self.metrics.keeper_connected.get() == 0 {
                 tracing::info!("connected to the keeper");
                 self.metrics.keeper_connected.set(1);
-                *missed = None;
+                *logged_error = None;
             }
-            self.show(&status);
-            self.stop(&status.stops, asked).await;
+            self.publish_status(&status);
+            self.stop(&status.stops, stop_requested).await;
             clock.tick().await;
         }
     }
 
-    fn show(&self, status: &KeeperStatus) {
+    fn publish_status(&self, status: &KeeperStatus) {
         for (datastore, state) in &status.judgement.leases {
             let kept = match state {
                 LeaseState::Kept | LeaseState::Slow => true,
@@ -110,15 +111,16 @@ impl KeeperClient {
 
     fn set_strong(&self, is_strong: bool) {
         self.metrics.fencing.strong.set(i64::from(is_strong));
-        self.is_strong.send_if_modified(|held| std::mem::replace(held, is_strong) != is_strong);
+        self.is_strong
+            .send_if_modified(|current| std::mem::replace(current, is_strong) != is_strong);
     }
 
     fn set_late(&self, late: BTreeMap<String, LeaseState>) {
-        self.late.send_if_modified(|held| std::mem::replace(held, late) != *held);
+        self.late.send_if_modified(|current| std::mem::replace(current, late) != *current);
     }
 
-    async fn stop(&self, stops: &[FencedRun], asked: &mut BTreeSet<RunId>) {
-        asked.retain(|id| stops.iter().any(|stop| RunId::of(stop) == *id));
+    async fn stop(&self, stops: &[FencedRun], stop_requested: &mut BTreeSet<RunId>) {
+        stop_requested.retain(|id| stops.iter().any(|stop| RunId::of(stop) == *id));
         if stops.is_empty() {
             return;
         }
@@ -127,15 +129,15 @@ impl KeeperClient {
             let (container, epoch) = (settings.container, settings.epoch);
             let id = RunId { container, epoch };
             let Some(stop) = stops.iter().find(|stop| RunId::of(stop) == id) else { continue };
-            let is_news = asked.insert(id);
-            if is_news {
+            let is_new = stop_requested.insert(id);
+            if is_new {
                 let grace_seconds = stop.grace_seconds;
                 tracing::warn!(%container, %epoch, grace_seconds, "stopping a fenced run");
             }
             // Reserve the last second for the guest to flush its disks.
             match stop.grace_seconds.checked_sub(1) {
                 None => run.kill(),
-                Some(seconds) if is_news => {
+                Some(seconds) if is_new => {
                     let signal = settings.order.spec.stop_signal;
                     run.stop(StopOrder { signal, grace_seconds: Some(seconds.max(1)) });
                 }

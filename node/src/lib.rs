@@ -22,9 +22,9 @@ pub mod options;
 pub mod output;
 mod run;
 pub mod session;
-#[cfg(test)]
-mod stage;
 pub mod streams;
+#[cfg(test)]
+mod test_host;
 mod usage;
 pub mod vm;
 pub mod vm_settings;

@@ -107,15 +107,18 @@ mod tests {
             let mut stream = TcpStream::connect(address).await.unwrap();
             let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
             stream.write_all(request.as_bytes()).await.unwrap();
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.unwrap();
-            assert!(answer.starts_with("HTTP/1.1 200") && answer.contains(expected), "{answer}");
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert!(
+                response.starts_with("HTTP/1.1 200") && response.contains(expected),
+                "{response}"
+            );
         }
         handle.stop(false).await;
     }
 
     #[test]
-    fn without_certificates_nothing_is_served_beyond_loopback() {
+    fn non_loopback_listener_without_tls_is_refused() {
         let refused = serve("192.0.2.1:1".parse().unwrap(), None, Registry::new()).err().unwrap();
         assert!(matches!(refused, MetricsServerError::InTheClear(_)));
     }

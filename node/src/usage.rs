@@ -68,11 +68,11 @@ fn between(before: &UsageSample, now: &UsageSample) -> Vec<(ContainerId, Resourc
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stage::container;
+    use crate::test_host::container;
     use berth_model::{Bytes, Epoch};
 
     #[test]
-    fn processor_time_is_the_mean_of_one_run_over_the_period() {
+    fn cpu_usage_is_mean_between_two_samples_of_same_run() {
         let measured = |at, runs: [(u8, u64, u64); 2]| {
             let run = |(number, epoch, seconds)| {
                 let (cpu, resident) = (Duration::from_secs(seconds), Bytes::mib(seconds));

@@ -20,13 +20,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 
-fn try_all<T: Serialize + DeserializeOwned>(messages: impl IntoIterator<Item = T>, limit: usize) {
+fn fuzz_decoding<T: Serialize + DeserializeOwned>(
+    messages: impl IntoIterator<Item = T>,
+    limit: usize,
+) {
     let seeds = messages.into_iter().map(|message| codec::encode(&message));
     Fuzz::new(seeds).run(|input| codec::decode::<T>(input, limit));
 }
 
 #[test]
-fn what_a_guest_says() {
+fn guest_to_host_messages() {
     let exited = ExitStatus {
         cause: ExitCause::Signal(9),
         oom_killed: true,
@@ -36,7 +39,7 @@ fn what_a_guest_says() {
     let running = GuestStatus::Running { pid: 2, stdin_received: 0, stdin_upto: 65_536 };
     let (kernel, agent) = ("6.1.0-cloud-amd64".to_owned(), "0.1.0".to_owned());
     let failure = StartFailure { code: 127, text: "no such file".to_owned() };
-    let beside = |said| GuestToHost::Exec { exec: 1 << 30, said };
+    let exec_message = |message| GuestToHost::Exec { exec: 1 << 30, said: message };
     let output = FromExec::Output { stream: OutputStream::Stdout, bytes: vec![7; 300] };
     let messages = [
         GuestToHost::Ready { kernel, agent, uptime_ns: 1, standing: running },
@@ -46,13 +49,13 @@ fn what_a_guest_says() {
         GuestToHost::Exited(exited),
         GuestToHost::Frozen { frozen: true },
         GuestToHost::VolumeFrozen { volume: VolumeId::from_bytes([4; 16]), frozen: true },
-        beside(FromExec::Started { pid: 300 }),
-        beside(FromExec::StartFailed(failure)),
-        beside(output),
-        beside(FromExec::StdinCredit { upto: 1 << 40 }),
-        beside(FromExec::Exited(ExitCause::Code(1))),
+        exec_message(FromExec::Started { pid: 300 }),
+        exec_message(FromExec::StartFailed(failure)),
+        exec_message(output),
+        exec_message(FromExec::StdinCredit { upto: 1 << 40 }),
+        exec_message(FromExec::Exited(ExitCause::Code(1))),
     ];
-    try_all(messages, TO_HOST_MESSAGE_MAX);
+    fuzz_decoding(messages, TO_HOST_MESSAGE_MAX);
 }
 
 fn shell() -> ProcessSpec {
@@ -79,8 +82,8 @@ fn unpack() -> GuestOperation {
 }
 
 #[test]
-fn what_a_guest_hears() {
-    let beside = |say| HostToGuest::Exec { exec: 1 << 30, say };
+fn host_to_guest_messages() {
+    let exec_message = |message| HostToGuest::Exec { exec: 1 << 30, say: message };
     let messages = [
         HostToGuest::Clock { unix_ns: 1 << 60 },
         HostToGuest::Entropy { bytes: vec![7; 32] },
@@ -89,19 +92,19 @@ fn what_a_guest_hears() {
         HostToGuest::Freeze { frozen: true },
         HostToGuest::Halt { seconds: 10 },
         HostToGuest::FreezeVolume { volume: VolumeId::from_bytes([4; 16]), seconds: 10 },
-        beside(ToExec::Start(Box::new(shell()))),
-        beside(ToExec::Errand(GuestOperation::Processes)),
-        beside(ToExec::Errand(GuestOperation::Pack { path: "/etc/passwd".to_owned() })),
-        beside(ToExec::Errand(unpack())),
-        beside(ToExec::Stdin(vec![7; 300])),
-        beside(ToExec::Resize { rows: 24, columns: 80 }),
-        beside(ToExec::OutputCredit { upto: 1 << 40 }),
+        exec_message(ToExec::Start(Box::new(shell()))),
+        exec_message(ToExec::Errand(GuestOperation::Processes)),
+        exec_message(ToExec::Errand(GuestOperation::Pack { path: "/etc/passwd".to_owned() })),
+        exec_message(ToExec::Errand(unpack())),
+        exec_message(ToExec::Stdin(vec![7; 300])),
+        exec_message(ToExec::Resize { rows: 24, columns: 80 }),
+        exec_message(ToExec::OutputCredit { upto: 1 << 40 }),
     ];
-    try_all(messages, TO_GUEST_MESSAGE_MAX);
+    fuzz_decoding(messages, TO_GUEST_MESSAGE_MAX);
 }
 
 #[test]
-fn what_a_scheduler_says() {
+fn scheduler_to_node_messages() {
     let (cell, incarnation) = (CellId::from_bytes([1; 16]), Incarnation(0));
     let addresses = [(1, "192.0.2.1:7131"), (2, "[2001:db8::2]:7131")]
         .map(|(replica, address)| (replica, address.parse().unwrap()));
@@ -121,11 +124,11 @@ fn what_a_scheduler_says() {
         FromScheduler::ReportKept { last: 300 },
         FromScheduler::Schedulers(schedulers),
     ];
-    try_all(messages, session::MESSAGE_MAX);
+    fuzz_decoding(messages, session::MESSAGE_MAX);
 }
 
 #[test]
-fn what_a_stream_is_asked_for() {
+fn stream_request_messages() {
     let (container, epoch) = (ContainerId::from_bytes([1; 32]), Epoch(3));
     let datastore = DatastoreId::from_bytes([2; 16]);
     let logs = StreamRequest::Logs {
@@ -163,5 +166,5 @@ fn what_a_stream_is_asked_for() {
         ToNode::Data(b"input\n".to_vec()),
         ToNode::Eof,
     ];
-    try_all(messages, stream::MESSAGE_MAX);
+    fuzz_decoding(messages, stream::MESSAGE_MAX);
 }

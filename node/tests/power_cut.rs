@@ -30,7 +30,7 @@ const SECTOR: usize = 512;
 /// The smallest unit that is written atomically.
 const BLOCK: usize = 4096;
 /// Name prefix of the crash states that contain only flushed writes.
-const SAFE: &str = "state 0 ";
+const FLUSHED_STATE: &str = "state 0 ";
 
 /// Flags of an entry in QEMU's `blklogwrites` log.
 const FLUSH: u64 = 1;
@@ -93,7 +93,7 @@ impl Disk {
     }
 
     /// Runs a program on the disk and returns its writes, grouped by the flushes between them.
-    fn logged(&self, program: &str, words: &[&str]) -> Vec<Vec<Write>> {
+    fn log_writes(&self, program: &str, arguments: &[&str]) -> Vec<Vec<Write>> {
         let (path, log) = (self.disk.path(), self.root.path().join("log"));
         fs::copy(&path, self.before()).unwrap();
         File::create(&log).unwrap();
@@ -103,13 +103,13 @@ impl Disk {
             path.display(),
             log.display()
         );
-        run(program, &[words, &["--image-opts", &image]].concat());
+        run(program, &[arguments, &["--image-opts", &image]].concat());
         read_log(&log)
     }
 
     /// Puts the disk into each state that a power loss could leave, and calls `check` with the
     /// state's name.
-    async fn cut(&self, flushed: &[Vec<Write>], mut check: impl AsyncFnMut(&str)) {
+    async fn for_each_crash_state(&self, flushed: &[Vec<Write>], mut check: impl AsyncFnMut(&str)) {
         let mut random = StdRng::seed_from_u64(SEED);
         let mut safe: Vec<&Write> = Vec::new();
         for (number, writes) in flushed.iter().enumerate() {
@@ -145,7 +145,7 @@ fn read_log(path: &Path) -> Vec<Vec<Write>> {
     assert_eq!(number(0), 0x006a_7366_7773_6872, "its magic number");
     let (mut at, mut flushed) = (SECTOR, vec![Vec::new()]);
     for _ in 0..number(16) {
-        let (place, length) = (number(at) * SECTOR as u64, number(at + 8) as usize * SECTOR);
+        let (offset, length) = (number(at) * SECTOR as u64, number(at + 8) as usize * SECTOR);
         let flags = number(at + 16);
         at += SECTOR;
         // Trailing zeros may be missing from the log file.
@@ -156,7 +156,7 @@ fn read_log(path: &Path) -> Vec<Vec<Write>> {
         }
         data.resize(length, 0);
         if length > 0 {
-            flushed.last_mut().unwrap().push(Write { at: place, data });
+            flushed.last_mut().unwrap().push(Write { at: offset, data });
         }
         if flags & FLUSH != 0 {
             flushed.push(Vec::new());
@@ -169,32 +169,32 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn tried(program: &str, words: &[&str]) -> Output {
-    Command::new(program).args(words).output().unwrap()
+fn try_run(program: &str, arguments: &[&str]) -> Output {
+    Command::new(program).args(arguments).output().unwrap()
 }
 
-fn run(program: &str, words: &[&str]) {
-    let output = tried(program, words);
+fn run(program: &str, arguments: &[&str]) {
+    let output = try_run(program, arguments);
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Asserts that the qcow2 image has no errors other than leaked clusters or a wrong `OFLAG_COPIED`.
 fn check_disk(disk: &Path, state: &str) {
-    let checked = tried("qemu-img", &["check", text(disk)]);
-    for said in [checked.stdout, checked.stderr] {
-        let said = String::from_utf8(said).unwrap();
-        let mut errors = said.lines().filter(|line| line.starts_with("ERROR"));
-        assert!(errors.all(|line| line.contains("OFLAG_COPIED")), "{state}: {said}");
+    let checked = try_run("qemu-img", &["check", text(disk)]);
+    for output in [checked.stdout, checked.stderr] {
+        let output = String::from_utf8(output).unwrap();
+        let mut errors = output.lines().filter(|line| line.starts_with("ERROR"));
+        assert!(errors.all(|line| line.contains("OFLAG_COPIED")), "{state}: {output}");
     }
 }
 
 /// Asserts that a power loss while a snapshot is created or deleted leaves the disk usable and its
 /// data intact.
-async fn check_snapshot(disk: &Disk, word: &str, before: &[&str], after: &[&str]) {
-    let flushed = disk.logged("qemu-img", &["snapshot", word, "one"]);
+async fn check_snapshot(disk: &Disk, flag: &str, before: &[&str], after: &[&str]) {
+    let flushed = disk.log_writes("qemu-img", &["snapshot", flag, "one"]);
     let content = disk.content(&disk.before());
     let path = disk.disk.path();
-    disk.cut(&flushed, async |state| {
+    disk.for_each_crash_state(&flushed, async |state| {
         assert!(disk.content(&path) == content, "{state}: the guest has lost something");
         check_disk(&path, state);
         run("qemu-io", &["-c", "write -P 9 4M 1M", text(&path)]);
@@ -205,20 +205,20 @@ async fn check_snapshot(disk: &Disk, word: &str, before: &[&str], after: &[&str]
         open.take_snapshot("next").await.unwrap();
         open.close().await;
         // The exit status reports the errors that were found, so it is ignored.
-        tried("qemu-img", &["check", "-q", "-r", "all", text(&path)]);
+        try_run("qemu-img", &["check", "-q", "-r", "all", text(&path)]);
         run("qemu-img", &["check", "-q", text(&path)]);
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_snapshot_is_there_or_not() {
+async fn snapshot_creation_is_atomic_under_power_loss() {
     let disk = Disk::new().await;
     check_snapshot(&disk, "-c", &[], &["one"]).await;
 }
 
 #[tokio::test]
-async fn a_snapshot_that_was_being_dropped_is_there_or_not() {
+async fn snapshot_deletion_is_atomic_under_power_loss() {
     let disk = Disk::new().await;
     run("qemu-img", &["snapshot", "-c", "one", text(&disk.disk.path())]);
     run("qemu-io", &["-c", "write -P 3 0 128k", text(&disk.disk.path())]);
@@ -227,48 +227,54 @@ async fn a_snapshot_that_was_being_dropped_is_there_or_not() {
 
 /// Covers the period from the first write until the last dirty bitmap is stored on close.
 #[tokio::test]
-async fn a_disk_with_marks_keeps_what_was_flushed_and_a_good_mark_tells_all_that_changed() {
+async fn power_loss_keeps_flushed_data_and_valid_bitmap_covers_all_changes() {
     let disk = Disk::new().await;
     let open = disk.hypervisor.open(&disk.disk).await.unwrap();
-    for mark in ["vault/a", "shelf/a"] {
-        drop(open.show(mark, None).await.unwrap());
+    for bitmap in ["vault/a", "shelf/a"] {
+        drop(open.show(bitmap, None).await.unwrap());
         open.hide(&[]).await.unwrap();
     }
     open.close().await;
     let writes = ["write -P 5 8M 64k", "write -P 6 40M 4k", "flush", "write -P 7 50M 1M", "flush"];
-    let flushed = disk.logged("qemu-io", &writes.map(|write| ["-c", write]).concat());
+    let flushed = disk.log_writes("qemu-io", &writes.map(|write| ["-c", write]).concat());
     let path = disk.disk.path();
     let (before, after) = (disk.content(&disk.before()), disk.content(&path));
     // Counts the flushes after which all of the data was on disk.
-    let mut whole = 0;
-    disk.cut(&flushed, async |state| {
+    let mut complete_flushes = 0;
+    disk.for_each_crash_state(&flushed, async |state| {
         let now = disk.content(&path);
-        if now == after && state.starts_with(SAFE) {
-            whole += 1;
+        if now == after && state.starts_with(FLUSHED_STATE) {
+            complete_flushes += 1;
         }
-        assert!(whole == 0 || now == after, "{state}: something that was flushed is lost");
+        assert!(
+            complete_flushes == 0 || now == after,
+            "{state}: something that was flushed is lost"
+        );
         let mut blocks = before.chunks(BLOCK).zip(after.chunks(BLOCK)).zip(now.chunks(BLOCK));
-        let kept = blocks.all(|((before, after), now)| now == before || now == after);
-        assert!(kept, "{state}: something is there that nobody wrote");
+        let is_old_or_new = blocks.all(|((before, after), now)| now == before || now == after);
+        assert!(is_old_or_new, "{state}: something is there that nobody wrote");
         check_disk(&path, state);
         let pieces = before.chunks(PIECE as usize).zip(now.chunks(PIECE as usize));
         let changed = (0..).zip(pieces).filter(|(_, (before, now))| before != now);
         let changed: BTreeSet<u64> = changed.map(|(piece, _)| piece).collect();
         let open = disk.hypervisor.open(&disk.disk).await.unwrap();
         if open.marks().await.unwrap().get("vault/a") == Some(&true) {
-            let mut shown = open.show("vault/b", Some("vault/a")).await.unwrap();
-            let told: BTreeSet<u64> =
-                shown.changed().await.unwrap().into_iter().flatten().collect();
-            assert!(changed.is_subset(&told), "{state}: {changed:?}, but it tells {told:?}");
+            let mut export = open.show("vault/b", Some("vault/a")).await.unwrap();
+            let reported: BTreeSet<u64> =
+                export.changed().await.unwrap().into_iter().flatten().collect();
+            assert!(
+                changed.is_subset(&reported),
+                "{state}: {changed:?}, but it tells {reported:?}"
+            );
         }
         open.close().await;
     })
     .await;
-    assert!(whole > 1, "marks are stored behind the last flush of what was written");
+    assert!(complete_flushes > 1, "marks are stored behind the last flush of what was written");
 }
 
 #[test]
-fn a_volume_that_was_being_deleted_is_deleted_by_whoever_is_told_next() {
+fn interrupted_volume_deletion_can_be_repeated() {
     let root = tempfile::tempdir().unwrap();
     let options = DatastoreOptions {
         name: "local".to_owned(),
@@ -285,14 +291,14 @@ fn a_volume_that_was_being_deleted_is_deleted_by_whoever_is_told_next() {
             fs::write(directory.join(file), "").unwrap();
         }
         if step > 0 {
-            let grave = datastore.throw_away(&directory).unwrap().unwrap();
+            let trashed = datastore.move_to_trash(&directory).unwrap().unwrap();
             if step > 1 {
-                fs::remove_file(grave.join("volume.json")).unwrap();
+                fs::remove_file(trashed.join("volume.json")).unwrap();
             }
         }
-        let grave = volumes::remove(&datastore, "main", id, epoch).unwrap();
-        assert_eq!(grave.is_some(), step == 0);
-        volumes::delete(grave).unwrap();
+        let trashed = volumes::remove(&datastore, "main", id, epoch).unwrap();
+        assert_eq!(trashed.is_some(), step == 0);
+        volumes::delete(trashed).unwrap();
         assert!(!directory.exists());
         // The trash is emptied only when a node starts.
         assert_eq!(fs::read_dir(datastore.trash()).unwrap().count(), step);

@@ -81,7 +81,7 @@ impl Cell {
     }
 
     /// Accepts the node's connection, reads its registration and sends `Welcome`.
-    async fn meet(&self) -> (Link, HostFacts) {
+    async fn accept_node(&self) -> (Link, HostFacts) {
         let (tcp, _) = self.nodes.accept().await.unwrap();
         let (mut link, _) = self.scheduler.accept(tcp, &[Role::Node]).await.unwrap();
         link.hello(&hello(session::PROTOCOL_MAX)).await.unwrap();
@@ -152,7 +152,7 @@ fn order(datastore: DatastoreId, script: &str) -> VmOrder {
     VmOrder { epoch: Epoch(1), datastore, want: Want::Run(Box::new(run)) }
 }
 
-fn whole(generation: u64, orders: &[(ContainerId, VmOrder)]) -> FromScheduler {
+fn full_assignment(generation: u64, orders: &[(ContainerId, VmOrder)]) -> FromScheduler {
     let vms = orders.iter().cloned().collect();
     let assignment = Assignment { generation: Generation(generation), vms };
     let update = assignment.update_from(None, |id, order| codec::encode(&(id, order)));
@@ -161,16 +161,16 @@ fn whole(generation: u64, orders: &[(ContainerId, VmOrder)]) -> FromScheduler {
 
 /// Collects and acknowledges reported facts, up to the first `VmExited`.
 async fn facts_until_end(link: &mut Link) -> Vec<Fact> {
-    let mut heard = Vec::new();
+    let mut facts = Vec::new();
     loop {
         let Some(message) = link.receive::<FromNode>().await.unwrap() else {
             panic!("the node keeps its session");
         };
         let FromNode::Report(report) = message else { continue };
         link.send(&FromScheduler::ReportKept { last: report.last }).await.unwrap();
-        heard.extend(report.facts);
-        if matches!(heard.last(), Some(Fact::VmExited { .. })) {
-            return heard;
+        facts.extend(report.facts);
+        if matches!(facts.last(), Some(Fact::VmExited { .. })) {
+            return facts;
         }
     }
 }
@@ -206,7 +206,7 @@ async fn metrics_of(address: SocketAddr) -> String {
 }
 
 #[actix_rt::test]
-async fn a_node_registers_obeys_reports_and_serves() {
+async fn node_registers_runs_assignment_reports_and_serves_streams() {
     let cell = Cell::new().await;
     // Reserves the port against other tests. With `SO_REUSEADDR`, the node can still listen on it.
     let reserved = tokio::net::TcpSocket::new_v4().unwrap();
@@ -219,26 +219,30 @@ async fn a_node_registers_obeys_reports_and_serves() {
         let _ = stopped.await;
     };
     let running = actix_rt::spawn(berth_node::run(cell.options(metrics), shutdown));
-    let story = async {
-        let (mut link, facts) = cell.meet().await;
+    let scenario = async {
+        let (mut link, facts) = cell.accept_node().await;
         assert_eq!((facts.name.as_str(), facts.cluster.as_str()), ("host-1", "main"));
         assert_eq!(facts.capacity.cpu, MilliCpus(4000));
         assert_eq!(facts.capacity.memory, Bytes::mib(4096 - 512));
-        let (datastore, seen) = facts.datastores.first_key_value().expect("one is reached");
-        assert_eq!(seen.class, "ssd");
+        let (datastore, datastore_facts) =
+            facts.datastores.first_key_value().expect("the node reports a datastore");
+        assert_eq!(datastore_facts.class, "ssd");
         let supply = &facts.supply;
         assert_eq!(supply.domain[1], ("rack".to_owned(), "r17".to_owned()));
         assert!(supply.networks.contains("dmz") && supply.resources["gpu"] == 2 && supply.shares);
         let numa: Vec<u16> = supply.numa.iter().map(|node| node.id).collect();
         assert_eq!(numa, [0, 2]);
         let order = order(*datastore, "print hello; exit 4");
-        link.send(&whole(7, &[(CONTAINER, order)])).await.unwrap();
-        let heard = facts_until_end(&mut link).await;
-        assert!(matches!(heard[0], Fact::VmStarted { container: CONTAINER, .. }), "{heard:?}");
-        let Some(Fact::VmExited { exit, .. }) = heard.last() else { panic!("{heard:?}") };
+        link.send(&full_assignment(7, &[(CONTAINER, order)])).await.unwrap();
+        let reported = facts_until_end(&mut link).await;
+        assert!(
+            matches!(reported[0], Fact::VmStarted { container: CONTAINER, .. }),
+            "{reported:?}"
+        );
+        let Some(Fact::VmExited { exit, .. }) = reported.last() else { panic!("{reported:?}") };
         assert_eq!(exit.code, 4);
         assert_eq!(output_of(&cell, &facts.stream_address).await, "hello\n");
-        let shown = metrics_of(metrics).await;
+        let exposition = metrics_of(metrics).await;
         for line in [
             "berth_node_session_state{state=\"registered\"} 1",
             "berth_node_assignment_generation 7",
@@ -246,18 +250,18 @@ async fn a_node_registers_obeys_reports_and_serves() {
             "berth_node_steps_total{step=\"start\"} 1",
             "\nberth_certificate_expires_timestamp_seconds ",
         ] {
-            assert!(shown.contains(line), "{line} in {shown}");
+            assert!(exposition.contains(line), "{line} in {exposition}");
         }
         let second = berth_node::run(cell.options(metrics), std::future::pending()).await;
         assert!(matches!(second, Err(NodeError::Running(_))), "{second:?}");
     };
-    tokio::time::timeout(DEADLINE, story).await.expect("the story ends in time");
+    tokio::time::timeout(DEADLINE, scenario).await.expect("the scenario ends in time");
     stop.send(()).unwrap();
     running.await.unwrap().unwrap();
 }
 
 #[actix_rt::test]
-async fn a_node_with_the_certificate_of_another_host_does_not_start() {
+async fn node_refuses_to_start_with_another_hosts_certificate() {
     let cell = Cell::new().await;
     let mut options = cell.options("127.0.0.1:0".parse().unwrap());
     options.host_id = HostId::from_bytes([8; 16]);

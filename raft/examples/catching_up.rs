@@ -4,7 +4,11 @@
 //!
 //! `cargo run --release -p berth-raft --example catching_up -- [directory]`
 
-#![expect(clippy::print_stdout, clippy::disallowed_methods, reason = "a measuring program")]
+#![expect(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "a benchmark prints results and reads the clock"
+)]
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -26,9 +30,9 @@ const COMMAND_BYTES: usize = 200;
 const IN_FLIGHT: usize = 64;
 
 /// A state machine that counts commands, with a snapshot as large as a full cell's.
-struct Heavy(u64);
+struct LargeCounter(u64);
 
-impl StateMachine for Heavy {
+impl StateMachine for LargeCounter {
     fn apply(&mut self, _index: u64, _time_ms: u64, _command: &[u8]) -> Vec<u8> {
         self.0 += 1;
         Vec::new()
@@ -72,7 +76,7 @@ impl Group<'_> {
         let options = Options::new(id, self.peers.clone(), self.peers[&id], home);
         let metrics = RaftMetrics::register(&Registry::new())?;
         let tls = Tls::load(&files)?;
-        Ok((Replica::start(options, tls, Heavy(0), metrics.clone()).await?, metrics))
+        Ok((Replica::start(options, tls, LargeCounter(0), metrics.clone()).await?, metrics))
     }
 }
 
@@ -98,30 +102,30 @@ async fn measure(directory: &Path) -> Result<(), Box<dyn Error>> {
     let (first, _) = &replicas[&1];
     let leader = first.status().wait_for(|status| status.leader.is_some()).await?.leader;
     let leader = leader.ok_or("no leader")?;
-    let late = if leader == 1 { 2 } else { 1 };
-    let (away, _) = replicas.remove(&late).ok_or("no such replica")?;
-    away.shutdown().await;
+    let lagging = if leader == 1 { 2 } else { 1 };
+    let (stopped, _) = replicas.remove(&lagging).ok_or("no such replica")?;
+    stopped.shutdown().await;
 
     let (handle, metrics) = &replicas[&leader];
     let load = Load::start(handle);
-    let (begun, made) = (Instant::now(), metrics.snapshots_made.get());
-    while metrics.snapshots_made.get() < made + 2 {
+    let (started_at, snapshots_before) = (Instant::now(), metrics.snapshots_made.get());
+    while metrics.snapshots_made.get() < snapshots_before + 2 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    load.tell("with a follower away", 0, begun);
+    load.print_rate("with a follower away", 0, started_at);
 
-    let (accepted, begun) = (load.accepted(), Instant::now());
+    let (accepted, started_at) = (load.accepted(), Instant::now());
     let behind = handle.status().borrow().applied;
-    let (back, _) = group.start(late).await?;
-    back.status().wait_for(|status| status.applied >= behind).await?;
-    load.tell("until it had what was there when it came back", accepted, begun);
-    let (accepted, begun) = (load.accepted(), Instant::now());
+    let (restarted, _) = group.start(lagging).await?;
+    restarted.status().wait_for(|status| status.applied >= behind).await?;
+    load.print_rate("until it had what was there when it came back", accepted, started_at);
+    let (accepted, started_at) = (load.accepted(), Instant::now());
     let now = handle.status().borrow().applied;
-    back.status().wait_for(|status| status.applied >= now).await?;
-    load.tell("until it had what came meanwhile", accepted, begun);
+    restarted.status().wait_for(|status| status.applied >= now).await?;
+    load.print_rate("until it had what came meanwhile", accepted, started_at);
     assert_eq!(handle.status().borrow().role, Role::Leader, "another leads now");
     load.end().await?;
-    replicas.insert(late, (back, metrics.clone()));
+    replicas.insert(lagging, (restarted, metrics.clone()));
     for (handle, _) in replicas.into_values() {
         handle.shutdown().await;
     }
@@ -155,8 +159,8 @@ impl Load {
         self.accepted.load(Ordering::Relaxed)
     }
 
-    fn tell(&self, when: &str, before: u64, begun: Instant) {
-        let (count, seconds) = (self.accepted() - before, begun.elapsed().as_secs_f64());
+    fn print_rate(&self, when: &str, before: u64, started_at: Instant) {
+        let (count, seconds) = (self.accepted() - before, started_at.elapsed().as_secs_f64());
         println!("{when}: {seconds:.1} s, {:.0} commands/s", count as f64 / seconds);
     }
 

@@ -3,7 +3,11 @@
 //!
 //! `cargo run --release -p berth-raft --example throughput -- [directory] [seconds]`
 
-#![expect(clippy::print_stdout, clippy::disallowed_methods, reason = "a measuring program")]
+#![expect(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "a benchmark prints results and reads the clock"
+)]
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -79,23 +83,24 @@ async fn measure(directory: &Path, time: Duration) -> Result<(), Box<dyn Error>>
     }
     let mut status = replicas[0].0.status();
     status.wait_for(|status| status.leader.is_some()).await?;
-    let leads = status.borrow().leader;
-    let place = |leader: bool| {
+    let leader_id = status.borrow().leader;
+    let find_replica = |leader: bool| {
         replicas.iter().find(|(handle, _)| {
             let status = handle.status();
             let role = status.borrow().role;
             (role == Role::Leader) == leader
         })
     };
-    println!("three replicas, {COMMAND_BYTES}-byte commands, leader {leads:?}");
+    println!("three replicas, {COMMAND_BYTES}-byte commands, leader {leader_id:?}");
     for (name, leader) in [("leader", true), ("follower", false)] {
         for in_flight in [1, 64, 1000] {
-            let (handle, _) = place(leader).ok_or("no such replica")?;
-            let (metrics_leader, _) = place(true).map(|(_, m)| (m, ())).ok_or("no leader")?;
+            let (handle, _) = find_replica(leader).ok_or("no such replica")?;
+            let (metrics_leader, _) =
+                find_replica(true).map(|(_, m)| (m, ())).ok_or("no leader")?;
             run(name, handle, metrics_leader, in_flight, time).await?;
         }
     }
-    let (handle, _) = place(false).ok_or("no follower")?;
+    let (handle, _) = find_replica(false).ok_or("no follower")?;
     reads(handle, 1, time).await?;
     reads(handle, 64, time).await?;
     for (handle, _) in replicas {
@@ -121,9 +126,9 @@ async fn run(
         tasks.spawn(async move {
             let mut times = Vec::new();
             while Instant::now() < end {
-                let begun = Instant::now();
+                let sent_at = Instant::now();
                 handle.propose(vec![7; COMMAND_BYTES], WAIT_TIMEOUT).await?;
-                times.push(begun.elapsed());
+                times.push(sent_at.elapsed());
             }
             Ok::<_, berth_raft::ProposeError>(times)
         });
@@ -158,9 +163,9 @@ async fn reads(
         tasks.spawn(async move {
             let mut times = Vec::new();
             while Instant::now() < end {
-                let begun = Instant::now();
+                let sent_at = Instant::now();
                 handle.read_index(WAIT_TIMEOUT).await?;
-                times.push(begun.elapsed());
+                times.push(sent_at.elapsed());
             }
             Ok::<_, berth_raft::ReadError>(times)
         });
@@ -173,11 +178,11 @@ async fn reads(
     Ok(())
 }
 
-fn print(what: &str, who: &str, in_flight: usize, times: &mut [Duration], seconds: f64) {
+fn print(operation: &str, role: &str, in_flight: usize, times: &mut [Duration], seconds: f64) {
     times.sort_unstable();
     let at = |share: f64| times.get((times.len() as f64 * share) as usize).copied();
     println!(
-        "{what} {who}, {in_flight} in flight: {:.0}/s, p50 {:?}, p99 {:?}",
+        "{operation} {role}, {in_flight} in flight: {:.0}/s, p50 {:?}, p99 {:?}",
         times.len() as f64 / seconds,
         at(0.5).unwrap_or_default(),
         at(0.99).unwrap_or_default()

@@ -10,25 +10,25 @@ pub(crate) type BackgroundWork = Box<dyn FnOnce() + Send>;
 /// Runs background work on new threads, or queues it for the caller of a stepped replica.
 pub(crate) enum BackgroundRunner {
     Threads,
-    ByHand(Sender<BackgroundWork>),
+    Manual(Sender<BackgroundWork>),
 }
 
 /// Background work that has been started.
 pub(crate) enum BackgroundTask {
     Thread(JoinHandle<()>),
-    ByHand,
+    Manual,
 }
 
 impl BackgroundRunner {
-    pub(crate) fn begin(&self, name: &str, work: BackgroundWork) -> io::Result<BackgroundTask> {
+    pub(crate) fn spawn(&self, name: &str, work: BackgroundWork) -> io::Result<BackgroundTask> {
         match self {
             BackgroundRunner::Threads => std::thread::Builder::new()
                 .name(name.to_owned())
                 .spawn(work)
                 .map(BackgroundTask::Thread),
-            BackgroundRunner::ByHand(queue) => {
+            BackgroundRunner::Manual(queue) => {
                 queue.send(work).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
-                Ok(BackgroundTask::ByHand)
+                Ok(BackgroundTask::Manual)
             }
         }
     }
@@ -40,7 +40,7 @@ impl BackgroundTask {
     pub(crate) fn join(self) {
         match self {
             BackgroundTask::Thread(thread) => drop(thread.join()),
-            BackgroundTask::ByHand => {}
+            BackgroundTask::Manual => {}
         }
     }
 }

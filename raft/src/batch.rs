@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_version_one_never_change() {
+    fn version_one_encoding_is_stable() {
         let batch = Batch { time_ms: 300, commands: vec![Blob(Bytes::from_static(b"ab"))] };
         let bytes = batch.encode();
         assert_eq!(bytes[..4], [2, 0x52, 1, 0]);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_of_a_newer_version_is_an_error() {
+    fn batch_of_newer_version_is_rejected() {
         let newer = envelope::seal(FORMAT, 2, b"");
         assert!(matches!(
             Batch::decode(&newer),

@@ -84,7 +84,7 @@ pub fn bootstrap_group(
     let log = open(directory)?;
     let position = Position { index, term: 1 };
     let members = Members::initial_after_recovery((replica, address), past);
-    write(directory, &log, Durable::alone(cell, replica, members, position), time_ms, state)
+    write(directory, &log, Durable::single_voter(cell, replica, members, position), time_ms, state)
 }
 
 /// Like [`bootstrap_group`], for a directory that already holds a replica. Replaces the group
@@ -98,7 +98,7 @@ pub fn rebootstrap_group(
     let log = open(directory)?;
     let position = Position { index: past.index + 1, term: past.term + 1 };
     let members = Members::initial_after_recovery((past.replica, past.address), &past.known);
-    let durable = Durable::alone(&past.cell, past.replica, members, position);
+    let durable = Durable::single_voter(&past.cell, past.replica, members, position);
     write(directory, &log, durable, past.time_ms, state)
 }
 
@@ -116,7 +116,7 @@ pub fn last_state(
     };
     let mut members = durable.members.clone();
     let address = members.addresses.get(&durable.replica).copied();
-    let mut standing = GroupPosition {
+    let mut group = GroupPosition {
         cell: durable.cell.clone(),
         address: address.ok_or(GroupBootstrapError::Joining(durable.replica))?,
         replica: durable.replica,
@@ -134,20 +134,20 @@ pub fn last_state(
         machine
             .restore(index, &bytes)
             .map_err(|detail| GroupBootstrapError::Restore { index, detail })?;
-        standing.index = index;
-        standing.time_ms = header.time_ms;
+        group.index = index;
+        group.time_ms = header.time_ms;
     }
-    while standing.index < last {
-        for entry in log.entries(standing.index + 1, last + 1, READ_BYTES)? {
-            standing.index = entry.index;
+    while group.index < last {
+        for entry in log.entries(group.index + 1, last + 1, READ_BYTES)? {
+            group.index = entry.index;
             let unreadable = |error: &dyn std::fmt::Display| GroupBootstrapError::Entry {
                 index: entry.index,
                 detail: error.to_string(),
             };
             if entry.get_entry_type() != EntryType::EntryNormal {
                 members = Members::decode(&entry.context).map_err(|error| unreadable(&error))?;
-                standing.voters = members.voters.iter().copied().collect();
-                standing.known.extend(members.known());
+                group.voters = members.voters.iter().copied().collect();
+                group.known.extend(members.known());
                 continue;
             }
             // An empty entry is the no-op that a new leader appends.
@@ -155,19 +155,19 @@ pub fn last_state(
                 continue;
             }
             let batch = Batch::decode(&entry.data).map_err(|error| unreadable(&error))?;
-            standing.time_ms = standing.time_ms.max(batch.time_ms);
+            group.time_ms = group.time_ms.max(batch.time_ms);
             for command in &batch.commands {
-                machine.apply(entry.index, standing.time_ms, &command.0);
+                machine.apply(entry.index, group.time_ms, &command.0);
             }
         }
     }
-    Ok(standing)
+    Ok(group)
 }
 
 fn open(directory: &Path) -> Result<EngineLog, GroupBootstrapError> {
     // Peers and addresses do not matter for opening the files, so use dummy values.
-    let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-    let options = Options::new(1, Default::default(), nowhere, directory.to_owned());
+    let dummy_address = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+    let options = Options::new(1, Default::default(), dummy_address, directory.to_owned());
     open_log(&options).map_err(|error| GroupBootstrapError::Open(Box::new(error)))
 }
 
@@ -188,7 +188,12 @@ fn write(
 impl Durable {
     /// Returns the durable record of a single-voter group whose snapshot covers the log up to
     /// `position`.
-    fn alone(cell: &str, replica: ReplicaId, members: Members, position: Position) -> Durable {
+    fn single_voter(
+        cell: &str,
+        replica: ReplicaId,
+        members: Members,
+        position: Position,
+    ) -> Durable {
         Durable {
             cell: cell.to_owned(),
             replica,

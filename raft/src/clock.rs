@@ -12,7 +12,7 @@ pub struct Moment {
     pub wall_ms: u64,
 }
 
-#[expect(clippy::disallowed_methods, reason = "the loop's edge: ticks and deadlines start here")]
+#[expect(clippy::disallowed_methods, reason = "the Raft loop's only source of monotonic time")]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }

@@ -26,7 +26,7 @@ impl SnapshotFiles {
             SnapshotFiles::Disk => fs::read(path),
             SnapshotFiles::Simulated(files) => {
                 let mut bytes = Vec::new();
-                files.look(path)?.read_to_end(&mut bytes)?;
+                files.open_read_only(path)?.read_to_end(&mut bytes)?;
                 Ok(bytes)
             }
         }

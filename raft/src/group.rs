@@ -19,9 +19,9 @@ use crate::options::ReplicaId;
 use crate::status::StopReason;
 
 /// Timeout of one attempt, after which the request is sent again to the current leader.
-const TRY: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before retrying after a transient error.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The members of a Raft group and their replication progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub enum GroupError {
 
 impl GroupError {
     /// Returns whether the error is transient, so that a retry may succeed.
-    pub fn passes(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(self, GroupError::NoLeader | GroupError::Refused(MembershipRefusal::Underway))
     }
 }
@@ -82,10 +82,10 @@ impl ReplicaHandle {
     }
 
     /// Returns the leader's view of the group, or the local view if no leader responds in time.
-    pub async fn group(&self, patience: Duration) -> Group {
-        match self.ask(None, Instant::now() + patience).await {
+    pub async fn group(&self, time_limit: Duration) -> Group {
+        match self.request_with_retry(None, Instant::now() + time_limit).await {
             Ok(group) => group,
-            Err(_) => self.group_here(),
+            Err(_) => self.local_group(),
         }
     }
 
@@ -93,24 +93,24 @@ impl ReplicaHandle {
     pub async fn begin(
         &self,
         change: MembershipChange,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Group, GroupError> {
-        self.ask(Some(change), Instant::now() + patience).await
+        self.request_with_retry(Some(change), Instant::now() + time_limit).await
     }
 
     /// Starts a membership change and waits until it is complete.
     pub async fn change(
         &self,
         change: MembershipChange,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<(), GroupError> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + time_limit;
         loop {
             // Repeat the request on each iteration, because the change may be lost if its leader
             // fails.
-            self.ask(Some(change), deadline).await?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            if self.completed(change, left.min(TRY)).await {
+            self.request_with_retry(Some(change), deadline).await?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if self.wait_until_complete(change, remaining.min(ATTEMPT_TIMEOUT)).await {
                 return Ok(());
             }
             if Instant::now() >= deadline {
@@ -119,7 +119,7 @@ impl ReplicaHandle {
         }
     }
 
-    async fn completed(&self, change: MembershipChange, patience: Duration) -> bool {
+    async fn wait_until_complete(&self, change: MembershipChange, time_limit: Duration) -> bool {
         let (mut members, mut status) = (self.members.clone(), self.status.clone());
         let complete = async {
             loop {
@@ -133,41 +133,49 @@ impl ReplicaHandle {
                 };
                 if changed.is_err() {
                     let removed = self.stopped().await == StopReason::Removed;
-                    return removed && change.dismisses(status.borrow().id);
+                    return removed && change.removes(status.borrow().id);
                 }
             }
         };
-        timeout(patience, complete).await.unwrap_or(false)
+        timeout(time_limit, complete).await.unwrap_or(false)
     }
 
     /// Sends a membership request, and retries transient errors until `deadline`.
-    async fn ask(
+    async fn request_with_retry(
         &self,
         change: Option<MembershipChange>,
         deadline: Instant,
     ) -> Result<Group, GroupError> {
         loop {
             let (reply, answer) = oneshot::channel();
-            let asked = GroupRequest { change, reply };
-            self.inbox.offer(CoreInput::Group(asked)).map_err(|_| GroupError::Stopped)?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let outcome = match timeout(left.min(TRY), answer).await {
+            let request = GroupRequest { change, reply };
+            self.inbox.offer(CoreInput::Group(request)).map_err(|_| GroupError::Stopped)?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let outcome = match timeout(remaining.min(ATTEMPT_TIMEOUT), answer).await {
                 Ok(Ok(granted)) => granted.outcome(),
                 // The loop exited without responding.
                 Ok(Err(_)) => Err(GroupError::Stopped),
                 Err(_) => Err(GroupError::NoLeader),
             };
-            let passes = outcome.as_ref().is_err_and(GroupError::passes);
-            if !passes || Instant::now() + PAUSE >= deadline {
+            let is_transient = outcome.as_ref().is_err_and(GroupError::is_transient);
+            if !is_transient || Instant::now() + RETRY_DELAY >= deadline {
                 return outcome;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    fn group_here(&self) -> Group {
+    fn local_group(&self) -> Group {
         let status = self.status.borrow().clone();
         let members = self.members.borrow().clone();
         Group { leader: status.leader, commit: status.commit, members, seen: BTreeMap::new() }
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl GroupError {
+    pub fn passes(&self) -> bool {
+        self.is_transient()
     }
 }

@@ -86,7 +86,7 @@ pub(crate) struct Inbox {
 }
 
 /// Queue depth at which external inputs are refused.
-const INBOX: usize = 16_384;
+const INBOX_CAPACITY: usize = 16_384;
 
 impl Inbox {
     pub(crate) fn new(queue: Sender<CoreInput>) -> Self {
@@ -103,14 +103,14 @@ impl Inbox {
     /// Queues an input unless the inbox is full. Use it for inputs whose rate clients or peers
     /// control.
     pub(crate) fn offer(&self, input: CoreInput) -> Result<(), InboxRefusal> {
-        if self.depth.load(Ordering::Relaxed) >= INBOX {
+        if self.depth.load(Ordering::Relaxed) >= INBOX_CAPACITY {
             return Err(InboxRefusal::Full);
         }
         self.push(input)
     }
 
     /// Records that the loop dequeued one input.
-    pub(crate) fn taken(&self) {
+    pub(crate) fn record_dequeued(&self) {
         self.depth.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -152,12 +152,12 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_valid() {
+    fn defaults_are_valid() {
         assert_eq!(options().validate(), Ok(()));
     }
 
     #[test]
-    fn settings_that_make_no_sense_are_refused() {
+    fn invalid_settings_are_refused() {
         let refused = |change: fn(&mut Options)| {
             let mut options = options();
             change(&mut options);

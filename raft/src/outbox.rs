@@ -19,7 +19,7 @@ use tokio::sync::mpsc::{
 use crate::message::PeerMessage;
 use crate::options::ReplicaId;
 
-const QUEUE: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 
 /// The message queues to all peers. Cheap to clone.
 #[derive(Clone)]
@@ -47,12 +47,15 @@ impl Outbox {
     /// Creates an outbox without peers. The returned receiver yields a [`PeerQueue`] for each peer
     /// that is linked later.
     pub(crate) fn new(metrics: RaftMetrics) -> (Self, UnboundedReceiver<PeerQueue>) {
-        let (links, ends) = unbounded_channel();
-        (Self { peers: Arc::default(), links, metrics }, ends)
+        let (links, new_queues) = unbounded_channel();
+        (Self { peers: Arc::default(), links, metrics }, new_queues)
     }
 
     /// Links to exactly these peers, and unlinks all others.
-    pub(crate) fn keep<'a>(&self, peers: impl Iterator<Item = (&'a ReplicaId, &'a SocketAddr)>) {
+    pub(crate) fn set_peers<'a>(
+        &self,
+        peers: impl Iterator<Item = (&'a ReplicaId, &'a SocketAddr)>,
+    ) {
         let wanted: BTreeMap<ReplicaId, SocketAddr> = peers.map(|(id, at)| (*id, *at)).collect();
         self.write().retain(|id, _| wanted.contains_key(id));
         for (id, address) in wanted {
@@ -66,7 +69,7 @@ impl Outbox {
         if peers.get(&peer).is_some_and(|present| present.address == address) {
             return;
         }
-        let (queue, end) = channel(QUEUE);
+        let (queue, end) = channel(QUEUE_CAPACITY);
         let connected = Arc::new(AtomicBool::new(false));
         let end = PeerQueue { peer, address, queue: end, connected: connected.clone() };
         peers.insert(peer, Peer { address, queue, connected });

@@ -153,9 +153,9 @@ pub(crate) fn open_log(options: &Options) -> Result<EngineLog, StartError> {
     let log = EngineLog::open(&path, options)?;
     // raft-engine syncs its directory when it rotates files, but not for the first file. Sync the
     // directories, or a power cut could lose that file and the vote in it.
-    let own = options.directory.as_path();
-    let parent = own.parent().filter(|parent| !parent.as_os_str().is_empty());
-    for path in [Some(path.as_path()), Some(own), parent].into_iter().flatten() {
+    let replica_directory = options.directory.as_path();
+    let parent = replica_directory.parent().filter(|parent| !parent.as_os_str().is_empty());
+    for path in [Some(path.as_path()), Some(replica_directory), parent].into_iter().flatten() {
         File::open(path).and_then(|directory| directory.sync_all()).map_err(|source| {
             StartError::Directory { verb: "sync", path: path.to_owned(), source }
         })?;
@@ -185,14 +185,14 @@ pub(crate) struct OpenedReplica<M> {
 pub(crate) struct CoreChannels {
     pub(crate) inbox: Receiver<CoreInput>,
     pub(crate) queues: UnboundedReceiver<PeerQueue>,
-    pub(crate) to_send: UnboundedReceiver<SendSnapshot>,
+    pub(crate) outgoing_snapshots: UnboundedReceiver<SendSnapshot>,
     pub(crate) status: watch::Receiver<Status>,
     pub(crate) members: watch::Receiver<Members>,
 }
 
 /// The workers to which the loop delegates.
 pub(crate) struct CoreWorkers {
-    pub(crate) aside: BackgroundRunner,
+    pub(crate) background: BackgroundRunner,
     pub(crate) fatal: Fatal,
     /// A per-start value that makes request IDs unique across restarts.
     pub(crate) nonce: u64,
@@ -216,9 +216,10 @@ impl<M: StateMachine> OpenedReplica<M> {
             RaftStorage::open(files.log.clone(), &durable, last, options.log_memory_bytes)?;
         // Entries that are not yet applied also count towards the newest timestamp.
         let newest = Batch::decode(&storage.newest_at_open).map_or(0, |batch| batch.time_ms);
-        let again = u64::from(planted::is(Bug::AppliedTwice) && applied > durable.truncated.index);
+        let reapplied =
+            u64::from(planted::is(Bug::AppliedTwice) && applied > durable.truncated.index);
         let node =
-            RawNode::new(&config(&options, applied - again), storage, &slog_bridge::logger())?;
+            RawNode::new(&config(&options, applied - reapplied), storage, &slog_bridge::logger())?;
         let progress = LoopProgress::new(applied, applied_ms, newest);
         Ok(Self { options, machine, metrics, files, node, durable, progress })
     }
@@ -226,36 +227,37 @@ impl<M: StateMachine> OpenedReplica<M> {
     /// Builds the loop, ready to run. `start_writer` starts the log writer.
     pub(crate) fn core<W>(
         self,
-        hands: CoreWorkers,
-        write: impl FnOnce(writer::WriterContext, &Fatal) -> Result<(LogWriter, W), StartError>,
+        workers: CoreWorkers,
+        start_writer: impl FnOnce(writer::WriterContext, &Fatal) -> Result<(LogWriter, W), StartError>,
     ) -> Result<(Core<M>, CoreChannels, W), StartError> {
         let Self { options, machine, metrics, files, node, durable, progress } = self;
-        let CoreWorkers { aside, fatal, nonce, now } = hands;
+        let CoreWorkers { background, fatal, nonce, now } = workers;
         let ReplicaFiles { cell: _, log, snapshots } = files;
         let (queue, inbox) = channel();
-        let own = Inbox::new(queue);
+        let inbox_sender = Inbox::new(queue);
         let members = durable.members.clone();
-        let (seen, members_seen) = watch::channel(members.clone().with_addresses(&options.peers));
+        let (members_sender, members_receiver) =
+            watch::channel(members.clone().with_addresses(&options.peers));
         let (outbox, queues) = Outbox::new(metrics.clone());
-        let addresses = members_seen.borrow().addresses.clone();
-        outbox.keep(addresses.iter().filter(|(peer, _)| **peer != options.id));
-        let (send_snapshot, to_send) = unbounded_channel();
+        let addresses = members_receiver.borrow().addresses.clone();
+        outbox.set_peers(addresses.iter().filter(|(peer, _)| **peer != options.id));
+        let (send_snapshot, outgoing_snapshots) = unbounded_channel();
         let persisted = {
-            let own = own.clone();
+            let inbox_sender = inbox_sender.clone();
             Box::new(move |number| {
                 // The loop may have exited.
-                let _ = own.push(CoreInput::Persisted(number));
+                let _ = inbox_sender.push(CoreInput::Persisted(number));
             })
         };
-        let desk = writer::WriterContext {
+        let writer_context = writer::WriterContext {
             log,
             snapshots: snapshots.clone(),
             outbox: outbox.clone(),
             persisted,
             metrics: metrics.clone(),
         };
-        let (writer, written_by) = write(desk, &fatal)?;
-        let (status, status_seen) = watch::channel(Status {
+        let (writer, write_worker) = start_writer(writer_context, &fatal)?;
+        let (status, status_receiver) = watch::channel(Status {
             id: options.id,
             role: status::Role::Follower,
             term: durable.term,
@@ -268,14 +270,14 @@ impl<M: StateMachine> OpenedReplica<M> {
             proposals: Proposals::new(options.in_flight_limit, nonce),
             reads: Reads::new(options.in_flight_limit, options.id, nonce),
             hashes: Hashes::default(),
-            patience: ElectionTimeout::new(nonce ^ options.id.rotate_left(32)),
+            election_timeout: ElectionTimeout::new(nonce ^ options.id.rotate_left(32)),
             clocks: Clocks::new(progress.stamped_ms, now.at),
-            room: DiskSpaceReports::default(),
-            members: Membership::new(members, seen, nonce),
+            disk_space: DiskSpaceReports::default(),
+            members: Membership::new(members, members_sender, nonce),
             options,
             node,
             machine,
-            own,
+            inbox: inbox_sender,
             outbox,
             send_snapshot,
             writer,
@@ -285,12 +287,17 @@ impl<M: StateMachine> OpenedReplica<M> {
             status,
             metrics,
             fatal,
-            aside,
+            background,
             now,
         };
-        let ends =
-            CoreChannels { inbox, queues, to_send, status: status_seen, members: members_seen };
-        Ok((core, ends, written_by))
+        let channels = CoreChannels {
+            inbox,
+            queues,
+            outgoing_snapshots,
+            status: status_receiver,
+            members: members_receiver,
+        };
+        Ok((core, channels, write_worker))
     }
 }
 
@@ -376,33 +383,34 @@ fn launch<M: StateMachine>(
     let address = opened.options.listen;
     let listener =
         TcpListener::bind(address).map_err(|source| StartError::Listen { address, source })?;
-    let hands = CoreWorkers {
-        aside: BackgroundRunner::Threads,
+    let workers = CoreWorkers {
+        background: BackgroundRunner::Threads,
         fatal,
         nonce: clock::start_nonce(),
         now: clock::moment(),
     };
-    let (core, ends, ()) = opened.core(hands, |desk, fatal| {
-        Ok((LogWriter::start(desk, fatal.clone()).map_err(StartError::Thread)?, ()))
+    let (core, channels, ()) = opened.core(workers, |writer_context, fatal| {
+        Ok((LogWriter::start(writer_context, fatal.clone()).map_err(StartError::Thread)?, ()))
     })?;
-    let CoreChannels { inbox, queues, to_send, status, members } = ends;
+    let CoreChannels { inbox, queues, outgoing_snapshots, status, members } = channels;
     let context = NetContext {
         id: core.options.id,
         tls,
         members: members.clone(),
-        inbox: core.own.clone(),
+        inbox: core.inbox.clone(),
         snapshots: core.snapshots.clone(),
         metrics: core.metrics.clone(),
         snapshot_rate: core.options.snapshot_bytes_per_second,
-        called: Arc::default(),
+        peer_connected: Arc::default(),
         receiving: Arc::new(AtomicBool::new(false)),
     };
-    let net = Net::start(context, listener, queues, to_send).map_err(StartError::Thread)?;
-    let (stopped, stopped_seen) = watch::channel(None);
+    let net =
+        Net::start(context, listener, queues, outgoing_snapshots).map_err(StartError::Thread)?;
+    let (stopped, stopped_receiver) = watch::channel(None);
     let handle = ReplicaHandle {
-        inbox: core.own.clone(),
+        inbox: core.inbox.clone(),
         status,
-        stopped: stopped_seen,
+        stopped: stopped_receiver,
         members,
         metrics: core.metrics.clone(),
         command_limit: core.options.command_limit,

@@ -79,19 +79,19 @@ impl Snapshots {
         match &self.files {
             SnapshotFiles::Disk => read(path),
             SnapshotFiles::Simulated(_) => {
-                let bytes = self.whole(path)?;
+                let bytes = self.read_raw(path)?;
                 read_from(&bytes[..], bytes.len() as u64, path)
             }
         }
     }
 
     /// Reads a snapshot file without parsing it, for sending to a peer.
-    pub(crate) fn whole(&self, path: &Path) -> Result<Vec<u8>, SnapshotError> {
+    pub(crate) fn read_raw(&self, path: &Path) -> Result<Vec<u8>, SnapshotError> {
         self.files.read(path).map_err(failed("read", path))
     }
 
     /// Stores a peer's snapshot until raft-rs accepts it. Returns the file's path.
-    pub(crate) fn take_in(
+    pub(crate) fn store_incoming(
         &self,
         from: u64,
         position: Position,
@@ -146,22 +146,26 @@ impl Snapshots {
         let header = SnapshotHeader { position, members, time_ms, length, crc32 };
         let header = envelope::seal(FORMAT, VERSION, &codec::encode(&header));
         let path = self.path(position);
-        let aside = path.with_extension("partial");
+        let temporary_path = path.with_extension("partial");
         let parts = [&(header.len() as u32).to_le_bytes(), &header[..], bytes];
-        if let Err(error) = self.files.write(&aside, &parts) {
+        if let Err(error) = self.files.write(&temporary_path, &parts) {
             // Remove the partial file, because the disk may be full. If that fails, the next
             // startup removes it.
-            let _ = self.files.remove(&aside);
-            return Err(failed("write", &aside)(error));
+            let _ = self.files.remove(&temporary_path);
+            return Err(failed("write", &temporary_path)(error));
         }
-        self.place(&aside, position)?;
+        self.rename_into_place(&temporary_path, position)?;
         Ok(4 + header.len() as u64 + length)
     }
 
     /// Renames a synced snapshot file to its final name.
-    pub(crate) fn place(&self, aside: &Path, position: Position) -> Result<(), SnapshotError> {
+    pub(crate) fn rename_into_place(
+        &self,
+        temporary_path: &Path,
+        position: Position,
+    ) -> Result<(), SnapshotError> {
         let path = self.path(position);
-        self.files.rename(aside, &path).map_err(failed("rename", aside))
+        self.files.rename(temporary_path, &path).map_err(failed("rename", temporary_path))
     }
 
     /// Removes the snapshots that are older than `state.snapshot`.
@@ -209,11 +213,11 @@ fn read_from(
     path: &Path,
 ) -> Result<(SnapshotHeader, Vec<u8>), SnapshotError> {
     let damaged = || SnapshotError::Damaged(path.to_owned());
-    let left = size.checked_sub(4).ok_or_else(damaged)?;
+    let remaining = size.checked_sub(4).ok_or_else(damaged)?;
     let mut length = [0; 4];
     file.read_exact(&mut length).map_err(failed("read", path))?;
     let length = u32::from_le_bytes(length) as usize;
-    if length > HEADER_LIMIT || length as u64 > left {
+    if length > HEADER_LIMIT || length as u64 > remaining {
         return Err(damaged());
     }
     let mut header = vec![0; length];
@@ -227,7 +231,7 @@ fn read_from(
     })?;
     let header: SnapshotHeader = codec::decode(payload, HEADER_LIMIT)?;
     // Check the length in the header against the file's size before trusting it.
-    if header.length.checked_add(length as u64) != Some(left) {
+    if header.length.checked_add(length as u64) != Some(remaining) {
         return Err(damaged());
     }
     let mut bytes = Vec::new();
@@ -256,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_read_as_it_was_written() {
+    fn snapshot_file_round_trips() {
         let (_directory, snapshots) = snapshots();
         snapshots.write(AT, &Members::default(), 99, b"state").unwrap();
         let (header, bytes) = read(&snapshots.path(AT)).unwrap();
@@ -264,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_finds_no_room_leaves_none_of_it_taken() {
+    fn snapshot_write_on_full_disk_leaves_no_partial_file() {
         let disk = SimulatedDisk::new(1);
         disk.set_room(Some(200));
         let snapshots = Snapshots::simulated(disk.files());
@@ -275,17 +279,17 @@ mod tests {
     }
 
     #[test]
-    fn every_truncation_and_flipped_bit_is_noticed() {
+    fn every_truncation_and_bit_flip_is_detected() {
         let (_directory, snapshots) = snapshots();
         snapshots.write(AT, &Members::default(), 99, b"state").unwrap();
         let path = snapshots.path(AT);
-        let whole = fs::read(&path).unwrap();
-        for end in 0..whole.len() {
-            fs::write(&path, &whole[..end]).unwrap();
+        let original = fs::read(&path).unwrap();
+        for end in 0..original.len() {
+            fs::write(&path, &original[..end]).unwrap();
             assert!(matches!(read(&path), Err(SnapshotError::Damaged(_))), "{end} bytes");
         }
-        for bit in 0..whole.len() * 8 {
-            let mut damaged = whole.clone();
+        for bit in 0..original.len() * 8 {
+            let mut damaged = original.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &damaged).unwrap();
             assert!(matches!(read(&path), Err(SnapshotError::Damaged(_))), "bit {bit}");
@@ -293,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_leader_began_to_send_makes_room() {
+    fn partial_transfers_from_other_leaders_are_removed() {
         let (_directory, snapshots) = snapshots();
         snapshots.write(AT, &Members::default(), 0, b"own").unwrap();
         let paths = [2, 3].map(|from| snapshots.incoming_path(from, AT, 9));
@@ -304,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_named_snapshot_survives_clearing() {
+    fn clear_keeps_only_given_snapshot() {
         let (_directory, snapshots) = snapshots();
         snapshots.write(AT, &Members::default(), 0, b"old").unwrap();
         let newer = Position { index: 9, term: 2 };

@@ -9,7 +9,7 @@
 //!
 //! Does not: choose good hosts. The placement engine does that.
 
-#![expect(clippy::print_stdout, reason = "a measuring program speaks to its terminal")]
+#![expect(clippy::print_stdout, reason = "prints its measurements")]
 
 use std::time::{Duration, Instant};
 
@@ -22,72 +22,73 @@ const GIB: u64 = 1 << 30;
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let numbers: Vec<u32> = arguments.iter().filter_map(|text| text.parse().ok()).collect();
-    let wanted = arguments.iter().find(|text| text.parse::<u32>().is_err());
+    let selected_case = arguments.iter().find(|text| text.parse::<u32>().is_err());
     let hosts = numbers.first().copied().unwrap_or(1_000).max(1);
     let vms = numbers.get(1).copied().unwrap_or(hosts * 20);
     let checks = numbers.get(2).copied().unwrap_or(2_000);
     for (name, packed, groups) in
         [("spread", false, 0), ("packed", true, 0), ("groups", false, vms / 40)]
     {
-        if wanted.is_some_and(|wanted| wanted != name) {
+        if selected_case.is_some_and(|selected_case| selected_case != name) {
             continue;
         }
         for tolerance in [Tolerance::One, Tolerance::Two] {
-            let mut scene = Scene::new(hosts, vms, packed, groups);
-            measure(name, tolerance, &mut scene, checks);
+            let mut scenario = Scenario::new(hosts, vms, packed, groups);
+            measure(name, tolerance, &mut scenario, checks);
         }
     }
 }
 
-fn measure(name: &str, tolerance: Tolerance, scene: &mut Scene, checks: u32) {
+fn measure(name: &str, tolerance: Tolerance, scenario: &mut Scenario, checks: u32) {
     let resident = resident_bytes();
     let started = now();
-    let mut failover = Failover::of(scene.cluster.clone(), tolerance);
+    let mut failover = Failover::of(scenario.cluster.clone(), tolerance);
     let covered = failover.holds();
     let build = started.elapsed();
-    let grown = resident_bytes().saturating_sub(resident);
-    let (mut asking, mut leaving, mut worst) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
-    let mut held = 0;
+    let rss_growth = resident_bytes().saturating_sub(resident);
+    let (mut check_time, mut removal_time, mut worst) =
+        (Duration::ZERO, Duration::ZERO, Duration::ZERO);
+    let mut admitted = 0;
     for _ in 0..checks {
-        let (handle, vm, slot) = scene.next();
+        let (handle, vm, slot) = scenario.next();
         let started = now();
         let answer = failover.would_hold(handle, &vm, slot);
         if answer.is_ok() {
             failover.place(handle, vm.clone(), slot);
         }
         let took = started.elapsed();
-        asking += took;
+        check_time += took;
         worst = worst.max(took);
         if answer.is_ok() {
-            held += 1;
-            scene.place(handle, vm, slot);
-            let gone = scene.leave();
+            admitted += 1;
+            scenario.place(handle, vm, slot);
+            let removed = scenario.leave();
             let started = now();
-            failover.remove(gone);
+            failover.remove(removed);
             let _covered = failover.holds();
-            leaving += started.elapsed();
+            removal_time += started.elapsed();
         }
     }
     let effort = failover.effort();
     println!(
-        "{name}, {tolerance:?}: hosts {}, vms {}, covered at first {}, held {held} of {checks}",
-        scene.cluster.hosts(),
-        scene.running.len(),
+        "{name}, {tolerance:?}: hosts {}, vms {}, covered at first {}, held {admitted} of {checks}",
+        scenario.cluster.hosts(),
+        scenario.running.len(),
         covered.is_ok(),
     );
     println!(
         "  build_ms {:.1}  us_per_check {:.2}  worst_us {:.0}  us_per_departure {:.2}",
         build.as_secs_f64() * 1e3,
-        asking.as_secs_f64() * 1e6 / f64::from(checks),
+        check_time.as_secs_f64() * 1e6 / f64::from(checks),
         worst.as_secs_f64() * 1e6,
-        leaving.as_secs_f64() * 1e6 / f64::from(held.max(1)),
+        removal_time.as_secs_f64() * 1e6 / f64::from(admitted.max(1)),
     );
     println!(
         "  pairs_kept {}  index_entries {}  plans_made {}  grown_mib {}",
         effort.pairs_kept,
         effort.entries,
         effort.plans_made,
-        grown >> 20,
+        rss_growth >> 20,
     );
 }
 
@@ -103,7 +104,7 @@ fn resident_bytes() -> u64 {
 }
 
 /// A simulated cluster in which VMs of mixed sizes arrive and depart.
-struct Scene {
+struct Scenario {
     cluster: Cluster,
     charged: Vec<CpuMemory>,
     limit: CpuMemory,
@@ -114,7 +115,7 @@ struct Scene {
     random: Random,
 }
 
-impl Scene {
+impl Scenario {
     fn new(hosts: u32, vms: u32, packed: bool, groups: u32) -> Self {
         let mut random = Random(1);
         let shapes: Vec<CpuMemory> = (0..vms).map(|_| shape(&mut random)).collect();
@@ -127,7 +128,7 @@ impl Scene {
         for group in 0..groups {
             cluster.set_group(group, 0, 1);
         }
-        let mut scene = Self {
+        let mut scenario = Self {
             cluster,
             charged: vec![CpuMemory::NONE; hosts as usize],
             limit,
@@ -138,10 +139,10 @@ impl Scene {
             random,
         };
         for demand in shapes {
-            let (handle, vm, slot) = scene.offer(demand);
-            scene.place(handle, vm, slot);
+            let (handle, vm, slot) = scenario.offer(demand);
+            scenario.place(handle, vm, slot);
         }
-        scene
+        scenario
     }
 
     fn next(&mut self) -> (u32, Vm, u32) {
@@ -174,8 +175,8 @@ impl Scene {
         if self.packed {
             return (0..hosts as u32).find(fits).unwrap_or(0);
         }
-        let drawn: Vec<u32> = (0..8).map(|_| self.random.below(hosts) as u32).collect();
-        let emptiest = drawn.iter().min_by_key(|slot| self.charged[**slot as usize].memory);
+        let candidates: Vec<u32> = (0..8).map(|_| self.random.below(hosts) as u32).collect();
+        let emptiest = candidates.iter().min_by_key(|slot| self.charged[**slot as usize].memory);
         emptiest.copied().unwrap_or(0)
     }
 

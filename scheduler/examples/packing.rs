@@ -7,7 +7,7 @@
 //! 3. Results for synthetic mixes that are hard for heuristics.
 //!
 //! Does not: connect to a scheduler. `berth bench pack` is the benchmark.
-#![expect(clippy::print_stdout, reason = "an example speaks to whoever runs it")]
+#![expect(clippy::print_stdout, reason = "prints its measurements")]
 
 use berth_model::{Bytes, MilliCpus, Resources};
 use berth_scheduler_solvers::packing::{
@@ -48,10 +48,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         replay(shape(size.0, size.1), &requests);
     }
     for (name, mix) in HARD {
-        grow(name, shape(40, 112), &draw(mix, 3_000));
+        grow(name, shape(40, 112), &sample_mix(mix, 3_000));
     }
     for (name, mix) in HARD {
-        churn(name, shape(40, 112), &draw(mix, 12_000), 2_000);
+        churn(name, shape(40, 112), &sample_mix(mix, 12_000), 2_000);
     }
     Ok(())
 }
@@ -95,7 +95,7 @@ fn read(text: &str, first: usize) -> Result<Vec<Request>, Box<dyn std::error::Er
 }
 
 /// Samples `count` VM sizes from `mix`, with a fixed seed.
-fn draw(mix: &[(u64, u64, u64)], count: usize) -> Vec<Resources> {
+fn sample_mix(mix: &[(u64, u64, u64)], count: usize) -> Vec<Resources> {
     let total: u64 = mix.iter().map(|row| row.2).sum();
     let mut state = 7_u64;
     let mut one = || {
@@ -135,17 +135,17 @@ fn grow(name: &str, size: Resources, charges: &[Resources]) {
 
 /// Keeps `present` VMs running by removing a random VM for each arrival, then consolidates.
 fn churn(name: &str, size: Resources, charges: &[Resources], present: usize) {
-    let (mut events, mut here, mut state) = (Vec::new(), Vec::new(), 11_u64);
+    let (mut events, mut running, mut state) = (Vec::new(), Vec::new(), 11_u64);
     for vm in 0..charges.len() {
-        if here.len() >= present {
+        if running.len() >= present {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let leaves = (state >> 33) as usize % here.len();
-            events.push(Event::Leave(here.swap_remove(leaves)));
+            let leaves = (state >> 33) as usize % running.len();
+            events.push(Event::Leave(running.swap_remove(leaves)));
         }
-        here.push(vm);
+        running.push(vm);
         events.push(Event::Arrive(vm));
     }
-    let left: Vec<Resources> = here.iter().map(|vm| charges[*vm]).collect();
+    let left: Vec<Resources> = running.iter().map(|vm| charges[*vm]).collect();
     let bound = lower_bound(size, &left);
     print!("{name} with departures: bound {bound}");
     for policy in POLICIES {
@@ -198,18 +198,18 @@ fn replay(size: Resources, requests: &[Request]) {
 
 /// Returns the charges of the VMs that are running at peak load.
 fn peak(size: Resources, charges: &[Resources], events: &[Event]) -> Vec<Resources> {
-    let (mut sum, mut most, mut when) = (Resources::default(), 0, 0);
+    let (mut sum, mut peak_load, mut peak_index) = (Resources::default(), 0, 0);
     for (place, event) in events.iter().enumerate() {
         match event {
             Event::Arrive(vm) => sum = sum + charges[*vm],
             Event::Leave(vm) => sum = sum - charges[*vm],
         }
-        if load(sum, size) > most {
-            (most, when) = (load(sum, size), place);
+        if load(sum, size) > peak_load {
+            (peak_load, peak_index) = (load(sum, size), place);
         }
     }
     let mut present = std::collections::BTreeSet::new();
-    for event in &events[..=when] {
+    for event in &events[..=peak_index] {
         match event {
             Event::Arrive(vm) => present.insert(*vm),
             Event::Leave(vm) => present.remove(vm),
@@ -227,28 +227,28 @@ fn load(charge: Resources, size: Resources) -> u64 {
 struct Cluster {
     size: Resources,
     policy: Policy,
-    most: usize,
+    max_hosts: usize,
     free: Vec<Resources>,
     at: BTreeMap<usize, usize>,
     mix: BTreeMap<(u64, u64), u64>,
     guide: Guide,
-    until_learning: u64,
+    arrivals_until_relearn: u64,
     refused: u64,
     used_sum: u64,
     used_count: u64,
 }
 
 impl Cluster {
-    fn new(size: Resources, policy: Policy, most: usize) -> Cluster {
+    fn new(size: Resources, policy: Policy, max_hosts: usize) -> Cluster {
         Cluster {
             size,
             policy,
-            most,
+            max_hosts,
             free: Vec::new(),
             at: BTreeMap::new(),
             mix: BTreeMap::new(),
             guide: Guide::best_fit(),
-            until_learning: 16,
+            arrivals_until_relearn: 16,
             refused: 0,
             used_sum: 0,
             used_count: 0,
@@ -283,7 +283,7 @@ impl Cluster {
                 Policy::Guided => (self.guide.cost(free, charge), left, host),
             }
         };
-        let next = (self.free.len() < self.most).then_some((self.free.len(), self.size));
+        let next = (self.free.len() < self.max_hosts).then_some((self.free.len(), self.size));
         let best = (self.free.iter().copied().enumerate())
             .chain(next)
             .filter(|(_, free)| charge.cpu <= free.cpu && charge.memory <= free.memory)
@@ -311,11 +311,11 @@ impl Cluster {
 
     /// Recomputes the guide whenever a quarter of the VMs are new since the last computation.
     fn learn(&mut self) {
-        self.until_learning -= 1;
-        if self.until_learning > 0 {
+        self.arrivals_until_relearn -= 1;
+        if self.arrivals_until_relearn > 0 {
             return;
         }
-        self.until_learning = (self.at.len() as u64 / 4).max(16);
+        self.arrivals_until_relearn = (self.at.len() as u64 / 4).max(16);
         let mix: Vec<_> = self
             .mix
             .iter()

@@ -77,9 +77,9 @@ struct Times {
 
 struct World {
     fleet: Fleet,
-    shown: Arc<Fleet>,
-    desk: PlacementWorker<usize>,
-    wishes: Vec<Arc<PlacementSpec>>,
+    published: Arc<Fleet>,
+    worker: PlacementWorker<usize>,
+    specs: Vec<Arc<PlacementSpec>>,
     items: usize,
     requests: usize,
     last: u64,
@@ -115,10 +115,10 @@ impl World {
             Arc::new(PlacementSpec { demand, labels: BTreeMap::new() })
         };
         World {
-            shown: Arc::new(fleet.clone()),
+            published: Arc::new(fleet.clone()),
             fleet,
-            desk: PlacementWorker::new(WorkerLimits::new(1, 1 << 20, None)),
-            wishes: [4, 8, 12].map(shape).into(),
+            worker: PlacementWorker::new(WorkerLimits::new(1, 1 << 20, None)),
+            specs: [4, 8, 12].map(shape).into(),
             items,
             requests,
             last: 0,
@@ -131,65 +131,66 @@ impl World {
     /// Submits, decides, commits and answers one round of requests, then releases the oldest
     /// reservations in excess of `keep` (none if `keep` is 0). Returns the number of items placed.
     fn round(&mut self, keep: usize) -> usize {
-        let wanted: Vec<PlaceBatch> = (0..self.requests).map(|_| self.wanted()).collect();
+        let batches: Vec<PlaceBatch> = (0..self.requests).map(|_| self.next_batch()).collect();
         let now = Now { ms: 0, leader: Timestamp(1) };
         let times = &mut self.times;
-        let began = Instant::now();
-        for (reply, wanted) in wanted.into_iter().enumerate() {
-            self.desk.submit(wanted, reply, 1_000_000, 0);
+        let started = Instant::now();
+        for (reply, batches) in batches.into_iter().enumerate() {
+            self.worker.submit(batches, reply, 1_000_000, 0);
         }
-        times.submit += began.elapsed();
-        let mut held = 0;
-        while self.desk.jobs() > 0 {
-            let began = Instant::now();
-            self.desk.turn(&self.shown, now);
-            let proposals = self.desk.take_proposals();
-            times.turn += began.elapsed();
+        times.submit += started.elapsed();
+        let mut placed_count = 0;
+        while self.worker.jobs() > 0 {
+            let started = Instant::now();
+            self.worker.turn(&self.published, now);
+            let proposals = self.worker.take_proposals();
+            times.turn += started.elapsed();
             let mut answers = Vec::new();
             for proposal in proposals {
                 times.bytes += proposal.bytes.len();
-                let began = Instant::now();
-                let command = format::decode_command(&proposal.bytes).expect("our own");
+                let started = Instant::now();
+                let command = format::decode_command(&proposal.bytes)
+                    .expect("the worker encoded this command");
                 let decoded = Instant::now();
                 self.index += 1;
                 let answer = self.fleet.apply(self.index, Timestamp(1), command);
-                times.decode += decoded - began;
+                times.decode += decoded - started;
                 times.apply += decoded.elapsed();
                 answers.push((
                     proposal.number,
                     ReserveOutcome::Answered { index: self.index, answer },
                 ));
             }
-            let began = Instant::now();
-            self.shown = Arc::new(self.fleet.clone());
-            times.publish += began.elapsed();
-            let began = Instant::now();
+            let started = Instant::now();
+            self.published = Arc::new(self.fleet.clone());
+            times.publish += started.elapsed();
+            let started = Instant::now();
             for (number, outcome) in answers {
-                self.desk.settle(number, outcome, &self.shown, now);
+                self.worker.settle(number, outcome, &self.published, now);
             }
-            let done = self.desk.take_done();
-            times.settle += began.elapsed();
-            while let Some(task) = self.desk.next_explanation() {
-                self.desk.explained(&task.run());
+            let done = self.worker.take_done();
+            times.settle += started.elapsed();
+            while let Some(task) = self.worker.next_explanation() {
+                self.worker.explained(&task.run());
             }
             for (_, answer) in done {
                 for placed in answer.expect("an answer").items.into_iter().flatten() {
-                    held += 1;
+                    placed_count += 1;
                     self.alive.extend(placed.reservation);
                 }
             }
         }
-        let over = if keep == 0 { 0 } else { self.alive.len().saturating_sub(keep) };
-        let ids = self.alive.drain(..over).collect();
+        let excess = if keep == 0 { 0 } else { self.alive.len().saturating_sub(keep) };
+        let ids = self.alive.drain(..excess).collect();
         self.index += 1;
         let release = command(CommandBody::Release { ids });
         self.fleet.apply(self.index, Timestamp(1), release).expect("released");
-        self.shown = Arc::new(self.fleet.clone());
-        held
+        self.published = Arc::new(self.fleet.clone());
+        placed_count
     }
 
-    fn wanted(&mut self) -> PlaceBatch {
-        let shape = self.wishes[(self.last % 3) as usize].clone();
+    fn next_batch(&mut self) -> PlaceBatch {
+        let shape = self.specs[(self.last % 3) as usize].clone();
         let items = (0..self.items).map(|_| {
             self.last += 1;
             PlaceItemRequest {

@@ -63,12 +63,12 @@ fn main() {
 struct World {
     fleet: Arc<Fleet>,
     index: u64,
-    mirror: PlacementIndex,
-    wishes: Vec<PlacementSpec>,
+    placement_index: PlacementIndex,
+    specs: Vec<PlacementSpec>,
     next: u64,
     alive: Vec<ReservationId>,
     random: StdRng,
-    ruled: bool,
+    has_rule: bool,
     decide: Duration,
     sync: Duration,
     apply: Duration,
@@ -76,7 +76,7 @@ struct World {
 }
 
 /// Returns this thread's CPU time, so that other load on the host does not affect the results.
-fn cpu() -> Duration {
+fn thread_cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = text.split(' ').next().and_then(|text| text.parse().ok());
     Duration::from_nanos(nanos.unwrap_or(0))
@@ -120,7 +120,7 @@ impl World {
             fleet.apply(index, Timestamp(1), command(seen)).expect("host");
         }
         let spec = rule_of(rule);
-        let ruled = spec.is_some();
+        let has_rule = spec.is_some();
         if let Some(spec) = spec {
             index += 1;
             let new = NewRule {
@@ -135,14 +135,14 @@ impl World {
         }
         let fleet = Arc::new(fleet);
         World {
-            mirror: PlacementIndex::new(Arc::clone(&fleet)),
+            placement_index: PlacementIndex::new(Arc::clone(&fleet)),
             fleet,
             index,
-            wishes: shapes(),
+            specs: shapes(),
             next: 0,
             alive: Vec::new(),
             random: StdRng::seed_from_u64(1),
-            ruled,
+            has_rule,
             decide: Duration::ZERO,
             sync: Duration::ZERO,
             apply: Duration::ZERO,
@@ -197,38 +197,38 @@ impl World {
     fn batch(&mut self) -> usize {
         let mut items = Vec::new();
         let mut tickets = Vec::new();
-        let mut wishes: Vec<Arc<PlacementSpec>> = Vec::new();
+        let mut specs: Vec<Arc<PlacementSpec>> = Vec::new();
         // The last owner of a fleet frees it. Keep a reference so that the placement index is not
         // charged for that time.
-        let before = Arc::clone(self.mirror.fleet());
-        let started = cpu();
-        self.mirror.sync(&self.fleet);
-        self.sync += cpu() - started;
+        let before = Arc::clone(self.placement_index.fleet());
+        let started = thread_cpu_time();
+        self.placement_index.sync(&self.fleet);
+        self.sync += thread_cpu_time() - started;
         drop(before);
-        let started = cpu();
+        let started = thread_cpu_time();
         while items.len() < BATCH {
-            let shape = self.random.random_range(0..self.wishes.len());
-            let mut wish = self.wishes[shape].clone();
+            let shape = self.random.random_range(0..self.specs.len());
+            let mut spec = self.specs[shape].clone();
             let mut run = 1;
-            if self.ruled {
+            if self.has_rule {
                 let service = self.next / SERVICE as u64;
-                wish.labels.insert("service".to_owned(), service.to_string());
+                spec.labels.insert("service".to_owned(), service.to_string());
                 run = SERVICE;
             }
-            wishes.push(Arc::new(wish));
-            let wish = wishes.last().expect("one").clone();
+            specs.push(Arc::new(spec));
+            let spec = specs.last().expect("a spec was just pushed").clone();
             for _ in 0..run {
                 let id = ReservationId::from_bytes(id(self.next));
                 self.next += 1;
-                let ask = PlacementQuery::hold(ENDPOINT, &wish);
-                let Some(place) = self.mirror.decide(&ask) else {
+                let query = PlacementQuery::hold(ENDPOINT, &spec);
+                let Some(place) = self.placement_index.decide(&query) else {
                     self.refused += 1;
                     continue;
                 };
-                tickets.push(self.mirror.take(&ask, &place));
+                tickets.push(self.placement_index.take(&query, &place));
                 items.push(ReserveItem {
                     id,
-                    wish: wishes.len() as u32 - 1,
+                    wish: specs.len() as u32 - 1,
                     endpoint: ENDPOINT,
                     place,
                     hold_ms: None,
@@ -239,14 +239,18 @@ impl World {
                 break;
             }
         }
-        self.decide += cpu() - started;
+        self.decide += thread_cpu_time() - started;
         let count = items.len();
         self.alive.extend(items.iter().map(|item| item.id));
-        let reserve =
-            Reserve { planned: Planned { at: self.index, by: 0 }, wishes, items, gang: None };
+        let reserve = Reserve {
+            planned: Planned { at: self.index, by: 0 },
+            wishes: specs,
+            items,
+            gang: None,
+        };
         self.apply_one(CommandBody::Reserve(Box::new(reserve)));
         for ticket in tickets {
-            self.mirror.settle(ticket);
+            self.placement_index.settle(ticket);
         }
         count
     }
@@ -254,9 +258,9 @@ impl World {
     fn apply_one(&mut self, body: CommandBody) {
         self.index += 1;
         let mut fleet = Fleet::clone(&self.fleet);
-        let started = cpu();
+        let started = thread_cpu_time();
         let answer = fleet.apply(self.index, Timestamp(self.index), command(body));
-        self.apply += cpu() - started;
+        self.apply += thread_cpu_time() - started;
         if let Ok(berth_model::Change::Reserved { items }) = &answer {
             let refused = items.iter().filter(|item| item.is_err()).count();
             assert_eq!(refused, 0, "{:?}", items.iter().find(|item| item.is_err()));

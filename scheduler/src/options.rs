@@ -141,9 +141,11 @@ impl Options {
     }
 
     pub fn validate(&self) -> Result<(), OptionsError> {
-        let told = self.nodes_advertise.unwrap_or(self.nodes_listen);
-        if told.ip().is_unspecified() || self.nodes_advertise.is_some_and(|told| told.port() == 0) {
-            return Err(OptionsError::NodesAdvertise(told));
+        let advertised = self.nodes_advertise.unwrap_or(self.nodes_listen);
+        if advertised.ip().is_unspecified()
+            || self.nodes_advertise.is_some_and(|advertised| advertised.port() == 0)
+        {
+            return Err(OptionsError::NodesAdvertise(advertised));
         }
         if !(Duration::from_secs(1)..=Duration::from_secs(600)).contains(&self.silent_after) {
             return Err(OptionsError::SilentAfter(self.silent_after));
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_stand_and_what_is_out_of_range_is_named() {
+    fn defaults_are_valid_and_out_of_range_options_are_rejected() {
         assert_eq!(options().validate(), Ok(()));
         let check = |change: fn(&mut Options)| {
             let mut options = options();
@@ -201,14 +203,14 @@ mod tests {
             check(|options| options.placement_queue = 100),
             OptionsError::PlacementQueue(100)
         );
-        let blink = Duration::from_millis(1);
+        let too_short = Duration::from_millis(1);
         assert_eq!(
             check(|options| options.max_hold = Some(Duration::from_millis(1))),
-            OptionsError::MaxHold(blink)
+            OptionsError::MaxHold(too_short)
         );
-        let everywhere = SocketAddr::from(([0, 0, 0, 0], 7131));
+        let unspecified = SocketAddr::from(([0, 0, 0, 0], 7131));
         let error = check(|options| options.nodes_listen = SocketAddr::from(([0, 0, 0, 0], 7131)));
-        assert_eq!(error, OptionsError::NodesAdvertise(everywhere));
+        assert_eq!(error, OptionsError::NodesAdvertise(unspecified));
         assert_eq!(check(|options| options.bootstrap.clusters.clear()), OptionsError::NoCluster);
     }
 }

@@ -8,7 +8,7 @@ use berth_wire::planted::{Bug, plant};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
-    let mut number = |otherwise| arguments.next().map_or(Ok(otherwise), |text| text.parse());
+    let mut number = |default| arguments.next().map_or(Ok(default), |text| text.parse());
     let options = Options { seed: number(1)?, steps: number(10_000)? };
     if let Some(name) = arguments.next() {
         let bug = Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == name);

@@ -11,7 +11,7 @@ const STEPS: u64 = 10_000;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
-    let mut number = |otherwise| arguments.next().map_or(Ok(otherwise), |text| text.parse());
+    let mut number = |default| arguments.next().map_or(Ok(default), |text| text.parse());
     let (first, count): (u64, u64) = (number(1)?, number(1)?);
     let mut out = std::io::stdout();
     if count == 1 {

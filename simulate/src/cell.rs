@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_names_are_made_unique() {
+    fn duplicate_host_names_are_made_unique() {
         let one = facts("node".to_owned(), Resources::default(), Bytes::ZERO);
         let cell = Cell::of([one.clone(), one], policy(Strategy::Pack));
         let names: Vec<_> = cell.hosts.iter().map(|(_, facts)| facts.name.as_str()).collect();

@@ -3,7 +3,7 @@
 //! Guarantees: the fleet's running totals are not trusted. Every reservation, container VM and
 //! volume is counted again.
 //!
-//! Does not: check placement rules; `rules::referee` does.
+//! Does not: check placement rules; `rules::checker` does.
 
 use berth_model::{Bytes, ContainerVm, Host, HostId, NumaNodes, Resources};
 use berth_scheduler::Fleet;
@@ -20,7 +20,7 @@ struct HostAllocated {
 }
 
 impl HostAllocated {
-    fn take(&mut self, charge: Resources, numa: NumaNodes, demand: &berth_model::Demand) {
+    fn add(&mut self, charge: Resources, numa: NumaNodes, demand: &berth_model::Demand) {
         self.charge = self.charge + charge;
         self.reserved += demand.memory_reservation;
         let width = u64::from(numa.count().max(1));
@@ -29,8 +29,8 @@ impl HostAllocated {
                 cpu: berth_model::MilliCpus(charge.cpu.0.div_ceil(width)),
                 memory: Bytes(charge.memory.0.div_ceil(width)),
             };
-            let taken = self.numa.entry(node).or_default();
-            *taken = *taken + share;
+            let allocated = self.numa.entry(node).or_default();
+            *allocated = *allocated + share;
         }
         for (name, amount) in &demand.resources {
             *self.resources.entry(name.clone()).or_default() += amount;
@@ -40,19 +40,19 @@ impl HostAllocated {
     fn exceeds(&self, fleet: &Fleet, host: &Host) -> bool {
         let limit = fleet.limit_of_host(host);
         let supply = &host.facts.supply;
-        let numa = self.numa.iter().any(|(node, taken)| {
+        let numa = self.numa.iter().any(|(node, allocated)| {
             supply.numa.get(*node).is_none_or(|node| {
-                taken.cpu > node.capacity.cpu || taken.memory > node.capacity.memory
+                allocated.cpu > node.capacity.cpu || allocated.memory > node.capacity.memory
             })
         });
-        let short = |(name, amount): (&String, &u64)| {
+        let is_exceeded = |(name, amount): (&String, &u64)| {
             supply.resources.get(name).copied().unwrap_or(0) < *amount
         };
         self.charge.cpu > limit.cpu
             || self.charge.memory > limit.memory
             || self.reserved > host.facts.capacity.memory
             || numa
-            || self.resources.iter().any(short)
+            || self.resources.iter().any(is_exceeded)
     }
 }
 
@@ -60,14 +60,14 @@ impl HostAllocated {
 pub fn over_capacity(fleet: &Fleet) -> Vec<String> {
     let mut hosts: BTreeMap<HostId, HostAllocated> = BTreeMap::new();
     let mut disks: BTreeMap<berth_model::DatastoreId, Bytes> = BTreeMap::new();
-    for held in fleet.reservations() {
-        let demand = &held.wish.demand;
-        let taken = hosts.entry(held.place.host).or_default();
-        taken.take(held.charge, held.place.numa, demand);
-        if let Some(delta) = held.place.delta {
+    for reservation in fleet.reservations() {
+        let demand = &reservation.wish.demand;
+        let allocated = hosts.entry(reservation.place.host).or_default();
+        allocated.add(reservation.charge, reservation.place.numa, demand);
+        if let Some(delta) = reservation.place.delta {
             *disks.entry(delta).or_default() += demand.disk;
         }
-        for (disk, datastore) in demand.disks.iter().zip(&held.place.disks) {
+        for (disk, datastore) in demand.disks.iter().zip(&reservation.place.disks) {
             *disks.entry(*datastore).or_default() += disk.size;
         }
     }
@@ -79,12 +79,12 @@ pub fn over_capacity(fleet: &Fleet) -> Vec<String> {
             *disks.entry(datastore).or_default() += volume.size;
         }
     }
-    let over = hosts
-        .iter()
-        .filter(|(id, taken)| fleet.host(**id).is_none_or(|host| taken.exceeds(fleet, host)));
+    let over = hosts.iter().filter(|(id, allocated)| {
+        fleet.host(**id).is_none_or(|host| allocated.exceeds(fleet, host))
+    });
     let over = over.map(|(id, _)| id.to_string());
-    let full = disks.iter().filter(|(id, taken)| {
-        fleet.datastore(**id).is_none_or(|store| **taken > fleet.limit_of_datastore(store))
+    let full = disks.iter().filter(|(id, allocated)| {
+        fleet.datastore(**id).is_none_or(|store| **allocated > fleet.limit_of_datastore(store))
     });
     over.chain(full.map(|(id, _)| id.to_string())).collect()
 }
@@ -95,7 +95,7 @@ fn count_container(
     disks: &mut BTreeMap<berth_model::DatastoreId, Bytes>,
 ) {
     if let Some((host, charge)) = vm.state.charged() {
-        hosts.entry(host).or_default().take(charge, vm.numa, &vm.spec.demand);
+        hosts.entry(host).or_default().add(charge, vm.numa, &vm.spec.demand);
     }
     if let Some(datastore) = vm.datastore {
         *disks.entry(datastore).or_default() += vm.spec.demand.disk;
@@ -104,23 +104,27 @@ fn count_container(
 
 /// Returns whether a brute-force scan finds a placement for a pending container VM.
 pub fn has_place(fleet: &Fleet, vm: &ContainerVm) -> bool {
-    let ask = PlacementQuery::of_container(fleet, vm);
+    let query = PlacementQuery::of_container(fleet, vm);
     match vm.datastore {
-        None => scan::decide_datastore(fleet, &ask).is_some(),
+        None => scan::decide_datastore(fleet, &query).is_some(),
         // Any suitable host will do, so the default guides suffice.
-        Some(_) => scan::decide(fleet, &Guides::default(), &ask).is_some(),
+        Some(_) => scan::decide(fleet, &Guides::default(), &query).is_some(),
     }
 }
 
 /// Builds a check's result: `Ok(detail)` if there are no violations, otherwise an error that lists
 /// the first few.
-pub fn none_of(wrong: &[String], detail: impl Into<String>) -> Result<String, String> {
-    const SHOWN: usize = 8;
-    if wrong.is_empty() {
+pub fn none_of(violations: &[String], detail: impl Into<String>) -> Result<String, String> {
+    const LISTED_MAX: usize = 8;
+    if violations.is_empty() {
         return Ok(detail.into());
     }
-    let shown = wrong[..wrong.len().min(SHOWN)].join("; ");
-    Err(if wrong.len() > SHOWN { format!("{shown}; {} in total", wrong.len()) } else { shown })
+    let listed = violations[..violations.len().min(LISTED_MAX)].join("; ");
+    Err(if violations.len() > LISTED_MAX {
+        format!("{listed}; {} in total", violations.len())
+    } else {
+        listed
+    })
 }
 
 /// Returns the allocated share of all hosts' CPU or memory, whichever is higher, in percent.
@@ -132,6 +136,6 @@ pub fn fill_percent(fleet: &Fleet) -> f64 {
         cpu = [cpu[0] + charged.cpu.0 as f64, cpu[1] + limit.cpu.0 as f64];
         memory = [memory[0] + charged.memory.0 as f64, memory[1] + limit.memory.0 as f64];
     }
-    let share = |[taken, there]: [f64; 2]| taken * 100.0 / there.max(1.0);
+    let share = |[allocated, total]: [f64; 2]| allocated * 100.0 / total.max(1.0);
     share(cpu).max(share(memory))
 }

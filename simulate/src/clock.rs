@@ -9,7 +9,7 @@ pub fn now() -> Instant {
 }
 
 /// Returns the wall-clock time, which simulated hosts use as their clock.
-#[expect(clippy::disallowed_methods, reason = "a simulated node reports when it saw something")]
+#[expect(clippy::disallowed_methods, reason = "a simulated node timestamps its reports")]
 pub fn wall() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
@@ -43,11 +43,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_tells_what_a_process_used() {
+    fn cpu_of_reports_process_cpu_time() {
         let before = process_cpu();
         while process_cpu() - before < Duration::from_millis(40) {}
-        let told = cpu_of(std::process::id()).unwrap();
-        assert!(told >= Duration::from_millis(30), "{told:?}");
+        let reported = cpu_of(std::process::id()).unwrap();
+        assert!(reported >= Duration::from_millis(30), "{reported:?}");
         assert_eq!(cpu_of(u32::MAX), None);
     }
 }

@@ -33,11 +33,11 @@ impl Docker {
         Docker { host, prefix: format!("berth-bench-{}-", std::process::id()) }
     }
 
-    pub fn name(&self, end: &str) -> String {
-        format!("{}{end}", self.prefix)
+    pub fn name(&self, suffix: &str) -> String {
+        format!("{}{suffix}", self.prefix)
     }
 
-    pub async fn ask(&self, arguments: &[&str]) -> Result<String, DockerError> {
+    pub async fn run(&self, arguments: &[&str]) -> Result<String, DockerError> {
         let mut command = Command::new("docker");
         if let Some(host) = &self.host {
             command.env("DOCKER_HOST", host).env_remove("DOCKER_CONTEXT");
@@ -59,11 +59,11 @@ impl Docker {
     /// Runs the `remove` command on every object from the `list` command that has this benchmark's
     /// prefix.
     async fn remove(&self, list: &[&str], remove: &[&str]) -> Result<(), DockerError> {
-        let listed = self.ask(list).await?;
+        let listed = self.run(list).await?;
         let ours = listed.lines().filter(|name| name.starts_with(&self.prefix));
         let command: Vec<&str> = remove.iter().copied().chain(ours).collect();
         if command.len() > remove.len() {
-            self.ask(&command).await?;
+            self.run(&command).await?;
         }
         Ok(())
     }
@@ -102,8 +102,8 @@ pub async fn stdout_of(command: &mut Command) -> Result<String, DockerError> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
     let output = output.map_err(|error| DockerError::Program(name.clone(), error))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(DockerError::Failed { command: name, said });
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(DockerError::Failed { command: name, said: stderr });
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_program_that_fails_or_is_not_there_is_named() {
+    async fn command_errors_report_stderr_or_missing_program() {
         let failed = stdout_of(Command::new("sh").args(["-c", "echo no room >&2; exit 1"])).await;
         assert!(failed.unwrap_err().to_string().ends_with("failed: no room"));
         let missing = stdout_of(&mut Command::new("no-such-program-of-berth")).await.unwrap_err();

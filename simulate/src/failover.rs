@@ -31,7 +31,7 @@ const BRIM: Permille = Permille(999);
 /// Maximum number of admission checks per case. The number of container VMs also limits them.
 const CHECKS_MAX: u32 = 2_000;
 /// Every Nth decision is compared with plans computed from scratch.
-const SAMPLED: u32 = 50;
+const VERIFY_EVERY: u32 = 50;
 /// Maximum number of host pairs whose loss is replanned to verify one decision.
 const PAIRS_MAX: usize = 20_000;
 const GROUP: u32 = 10;
@@ -50,7 +50,7 @@ pub fn run(options: Options) -> BenchReport {
         "{hosts} hosts, {vms} container VMs, 85 % or completely full, with churn; the production \
          admission control in memory"
     );
-    let mut sheet = BenchReport::new(BENCH, about);
+    let mut report = BenchReport::new(BENCH, about);
     for (case, tolerance, fill, apart) in [
         ("n+1", Tolerance::One, FILL, false),
         ("n+1-brim", Tolerance::One, BRIM, false),
@@ -61,17 +61,17 @@ pub fn run(options: Options) -> BenchReport {
         if apart && hosts < 2 * GROUP {
             continue;
         }
-        let began = clock::process_cpu();
+        let started = clock::process_cpu();
         let mut bench = FailoverBench::fill(options, tolerance, fill, apart);
         let holds = bench.failover.holds().is_ok();
-        let filling = clock::process_cpu().saturating_sub(began);
+        let filling = clock::process_cpu().saturating_sub(started);
         bench.churn();
-        bench.report(&mut sheet, case, filling, holds);
+        bench.report(&mut report, case, filling, holds);
     }
-    if let Err(error) = lost_rack::run(&mut sheet, options) {
-        sheet.check("rack", "all_run_again", Err(format!("{error:?}")));
+    if let Err(error) = lost_rack::run(&mut report, options) {
+        report.check("rack", "all_run_again", Err(format!("{error:?}")));
     }
-    sheet
+    report
 }
 
 /// The state of one benchmark case.
@@ -88,30 +88,30 @@ struct FailoverBench {
     next: u32,
     /// The host at which the next search for free capacity starts.
     slot: Slot,
-    source: StdRng,
-    found: FailoverResults,
+    rng: StdRng,
+    results: FailoverResults,
 }
 
 /// The results of one benchmark case.
 #[derive(Debug, Default)]
 struct FailoverResults {
     cpu: Duration,
-    each: Vec<f64>,
-    held: u64,
+    latencies_us: Vec<f64>,
+    admitted: u64,
     refused: u64,
     reruns: u64,
     plans_rerun: u64,
-    wrong: Vec<String>,
+    mismatches: Vec<String>,
 }
 
 impl FailoverBench {
     fn fill(options: Options, tolerance: Tolerance, fill: Permille, apart: bool) -> FailoverBench {
         let Options { hosts, vms, seed } = options;
         let capacity = SyntheticCell::new(hosts, vms, fill, seed).capacity();
-        let limit = room(capacity);
+        let limit = cpu_memory(capacity);
         let host = Host { limit, receives: true, counted: true, standby: false };
-        let many = usize::try_from(hosts).unwrap_or(usize::MAX);
-        let mut failover = Failover::new(&vec![host; many], tolerance);
+        let host_count = usize::try_from(hosts).unwrap_or(usize::MAX);
+        let mut failover = Failover::new(&vec![host; host_count], tolerance);
         failover.set_scope(HOST_SCOPE, Some);
         let mut bench = FailoverBench {
             failover,
@@ -119,24 +119,24 @@ impl FailoverBench {
             apart,
             hosts,
             limit,
-            free: vec![limit; many],
+            free: vec![limit; host_count],
             placed: Vec::new(),
             next: 0,
             slot: 0,
-            source: StdRng::seed_from_u64(seed),
-            found: FailoverResults::default(),
+            rng: StdRng::seed_from_u64(seed),
+            results: FailoverResults::default(),
         };
         for handle in 0..vms {
-            let vm = bench.fresh();
+            let vm = bench.next_vm();
             let Some(slot) = bench.slot_for(vm.demand) else { break };
-            bench.keep(handle, slot, vm.demand);
+            bench.record_placement(handle, slot, vm.demand);
             bench.failover.place(handle, vm, slot);
         }
         bench
     }
 
     /// Creates the next VM. In the anti-affinity case, ten consecutive VMs form a group.
-    fn fresh(&mut self) -> Vm {
+    fn next_vm(&mut self) -> Vm {
         let number = self.next;
         self.next += 1;
         let group = number / GROUP;
@@ -144,9 +144,9 @@ impl FailoverBench {
             self.failover.set_group(group, HOST_SCOPE, 1);
         }
         Vm {
-            demand: room(synthetic::demand(number).charge(VM_OVERHEAD)),
+            demand: cpu_memory(synthetic::demand(number).charge(VM_OVERHEAD)),
             priority: 0,
-            hash: self.source.next_u64(),
+            hash: self.rng.next_u64(),
             class: ANY_HOST,
             groups: if self.apart { Box::new([group]) } else { Box::default() },
         }
@@ -162,7 +162,7 @@ impl FailoverBench {
         Some(slot)
     }
 
-    fn keep(&mut self, handle: Handle, slot: Slot, demand: CpuMemory) {
+    fn record_placement(&mut self, handle: Handle, slot: Slot, demand: CpuMemory) {
         let free = &mut self.free[slot as usize];
         *free = free.less(demand);
         let handle = handle as usize;
@@ -179,57 +179,57 @@ impl FailoverBench {
             if self.placed.is_empty() {
                 return;
             }
-            let handle = self.source.random_range(0..self.placed.len());
+            let handle = self.rng.random_range(0..self.placed.len());
             let (old_slot, old) = self.placed[handle];
-            let vm = self.fresh();
-            let began = clock::process_cpu();
+            let vm = self.next_vm();
+            let started = clock::process_cpu();
             let handle = u32::try_from(handle).unwrap_or(u32::MAX);
-            let gone = self.failover.remove(handle);
+            let removed = self.failover.remove(handle);
             self.free[old_slot as usize] = self.free[old_slot as usize].plus(old);
             let slot = self.slot_for(vm.demand);
             let answer = slot.map(|slot| self.failover.would_hold(handle, &vm, slot));
-            let mut taken = clock::process_cpu().saturating_sub(began);
+            let mut taken = clock::process_cpu().saturating_sub(started);
             if let (Some(slot), Some(answer)) = (slot, &answer)
-                && round.is_multiple_of(SAMPLED)
+                && round.is_multiple_of(VERIFY_EVERY)
             {
                 // Reading the cluster rolls back the tentative placement; the next call recomputes
                 // it.
                 self.rerun(handle, &vm, slot, answer);
             }
-            let began = clock::process_cpu();
+            let started = clock::process_cpu();
             match (slot, answer) {
                 (Some(slot), Some(Ok(()))) => {
-                    self.keep(handle, slot, vm.demand);
+                    self.record_placement(handle, slot, vm.demand);
                     self.failover.place(handle, vm, slot);
-                    self.found.held += 1;
+                    self.results.admitted += 1;
                 }
                 // The new VM was refused, so restore the old VM.
                 _ => {
-                    self.keep(handle, old_slot, old);
-                    if let Some((vm, slot)) = gone {
+                    self.record_placement(handle, old_slot, old);
+                    if let Some((vm, slot)) = removed {
                         self.failover.place(handle, vm, slot);
                     }
-                    self.found.refused += 1;
+                    self.results.refused += 1;
                 }
             }
-            taken += clock::process_cpu().saturating_sub(began);
-            self.found.cpu += taken;
-            self.found.each.push(taken.as_secs_f64() * 1e6);
+            taken += clock::process_cpu().saturating_sub(started);
+            self.results.cpu += taken;
+            self.results.latencies_us.push(taken.as_secs_f64() * 1e6);
         }
     }
 
     /// Verifies an admission decision by planning host losses from scratch on a copy of the
     /// cluster.
     fn rerun(&mut self, handle: Handle, vm: &Vm, slot: Slot, answer: &Result<(), Shortfall>) {
-        self.found.reruns += 1;
+        self.results.reruns += 1;
         let mut plain = self.failover.cluster().clone();
         plain.place(handle, vm.clone(), slot);
         match answer {
             Ok(()) => {
                 let losses = self.losses();
-                self.found.plans_rerun += losses.len() as u64;
+                self.results.plans_rerun += losses.len() as u64;
                 let failing = losses.into_iter().find(|lost| !covered(&plain, lost));
-                self.found.wrong.extend(failing.map(|lost| {
+                self.results.mismatches.extend(failing.map(|lost| {
                     format!(
                         "VM {handle} was admitted on host {slot}, but the loss of {lost:?} is not \
                          covered"
@@ -237,18 +237,19 @@ impl FailoverBench {
                 }));
             }
             Err(Shortfall::Loss { lost, .. }) => {
-                self.found.plans_rerun += 1;
+                self.results.plans_rerun += 1;
                 if covered(&plain, lost) {
-                    let wrong = format!(
+                    let mismatch = format!(
                         "VM {handle} was refused on host {slot}, but the loss of {lost:?} is \
                          covered"
                     );
-                    self.found.wrong.push(wrong);
+                    self.results.mismatches.push(mismatch);
                 }
             }
-            Err(other) => {
-                self.found.wrong.push(format!("unexpected refusal from another policy: {other}"))
-            }
+            Err(other) => self
+                .results
+                .mismatches
+                .push(format!("unexpected refusal from another policy: {other}")),
         }
     }
 
@@ -265,36 +266,43 @@ impl FailoverBench {
             losses.extend((0..hosts).flat_map(|a| (a + 1..hosts).map(move |b| vec![a, b])));
         } else {
             losses.extend((0..PAIRS_MAX).filter_map(|_| {
-                let (a, b) =
-                    (self.source.random_range(0..hosts), self.source.random_range(0..hosts));
+                let (a, b) = (self.rng.random_range(0..hosts), self.rng.random_range(0..hosts));
                 (a != b).then(|| vec![a, b])
             }));
         }
         losses
     }
 
-    fn report(self, sheet: &mut BenchReport, case: &str, filling: Duration, holds: bool) {
-        let FailoverResults { cpu, each, held, refused, reruns, plans_rerun, wrong } = self.found;
+    fn report(self, report: &mut BenchReport, case: &str, filling: Duration, holds: bool) {
+        let FailoverResults {
+            cpu,
+            latencies_us: each,
+            admitted: held,
+            refused,
+            reruns,
+            plans_rerun,
+            mismatches: wrong,
+        } = self.results;
         let checks = held + refused;
         let mean = cpu.as_secs_f64() * 1e6 / checks.max(1) as f64;
-        sheet.figure(case, "us_per_check", mean, "us");
+        report.figure(case, "us_per_check", mean, "us");
         for (name, permille) in [("p50_us", 500), ("p99_us", 990)] {
             if let Some(value) = quantile(&each, permille) {
-                sheet.figure(case, name, value, "us");
+                report.figure(case, name, value, "us");
             }
         }
-        sheet.figure(case, "checks", checks as f64, "count");
-        sheet.figure(case, "refused", refused as f64, "count");
-        sheet.figure(case, "covered_when_full", f64::from(u8::from(holds)), "bool");
-        sheet.figure(case, "cpu_seconds_to_fill", filling.as_secs_f64(), "s");
+        report.figure(case, "checks", checks as f64, "count");
+        report.figure(case, "refused", refused as f64, "count");
+        report.figure(case, "covered_when_full", f64::from(u8::from(holds)), "bool");
+        report.figure(case, "cpu_seconds_to_fill", filling.as_secs_f64(), "s");
         let effort = self.failover.effort();
-        sheet.figure(case, "pairs_kept", effort.pairs_kept as f64, "count");
-        let free: u64 = self.free.iter().map(|room| room.memory).sum();
+        report.figure(case, "pairs_kept", effort.pairs_kept as f64, "count");
+        let free: u64 = self.free.iter().map(|cpu_memory| cpu_memory.memory).sum();
         let all = self.limit.memory.saturating_mul(self.free.len() as u64).max(1);
-        sheet.figure(case, "memory_charged", 100.0 - free as f64 * 100.0 / all as f64, "percent");
+        report.figure(case, "memory_charged", 100.0 - free as f64 * 100.0 / all as f64, "percent");
         let detail =
             format!("{reruns} decisions compared with {plans_rerun} plans computed from scratch");
-        sheet.check(case, "answers_are_exact", none_of(&wrong, detail));
+        report.check(case, "answers_are_exact", none_of(&wrong, detail));
     }
 }
 
@@ -302,7 +310,7 @@ fn covered(cluster: &Cluster, lost: &[Slot]) -> bool {
     cluster.restart_plan(lost).iter().all(|(_, target)| target.is_some())
 }
 
-fn room(resources: Resources) -> CpuMemory {
+fn cpu_memory(resources: Resources) -> CpuMemory {
     CpuMemory::new(resources.cpu.0, resources.memory.0)
 }
 
@@ -311,13 +319,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_equal_a_plain_rerun() {
+    fn admission_decisions_match_plans_computed_from_scratch() {
         for (hosts, vms) in [(24, 240), (6, 60)] {
-            let sheet = run(Options { hosts, vms, seed: 1 });
-            assert_eq!(sheet.failed(), 0, "{}", sheet.text());
-            assert_eq!(sheet.value("rack", "vms_lost") > Some(0.0), hosts >= 20);
-            assert!(sheet.value("n+2", "us_per_check").is_some());
-            assert!(sheet.value("n+1-brim", "refused").unwrap() > 0.0, "{}", sheet.text());
+            let report = run(Options { hosts, vms, seed: 1 });
+            assert_eq!(report.failed(), 0, "{}", report.text());
+            assert_eq!(report.value("rack", "vms_lost") > Some(0.0), hosts >= 20);
+            assert!(report.value("n+2", "us_per_check").is_some());
+            assert!(report.value("n+1-brim", "refused").unwrap() > 0.0, "{}", report.text());
         }
     }
 }

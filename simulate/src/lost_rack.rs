@@ -19,36 +19,38 @@ use std::collections::BTreeMap;
 const CASE: &str = "rack";
 
 pub fn run(
-    sheet: &mut BenchReport,
+    report: &mut BenchReport,
     Options { hosts, vms, seed }: Options,
 ) -> Result<(), EngineError> {
-    let made_up = SyntheticCell::new(hosts, vms, FILL, seed);
-    let Some((_, first)) = made_up.hosts().next() else { return Ok(()) };
+    let synthetic_cell = SyntheticCell::new(hosts, vms, FILL, seed);
+    let Some((_, first)) = synthetic_cell.hosts().next() else { return Ok(()) };
     let (cluster, datastores) = (first.cluster, first.datastores);
     let join = |(_, facts)| HostFacts {
         cluster: cluster.clone(),
         datastores: datastores.clone(),
         ..facts
     };
-    let mut commits =
-        Commits::founded(Cell::of(made_up.hosts().map(join), cell::policy(Strategy::Spread)))?;
+    let mut commits = Commits::founded(Cell::of(
+        synthetic_cell.hosts().map(join),
+        cell::policy(Strategy::Spread),
+    ))?;
     let mut planner = Planner::default();
-    for image in made_up.images().take(1) {
+    for image in synthetic_cell.images().take(1) {
         commits.apply(CommandBody::RecordImage(Box::new(image)))?;
     }
     for number in 0..vms {
-        commits.apply(CommandBody::CreateContainer(Box::new(made_up.container(number))))?;
+        commits.apply(CommandBody::CreateContainer(Box::new(synthetic_cell.container(number))))?;
     }
     settle(&mut commits, &mut planner)?;
     for number in 0..vms {
-        commits.apply(CommandBody::StartContainer { id: made_up.container_id(number) })?;
+        commits.apply(CommandBody::StartContainer { id: synthetic_cell.container_id(number) })?;
     }
     settle(&mut commits, &mut planner)?;
 
     // In a small cell, fail only as many hosts as the remaining hosts can absorb.
     let lost: Vec<HostId> = (0..RACK_HOSTS.min(hosts / 20)).map(cell::host_id).collect();
     let runs: usize = lost.iter().map(|host| commits.fleet().placed_on(*host).count()).sum();
-    let began = clock::process_cpu();
+    let started = clock::process_cpu();
     for host in &lost {
         commits.apply(CommandBody::HostSilent { host: *host })?;
     }
@@ -70,20 +72,20 @@ pub fn run(
         }
     }
     let plans = settle(&mut commits, &mut planner)?;
-    let took = clock::process_cpu().saturating_sub(began);
-    sheet.figure(CASE, "hosts_lost", lost.len() as f64, "count");
-    sheet.figure(CASE, "vms_lost", runs as f64, "count");
-    sheet.figure(CASE, "plans", f64::from(plans), "count");
-    sheet.figure(CASE, "decision_ms", clock::milliseconds(took), "ms");
+    let took = clock::process_cpu().saturating_sub(started);
+    report.figure(CASE, "hosts_lost", lost.len() as f64, "count");
+    report.figure(CASE, "vms_lost", runs as f64, "count");
+    report.figure(CASE, "plans", f64::from(plans), "count");
+    report.figure(CASE, "decision_ms", clock::milliseconds(took), "ms");
     let fleet = commits.fleet();
     let left =
         lost.iter().flat_map(|host| fleet.placed_on(*host)).count() + fleet.recovering_count();
-    let found = if left == 0 {
+    let result = if left == 0 {
         Ok(format!("{runs} of {runs}"))
     } else {
         Err(format!("{left} of {runs} did not restart"))
     };
-    sheet.check(CASE, "all_run_again", found);
+    report.check(CASE, "all_run_again", result);
     Ok(())
 }
 

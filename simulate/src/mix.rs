@@ -19,26 +19,26 @@ const RACK_HOSTS: usize = 40;
 /// A cyclic sequence of placement specs.
 #[derive(Clone, Debug)]
 pub struct Mix {
-    wishes: Vec<Arc<PlacementSpec>>,
+    specs: Vec<Arc<PlacementSpec>>,
     labels: Option<fn(u64) -> BTreeMap<String, String>>,
 }
 
 impl Mix {
     /// Returns the synthetic mix of six VM shapes.
-    pub fn made_up() -> Mix {
+    pub fn synthetic() -> Mix {
         Mix::of((0..synthetic::SHAPES).map(synthetic::demand))
     }
 
     pub fn of(demands: impl IntoIterator<Item = Demand>) -> Mix {
         let mut known: BTreeMap<Demand, Arc<PlacementSpec>> = BTreeMap::new();
-        let wish = |demand: Demand| {
-            let wish = known.entry(demand).or_insert_with_key(|demand| {
+        let spec = |demand: Demand| {
+            let spec = known.entry(demand).or_insert_with_key(|demand| {
                 let labels = BTreeMap::new();
                 Arc::new(PlacementSpec { demand: demand.clone(), labels })
             });
-            Arc::clone(wish)
+            Arc::clone(spec)
         };
-        Mix { wishes: demands.into_iter().map(wish).collect(), labels: None }
+        Mix { specs: demands.into_iter().map(spec).collect(), labels: None }
     }
 
     /// Adds labels computed from each spec's sequence number. Labelled specs are not shared.
@@ -48,36 +48,36 @@ impl Mix {
 
     /// Returns the first `count` demands.
     pub fn demands(&self, count: usize) -> Vec<Demand> {
-        (0..count as u64).map(|number| self.wish(number).demand.clone()).collect()
+        (0..count as u64).map(|number| self.spec(number).demand.clone()).collect()
     }
 
     /// Returns the spec with this sequence number.
-    pub fn wish(&self, number: u64) -> Arc<PlacementSpec> {
-        let many = self.wishes.len().max(1) as u64;
-        let position = usize::try_from(number % many).unwrap_or(0);
-        let wish = self.wishes.get(position).cloned().unwrap_or_default();
+    pub fn spec(&self, number: u64) -> Arc<PlacementSpec> {
+        let count = self.specs.len().max(1) as u64;
+        let position = usize::try_from(number % count).unwrap_or(0);
+        let spec = self.specs.get(position).cloned().unwrap_or_default();
         match self.labels {
-            None => wish,
+            None => spec,
             Some(labels) => {
-                Arc::new(PlacementSpec { demand: wish.demand.clone(), labels: labels(number) })
+                Arc::new(PlacementSpec { demand: spec.demand.clone(), labels: labels(number) })
             }
         }
     }
 
     pub fn batch(&self, from: u64, count: u64) -> Vec<Arc<PlacementSpec>> {
-        (from..from + count).map(|number| self.wish(number)).collect()
+        (from..from + count).map(|number| self.spec(number)).collect()
     }
 
     /// Returns the sum and the per-resource maximum of the first `count` demands.
     fn totals(&self, count: u64) -> (Resources, Resources) {
-        let (mut all, mut most) = (Resources::default(), Resources::default());
+        let (mut all, mut largest) = (Resources::default(), Resources::default());
         for number in 0..count {
-            let charge = self.wish(number).demand.charge(Bytes::ZERO);
+            let charge = self.spec(number).demand.charge(Bytes::ZERO);
             all = all + charge;
-            most.cpu = most.cpu.max(charge.cpu);
-            most.memory = most.memory.max(charge.memory);
+            largest.cpu = largest.cpu.max(charge.cpu);
+            largest.memory = largest.memory.max(charge.memory);
         }
-        (all, most)
+        (all, largest)
     }
 }
 
@@ -105,12 +105,12 @@ impl Workload {
             let cell = SyntheticCell::new(hosts, vms, fill, 0).cell(strategy);
             let about =
                 "synthetic mix of six shapes, identical hosts with shared datastores".to_owned();
-            return Workload { mix: Mix::made_up(), cell, about };
+            return Workload { mix: Mix::synthetic(), cell, about };
         };
         let mix = Mix::of(trace.demands());
         let named = trace.hosts();
         let policy = cell::policy(strategy);
-        let many = usize::try_from(hosts).unwrap_or(usize::MAX);
+        let count = usize::try_from(hosts).unwrap_or(usize::MAX);
         if named.is_empty() {
             let size = equal_hosts(&mix, hosts, vms, fill);
             let about = format!(
@@ -119,7 +119,7 @@ impl Workload {
                 size.cpu,
                 size.memory
             );
-            let facts = (0..many).map(|number| sized(number, size));
+            let facts = (0..count).map(|number| host_facts(number, size));
             return Workload { cell: Cell::of(facts, policy), mix, about };
         }
         let about = format!(
@@ -127,13 +127,13 @@ impl Workload {
             trace.name(),
             named.len()
         );
-        let facts = named.into_iter().cycle().take(many);
+        let facts = named.into_iter().cycle().take(count);
         Workload { cell: Cell::of(facts, policy), mix, about }
     }
 }
 
 /// Returns the facts of a host of this size, in racks of forty hosts.
-pub fn sized(number: usize, size: Resources) -> HostFacts {
+pub fn host_facts(number: usize, size: Resources) -> HostFacts {
     let rack = format!("rack-{}", number / RACK_HOSTS);
     let domain = vec![(synthetic::RACK.to_owned(), rack)];
     let supply = Supply { domain, ..Supply::default() };
@@ -146,14 +146,26 @@ pub fn host_size(cpus: u32, gib: u32) -> Resources {
 }
 
 fn equal_hosts(mix: &Mix, hosts: u32, vms: u32, fill: Permille) -> Resources {
-    let (all, most) = mix.totals(vms.into());
+    let (all, largest) = mix.totals(vms.into());
     let each = |all: u64| {
         (all.saturating_mul(1000) / u64::from(fill.0.max(1))).div_ceil(u64::from(hosts.max(1)))
     };
     // Round up to whole cores and GiB, like real hardware.
-    let cpu = MilliCpus(each(all.cpu.0).next_multiple_of(1000)).max(most.cpu);
-    let memory = Bytes(each(all.memory.0).next_multiple_of(1 << 30)).max(most.memory);
+    let cpu = MilliCpus(each(all.cpu.0).next_multiple_of(1000)).max(largest.cpu);
+    let memory = Bytes(each(all.memory.0).next_multiple_of(1 << 30)).max(largest.memory);
     Resources { cpu, memory }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Mix {
+    pub fn wish(&self, number: u64) -> Arc<PlacementSpec> {
+        self.spec(number)
+    }
+
+    pub fn made_up() -> Mix {
+        Self::synthetic()
+    }
 }
 
 #[cfg(test)]
@@ -161,16 +173,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_demands_share_one_wish_and_the_order_begins_again() {
-        let mix = Mix::made_up();
-        assert!(Arc::ptr_eq(&mix.wish(0), &mix.wish(6)));
-        assert_eq!(mix.batch(5, 2)[1], mix.wish(0));
+    fn equal_demands_share_one_spec_and_sequence_wraps() {
+        let mix = Mix::synthetic();
+        assert!(Arc::ptr_eq(&mix.spec(0), &mix.spec(6)));
+        assert_eq!(mix.batch(5, 2)[1], mix.spec(0));
         let twice = Mix::of([synthetic::demand(0), synthetic::demand(6)]);
-        assert!(Arc::ptr_eq(&twice.wish(0), &twice.wish(1)));
+        assert!(Arc::ptr_eq(&twice.spec(0), &twice.spec(1)));
     }
 
     #[test]
-    fn made_equal_hosts_hold_the_largest_and_all_together() {
+    fn identical_hosts_fit_largest_vm_and_total_demand() {
         let demand = |cpu, gib| {
             let size = Resources { cpu: MilliCpus::whole(cpu), memory: Bytes::gib(gib) };
             crate::trace::azure::demand(size)

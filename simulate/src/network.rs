@@ -33,7 +33,7 @@ type Speeds = [f64; TESTS.len()];
 pub const PORT: u16 = 19765;
 const ENGINE_PORT: u16 = 19767;
 /// UDP datagram size in bytes, small enough for a single frame on every network.
-const DATAGRAM: &str = "1300";
+const DATAGRAM_BYTES: &str = "1300";
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -74,7 +74,7 @@ pub enum NetworkError {
 pub async fn run(options: &Options, berth: &Path) -> Result<BenchReport, NetworkError> {
     let cell = Docker::new(options.docker.clone());
     let engine = options.engine.clone().map(|host| Docker::new(Some(host)));
-    let rules = Rules { berth, made: Mutex::default() };
+    let rules = Rules { berth, created: Mutex::default() };
     let work = measure(options, &rules, &cell, engine.as_ref());
     let outcome = with_cleanup(std::iter::once(&cell).chain(&engine), work).await;
     if let Err(error) = rules.remove().await {
@@ -91,21 +91,21 @@ async fn measure(
 ) -> Result<BenchReport, NetworkError> {
     let Options { at, engine_at, outside, seconds, networks, .. } = options;
     let about = format!(
-        "qperf, {seconds} s per test, run sequentially; UDP datagrams of {DATAGRAM} bytes; ports \
+        "qperf, {seconds} s per test, run sequentially; UDP datagrams of {DATAGRAM_BYTES} bytes; ports \
          at {at}; times include starting the `docker` client"
     );
-    let mut sheet = BenchReport::new(BENCH, about);
+    let mut report = BenchReport::new(BENCH, about);
     let mut cases = Vec::new();
     let engine = match engine {
         Some(docker) => {
             let server = Server::start(docker, ENGINE_PORT, &[], *seconds).await?;
-            let found = NetworkResults {
-                bridge: server.asked_within(&[]).await?,
+            let results = NetworkResults {
+                bridge: server.measure_on_network(&[]).await?,
                 outside: server.outside(&[], outside.as_deref()).await?,
-                published: server.asked_at(engine_at).await?,
+                published: server.measure_published(engine_at).await?,
             };
             server.end().await?;
-            Some(found)
+            Some(results)
         }
         None => None,
     };
@@ -115,29 +115,29 @@ async fn measure(
         cases.push(("engine-published".to_owned(), *published, None));
     }
     for Pair { name, hosts } in &options.pairs {
-        let [near, far] = [rules.hold(cell, &hosts[0]).await?, rules.hold(cell, &hosts[1]).await?];
+        let [near, far] = [rules.pin(cell, &hosts[0]).await?, rules.pin(cell, &hosts[1]).await?];
         let server = Server::start(cell, PORT, &["-l", &near], *seconds).await?;
         let bridge = engine.as_ref().map(|engine| engine.bridge);
         for (case, label) in [("same-host", &near), ("two-hosts", &far)] {
-            let speeds = server.asked_within(&["-l", label]).await?;
+            let speeds = server.measure_on_network(&["-l", label]).await?;
             cases.push((format!("{name}-{case}"), speeds, bridge));
         }
         if let Some(speeds) = server.outside(&["-l", &near], outside.as_deref()).await? {
-            let beside = engine.as_ref().and_then(|engine| engine.outside);
-            cases.push((format!("{name}-outside"), speeds, beside));
+            let baseline = engine.as_ref().and_then(|engine| engine.outside);
+            cases.push((format!("{name}-outside"), speeds, baseline));
         }
         let published = engine.as_ref().map(|engine| engine.published);
-        cases.push((format!("{name}-published"), server.asked_at(at).await?, published));
+        cases.push((format!("{name}-published"), server.measure_published(at).await?, published));
         server.end().await?;
     }
-    for (case, speeds, beside) in &cases {
-        show(&mut sheet, case, speeds, beside.as_ref());
+    for (case, speeds, baseline) in &cases {
+        add_figures(&mut report, case, speeds, baseline.as_ref());
     }
     let names: Vec<String> = cases.into_iter().map(|(case, ..)| case).collect();
-    let table = sheet.table(&names, &TESTS.map(|(figure, ..)| figure));
-    sheet.note(&table);
-    come_and_go(&mut sheet, cell, *networks).await?;
-    Ok(sheet)
+    let table = report.table(&names, &TESTS.map(|(figure, ..)| figure));
+    report.note(&table);
+    measure_create_and_remove(&mut report, cell, *networks).await?;
+    Ok(report)
 }
 
 /// The results measured on the Docker Engine.
@@ -147,18 +147,18 @@ struct NetworkResults {
     published: Speeds,
 }
 
-fn show(sheet: &mut BenchReport, case: &str, speeds: &Speeds, beside: Option<&Speeds>) {
+fn add_figures(report: &mut BenchReport, case: &str, speeds: &Speeds, baseline: Option<&Speeds>) {
     for (at, (figure, unit, ..)) in TESTS.into_iter().enumerate() {
-        sheet.figure(case, figure, speeds[at], unit);
-        if let Some(beside) = beside {
-            let percent = speeds[at] / beside[at] * 100.0;
-            sheet.figure(case, format!("{figure}_of_engine"), percent, "percent");
+        report.figure(case, figure, speeds[at], unit);
+        if let Some(baseline) = baseline {
+            let percent = speeds[at] / baseline[at] * 100.0;
+            report.figure(case, format!("{figure}_of_engine"), percent, "percent");
         }
     }
 }
 
-async fn come_and_go(
-    sheet: &mut BenchReport,
+async fn measure_create_and_remove(
+    report: &mut BenchReport,
     cell: &Docker,
     count: u32,
 ) -> Result<(), DockerError> {
@@ -166,12 +166,12 @@ async fn come_and_go(
     for (verb, figure) in [("create", "create_p50_ms"), ("rm", "remove_p50_ms")] {
         let mut each = Vec::new();
         for name in &names {
-            let began = clock::now();
-            cell.ask(&["network", verb, name]).await?;
-            each.push(clock::milliseconds(began.elapsed()));
+            let started = clock::now();
+            cell.run(&["network", verb, name]).await?;
+            each.push(clock::milliseconds(started.elapsed()));
         }
         if let Some(median) = quantile(&each, 500) {
-            sheet.figure("networks", figure, median, "ms");
+            report.figure("networks", figure, median, "ms");
         }
     }
     Ok(())
@@ -192,25 +192,25 @@ impl<'a> Server<'a> {
         seconds: u32,
     ) -> Result<Server<'a>, DockerError> {
         let (name, network) = (docker.name("server"), docker.name("net"));
-        docker.ask(&["network", "create", &network]).await?;
+        docker.run(&["network", "create", &network]).await?;
         let listen = port.to_string();
         let ports = [format!("{port}:{port}"), format!("{0}:{0}", port + 1)];
         let datagrams = format!("{}/udp", ports[1]);
         let run = ["run", "-d", "--name", &name, "--network", &network];
         let publish = ["-p", &ports[0], "-p", &ports[1], "-p", &datagrams];
         let serve = ["qperf", "qperf", "-lp", &listen];
-        docker.ask(&[&run[..], &publish, flags, &serve].concat()).await?;
+        docker.run(&[&run[..], &publish, flags, &serve].concat()).await?;
         Ok(Server { docker, port, seconds })
     }
 
     /// Measures from a client container on the server's network.
-    async fn asked_within(&self, flags: &[&str]) -> Result<Speeds, NetworkError> {
+    async fn measure_on_network(&self, flags: &[&str]) -> Result<Speeds, NetworkError> {
         self.client(flags, &self.docker.name("server"), self.port).await
     }
 
     /// Measures from the local machine through the server's published ports.
-    async fn asked_at(&self, address: &str) -> Result<Speeds, NetworkError> {
-        speeds(&stdout_of(Command::new("qperf").args(self.question(address, self.port))).await?)
+    async fn measure_published(&self, address: &str) -> Result<Speeds, NetworkError> {
+        speeds(&stdout_of(Command::new("qperf").args(self.client_args(address, self.port))).await?)
     }
 
     /// Measures from a client container on the server's network to the external qperf server, if
@@ -226,46 +226,51 @@ impl<'a> Server<'a> {
         }
     }
 
-    async fn client(&self, flags: &[&str], whom: &str, port: u16) -> Result<Speeds, NetworkError> {
+    async fn client(
+        &self,
+        flags: &[&str],
+        server: &str,
+        port: u16,
+    ) -> Result<Speeds, NetworkError> {
         let (name, network) = (self.docker.name("client"), self.docker.name("net"));
-        let question = self.question(whom, port);
+        let client_args = self.client_args(server, port);
         let run = ["run", "--rm", "--name", &name, "--network", &network];
-        let words: Vec<&str> = question.iter().map(String::as_str).collect();
+        let words: Vec<&str> = client_args.iter().map(String::as_str).collect();
         let ask = [&run[..], flags, &["qperf", "qperf"], &words].concat();
-        speeds(&self.docker.ask(&ask).await?)
+        speeds(&self.docker.run(&ask).await?)
     }
 
     /// Returns the qperf client arguments. The client waits for a server that is still starting.
-    fn question(&self, whom: &str, port: u16) -> Vec<String> {
+    fn client_args(&self, server: &str, port: u16) -> Vec<String> {
         let (next, seconds) = (port + 1, self.seconds);
         let line = format!(
-            "{whom} -lp {port} -ip {next} -t {seconds} -ws 30 -uu tcp_bw tcp_lat udp_lat \
-             -m {DATAGRAM} udp_bw"
+            "{server} -lp {port} -ip {next} -t {seconds} -ws 30 -uu tcp_bw tcp_lat udp_lat \
+             -m {DATAGRAM_BYTES} udp_bw"
         );
         line.split(' ').map(str::to_owned).collect()
     }
 
     async fn end(self) -> Result<(), DockerError> {
-        self.docker.ask(&["rm", "-f", &self.docker.name("server")]).await?;
-        self.docker.ask(&["network", "rm", &self.docker.name("net")]).await.map(drop)
+        self.docker.run(&["rm", "-f", &self.docker.name("server")]).await?;
+        self.docker.run(&["network", "rm", &self.docker.name("net")]).await.map(drop)
     }
 }
 
 /// Placement rules that pin labelled containers to a host.
 struct Rules<'a> {
     berth: &'a Path,
-    made: Mutex<Vec<String>>,
+    created: Mutex<Vec<String>>,
 }
 
 impl Rules<'_> {
     /// Returns the label that pins a container to `host`, creating the rule on first use.
-    async fn hold(&self, cell: &Docker, host: &str) -> Result<String, DockerError> {
+    async fn pin(&self, cell: &Docker, host: &str) -> Result<String, DockerError> {
         let rule = cell.name(host);
         let label = format!("berth-bench={rule}");
         let is_new = {
-            let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
-            let is_new = !made.contains(&rule);
-            made.extend(Some(rule.clone()).filter(|_| is_new));
+            let mut created = self.created.lock().unwrap_or_else(PoisonError::into_inner);
+            let is_new = !created.contains(&rule);
+            created.extend(Some(rule.clone()).filter(|_| is_new));
             is_new
         };
         if is_new {
@@ -276,7 +281,7 @@ impl Rules<'_> {
     }
 
     async fn remove(self) -> Result<(), DockerError> {
-        for rule in self.made.into_inner().unwrap_or_else(PoisonError::into_inner) {
+        for rule in self.created.into_inner().unwrap_or_else(PoisonError::into_inner) {
             stdout_of(Command::new(self.berth).args(["rule", "delete", &rule])).await?;
         }
         Ok(())
@@ -284,9 +289,9 @@ impl Rules<'_> {
 }
 
 /// Parses the output of `qperf -uu`: one line per test, followed by indented results.
-fn speeds(said: &str) -> Result<Speeds, NetworkError> {
+fn speeds(output: &str) -> Result<Speeds, NetworkError> {
     let number = |test: &str, wanted: &str| -> Option<f64> {
-        let mut lines = said.lines().skip_while(|line| line.strip_suffix(':') != Some(test));
+        let mut lines = output.lines().skip_while(|line| line.strip_suffix(':') != Some(test));
         lines.next()?;
         let mut numbers = lines.take_while(|line| line.starts_with(' '));
         let value = numbers.find_map(|line| {
@@ -298,7 +303,7 @@ fn speeds(said: &str) -> Result<Speeds, NetworkError> {
     let mut speeds = [0.0; TESTS.len()];
     for (speed, (_, _, test, wanted, units)) in speeds.iter_mut().zip(TESTS) {
         let value = number(test, wanted).filter(|value| *value > 0.0);
-        *speed = value.ok_or_else(|| NetworkError::Qperf(said.trim().to_owned()))? / units;
+        *speed = value.ok_or_else(|| NetworkError::Qperf(output.trim().to_owned()))? / units;
     }
     Ok(speeds)
 }
@@ -307,31 +312,31 @@ fn speeds(said: &str) -> Result<Speeds, NetworkError> {
 mod tests {
     use super::*;
 
-    const SAID: &str = "tcp_bw:\n    bw  =  1048576 bytes/sec\ntcp_lat:\n    latency  =  23081 ns\n\
+    const QPERF_OUTPUT: &str = "tcp_bw:\n    bw  =  1048576 bytes/sec\ntcp_lat:\n    latency  =  23081 ns\n\
                         udp_lat:\n    latency  =  20292 ns\nudp_bw:\n    send_bw  =  4194304 bytes/sec\n\
                         \x20   recv_bw  =  2097152 bytes/sec\n";
 
     #[test]
-    fn each_test_has_its_figure() {
-        assert_eq!(speeds(SAID).unwrap(), [1.0, 2.0, 23.081, 20.292]);
-        let wrong = [
-            SAID.replace("recv_bw", "bw"),
-            SAID.replace("udp_lat:", "lat:"),
-            SAID.replace("2097152", "0"),
+    fn qperf_output_is_parsed_into_one_figure_per_test() {
+        assert_eq!(speeds(QPERF_OUTPUT).unwrap(), [1.0, 2.0, 23.081, 20.292]);
+        let malformed = [
+            QPERF_OUTPUT.replace("recv_bw", "bw"),
+            QPERF_OUTPUT.replace("udp_lat:", "lat:"),
+            QPERF_OUTPUT.replace("2097152", "0"),
             "server: failed to connect".to_owned(),
         ];
-        for said in wrong {
-            assert!(matches!(speeds(&said), Err(NetworkError::Qperf(_))), "{said}");
+        for output in malformed {
+            assert!(matches!(speeds(&output), Err(NetworkError::Qperf(_))), "{output}");
         }
     }
 
     #[test]
-    fn an_engine_beside_it_is_one_hundred_percent() {
-        let mut sheet = BenchReport::new(BENCH, String::new());
-        show(&mut sheet, "alone", &[1.0; 4], None);
-        show(&mut sheet, "beside", &[3.0; 4], Some(&[2.0; 4]));
-        assert_eq!(sheet.value("alone", "tcp_latency_us_of_engine"), None);
-        assert_eq!(sheet.value("beside", "tcp_latency_us"), Some(3.0));
-        assert_eq!(sheet.value("beside", "tcp_latency_us_of_engine"), Some(150.0));
+    fn speeds_are_reported_as_percent_of_engine() {
+        let mut report = BenchReport::new(BENCH, String::new());
+        add_figures(&mut report, "alone", &[1.0; 4], None);
+        add_figures(&mut report, "beside", &[3.0; 4], Some(&[2.0; 4]));
+        assert_eq!(report.value("alone", "tcp_latency_us_of_engine"), None);
+        assert_eq!(report.value("beside", "tcp_latency_us"), Some(3.0));
+        assert_eq!(report.value("beside", "tcp_latency_us_of_engine"), Some(150.0));
     }
 }

@@ -14,7 +14,7 @@ use crate::cell::{self, Cell};
 use crate::checks::{none_of, over_capacity};
 use crate::clock;
 use crate::engine::{Engine, EngineError};
-use crate::mix::{Mix, sized};
+use crate::mix::{Mix, host_facts};
 use crate::plan::hosts_used;
 use crate::report::BenchReport;
 use crate::trace::{Source, Trace, TraceError};
@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 const BENCH: &str = "pack";
 /// Hosts in the cell, relative to the number that best fit needs. The surplus keeps every strategy
 /// from running out of hosts.
-const THERE: Permille = Permille(1250);
+const HOST_SURPLUS: Permille = Permille(1250);
 /// Smaller move budgets that are reported too, in percent of the container VMs.
 const BUDGETS: [u32; 3] = [1, 2, 5];
 
@@ -72,69 +72,70 @@ pub fn run(options: &Options) -> Result<BenchReport, PackError> {
         size.memory,
         options.batch
     );
-    let mut sheet = BenchReport::new(BENCH, about);
+    let mut report = BenchReport::new(BENCH, about);
     let bound = lower_bound(size, &charges);
     let best_fit = greedy(size, &charges, |after| {
         after.cpu.0 * size.memory.0 / 1000 + after.memory.0 / 1000 * size.cpu.0
     });
     let first_fit = greedy(size, &charges, |_| 0);
-    let mut falling = charges.clone();
-    falling.sort_by_key(|charge| Reverse((charge.cpu, charge.memory)));
-    let decreasing = greedy(size, &falling, |_| 0);
+    let mut descending = charges.clone();
+    descending.sort_by_key(|charge| Reverse((charge.cpu, charge.memory)));
+    let decreasing = greedy(size, &descending, |_| 0);
 
-    let there = (best_fit * u64::from(THERE.0)).div_ceil(1000) + 1;
-    let mut online = Online::place(&demands, size, there, options)?;
+    let host_count = (best_fit * u64::from(HOST_SURPLUS.0)).div_ceil(1000) + 1;
+    let mut online = Online::place(&demands, size, host_count, options)?;
     let used = hosts_used(online.engine.fleet());
     for percent in BUDGETS.into_iter().filter(|percent| percent * 10 < options.moves.0) {
         let (plan, case) = (online.plan(Permille(percent * 10)), format!("budget-{percent}%"));
-        sheet.figure(&case, "budget_moves", plan.moves.len() as f64, "count");
-        sheet.figure(&case, "hosts_saved", plan.emptied.len() as f64, "hosts");
+        report.figure(&case, "budget_moves", plan.moves.len() as f64, "count");
+        report.figure(&case, "hosts_saved", plan.emptied.len() as f64, "hosts");
     }
-    let began = clock::process_cpu();
+    let started = clock::process_cpu();
     let moved = online.plan(options.moves);
-    let cpu = clock::process_cpu().saturating_sub(began);
-    let wrong = online.carry_out(&moved);
+    let cpu = clock::process_cpu().saturating_sub(started);
+    let illegal_moves = online.replay(&moved);
     let after = online.used();
 
     let each = online.engine.spent.cpu().as_secs_f64() * 1e6 / charges.len().max(1) as f64;
-    sheet.figure(case, "hosts_used", used, "hosts");
-    sheet.figure(case, "hosts_after_moves", after as f64, "hosts");
-    sheet.figure(case, "moves", moved.moves.len() as f64, "count");
-    sheet.figure(case, "hosts_saved", used - after as f64, "hosts");
-    sheet.figure(case, "lower_bound", bound as f64, "hosts");
-    sheet.figure(case, "first_fit", first_fit as f64, "hosts");
-    sheet.figure(case, "best_fit", best_fit as f64, "hosts");
-    sheet.figure(case, "first_fit_decreasing", decreasing as f64, "hosts");
+    report.figure(case, "hosts_used", used, "hosts");
+    report.figure(case, "hosts_after_moves", after as f64, "hosts");
+    report.figure(case, "moves", moved.moves.len() as f64, "count");
+    report.figure(case, "hosts_saved", used - after as f64, "hosts");
+    report.figure(case, "lower_bound", bound as f64, "hosts");
+    report.figure(case, "first_fit", first_fit as f64, "hosts");
+    report.figure(case, "best_fit", best_fit as f64, "hosts");
+    report.figure(case, "first_fit_decreasing", decreasing as f64, "hosts");
     let over = |hosts: f64| (hosts / bound.max(1) as f64 - 1.0) * 100.0;
-    sheet.figure(case, "over_bound", over(used), "percent");
-    sheet.figure(case, "over_bound_after_moves", over(after as f64), "percent");
-    sheet.figure(case, "vms", charges.len() as f64, "count");
-    sheet.figure(case, "cpu_us_per_decision", each, "us");
-    sheet.figure(case, "moves_cpu_seconds", cpu.as_secs_f64(), "s");
+    report.figure(case, "over_bound", over(used), "percent");
+    report.figure(case, "over_bound_after_moves", over(after as f64), "percent");
+    report.figure(case, "vms", charges.len() as f64, "count");
+    report.figure(case, "cpu_us_per_decision", each, "us");
+    report.figure(case, "moves_cpu_seconds", cpu.as_secs_f64(), "s");
     let all = online.engine.spent.decisions == charges.len() as u64;
-    let detail = format!("{} of {} on {there} hosts", online.engine.spent.decisions, charges.len());
-    sheet.check(case, "all_placed", if all { Ok(detail) } else { Err(detail) });
+    let detail =
+        format!("{} of {} on {host_count} hosts", online.engine.spent.decisions, charges.len());
+    report.check(case, "all_placed", if all { Ok(detail) } else { Err(detail) });
     let over = over_capacity(online.engine.fleet());
-    sheet.check(case, "nothing_over_capacity", none_of(&over, "all hosts recounted"));
+    report.check(case, "nothing_over_capacity", none_of(&over, "all hosts recounted"));
     let detail = format!("{} moves replayed in order", moved.moves.len());
-    sheet.check(case, "moves_are_legal", none_of(&wrong, detail));
+    report.check(case, "moves_are_legal", none_of(&illegal_moves, detail));
     let invariants = online.engine.fleet().check_invariants();
-    sheet.check(
+    report.check(
         case,
         "invariants",
         invariants.map(|()| "checked after the last placement".to_owned()),
     );
     let sound = bound as f64 <= used && bound <= after as u64;
     let detail = format!("the lower bound is {bound}");
-    sheet.check(case, "bound_is_not_beaten", if sound { Ok(detail) } else { Err(detail) });
-    Ok(sheet)
+    report.check(case, "bound_is_not_beaten", if sound { Ok(detail) } else { Err(detail) });
+    Ok(report)
 }
 
 /// Returns the name of the workload and its demands in arrival order.
 fn demands(options: &Options) -> Result<(&'static str, Vec<Demand>), TraceError> {
     let count = usize::try_from(options.first).unwrap_or(usize::MAX);
     Ok(match options.trace.as_ref().map(Source::read).transpose()? {
-        None => ("made-up", Mix::made_up().demands(count)),
+        None => ("made-up", Mix::synthetic().demands(count)),
         Some(Trace::Azure(azure)) => {
             let alive = azure.alive_after(count);
             ("azure", alive.iter().map(crate::trace::azure::Request::demand).collect())
@@ -180,7 +181,8 @@ impl Online {
         hosts: u64,
         options: &Options,
     ) -> Result<Online, EngineError> {
-        let facts = (0..usize::try_from(hosts).unwrap_or(usize::MAX)).map(|at| sized(at, size));
+        let facts =
+            (0..usize::try_from(hosts).unwrap_or(usize::MAX)).map(|at| host_facts(at, size));
         let cell = Cell::of(facts, cell::policy(Strategy::Pack));
         let mut engine = Engine::new(cell, options.seed)?;
         let positions: BTreeMap<HostId, usize> =
@@ -189,15 +191,15 @@ impl Online {
             HostRow { limit: size, held: Resources::default(), may_give: true, may_receive: true };
         let mut online = Vec::with_capacity(demands.len());
         let mix = Mix::of(demands.iter().cloned());
-        let (mut next, many) = (0, demands.len() as u64);
-        while next < many {
-            let count = u64::from(options.batch.max(1)).min(many - next);
-            let wishes = mix.batch(next, count);
+        let (mut next, total) = (0, demands.len() as u64);
+        while next < total {
+            let count = u64::from(options.batch.max(1)).min(total - next);
+            let specs = mix.batch(next, count);
             next += count;
-            for (wish, held) in wishes.iter().zip(engine.place(&wishes)?) {
+            for (spec, held) in specs.iter().zip(engine.place(&specs)?) {
                 let host = held.and_then(|held| positions.get(&held.place.host).copied());
                 let (charge, memory) =
-                    (wish.demand.charge(Bytes::ZERO), wish.demand.memory_class());
+                    (spec.demand.charge(Bytes::ZERO), spec.demand.memory_class());
                 let vm = |host| VmRow { host, charge, memory, movable: true };
                 online.extend(host.map(vm));
             }
@@ -212,8 +214,8 @@ impl Online {
             mix.entry(key).or_insert((vm.charge, 0)).1 += 1;
         }
         let size = self.hosts.first().map(|row| row.limit).unwrap_or_default();
-        let many = u32::try_from(self.hosts.len()).unwrap_or(u32::MAX);
-        let guide = Guide::learn(&[(size, many)], &mix.into_values().collect::<Vec<_>>());
+        let count = u32::try_from(self.hosts.len()).unwrap_or(u32::MAX);
+        let guide = Guide::learn(&[(size, count)], &mix.into_values().collect::<Vec<_>>());
         let moves = self.vms.len() as u64 * u64::from(moves.0) / 1000;
         let moves = u32::try_from(moves).unwrap_or(u32::MAX);
         let budget = Budget { moves, memory: Bytes(u64::MAX) };
@@ -221,30 +223,32 @@ impl Online {
     }
 
     /// Replays the plan's moves, and returns a description of each illegal move.
-    fn carry_out(&mut self, plan: &Plan) -> Vec<String> {
+    fn replay(&mut self, plan: &Plan) -> Vec<String> {
         let mut free: Vec<Option<Resources>> =
             self.hosts.iter().map(|row| Some(row.limit)).collect();
         for vm in &self.vms {
-            free[vm.host] = free[vm.host].and_then(|free| taken(free, vm.charge));
+            free[vm.host] = free[vm.host].and_then(|free| subtract(free, vm.charge));
         }
-        let mut wrong = Vec::new();
-        for (turn, made) in plan.moves.iter().enumerate() {
-            let Some(vm) = self.vms.get_mut(made.vm).filter(|vm| vm.host == made.from) else {
-                wrong.push(format!("move {turn}: the VM is not on the source host"));
+        let mut illegal_moves = Vec::new();
+        for (turn, planned_move) in plan.moves.iter().enumerate() {
+            let Some(vm) =
+                self.vms.get_mut(planned_move.vm).filter(|vm| vm.host == planned_move.from)
+            else {
+                illegal_moves.push(format!("move {turn}: the VM is not on the source host"));
                 continue;
             };
-            vm.host = made.to;
-            let room = free.get(made.to).copied().flatten();
-            let after = room.and_then(|room| taken(room, vm.charge));
+            vm.host = planned_move.to;
+            let room = free.get(planned_move.to).copied().flatten();
+            let after = room.and_then(|room| subtract(room, vm.charge));
             if after.is_none() {
-                wrong.push(format!("move {turn}: host {} is full", made.to));
+                illegal_moves.push(format!("move {turn}: host {} is full", planned_move.to));
             }
-            if let Some(target) = free.get_mut(made.to) {
+            if let Some(target) = free.get_mut(planned_move.to) {
                 *target = after;
             }
-            free[made.from] = free[made.from].map(|free| free + vm.charge);
+            free[planned_move.from] = free[planned_move.from].map(|free| free + vm.charge);
         }
-        wrong
+        illegal_moves
     }
 
     fn used(&self) -> usize {
@@ -253,7 +257,7 @@ impl Online {
     }
 }
 
-fn taken(free: Resources, charge: Resources) -> Option<Resources> {
+fn subtract(free: Resources, charge: Resources) -> Option<Resources> {
     fits(charge, free).then(|| free - charge)
 }
 
@@ -268,24 +272,24 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_is_packed_no_worse_than_first_fit_and_not_below_the_bound() {
+    fn trace_packing_is_between_lower_bound_and_first_fit() {
         let azure = generated::azure(1);
         let trace = Some(azure.source.clone());
-        let sheet = run(&options(trace, host_size(16, 112))).unwrap();
-        assert_eq!(sheet.failed(), 0, "{}", sheet.text());
-        let value = |figure| sheet.value("azure", figure).unwrap();
+        let report = run(&options(trace, host_size(16, 112))).unwrap();
+        assert_eq!(report.failed(), 0, "{}", report.text());
+        let value = |figure| report.value("azure", figure).unwrap();
         assert!(value("hosts_after_moves") <= value("hosts_used"));
-        assert!(value("hosts_used") <= value("first_fit") + 1.0, "{}", sheet.text());
+        assert!(value("hosts_used") <= value("first_fit") + 1.0, "{}", report.text());
     }
 
     #[test]
-    fn what_fits_no_host_is_an_error() {
+    fn vm_larger_than_every_host_is_rejected() {
         let outcome = run(&options(None, host_size(1, 1)));
         assert!(matches!(outcome, Err(PackError::TooLarge(..))));
     }
 
     #[test]
-    fn greedies_open_a_host_only_when_they_must() {
+    fn greedy_packing_opens_host_only_when_needed() {
         let size = host_size(10, 10);
         let charges = [host_size(6, 6), host_size(5, 5), host_size(4, 4), host_size(5, 5)];
         assert_eq!(greedy(size, &charges, |_| 0), 2);

@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_samples_of_the_nearest_rank() {
+    fn quantile_uses_nearest_rank() {
         let samples: Vec<f64> = (1..=100).rev().map(f64::from).collect();
         assert_eq!(quantile(&samples, 500), Some(50.0));
         assert_eq!(quantile(&samples, 990), Some(99.0));

@@ -61,9 +61,9 @@ impl BenchReport {
 
     /// Adds a check. `outcome` is `Ok` with the observed detail, or `Err` with a description of the
     /// failure.
-    pub fn check(&mut self, case: &str, check: &'static str, found: Result<String, String>) {
-        let ok = found.is_ok();
-        let (Ok(detail) | Err(detail)) = found;
+    pub fn check(&mut self, case: &str, check: &'static str, outcome: Result<String, String>) {
+        let ok = outcome.is_ok();
+        let (Ok(detail) | Err(detail)) = outcome;
         let (bench, case) = (self.bench.into(), case.to_owned());
         let check = check.into();
         self.lines.push(Line::Check(Check { bench, case, check, ok, detail }));
@@ -173,33 +173,33 @@ fn readable(value: f64) -> String {
 mod tests {
     use super::*;
 
-    fn sheet() -> BenchReport {
-        let mut sheet = BenchReport::new("plan", "nothing much".to_owned());
-        sheet.figure("churn", "cpu_us_per_decision", 12.5, "us");
-        sheet.check("churn", "nothing_over_capacity", Err("host-1".to_owned()));
-        sheet
+    fn sample_report() -> BenchReport {
+        let mut sample_report = BenchReport::new("plan", "nothing much".to_owned());
+        sample_report.figure("churn", "cpu_us_per_decision", 12.5, "us");
+        sample_report.check("churn", "nothing_over_capacity", Err("host-1".to_owned()));
+        sample_report
     }
 
     #[test]
-    fn each_line_for_programs_is_one_object_with_the_agreed_keys() {
+    fn json_has_one_object_per_line_with_stable_keys() {
         let figure = r#"{"bench":"plan","case":"churn","figure":"cpu_us_per_decision","value":12.5,"unit":"us"}"#;
         let check = r#"{"bench":"plan","case":"churn","check":"nothing_over_capacity","ok":false,"detail":"host-1"}"#;
-        assert_eq!(sheet().json().unwrap(), format!("{figure}\n{check}\n"));
+        assert_eq!(sample_report().json().unwrap(), format!("{figure}\n{check}\n"));
     }
 
     #[test]
-    fn lines_of_another_process_come_under_the_case_given() {
-        let mut whole = BenchReport::new("plan", String::new());
-        whole.append(&sheet().json().unwrap(), "hosts-100").unwrap();
-        assert_eq!(whole.value("hosts-100", "cpu_us_per_decision"), Some(12.5));
-        assert_eq!(whole.failed(), 1);
-        assert!(whole.append("nonsense", "x").is_err());
+    fn appended_lines_take_given_case_name() {
+        let mut combined = BenchReport::new("plan", String::new());
+        combined.append(&sample_report().json().unwrap(), "hosts-100").unwrap();
+        assert_eq!(combined.value("hosts-100", "cpu_us_per_decision"), Some(12.5));
+        assert_eq!(combined.failed(), 1);
+        assert!(combined.append("nonsense", "x").is_err());
     }
 
     #[test]
-    fn a_table_has_a_row_for_each_case() {
-        let table =
-            sheet().table(&["churn".to_owned(), "none".to_owned()], &["cpu_us_per_decision"]);
+    fn table_has_one_row_per_case() {
+        let table = sample_report()
+            .table(&["churn".to_owned(), "none".to_owned()], &["cpu_us_per_decision"]);
         let rows: Vec<Vec<&str>> =
             table.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(
@@ -209,8 +209,8 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_failed_counts_and_is_shouted() {
-        assert_eq!(sheet().failed(), 1);
-        assert!(sheet().text().contains("FAILED: host-1"));
+    fn failed_check_is_counted_and_marked_in_text() {
+        assert_eq!(sample_report().failed(), 1);
+        assert!(sample_report().text().contains("FAILED: host-1"));
     }
 }

@@ -30,7 +30,7 @@ const JOBS: [(&str, &[&str], &str); 5] = [
 ];
 const HOST: &str = "host";
 /// Mount point of the volume in a container.
-const MOUNTED: &str = "/volume";
+const MOUNT_POINT: &str = "/volume";
 /// Number of `docker run` samples with a volume, and also without a volume.
 const STARTS: usize = 10;
 /// Number of snapshots taken of a volume while it is mounted, and again while it is idle.
@@ -80,16 +80,16 @@ async fn measure(
         options.seconds,
         options.directory.display()
     );
-    let mut sheet = BenchReport::new(BENCH, about);
-    disks(&mut sheet, options, cell, engine).await?;
-    volumes(&mut sheet, cell, options.volumes).await?;
-    starts(&mut sheet, cell).await?;
-    snapshots(&mut sheet, cell, berth).await?;
-    Ok(sheet)
+    let mut report = BenchReport::new(BENCH, about);
+    disks(&mut report, options, cell, engine).await?;
+    volumes(&mut report, cell, options.volumes).await?;
+    starts(&mut report, cell).await?;
+    snapshots(&mut report, cell, berth).await?;
+    Ok(report)
 }
 
 async fn disks(
-    sheet: &mut BenchReport,
+    report: &mut BenchReport,
     options: &Options,
     cell: &Docker,
     engine: Option<&Docker>,
@@ -97,47 +97,47 @@ async fn disks(
     let Options { directory, seconds, .. } = options;
     let folder = tempfile::Builder::new().prefix("berth-bench-").tempdir_in(directory);
     let folder = folder.map_err(|error| StorageError::Directory(directory.clone(), error))?;
-    let said = stdout_of(Command::new("fio").args(jobs(folder.path(), *seconds))).await?;
-    let host = speeds(&said)?;
-    let mut found = vec![(HOST, host)];
+    let output = stdout_of(Command::new("fio").args(jobs(folder.path(), *seconds))).await?;
+    let host = speeds(&output)?;
+    let mut results = vec![(HOST, host)];
     let ours = (cell, ["own-disk", "volume"]);
     let others = engine.map(|engine| (engine, ["engine-overlay", "engine-volume"]));
-    for (docker, [own_disk, volume]) in std::iter::once(ours).chain(others) {
-        found.push((own_disk, docker.disk(&[], "/var/tmp", *seconds).await?));
+    for (docker, [disk_stall, volume]) in std::iter::once(ours).chain(others) {
+        results.push((disk_stall, docker.disk(&[], "/var/tmp", *seconds).await?));
         let mount = docker.mount();
-        found.push((volume, docker.disk(&["-v", &mount], MOUNTED, *seconds).await?));
+        results.push((volume, docker.disk(&["-v", &mount], MOUNT_POINT, *seconds).await?));
     }
-    for (case, speeds) in &found {
+    for (case, speeds) in &results {
         for (((figure, _, unit), speed), host) in JOBS.into_iter().zip(speeds).zip(host) {
-            sheet.figure(case, figure, *speed, unit);
+            report.figure(case, figure, *speed, unit);
             if *case != HOST {
-                sheet.figure(case, format!("{figure}_of_host"), speed / host * 100.0, "percent");
+                report.figure(case, format!("{figure}_of_host"), speed / host * 100.0, "percent");
             }
         }
     }
-    let cases: Vec<String> = found.iter().map(|(case, _)| (*case).to_owned()).collect();
-    let table = sheet.table(&cases, &JOBS.map(|(figure, _, _)| figure));
-    sheet.note(&table);
+    let cases: Vec<String> = results.iter().map(|(case, _)| (*case).to_owned()).collect();
+    let table = report.table(&cases, &JOBS.map(|(figure, _, _)| figure));
+    report.note(&table);
     Ok(())
 }
 
-async fn volumes(sheet: &mut BenchReport, cell: &Docker, count: u32) -> Result<(), StorageError> {
+async fn volumes(report: &mut BenchReport, cell: &Docker, count: u32) -> Result<(), StorageError> {
     let (mut names, mut each) = (Vec::new(), Vec::new());
     for number in 1..=count {
         let name = cell.name(&number.to_string());
-        let began = clock::now();
-        cell.ask(&["volume", "create", "-o", "Capacity=16MB", &name]).await?;
-        each.push(since(began));
+        let started = clock::now();
+        cell.run(&["volume", "create", "-o", "Capacity=16MB", &name]).await?;
+        each.push(since(started));
         names.push(name);
     }
-    spread(sheet, "create", &each);
-    first_starts(sheet, cell, &names).await
+    add_quantiles(report, "create", &each);
+    first_starts(report, cell, &names).await
 }
 
 /// Measures the extra start time of the first container that mounts a volume, when the host creates
 /// the disk. Starts with and without volumes alternate.
 async fn first_starts(
-    sheet: &mut BenchReport,
+    report: &mut BenchReport,
     cell: &Docker,
     volumes: &[String],
 ) -> Result<(), StorageError> {
@@ -148,13 +148,13 @@ async fn first_starts(
         let without = cell.start(&[]).await?;
         each.push((cell.start(&flags).await? - without) / volumes.len() as f64);
     }
-    spread(sheet, "first-start", &each);
+    add_quantiles(report, "first-start", &each);
     Ok(())
 }
 
 /// Measures `docker run` with and without a volume. The two alternate, so that other load on the
 /// machine affects both alike.
-async fn starts(sheet: &mut BenchReport, cell: &Docker) -> Result<(), StorageError> {
+async fn starts(report: &mut BenchReport, cell: &Docker) -> Result<(), StorageError> {
     let volume = cell.mount();
     let with: [&str; 2] = ["-v", &volume];
     let mut each = [Vec::new(), Vec::new()];
@@ -164,45 +164,45 @@ async fn starts(sheet: &mut BenchReport, cell: &Docker) -> Result<(), StorageErr
         }
     }
     let [without, with] = each.map(|each| quantile(&each, 500).unwrap_or_default());
-    sheet.figure("run", "without_ms", without, "ms");
-    sheet.figure("run", "with_volume_ms", with, "ms");
-    sheet.figure("run", "volume_costs_ms", with - without, "ms");
+    report.figure("run", "without_ms", without, "ms");
+    report.figure("run", "with_volume_ms", with, "ms");
+    report.figure("run", "volume_costs_ms", with - without, "ms");
     Ok(())
 }
 
 async fn snapshots(
-    sheet: &mut BenchReport,
+    report: &mut BenchReport,
     cell: &Docker,
     berth: &Path,
 ) -> Result<(), StorageError> {
     let (volume, user) = (cell.name("kept"), cell.name("user"));
-    let mount = format!("{volume}:{MOUNTED}");
-    cell.ask(&["volume", "create", "-o", "Capacity=64MB", &volume]).await?;
-    cell.ask(&["run", "-d", "--name", &user, "-v", &mount, "fio", "sleep", "infinity"]).await?;
+    let mount = format!("{volume}:{MOUNT_POINT}");
+    cell.run(&["volume", "create", "-o", "Capacity=64MB", &volume]).await?;
+    cell.run(&["run", "-d", "--name", &user, "-v", &mount, "fio", "sleep", "infinity"]).await?;
     for state in ["mounted", "idle"] {
         let mut each = Vec::new();
         for number in 1..=SNAPSHOTS {
             let name = format!("{state}-{number}");
-            let began = clock::now();
+            let started = clock::now();
             stdout_of(Command::new(berth).args(["volume", "snapshot", &volume, &name])).await?;
-            each.push(since(began));
+            each.push(since(started));
         }
-        spread(sheet, &format!("snapshot-{state}"), &each);
+        add_quantiles(report, &format!("snapshot-{state}"), &each);
         if state == "mounted" {
-            cell.ask(&["rm", "-f", &user]).await?;
+            cell.run(&["rm", "-f", &user]).await?;
         }
     }
     Ok(())
 }
 
-fn since(began: Instant) -> f64 {
-    clock::milliseconds(began.elapsed())
+fn since(started: Instant) -> f64 {
+    clock::milliseconds(started.elapsed())
 }
 
-fn spread(sheet: &mut BenchReport, case: &str, each: &[f64]) {
+fn add_quantiles(report: &mut BenchReport, case: &str, each: &[f64]) {
     for (figure, permille) in [("p50_ms", 500), ("p99_ms", 990)] {
         if let Some(value) = quantile(each, permille) {
-            sheet.figure(case, figure, value, "ms");
+            report.figure(case, figure, value, "ms");
         }
     }
 }
@@ -210,20 +210,20 @@ fn spread(sheet: &mut BenchReport, case: &str, each: &[f64]) {
 impl Docker {
     /// Returns the `-v` argument for fio's volume, which is created on first use.
     fn mount(&self) -> String {
-        format!("{}:{MOUNTED}", self.name("data"))
+        format!("{}:{MOUNT_POINT}", self.name("data"))
     }
 
-    async fn run(&self, flags: &[&str], command: &[&str]) -> Result<String, DockerError> {
+    async fn run_fio_image(&self, flags: &[&str], command: &[&str]) -> Result<String, DockerError> {
         let name = self.name("run");
         let run = ["run", "--rm", "--name", &name];
-        self.ask(&[&run[..], flags, &["fio"], command].concat()).await
+        self.run(&[&run[..], flags, &["fio"], command].concat()).await
     }
 
     /// Returns the duration of `docker run ... true` in milliseconds.
     async fn start(&self, flags: &[&str]) -> Result<f64, DockerError> {
-        let began = clock::now();
-        self.run(flags, &["true"]).await?;
-        Ok(since(began))
+        let started = clock::now();
+        self.run_fio_image(flags, &["true"]).await?;
+        Ok(since(started))
     }
 
     async fn disk(
@@ -234,7 +234,7 @@ impl Docker {
     ) -> Result<Speeds, StorageError> {
         let jobs = jobs(Path::new(directory), seconds);
         let command = std::iter::once("fio").chain(jobs.iter().map(String::as_str));
-        speeds(&self.run(flags, &command.collect::<Vec<&str>>()).await?)
+        speeds(&self.run_fio_image(flags, &command.collect::<Vec<&str>>()).await?)
     }
 }
 
@@ -266,9 +266,9 @@ fn jobs(directory: &Path, seconds: u32) -> Vec<String> {
 /// One result for each of [`JOBS`], in that job's unit.
 type Speeds = [f64; JOBS.len()];
 
-fn speeds(said: &str) -> Result<Speeds, StorageError> {
+fn speeds(output: &str) -> Result<Speeds, StorageError> {
     #[derive(Deserialize)]
-    struct Answer {
+    struct FioOutput {
         jobs: [Job; JOBS.len()],
     }
     #[derive(Deserialize)]
@@ -281,8 +281,8 @@ fn speeds(said: &str) -> Result<Speeds, StorageError> {
         iops: f64,
     }
     // Skip any warnings that precede the JSON.
-    let json = said.find('{').map_or(said, |at| &said[at..]);
-    let answer: Answer = serde_json::from_str(json).map_err(StorageError::Fio)?;
+    let json = output.find('{').map_or(output, |at| &output[at..]);
+    let answer: FioOutput = serde_json::from_str(json).map_err(StorageError::Fio)?;
     Ok(answer.jobs.map(|job| job.read.iops + job.write.iops))
 }
 
@@ -291,21 +291,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_job_has_its_figure() {
+    fn fio_output_is_parsed_into_one_figure_per_job() {
         let job = |read: u32, write: u32| {
             format!(r#"{{"read":{{"iops":{read}.5,"bw":7}},"write":{{"iops":{write}}}}}"#)
         };
         let jobs = [job(1, 0), job(0, 2), job(3, 0), job(0, 4), job(0, 5)];
-        let said = |jobs: &[String]| {
+        let output = |jobs: &[String]| {
             format!("fio: a warning\n{{\"fio version\":\"3.33\",\"jobs\":[{}]}}\n", jobs.join(","))
         };
-        assert_eq!(speeds(&said(&jobs)).unwrap(), [1.5, 2.5, 3.5, 4.5, 5.5]);
-        assert!(matches!(speeds(&said(&jobs[..4])), Err(StorageError::Fio(_))));
+        assert_eq!(speeds(&output(&jobs)).unwrap(), [1.5, 2.5, 3.5, 4.5, 5.5]);
+        assert!(matches!(speeds(&output(&jobs[..4])), Err(StorageError::Fio(_))));
         assert!(matches!(speeds("no disk"), Err(StorageError::Fio(_))));
     }
 
     #[test]
-    fn jobs_run_one_after_the_other_in_one_directory() {
+    fn fio_jobs_run_sequentially_in_one_directory() {
         let words = jobs(Path::new("/volume"), 10);
         assert_eq!(words.iter().filter(|word| *word == "--stonewall").count(), JOBS.len());
         let at = |wanted: &str| words.iter().position(|word| word == wanted).unwrap();

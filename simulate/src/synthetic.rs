@@ -149,8 +149,8 @@ impl SyntheticCell {
     }
 
     pub fn container_id(&self, number: u32) -> ContainerId {
-        let mut source = StdRng::seed_from_u64(self.seed ^ (u64::from(number) << 32));
-        ContainerId::random(&mut source)
+        let mut rng = StdRng::seed_from_u64(self.seed ^ (u64::from(number) << 32));
+        ContainerId::random(&mut rng)
     }
 }
 
@@ -240,27 +240,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_holds_its_share_and_at_least_the_largest() {
-        let made_up = SyntheticCell::new(10, 600, Permille(500), 1);
+    fn hosts_fit_their_share_and_largest_vm() {
+        let cell = SyntheticCell::new(10, 600, Permille(500), 1);
         let all: Bytes = (0..600).map(|n| demand(n).charge(VM_OVERHEAD).memory).sum();
-        let (_, facts) = made_up.hosts().next().unwrap();
+        let (_, facts) = cell.hosts().next().unwrap();
         assert!(facts.capacity.memory.0 * 10 >= all.0 * 2);
         let (_, small) = SyntheticCell::new(100, 6, Permille(850), 1).hosts().next().unwrap();
         assert!(small.capacity.memory >= demand(4).charge(VM_OVERHEAD).memory);
     }
 
     #[test]
-    fn hosts_of_a_cluster_share_datastores_and_others_do_not() {
-        let made_up = SyntheticCell::new(40, 1, Permille(500), 1);
-        let stores = |number: u32| made_up.facts(number).datastores.into_keys().collect::<Vec<_>>();
+    fn datastores_are_shared_only_within_cluster() {
+        let cell = SyntheticCell::new(40, 1, Permille(500), 1);
+        let stores = |number: u32| cell.facts(number).datastores.into_keys().collect::<Vec<_>>();
         assert_eq!(stores(0), stores(31));
         assert!(stores(0).iter().all(|id| !stores(32).contains(id)));
-        assert_eq!(made_up.clusters().len(), 2);
-        assert_eq!(made_up.images().count(), 2);
+        assert_eq!(cell.clusters().len(), 2);
+        assert_eq!(cell.images().count(), 2);
     }
 
     #[test]
-    fn ids_are_those_of_the_seed() {
+    fn container_ids_are_determined_by_seed() {
         let one = SyntheticCell::new(1, 1, Permille(500), 7);
         assert_eq!(one.container_id(3), one.clone().container_id(3));
         assert_ne!(one.container_id(3), one.container_id(4));

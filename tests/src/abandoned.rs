@@ -10,14 +10,14 @@ use std::process::{Command, Stdio};
 use crate::from_environment;
 
 /// A file in the state directory of a test's cell. It is locked for as long as the test runs.
-const MARK: &str = "test.lock";
+const LOCK_FILE: &str = "test.lock";
 
 /// Marks the cell in `state` as owned by a running test, until the returned file is closed.
 pub fn mark(state: &Path) -> File {
     // Lock the file under a temporary name, so that other tests never see it unlocked.
     let file = tempfile::NamedTempFile::new_in(state).expect("a file in the state directory");
-    file.as_file().lock().expect("nobody else knows the file");
-    file.persist(state.join(MARK)).expect("a file can be renamed")
+    file.as_file().lock().expect("the new file is not locked yet");
+    file.persist(state.join(LOCK_FILE)).expect("a file can be renamed")
 }
 
 /// Runs `berth down` on the abandoned cells whose state directories are in `folder`. Their state is
@@ -25,14 +25,14 @@ pub fn mark(state: &Path) -> File {
 pub fn take_down(folder: &Path) {
     // Serialise the cleanup: two concurrent `berth down` runs on one cell would mistake each other
     // for its `berth up`.
-    let turn = File::open(folder).expect("the folder of state directories");
-    turn.lock().expect("a folder can be locked");
+    let folder_lock = File::open(folder).expect("the folder of state directories");
+    folder_lock.lock().expect("a folder can be locked");
     for state in list(folder) {
         let mut down = Command::new(from_environment("BERTH_BIN"));
         down.arg("down").arg("--state").arg(&state).stdin(Stdio::null());
         let output = down.output().expect("BERTH_BIN names the berth binary");
-        let said = String::from_utf8_lossy(&output.stderr);
-        eprintln!("a killed test left a cell in {}; berth down:\n{said}", state.display());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        eprintln!("a killed test left a cell in {}; berth down:\n{stderr}", state.display());
     }
 }
 
@@ -41,7 +41,7 @@ fn list(folder: &Path) -> Vec<PathBuf> {
     let is_abandoned = |state: &PathBuf| {
         // `berth down` removes this file last.
         state.join("cell.json").exists()
-            && File::open(state.join(MARK)).is_ok_and(|mark| mark.try_lock().is_ok())
+            && File::open(state.join(LOCK_FILE)).is_ok_and(|mark| mark.try_lock().is_ok())
     };
     entries.map(|entry| entry.path()).filter(is_abandoned).collect()
 }
@@ -51,17 +51,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_cell_whose_test_has_ended_is_abandoned() {
+    fn cell_is_abandoned_only_after_its_test_ends() {
         let folder = tempfile::tempdir().unwrap();
-        let [lives, killed, users, down] = ["lives", "killed", "users", "down"].map(|name| {
+        let [running, killed, user_cell, down] = ["lives", "killed", "users", "down"].map(|name| {
             let state = folder.path().join(name);
             std::fs::create_dir(&state).unwrap();
             state
         });
-        for state in [&lives, &killed, &users] {
+        for state in [&running, &killed, &user_cell] {
             std::fs::write(state.join("cell.json"), "{}").unwrap();
         }
-        let _held = mark(&lives);
+        let _held = mark(&running);
         drop((mark(&killed), mark(&down)));
         assert_eq!(list(folder.path()), [killed]);
     }

@@ -14,7 +14,7 @@ use crate::templates::Templates;
 use crate::{abandoned, claims, from_environment, is_long, wait};
 
 /// Number of warning and error lines to print from each log when a test fails.
-const LAST_COMPLAINTS: usize = 8;
+const LOG_LINES_SHOWN: usize = 8;
 
 /// The default for tests without `--long`. The normal eight spares per host cost a cell half a
 /// minute of CPU time, and most are never used.
@@ -98,10 +98,11 @@ impl Cell {
         let state = tempfile::Builder::new().prefix("berth-").tempdir().expect("a state directory");
         prepare(state.path());
         let (name, mark) = (name.to_owned(), abandoned::mark(state.path()));
-        let given = templates.as_ref().map_or(0, |templates| templates.give_to(state.path()));
+        let template_count =
+            templates.as_ref().map_or(0, |templates| templates.copy_into(state.path()));
         let mut cell = Cell { state, name, port_base, arguments, templates, up: None, _mark: mark };
         cell.start();
-        cell.await_spares(given);
+        cell.await_spares(template_count);
         cell
     }
 
@@ -111,14 +112,18 @@ impl Cell {
         if count == 0 {
             return;
         }
-        const MADE: &str = "berth_node_made_ahead_seconds_count{what=\"spare\"}";
+        const SPARES_METRIC: &str = "berth_node_made_ahead_seconds_count{what=\"spare\"}";
         let targets = Targets::of(self);
         for node in &targets.nodes {
             wait::until(Duration::from_secs(180), "a node has tried its templates", || {
                 let metrics = targets.fetch(node)?;
-                let made = metrics.lines().find_map(|line| line.strip_prefix(MADE));
-                let made = made.and_then(|made| made.trim().parse::<usize>().ok());
-                if made >= Some(count) { Ok(()) } else { Err(format!("{node}: {made:?} spares")) }
+                let spares = metrics.lines().find_map(|line| line.strip_prefix(SPARES_METRIC));
+                let spares = spares.and_then(|spares| spares.trim().parse::<usize>().ok());
+                if spares >= Some(count) {
+                    Ok(())
+                } else {
+                    Err(format!("{node}: {spares:?} spares"))
+                }
             });
         }
     }
@@ -161,8 +166,8 @@ impl Cell {
     /// stops.
     pub fn kill_up(&mut self) {
         if let Some(mut child) = self.up.take() {
-            child.kill().expect("a child of ours can be killed");
-            child.wait().expect("a killed child ends");
+            child.kill().expect("the child process can be killed");
+            child.wait().expect("the killed child process exits");
         }
     }
 
@@ -251,7 +256,7 @@ impl Cell {
     /// PIDs of the hypervisors of running container VMs, read from the hosts' run directories.
     /// Spare VMs are excluded.
     pub fn hypervisors(&self) -> BTreeSet<u32> {
-        self.hypervisors_that_are(false)
+        self.hypervisor_pids(false)
     }
 
     /// Kills the hypervisor of every running container VM, which is a power cut for the guest.
@@ -261,10 +266,10 @@ impl Cell {
 
     /// PIDs of the hypervisors of spare VMs.
     pub fn spare_hypervisors(&self) -> BTreeSet<u32> {
-        self.hypervisors_that_are(true)
+        self.hypervisor_pids(true)
     }
 
-    fn hypervisors_that_are(&self, spare: bool) -> BTreeSet<u32> {
+    fn hypervisor_pids(&self, spare: bool) -> BTreeSet<u32> {
         let description = self.description();
         let mut found = BTreeSet::new();
         for host in description["hosts"].as_array().expect("a list of hosts") {
@@ -320,16 +325,16 @@ impl Cell {
 
     /// Prints the last warnings and errors of each log, because the logs are deleted with the state
     /// directory.
-    fn print_complaints(&self) {
+    fn print_warnings(&self) {
         let mut logs = files_below(&self.state.path().join("log"));
         logs.sort();
         for log in logs {
             let text = std::fs::read_to_string(&log).unwrap_or_default();
-            let is_complaint =
+            let is_warning =
                 |line: &&str| ["WARN", "ERROR", "panicked"].iter().any(|word| line.contains(word));
-            let complaints: Vec<&str> = text.lines().filter(is_complaint).collect();
+            let warnings: Vec<&str> = text.lines().filter(is_warning).collect();
             let name = log.file_name().unwrap_or_default().display();
-            for line in &complaints[complaints.len().saturating_sub(LAST_COMPLAINTS)..] {
+            for line in &warnings[warnings.len().saturating_sub(LOG_LINES_SHOWN)..] {
                 eprintln!("{name}: {line}");
             }
         }
@@ -340,10 +345,10 @@ impl Drop for Cell {
     fn drop(&mut self) {
         let panics = self.panics();
         if std::thread::panicking() || claims::any_failed() || !panics.is_empty() {
-            self.print_complaints();
+            self.print_warnings();
         }
         if let Some(templates) = &self.templates {
-            templates.take_from(self.state.path());
+            templates.collect_from(self.state.path());
         }
         // Avoid `from_environment` here, because it panics.
         let berth = std::env::var("BERTH_BIN").unwrap_or_default();
@@ -415,10 +420,10 @@ pub(crate) fn hypervisors_below(run: &Path) -> Vec<(PathBuf, u32)> {
     });
     // A PID file can be stale, and the PID may have been reused, even by another cell's hypervisor.
     // So check that the process's stderr is in this run directory. A zombie has no stderr.
-    let writes_there = |pid: u32| {
+    let logs_to_run_directory = |pid: u32| {
         std::fs::read_link(format!("/proc/{pid}/fd/2")).is_ok_and(|log| log.starts_with(run))
     };
-    named.filter(|(_, pid)| writes_there(*pid)).collect()
+    named.filter(|(_, pid)| logs_to_run_directory(*pid)).collect()
 }
 
 /// Lists all files below `folder` recursively. Entries that disappear during the scan are skipped.

@@ -23,10 +23,12 @@ thread_local! {
 }
 
 impl Record {
-    fn end_claim(&mut self, held: bool) {
+    fn end_claim(&mut self, passed: bool) {
         match self.current.take() {
-            Some((what, began)) => self.results.push((what, began.elapsed(), held)),
-            None if !held => self.results.push(("(between claims)".into(), Duration::ZERO, false)),
+            Some((what, started)) => self.results.push((what, started.elapsed(), passed)),
+            None if !passed => {
+                self.results.push(("(between claims)".into(), Duration::ZERO, false))
+            }
             None => {}
         }
     }
@@ -49,9 +51,9 @@ pub fn claim(what: &str) {
 /// # Panics
 /// If there is no [`Claims`] guard.
 pub fn independently(claims: impl FnOnce()) {
-    let end_claim = |held| {
+    let end_claim = |passed| {
         RECORD.with_borrow_mut(|record| {
-            record.as_mut().expect("the test begins with Claims::begin").end_claim(held);
+            record.as_mut().expect("the test begins with Claims::begin").end_claim(passed);
         });
     };
     end_claim(true);
@@ -60,7 +62,8 @@ pub fn independently(claims: impl FnOnce()) {
 
 /// Whether a claim of this test has failed so far.
 pub fn any_failed() -> bool {
-    RECORD.with_borrow(|record| record.iter().flat_map(|it| &it.results).any(|(.., held)| !held))
+    RECORD
+        .with_borrow(|record| record.iter().flat_map(|it| &it.results).any(|(.., passed)| !passed))
 }
 
 /// Prints the results when dropped, and fails the test if a claim failed.
@@ -79,15 +82,15 @@ impl Drop for Claims {
         let aborted = std::thread::panicking();
         let mut record = RECORD.take().unwrap_or_default();
         record.end_claim(!aborted);
-        for (what, took, held) in &record.results {
-            let result = if *held { "ok" } else { "FAILED" };
-            eprintln!("{result:>6} {:6.1} s  {what}", took.as_secs_f64());
+        for (what, duration, passed) in &record.results {
+            let result = if *passed { "ok" } else { "FAILED" };
+            eprintln!("{result:>6} {:6.1} s  {what}", duration.as_secs_f64());
         }
         if aborted {
             eprintln!("later claims were not checked");
             return;
         }
-        let failed = record.results.iter().filter(|(.., held)| !held);
+        let failed = record.results.iter().filter(|(.., passed)| !passed);
         let failed: Vec<&String> = failed.map(|(what, ..)| what).collect();
         assert!(failed.is_empty(), "claims failed: {failed:?}");
     }
@@ -98,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_claim_hides_no_later_one_and_fails_the_test() {
+    fn failed_claim_fails_test_without_hiding_later_claims() {
         let failure = catch_unwind(|| {
             let _claims = Claims::begin();
             for (what, holds) in [("first", false), ("second", true), ("third", false)] {
@@ -113,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn no_failure_is_caught_that_nobody_would_report() {
+    fn independently_panics_without_claims_guard() {
         assert!(catch_unwind(|| independently(|| ())).is_err());
     }
 }

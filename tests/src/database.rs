@@ -7,7 +7,7 @@ use crate::docker::Docker;
 use crate::wait;
 
 /// A query that is true if every pgbench transaction was applied atomically.
-const WHOLE: &str = "select (select sum(delta) from pgbench_history) = (select sum(abalance) from \
+const ATOMICITY_QUERY: &str = "select (select sum(delta) from pgbench_history) = (select sum(abalance) from \
                      pgbench_accounts)";
 /// Full paths, because the commands on `PATH` are Perl wrappers that take seconds to start under
 /// TCG.
@@ -19,13 +19,13 @@ const CHECK: &str = "/usr/lib/postgresql/15/bin/pg_amcheck";
 pub fn run_database(docker: &Docker, name: &str, volume: &str) {
     let mount = format!("{volume}:/var/lib/postgresql");
     docker.ok(&["run", "-d", "--name", name, "-v", &mount, "postgres"]);
-    ask(docker, name, "select 1");
+    query(docker, name, "select 1");
 }
 
 /// Runs a query and returns its output. The query is retried until it succeeds, so it must be
 /// idempotent.
-pub fn ask(docker: &Docker, name: &str, question: &str) -> String {
-    let psql = ["exec", "-u", "postgres", name, PSQL, "-qAt", "-c", question];
+pub fn query(docker: &Docker, name: &str, sql: &str) -> String {
+    let psql = ["exec", "-u", "postgres", name, PSQL, "-qAt", "-c", sql];
     wait::until(Duration::from_secs(600), "the database answers", || {
         let outcome = docker.run(&psql);
         if outcome.code == Some(0) {
@@ -37,7 +37,7 @@ pub fn ask(docker: &Docker, name: &str, question: &str) -> String {
 }
 
 /// Creates the pgbench tables.
-pub fn make_tables(docker: &Docker, name: &str) {
+pub fn create_tables(docker: &Docker, name: &str) {
     docker.ok(&["exec", "-u", "postgres", name, PGBENCH, "-i", "-q"]);
 }
 
@@ -50,7 +50,7 @@ pub fn put_under_load(docker: &Docker, name: &str) {
 
 /// The number of transactions that pgbench has committed so far.
 pub fn transactions(docker: &Docker, name: &str) -> u64 {
-    let count = ask(docker, name, "select count(*) from pgbench_history");
+    let count = query(docker, name, "select count(*) from pgbench_history");
     count.parse().expect("a number")
 }
 
@@ -65,12 +65,12 @@ pub fn await_transactions(docker: &Docker, name: &str, count: u64) {
 /// # Panics
 /// If a pgbench transaction was only partly applied.
 pub fn check_transactions(docker: &Docker, name: &str) {
-    assert_eq!(ask(docker, name, WHOLE), "t", "a transaction is there in part");
+    assert_eq!(query(docker, name, ATOMICITY_QUERY), "t", "a transaction is there in part");
 }
 
 /// # Panics
 /// If a table or an index is damaged.
 pub fn check_files(docker: &Docker, name: &str) {
-    let deeply = ["--all", "--install-missing", "--heapallindexed", "--parent-check"];
-    docker.ok(&[&["exec", "-u", "postgres", name, CHECK][..], &deeply].concat());
+    let thorough_flags = ["--all", "--install-missing", "--heapallindexed", "--parent-check"];
+    docker.ok(&[&["exec", "-u", "postgres", name, CHECK][..], &thorough_flags].concat());
 }

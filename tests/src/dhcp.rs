@@ -33,8 +33,8 @@ impl DhcpServer {
              pidfile pid\noption subnet 255.255.255.0\noption router {network}.1\n\
              option lease 60\n"
         );
-        fs::write(path("config"), config).expect("the directory is ours");
-        fs::write(path("leases"), "").expect("the directory is ours");
+        fs::write(path("config"), config).expect("the directory is writable");
+        fs::write(path("leases"), "").expect("the directory is writable");
         let process = machine
             .command(path("busybox"))
             .args(["udhcpd", "-f", "config"])
@@ -50,14 +50,14 @@ impl DhcpServer {
     }
 
     /// Waits until the server has logged a lease of `address` the given number of times.
-    pub fn await_lent(&self, address: &str, times: usize) {
+    pub fn await_lease(&self, address: &str, times: usize) {
         self.await_log(&format!("sending ACK to {address}"), times);
     }
 
-    fn await_log(&self, words: &str, times: usize) {
-        wait::until(Duration::from_secs(120), &format!("the server says `{words}`"), || {
+    fn await_log(&self, pattern: &str, times: usize) {
+        wait::until(Duration::from_secs(120), &format!("the server says `{pattern}`"), || {
             let log = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
-            if log.matches(words).count() >= times { Ok(()) } else { Err(log) }
+            if log.matches(pattern).count() >= times { Ok(()) } else { Err(log) }
         });
     }
 }

@@ -125,18 +125,18 @@ pub fn finish_within(mut child: Child, what: &str, limit: Duration) -> Outcome {
     let stderr = child.stderr.take().map(collect);
     let deadline = wait::now() + limit;
     let status = loop {
-        if let Some(status) = child.try_wait().expect("a child of ours can be waited for") {
+        if let Some(status) = child.try_wait().expect("the child process can be waited for") {
             break Some(status);
         }
         if wait::now() >= deadline {
-            child.kill().expect("a child of ours can be killed");
-            child.wait().expect("a killed child ends");
+            child.kill().expect("the child process can be killed");
+            child.wait().expect("the killed child process exits");
             break None;
         }
         wait::pause();
     };
     let text = |reader: Option<std::thread::JoinHandle<Vec<u8>>>| {
-        let bytes = reader.map(|r| r.join().expect("a reader ends with its pipe"));
+        let bytes = reader.map(|r| r.join().expect("the reader thread ends when the pipe closes"));
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     };
     let outcome =

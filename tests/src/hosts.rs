@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cell::{Cell, hypervisors_below};
-use crate::islands::ip;
+use crate::namespaces::ip;
 
 #[derive(Clone, Debug)]
 pub struct Host {
@@ -59,7 +59,7 @@ impl Host {
         ip(&["link", "set", &self.link, "down"]);
     }
 
-    pub fn mend(&self) {
+    pub fn reconnect(&self) {
         ip(&["link", "set", &self.link, "up"]);
     }
 
@@ -75,7 +75,9 @@ impl Host {
     pub fn process(&self, cell: &Cell, kind: &str) -> serde_json::Value {
         let description = cell.description();
         let mut all = description["processes"].as_array().expect("a list of processes").iter();
-        all.find(|one| one["kind"] == kind && one["number"] == self.number).expect("one").clone()
+        all.find(|one| one["kind"] == kind && one["number"] == self.number)
+            .expect("the host has this process")
+            .clone()
     }
 }
 

@@ -87,9 +87,9 @@ impl Install {
 
     fn issue_to(&self, role: &str, id: &str, out: &Path) {
         let pki = self.path("pki");
-        let whom = ["ca", "issue", "--role", role, "--id", id];
-        let place = ["--directory", text(&pki), "--out", text(out)];
-        berth(&[&whom[..], &place[..]].concat()).expect_success("ca issue");
+        let subject = ["ca", "issue", "--role", role, "--id", id];
+        let paths = ["--directory", text(&pki), "--out", text(out)];
+        berth(&[&subject[..], &paths[..]].concat()).expect_success("ca issue");
     }
 
     fn tls(&self, role: &str, id: &str) -> String {
@@ -186,10 +186,10 @@ impl Install {
     pub fn stop(&mut self, kind: &str, id: &str) {
         let name = format!("{kind}-{id}");
         let position = self.running.iter().position(|(running, _)| *running == name);
-        let (_, mut child) = self.running.remove(position.expect("it runs"));
+        let (_, mut child) = self.running.remove(position.expect("the process is running"));
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("a pid");
-        kill_process(pid, Signal::TERM).expect("a child of ours runs");
-        child.wait().expect("it ends");
+        kill_process(pid, Signal::TERM).expect("the child process is running");
+        child.wait().expect("the child process exits");
     }
 
     /// Runs a command against one replica, with no credentials other than those in `arguments`.
@@ -201,8 +201,8 @@ impl Install {
 
     pub fn certified(&self, replica: u16, files: &Path, arguments: &[&str]) -> Outcome {
         let (certificate, key) = (files.with_extension("pem"), files.with_extension("key"));
-        let shown = ["--certificate", text(&certificate), "--key", text(&key)];
-        self.ask(replica, &[arguments, &shown].concat())
+        let credentials = ["--certificate", text(&certificate), "--key", text(&key)];
+        self.ask(replica, &[arguments, &credentials].concat())
     }
 
     /// Runs a command with the certificate of the administrator `alice`.

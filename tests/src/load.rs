@@ -15,32 +15,32 @@ use berth_client::{ClientError, ListQuery, WriteOptions};
 use berth_model::IdempotencyKey;
 use berth_simulate::history::{History, RegisterAction, Span};
 
-use crate::islands::Door;
-use crate::schedulers::{API, READY, Schedulers};
+use crate::namespaces::NamespaceHandle;
+use crate::schedulers::{API, READY_TIMEOUT, Schedulers};
 use crate::wait;
 
 /// A history whose keys are endpoint names and whose values are default memory sizes in bytes.
-pub type Told = History<String, u64>;
+pub type EndpointHistory = History<String, u64>;
 
 /// After this timeout, a client tries another server.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// After this timeout, a client stops retrying a write.
-const GIVE_UP: Duration = Duration::from_secs(15);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of rounds for which a client stays with one responsive scheduler.
-const STAY: u64 = 16;
+const ROUNDS_PER_SCHEDULER: u64 = 16;
 /// Number of endpoint names that the clients contend for. The names are replaced after
 /// `NAME_LIFETIME`.
 const NAMES: u64 = 4;
-const NAMES_LAST: Duration = Duration::from_secs(10);
+const NAME_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The running load clients.
 pub struct Load {
     common: Arc<Common>,
-    clients: Vec<JoinHandle<Told>>,
+    clients: Vec<JoinHandle<EndpointHistory>>,
 }
 
 struct Common {
-    began: Instant,
+    started: Instant,
     stop: AtomicBool,
     /// The next value to write.
     value: AtomicU64,
@@ -51,21 +51,21 @@ struct Common {
 impl Common {
     /// Microseconds since the load began.
     fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_micros()).expect("a test of less than centuries")
+        u64::try_from(self.started.elapsed().as_micros()).expect("the elapsed time fits in a u64")
     }
 }
 
 impl Load {
     pub fn start(schedulers: &Schedulers, clients: usize) -> Load {
         let common = Arc::new(Common {
-            began: wait::now(),
+            started: wait::now(),
             stop: AtomicBool::new(false),
             value: AtomicU64::new(bounds::MEMORY_MIN),
             accepted: Mutex::default(),
         });
         let start = |number| {
-            let (common, doors) = (common.clone(), schedulers.doors());
-            std::thread::spawn(move || Client::new(common, Caller::new(doors, number)).work())
+            let (common, namespaces) = (common.clone(), schedulers.namespace_handles());
+            std::thread::spawn(move || Client::new(common, Caller::new(namespaces, number)).work())
         };
         let clients = (0..clients).map(start).collect();
         Load { common, clients }
@@ -98,71 +98,71 @@ impl Load {
     }
 
     /// Stops the clients, then reads the final values through every scheduler. Returns the history.
-    pub fn stop(self, schedulers: &Schedulers) -> Told {
+    pub fn stop(self, schedulers: &Schedulers) -> EndpointHistory {
         self.common.stop.store(true, Ordering::Relaxed);
-        let mut told = Told::default();
+        let mut history = EndpointHistory::default();
         for client in self.clients {
-            told.extend(client.join().expect("a client heard nothing that it cannot explain"));
+            history.extend(client.join().expect("no client panicked on an unexpected response"));
         }
-        let doors = schedulers.doors();
-        let replicas = doors.len();
-        let mut last = Client::new(self.common, Caller::new(doors, 0));
+        let namespaces = schedulers.namespace_handles();
+        let replicas = namespaces.len();
+        let mut last = Client::new(self.common, Caller::new(namespaces, 0));
         for _ in 0..replicas {
-            last.read_all(&mut told);
-            last.caller.turn_away();
+            last.read_all(&mut history);
+            last.caller.next_scheduler();
         }
-        told
+        history
     }
 }
 
 /// An API client that rotates through the schedulers, and calls each from inside its namespace.
 pub struct Caller {
-    doors: Vec<Door>,
+    namespaces: Vec<NamespaceHandle>,
     apis: Vec<berth_client::Client>,
     runtime: tokio::runtime::Runtime,
     at: usize,
 }
 
 impl Caller {
-    pub fn new(doors: Vec<Door>, at: usize) -> Caller {
-        let api = |_: &Door| berth_client::Client::new(&[API.to_owned()], None);
-        let apis = doors.iter().map(api).collect::<Result<_, _>>().expect("an HTTP client");
+    pub fn new(namespaces: Vec<NamespaceHandle>, at: usize) -> Caller {
+        let api = |_: &NamespaceHandle| berth_client::Client::new(&[API.to_owned()], None);
+        let apis = namespaces.iter().map(api).collect::<Result<_, _>>().expect("an HTTP client");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let at = at % doors.len();
-        Caller { doors, apis, runtime: runtime.expect("a runtime for one thread"), at }
+        let at = at % namespaces.len();
+        Caller { namespaces, apis, runtime: runtime.expect("a runtime for one thread"), at }
     }
 
     /// Calls the current scheduler. Returns `None` on timeout.
-    pub fn ask<T, F: Future<Output = Result<T, ClientError>>>(
+    pub fn request<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         call: impl FnOnce(berth_client::Client) -> F,
     ) -> Option<Result<T, ClientError>> {
         let call = call(self.apis[self.at].clone());
         let answer = async { tokio::time::timeout(WAIT_TIMEOUT, call).await };
-        self.doors[self.at].within(|| self.runtime.block_on(answer)).ok()
+        self.namespaces[self.at].within(|| self.runtime.block_on(answer)).ok()
     }
 
     /// Switches to the next scheduler.
-    pub fn turn_away(&mut self) {
-        self.at = (self.at + 1) % self.doors.len();
+    pub fn next_scheduler(&mut self) {
+        self.at = (self.at + 1) % self.namespaces.len();
     }
 
     /// Returns the leader's index if all schedulers agree on the term and the leader.
     pub fn leader(&mut self) -> Result<usize, String> {
-        let mut said = Vec::new();
-        for _ in 0..self.doors.len() {
-            let replica = match self.ask(|api| async move { api.cell_stale().await }) {
+        let mut views = Vec::new();
+        for _ in 0..self.namespaces.len() {
+            let replica = match self.request(|api| async move { api.cell_stale().await }) {
                 Some(Ok(cell)) => cell.replica,
                 other => return Err(format!("scheduler {}: {other:?}", self.at + 1)),
             };
-            said.push((replica.term, replica.leader));
-            self.turn_away();
+            views.push((replica.term, replica.leader));
+            self.next_scheduler();
         }
-        match said[0] {
-            (_, Some(leader)) if said.iter().all(|one| *one == said[0]) => {
+        match views[0] {
+            (_, Some(leader)) if views.iter().all(|one| *one == views[0]) => {
                 Ok(usize::try_from(leader).expect("a replica's number") - 1)
             }
-            _ => Err(format!("terms and leaders: {said:?}")),
+            _ => Err(format!("terms and leaders: {views:?}")),
         }
     }
 }
@@ -170,7 +170,7 @@ impl Caller {
 struct Client {
     common: Arc<Common>,
     caller: Caller,
-    told: Told,
+    history: EndpointHistory,
 }
 
 /// The result of a write, after all retries.
@@ -179,35 +179,35 @@ enum Outcome {
     /// The write was definitely rejected, with this error code.
     Refused(String),
     /// Every attempt failed in a way that guarantees that the write was not applied.
-    Undone,
+    NotApplied,
     Unknown,
 }
 
 impl Client {
     fn new(common: Arc<Common>, caller: Caller) -> Client {
-        Client { common, caller, told: Told::default() }
+        Client { common, caller, history: EndpointHistory::default() }
     }
 
-    fn work(mut self) -> Told {
+    fn work(mut self) -> EndpointHistory {
         for round in 0_u64.. {
             if self.common.stop.load(Ordering::Relaxed) {
                 break;
             }
-            if round % STAY == 0 {
-                self.caller.turn_away();
+            if round % ROUNDS_PER_SCHEDULER == 0 {
+                self.caller.next_scheduler();
             }
             let now = Duration::from_micros(self.common.now());
-            let age = now.as_secs() / NAMES_LAST.as_secs();
+            let age = now.as_secs() / NAME_LIFETIME.as_secs();
             let name = format!("shared-{age}-{}", (round + self.caller.at as u64) % NAMES);
             match self.read(&name) {
-                None => self.caller.turn_away(),
+                None => self.caller.next_scheduler(),
                 Some(None) => self.create(name),
                 Some(Some(found)) if round % 3 == 0 => self.replace(name, found),
                 Some(Some(_)) if round % 3 == 1 => self.write(name),
                 Some(Some(_)) => self.create(format!("own-{}", self.value())),
             }
         }
-        self.told
+        self.history
     }
 
     fn value(&self) -> u64 {
@@ -217,7 +217,7 @@ impl Client {
     /// Returns `None` if the read failed, and `Some(None)` if the endpoint does not exist.
     fn read(&mut self, name: &str) -> Option<Option<EndpointView>> {
         let called = self.common.now();
-        let answer = self.caller.ask(|api| async move { api.endpoint(name).await })?;
+        let answer = self.caller.request(|api| async move { api.endpoint(name).await })?;
         let found = match answer {
             Ok(found) => Some(found),
             Err(error) if code(&error) == Some("not-found") => None,
@@ -225,21 +225,21 @@ impl Client {
         };
         let span = Span { called, answered: Some(self.common.now()) };
         let value = found.as_ref().map(|found| found.default_memory_bytes);
-        self.told.record(name.to_owned(), span, RegisterAction::Read(value));
+        self.history.record(name.to_owned(), span, RegisterAction::Read(value));
         Some(found)
     }
 
     fn create(&mut self, name: String) {
         let value = self.value();
-        let wanted = EndpointRequest {
+        let request = EndpointRequest {
             name: name.clone(),
             default_memory_bytes: Some(value),
             ..EndpointRequest::default()
         };
         let refused = |code: &str| (code == "name-taken").then_some(RegisterAction::Occupied);
         self.change(name, RegisterAction::Create(value), refused, |api, options| {
-            let wanted = wanted.clone();
-            async move { api.create_endpoint(&wanted, &options).await }
+            let request = request.clone();
+            async move { api.create_endpoint(&request, &options).await }
         });
     }
 
@@ -262,12 +262,12 @@ impl Client {
         &mut self,
         name: String,
         value: u64,
-        deed: RegisterAction<u64>,
+        action: RegisterAction<u64>,
         options: WriteOptions,
         refused: impl Fn(&str) -> Option<RegisterAction<u64>>,
     ) {
         let endpoint = name.clone();
-        self.change(name, deed, refused, |api, with_key| {
+        self.change(name, action, refused, |api, with_key| {
             let settings = EndpointSettings {
                 default_memory_bytes: Some(value),
                 ..EndpointSettings::default()
@@ -283,39 +283,41 @@ impl Client {
     fn change<F: Future<Output = Result<EndpointView, ClientError>>>(
         &mut self,
         name: String,
-        deed: RegisterAction<u64>,
+        action: RegisterAction<u64>,
         refused: impl Fn(&str) -> Option<RegisterAction<u64>>,
         call: impl Fn(berth_client::Client, WriteOptions) -> F,
     ) {
         let called = self.common.now();
-        let outcome = self.insist(call);
+        let outcome = self.retry(call);
         let answered = self.common.now();
-        let heard = Span { called, answered: Some(answered) };
+        let span = Span { called, answered: Some(answered) };
         match outcome {
             Outcome::Accepted => {
-                let mut accepted = self.common.accepted.lock().expect("nothing panics under it");
+                let mut accepted =
+                    self.common.accepted.lock().expect("no client panics under this lock");
                 accepted.push((called, answered));
                 drop(accepted);
-                self.told.record(name, heard, deed);
+                self.history.record(name, span, action);
             }
             Outcome::Refused(code) => {
-                let seen = refused(&code).unwrap_or_else(|| panic!("{deed:?} of {name}: {code}"));
-                self.told.record(name, heard, seen);
+                let observation =
+                    refused(&code).unwrap_or_else(|| panic!("{action:?} of {name}: {code}"));
+                self.history.record(name, span, observation);
             }
-            Outcome::Undone => {}
-            Outcome::Unknown => self.told.record(name, Span { called, answered: None }, deed),
+            Outcome::NotApplied => {}
+            Outcome::Unknown => self.history.record(name, Span { called, answered: None }, action),
         }
     }
 
-    fn insist<F: Future<Output = Result<EndpointView, ClientError>>>(
+    fn retry<F: Future<Output = Result<EndpointView, ClientError>>>(
         &mut self,
         call: impl Fn(berth_client::Client, WriteOptions) -> F,
     ) -> Outcome {
         let key = Some(IdempotencyKey::random(&mut rand::rng()));
         let options = WriteOptions { key, ..WriteOptions::default() };
-        let (began, mut in_doubt) = (wait::now(), false);
-        while began.elapsed() < GIVE_UP {
-            match self.caller.ask(|api| call(api, options.clone())) {
+        let (started, mut in_doubt) = (wait::now(), false);
+        while started.elapsed() < RETRY_TIMEOUT {
+            match self.caller.request(|api| call(api, options.clone())) {
                 Some(Ok(_)) => return Outcome::Accepted,
                 Some(Err(error)) => match code(&error) {
                     Some("no-leader" | "too-many" | "ending" | "timed-out") => {}
@@ -326,22 +328,23 @@ impl Client {
                 },
                 None => in_doubt = true,
             }
-            self.caller.turn_away();
+            self.caller.next_scheduler();
             wait::pause();
         }
-        if in_doubt { Outcome::Unknown } else { Outcome::Undone }
+        if in_doubt { Outcome::Unknown } else { Outcome::NotApplied }
     }
 
     /// Reads every endpoint in the history from the current scheduler, and records the reads.
-    fn read_all(&mut self, told: &mut Told) {
+    fn read_all(&mut self, history: &mut EndpointHistory) {
         let called = self.common.now();
         let mut found = std::collections::BTreeMap::new();
         let mut query = ListQuery { limit: Some(1000), ..ListQuery::default() };
         loop {
             // A scheduler that knows its leader may still be catching up.
-            let page = wait::until(READY, "a healthy scheduler answers", || {
-                let asked = query.clone();
-                let answer = self.caller.ask(|api| async move { api.endpoints(&asked).await });
+            let page = wait::until(READY_TIMEOUT, "a healthy scheduler answers", || {
+                let page_query = query.clone();
+                let answer =
+                    self.caller.request(|api| async move { api.endpoints(&page_query).await });
                 answer.ok_or("no answer in time")?.map_err(|error| error.to_string())
             });
             found.extend(page.items.into_iter().map(|one| (one.name, one.default_memory_bytes)));
@@ -351,10 +354,10 @@ impl Client {
             }
         }
         let span = Span { called, answered: Some(self.common.now()) };
-        let names: Vec<String> = told.keys().cloned().collect();
+        let names: Vec<String> = history.keys().cloned().collect();
         for name in names {
             let value = found.get(&name).copied();
-            told.record(name, span, RegisterAction::Read(value));
+            history.record(name, span, RegisterAction::Read(value));
         }
     }
 }

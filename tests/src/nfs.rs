@@ -33,7 +33,7 @@ impl NfsServer {
         for folder in [&files, &state] {
             fs::create_dir(folder).expect("a directory for the server");
         }
-        let machine = Outside::make(cell);
+        let machine = Outside::create(cell);
         let address = machine.address;
 
         let packages = from_environment("NFS_GANESHA");
@@ -66,8 +66,8 @@ impl NfsServer {
         let url = format!("nfs://{address}/files");
         let server = NfsServer { url, directory, process, _machine: machine };
         wait::until(Duration::from_secs(60), "the NFS server serves", || {
-            let said = ["log", "errors"].map(|name| server.read(name)).concat();
-            if said.contains("NFS SERVER INITIALIZED") { Ok(()) } else { Err(said) }
+            let log = ["log", "errors"].map(|name| server.read(name)).concat();
+            if log.contains("NFS SERVER INITIALIZED") { Ok(()) } else { Err(log) }
         });
         server
     }
@@ -88,7 +88,8 @@ impl NfsServer {
 
     fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.process.id()).ok().and_then(Pid::from_raw);
-        kill_process(pid.expect("a child has a pid"), signal).expect("a child of ours runs");
+        kill_process(pid.expect("a child has a pid"), signal)
+            .expect("the child process is running");
     }
 
     fn read(&self, name: &str) -> String {

@@ -10,11 +10,11 @@ use serde_json::Value;
 
 use crate::cell::Cell;
 use crate::docker::Docker;
-use crate::islands::{Door, ip};
+use crate::namespaces::{NamespaceHandle, ip};
 use crate::shell;
 
 /// The last octet of the external machine's address. No host uses it.
-const LAST: u8 = 250;
+const LAST_OCTET: u8 = 250;
 
 /// The external machine, removed on drop. The processes inside must have exited by then.
 pub struct Outside {
@@ -29,14 +29,14 @@ impl Outside {
     ///
     /// # Panics
     /// If the hosts of `cell` do not have their own network namespaces.
-    pub fn make(cell: &Cell) -> Outside {
+    pub fn create(cell: &Cell) -> Outside {
         let description = cell.description();
         assert_eq!(description["isolation"], "namespaces", "hosts are on the machine's loopback");
         let name = description["name"].as_str().expect("the cell's name");
         let host = description["hosts"][0]["address"].as_str().expect("the address of a host");
         let [first, second, third, _] = host.parse::<Ipv4Addr>().expect("an address").octets();
         let outside = Outside {
-            address: Ipv4Addr::new(first, second, third, LAST),
+            address: Ipv4Addr::new(first, second, third, LAST_OCTET),
             namespace: format!("{name}-out"),
             link: format!("{name}-vo"),
         };
@@ -68,26 +68,26 @@ impl Outside {
     /// Runs `work` in the external machine's namespace. Sockets stay in the namespace in which they
     /// were created.
     pub fn within<T>(&self, work: impl FnOnce() -> T) -> T {
-        Door::to(&self.namespace).within(work)
+        NamespaceHandle::open(&self.namespace).within(work)
     }
 
     /// Runs `ip` on the external machine. `eth0` is the link that it shares with the hosts.
-    pub fn ip(&self, words: &[&str]) {
-        ip(&[&["-n", &self.namespace], words].concat());
+    pub fn ip(&self, arguments: &[&str]) {
+        ip(&[&["-n", &self.namespace], arguments].concat());
     }
 
     /// Serves the port that containers use for their [`shell`] until the test ends. It responds
     /// with `outside`, or with the client's address if the request is `who`.
-    pub fn answer(&self) {
+    pub fn serve(&self) {
         let bind = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, shell::PORT));
-        let listener = self.within(bind).expect("nobody else listens there");
+        let listener = self.within(bind).expect("the port is free");
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 // Ignore errors from clients that have disconnected.
                 let _ = stream.and_then(|mut stream| {
-                    let mut said = String::new();
-                    stream.read_to_string(&mut said)?;
-                    match said.trim() {
+                    let mut request = String::new();
+                    stream.read_to_string(&mut request)?;
+                    match request.trim() {
                         "who" => writeln!(stream, "{}", stream.peer_addr()?.ip()),
                         _ => writeln!(stream, "outside"),
                     }
@@ -97,7 +97,7 @@ impl Outside {
     }
 
     /// Adds `address` to the external machine, and routes it there from all hosts of `cell`.
-    pub fn pass_for(&self, cell: &Cell, address: &str) {
+    pub fn add_routed_address(&self, cell: &Cell, address: &str) {
         self.ip(&["addr", "add", &format!("{address}/32"), "dev", "lo"]);
         let via = self.address.to_string();
         for host in cell.description()["hosts"].as_array().expect("a list of hosts") {
@@ -126,32 +126,36 @@ impl Drop for Outside {
 
 /// The `address:port` pairs that no guest may reach: all non-loopback listeners of the cell's
 /// processes, and SSH on each host.
-pub fn own_doors(cell: &Cell) -> Vec<String> {
+pub fn protected_addresses(cell: &Cell) -> Vec<String> {
     let description = cell.description();
     let text = |value: &Value| value.as_str().expect("text in cell.json").to_owned();
-    let mut doors = Vec::new();
+    let mut listeners = Vec::new();
     for process in description["processes"].as_array().expect("a list of processes") {
-        let addresses = process["addresses"].as_object().expect("addresses by what they serve");
-        doors.extend(addresses.values().map(text).filter(|at| !at.starts_with("127.")));
+        let addresses = process["addresses"].as_object().expect("a map of addresses");
+        listeners.extend(addresses.values().map(text).filter(|at| !at.starts_with("127.")));
     }
     let hosts = description["hosts"].as_array().expect("a list of hosts");
     // Expect two listeners per host, and at least one of a scheduler.
     assert!(
-        doors.len() > 2 * hosts.len(),
-        "nodes and schedulers listen beyond loopback: {doors:?}"
+        listeners.len() > 2 * hosts.len(),
+        "nodes and schedulers listen beyond loopback: {listeners:?}"
     );
     for host in hosts {
-        doors.push(format!("{}:22", text(&host["address"])));
+        listeners.push(format!("{}:22", text(&host["address"])));
     }
-    doors
+    listeners
 }
 
 /// Returns the addresses that the container can connect to, in their original order.
-pub fn doors_that_answer(docker: &Docker, container: &str, doors: &[String]) -> Vec<String> {
+pub fn reachable_addresses(docker: &Docker, container: &str, addresses: &[String]) -> Vec<String> {
     let script = "for at; do \
                   nc -w 5 ${at%:*} ${at#*:} </dev/null >/dev/null 2>&1 && echo $at & done; wait";
-    let knock = ["exec", container, "sh", "-c", script, "sh"];
-    let all: Vec<&str> = doors.iter().map(String::as_str).collect();
-    let said = docker.ok(&[&knock[..], &all].concat());
-    doors.iter().filter(|door| said.lines().any(|line| line == *door)).cloned().collect()
+    let probe = ["exec", container, "sh", "-c", script, "sh"];
+    let all: Vec<&str> = addresses.iter().map(String::as_str).collect();
+    let output = docker.ok(&[&probe[..], &all].concat());
+    addresses
+        .iter()
+        .filter(|address| output.lines().any(|line| line == *address))
+        .cloned()
+        .collect()
 }

@@ -37,7 +37,7 @@ pub struct Tally {
     /// The longest interval between two responses.
     pub longest_wait: Duration,
     /// Each counter value that did not increase, paired with the previous value.
-    pub setbacks: Vec<(u64, u64)>,
+    pub regressions: Vec<(u64, u64)>,
     answered: Option<Instant>,
 }
 
@@ -47,13 +47,13 @@ pub struct Counter(Arc<Mutex<Tally>>);
 impl Counter {
     /// Starts the client. It moves to the next of `addresses` when a connection breaks or is silent
     /// for `timeout`.
-    pub fn start(key: &str, doors: Vec<SocketAddr>, patience: Duration) -> Counter {
+    pub fn start(key: &str, addresses: Vec<SocketAddr>, timeout: Duration) -> Counter {
         let counter = Counter(Arc::default());
         let (tally, request) = (counter.0.clone(), format!("INCR {key}\r\n"));
         std::thread::spawn(move || {
-            for door in doors.iter().cycle().take_while(|_| is_wanted(&tally)) {
+            for address in addresses.iter().cycle().take_while(|_| is_in_use(&tally)) {
                 // Ignore the error, because the tally counts reconnections.
-                let _broken = count(door, &request, patience, &tally);
+                let _broken = count(address, &request, timeout, &tally);
                 wait::pause();
             }
         });
@@ -74,43 +74,43 @@ impl Counter {
             let tally = self.tally();
             if tally.answers >= before + 5 { Ok(tally) } else { Err(format!("{tally:?}")) }
         });
-        assert!(tally.setbacks.is_empty(), "what a client was told is lost: {tally:?}");
+        assert!(tally.regressions.is_empty(), "what a client was told is lost: {tally:?}");
     }
 }
 
-fn is_wanted(tally: &Arc<Mutex<Tally>>) -> bool {
+fn is_in_use(tally: &Arc<Mutex<Tally>>) -> bool {
     Arc::strong_count(tally) > 1
 }
 
 fn locked(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
-    tally.lock().expect("nobody panics with it")
+    tally.lock().expect("no thread panics under this lock")
 }
 
 fn count(
-    door: &SocketAddr,
+    address: &SocketAddr,
     request: &str,
-    patience: Duration,
+    timeout: Duration,
     tally: &Arc<Mutex<Tally>>,
 ) -> io::Result<()> {
-    let stream = TcpStream::connect_timeout(door, Duration::from_secs(1))?;
-    stream.set_read_timeout(Some(patience))?;
+    let stream = TcpStream::connect_timeout(address, Duration::from_secs(1))?;
+    stream.set_read_timeout(Some(timeout))?;
     let (mut stream, mut is_new) = (BufReader::new(stream), true);
-    while is_wanted(tally) {
+    while is_in_use(tally) {
         stream.get_mut().write_all(request.as_bytes())?;
         let mut line = String::new();
         stream.read_line(&mut line)?;
         let count = line.strip_prefix(':').and_then(|rest| rest.strip_suffix("\r\n")?.parse().ok());
         let count = count.ok_or(io::ErrorKind::InvalidData)?;
-        locked(tally).note(count, std::mem::take(&mut is_new));
+        locked(tally).record(count, std::mem::take(&mut is_new));
         wait::pause();
     }
     Ok(())
 }
 
 impl Tally {
-    fn note(&mut self, count: u64, on_a_new_connection: bool) {
+    fn record(&mut self, count: u64, on_a_new_connection: bool) {
         if count <= self.count {
-            self.setbacks.push((count, self.count));
+            self.regressions.push((count, self.count));
         }
         let now = wait::now();
         let waited = self.answered.replace(now).map(|before| now - before);

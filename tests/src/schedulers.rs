@@ -11,7 +11,7 @@ use berth_wire::pki::Authority;
 use berth_wire::tls::{Identity, Role, TlsFiles};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::islands::{Door, Islands};
+use crate::namespaces::{BridgedNamespaces, NamespaceHandle};
 use crate::{from_environment, wait};
 
 pub const REPLICAS: usize = 3;
@@ -28,7 +28,7 @@ pub const NODE_METRICS: &str = "http://127.0.0.1:7161/metrics";
 pub struct Schedulers {
     replicas: Vec<Process>,
     node: Option<Process>,
-    islands: Islands,
+    namespaces: BridgedNamespaces,
     state: tempfile::TempDir,
 }
 
@@ -42,15 +42,15 @@ struct Process {
 
 impl Process {
     fn start(
-        islands: &Islands,
+        namespaces: &BridgedNamespaces,
         program: &str,
         kind: &'static str,
         at: usize,
         config: PathBuf,
     ) -> Process {
-        let folder = config.parent().expect("the file lies in a directory");
+        let folder = config.parent().expect("the file has a parent directory");
         let log = File::options().create(true).append(true).open(folder.join("log"));
-        let child = islands
+        let child = namespaces
             .command(at, program)
             .args([kind, "--config"])
             .arg(&config)
@@ -66,18 +66,19 @@ impl Process {
     }
 
     fn kill(&mut self) {
-        self.child.kill().expect("a child of ours can be killed");
-        self.child.wait().expect("a killed child ends");
+        self.child.kill().expect("the child process can be killed");
+        self.child.wait().expect("the killed child process exits");
     }
 
     fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        kill_process(pid.expect("a child has a pid"), signal).expect("a child of ours runs");
+        kill_process(pid.expect("a child has a pid"), signal)
+            .expect("the child process is running");
     }
 
-    fn await_end(&mut self) -> ExitStatus {
+    fn await_exit(&mut self) -> ExitStatus {
         let (kind, at) = (self.kind, self.at + 1);
-        wait::until(READY, &format!("{kind} {at} ends"), || match self.child.try_wait() {
+        wait::until(READY_TIMEOUT, &format!("{kind} {at} ends"), || match self.child.try_wait() {
             Ok(Some(status)) => Ok(status),
             other => Err(format!("{other:?}")),
         })
@@ -93,7 +94,7 @@ impl Schedulers {
     /// Like `start`, with another `berth` binary.
     pub fn start_with(program: &str, name: &str, subnet: u8) -> Schedulers {
         let state = tempfile::Builder::new().prefix("berth-").tempdir().expect("a state directory");
-        let islands = Islands::make(name, subnet, REPLICAS);
+        let namespaces = BridgedNamespaces::create(name, subnet, REPLICAS);
         let cell = CellId::random(&mut rand::rng()).to_string();
         let authority = Authority::create(&cell, &state.path().join("pki")).expect("an authority");
         let mut replicas = Vec::new();
@@ -101,19 +102,19 @@ impl Schedulers {
             let folder = state.path().join(format!("scheduler-{}", at + 1));
             std::fs::create_dir(&folder).expect("a directory for a scheduler");
             let identity = Identity::new(authority.cell(), Role::Scheduler, (at + 1).to_string());
-            let address = islands.address(at).to_string();
+            let address = namespaces.address(at).to_string();
             let names = ["127.0.0.1", &address];
             let tls = authority.issue_files(&identity, &names, &folder, "scheduler");
             let config = folder.join("scheduler.toml");
-            let text = configuration(&islands, at, &folder, &tls.expect("a certificate"));
+            let text = configuration(&namespaces, at, &folder, &tls.expect("a certificate"));
             std::fs::write(&config, text).expect("a configuration file");
-            replicas.push(Process::start(&islands, program, "scheduler", at, config));
+            replicas.push(Process::start(&namespaces, program, "scheduler", at, config));
         }
-        Schedulers { replicas, node: None, islands, state }
+        Schedulers { replicas, node: None, namespaces, state }
     }
 
-    pub fn doors(&self) -> Vec<Door> {
-        self.islands.doors()
+    pub fn namespace_handles(&self) -> Vec<NamespaceHandle> {
+        self.namespaces.handles()
     }
 
     /// Kills a scheduler with SIGKILL.
@@ -127,22 +128,22 @@ impl Schedulers {
 
     pub fn restart_with(&mut self, program: &str, at: usize) {
         let config = self.replicas[at].config.clone();
-        self.replicas[at] = Process::start(&self.islands, program, "scheduler", at, config);
+        self.replicas[at] = Process::start(&self.namespaces, program, "scheduler", at, config);
     }
 
     /// Stops a scheduler with SIGTERM, and asserts that it exits successfully.
     pub fn stop(&mut self, at: usize) {
         self.replicas[at].signal(Signal::TERM);
-        let status = self.replicas[at].await_end();
-        assert!(status.success(), "scheduler {}: {status}\n{}", at + 1, self.last_words());
+        let status = self.replicas[at].await_exit();
+        assert!(status.success(), "scheduler {}: {status}\n{}", at + 1, self.log_tails());
     }
 
     /// Waits for a scheduler to exit with an error, and returns the last log lines of all
     /// schedulers.
-    pub fn await_refusal(&mut self, at: usize) -> String {
-        let status = self.replicas[at].await_end();
+    pub fn await_failure(&mut self, at: usize) -> String {
+        let status = self.replicas[at].await_exit();
         assert!(!status.success(), "scheduler {} ended as if it were told to", at + 1);
-        self.last_words()
+        self.log_tails()
     }
 
     /// Starts a node in the first scheduler's namespace, or restarts the node if it is running.
@@ -151,11 +152,11 @@ impl Schedulers {
             None => self.configure_node(),
             Some(mut running) => {
                 running.signal(Signal::TERM);
-                running.await_end();
+                running.await_exit();
                 running.config
             }
         };
-        self.node = Some(Process::start(&self.islands, program, "node", 0, config));
+        self.node = Some(Process::start(&self.namespaces, program, "node", 0, config));
     }
 
     fn configure_node(&self) -> PathBuf {
@@ -164,7 +165,7 @@ impl Schedulers {
         let authority = Authority::load(&self.state.path().join("pki")).expect("the authority");
         let host = HostId::random(&mut rand::rng()).to_string();
         let identity = Identity::new(authority.cell(), Role::Node, host.as_str());
-        let address = self.islands.address(0);
+        let address = self.namespaces.address(0);
         let names = [address.to_string()];
         let tls = authority.issue_files(&identity, &[&names[0]], &folder, "node");
         let tls = tls.expect("a certificate");
@@ -197,34 +198,34 @@ impl Schedulers {
 
     /// Drops all packets from this scheduler to the other schedulers.
     pub fn mute(&self, at: usize) {
-        self.others(at).for_each(|other| self.islands.cut(at, other));
+        self.others(at).for_each(|other| self.namespaces.cut(at, other));
     }
 
     pub fn unmute(&self, at: usize) {
-        self.others(at).for_each(|other| self.islands.mend(at, other));
+        self.others(at).for_each(|other| self.namespaces.restore(at, other));
     }
 
     /// Drops all packets from the other schedulers to this scheduler.
     pub fn deafen(&self, at: usize) {
-        self.others(at).for_each(|other| self.islands.cut(other, at));
+        self.others(at).for_each(|other| self.namespaces.cut(other, at));
     }
 
     pub fn undeafen(&self, at: usize) {
-        self.others(at).for_each(|other| self.islands.mend(other, at));
+        self.others(at).for_each(|other| self.namespaces.restore(other, at));
     }
 
     /// The last log lines of each scheduler.
-    fn last_words(&self) -> String {
-        let mut words = String::new();
+    fn log_tails(&self) -> String {
+        let mut tails = String::new();
         for at in 1..=REPLICAS {
             let log = self.state.path().join(format!("scheduler-{at}")).join("log");
             let text = std::fs::read_to_string(log).unwrap_or_default();
             let lines: Vec<&str> = text.lines().collect();
-            words += &format!("scheduler {at}:\n");
-            words += &lines[lines.len().saturating_sub(15)..].join("\n");
-            words += "\n";
+            tails += &format!("scheduler {at}:\n");
+            tails += &lines[lines.len().saturating_sub(15)..].join("\n");
+            tails += "\n";
         }
-        words
+        tails
     }
 
     fn others(&self, at: usize) -> impl Iterator<Item = usize> {
@@ -235,7 +236,7 @@ impl Schedulers {
 impl Drop for Schedulers {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.last_words());
+            eprintln!("{}", self.log_tails());
         }
         for process in self.replicas.iter_mut().chain(&mut self.node) {
             // An error means that the process has already exited. SIGKILL also ends a paused
@@ -246,10 +247,15 @@ impl Drop for Schedulers {
     }
 }
 
-fn configuration(islands: &Islands, at: usize, folder: &std::path::Path, tls: &TlsFiles) -> String {
-    let peer = |at: usize| format!("{} = \"{}:7121\"", at + 1, islands.address(at));
+fn configuration(
+    namespaces: &BridgedNamespaces,
+    at: usize,
+    folder: &std::path::Path,
+    tls: &TlsFiles,
+) -> String {
+    let peer = |at: usize| format!("{} = \"{}:7121\"", at + 1, namespaces.address(at));
     let peers: Vec<String> = (0..REPLICAS).map(peer).collect();
-    let (address, api) = (islands.address(at), API.trim_start_matches("http://"));
+    let (address, api) = (namespaces.address(at), API.trim_start_matches("http://"));
     format!(
         "replica = {}\ndata = {:?}\n\
          [tls]\nca = {:?}\ncertificate = {:?}\nkey = {:?}\n\
@@ -267,4 +273,4 @@ fn configuration(islands: &Islands, at: usize, folder: &std::path::Path, tls: &T
 }
 
 /// Timeout for all replicas of a Raft group to become ready.
-pub const READY: Duration = Duration::from_secs(60);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(60);

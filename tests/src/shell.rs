@@ -13,7 +13,7 @@ pub const PORT: u16 = 7;
 /// The busybox command that serves a shell on every connection.
 pub const COMMAND: [&str; 6] = ["nc", "-ll", "-p", "7", "-e", "sh"];
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `script` in the container that is published at localhost `port`. Retries until there is
 /// output, and returns it.
@@ -23,19 +23,19 @@ pub fn ask(port: u16, script: &str) -> String {
 
 /// Like `ask`, but uses `connect` to reach the container.
 pub fn ask_over(connect: impl Fn() -> io::Result<TcpStream>, script: &str) -> String {
-    wait::until(LIMIT, &format!("a container answers `{script}`"), || {
-        match connect().and_then(|stream| say(stream, script)) {
-            Ok(said) if !said.is_empty() => Ok(said.trim().to_owned()),
-            silence => Err(format!("{silence:?}")),
+    wait::until(TIMEOUT, &format!("a container answers `{script}`"), || {
+        match connect().and_then(|stream| run_script(stream, script)) {
+            Ok(output) if !output.is_empty() => Ok(output.trim().to_owned()),
+            failure => Err(format!("{failure:?}")),
         }
     })
 }
 
-fn say(mut stream: TcpStream, script: &str) -> io::Result<String> {
-    stream.set_read_timeout(Some(LIMIT))?;
+fn run_script(mut stream: TcpStream, script: &str) -> io::Result<String> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(script.as_bytes())?;
     stream.shutdown(Shutdown::Write)?;
-    let mut said = String::new();
-    stream.read_to_string(&mut said)?;
-    Ok(said)
+    let mut output = String::new();
+    stream.read_to_string(&mut output)?;
+    Ok(output)
 }

@@ -16,14 +16,14 @@ use crate::cell::Cell;
 use crate::hosts::Host;
 use crate::{from_environment, wait};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// The byte offsets that QEMU locks in a disk image: one to hold write permission, and one to deny
 /// it to others.
-const WRITER: [u16; 2] = [101, 201];
+const WRITER_LOCK_BYTES: [u16; 2] = [101, 201];
 
 /// A host's keeper and node, restarted in private mount namespaces and killed on drop. Hypervisors
 /// keep their open files, so only the keeper can stop them from writing.
-pub struct OwnMounts {
+pub struct PrivateMounts {
     processes: Vec<Child>,
     /// The `/dev/fuse` handles of FUSE mounts that never respond.
     servers: Vec<File>,
@@ -37,24 +37,25 @@ pub enum Loss {
     Fails,
 }
 
-impl OwnMounts {
+impl PrivateMounts {
     /// Restarts the host's keeper and node in private mount namespaces. `berth up` must have
     /// exited.
-    pub fn give(cell: &Cell, host: &Host) -> OwnMounts {
-        let mut own = OwnMounts { processes: Vec::new(), servers: Vec::new() };
+    pub fn isolate(cell: &Cell, host: &Host) -> PrivateMounts {
+        let mut own = PrivateMounts { processes: Vec::new(), servers: Vec::new() };
         for (kind, ready) in [("keeper", "lease is held"), ("node", "registered with the leader")] {
             let process = host.process(cell, kind);
             let text = |key: &str| process[key].as_str().expect("text");
-            let said = || std::fs::read_to_string(text("log")).unwrap_or_default();
+            let read_log = || std::fs::read_to_string(text("log")).unwrap_or_default();
             host.signal_process(cell, kind, Signal::KILL);
-            wait::until(LIMIT, "the killed process has closed its files", || {
+            wait::until(TIMEOUT, "the killed process has closed its files", || {
                 let threads = std::fs::read_dir(format!("/proc/{}/task", process["pid"]));
                 let has_files = |thread: &std::fs::DirEntry| thread.path().join("fd/0").exists();
                 let left = threads.into_iter().flatten().flatten().find(has_files);
                 left.map_or(Ok(()), |thread| Err(format!("{thread:?}")))
             });
-            let before = said().len();
-            let log = File::options().append(true).open(text("log")).expect("its log");
+            let before = read_log().len();
+            let log =
+                File::options().append(true).open(text("log")).expect("the process's log file");
             let child = Command::new("nsenter")
                 .arg(format!("--net=/run/netns/{}", text("namespace")))
                 .args(["unshare", "--mount", &from_environment("BERTH_BIN")])
@@ -66,9 +67,9 @@ impl OwnMounts {
                 .stderr(log)
                 .spawn();
             own.processes.push(child.expect("`nsenter` is on PATH"));
-            wait::until(LIMIT, ready, || {
-                let news = said().split_off(before);
-                if news.contains(ready) { Ok(()) } else { Err(news) }
+            wait::until(TIMEOUT, ready, || {
+                let new_output = read_log().split_off(before);
+                if new_output.contains(ready) { Ok(()) } else { Err(new_output) }
             });
         }
         own
@@ -99,7 +100,7 @@ impl OwnMounts {
     }
 }
 
-impl Drop for OwnMounts {
+impl Drop for PrivateMounts {
     fn drop(&mut self) {
         self.servers.clear();
         for process in &mut self.processes {
@@ -128,7 +129,7 @@ fn succeed(command: &mut Command) {
 /// keeper. The locks then outlive the host, until the returned files are closed.
 pub fn retain_locks(datastore: &Path, host_id: &str, disk: &Path) -> [File; 2] {
     let keeper = datastore.join("leases").join(format!("{host_id}.lock"));
-    [(disk, &WRITER[..]), (&keeper, &[0])].map(|(path, bytes)| {
+    [(disk, &WRITER_LOCK_BYTES[..]), (&keeper, &[0])].map(|(path, bytes)| {
         let file = File::open(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         bytes.iter().for_each(|byte| lock_byte(&file, *byte).expect("these locks are shared"));
         file
@@ -147,7 +148,7 @@ impl Writes {
                 let written = std::fs::metadata(&file).and_then(|file| file.modified()).ok();
                 let since = written.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
                 let ms = since.and_then(|since| u64::try_from(since.as_millis()).ok());
-                seen.lock().expect("nobody panics with it").extend(ms);
+                seen.lock().expect("no thread panics under this lock").extend(ms);
                 wait::pause();
             }
         });
@@ -155,6 +156,6 @@ impl Writes {
     }
 
     pub fn within(&self, times: RangeInclusive<u64>) -> Vec<u64> {
-        self.0.lock().expect("nobody panics with it").range(times).copied().collect()
+        self.0.lock().expect("no thread panics under this lock").range(times).copied().collect()
     }
 }

@@ -32,11 +32,11 @@ impl Templates {
     }
 
     /// Links the shared templates into a cell's state directory, and returns their number.
-    pub fn give_to(&self, state: &Path) -> usize {
+    pub fn copy_into(&self, state: &Path) -> usize {
         link_all(&self.0, &state.join("templates"))
     }
 
-    pub fn take_from(&self, state: &Path) {
+    pub fn collect_from(&self, state: &Path) {
         link_all(&state.join("templates"), &self.0);
     }
 }

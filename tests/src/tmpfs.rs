@@ -26,7 +26,7 @@ impl Tmpfs {
 
     /// Resizes the file system so that `mib` MiB are free.
     pub fn shrink_to_free_mib(&self, mib: u64) {
-        let used = ask("df", &["--output=used", "--block-size=1K", text(self.path())]);
+        let used = stdout_of("df", &["--output=used", "--block-size=1K", text(self.path())]);
         let used: u64 = used.lines().nth(1).and_then(|n| n.trim().parse().ok()).expect("a number");
         self.resize(&format!("size={}k", used + mib * 1024));
     }
@@ -54,10 +54,10 @@ pub struct ReadOnly {
 impl ReadOnly {
     /// # Panics
     /// If this user may not mount, like [`Tmpfs::mount`].
-    pub fn view(of: &Path) -> ReadOnly {
+    pub fn view(source: &Path) -> ReadOnly {
         let directory = tempfile::Builder::new().prefix("berth-read-only-").tempdir();
         let directory = directory.expect("a directory to mount on");
-        as_root(&["mount", "--bind", text(of), text(directory.path())]);
+        as_root(&["mount", "--bind", text(source), text(directory.path())]);
         let view = ReadOnly { directory };
         as_root(&["mount", "-o", "remount,bind,ro", text(view.path())]);
         view
@@ -89,25 +89,25 @@ pub fn put_datastores_on(tmpfs: &Tmpfs, state: &Path) {
     std::os::unix::fs::symlink(tmpfs.path(), link).expect("a link in the state directory");
 }
 
-fn as_root(words: &[&str]) {
-    let output = run_as_root(words).expect("mount or sudo can be started");
-    let said = String::from_utf8_lossy(&output.stderr);
+fn as_root(arguments: &[&str]) {
+    let output = run_as_root(arguments).expect("mount or sudo can be started");
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
-        "{} failed: {said}; this test mounts a file system: run it as root",
-        words.join(" ")
+        "{} failed: {stderr}; this test mounts a file system: run it as root",
+        arguments.join(" ")
     );
 }
 
-fn run_as_root(words: &[&str]) -> std::io::Result<Output> {
-    if ask("id", &["-u"]).trim() == "0" {
-        Command::new(words[0]).args(&words[1..]).output()
+fn run_as_root(arguments: &[&str]) -> std::io::Result<Output> {
+    if stdout_of("id", &["-u"]).trim() == "0" {
+        Command::new(arguments[0]).args(&arguments[1..]).output()
     } else {
-        Command::new("sudo").arg("-n").args(words).output()
+        Command::new("sudo").arg("-n").args(arguments).output()
     }
 }
 
-fn ask(program: &str, arguments: &[&str]) -> String {
+fn stdout_of(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     String::from_utf8_lossy(&output.expect("a program of coreutils").stdout).into_owned()
 }

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 /// Bounds of the polling interval.
-const SHORTEST: Duration = Duration::from_millis(20);
-const LONGEST: Duration = Duration::from_millis(250);
+const INTERVAL_MIN: Duration = Duration::from_millis(20);
+const INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Reads the clock for a test's own deadlines and measurements.
 #[expect(clippy::disallowed_methods, reason = "tests over real processes wait in real time")]
@@ -21,32 +21,32 @@ pub fn until<T>(
     what: &str,
     mut condition: impl FnMut() -> Result<T, String>,
 ) -> T {
-    let began = now();
+    let started = now();
     loop {
-        let asked = now();
+        let poll_started = now();
         match condition() {
             Ok(value) => return value,
-            Err(reason) if now() >= began + limit => {
+            Err(reason) if now() >= started + limit => {
                 panic!("{what}: not after {} s; at the end: {reason}", limit.as_secs_f64());
             }
-            Err(_) => rest(between_looks(asked.elapsed(), began.elapsed())),
+            Err(_) => sleep_for(poll_interval(poll_started.elapsed(), started.elapsed())),
         }
     }
 }
 
 /// Sleeps for the shortest polling interval.
 pub fn pause() {
-    rest(SHORTEST);
+    sleep_for(INTERVAL_MIN);
 }
 
 /// Backs off when polls are slow. Many polls spawn a process, which takes CPU time from the awaited
 /// work.
-fn between_looks(look_took: Duration, waited: Duration) -> Duration {
-    (look_took * 4).min(waited / 4).clamp(SHORTEST, LONGEST)
+fn poll_interval(poll_duration: Duration, waited: Duration) -> Duration {
+    (poll_duration * 4).min(waited / 4).clamp(INTERVAL_MIN, INTERVAL_MAX)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the one pause between two looks")]
-fn rest(time: Duration) {
+#[expect(clippy::disallowed_methods, reason = "the only sleep, used between two polls")]
+fn sleep_for(time: Duration) {
     std::thread::sleep(time);
 }
 
@@ -55,9 +55,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn looks_become_rare_only_if_they_are_dear_and_the_wait_is_long() {
+    fn poll_interval_grows_only_for_slow_polls_and_long_waits() {
         let check = |took, waited| {
-            between_looks(Duration::from_millis(took), Duration::from_millis(waited)).as_millis()
+            poll_interval(Duration::from_millis(took), Duration::from_millis(waited)).as_millis()
         };
         assert_eq!(
             [check(1, 9000), check(40, 40), check(40, 9000), check(900, 9000)],

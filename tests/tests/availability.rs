@@ -14,18 +14,18 @@ use berth_tests::cell::{Cell, files_below};
 use berth_tests::claims::{Claims, claim};
 use berth_tests::command_line::{self, host_of};
 use berth_tests::hosts::Host;
-use berth_tests::islands::ran_as_root;
+use berth_tests::namespaces::ran_as_root;
 use berth_tests::redis::{self, Counter};
-use berth_tests::storage::{Loss, OwnMounts, Writes, retain_locks};
+use berth_tests::storage::{Loss, PrivateMounts, Writes, retain_locks};
 use berth_tests::{by_length, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
 const PORT_BASE: u16 = 27500;
 const PORT: u16 = PORT_BASE + 80;
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Longer than the lease duration of the default policy.
-const LEASE_AND_MORE: Duration = Duration::from_secs(13);
+const LONGER_THAN_LEASE: Duration = Duration::from_secs(13);
 
 /// The port on which the only scheduler accepts node sessions.
 const NODES_PORT: u16 = PORT_BASE + 31;
@@ -34,7 +34,7 @@ fn rounds() -> usize {
     by_length(1, 5)
 }
 
-struct Story {
+struct Scenario {
     cell: Cell,
     hosts: Vec<Host>,
     cluster: String,
@@ -47,7 +47,7 @@ struct Story {
 }
 
 #[test]
-fn what_a_lost_host_ran_goes_on_elsewhere_and_never_twice() {
+fn vm_of_failed_host_restarts_elsewhere_and_never_runs_twice() {
     if ran_as_root() {
         return;
     }
@@ -57,59 +57,59 @@ fn what_a_lost_host_ran_goes_on_elsewhere_and_never_twice() {
     cell.docker(1).ok(&["start", "db"]);
     cell.kill_up();
     let hosts = Host::all(&cell);
-    let doors = hosts.iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
-    let client = Counter::start("n", doors, Duration::from_secs(2));
+    let addresses = hosts.iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
+    let client = Counter::start("n", addresses, Duration::from_secs(2));
     let overlaps = watch_runs(cell.datastore("shared").join("containers").join(id));
     let cluster = command_line::json(&cell, 1, &["get", "host", "h1"])["cluster"].clone();
     let cluster = cluster.as_str().expect("a name").to_owned();
     let files = files_below(&cell.datastore("shared").join("volumes"));
     let disk = files.into_iter().find(|file| file.ends_with("volume.qcow2")).expect("a disk");
     let writes = Writes::of(disk.clone());
-    let mut story = Story { cell, hosts, cluster, client, overlaps, disk, writes };
-    story.is_whole();
-    assert_eq!(story.ask(&["get", "container-vm", "db"])["promise"], "exactly-one");
+    let mut scenario = Scenario { cell, hosts, cluster, client, overlaps, disk, writes };
+    scenario.await_healthy();
+    assert_eq!(scenario.ask(&["get", "container-vm", "db"])["promise"], "exactly-one");
 
     for _ in 0..rounds() {
-        story.a_dead_host_is_replaced();
-        story.a_host_without_network_gives_way();
-        story.a_host_that_stood_still_does_not_go_on();
+        scenario.check_host_death();
+        scenario.check_network_isolation();
+        scenario.check_frozen_host();
     }
-    story.a_host_without_its_datastore_gives_way(Loss::Hangs);
-    story.a_host_without_its_datastore_gives_way(Loss::Fails);
-    story.locks_that_are_kept_are_waited_for(Duration::from_secs(by_length(0, 90)));
-    story.a_leader_that_nobody_reaches_moves_nothing();
-    story.the_loss_of_a_node_moves_nothing();
-    story.two_hosts_at_once_brake();
-    eprintln!("{}", command_line::ok(&story.cell, 1, &["incident", "list"]));
+    scenario.check_datastore_loss(Loss::Hangs);
+    scenario.check_datastore_loss(Loss::Fails);
+    scenario.check_retained_locks(Duration::from_secs(by_length(0, 90)));
+    scenario.check_unreachable_leader();
+    scenario.check_node_death();
+    scenario.check_brake();
+    eprintln!("{}", command_line::ok(&scenario.cell, 1, &["incident", "list"]));
 }
 
-impl Story {
-    fn a_dead_host_is_replaced(&mut self) {
-        claim("what a dead host ran is started elsewhere once its lease has ended");
-        let (host, began) = (self.host(), wait::now());
+impl Scenario {
+    fn check_host_death(&mut self) {
+        claim("a dead host's VM restarts elsewhere after the host's lease expires");
+        let (host, started) = (self.host(), wait::now());
         host.signal(&self.cell, Signal::KILL);
         let number = self.await_finding(&host, "dead");
-        let casualty = self.await_recovery("host death", &host, &number, began);
+        let casualty = self.await_recovery("host death", &host, &number, started);
         assert_eq!(casualty["proof"], "lease-ended", "{casualty}");
-        self.bring_back();
+        self.restart_killed_processes();
     }
 
-    fn a_host_without_network_gives_way(&mut self) {
-        claim("a host that reaches nobody ends what is started elsewhere");
-        let (host, began) = (self.host(), wait::now());
+    fn check_network_isolation(&mut self) {
+        claim("an isolated host stops its VM, which then restarts elsewhere");
+        let (host, started) = (self.host(), wait::now());
         host.cut();
         let number = self.await_finding(&host, "isolated");
-        let casualty = self.await_recovery("network cut", &host, &number, began);
+        let casualty = self.await_recovery("network cut", &host, &number, started);
         assert_eq!(casualty["proof"], "obeyed", "{casualty}");
-        host.mend();
-        self.is_whole();
+        host.reconnect();
+        self.await_healthy();
     }
 
     /// The frozen hypervisor keeps its disk locks, as a file server would for a client that has
     /// disappeared.
-    fn a_host_that_stood_still_does_not_go_on(&mut self) {
-        claim("a host that stood still past its lease ends what was given up");
-        let (host, began) = (self.host(), wait::now());
+    fn check_frozen_host(&mut self) {
+        claim("a host frozen past its lease stops the fenced VM when it resumes");
+        let (host, started) = (self.host(), wait::now());
         host.signal(&self.cell, Signal::STOP);
         let number = self.await_finding(&host, "dead");
         self.await_incident(&number, "a start is tried elsewhere", |incident| {
@@ -117,85 +117,88 @@ impl Story {
             let has_failed = casualty["waits"].as_str().is_some_and(|why| why.contains("failed"));
             has_failed || casualty["fate"] == "restarted"
         });
-        eprintln!("the host goes on after {:.2} s", began.elapsed().as_secs_f64());
+        eprintln!("the host goes on after {:.2} s", started.elapsed().as_secs_f64());
         host.signal(&self.cell, Signal::CONT);
-        self.await_recovery("standstill", &host, &number, began);
-        self.is_whole();
+        self.await_recovery("standstill", &host, &number, started);
+        self.await_healthy();
     }
 
-    fn a_host_without_its_datastore_gives_way(&mut self, loss: Loss) {
-        claim("a host that keeps its session and loses the datastore ends what starts elsewhere");
+    fn check_datastore_loss(&mut self, loss: Loss) {
+        claim("a connected host that loses the datastore stops its VM, which restarts elsewhere");
         let (host, datastore) = (self.host(), self.cell.datastore("shared"));
-        let mut mounts = OwnMounts::give(&self.cell, &host);
-        self.is_whole();
-        let began = wait::now();
+        let mut mounts = PrivateMounts::isolate(&self.cell, &host);
+        self.await_healthy();
+        let started = wait::now();
         mounts.lose(&datastore, loss);
-        let question = ["incident", "list", "--host", &host.name, "--open"];
-        let open = self.await_answer(&question, "the loss is an incident", |open| {
+        let arguments = ["incident", "list", "--host", &host.name, "--open"];
+        let open = self.await_answer(&arguments, "the loss is an incident", |open| {
             open[0]["finding"] == "datastore-lost"
         });
         let (fault, number) = (format!("datastore {loss:?}"), open[0]["number"].to_string());
-        let casualty = self.await_recovery(&fault.to_lowercase(), &host, &number, began);
+        let casualty = self.await_recovery(&fault.to_lowercase(), &host, &number, started);
         assert_eq!(casualty["proof"], "lease-ended", "{casualty}");
         assert_ne!(casualty["restarted_on"], host.name.as_str(), "{casualty}");
         assert_eq!(self.ask(&["get", "host", &host.name])["state"], "connected");
-        self.is_whole();
+        self.await_healthy();
         // The old run must have stopped writing well before it was fenced.
         let time = |key: &str| casualty[key].as_u64().expect("a time");
         let (decided, fenced) = (time("decided_at_ms"), time("fenced_at_ms"));
         assert_eq!(self.writes.within(decided - 1000..=fenced), [0; 0], "{casualty}");
         assert!(!self.writes.within(fenced..=u64::MAX).is_empty(), "the next run is not seen");
         let log = host.process(&self.cell, "node")["log"].as_str().map(PathBuf::from);
-        let told = format!("epoch={} verdict=", casualty["epoch"]);
-        wait::until(LIMIT, "the node tells of the end without its datastore", || {
-            let said = std::fs::read_to_string(log.as_ref().expect("a path"));
-            said.is_ok_and(|said| said.contains(&told)).then_some(()).ok_or(told.clone())
+        let expected_text = format!("epoch={} verdict=", casualty["epoch"]);
+        wait::until(TIMEOUT, "the node tells of the end without its datastore", || {
+            let log_text = std::fs::read_to_string(log.as_ref().expect("a path"));
+            log_text
+                .is_ok_and(|log_text| log_text.contains(&expected_text))
+                .then_some(())
+                .ok_or(expected_text.clone())
         });
         mounts.regain(&datastore);
-        self.await_answer(&["get", "datastore", "shared"], "all reach it again", |shown| {
-            shown["hosts"][2].is_string()
+        self.await_answer(&["get", "datastore", "shared"], "all reach it again", |view| {
+            view["hosts"][2].is_string()
         });
         drop(mounts);
-        self.bring_back();
+        self.restart_killed_processes();
     }
 
     /// The locks are held until a start has failed on them, and for at least `at_least`.
-    fn locks_that_are_kept_are_waited_for(&mut self, at_least: Duration) {
-        claim("nothing starts while the datastore keeps a dead host's locks, and that is measured");
+    fn check_retained_locks(&mut self, at_least: Duration) {
+        claim("a dead host's retained locks delay the restart, and the retention is measured");
         let (host, shared) = (self.host(), ["get", "datastore", "shared"]);
         for one in &self.hosts {
-            self.await_answer(&["get", "host", &one.name], "locks are found to hold", |shown| {
-                shown["labels"]["berth.locks.shared"] == "hold"
+            self.await_answer(&["get", "host", &one.name], "locks are found to hold", |view| {
+                view["labels"]["berth.locks.shared"] == "hold"
             });
         }
         let id = self.ask(&["get", "host", &host.name])["id"].clone();
         let datastore = self.cell.datastore("shared");
         let locks = retain_locks(&datastore, id.as_str().expect("an id"), &self.disk);
-        let began = wait::now();
+        let started = wait::now();
         host.signal(&self.cell, Signal::KILL);
         let number = self.await_finding(&host, "dead");
         let incident = self.await_incident(&number, "a start fails on the lock", |incident| {
             let casualty = &incident["casualties"][0];
             assert_ne!(casualty["fate"], "restarted", "{incident}");
             let why = casualty["waits"].as_str().unwrap_or_default();
-            why.contains("locked") && began.elapsed() >= at_least
+            why.contains("locked") && started.elapsed() >= at_least
         });
-        let silent = incident["began_at_ms"].as_u64().expect("a time");
-        assert_eq!(self.writes.within(silent..=u64::MAX), [0; 0], "{incident}");
-        eprintln!("the locks go after {:.2} s", began.elapsed().as_secs_f64());
+        let silent_since = incident["began_at_ms"].as_u64().expect("a time");
+        assert_eq!(self.writes.within(silent_since..=u64::MAX), [0; 0], "{incident}");
+        eprintln!("the locks go after {:.2} s", started.elapsed().as_secs_f64());
         drop(locks);
-        self.await_recovery("locks kept", &host, &number, began);
-        let shown = self.await_answer(&shared, "the retention is known", |shown| {
-            shown["lock_retention_seconds"].as_u64() > Some(10)
+        self.await_recovery("locks kept", &host, &number, started);
+        let view = self.await_answer(&shared, "the retention is known", |view| {
+            view["lock_retention_seconds"].as_u64() > Some(10)
         });
-        assert_eq!(shown["recovery_seconds"], shown["lock_retention_seconds"], "{shown}");
+        assert_eq!(view["recovery_seconds"], view["lock_retention_seconds"], "{view}");
         eprintln!("{}", command_line::ok(&self.cell, 1, &["get", "datastores"]));
-        self.bring_back();
+        self.restart_killed_processes();
     }
 
-    fn a_leader_that_nobody_reaches_moves_nothing(&self) {
-        claim("a leader whose own port is blocked for 30 s moves nothing");
-        let (began, before) = (wait::now(), self.cell.hypervisors());
+    fn check_unreachable_leader(&self) {
+        claim("blocking the leader's node port for 30 s causes no failover");
+        let (started, before) = (wait::now(), self.cell.hypervisors());
         let loss = || self.ask(&["get", "container-vm", "db"])["last_loss"].clone();
         let last_loss = loss();
         assert!(last_loss.is_object(), "{last_loss}");
@@ -203,33 +206,33 @@ impl Story {
         self.await_answer(&["incident", "list", "--open"], "all are silent", |open| {
             open[2].is_object()
         });
-        while began.elapsed() < Duration::from_secs(30) {
+        while started.elapsed() < Duration::from_secs(30) {
             self.client.await_more();
         }
         assert!(self.ask(&["ha", "show", &self.cluster])["braked_since_ms"].is_u64());
         self.hosts.iter().for_each(|host| host.block(&self.cell, NODES_PORT, false));
-        self.is_whole();
+        self.await_healthy();
         assert_eq!((self.cell.hypervisors(), loss()), (before, last_loss));
         assert!(self.ask(&["ha", "show", &self.cluster])["braked_since_ms"].is_null());
     }
 
-    fn the_loss_of_a_node_moves_nothing(&mut self) {
-        claim("a host whose node alone is dead keeps what it runs");
-        let (host, began, before) = (self.host(), wait::now(), self.cell.hypervisors());
+    fn check_node_death(&mut self) {
+        claim("a host keeps its VMs when only its node process dies");
+        let (host, started, before) = (self.host(), wait::now(), self.cell.hypervisors());
         host.signal_process(&self.cell, "node", Signal::KILL);
         let number = self.await_finding(&host, "agent-down");
-        while began.elapsed() < LEASE_AND_MORE {
+        while started.elapsed() < LONGER_THAN_LEASE {
             self.client.await_more();
         }
         let incident = self.ask(&["incident", "show", &number]);
         assert!(incident["casualties"][0].is_null(), "{incident}");
         assert_eq!(incident["left"][0]["reason"], "its host may still be running it", "{incident}");
-        self.bring_back();
+        self.restart_killed_processes();
         assert_eq!(self.cell.hypervisors(), before);
     }
 
-    fn two_hosts_at_once_brake(&mut self) {
-        claim("the loss of two hosts of three moves nothing until an operator says so");
+    fn check_brake(&mut self) {
+        claim("losing two of three hosts causes no failover until the brake is released");
         let host = self.host();
         let other = self.hosts.iter().find(|other| other.name != host.name).expect("three hosts");
         for lost in [&host, other] {
@@ -241,10 +244,10 @@ impl Story {
         let incident = self.ask(&["incident", "show", &number]);
         let reason = incident["left"][0]["reason"].as_str().unwrap_or_default();
         assert!(reason.contains("braked") && incident["casualties"][0].is_null(), "{incident}");
-        let began = wait::now();
+        let started = wait::now();
         self.ask(&["ha", "release-brake", &self.cluster]);
-        self.await_recovery("brake released", &host, &number, began);
-        self.bring_back();
+        self.await_recovery("brake released", &host, &number, started);
+        self.restart_killed_processes();
     }
 
     fn ask(&self, arguments: &[&str]) -> Value {
@@ -260,33 +263,42 @@ impl Story {
     /// Waits until the host has the condition `finding`, and returns its incident number.
     fn await_finding(&self, host: &Host, finding: &str) -> String {
         let what = format!("{} is {finding}", host.name);
-        let shown = self.await_answer(&["get", "host", &host.name], &what, |shown| {
-            shown["condition"] == finding
-        });
-        assert!(shown["evidence"][0].is_object(), "{shown}");
-        shown["incident"].to_string()
+        let view = self
+            .await_answer(&["get", "host", &host.name], &what, |view| view["condition"] == finding);
+        assert!(view["evidence"][0].is_object(), "{view}");
+        view["incident"].to_string()
     }
 
-    fn await_incident(&self, number: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-        self.await_answer(&["incident", "show", number], what, is_so)
+    fn await_incident(
+        &self,
+        number: &str,
+        what: &str,
+        predicate: impl Fn(&Value) -> bool,
+    ) -> Value {
+        self.await_answer(&["incident", "show", number], what, predicate)
     }
 
-    fn await_answer(&self, question: &[&str], what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-        wait::until(LIMIT, what, || {
-            let answer = self.ask(question);
-            if is_so(&answer) { Ok(answer) } else { Err(answer.to_string()) }
+    fn await_answer(
+        &self,
+        arguments: &[&str],
+        what: &str,
+        predicate: impl Fn(&Value) -> bool,
+    ) -> Value {
+        wait::until(TIMEOUT, what, || {
+            let answer = self.ask(arguments);
+            if predicate(&answer) { Ok(answer) } else { Err(answer.to_string()) }
         })
     }
 
     /// Waits until the database has restarted and serves the client. Returns the incident's
     /// casualty record.
-    fn await_recovery(&self, fault: &str, lost: &Host, number: &str, began: Instant) -> Value {
+    fn await_recovery(&self, fault: &str, lost: &Host, number: &str, started: Instant) -> Value {
         let incident = self.await_incident(number, "the database is restarted", |incident| {
             incident["casualties"][0]["fate"] == "restarted"
         });
-        let runs = began.elapsed().as_secs_f64();
+        let runs = started.elapsed().as_secs_f64();
         self.client.await_more();
-        let serves = began.elapsed().as_secs_f64();
+        let serves = started.elapsed().as_secs_f64();
         eprintln!("{fault}: runs again after {runs:.2} s, serves its client after {serves:.2} s");
         eprintln!("{}", command_line::ok(&self.cell, 1, &["incident", "show", number]));
         let casualty = incident["casualties"][0].clone();
@@ -298,24 +310,24 @@ impl Story {
     }
 
     /// Restarts all killed processes, and waits until the cell is healthy.
-    fn bring_back(&mut self) {
+    fn restart_killed_processes(&mut self) {
         self.cell.start();
         self.cell.kill_up();
-        self.is_whole();
+        self.await_healthy();
     }
 
     /// Waits until no incident is open and exactly one database VM runs. Asserts that no
     /// acknowledged write was lost and that no runs overlapped.
-    fn is_whole(&self) {
+    fn await_healthy(&self) {
         self.await_answer(&["incident", "list", "--open"], "no incident is open", |open| {
             open[0].is_null()
         });
-        wait::until(LIMIT, "one hypervisor is left", || match self.cell.hypervisors() {
+        wait::until(TIMEOUT, "one hypervisor is left", || match self.cell.hypervisors() {
             all if all.len() == 1 => Ok(()),
             all => Err(format!("{all:?}")),
         });
         self.client.await_more();
-        let overlaps = self.overlaps.lock().expect("its watcher does not panic");
+        let overlaps = self.overlaps.lock().expect("the watcher thread does not panic");
         assert!(overlaps.is_empty(), "these runs went on beside later ones: {overlaps:?}");
     }
 }
@@ -324,9 +336,9 @@ impl Story {
 /// that to `log.<epoch>` in `directory`, even without a node. Two runs overlap if an older log
 /// gains a tick after a newer log has a tick.
 fn watch_runs(directory: PathBuf) -> Arc<Mutex<Vec<u64>>> {
-    wait::until(LIMIT, "the first run is heard", || {
-        let heard = logs(&directory).values().any(|log| ticks(log) > 0);
-        heard.then_some(()).ok_or_else(|| format!("{:?}", files_below(&directory)))
+    wait::until(TIMEOUT, "the first run is heard", || {
+        let has_ticks = logs(&directory).values().any(|log| ticks(log) > 0);
+        has_ticks.then_some(()).ok_or_else(|| format!("{:?}", files_below(&directory)))
     });
     let overlaps = Arc::<Mutex<Vec<u64>>>::default();
     let found = overlaps.clone();
@@ -338,7 +350,10 @@ fn watch_runs(directory: PathBuf) -> Arc<Mutex<Vec<u64>>> {
             for (epoch, log) in logs(&directory).iter().rev() {
                 let now = ticks(log);
                 if is_overtaken && overtaken.insert(*epoch, now).is_some_and(|then| now > then) {
-                    found.lock().expect("its reader does not panic").push(*epoch);
+                    found
+                        .lock()
+                        .expect("the test thread does not panic under this lock")
+                        .push(*epoch);
                 }
                 is_overtaken |= now > 0;
             }

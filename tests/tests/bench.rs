@@ -27,7 +27,7 @@ done
 "#;
 
 #[test]
-fn a_bench_that_is_ended_leaves_no_process_and_no_file() {
+fn interrupted_bench_leaves_no_process_or_file() {
     let directory = tempfile::tempdir().expect("a directory");
     for signal in [Signal::INT, Signal::TERM] {
         let mut bench = Command::new(from_environment("BERTH_BIN"))
@@ -41,17 +41,17 @@ fn a_bench_that_is_ended_leaves_no_process_and_no_file() {
             let running = schedulers(directory.path());
             if running.len() == 3 { Ok(()) } else { Err(format!("{running:?}")) }
         });
-        kill_process(Pid::from_child(&bench), signal).expect("a child of ours runs");
-        let status = bench.wait().expect("it ends");
+        kill_process(Pid::from_child(&bench), signal).expect("the child process is running");
+        let status = bench.wait().expect("the benchmark exits");
         assert_eq!(status.code(), Some(1), "{signal:?}: {status}");
         assert_eq!(schedulers(directory.path()), [""; 0], "{signal:?}");
-        let left = fs::read_dir(directory.path()).expect("the directory is ours").count();
+        let left = fs::read_dir(directory.path()).expect("the directory is readable").count();
         assert_eq!(left, 0, "{signal:?}");
     }
 }
 
 #[test]
-fn a_bench_of_storage_leaves_no_container_and_no_volume() {
+fn storage_bench_leaves_no_container_or_volume() {
     let cell = Cell::up_with("bs", 25800, &["--hosts", "1", "--replicas", "1"]);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("fio").to_str().expect("a text path")]);
@@ -70,20 +70,21 @@ fn a_bench_of_storage_leaves_no_container_and_no_volume() {
     };
     let left = || docker.ok(&["ps", "-aq"]) + &docker.ok(&["volume", "ls", "-q"]);
 
-    let mut ended = bench().stdout(Stdio::null()).spawn().expect("BERTH_BIN names the binary");
+    let mut interrupted =
+        bench().stdout(Stdio::null()).spawn().expect("BERTH_BIN names the binary");
     wait::until(Duration::from_secs(120), "a container writes a volume", || {
         let found = ["ps", "volume ls"].map(|list| {
-            let words: Vec<&str> = list.split(' ').chain(["-q"]).collect();
-            docker.ok(&words)
+            let arguments: Vec<&str> = list.split(' ').chain(["-q"]).collect();
+            docker.ok(&arguments)
         });
         if found.iter().any(String::is_empty) { Err(format!("{found:?}")) } else { Ok(()) }
     });
-    kill_process(Pid::from_child(&ended), Signal::INT).expect("a child of ours runs");
-    assert_eq!(ended.wait().expect("it ends").code(), Some(1));
+    kill_process(Pid::from_child(&interrupted), Signal::INT).expect("the child process is running");
+    assert_eq!(interrupted.wait().expect("the benchmark exits").code(), Some(1));
     assert_eq!(left(), "");
 
-    let whole = bench().stderr(Stdio::inherit()).output().expect("BERTH_BIN names the binary");
-    assert!(whole.status.success(), "{whole:?}");
+    let completed = bench().stderr(Stdio::inherit()).output().expect("BERTH_BIN names the binary");
+    assert!(completed.status.success(), "{completed:?}");
     let expected = [
         "create",
         "first-start",
@@ -94,12 +95,12 @@ fn a_bench_of_storage_leaves_no_container_and_no_volume() {
         "snapshot-mounted",
         "volume",
     ];
-    assert_eq!(cases(whole.stdout), BTreeSet::from(expected.map(str::to_owned)));
+    assert_eq!(cases(completed.stdout), BTreeSet::from(expected.map(str::to_owned)));
     assert_eq!(left(), "");
 }
 
 #[test]
-fn a_bench_of_networks_leaves_no_container_no_network_and_no_rule() {
+fn network_bench_leaves_no_container_network_or_rule() {
     let cell = Cell::up_with("bn", 27400, &["--hosts", "2", "--replicas", "1"]);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("qperf").to_str().expect("a text path")]);
@@ -126,14 +127,14 @@ fn a_bench_of_networks_leaves_no_container_no_network_and_no_rule() {
 /// Writes a script into `directory`, and returns a `PATH` that starts with that directory.
 fn with_program(directory: &Path, name: &str, text: &str) -> String {
     let file = directory.join(name);
-    fs::write(&file, text).expect("the directory is ours");
-    fs::set_permissions(&file, Permissions::from_mode(0o755)).expect("the file is ours");
+    fs::write(&file, text).expect("the directory is writable");
+    fs::set_permissions(&file, Permissions::from_mode(0o755)).expect("the file's mode can be set");
     format!("{}:{}", directory.display(), from_environment("PATH"))
 }
 
 /// The case names in a benchmark's JSON output.
-fn cases(said: Vec<u8>) -> BTreeSet<String> {
-    let figures = String::from_utf8(said).expect("text");
+fn cases(stdout: Vec<u8>) -> BTreeSet<String> {
+    let figures = String::from_utf8(stdout).expect("text");
     let cases = figures.lines().map(|line| {
         let figure: Value = serde_json::from_str(line).expect("JSON");
         figure["case"].as_str().expect("a case").to_owned()

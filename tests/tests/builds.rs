@@ -39,7 +39,7 @@ impl Client<'_> {
 }
 
 #[test]
-fn builds_use_the_endpoints_images_registries_and_quota() {
+fn builds_use_endpoint_images_registries_and_quota() {
     let _claims = Claims::begin();
     let options = ["--replicas", "1", "--hosts", "2", "--insecure-registry", "10.83.0.0/16"];
     let cell = Cell::up_with("bd", 26000, &options);
@@ -56,7 +56,7 @@ fn builds_use_the_endpoints_images_registries_and_quota() {
     // Allow only the test's registry, so that nothing is pulled from a public registry.
     berth(&format!("endpoint set default --registry {}", registry.address));
 
-    claim("a builder that cannot start says why");
+    claim("a builder that cannot start reports the reason");
     for client in &clients {
         berth("endpoint set default --builder-image dockerd --max-memory 1g");
         assert!(client.refusal("FROM busybox", &[]).contains("quota"));
@@ -82,7 +82,7 @@ fn builds_use_the_endpoints_images_registries_and_quota() {
         );
         let first = id("app");
 
-        claim("a rebuild comes from the cache, also after its image was removed");
+        claim("a rebuild uses the cache, even after the image was removed");
         docker.ok(&["rmi", "app", "team/app:2"]);
         let quiet = [&options[..], &["-q"]].concat();
         assert_eq!(client.build(dockerfile, &quiet).expect_success("a rebuild"), first);
@@ -106,13 +106,13 @@ fn builds_use_the_endpoints_images_registries_and_quota() {
             assert!(client.refusal(dockerfile, &[]).contains("is not allowed"), "{dockerfile}");
         }
 
-        claim("a failed build has Docker's message, and no image");
+        claim("a failed build gives Docker's error message and creates no image");
         assert!(
             client.refusal("FROM busybox\nCOPY absent /", &["-t", "failed"]).contains("absent")
         );
         assert_eq!(docker.ok(&["images", "-q", "failed"]), "");
 
-        claim("progress streams, and a client that leaves cancels its build");
+        claim("progress is streamed, and disconnecting the client cancels the build");
         cancel_a_build(client);
     }
 
@@ -132,7 +132,7 @@ fn builds_use_the_endpoints_images_registries_and_quota() {
     claim("a drain waits for a build");
     drain_during_a_build(&cell, &clients[1]);
 
-    claim("an idle builder exits, and the next has its cache until that is pruned");
+    claim("an idle builder exits, and the next builder reuses its cache until a prune");
     let random = "FROM busybox\nRUN cat /proc/sys/kernel/random/uuid > /id";
     let build = || clients[1].build(random, &["-q"]).expect_success("a build");
     let cached = build();

@@ -6,16 +6,16 @@
 
 use std::time::Duration;
 
-use berth_tests::islands::ran_as_root;
 use berth_tests::load::{Caller, Load};
-use berth_tests::schedulers::{READY, REPLICAS, Schedulers};
+use berth_tests::namespaces::ran_as_root;
+use berth_tests::schedulers::{READY_TIMEOUT, REPLICAS, Schedulers};
 use berth_tests::{by_length, wait};
 
 const CLIENTS: usize = 6;
 /// Number of writes that must be accepted while a fault lasts.
-const MEANWHILE: usize = 50;
+const WRITES_DURING_FAULT: usize = 50;
 /// Timeout for the remaining replicas to accept writes after a fault.
-const RECOVERY: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -57,35 +57,35 @@ fn duration() -> Duration {
 }
 
 #[test]
-fn what_clients_are_told_survives_the_faults_of_schedulers() {
+fn history_is_linearizable_under_scheduler_faults() {
     if ran_as_root() {
         return;
     }
     let mut schedulers = Schedulers::start("berth-ch", 7);
     let load = Load::start(&schedulers, CLIENTS);
-    let mut caller = Caller::new(schedulers.doors(), 0);
-    wait::until(READY, "the first write is accepted", || load.accepted_after(0));
-    let began = wait::now();
+    let mut caller = Caller::new(schedulers.namespace_handles(), 0);
+    wait::until(READY_TIMEOUT, "the first write is accepted", || load.accepted_after(0));
+    let started = wait::now();
     let mut gaps = Vec::new();
     for (number, (victim, fault)) in FAULTS.into_iter().cycle().enumerate() {
-        if number >= FAULTS.len() && began.elapsed() >= duration() {
+        if number >= FAULTS.len() && started.elapsed() >= duration() {
             break;
         }
-        let leader = wait::until(READY, "all agree on a leader", || caller.leader());
+        let leader = wait::until(READY_TIMEOUT, "all agree on a leader", || caller.leader());
         let victims = match victim {
             Victim::Leader => vec![leader],
             Victim::Follower => vec![(leader + 1) % REPLICAS],
             Victim::All => (0..REPLICAS).collect(),
         };
-        victims.iter().for_each(|at| inflict(&mut schedulers, fault, *at));
+        victims.iter().for_each(|at| inject(&mut schedulers, fault, *at));
         let since = load.now();
         if victim == Victim::All {
             victims.iter().for_each(|at| heal(&mut schedulers, fault, *at));
         }
         let what = format!("a write is accepted with {victim:?} {fault:?}");
-        let gap = wait::until(RECOVERY, &what, || load.accepted_after(since));
-        let goal = load.accepted() + MEANWHILE;
-        wait::until(RECOVERY, "more writes are accepted", || match load.accepted() {
+        let gap = wait::until(RECOVERY_TIMEOUT, &what, || load.accepted_after(since));
+        let goal = load.accepted() + WRITES_DURING_FAULT;
+        wait::until(RECOVERY_TIMEOUT, "more writes are accepted", || match load.accepted() {
             accepted if accepted >= goal => Ok(()),
             accepted => Err(format!("{accepted} of {goal}")),
         });
@@ -97,24 +97,24 @@ fn what_clients_are_told_survives_the_faults_of_schedulers() {
             gaps.push(gap);
         }
     }
-    wait::until(READY, "all agree on a leader in the end", || caller.leader());
+    wait::until(READY_TIMEOUT, "all agree on a leader in the end", || caller.leader());
     let accepted = load.accepted();
-    let told = load.stop(&schedulers);
-    if let Err(fault) = told.check() {
+    let history = load.stop(&schedulers);
+    if let Err(fault) = history.check() {
         panic!("{fault}");
     }
     gaps.sort();
     eprintln!(
         "{} operations, {accepted} accepted writes; leader's fault to next accepted write, {} \
          faults: median {:.2} s, worst {:.2} s",
-        told.len(),
+        history.len(),
         gaps.len(),
         gaps[gaps.len() / 2].as_secs_f64(),
         gaps[gaps.len() - 1].as_secs_f64()
     );
 }
 
-fn inflict(schedulers: &mut Schedulers, fault: Fault, at: usize) {
+fn inject(schedulers: &mut Schedulers, fault: Fault, at: usize) {
     match fault {
         Fault::Killed => schedulers.kill(at),
         Fault::Paused => schedulers.pause(at),

@@ -55,7 +55,7 @@ volumes:
 "#;
 
 #[test]
-fn compose_brings_up_services_that_find_each_other() {
+fn compose_services_start_and_resolve_each_other() {
     let _claims = Claims::begin();
     let mut cell = Cell::up("cp", 26400);
     let docker = cell.docker(1);
@@ -69,43 +69,43 @@ fn compose_brings_up_services_that_find_each_other() {
 
     for program in [&["docker-compose"][..], &["docker", "compose"]] {
         let compose = |arguments: &[&str]| {
-            let words = [&program[1..], &["-f", file, "-p", "shop"], arguments].concat();
-            finish(docker.client(program[0]).args(words))
+            let all_arguments = [&program[1..], &["-f", file, "-p", "shop"], arguments].concat();
+            finish(docker.client(program[0]).args(all_arguments))
         };
         claim(&format!("{} brings up what depends on each other", program.join(" ")));
         compose(&["up", "-d"]);
-        services_find_each_other(1);
+        check_service_discovery(1);
         assert!(compose(&["logs", "cache"]).contains("Ready to accept connections"));
 
-        claim("one name is that of several");
+        claim("a scaled service's name resolves to all of its containers");
         compose(&["up", "-d", "--scale", "web=3"]);
-        services_find_each_other(3);
+        check_service_discovery(3);
 
-        claim("they are on more than one host");
+        claim("the services are spread over more than one host");
         let names = docker.ok(&["ps", "--format", "{{.Names}}"]);
         let hosts: BTreeSet<String> =
             names.lines().map(|name| command_line::host_of(&cell, name)).collect();
         assert!(hosts.len() > 1, "{names}: {hosts:?}");
 
-        claim("a service with a fixed address is made anew, and has it again");
-        let before = door_at_its_address();
+        claim("a recreated service keeps its static address");
+        let before = check_static_address();
         compose(&["up", "-d", "--force-recreate", "--no-deps", "-t", "1", "door"]);
-        assert_ne!(door_at_its_address(), before);
+        assert_ne!(check_static_address(), before);
 
-        claim("names are there while every scheduler is dead");
+        claim("names resolve while all schedulers are down");
         cell.kill_up();
         cell.kill_processes(&["scheduler"]);
-        services_find_each_other(3);
+        check_service_discovery(3);
         cell.start();
 
-        claim("nothing is left of them");
+        claim("compose down leaves no container, volume or network");
         compose(&["down", "-v", "-t", "1"]);
-        nothing_is_left(&docker);
+        assert_cleaned_up(&docker);
     }
 }
 
 /// `webs` is the expected number of containers of the service `web`.
-fn services_find_each_other(webs: usize) {
+fn check_service_discovery(webs: usize) {
     let page = shell::ask(PORT, "wget -qO- http://web/");
     assert!(page.contains("nginx"), "{page}");
     assert_eq!(shell::ask(PORT, "echo PING | nc -w 10 cache 6379"), "+PONG");
@@ -123,13 +123,13 @@ fn services_find_each_other(webs: usize) {
 }
 
 /// Asserts that the service `door` has its static address, and returns its container's host name.
-fn door_at_its_address() -> String {
+fn check_static_address() -> String {
     let addresses = shell::ask(PORT, "ip addr");
     assert!(addresses.contains("inet 10.77.0.9/24"), "{addresses}");
     shell::ask(PORT, "hostname")
 }
 
-fn nothing_is_left(docker: &Docker) {
+fn assert_cleaned_up(docker: &Docker) {
     assert_eq!(docker.ok(&["ps", "-aq"]), "");
     assert_eq!(docker.ok(&["volume", "ls", "-q"]), "");
     assert_eq!(docker.ok(&["network", "ls", "-q", "--filter", "type=custom"]), "");
@@ -138,9 +138,9 @@ fn nothing_is_left(docker: &Docker) {
 /// Runs Compose with a long timeout, because a new database starts slowly under TCG.
 fn finish(client: &mut Command) -> String {
     client.env("DOOR", PORT.to_string()).env("COMPOSE_HTTP_TIMEOUT", "600");
-    let output = client.output().expect("`cargo xtask test` sees that Compose is there");
-    let [said, errors] =
+    let output = client.output().expect("`cargo xtask test` provides Compose");
+    let [stdout, errors] =
         [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text).into_owned());
-    assert!(output.status.success(), "{client:?}: {}: {said}{errors}", output.status);
-    said
+    assert!(output.status.success(), "{client:?}: {}: {stdout}{errors}", output.status);
+    stdout
 }

@@ -9,7 +9,7 @@ use berth_tests::cell::{Cell, few_starts};
 use berth_tests::claims::{Claims, claim};
 use berth_tests::dhcp::DhcpServer;
 use berth_tests::docker::Docker;
-use berth_tests::islands::ran_as_root;
+use berth_tests::namespaces::ran_as_root;
 use berth_tests::outside::Outside;
 use berth_tests::{command_line, leftovers, shell, wait};
 
@@ -17,32 +17,32 @@ use berth_tests::{command_line, leftovers, shell, wait};
 const ROUTER: &str = "10.7.0.1";
 
 #[test]
-fn container_vms_have_addresses_in_the_building() {
+fn container_vms_get_external_addresses_with_switch_driver() {
     let _claims = Claims::begin();
     if !ran_as_root() {
-        story("cs", 27000, "switch", &["scheduler", "node", "keeper"]);
+        run_scenario("cs", 27000, "switch", &["scheduler", "node", "keeper"]);
     }
 }
 
 #[test]
-fn with_the_kernel_no_process_is_needed_for_them() {
+fn external_addresses_work_without_any_process_with_kernel_driver() {
     let _claims = Claims::begin();
     if !ran_as_root() {
-        story("ck", 27100, "kernel", &["scheduler", "node", "keeper", "switch"]);
+        run_scenario("ck", 27100, "kernel", &["scheduler", "node", "keeper", "switch"]);
     }
 }
 
 /// `expendable` lists the processes that can be killed without interrupting the containers'
 /// traffic.
-fn story(name: &str, port_base: u16, driver: &str, needless: &[&str]) {
+fn run_scenario(name: &str, port_base: u16, driver: &str, expendable: &[&str]) {
     let arguments =
         ["--hosts", "2", "--replicas", "1", "--uplink", "lan=br-lan", "--network-driver", driver];
     let mut cell = Cell::up_with(name, port_base, &[&arguments, few_starts()].concat());
     // The published port of the shell, on the container's own address.
     let port = port_base + 80;
-    let outside = Outside::make(&cell);
+    let outside = Outside::create(&cell);
     outside.ip(&["addr", "add", &format!("{ROUTER}/24"), "dev", "eth0"]);
-    outside.answer();
+    outside.serve();
     let docker = cell.docker(1);
     let run = |name, host, network| run(&docker, name, host, network, port);
     let ask = |address, script: &str| shell::ask_over(|| connect(&outside, address, port), script);
@@ -56,27 +56,27 @@ fn story(name: &str, port_base: u16, driver: &str, needless: &[&str]) {
         command_line::ok(&cell, 1, &["rule", "create", host, "--select", &select, "hosts", host]);
     }
 
-    claim("each has an address of its own there, by which others see it and reach it");
+    claim("each container has its own external address for inbound and outbound traffic");
     run("one", "h1", "lan");
     run("two", "h2", "lan");
     let [one, two] = ["one", "two"].map(|name| address(&docker, name));
-    for (name, own, whom, other) in [("one", one, "two", two), ("two", two, "one", one)] {
+    for (name, own, other_name, other) in [("one", one, "two", two), ("two", two, "one", one)] {
         assert!(own.octets()[3] > 128, "{name} has {own}");
         assert_eq!(ask(own, "hostname"), name);
         assert_eq!(ask(own, &format!("echo who | nc -w 10 {ROUTER} 7")), own.to_string());
         let across = format!("echo hostname | nc -w 10 {other} {port}");
-        assert_eq!(ask(own, &across), whom);
+        assert_eq!(ask(own, &across), other_name);
     }
 
-    claim("what is not published is no door, and no port of hosts is taken");
+    claim("unpublished ports are closed, and published ports do not occupy host ports");
     assert!(connect(&outside, one, shell::PORT).is_err());
     run("third", "h1", "bridge");
     assert_eq!(shell::ask(port, "hostname"), "third");
 
-    claim("they go on without the processes of their hosts");
+    claim("traffic continues after the hosts' processes are killed");
     let before = cell.hypervisors();
     cell.kill_up();
-    cell.kill_processes(needless);
+    cell.kill_processes(expendable);
     for (name, own) in [("one", one), ("two", two)] {
         assert_eq!(ask(own, "hostname"), name);
     }
@@ -87,14 +87,14 @@ fn story(name: &str, port_base: u16, driver: &str, needless: &[&str]) {
     docker.ok(&["rm", "-f", "one", "two", "third"]);
     command_line::ok(&cell, 1, &["network", "delete", "lan", "--endpoint", "default"]);
 
-    claim("where a server of the building gives addresses, it gives theirs, and they renew them");
+    claim("containers get and renew addresses from an external DHCP server");
     let server = DhcpServer::start(&outside, "10.7.0");
     command_line::ok(&cell, 1, &[&set[..], &plan, &["--dhcp", "--dns", ROUTER]].concat());
     run("guest", "h1", "lan");
     let guest = address(&docker, "guest");
     assert!((200..=210).contains(&guest.octets()[3]), "{guest}");
     assert_eq!(ask(guest, "hostname"), "guest");
-    server.await_lent(&guest.to_string(), 3);
+    server.await_lease(&guest.to_string(), 3);
     assert_eq!(ask(guest, "hostname"), "guest");
     docker.ok(&["rm", "-f", "guest"]);
     command_line::ok(&cell, 1, &["network", "delete", "lan", "--endpoint", "default"]);
@@ -121,6 +121,6 @@ fn address(docker: &Docker, name: &str) -> Ipv4Addr {
 }
 
 fn connect(outside: &Outside, address: Ipv4Addr, port: u16) -> io::Result<TcpStream> {
-    let patience = Duration::from_secs(5);
-    outside.within(|| TcpStream::connect_timeout(&(address, port).into(), patience))
+    let timeout = Duration::from_secs(5);
+    outside.within(|| TcpStream::connect_timeout(&(address, port).into(), timeout))
 }

@@ -9,52 +9,52 @@ use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, Outcome, finish, spawn};
 use berth_tests::{is_long, leftovers, wait};
 
-struct Crowd {
+struct Counts {
     at_once: usize,
     in_a_row: usize,
     created: usize,
 }
 
-fn crowd() -> Crowd {
+fn counts() -> Counts {
     if is_long() {
-        Crowd { at_once: 50, in_a_row: 1000, created: 500 }
+        Counts { at_once: 50, in_a_row: 1000, created: 500 }
     } else {
-        Crowd { at_once: 10, in_a_row: 8, created: 60 }
+        Counts { at_once: 10, in_a_row: 8, created: 60 }
     }
 }
 
 #[test]
-fn a_crowd_comes_and_goes() {
+fn many_containers_run_and_are_removed_without_leaks() {
     let _claims = Claims::begin();
     let cell = Cell::up("cr", 24300);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     docker.ok(&["run", "--rm", "-m", "64m", "busybox", "true"]);
     let before = open_files(&cell);
-    let Crowd { at_once, in_a_row, created } = crowd();
+    let Counts { at_once, in_a_row, created } = counts();
 
-    claim("many start at once, while the endpoint answers");
+    claim("many containers start concurrently while the endpoint stays responsive");
     run_at_once(&docker, &cell.docker(2), at_once);
 
-    claim("one after the other, each with its own output and exit code");
-    let began = wait::now();
+    claim("sequential containers each have their own output and exit code");
+    let started = wait::now();
     for number in 0..in_a_row {
         let outcome = finish(spawn(run(&docker, number)), "docker run");
         assert_eq!((outcome.code, outcome.stdout), expected(number), "{}", outcome.stderr);
     }
-    eprintln!("{in_a_row} in a row: {:.1} s", began.elapsed().as_secs_f64());
+    eprintln!("{in_a_row} in a row: {:.1} s", started.elapsed().as_secs_f64());
 
-    claim("many are made and removed at once");
-    let made = in_parallel(created, |number| {
+    claim("many containers are created and removed concurrently");
+    let creations = in_parallel(created, |number| {
         docker.command(&["create", "--name", &format!("made-{number}"), "busybox", "true"])
     });
-    assert!(made.iter().all(|outcome| outcome.code == Some(0)), "{made:?}");
+    assert!(creations.iter().all(|outcome| outcome.code == Some(0)), "{creations:?}");
     assert_eq!(docker.ok(&["ps", "-aq"]).lines().count(), created);
     let removed =
         in_parallel(created, |number| cell.docker(2).command(&["rm", &format!("made-{number}")]));
     assert!(removed.iter().all(|outcome| outcome.code == Some(0)), "{removed:?}");
 
-    claim("nothing of them is left");
+    claim("no container, hypervisor or file descriptor is leaked");
     assert_eq!(docker.ok(&["ps", "-aq"]), "");
     leftovers::await_none(&cell);
     wait::until(Duration::from_secs(60), "no hypervisor runs", || {
@@ -63,10 +63,10 @@ fn a_crowd_comes_and_goes() {
     });
     // Allow some slack: spare VMs hold about 50 descriptors in total, and extra spares are kept for
     // a minute after a burst. A leak of one descriptor per container would exceed the slack.
-    let few = (at_once + in_a_row + created) * 3 / 4;
+    let slack = (at_once + in_a_row + created) * 3 / 4;
     wait::until(Duration::from_secs(120), "its files are closed", || {
         let now = open_files(&cell);
-        if now <= before + few { Ok(()) } else { Err(format!("{now} are open, {before} were")) }
+        if now <= before + slack { Ok(()) } else { Err(format!("{now} are open, {before} were")) }
     });
 }
 
@@ -81,21 +81,21 @@ fn expected(number: usize) -> (Option<i32>, String) {
 }
 
 fn run_at_once(docker: &Docker, other: &Docker, count: usize) {
-    let began = wait::now();
+    let started = wait::now();
     let children: Vec<_> = (0..count).map(|number| spawn(run(docker, number))).collect();
     let mut longest = Duration::ZERO;
     while other.ok(&["ps", "-aq"]).lines().count() > count / 2 {
-        for question in [&["ps", "-a"][..], &["info"]] {
-            let asked = wait::now();
-            other.ok(question);
-            longest = longest.max(asked.elapsed());
+        for arguments in [&["ps", "-a"][..], &["info"]] {
+            let request_started = wait::now();
+            other.ok(arguments);
+            longest = longest.max(request_started.elapsed());
         }
     }
     for (number, child) in children.into_iter().enumerate() {
         let outcome = finish(child, "docker run");
         assert_eq!((outcome.code, outcome.stdout), expected(number), "{}", outcome.stderr);
     }
-    let (all, longest) = (began.elapsed().as_secs_f64(), longest.as_secs_f64());
+    let (all, longest) = (started.elapsed().as_secs_f64(), longest.as_secs_f64());
     eprintln!(
         "{count} at once: {all:.1} s; the longest `docker ps` or `info` meanwhile {longest:.2} s"
     );
@@ -105,8 +105,8 @@ fn run_at_once(docker: &Docker, other: &Docker, count: usize) {
 fn in_parallel(count: usize, command: impl Fn(usize) -> Command) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     let numbers: Vec<usize> = (0..count).collect();
-    for some in numbers.chunks(20) {
-        let children: Vec<Child> = some.iter().map(|number| spawn(command(*number))).collect();
+    for batch in numbers.chunks(20) {
+        let children: Vec<Child> = batch.iter().map(|number| spawn(command(*number))).collect();
         outcomes.extend(children.into_iter().map(|child| finish(child, "docker")));
     }
     outcomes

@@ -9,7 +9,7 @@ use std::time::Duration;
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim};
 use berth_tests::command_line::host_of;
-use berth_tests::database::{self, ask, run_database};
+use berth_tests::database::{self, query, run_database};
 use berth_tests::docker::{Docker, finish};
 use berth_tests::{by_length, command_line, wait};
 
@@ -27,11 +27,12 @@ fn cuts() -> usize {
 fn work_until(cell: &Cell, docker: &Docker, end: impl FnOnce()) -> BTreeSet<u64> {
     let path = cell.state.path().join("told");
     let file = File::create(&path).expect("a file in the state directory");
-    let told = || -> BTreeSet<u64> {
-        let text = std::fs::read_to_string(&path).expect("what the client said");
+    let acknowledged = || -> BTreeSet<u64> {
+        let text = std::fs::read_to_string(&path).expect("the client's output");
         // Ignore a partial number after the last newline.
-        let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
-        whole.lines().map(|number| number.parse().expect("a number")).collect()
+        let complete_lines =
+            text.rsplit_once('\n').map_or("", |(complete_lines, _)| complete_lines);
+        complete_lines.lines().map(|number| number.parse().expect("a number")).collect()
     };
     let committed = database::transactions(docker, "db");
     database::put_under_load(docker, "db");
@@ -40,25 +41,29 @@ fn work_until(cell: &Cell, docker: &Docker, end: impl FnOnce()) -> BTreeSet<u64>
     let client = client.spawn().expect("the `docker` client is on PATH");
     database::await_transactions(docker, "db", committed + 20);
     wait::until(Duration::from_secs(120), "commits are told", || {
-        let count = told().len();
+        let count = acknowledged().len();
         if count > 20 { Ok(()) } else { Err(format!("{count} commits")) }
     });
     end();
     // Wait for the client, so that output in flight is included.
     finish(client, "docker exec");
-    told()
+    acknowledged()
 }
 
-fn check(docker: &Docker, told: &BTreeSet<u64>) {
-    let found = ask(docker, "db", "select n from told");
+fn check(docker: &Docker, acknowledged: &BTreeSet<u64>) {
+    let found = query(docker, "db", "select n from told");
     let found: BTreeSet<u64> = found.lines().map(|n| n.parse().expect("a number")).collect();
-    let lost: Vec<&u64> = told.difference(&found).collect();
-    assert!(lost.is_empty(), "of {} commits that were told these are lost: {lost:?}", told.len());
+    let lost: Vec<&u64> = acknowledged.difference(&found).collect();
+    assert!(
+        lost.is_empty(),
+        "of {} commits that were told these are lost: {lost:?}",
+        acknowledged.len()
+    );
     database::check_transactions(docker, "db");
 }
 
 #[test]
-fn no_commit_that_was_told_is_lost() {
+fn acknowledged_commits_survive_power_cuts() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("dc", 26100, &["--hosts", "2", "--replicas", "1"]);
     let docker = cell.docker(1);
@@ -66,30 +71,30 @@ fn no_commit_that_was_told_is_lost() {
     // PostgreSQL's write-ahead log can grow to a gigabyte.
     docker.ok(&["volume", "create", "-o", "Capacity=4GB", "tables"]);
     run_database(&docker, "db", "tables");
-    database::make_tables(&docker, "db");
+    database::create_tables(&docker, "db");
     let table = "create table if not exists told (n bigint generated always as identity)";
-    ask(&docker, "db", table);
+    query(&docker, "db", table);
 
     claim("a database recovers from each power cut");
-    let mut told = BTreeSet::new();
+    let mut acknowledged = BTreeSet::new();
     for cut in 1..=cuts() {
         claim(&format!("power cut {cut}"));
-        told.extend(work_until(&cell, &docker, || {
+        acknowledged.extend(work_until(&cell, &docker, || {
             cell.kill_hypervisors();
             assert_eq!(docker.ok(&["wait", "db"]), "255");
         }));
         docker.ok(&["start", "db"]);
-        check(&docker, &told);
+        check(&docker, &acknowledged);
     }
     database::check_files(&docker, "db");
 
-    claim("it goes on in a new container on another host");
+    claim("the database keeps its commits in a new container on another host");
     let first = host_of(&cell, "db");
-    told.extend(work_until(&cell, &docker, || {
+    acknowledged.extend(work_until(&cell, &docker, || {
         docker.ok(&["rm", "-f", "db"]);
     }));
     command_line::ok(&cell, 1, &["maintenance", &first]);
     run_database(&docker, "db", "tables");
     assert_ne!(host_of(&cell, "db"), first);
-    check(&docker, &told);
+    check(&docker, &acknowledged);
 }

@@ -15,12 +15,12 @@ const SHARED: &str = "shared";
 const FORGET: [&str; 3] = ["datastore", "forget", SHARED];
 
 /// Points the shared datastore's path at `at`, or removes the path if `at` is `None`.
-fn put(state: &Path, at: Option<&Path>) {
+fn link_datastore(state: &Path, at: Option<&Path>) {
     let (path, next) = (state.join("datastores").join(SHARED), state.join("next"));
     match at {
         Some(at) => {
             std::os::unix::fs::symlink(at, &next).expect("a link in the state directory");
-            std::fs::rename(next, path).expect("the link goes where the datastore was");
+            std::fs::rename(next, path).expect("the link replaces the datastore");
         }
         None => std::fs::remove_file(path).expect("the datastore was a link"),
     }
@@ -41,7 +41,7 @@ fn run(cell: &Cell, name: &str) -> Value {
 }
 
 #[test]
-fn a_datastore_in_trouble_is_alarmed_and_placed_around_until_it_is_back_or_forgotten() {
+fn faulty_datastore_raises_alarm_and_is_avoided_until_restored_or_forgotten() {
     let _claims = Claims::begin();
     // Create both mounts before the cell, so that they are dropped after it. The tmpfs is large, so
     // that it raises no space alarm.
@@ -50,24 +50,24 @@ fn a_datastore_in_trouble_is_alarmed_and_placed_around_until_it_is_back_or_forgo
     let small = ["--hosts", "2", "--replicas", "1", "--hypervisor", "simulated"];
     let cell = Cell::up_prepared_with("ds", 26200, &small, |state| {
         std::fs::create_dir(state.join("datastores")).expect("a directory for datastores");
-        put(state, Some(files.path()));
+        link_datastore(state, Some(files.path()));
     });
     let (state, docker) = (cell.state.path(), cell.docker(1));
     await_alarm(&cell, None);
 
-    claim("one that is gone");
-    put(state, None);
+    claim("a missing datastore raises an alarm and is avoided");
+    link_datastore(state, None);
     await_alarm(&cell, Some("no host can reach it: h1, h2 report it as gone"));
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     assert_ne!(run(&cell, "one"), SHARED);
 
-    claim("one that is read-only");
-    put(state, Some(read_only.path()));
+    claim("a read-only datastore raises an alarm and is avoided");
+    link_datastore(state, Some(read_only.path()));
     await_alarm(&cell, Some("no host can reach it: h1, h2 report it as read-only"));
     assert_ne!(run(&cell, "two"), SHARED);
 
-    claim("one that is back");
-    put(state, Some(files.path()));
+    claim("a restored datastore is used again and cannot be forgotten");
+    link_datastore(state, Some(files.path()));
     await_alarm(&cell, None);
     assert_eq!(run(&cell, "three"), SHARED);
     let refused = command_line::run(&cell, 1, &FORGET);
@@ -75,8 +75,8 @@ fn a_datastore_in_trouble_is_alarmed_and_placed_around_until_it_is_back_or_forgo
     docker.ok(&["rm", "-f", "one", "two", "three"]);
     leftovers::await_none(&cell);
 
-    claim("one that is gone for good");
-    put(state, None);
+    claim("a permanently lost datastore can be forgotten");
+    link_datastore(state, None);
     await_alarm(&cell, Some("no host can reach it: h1, h2 report it as gone"));
     let refused = command_line::run(&cell, 1, &FORGET);
     assert!(refused.stderr.contains("volume store default"), "{refused:?}");

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim};
-use berth_tests::islands::ran_as_root;
+use berth_tests::namespaces::ran_as_root;
 use berth_tests::nfs::NfsServer;
 use berth_tests::{command_line, from_environment, wait};
 use serde_json::Value;
@@ -110,7 +110,7 @@ struct Site {
 }
 
 #[test]
-fn unsynced_writes_survive_every_ending_on_every_kind_of_storage() {
+fn unsynced_writes_survive_every_kind_of_stop_on_all_storage() {
     if ran_as_root() {
         return;
     }
@@ -145,7 +145,7 @@ fn unsynced_writes_survive_every_ending_on_every_kind_of_storage() {
     }
     assert!(failures.is_empty(), "lost writes: {failures:#?}");
 
-    claim("the host cannot merge the memory of any VM");
+    claim("no VM's memory is marked as mergeable for KSM");
     let vms = &site.cell.hypervisors() | &site.cell.spare_hypervisors();
     assert!(vms.len() >= 3, "the writer and two file servers: {vms:?}");
     for pid in vms {

@@ -16,7 +16,7 @@ use serde_json::Value;
 const ROOMY_MIB: u64 = 64 << 10;
 
 #[test]
-fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
+fn full_disk_is_reported_and_stalled_vms_resume_without_loss() {
     let _claims = Claims::begin();
     // Mount before creating the cell, so that the tmpfs is dropped after the cell.
     let disk = Tmpfs::mount(ROOMY_MIB);
@@ -26,7 +26,7 @@ fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
     let busybox = Cell::image_archive("busybox");
     docker.ok(&["load", "-i", busybox.to_str().expect("a text path")]);
 
-    claim("a delta disk that is full is the program's error, and its container goes on");
+    claim("a full delta disk gives the program ENOSPC, and the container keeps running");
     let script = "dd if=/dev/zero of=/big bs=1M count=200; echo exit $?; rm /big; echo room > /small && cat /small";
     let outcome =
         docker.run(&["run", "--rm", "--storage-opt", "size=64m", "busybox", "sh", "-c", script]);
@@ -37,7 +37,7 @@ fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
     start_on_signal(&docker, "writer", blocks);
     start_on_signal(&docker, "talker", "seq 400000");
 
-    claim("an archive that does not fit is refused, and leaves nothing");
+    claim("an image archive that does not fit is refused and leaves no image");
     disk.shrink_to_free_mib(2);
     let redis = Cell::image_archive("redis");
     let outcome = docker.run(&["load", "-i", redis.to_str().expect("a text path")]);
@@ -45,7 +45,7 @@ fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
     assert!(outcome.stderr.contains("no space left on datastore"), "{outcome:?}");
     assert_eq!(docker.ok(&["images", "--format", "{{.Repository}}"]), "busybox");
 
-    claim("a container that does not fit is refused once the nodes have seen how full it is");
+    claim("a new container is refused once the nodes report the datastores as full");
     wait::until(Duration::from_secs(60), "the full datastores are known", || {
         let text = fetch(&format!("{}/v1/datastores", cell.api(1)))?;
         let answer: Value = serde_json::from_str(&text).map_err(|e| e.to_string())?;
@@ -59,7 +59,7 @@ fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
         assert!(outcome.stderr.contains(word), "{outcome:?}");
     }
 
-    claim("a container VM that cannot write waits for room");
+    claim("a container VM that cannot write is paused until there is space");
     let targets = Targets::of(&cell);
     docker.ok(&["kill", "-s", "USR1", "writer"]);
     docker.ok(&["kill", "-s", "USR1", "talker"]);
@@ -70,7 +70,7 @@ fn a_full_disk_says_so_halts_nobody_for_good_and_leaves_nothing() {
     let running = docker.ok(&["ps", "--format", "{{.Names}}"]);
     assert_eq!(running.lines().count(), 2, "{running}");
 
-    claim("with room it goes on, and nothing that was written is missing");
+    claim("paused VMs resume when there is space, and no written data is lost");
     disk.grow_to_mib(ROOMY_MIB);
     assert_eq!(docker.ok(&["wait", "writer", "talker"]), "0\n0");
     assert_eq!(docker.ok(&["logs", "writer"]), "ready\nwritten");

@@ -19,7 +19,7 @@ fn exec(docker: &Docker, script: &str) -> String {
 }
 
 #[test]
-fn a_container_finds_what_it_has_on_docker_engine() {
+fn container_environment_matches_docker_engine() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("ge", 29900, &["--hosts", "1", "--replicas", "1", "--spares", "0"]);
     let docker = cell.docker(1);
@@ -30,37 +30,37 @@ fn a_container_finds_what_it_has_on_docker_engine() {
          --cap-add NET_ADMIN --cap-add SYS_ADMIN --device /dev/fuse --device /dev/loop-control \
          --device /dev/loop0:/dev/disk busybox sleep 1000",
     ));
-    independently(|| docker_s_files_are_there(&docker));
-    independently(|| dns_answers_at_docker_s_address(&docker));
-    independently(|| the_size_of_the_vm_limits_nothing(&docker));
-    independently(|| devices_and_modules_work(&docker));
-    independently(|| it_survives_a_quick_reboot(&cell, &docker));
-    independently(|| parts_of_a_volume_are_mounted(&docker));
+    independently(|| check_docker_files(&docker));
+    independently(|| check_embedded_dns(&docker));
+    independently(|| check_kernel_limits(&docker));
+    independently(|| check_devices_and_modules(&docker));
+    independently(|| check_quick_host_reboot(&cell, &docker));
+    independently(|| check_volume_subpaths(&docker));
 }
 
-fn docker_s_files_are_there(docker: &Docker) {
-    claim("/.dockerenv and /etc/mtab exist and are no changes; a new volume is empty");
+fn check_docker_files(docker: &Docker) {
+    claim("/.dockerenv and /etc/mtab exist but not in docker diff; a new volume is empty");
     assert_eq!(exec(docker, "ls /.dockerenv; readlink /etc/mtab"), "/.dockerenv\n/proc/mounts");
     let changes = docker.ok(&["diff", "box"]);
     assert!(!changes.contains("dockerenv") && !changes.contains("/etc"), "{changes}");
     assert_eq!(exec(docker, "ls -A /data"), "");
 
-    claim("a new cluster's guests have x86-64-v3, as every host under TCG or since 2015 has");
+    claim("guests of a new cluster have the x86-64-v3 CPU features");
     let flags = exec(docker, "grep -m1 ^flags /proc/cpuinfo");
     for flag in words("abm avx avx2 bmi1 bmi2 f16c fma movbe xsave") {
         assert!(words(&flags).contains(&flag), "{flag} in {flags}");
     }
 }
 
-fn dns_answers_at_docker_s_address(docker: &Docker) {
+fn check_embedded_dns(docker: &Docker) {
     claim("127.0.0.11 resolves a neighbour over UDP and TCP, and leaves port 53 to the container");
     let address = exec(docker, "hostname -i");
-    let said = exec(
+    let output = exec(
         docker,
         "nc -l -p 53 >/dev/null 2>&1 </dev/zero & until netstat -lnt | grep -q ':53 '; do :; done
          nslookup -type=a app. 127.0.0.11",
     );
-    assert!(said.contains(&format!("Address: {address}")), "{said}");
+    assert!(output.contains(&format!("Address: {address}")), "{output}");
     // A DNS query for the address of `app`, which is the last four bytes of the response. The
     // writer keeps the pipe open until the response arrives.
     let query = r"\0\25id\1\0\0\1\0\0\0\0\0\0\3app\0\0\1\0\1";
@@ -71,10 +71,10 @@ fn dns_answers_at_docker_s_address(docker: &Docker) {
     assert_eq!(words(&exec(docker, &script)).join("."), address);
 }
 
-fn the_size_of_the_vm_limits_nothing(docker: &Docker) {
-    claim("memory that is not touched is not counted, and kernel limits are those of a large host");
-    let said = exec(docker, "echo x | dd of=/dev/null bs=1500M 2>&1");
-    assert!(said.starts_with("0+1 records in"), "{said}");
+fn check_kernel_limits(docker: &Docker) {
+    claim("untouched memory is not counted, and kernel limits match a large host");
+    let output = exec(docker, "echo x | dd of=/dev/null bs=1500M 2>&1");
+    assert!(output.starts_with("0+1 records in"), "{output}");
     let limits = "cd /proc/sys; cat fs/file-max kernel/threads-max kernel/pid_max \
                   fs/epoll/max_user_watches fs/inotify/max_user_watches vm/max_map_count
                   cut -f1 net/ipv4/tcp_mem net/ipv4/udp_mem; stat -f -c %c /scratch /dev/shm";
@@ -86,7 +86,7 @@ fn the_size_of_the_vm_limits_nothing(docker: &Docker) {
     assert_eq!(sizes[0], sizes[1], "a tmpfs without a size may take all memory");
 }
 
-fn devices_and_modules_work(docker: &Docker) {
+fn check_devices_and_modules(docker: &Docker) {
     claim("tun, fuse, loop and veth are loaded when they are first used");
     let loaded =
         || exec(docker, "cut -d' ' -f1 /proc/modules | grep -Ex 'tun|fuse|loop|veth' | sort");
@@ -99,7 +99,7 @@ fn devices_and_modules_work(docker: &Docker) {
     assert_eq!(exec(docker, script), "loop");
     assert_eq!(words(&loaded()), ["fuse", "loop", "tun", "veth"]);
 
-    claim("other devices stay closed");
+    claim("access to other devices is denied");
     for numbers in ["b 7 1", "b 254 0", "c 1 11"] {
         let script = format!("rm -f /dev/x; mknod /dev/x {numbers}; true </dev/x");
         let refused = docker.run(&["exec", "box", "sh", "-c", &script]);
@@ -107,8 +107,8 @@ fn devices_and_modules_work(docker: &Docker) {
     }
 }
 
-fn it_survives_a_quick_reboot(cell: &Cell, docker: &Docker) {
-    claim("a container whose host is back before its lease ends is restarted, with an incident");
+fn check_quick_host_reboot(cell: &Cell, docker: &Docker) {
+    claim("after a host reboot within its lease, the container restarts with an incident");
     exec(
         docker,
         "mkdir /data/sub; echo in >/data/sub/f; echo top >/data/f; ln -s / /data/out; sync",
@@ -134,10 +134,8 @@ fn it_survives_a_quick_reboot(cell: &Cell, docker: &Docker) {
     );
 }
 
-fn parts_of_a_volume_are_mounted(docker: &Docker) {
-    claim(
-        "volume-subpath mounts a directory and a file; 700 kB of environment and arguments arrive",
-    );
+fn check_volume_subpaths(docker: &Docker) {
+    claim("volume-subpath mounts a directory and a file; 700 kB of env and arguments work");
     docker.ok(&["rm", "-f", "box"]);
     let mount = |subpath, path| format!("--mount=src=data,dst={path},volume-subpath={subpath}");
     let large = "x".repeat(100_000);
@@ -146,10 +144,10 @@ fn parts_of_a_volume_are_mounted(docker: &Docker) {
     run.extend("ABCDEF".chars().map(|name| format!("--env={name}={large}")));
     let script = "cat /d/f /etc/one; echo ${#A} ${#F} ${#0}";
     let run: Vec<&str> = run.iter().map(String::as_str).collect();
-    let said = docker.ok(&[&run[..], &["busybox", "sh", "-c", script, &large]].concat());
-    assert_eq!(said, "in\ntop\n100000 100000 100000");
+    let output = docker.ok(&[&run[..], &["busybox", "sh", "-c", script, &large]].concat());
+    assert_eq!(output, "in\ntop\n100000 100000 100000");
 
-    claim("a subpath does not lead out of its volume");
+    claim("a subpath cannot escape its volume");
     let refused = docker.run(&["run", "--rm", &mount("out", "/d"), "busybox", "true"]);
     assert!(refused.stderr.contains("path out is outside of volume data"), "{refused:?}");
 }

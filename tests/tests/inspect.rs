@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const SECRET: &str = "hunter2-hunter2";
 
 #[test]
-fn an_operator_follows_a_failover_on_the_command_line_and_reports_it_without_secrets() {
+fn cli_shows_failover_and_support_bundle_omits_secrets() {
     let _claims = Claims::begin();
     let options = ["--hypervisor", "simulated", "--isolation", "processes", "--spares", "0"];
     let cell = Cell::up_with("in", 28200, &options);
@@ -26,7 +26,7 @@ fn an_operator_follows_a_failover_on_the_command_line_and_reports_it_without_sec
     docker.ok(&["run", "-d", "--name=web", &variable, &label, markup, "busybox", &script]);
     let host = command_line::host_of(&cell, "web");
 
-    claim("status and describe show the cell, and users' text stays text");
+    claim("status and describe show the cell and escape user-supplied text");
     let status = berth("status");
     assert!(status.contains("3 connected") && status.contains("1 running"), "{status}");
     let described = berth("describe container-vm web");
@@ -43,7 +43,7 @@ fn an_operator_follows_a_failover_on_the_command_line_and_reports_it_without_sec
     let elsewhere = run(&format!("host kill h1 --state {}", state.join("log").display()));
     assert!(elsewhere.stderr.contains("only on a cell of `berth up`"), "{elsewhere:?}");
 
-    claim("a watch shows the failover, and status the dead host");
+    claim("a watch shows the failover, and status shows the dead host");
     let watched = state.join("watch.out");
     let mut watch = Command::new(from_environment("BERTH_BIN"))
         .args(["get", "container-vms", "--watch", "--api", &cell.api(1)])
@@ -54,8 +54,8 @@ fn an_operator_follows_a_failover_on_the_command_line_and_reports_it_without_sec
     let runs = |on_first_host: bool| {
         let text = std::fs::read_to_string(&watched).map_err(|error| error.to_string())?;
         let last: Vec<_> = text.lines().last().unwrap_or_default().split_whitespace().collect();
-        let is_there = last.contains(&"running") && last.contains(&&*host) == on_first_host;
-        if is_there { Ok(()) } else { Err(text) }
+        let is_expected = last.contains(&"running") && last.contains(&&*host) == on_first_host;
+        if is_expected { Ok(()) } else { Err(text) }
     };
     wait::until(TIMEOUT, "the watch has begun", || runs(true));
     berth(&format!("host kill {host} --state {}", state.display()));
@@ -64,11 +64,11 @@ fn an_operator_follows_a_failover_on_the_command_line_and_reports_it_without_sec
     assert!(berth("status").contains("dead (incident 1)"));
     assert!(berth("describe container-vm web").contains(&format!("failed over from {host}")));
 
-    claim("a drained host that is powered off needs no attention");
+    claim("status omits the incident of a powered-off host once the host is drained");
     berth(&format!("host drain {host}"));
     assert!(!berth("status").contains("incident 1"));
 
-    claim("the support bundle has the incident and the logs, and no secret");
+    claim("the support bundle contains the incident and the logs, but no secret");
     let link = berth("ui --no-browser");
     let token = link.rsplit('-').next().expect("a token");
     let log = state.join("log").read_dir().expect("logs").flatten().map(|it| it.path());

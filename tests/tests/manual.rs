@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::tidy::root;
 
 #[test]
-fn every_link_leads_to_a_file_and_a_heading() {
+fn markdown_links_resolve_to_files_and_headings() {
     let (mut broken, mut count) = (Vec::new(), 0);
     for page in files(&root(), &["md"]) {
         for link in links(&read(&page)) {
@@ -25,7 +25,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
 }
 
 #[test]
-fn the_readme_links_to_every_page() {
+fn readme_links_to_every_docs_page() {
     let links = links(&read(&root().join("README.md")));
     let linked: BTreeSet<_> = links.iter().map(|link| root().join(link)).collect();
     let mut pages = files(&root().join("docs"), &["md"]);
@@ -34,7 +34,7 @@ fn the_readme_links_to_every_page() {
 }
 
 #[test]
-fn every_page_that_the_code_names_exists() {
+fn docs_pages_mentioned_in_code_exist() {
     let mut missing = Vec::new();
     for file in files(&root(), &["rs", "toml", "py", "sh", "service"]) {
         let text = read(&file);

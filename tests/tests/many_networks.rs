@@ -9,49 +9,49 @@ use std::time::Duration;
 use berth_tests::cell::{Cell, few_starts};
 use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, finish, spawn};
-use berth_tests::islands::ran_as_root;
+use berth_tests::namespaces::ran_as_root;
 use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
 const NETWORKS: usize = 1000;
 /// Number of concurrent clients.
-const AT_ONCE: usize = 20;
+const CLIENTS: usize = 20;
 /// Maximum number of networks per container.
-const JOINED: usize = 16;
+const NETWORKS_PER_CONTAINER: usize = 16;
 /// The interfaces that a host has before any network exists.
-const OWN: [&str; 2] = ["eth0", "lo"];
+const BASE_INTERFACES: [&str; 2] = ["eth0", "lo"];
 
 #[test]
-fn a_thousand_networks_come_and_go() {
+fn thousand_networks_are_created_and_removed_with_switch_driver() {
     let _claims = Claims::begin();
     if !ran_as_root() {
-        story("mn", 27200, "switch");
+        run_scenario("mn", 27200, "switch");
     }
 }
 
 #[test]
-fn the_kernel_keeps_nothing_of_a_thousand_networks() {
+fn thousand_networks_leave_no_state_with_kernel_driver() {
     let _claims = Claims::begin();
     if !ran_as_root() {
-        story("mk", 27300, "kernel");
+        run_scenario("mk", 27300, "kernel");
     }
 }
 
-fn story(name: &str, port_base: u16, driver: &str) {
+fn run_scenario(name: &str, port_base: u16, driver: &str) {
     let small = ["--hosts", "2", "--replicas", by_length("1", "3"), "--network-driver", driver];
     let cell = Cell::up_with(name, port_base, &[&small, few_starts()].concat());
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
 
-    claim("a thousand networks are made");
+    claim("a thousand networks are created");
     let networks: Vec<String> = (1..=NETWORKS).map(|number| format!("net{number}")).collect();
-    let shares = networks.chunks(NETWORKS / AT_ONCE);
-    let making: Vec<_> = shares.map(|share| spawn(create(&docker, share))).collect();
-    for child in making {
+    let shares = networks.chunks(NETWORKS / CLIENTS);
+    let creators: Vec<_> = shares.map(|share| spawn(create(&docker, share))).collect();
+    for child in creators {
         finish(child, "curl").expect_success("networks are made");
     }
-    assert_eq!(custom(&docker), NETWORKS);
+    assert_eq!(custom_network_count(&docker), NETWORKS);
 
-    claim("containers are on sixteen of them, and reach each other on each");
+    claim("containers attached to sixteen networks reach each other on every network");
     for (name, host) in [("one", "h1"), ("near", "h1"), ("far", "h2")] {
         let select = format!("who={name}");
         let pin = format!("pin-{name}");
@@ -59,30 +59,31 @@ fn story(name: &str, port_base: u16, driver: &str) {
         let run = ["run", "-d", "--name", name, "--hostname", name, "-l", &select, "-m", "64m"];
         let first = ["--network", &networks[0], "busybox"];
         docker.ok(&[&run[..], &first, &shell::COMMAND].concat());
-        for network in &networks[1..JOINED] {
+        for network in &networks[1..NETWORKS_PER_CONTAINER] {
             docker.ok(&["network", "connect", network, name]);
         }
     }
-    let ask = "for who; do echo hostname | nc -w 20 $who 7; done";
+    let script = "for who; do echo hostname | nc -w 20 $who 7; done";
     for other in ["near", "far"] {
         let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}";
         let addresses = docker.ok(&["inspect", "-f", format, other]);
         let addresses: Vec<&str> = addresses.split_whitespace().collect();
-        assert_eq!(addresses.len(), JOINED);
-        let said = docker.ok(&[&["exec", "one", "sh", "-c", ask, "sh"], &addresses[..]].concat());
-        assert_eq!(said.lines().collect::<Vec<&str>>(), [other; JOINED]);
+        assert_eq!(addresses.len(), NETWORKS_PER_CONTAINER);
+        let output =
+            docker.ok(&[&["exec", "one", "sh", "-c", script, "sh"], &addresses[..]].concat());
+        assert_eq!(output.lines().collect::<Vec<&str>>(), [other; NETWORKS_PER_CONTAINER]);
     }
-    let used = traces(&cell);
+    let used = kernel_state(&cell);
     assert_eq!(used.is_empty(), driver == "switch", "{used:?}");
 
-    claim("nothing is left of them");
+    claim("removing the networks leaves no interface or filter state");
     docker.ok(&["rm", "-f", "one", "near", "far"]);
     leftovers::await_none(&cell);
     docker.ok(&["network", "prune", "-f"]);
-    assert_eq!(custom(&docker), 0);
+    assert_eq!(custom_network_count(&docker), 0);
     // The filter keeps UDP flow entries for a minute.
     wait::until(Duration::from_secs(120), "the hosts' kernels have nothing of them", || {
-        let left = traces(&cell);
+        let left = kernel_state(&cell);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
     leftovers::await_none(&cell);
@@ -102,28 +103,30 @@ fn create(docker: &Docker, names: &[String]) -> Command {
 }
 
 /// The number of user-defined networks.
-fn custom(docker: &Docker) -> usize {
+fn custom_network_count(docker: &Docker) -> usize {
     docker.ok(&["network", "ls", "-q", "--filter", "type=custom"]).lines().count()
 }
 
 /// Lists the per-network and per-VM state in the hosts' kernels: interfaces, and elements of the
 /// nftables sets.
-fn traces(cell: &Cell) -> Vec<String> {
+fn kernel_state(cell: &Cell) -> Vec<String> {
     let description = cell.description();
     let mut found = Vec::new();
     for host in description["hosts"].as_array().expect("a list of hosts") {
         let namespace = host["namespace"].as_str().expect("hosts have namespaces");
-        let said = |words: &[&str]| {
-            let output = Command::new("ip").args(["netns", "exec", namespace]).args(words).output();
+        let run_in_host = |arguments: &[&str]| {
+            let output =
+                Command::new("ip").args(["netns", "exec", namespace]).args(arguments).output();
             let output = output.expect("`ip` is on PATH");
-            assert!(output.status.success(), "{words:?}: {output:?}");
+            assert!(output.status.success(), "{arguments:?}: {output:?}");
             String::from_utf8_lossy(&output.stdout).into_owned()
         };
-        let links = said(&["ls", "/sys/class/net"]);
+        let links = run_in_host(&["ls", "/sys/class/net"]);
         let spare = spare_taps(Path::new(host["run"].as_str().expect("a path")));
-        let links = links.lines().filter(|link| !OWN.contains(link) && !spare.contains(*link));
+        let links =
+            links.lines().filter(|link| !BASE_INTERFACES.contains(link) && !spare.contains(*link));
         found.extend(links.map(|link| format!("{namespace}: {link}")));
-        let filter = said(&["nft", "list", "ruleset"]);
+        let filter = run_in_host(&["nft", "list", "ruleset"]);
         let sets = filter.lines().filter(|line| line.contains("elements = "));
         found.extend(sets.map(|line| format!("{namespace}: {}", line.trim())));
     }
@@ -134,6 +137,6 @@ fn traces(cell: &Cell) -> Vec<String> {
 /// minutes after the last start.
 fn spare_taps(run: &Path) -> BTreeSet<String> {
     let spares = std::fs::read_dir(run.join("spares")).into_iter().flatten().flatten();
-    let words = spares.filter_map(|it| std::fs::read_to_string(it.path().join("cable")).ok());
-    words.filter_map(|word| Some(format!("b0{}", word.get(..12)?))).collect()
+    let socket_ids = spares.filter_map(|it| std::fs::read_to_string(it.path().join("cable")).ok());
+    socket_ids.filter_map(|socket_id| Some(format!("b0{}", socket_id.get(..12)?))).collect()
 }

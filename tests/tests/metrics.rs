@@ -47,7 +47,7 @@ const WANTED: &[&str] = &[
 ];
 
 #[test]
-fn prometheus_discovers_a_cell_answers_every_panel_and_names_a_killed_host() {
+fn prometheus_discovers_cell_evaluates_dashboards_and_alerts_on_dead_host() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("mt", 17400, few_starts());
     let berth = |line: &str| command_line::ok(&cell, 1, &line.split(' ').collect::<Vec<_>>());
@@ -63,7 +63,7 @@ fn prometheus_discovers_a_cell_answers_every_panel_and_names_a_killed_host() {
     assert_ne!(refused.code, Some(0), "{refused:?}");
     let find = |query: &str| wait::until(TIMEOUT, query, || prometheus.query(query));
 
-    claim("every process serves valid metrics, and no scheduler has a series of a container");
+    claim("every process serves valid metrics, and schedulers have no per-container series");
     let targets = Targets::of(&cell);
     for url in targets.schedulers.iter().chain(&targets.nodes) {
         let text = targets.fetch(url).unwrap_or_else(|error| panic!("{url}: {error}"));
@@ -86,7 +86,7 @@ fn prometheus_discovers_a_cell_answers_every_panel_and_names_a_killed_host() {
     find(&format!(r#"berth_cluster_memory_allocated_bytes{{cluster="default"}} == {memory}"#));
     find(r#"berth_endpoint_quota{endpoint="default", resource="cpu_cores"} == 8"#);
 
-    claim("the API has the logs and usage of a real guest");
+    claim("the API returns the logs and usage of a real guest");
     let read = |what: &str| {
         let text = fetch(&format!("{}/v1/container-vms/{id}/{what}", cell.api(2))).expect(what);
         serde_json::from_str::<Value>(&text).expect("JSON")
@@ -95,7 +95,7 @@ fn prometheus_discovers_a_cell_answers_every_panel_and_names_a_killed_host() {
     let usage = read("usage");
     assert!(usage["memory_bytes"].as_u64() > Some(0) && usage["processes"] != 0, "{usage}");
 
-    claim("every variable and panel of every dashboard selects something");
+    claim("every dashboard variable and panel returns data");
     let cell_name =
         find("berth_raft_term")[0]["metric"]["cell"].as_str().expect("a cell").to_owned();
     let values =
@@ -116,7 +116,7 @@ fn prometheus_discovers_a_cell_answers_every_panel_and_names_a_killed_host() {
         expressions(&dashboard).for_each(|expression| drop(find(&fill(expression))));
     }
 
-    claim("a killed host raises an alert with its name, which ends when the host is revived");
+    claim("a killed host raises an alert that names the host and clears on revival");
     let dead = || {
         let alerts =
             prometheus.get("alerts", "")?["alerts"].as_array().cloned().unwrap_or_default();
@@ -141,7 +141,7 @@ fn prometheus_discovers_a_cell_answers_every_panel_and_names_a_killed_host() {
 
     // Without network namespaces, nodes serve plain HTTP on loopback.
     for url in targets.nodes.iter().filter(|url| url.starts_with("https")).take(1) {
-        claim("a node serves metrics only with a certificate that is not revoked");
+        claim("a node serves metrics only to a client with an unrevoked certificate");
         let [certificate, key] = ["pem", "key"].map(|suffix| {
             let file = prometheus.directory.join(format!("monitor-prometheus.{suffix}"));
             file.display().to_string()
@@ -154,7 +154,7 @@ fn prometheus_discovers_a_cell_answers_every_panel_and_names_a_killed_host() {
 }
 
 #[test]
-fn each_rule_has_a_passing_case_and_each_alert_a_runbook_entry() {
+fn each_rule_has_test_case_and_each_alert_has_runbook_entry() {
     promtool(&["test", "rules", RULE_TESTS], "");
     let cases = std::fs::read_to_string(RULE_TESTS).expect("the cases");
     let runbook = include_str!("../../docs/runbook.md");
@@ -173,7 +173,7 @@ fn each_rule_has_a_passing_case_and_each_alert_a_runbook_entry() {
 }
 
 #[test]
-fn the_dashboards_are_well_formed_and_use_only_their_own_variables() {
+fn dashboards_are_well_formed_and_use_only_declared_variables() {
     let mut uids = BTreeSet::new();
     for (file, dashboard) in dashboards() {
         assert!(uids.insert(dashboard["uid"].as_str().expect("a uid").to_owned()), "{file}");
@@ -219,8 +219,8 @@ fn promtool(arguments: &[&str], input: &str) {
     let stdin = child.stdin.take();
     stdin.expect("stdin is piped").write_all(input.as_bytes()).expect("promtool reads its input");
     let output = child.wait_with_output().expect("promtool ends");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && said.trim().is_empty(), "{arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && stderr.trim().is_empty(), "{arguments:?}: {stderr}");
 }
 
 fn dashboards() -> [(&'static str, Value); 5] {

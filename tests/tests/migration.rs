@@ -15,7 +15,7 @@ use berth_tests::claims::{Claims, claim};
 use berth_tests::command_line::{self, host_of};
 use berth_tests::docker::Docker;
 use berth_tests::hosts::Host;
-use berth_tests::islands::ran_as_root;
+use berth_tests::namespaces::ran_as_root;
 use berth_tests::redis::{self, Counter};
 use berth_tests::{by_length, wait};
 use clients::{Echo, Reader, Terminal};
@@ -23,13 +23,13 @@ use serde_json::Value;
 
 const PORT_BASE: u16 = 27600;
 const PORT: u16 = PORT_BASE + 80;
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn rounds(long: usize) -> usize {
     by_length(3, long)
 }
 
-struct Story {
+struct Scenario {
     cell: Cell,
     /// The replica that Docker clients use, which is never killed, and the initial leader.
     replicas: (u16, u16),
@@ -40,11 +40,11 @@ struct Story {
     attached: Reader,
     echo: Echo,
     /// The lines written to the container's standard input.
-    said: Vec<String>,
+    sent_lines: Vec<String>,
 }
 
 #[test]
-fn a_container_vm_moves_and_its_clients_lose_nothing() {
+fn live_migration_preserves_connections_requests_and_output() {
     if ran_as_root() {
         return;
     }
@@ -54,39 +54,40 @@ fn a_container_vm_moves_and_its_clients_lose_nothing() {
     let leader = cell.leader();
     let replicas = (leader % 3 + 1, leader);
     let (docker, hosts) = (cell.docker(replicas.0), Host::all(&cell));
-    one_that_is_idle_goes_back_and_forth(&cell, &hosts);
+    check_idle_vm(&cell, &hosts);
 
     let attached = Reader::start(&cell, &docker, &["start", "-a", "-i", "db"]);
     attached.await_line("tick 0");
     let following = Reader::start(&cell, &docker, &["logs", "-f", "db"]);
     let (echo, terminal) = (Echo::start(&cell, &docker, "db"), Terminal::start(&docker, "db"));
-    let client =
-        |host: &Host| Counter::start(&host.name, vec![SocketAddr::new(host.address, PORT)], LIMIT);
+    let client = |host: &Host| {
+        Counter::start(&host.name, vec![SocketAddr::new(host.address, PORT)], TIMEOUT)
+    };
     let clients = hosts.iter().map(client).collect();
-    let mut story =
-        Story { cell, replicas, docker, hosts, clients, attached, echo, said: Vec::new() };
-    story.goes_on();
-    let epoch = story.ask(&["get", "container-vm", "db"])["epoch"].clone();
+    let mut scenario =
+        Scenario { cell, replicas, docker, hosts, clients, attached, echo, sent_lines: Vec::new() };
+    scenario.assert_serving();
+    let epoch = scenario.ask(&["get", "container-vm", "db"])["epoch"].clone();
 
-    story.it_goes_back_and_forth();
-    claim("an exec that nobody is attached to is found, resized, and known to have ended");
-    terminal.resize_and_await_its_end();
-    story.a_migration_that_is_cancelled_leaves_it_where_it_is();
-    story.so_does_one_whose_link_is_down();
-    story.one_that_loses_the_leader_goes_on();
-    story.a_copy_that_is_under_way_fails_and_says_why();
-    clients::while_execs_come_and_go(&story.docker.clone(), "db", || {
-        story.a_drain_empties_its_host();
-        story.hosts_are_upgraded_one_after_the_other();
+    scenario.check_under_load();
+    claim("a detached exec can be inspected and resized, and reports its exit code");
+    terminal.resize_and_await_exit();
+    scenario.check_cancellation();
+    scenario.check_link_failure();
+    scenario.check_leader_loss();
+    scenario.check_interrupted_copy();
+    clients::with_concurrent_execs(&scenario.docker.clone(), "db", || {
+        scenario.check_drain();
+        scenario.check_rolling_host_upgrade();
     });
 
-    claim("an exec that was attached throughout has given back every line, and its exit code");
-    let last_epoch = story.ask(&["get", "container-vm", "db"])["epoch"].clone();
-    story.echo.finish();
+    claim("an exec that stayed attached returns every line and its exit code");
+    let last_epoch = scenario.ask(&["get", "container-vm", "db"])["epoch"].clone();
+    scenario.echo.finish();
 
-    claim("it is the same run, and each client has had one connection and every answer");
+    claim("the run is unchanged, and each client kept one connection and got every response");
     assert_eq!(last_epoch, epoch);
-    for (host, client) in story.hosts.iter().zip(story.clients.drain(..)) {
+    for (host, client) in scenario.hosts.iter().zip(scenario.clients.drain(..)) {
         let tally = client.tally();
         assert_eq!(
             (tally.connections, tally.answers),
@@ -98,22 +99,22 @@ fn a_container_vm_moves_and_its_clients_lose_nothing() {
         eprintln!("through {}: {answers} answers, at most {longest} ms apart", host.name);
     }
 
-    claim("who was attached and who followed its log have all of its output");
-    let docker = story.docker;
+    claim("the attach and logs -f clients received all of the output");
+    let docker = scenario.docker;
     docker.ok(&["stop", "db"]);
     let log = docker.run(&["logs", "db"]).stdout;
-    let (ticks, heard): (Vec<&str>, Vec<&str>) =
+    let (ticks, echoed_lines): (Vec<&str>, Vec<&str>) =
         log.lines().partition(|line| line.starts_with("tick"));
     for (number, tick) in ticks.iter().enumerate() {
         assert_eq!(*tick, format!("tick {number}"));
     }
-    assert_eq!(heard, story.said);
-    assert_eq!(story.attached.finish(), log, "attach");
+    assert_eq!(echoed_lines, scenario.sent_lines);
+    assert_eq!(scenario.attached.finish(), log, "attach");
     assert_eq!(following.finish(), log, "logs -f");
 }
 
-fn one_that_is_idle_goes_back_and_forth(cell: &Cell, hosts: &[Host]) {
-    claim("one of 256 MiB that is idle goes back and forth");
+fn check_idle_vm(cell: &Cell, hosts: &[Host]) {
+    claim("an idle 256 MiB VM migrates back and forth");
     let docker = cell.docker(1);
     docker.ok(&["run", "-d", "--name", "idle", "-m", "128m", "redis", "sleep", "infinity"]);
     // A second network appears as a VLAN in the guest.
@@ -132,16 +133,17 @@ fn back_and_forth(
     (name, rounds): (&str, usize),
     mut after_each: impl FnMut(),
 ) {
-    let (began, own) = (wait::now(), host_of(cell, name));
+    let (started, own) = (wait::now(), host_of(cell, name));
     let ends = [&other_than(hosts, &own).name, &own];
     let mut downtimes = Vec::new();
     for to in ends.into_iter().cycle().take(rounds) {
         let moved = command_line::json(cell, 1, &["migrate", name, "--to", to]);
         assert_eq!(&host_of(cell, name), to, "{moved}");
-        downtimes.push(moved[0]["downtime_ms"].as_u64().expect("a live one has a downtime"));
+        downtimes
+            .push(moved[0]["downtime_ms"].as_u64().expect("a live migration reports its downtime"));
         after_each();
     }
-    eprintln!("{name}, in {} s: {}", began.elapsed().as_secs(), histogram(downtimes));
+    eprintln!("{name}, in {} s: {}", started.elapsed().as_secs(), histogram(downtimes));
 }
 
 fn other_than<'a>(hosts: &'a [Host], name: &str) -> &'a Host {
@@ -149,97 +151,102 @@ fn other_than<'a>(hosts: &'a [Host], name: &str) -> &'a Host {
 }
 
 fn await_hypervisors(cell: &Cell, count: usize) {
-    wait::until(LIMIT, &format!("there are {count} hypervisors"), || match cell.hypervisors() {
+    wait::until(TIMEOUT, &format!("there are {count} hypervisors"), || match cell.hypervisors() {
         all if all.len() == count => Ok(()),
         all => Err(format!("{all:?}")),
     });
 }
 
-impl Story {
-    fn it_goes_back_and_forth(&mut self) {
-        claim("it goes back and forth under load");
-        let Story { cell, hosts, clients, attached, echo, said, .. } = self;
-        let goes_on = || check_that_it_goes_on(cell, clients, (attached, said), echo);
-        back_and_forth(cell, hosts, ("db", rounds(100)), goes_on);
+impl Scenario {
+    fn check_under_load(&mut self) {
+        claim("the database migrates back and forth under load");
+        let Scenario { cell, hosts, clients, attached, echo, sent_lines, .. } = self;
+        let check = || assert_container_serves(cell, clients, (attached, sent_lines), echo);
+        back_and_forth(cell, hosts, ("db", rounds(100)), check);
     }
 
-    fn a_migration_that_is_cancelled_leaves_it_where_it_is(&mut self) {
-        claim("a migration that is cancelled leaves it where it is");
+    fn check_cancellation(&mut self) {
+        claim("a cancelled migration leaves the VM on its source host");
         let (host, before) = (host_of(&self.cell, "db"), self.cell.hypervisors());
-        self.begin_slowly("1m");
+        self.start_slow_migration("1m");
         assert_eq!(self.ask(&["migrate", "db", "--cancel"])[0]["state"], "cancelled");
-        self.goes_on();
+        self.assert_serving();
         assert_eq!((host_of(&self.cell, "db"), self.cell.hypervisors()), (host, before));
     }
 
-    fn so_does_one_whose_link_is_down(&mut self) {
-        claim("so does one whose link is down");
+    fn check_link_failure(&mut self) {
+        claim("a migration over a broken link fails and leaves the VM on its source host");
         let (host, before) = (host_of(&self.cell, "db"), self.cell.hypervisors());
-        let begun = self.begin_slowly("1m");
-        let target = self.ask(&["get", "host", begun["to"].as_str().expect("a name")]);
+        let migration = self.start_slow_migration("1m");
+        let target = self.ask(&["get", "host", migration["to"].as_str().expect("a name")]);
         let address = target["stream_address"].as_str().expect("text").parse::<SocketAddr>();
         let port = address.expect("an address").port();
-        let source = self.hosts.iter().find(|one| one.name == host).expect("one of them").clone();
+        let source = self
+            .hosts
+            .iter()
+            .find(|one| one.name == host)
+            .expect("the source is a host of the cell")
+            .clone();
         source.block(&self.cell, port, true);
-        let ended = self.await_end(&begun);
+        let ended = self.await_end(&migration);
         assert_eq!(ended["state"], "failed", "{ended}");
-        self.goes_on();
+        self.assert_serving();
         assert_eq!((host_of(&self.cell, "db"), self.cell.hypervisors()), (host, before));
         source.block(&self.cell, port, false);
     }
 
-    fn one_that_loses_the_leader_goes_on(&mut self) {
-        claim("one that loses the leader goes on");
+    fn check_leader_loss(&mut self) {
+        claim("a migration completes although the leader is killed");
         let (spared, first) = self.replicas;
         let leader = Some(self.cell.leader()).filter(|now| *now != spared).unwrap_or(first);
-        let begun = self.begin_slowly("16m");
+        let migration = self.start_slow_migration("16m");
         self.cell.kill_scheduler(leader);
         self.cell.await_scheduler(leader);
-        let ended = self.await_end(&begun);
+        let ended = self.await_end(&migration);
         assert_eq!(ended["state"], "moved", "{ended}");
-        assert_eq!(host_of(&self.cell, "db"), begun["to"]);
-        self.goes_on();
+        assert_eq!(host_of(&self.cell, "db"), migration["to"]);
+        self.assert_serving();
     }
 
-    fn a_copy_that_is_under_way_fails_and_says_why(&mut self) {
-        claim("a copy into it that is under way fails, and says why");
+    fn check_interrupted_copy(&mut self) {
+        claim("a docker cp into the container fails with a clear error when the VM moves");
         self.ask(&["ha", "set", "default", "--migration-bandwidth", "unlimited"]);
-        let mut copy = clients::begin_to_copy(&self.docker, "db");
+        let mut copy = clients::start_upload(&self.docker, "db");
         self.ask(&["migrate", "db"]);
         drop(copy.stdin.take());
         let outcome = berth_tests::docker::finish(copy, "docker cp");
         assert!(outcome.code != Some(0) && outcome.stderr.contains("has moved"), "{outcome:?}");
-        self.goes_on();
+        self.assert_serving();
     }
 
     /// Starts a bandwidth-limited migration and waits until the target's hypervisor exists. Returns
     /// the migration.
-    fn begin_slowly(&self, bandwidth: &str) -> Value {
+    fn start_slow_migration(&self, bandwidth: &str) -> Value {
         self.ask(&["ha", "set", "default", "--migration-bandwidth", bandwidth]);
-        let begun = self.ask(&["migrate", "db", "--no-wait"])[0].clone();
+        let migration = self.ask(&["migrate", "db", "--no-wait"])[0].clone();
         await_hypervisors(&self.cell, 2);
-        begun
+        migration
     }
 
     fn await_end(&self, migration: &Value) -> Value {
-        wait::until(2 * LIMIT, "the migration ends", || {
-            let shown = self.ask(&["get", "migration", &migration["number"].to_string()]);
-            if shown["ended_at_ms"].is_null() { Err(shown.to_string()) } else { Ok(shown) }
+        wait::until(2 * TIMEOUT, "the migration ends", || {
+            let view = self.ask(&["get", "migration", &migration["number"].to_string()]);
+            if view["ended_at_ms"].is_null() { Err(view.to_string()) } else { Ok(view) }
         })
     }
 
-    fn a_drain_empties_its_host(&mut self) {
-        claim("a drain empties its host");
+    fn check_drain(&mut self) {
+        claim("a drain moves all VMs off the host");
         let host = host_of(&self.cell, "db");
         let drained = self.ask(&["host", "drain", &host]);
         assert!(drained["left"][0].is_null(), "{drained}");
         assert_ne!(host_of(&self.cell, "db"), host);
         assert_eq!(self.ask(&["host", "undrain", &host])["condition"], "connected");
-        self.goes_on();
+        self.assert_serving();
     }
 
-    fn hosts_are_upgraded_one_after_the_other(&mut self) {
-        claim("an upgrade ends at the first failure, and goes on from there");
+    fn check_rolling_host_upgrade(&mut self) {
+        claim("a host upgrade stops at the first failure and can resume from that host");
         let file = self.cell.state.path().join("upgraded");
         let upgrade = |more: &[&str], check: &str| {
             let script = format!("{check} && echo $BERTH_UPGRADE_HOST >> {}", file.display());
@@ -254,31 +261,31 @@ impl Story {
         for host in &self.hosts {
             assert_eq!(self.ask(&["get", "host", &host.name])["condition"], "connected");
         }
-        self.goes_on();
+        self.assert_serving();
     }
 
     fn ask(&self, arguments: &[&str]) -> Value {
         command_line::json(&self.cell, 1, arguments)
     }
 
-    fn goes_on(&mut self) {
-        let input = (&mut self.attached, &mut self.said);
-        check_that_it_goes_on(&self.cell, &self.clients, input, &self.echo);
+    fn assert_serving(&mut self) {
+        let input = (&mut self.attached, &mut self.sent_lines);
+        assert_container_serves(&self.cell, &self.clients, input, &self.echo);
     }
 }
 
 /// Asserts that the container accepts input, serves every client, and has exactly one hypervisor.
-fn check_that_it_goes_on(
+fn assert_container_serves(
     cell: &Cell,
     clients: &[Counter],
-    (attached, said): (&mut Reader, &mut Vec<String>),
+    (attached, sent_lines): (&mut Reader, &mut Vec<String>),
     echo: &Echo,
 ) {
-    let line = format!("heard {}", said.len());
+    let line = format!("heard {}", sent_lines.len());
     let input = attached.client.stdin.as_mut().expect("stdin is piped");
     input.write_all(format!("{line}\n").as_bytes()).expect("the client is attached");
     attached.await_line(&line);
-    said.push(line);
+    sent_lines.push(line);
     echo.await_more();
     clients.iter().for_each(Counter::await_more);
     await_hypervisors(cell, 1);

@@ -20,7 +20,7 @@ use serde_json::Value;
 use crate::migration::clients::{self, Download, Echo, Terminal};
 
 const PORT_BASE: u16 = 27900;
-const LIMIT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// The nominal size of each tmpfs, large enough for placement's space accounting. It is never
 /// filled.
 const ROOMY_MIB: u64 = 64 << 10;
@@ -38,12 +38,12 @@ const SCRIPT: &str = "going=true; trap going=false TERM; \
 const CHECK: &str = "for d in / /data; do for i in 1 2 3 4 5 6 7 8; do cat /tmp/piece; done \
     | cmp - $d/large || exit 1; done; cmp /count /data/count && cat /count";
 
-struct Story {
+struct Scenario {
     cell: Cell,
 }
 
 #[test]
-fn a_container_vm_takes_its_disks_along_and_leaves_nothing_behind() {
+fn migration_moves_local_disks_and_leaves_no_files_behind() {
     let _claims = Claims::begin();
     // Mount before creating the cell, so that the file systems are dropped after the cell.
     let disks = HOSTS.map(|_| Tmpfs::mount(ROOMY_MIB));
@@ -52,92 +52,93 @@ fn a_container_vm_takes_its_disks_along_and_leaves_nothing_behind() {
         fs::create_dir(state.join("datastores")).expect("a folder in the state directory");
         for (host, disk) in HOSTS.iter().zip(&disks) {
             let link = state.join(format!("datastores/{host}-local"));
-            std::os::unix::fs::symlink(disk.path(), link).expect("a link there");
+            std::os::unix::fs::symlink(disk.path(), link).expect("a link in the state directory");
         }
     });
-    let story = Story { cell };
-    let away = story.start_where_the_image_is();
-    let (home, other) = (HOSTS[1 - away], HOSTS[away]);
-    let docker = story.cell.docker(1);
-    story.ask(&["ha", "set", "default", "--migration-bandwidth", "1m"]);
-    story.goes_on_at(home);
-    story.it_stays_whatever_dies(home, other);
-    let followed = story.cell.state.path().join("followed");
+    let scenario = Scenario { cell };
+    let other_index = scenario.start_on_local_datastore();
+    let (home, other) = (HOSTS[1 - other_index], HOSTS[other_index]);
+    let docker = scenario.cell.docker(1);
+    scenario.ask(&["ha", "set", "default", "--migration-bandwidth", "1m"]);
+    scenario.assert_running_on(home);
+    scenario.check_process_failures(home, other);
+    let followed = scenario.cell.state.path().join("followed");
     let mut following = docker.command(&["logs", "-f", "counter"]);
     following.stdin(Stdio::null()).stdout(File::create(&followed).expect("a file"));
     let following = following.spawn().expect("the `docker` client is on PATH");
     let (echo, terminal) =
-        (Echo::start(&story.cell, &docker, "counter"), Terminal::start(&docker, "counter"));
+        (Echo::start(&scenario.cell, &docker, "counter"), Terminal::start(&docker, "counter"));
     echo.await_more();
 
-    claim("one that is cancelled has told how far it was, and leaves it where it is");
-    story.begin_slowly(other);
-    assert_eq!(story.ask(&["migrate", "counter", "--cancel"])[0]["state"], "cancelled");
-    story.goes_on_at(home);
+    claim("a cancelled migration has reported progress and leaves the VM on its source");
+    scenario.start_slow_migration(other);
+    assert_eq!(scenario.ask(&["migrate", "counter", "--cancel"])[0]["state"], "cancelled");
+    scenario.assert_running_on(home);
     echo.await_more();
 
-    claim("so does a target whose datastore gets full");
-    let number = story.begin_slowly(other);
-    disks[away].shrink_to_free_mib(3);
-    let ended = story.await_migration(number, "it ends", |one| !one["ended_at_ms"].is_null());
+    claim("a migration fails and leaves the VM on its source if the target datastore fills");
+    let number = scenario.start_slow_migration(other);
+    disks[other_index].shrink_to_free_mib(3);
+    let ended = scenario.await_migration(number, "it ends", |one| !one["ended_at_ms"].is_null());
     let why = ended["why"].as_str().unwrap_or_default();
     assert!(ended["state"] == "failed" && why.contains("target's datastore is full"), "{ended}");
-    disks[away].grow_to_mib(ROOMY_MIB);
-    story.goes_on_at(home);
+    disks[other_index].grow_to_mib(ROOMY_MIB);
+    scenario.assert_running_on(home);
 
-    claim("it goes there, and an exec and a copy out of it go on");
+    claim("the VM migrates while an exec and a docker cp out of it continue");
     let download = Download::start(&docker, "counter");
-    story.ask(&["ha", "set", "default", "--migration-bandwidth", "unlimited"]);
-    wait::until(LIMIT, "the target is known to have room again", || {
-        let outcome = command_line::run(&story.cell, 1, &["migrate", "counter", "--no-wait"]);
+    scenario.ask(&["ha", "set", "default", "--migration-bandwidth", "unlimited"]);
+    wait::until(TIMEOUT, "the target is known to have room again", || {
+        let outcome = command_line::run(&scenario.cell, 1, &["migrate", "counter", "--no-wait"]);
         if outcome.code == Some(0) { Ok(()) } else { Err(format!("{outcome:?}")) }
     });
-    let moved = story.await_migration(number + 1, "it ends", |one| !one["ended_at_ms"].is_null());
+    let moved =
+        scenario.await_migration(number + 1, "it ends", |one| !one["ended_at_ms"].is_null());
     assert_eq!(moved["state"], "moved", "{moved}");
-    story.goes_on_at(other);
+    scenario.assert_running_on(other);
     echo.await_more();
     download.finish();
     let has_image = |file: &PathBuf| file.ends_with("base.squashfs");
-    assert!(files_below(&story.local(other).join("images")).iter().any(has_image));
+    assert!(files_below(&scenario.local(other).join("images")).iter().any(has_image));
 
-    claim("a drain takes it back, while execs come and go");
-    clients::while_execs_come_and_go(&docker, "counter", || {
-        let drained = story.ask(&["host", "drain", other]);
+    claim("a drain moves the VM back while short execs run");
+    clients::with_concurrent_execs(&docker, "counter", || {
+        let drained = scenario.ask(&["host", "drain", other]);
         assert!(drained["left"][0].is_null(), "{drained}");
     });
-    story.goes_on_at(home);
-    eprintln!("{}", command_line::ok(&story.cell, 1, &["get", "migrations"]));
+    scenario.assert_running_on(home);
+    eprintln!("{}", command_line::ok(&scenario.cell, 1, &["get", "migrations"]));
 
-    claim("execs that were open throughout have every byte, their terminal and their exit code");
+    claim("execs that stayed open keep all output, their terminal and their exit code");
     echo.await_more();
     echo.finish();
-    terminal.resize_and_await_its_end();
+    terminal.resize_and_await_exit();
 
-    claim("its output and both of its disks have every line");
+    claim("the log and both disks contain every line");
     docker.ok(&["stop", "-t", "60", "counter"]);
     finish(following, "a client that follows the log");
     let log = docker.run(&["logs", "counter"]).stdout;
     assert!(log.lines().enumerate().all(|(number, line)| line == number.to_string()), "{log}");
-    assert_eq!(fs::read_to_string(&followed).expect("what the client wrote"), log);
+    assert_eq!(fs::read_to_string(&followed).expect("the client's output file"), log);
     assert_eq!(docker.run(&["start", "-a", "counter"]).stdout, log);
-    story.a_volume_goes_along_alone(home, other, &log);
+    scenario.check_volume_only_migration(home, other, &log);
 }
 
-impl Story {
+impl Scenario {
     /// Disables the shared datastore and starts the container on the host that has the image.
     /// Returns the index of the other host.
-    fn start_where_the_image_is(&self) -> usize {
+    fn start_on_local_datastore(&self) -> usize {
         let shared = self.cell.datastore("shared");
         fs::rename(&shared, shared.with_extension("away")).expect("a datastore is a folder");
-        wait::until(LIMIT, "no host reaches the datastore that was shared", || {
-            let shown = self.ask(&["get", "datastore", "shared"]);
-            if shown["hosts"][0].is_null() { Ok(()) } else { Err(shown.to_string()) }
+        wait::until(TIMEOUT, "no host reaches the datastore that was shared", || {
+            let view = self.ask(&["get", "datastore", "shared"]);
+            if view["hosts"][0].is_null() { Ok(()) } else { Err(view.to_string()) }
         });
         let (docker, busybox) = (self.cell.docker(1), Cell::image_archive("busybox"));
         docker.ok(&["load", "-i", busybox.to_str().expect("a text path")]);
         let has_none = |host: &&str| files_below(&self.local(host).join("images")).is_empty();
-        let away = HOSTS.iter().position(has_none).expect("the image is on one datastore");
-        let local = format!("{}-local", HOSTS[1 - away]);
+        let other_index = HOSTS.iter().position(has_none).expect("the image is on one datastore");
+        let local = format!("{}-local", HOSTS[1 - other_index]);
         let set = ["volume-store", "set", "local", "--endpoint", "default", "--datastore", &local];
         command_line::ok(&self.cell, 1, &set);
         docker.ok(&["volume", "create", "-o", "VolumeStore=local", "-o", "Capacity=64MB", "data"]);
@@ -145,40 +146,41 @@ impl Story {
         let run =
             ["run", "-d", "--name", "counter", "-v", "data:/data", "--storage-opt", "size=64m"];
         docker.ok(&[&run[..], &["busybox", "sh", "-c", &script]].concat());
-        away
+        other_index
     }
 
-    fn it_stays_whatever_dies(&self, home: &str, other: &str) {
-        let stays = |number| {
+    fn check_process_failures(&self, home: &str, other: &str) {
+        let assert_not_moved = |number| {
             let ended =
                 self.await_migration(number, "it ends", |one| !one["ended_at_ms"].is_null());
             assert_ne!(ended["state"], "moved", "{ended}");
-            self.goes_on_at(home);
+            self.assert_running_on(home);
         };
-        claim("it stays where the target's machine is killed");
+        claim("the VM stays on its source if the target hypervisor is killed");
         let own = self.cell.hypervisors();
-        let number = self.begin_slowly(other);
+        let number = self.start_slow_migration(other);
         for pid in self.cell.hypervisors().difference(&own) {
             let pid = i32::try_from(*pid).ok().and_then(Pid::from_raw).expect("a process");
-            kill_process(pid, Signal::KILL).expect("it is this user's");
+            kill_process(pid, Signal::KILL).expect("the process belongs to this user");
         }
-        stays(number);
+        assert_not_moved(number);
 
-        claim("and where both nodes are");
-        let number = self.begin_slowly(other);
+        claim("the VM stays on its source if both nodes are killed");
+        let number = self.start_slow_migration(other);
         self.cell.kill_processes(&["node"]);
-        stays(number);
+        assert_not_moved(number);
         assert_eq!(self.cell.hypervisors(), own);
     }
 
     /// Must be called after the counter container has stopped.
-    fn a_volume_goes_along_alone(&self, home: &str, other: &str, counted: &str) {
-        claim("a volume goes along though the delta is shared");
+    fn check_volume_only_migration(&self, home: &str, other: &str, counted: &str) {
+        claim("a local volume is migrated even if the delta disk is on a shared datastore");
         let (docker, shared) = (self.cell.docker(1), self.cell.datastore("shared"));
-        fs::rename(shared.with_extension("away"), shared).expect("it was put there");
-        wait::until(LIMIT, "both hosts reach the shared datastore", || {
-            let shown = self.ask(&["get", "datastore", "shared"]);
-            if shown["hosts"][1].is_null() { Err(shown.to_string()) } else { Ok(()) }
+        fs::rename(shared.with_extension("away"), shared)
+            .expect("the datastore was renamed earlier");
+        wait::until(TIMEOUT, "both hosts reach the shared datastore", || {
+            let view = self.ask(&["get", "datastore", "shared"]);
+            if view["hosts"][1].is_null() { Err(view.to_string()) } else { Ok(()) }
         });
         self.ask(&["host", "undrain", other]);
         command_line::ok(&self.cell, 1, &["datastore", "maintenance", &format!("{home}-local")]);
@@ -203,8 +205,8 @@ impl Story {
     }
 
     /// Starts a migration and waits until disks are being copied. Returns the migration's number.
-    fn begin_slowly(&self, to: &str) -> u64 {
-        let begun: Value = wait::until(LIMIT, "an earlier copy is known to be gone", || {
+    fn start_slow_migration(&self, to: &str) -> u64 {
+        let response: Value = wait::until(TIMEOUT, "an earlier copy is known to be gone", || {
             let migrate = ["migrate", "counter", "--to", to, "--no-wait", "-o", "json"];
             let outcome = command_line::run(&self.cell, 1, &migrate);
             if outcome.stderr.contains("is still being deleted") {
@@ -212,41 +214,46 @@ impl Story {
             }
             Ok(serde_json::from_str(&outcome.expect_success("berth migrate")).expect("JSON"))
         });
-        let number = begun[0]["number"].as_u64().expect("a number");
-        let shown = self.await_migration(number, "it has copied some of its disks", |one| {
+        let number = response[0]["number"].as_u64().expect("a number");
+        let view = self.await_migration(number, "it has copied some of its disks", |one| {
             let (left, total) = (one["left_bytes"].as_u64(), one["total_bytes"].as_u64());
             left < total || !one["ended_at_ms"].is_null()
         });
-        assert_eq!(shown["state"], "going", "{shown}");
+        assert_eq!(view["state"], "going", "{view}");
         number
     }
 
-    fn await_migration(&self, number: u64, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-        wait::until(LIMIT, what, || {
-            let shown = self.ask(&["get", "migration", &number.to_string()]);
-            if is_so(&shown) { Ok(shown) } else { Err(shown.to_string()) }
+    fn await_migration(
+        &self,
+        number: u64,
+        what: &str,
+        predicate: impl Fn(&Value) -> bool,
+    ) -> Value {
+        wait::until(TIMEOUT, what, || {
+            let view = self.ask(&["get", "migration", &number.to_string()]);
+            if predicate(&view) { Ok(view) } else { Err(view.to_string()) }
         })
     }
 
     /// Asserts that the container keeps counting on `host` with exactly one hypervisor, and that
     /// the other host has none of its files.
-    fn goes_on_at(&self, host: &str) {
+    fn assert_running_on(&self, host: &str) {
         assert_eq!(host_of(&self.cell, "counter"), host);
-        let said = || self.cell.docker(1).run(&["logs", "counter"]).stdout.len();
-        let before = said();
-        wait::until(LIMIT, "it counts on", || {
-            if said() > before { Ok(()) } else { Err(format!("{before} bytes")) }
+        let log_length = || self.cell.docker(1).run(&["logs", "counter"]).stdout.len();
+        let before = log_length();
+        wait::until(TIMEOUT, "it counts on", || {
+            if log_length() > before { Ok(()) } else { Err(format!("{before} bytes")) }
         });
         let other = self.local(HOSTS[usize::from(host == HOSTS[0])]);
-        wait::until(LIMIT, "nothing of it is on the other host", || {
+        wait::until(TIMEOUT, "nothing of it is on the other host", || {
             let left = ["containers", "volumes"].map(|folder| files_below(&other.join(folder)));
             let left: BTreeSet<PathBuf> = left.into_iter().flatten().collect();
-            let (volume, machines) =
+            let (volume, hypervisors) =
                 (self.ask(&["get", "volume", "data"]), self.cell.hypervisors());
             let is_clear = left.is_empty() && volume["job"]["kind"] != "clear";
-            match is_clear && machines.len() == 1 {
+            match is_clear && hypervisors.len() == 1 {
                 true => Ok(()),
-                false => Err(format!("{left:?} {machines:?} {volume}")),
+                false => Err(format!("{left:?} {hypervisors:?} {volume}")),
             }
         });
         let local = format!("{host}-local");

@@ -9,8 +9,8 @@ use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim, independently};
 use berth_tests::docker::{Docker, finish, spawn};
 use berth_tests::exposition::Targets;
-use berth_tests::islands::{ip, ran_as_root};
-use berth_tests::outside::{Outside, doors_that_answer, own_doors};
+use berth_tests::namespaces::{ip, ran_as_root};
+use berth_tests::outside::{Outside, protected_addresses, reachable_addresses};
 use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
 /// The name, network and host of each guest.
@@ -30,8 +30,8 @@ const METADATA: [&str; 4] = ["169.254.169.254", "168.63.129.16", "100.100.100.20
 const ELSEWHERE: &str = "203.0.113.9";
 
 /// Connection timeouts in seconds. The short timeout is for checks that are retried.
-const PATIENT: u32 = 10;
-const BRIEF: u32 = 2;
+const LONG_TIMEOUT: u32 = 10;
+const SHORT_TIMEOUT: u32 = 2;
 
 /// Busybox has no UDP server. Its `tftp` client accepts a file from the first peer that responds,
 /// on an ephemeral port, so the ephemeral range is narrowed to this port.
@@ -49,7 +49,7 @@ fn ask_all(seconds: u32) -> String {
 }
 
 /// The state shared by all steps of the scenario.
-struct Story {
+struct Scenario {
     outside: Outside,
     cell: Cell,
     docker: Docker,
@@ -60,18 +60,18 @@ struct Story {
 }
 
 #[test]
-fn networks_reach_over_hosts_and_no_further() {
+fn networks_span_hosts_and_are_isolated_with_switch_driver() {
     let _claims = Claims::begin();
     if !ran_as_root() {
-        story("nw", 26300, &["switch"]);
+        run_scenario("nw", 26300, &["switch"]);
     }
 }
 
 #[test]
-fn networks_that_the_kernel_carries_reach_as_far() {
+fn networks_span_hosts_and_are_isolated_with_kernel_driver() {
     let _claims = Claims::begin();
     if !ran_as_root() {
-        story("nk", 26500, &[]);
+        run_scenario("nk", 26500, &[]);
     }
 }
 
@@ -79,19 +79,19 @@ fn networks_that_the_kernel_carries_reach_as_far() {
 fn hosts_with_different_drivers_share_networks() {
     let _claims = Claims::begin();
     if !ran_as_root() {
-        story("nm", 26600, &["kernel", "switch"]);
+        run_scenario("nm", 26600, &["kernel", "switch"]);
     }
 }
 
 /// `drivers` are assigned to the hosts in turn. If it is empty, hosts use `kernel`, the default for
 /// root.
-fn story(name: &str, port_base: u16, drivers: &[&str]) {
+fn run_scenario(name: &str, port_base: u16, drivers: &[&str]) {
     let mut arguments: Vec<&str> =
         drivers.iter().flat_map(|driver| ["--network-driver", *driver]).collect();
     arguments.extend(["--replicas", by_length("1", "3")]);
     let cell = Cell::up_with(name, port_base, &arguments);
-    let outside = Outside::make(&cell);
-    outside.answer();
+    let outside = Outside::create(&cell);
+    outside.serve();
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     for network in ["front", "back"] {
@@ -99,42 +99,42 @@ fn story(name: &str, port_base: u16, drivers: &[&str]) {
     }
     docker.ok(&["network", "create", "--internal", INTERNAL]);
     let (port, moving) = (port_base + 80, port_base + 82);
-    let mut story = Story { outside, cell, docker, port, moving };
+    let mut scenario = Scenario { outside, cell, docker, port, moving };
     let publish = format!("{port}:{}", shell::PORT);
-    let among = format!("{port}-{}:{}", port + 1, shell::PORT);
+    let port_range = format!("{port}-{}:{}", port + 1, shell::PORT);
     let exposed = shell::PORT.to_string();
     for (name, network, host) in GUESTS {
         let more = match name {
             "one" => vec!["-p", publish.as_str()],
-            "near" => vec!["-p", among.as_str()],
+            "near" => vec!["-p", port_range.as_str()],
             "far" => vec!["-P", "--expose", exposed.as_str()],
             _ => Vec::new(),
         };
-        story.run(name, &[&["--network", network][..], more.as_slice()].concat(), Some(host));
+        scenario.run(name, &[&["--network", network][..], more.as_slice()].concat(), Some(host));
     }
 
-    independently(|| story.the_kernel_carries_what_it_was_given(drivers != ["switch"]));
-    independently(|| story.guests_reach_their_own_networks());
-    independently(|| story.each_host_serves_a_published_port());
-    independently(|| story.ports_that_are_drawn_lead_to_their_guests());
-    independently(|| story.large_transfers_arrive_whole_in_large_frames());
-    independently(|| story.nothing_else_answers_a_guest());
-    independently(|| story.who_is_disguised_is_not_heard());
-    story.a_transfer_outlives_what_carries_it(name);
-    independently(|| story.a_port_follows_its_container());
-    independently(|| story.a_datagram_comes_through_a_port_and_is_answered());
-    story.nobody_else_is_needed();
-    story.networks_are_apart_as_before();
-    independently(|| story.with_ipv6_they_reach_each_other_by_that());
+    independently(|| scenario.check_kernel_forwarding(drivers != ["switch"]));
+    independently(|| scenario.check_reachability());
+    independently(|| scenario.check_published_port());
+    independently(|| scenario.check_allocated_ports());
+    independently(|| scenario.check_large_transfers());
+    independently(|| scenario.check_protected_addresses());
+    independently(|| scenario.check_spoofing());
+    scenario.check_transfer_under_faults(name);
+    independently(|| scenario.check_port_after_move());
+    independently(|| scenario.check_udp_port());
+    scenario.check_without_control_plane();
+    scenario.check_isolation_after_faults();
+    independently(|| scenario.check_ipv6());
 
-    claim("nothing of them is left");
+    claim("all containers and networks are removed without leftovers");
     let names = GUESTS.map(|(name, ..)| name);
-    story.docker.ok(&[&["rm", "-f", "mover"][..], &names].concat());
-    leftovers::await_none(&story.cell);
-    story.docker.ok(&["network", "rm", "front", "back", INTERNAL]);
+    scenario.docker.ok(&[&["rm", "-f", "mover"][..], &names].concat());
+    leftovers::await_none(&scenario.cell);
+    scenario.docker.ok(&["network", "rm", "front", "back", INTERNAL]);
 }
 
-impl Story {
+impl Scenario {
     /// Starts a guest that serves a shell, and waits until it listens.
     fn run(&self, name: &str, options: &[&str], host: Option<&str>) {
         let select = format!("who={name}");
@@ -145,14 +145,14 @@ impl Story {
         }
         let run = ["run", "-d", "--name", name, "--hostname", name, "-l", &select, "-m", "64m"];
         self.docker.ok(&[&run[..], options, &["busybox"], &shell::COMMAND].concat());
-        let ask = ask_all(PATIENT);
+        let ask = ask_all(LONG_TIMEOUT);
         wait::until(Duration::from_secs(60), "its shell listens", || {
             let answer = self.docker.run(&["exec", name, "sh", "-c", &ask, "sh", "127.0.0.1"]);
             if answer.stdout.trim() == name { Ok(()) } else { Err(format!("{answer:?}")) }
         });
     }
 
-    fn within(&self, name: &str, script: &str) -> String {
+    fn exec(&self, name: &str, script: &str) -> String {
         self.docker.ok(&["exec", name, "sh", "-c", script])
     }
 
@@ -161,17 +161,21 @@ impl Story {
         self.docker.ok(&["inspect", "-f", format, name])
     }
 
-    fn the_kernel_carries_what_it_was_given(&self, some: bool) {
-        claim("the kernel carries networks where it was told to, and none elsewhere");
+    fn check_kernel_forwarding(&self, expect_kernel: bool) {
+        claim("networks are forwarded in the kernel only with the kernel driver");
         let targets = Targets::of(&self.cell);
         wait::until(Duration::from_secs(30), "nodes tell how many", || {
             let carried = targets.sum_over_nodes("berth_node_switch_kernel_networks")?;
-            if (carried > 0.0) == some { Ok(()) } else { Err(format!("{carried} networks")) }
+            if (carried > 0.0) == expect_kernel {
+                Ok(())
+            } else {
+                Err(format!("{carried} networks"))
+            }
         });
     }
 
-    fn large_transfers_arrive_whole_in_large_frames(&self) {
-        claim("large transfers arrive whole, in frames that are longer than the MTU");
+    fn check_large_transfers(&self) {
+        claim("large transfers arrive intact, in frames that are longer than the MTU");
         let host = &self.cell.description()["hosts"][0]["address"];
         let published = format!("{} {}", host.as_str().expect("an address"), self.port);
         let count = "cat /sys/class/net/eth0/statistics/rx_packets";
@@ -180,7 +184,7 @@ impl Story {
                 "before=$({count}); echo cat /bin/sh | nc {server} >/copy && cmp /copy /bin/sh && \
                  echo $(($(stat -c %s /copy) / ($({count}) - before)))"
             );
-            let per_frame: u32 = self.within(client, &script).parse().expect("a number");
+            let per_frame: u32 = self.exec(client, &script).parse().expect("a number");
             assert!(per_frame > 1500, "{client} received {per_frame} bytes per frame");
         }
         let count = count.replace("rx_", "tx_");
@@ -192,31 +196,32 @@ impl Story {
                  dd if=/bin/sh bs=1M status=none; head -1 >/sum\" && md5sum </bin/sh | cmp - /sum && \
                  echo $((size / ($({count}) - before)))"
             );
-            let per_frame: u32 = self.within(client, &script).parse().expect("a number");
+            let per_frame: u32 = self.exec(client, &script).parse().expect("a number");
             assert!(per_frame > 1500, "{client} sent {per_frame} bytes per frame");
         }
     }
 
-    fn guests_reach_their_own_networks(&self) {
+    fn check_reachability(&self) {
         let names = GUESTS.map(|(name, ..)| name.to_owned());
         let addresses = GUESTS.map(|(name, ..)| self.address(name));
-        for (kind, whom) in [("names", names), ("addresses", addresses)] {
+        for (kind, peers) in [("names", names), ("addresses", addresses)] {
             claim(&format!("by {kind} guests reach their own network, and the outside"));
-            assert_eq!(self.ask_each_other(&whom, PATIENT), Ok(()));
+            assert_eq!(self.ask_each_other(&peers, LONG_TIMEOUT), Ok(()));
         }
     }
 
     /// Makes each guest connect to all `peers` and to the external machine. Returns an error for a
     /// missing response, and panics on an unexpected response.
-    fn ask_each_other(&self, whom: &[String], seconds: u32) -> Result<(), String> {
-        let (script, beyond) = (ask_all(seconds), self.outside.address.to_string());
-        let whom: Vec<&str> = whom.iter().map(String::as_str).chain([&*beyond]).collect();
-        let asking = GUESTS.map(|(asker, network, _)| {
-            let ask = ["exec", asker, "sh", "-c", script.as_str(), "sh"];
-            (asker, network, spawn(self.docker.command(&[&ask[..], &whom].concat())))
+    fn ask_each_other(&self, peers: &[String], seconds: u32) -> Result<(), String> {
+        let (script, external_address) = (ask_all(seconds), self.outside.address.to_string());
+        let peers: Vec<&str> =
+            peers.iter().map(String::as_str).chain([&*external_address]).collect();
+        let clients = GUESTS.map(|(client, network, _)| {
+            let ask = ["exec", client, "sh", "-c", script.as_str(), "sh"];
+            (client, network, spawn(self.docker.command(&[&ask[..], &peers].concat())))
         });
         let mut missed = Vec::new();
-        for (asker, network, child) in asking {
+        for (client, network, child) in clients {
             let outcome = finish(child, "docker exec");
             let known = GUESTS.iter().map(|(name, ..)| *name).chain(["outside"]);
             let known: BTreeSet<&str> = known.collect();
@@ -227,68 +232,68 @@ impl Story {
             wanted.extend(Some("outside").filter(|_| network != INTERNAL));
             assert!(
                 answers.is_subset(&wanted),
-                "{asker} reaches more than {wanted:?}: {outcome:?}"
+                "{client} reaches more than {wanted:?}: {outcome:?}"
             );
             if answers != wanted {
-                missed.push(format!("{asker} reaches less than {wanted:?}: {outcome:?}"));
+                missed.push(format!("{client} reaches less than {wanted:?}: {outcome:?}"));
             }
         }
         if missed.is_empty() { Ok(()) } else { Err(missed.join("\n")) }
     }
 
-    fn each_host_serves_a_published_port(&self) {
-        claim("a published port answers this machine, and guests at the gateway of each host");
+    fn check_published_port(&self) {
+        claim("a published port is reachable from the test machine and at each host's gateway");
         assert_eq!(shell::ask(self.port, "hostname"), "one");
-        for asker in ["near", "far", "other"] {
-            assert_eq!(self.ask_gateway(asker, self.port), "one", "{asker} asks");
+        for client in ["near", "far", "other"] {
+            assert_eq!(self.ask_gateway(client, self.port), "one", "{client} asks");
         }
     }
 
-    fn ports_that_are_drawn_lead_to_their_guests(&self) {
-        claim("of a range of ports the first that is free is taken, and with -P any");
+    fn check_allocated_ports(&self) {
+        claim("a port range uses its first free port, and -P allocates an ephemeral port");
         assert_eq!(self.published("near"), self.port + 1);
         assert_eq!(shell::ask(self.port + 1, "hostname"), "near");
         // Check through the gateway, because another test's cell may hold the same port on the test
         // machine.
-        let drawn = self.published("far");
-        assert!(drawn >= 32_768, "{drawn}");
-        assert_eq!(self.ask_gateway("other", drawn), "far");
+        let allocated = self.published("far");
+        assert!(allocated >= 32_768, "{allocated}");
+        assert_eq!(self.ask_gateway("other", allocated), "far");
     }
 
     /// The host port that is published for the guest's shell.
     fn published(&self, name: &str) -> u16 {
-        let said = self.docker.ok(&["port", name, &format!("{}/tcp", shell::PORT)]);
-        let port = said.rsplit(':').next().and_then(|port| port.parse().ok());
-        port.unwrap_or_else(|| panic!("no port: {said}"))
+        let output = self.docker.ok(&["port", name, &format!("{}/tcp", shell::PORT)]);
+        let port = output.rsplit(':').next().and_then(|port| port.parse().ok());
+        port.unwrap_or_else(|| panic!("no port: {output}"))
     }
 
     /// Connects from a guest to `port` on its gateway, and returns the responder's host name.
-    fn ask_gateway(&self, asker: &str, port: u16) -> String {
+    fn ask_gateway(&self, client: &str, port: u16) -> String {
         let ask = format!(
             "gateway=$(ip route | awk '/default/ {{print $3}}'); \
              echo hostname | nc -w 10 $gateway {port}"
         );
-        self.within(asker, &ask)
+        self.exec(client, &ask)
     }
 
-    fn nothing_else_answers_a_guest(&self) {
-        claim("no process of ours and no metadata service answers a guest");
+    fn check_protected_addresses(&self) {
+        claim("a guest can reach neither berth's processes nor cloud metadata services");
         self.run("thief", &["--network", "front"], Some("h1"));
-        let mut doors = Vec::new();
+        let mut addresses = Vec::new();
         for address in METADATA.into_iter().chain([ELSEWHERE]) {
-            self.outside.pass_for(&self.cell, address);
-            doors.push(format!("{address}:{}", shell::PORT));
+            self.outside.add_routed_address(&self.cell, address);
+            addresses.push(format!("{address}:{}", shell::PORT));
         }
-        doors.push(format!("{}:{}", self.outside.address, shell::PORT));
-        doors.extend(own_doors(&self.cell));
-        let answering = doors_that_answer(&self.docker, "thief", &doors);
-        assert_eq!(answering, doors[METADATA.len()..METADATA.len() + 2]);
+        addresses.push(format!("{}:{}", self.outside.address, shell::PORT));
+        addresses.extend(protected_addresses(&self.cell));
+        let reachable = reachable_addresses(&self.docker, "thief", &addresses);
+        assert_eq!(reachable, addresses[METADATA.len()..METADATA.len() + 2]);
     }
 
-    fn who_is_disguised_is_not_heard(&self) {
-        claim("who takes another's tag, address or MAC is not heard, whatever its rights");
+    fn check_spoofing(&self) {
+        claim("frames with a spoofed VLAN tag, IP or MAC are dropped, even if privileged");
         let [own, near, far] = ["thief", "near", "far"].map(|name| self.address(name));
-        let disguises = [
+        let spoofs = [
             (
                 "tag",
                 format!(
@@ -312,10 +317,10 @@ impl Story {
             ),
         ];
         let targets = Targets::of(&self.cell);
-        for (reason, script) in disguises {
+        for (reason, script) in spoofs {
             let metric = format!("berth_node_switch_dropped_total{{reason=\"{reason}\"}}");
             let dropped = || targets.sum_over_nodes(&metric);
-            let before = dropped().expect("nodes tell what their switches drop");
+            let before = dropped().expect("nodes report dropped frames");
             let outcome = self.docker.run(&["exec", "--privileged", "thief", "sh", "-c", &script]);
             assert!(outcome.stdout.contains(" 0 packets received"), "{reason}: {outcome:?}");
             // The drop counter proves that the frames were sent.
@@ -328,9 +333,9 @@ impl Story {
     }
 
     /// `name` is the name of the cell.
-    fn a_transfer_outlives_what_carries_it(&self, name: &str) {
-        claim("a transfer between two hosts goes on while every switch is killed");
-        self.within("far", "head -c 262144 /dev/urandom > /block");
+    fn check_transfer_under_faults(&self, name: &str) {
+        claim("a transfer between two hosts continues while every switch is killed");
+        self.exec("far", "head -c 262144 /dev/urandom > /block");
         let receive = format!("echo '{SEND}' | nc far 7 | md5sum > /sum");
         self.docker.ok(&["exec", "-d", "one", "sh", "-c", &receive]);
         self.await_more();
@@ -338,43 +343,43 @@ impl Story {
         self.await_more();
         assert_eq!(shell::ask(self.port, "hostname"), "one");
 
-        claim("it goes on once a link is back that was cut");
+        claim("the transfer resumes after a cut link is restored");
         // Disarm HA, so that `far` does not fail over while its link is down.
         command_line::ok(&self.cell, 1, &["ha", "disarm", "default"]);
         let link = format!("{name}-v2");
         ip(&["link", "set", &link, "down"]);
         wait::until(Duration::from_secs(30), "nothing comes through", || {
-            let answer = self.within("near", "echo hostname | nc -w 3 far 7 2>/dev/null || true");
+            let answer = self.exec("near", "echo hostname | nc -w 3 far 7 2>/dev/null || true");
             if answer.is_empty() { Ok(()) } else { Err(answer) }
         });
         ip(&["link", "set", &link, "up"]);
         self.await_more();
 
-        claim("meanwhile a guest joins a second network and leaves it");
+        claim("during the transfer, a guest joins and leaves a second network");
         let ask = "echo hostname | nc -w 10 other 7 2>/dev/null || true";
         self.docker.ok(&["network", "connect", "back", "one"]);
-        assert_eq!(self.within("one", ask), "other");
+        assert_eq!(self.exec("one", ask), "other");
         self.docker.ok(&["network", "disconnect", "back", "one"]);
-        assert_eq!(self.within("one", ask), "");
+        assert_eq!(self.exec("one", ask), "");
         self.await_more();
 
-        claim("all that was sent has come");
+        claim("the received data matches the sent data");
         wait::until(Duration::from_secs(60), "its host is spoken with again", || {
             let stop = self.docker.run(&["exec", "far", "touch", "/stop"]);
             if stop.code == Some(0) { Ok(()) } else { Err(format!("{stop:?}")) }
         });
         let received = wait::until(Duration::from_secs(60), "the transfer ends", || {
-            let sum = self.within("one", "cat /sum");
+            let sum = self.exec("one", "cat /sum");
             if sum.is_empty() { Err("no sum yet".to_owned()) } else { Ok(sum) }
         });
         let again = "n=$(cat /count); while [ $n -gt 0 ]; do cat /block; n=$((n-1)); done | md5sum";
-        assert_eq!(self.within("far", again), received);
+        assert_eq!(self.exec("far", again), received);
     }
 
     /// Waits until another mebibyte of the transfer has arrived.
     fn await_more(&self) {
         let received = || -> u64 {
-            let bytes = self.within("one", "awk '$1 == \"eth0:\" {print $2}' /proc/net/dev");
+            let bytes = self.exec("one", "awk '$1 == \"eth0:\" {print $2}' /proc/net/dev");
             bytes.parse().unwrap_or_else(|_| panic!("no number of bytes: {bytes}"))
         };
         let before = received();
@@ -384,8 +389,8 @@ impl Story {
         });
     }
 
-    fn a_port_follows_its_container(&self) {
-        claim("a port leads to its container after that moved to another host");
+    fn check_port_after_move(&self) {
+        claim("a published port follows its container to another host");
         let tcp = format!("{}:{}", self.moving, shell::PORT);
         let udp = format!("{}:{UDP_PORT}/udp", self.moving);
         let only = format!("net.ipv4.ip_local_port_range={UDP_PORT} {UDP_PORT}");
@@ -399,25 +404,25 @@ impl Story {
         command_line::ok(&self.cell, 1, &["maintenance", &first, "--off"]);
     }
 
-    fn a_datagram_comes_through_a_port_and_is_answered(&self) {
-        claim("a port of UDP leads to its container, and the answer back");
+    fn check_udp_port(&self) {
+        claim("a published UDP port forwards a datagram and its reply");
         self.docker.ok(&["exec", "-d", "mover", "sh", "-c", FETCH]);
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port of this machine");
-        socket.set_read_timeout(Some(Duration::from_millis(500))).expect("a time to wait");
+        socket.set_read_timeout(Some(Duration::from_millis(500))).expect("a read timeout");
         // A TFTP data packet for block 1. It is short, so it is also the last block.
         let block = b"\x00\x03\x00\x01a datagram";
         let answer = wait::until(Duration::from_secs(60), "the block is answered", || {
-            let mut room = [0; 512];
+            let mut buffer = [0; 512];
             let sent = socket.send_to(block, (Ipv4Addr::LOCALHOST, self.moving));
-            let length = sent.and_then(|_| socket.recv(&mut room));
-            length.map(|length| room[..length].to_vec()).map_err(|error| error.to_string())
+            let length = sent.and_then(|_| socket.recv(&mut buffer));
+            length.map(|length| buffer[..length].to_vec()).map_err(|error| error.to_string())
         });
         assert_eq!(answer, [0_u8, 4, 0, 1], "it says that it has the first block");
-        assert_eq!(self.within("mover", "cat /heard"), "a datagram");
+        assert_eq!(self.exec("mover", "cat /heard"), "a datagram");
     }
 
-    fn nobody_else_is_needed(&mut self) {
-        claim("names, frames and ports go on without any scheduler and any node");
+    fn check_without_control_plane(&mut self) {
+        claim("DNS, forwarding and published ports work without any scheduler or node");
         let before = self.cell.hypervisors();
         self.cell.kill_up();
         self.cell.kill_processes(&["scheduler", "node"]);
@@ -427,22 +432,22 @@ impl Story {
         }
         assert_eq!(shell::ask(self.moving, "hostname"), "mover");
 
-        claim("and when they are back");
+        claim("networking still works after the schedulers and nodes restart");
         self.cell.start();
         assert_eq!(self.cell.hypervisors(), before);
         assert_eq!(shell::ask(self.port, "echo hostname | nc -w 10 far 7"), "far");
     }
 
-    fn networks_are_apart_as_before(&self) {
-        claim("after all that failed, guests reach their own network and no other");
+    fn check_isolation_after_faults(&self) {
+        claim("after all faults, guests still reach only their own network");
         let addresses = GUESTS.map(|(name, ..)| self.address(name));
         wait::until(Duration::from_secs(90), "each reaches its own", || {
-            self.ask_each_other(&addresses, BRIEF)
+            self.ask_each_other(&addresses, SHORT_TIMEOUT)
         });
     }
 
-    fn with_ipv6_they_reach_each_other_by_that(&self) {
-        claim("on a network with IPv6 guests reach each other by that, too");
+    fn check_ipv6(&self) {
+        claim("guests on an IPv6 network reach each other over IPv6");
         self.docker.ok(&["network", "create", "--ipv6", "six"]);
         for name in ["one", "far"] {
             self.docker.ok(&["network", "connect", "six", name]);

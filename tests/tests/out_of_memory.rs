@@ -6,7 +6,7 @@ use berth_tests::cell::{Cell, few_starts};
 use berth_tests::{by_length, wait};
 
 #[test]
-fn a_container_without_memory_is_killed_and_never_hangs() {
+fn container_over_memory_limit_is_oom_killed_without_hanging() {
     let cell =
         Cell::up_with("om", 17900, &[&["--hosts", "1", "--replicas", "1"], few_starts()].concat());
     let docker = cell.docker(1);
@@ -24,8 +24,8 @@ fn a_container_without_memory_is_killed_and_never_hangs() {
     for name in &names {
         let state = ["inspect", "-f", "{{.State.Status}} {{.State.OOMKilled}}", name];
         let ended = wait::until(Duration::from_secs(240), "a starved container ends", || {
-            let said = docker.ok(&state);
-            if said.starts_with("exited") { Ok(said) } else { Err(format!("{name}: {said}")) }
+            let status = docker.ok(&state);
+            if status.starts_with("exited") { Ok(status) } else { Err(format!("{name}: {status}")) }
         });
         assert_eq!(ended, "exited true", "{name}");
     }

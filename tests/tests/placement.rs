@@ -12,7 +12,7 @@ use berth_tests::{command_line, wait};
 use serde_json::Value;
 
 #[test]
-fn an_operator_rules_where_container_vms_go_and_hears_why_not() {
+fn placement_follows_operator_policy_and_explains_refusals() {
     let _claims = Claims::begin();
     let cell = Cell::up("pl", 18300);
     let docker = cell.docker(1);
@@ -25,12 +25,12 @@ fn an_operator_rules_where_container_vms_go_and_hears_why_not() {
     independently(|| names(&cell));
     independently(|| preemption(&cell));
     independently(|| failover_capacity(&cell));
-    independently(|| questions(&cell));
+    independently(|| queries(&cell));
     independently(|| events(&cell));
 }
 
 fn rules(cell: &Cell, docker: &Docker) {
-    claim("a required rule keeps them apart, and the refusal names it");
+    claim("a required anti-affinity rule separates VMs, and the refusal names the rule");
     command_line::ok(
         cell,
         2,
@@ -48,7 +48,7 @@ fn rules(cell: &Cell, docker: &Docker) {
     assert_eq!(rule["status"]["kept"], true, "{rule}");
     assert_eq!(rule["status"]["subjects"], 3, "{rule}");
 
-    claim("a rule that comes later is reported as broken, not carried out");
+    claim("a rule added later is reported as violated and moves no VM");
     let together = ["rule", "create", "web-together", "--select", "app=web", "together", "host"];
     command_line::ok(cell, 1, &together);
     let rule = command_line::json(cell, 1, &["get", "rule", "web-together"]);
@@ -59,28 +59,28 @@ fn rules(cell: &Cell, docker: &Docker) {
 }
 
 fn reservations(cell: &Cell) {
-    claim("a place is held, and a container VM is made on it");
+    claim("a container VM is created on the host of its reservation");
     let hold = ["place", "--cpus", "1", "-m", "64m", "--disk", "64m", "--reserve"];
-    let held = command_line::json(cell, 1, &[&hold[..], &["--hold", "1h"]].concat());
-    let id = text(&held["items"][0]["id"]);
-    let host = text(&held["items"][0]["place"]["host"]);
-    let shown = command_line::json(cell, 2, &["get", "placements"]);
-    assert_eq!(shown.as_array().map(Vec::len), Some(1), "{shown}");
+    let reserved = command_line::json(cell, 1, &[&hold[..], &["--hold", "1h"]].concat());
+    let id = text(&reserved["items"][0]["id"]);
+    let host = text(&reserved["items"][0]["place"]["host"]);
+    let placements = command_line::json(cell, 2, &["get", "placements"]);
+    assert_eq!(placements.as_array().map(Vec::len), Some(1), "{placements}");
     let create = ["create", "--reservation", &id, "--name", "on-hold", "--cpus", "1", "-m", "64m"];
     let rest = ["--disk", "64m", "--start", "busybox", "sleep", "3600"];
-    let made = command_line::json(cell, 2, &[&create[..], &rest[..]].concat());
-    assert_eq!(made["host"], host.as_str(), "{made}");
-    assert_eq!(made["state"]["phase"], "running", "{made}");
+    let created = command_line::json(cell, 2, &[&create[..], &rest[..]].concat());
+    assert_eq!(created["host"], host.as_str(), "{created}");
+    assert_eq!(created["state"]["phase"], "running", "{created}");
     assert_eq!(command_line::json(cell, 3, &["get", "placements"]), Value::Array(Vec::new()));
     command_line::ok(cell, 1, &["delete", "--force", "on-hold"]);
 
-    claim("a gang is placed whole or not at all");
+    claim("a gang is placed completely or not at all");
     let gang = ["place", "--gang", "--count", "400", "--cpus", "8", "-m", "64m", "--reserve"];
     let outcome = command_line::run(cell, 1, &gang);
     refused(&outcome, &["0 of 3 hosts fit", "capacity"]);
     assert_eq!(command_line::json(cell, 1, &["get", "placements"]), Value::Array(Vec::new()));
 
-    claim("a dry run holds nothing, the same key holds once");
+    claim("a dry run reserves nothing, and a repeated idempotency key reserves only once");
     command_line::ok(cell, 1, &["place", "--count", "3", "--cpus", "1", "-m", "64m"]);
     assert_eq!(command_line::json(cell, 1, &["get", "placements"]), Value::Array(Vec::new()));
     let once = ["place", "--cpus", "1", "-m", "64m", "--reserve", "--idempotency-key"];
@@ -90,7 +90,7 @@ fn reservations(cell: &Cell) {
     assert_eq!(first["items"][0]["id"], second["items"][0]["id"]);
     command_line::ok(cell, 3, &["release", &text(&first["items"][0]["id"])]);
 
-    claim("a hold ends with its time");
+    claim("a reservation expires after its hold time");
     command_line::ok(cell, 1, &["place", "-m", "64m", "--reserve", "--hold", "1s"]);
     wait::until(Duration::from_secs(30), "the reservation has expired", || {
         let left = command_line::json(cell, 1, &["get", "placements"]);
@@ -99,7 +99,7 @@ fn reservations(cell: &Cell) {
 }
 
 fn quotas(cell: &Cell, docker: &Docker) {
-    claim("an endpoint's quota is kept and named");
+    claim("an endpoint's quota is enforced and named in the refusal");
     command_line::ok(cell, 1, &["endpoint", "set", "default", "--max-containers", "1"]);
     docker.ok(&["create", "--name", "first", "busybox", "true"]);
     let outcome = docker.run(&["create", "--name", "second", "busybox", "true"]);
@@ -109,17 +109,17 @@ fn quotas(cell: &Cell, docker: &Docker) {
 }
 
 fn names(cell: &Cell) {
-    claim("what one replica has just made can be named to the others");
+    claim("an object just created on one replica can be referenced on the other replicas");
     for round in 0..20 {
         let endpoint = format!("team-{round}");
-        let made = format!(r#"{{"name": "{endpoint}"}}"#);
-        let asked = format!(r#"{{"endpoint": "{endpoint}", "request": {{}}}}"#);
+        let endpoint_body = format!(r#"{{"name": "{endpoint}"}}"#);
+        let placement_body = format!(r#"{{"endpoint": "{endpoint}", "request": {{}}}}"#);
         let json = ["--silent", "-H", "content-type: application/json", "-d"];
         let mut curl = Command::new("curl");
-        curl.args(json).args([&made, &format!("{}/v1/endpoints", cell.api(1))]);
+        curl.args(json).args([&endpoint_body, &format!("{}/v1/endpoints", cell.api(1))]);
         // Use one curl process, so that the second request arrives before replication does.
         curl.args(["--output", "/dev/null", "--next"]).args(json);
-        curl.args([&asked, &format!("{}/v1/placements", cell.api(2 + round % 2))]);
+        curl.args([&placement_body, &format!("{}/v1/placements", cell.api(2 + round % 2))]);
         let answer = curl.output().expect("curl is on PATH").stdout;
         let answer: Value = serde_json::from_slice(&answer).expect("an answer in JSON");
         assert_eq!(answer["placed"], 1, "{answer}");
@@ -131,20 +131,20 @@ fn names(cell: &Cell) {
 /// reservations.
 fn fill(cell: &Cell, priority: &str) -> u64 {
     let shape = ["--cpus", "1", "-m", "64m", "--priority", priority];
-    let room = command_line::json(cell, 1, &[&["capacity"][..], &shape[..]].concat());
-    let fit = room["now"].as_u64().expect("a count");
-    assert!((1..=4096).contains(&fit), "{room}");
+    let capacity = command_line::json(cell, 1, &[&["capacity"][..], &shape[..]].concat());
+    let fit = capacity["now"].as_u64().expect("a count");
+    assert!((1..=4096).contains(&fit), "{capacity}");
     let count = fit.to_string();
     let hold = [&["place", "--reserve", "--count", &count][..], &shape[..]].concat();
-    let held = command_line::json(cell, 1, &hold);
-    assert_eq!(held["placed"], fit, "{held}");
+    let reserved = command_line::json(cell, 1, &hold);
+    assert_eq!(reserved["placed"], fit, "{reserved}");
     fit
 }
 
 fn release_all(cell: &Cell) {
-    let held = command_line::json(cell, 1, &["get", "placements"]);
+    let reserved = command_line::json(cell, 1, &["get", "placements"]);
     let ids: Vec<String> =
-        held.as_array().expect("a list").iter().map(|one| text(&one["id"])).collect();
+        reserved.as_array().expect("a list").iter().map(|one| text(&one["id"])).collect();
     if !ids.is_empty() {
         let release: Vec<&str> =
             std::iter::once("release").chain(ids.iter().map(String::as_str)).collect();
@@ -153,7 +153,7 @@ fn release_all(cell: &Cell) {
 }
 
 fn preemption(cell: &Cell) {
-    claim("priority displaces only where the policy allows, and a dry run shows it first");
+    claim("preemption happens only if the policy allows it, and a dry run shows the victims");
     fill(cell, "-100");
     let urgent = ["place", "--cpus", "1", "-m", "64m", "--priority", "100"];
     let outcome = command_line::run(cell, 1, &urgent);
@@ -162,8 +162,8 @@ fn preemption(cell: &Cell) {
     let dry = command_line::json(cell, 1, &urgent);
     assert_eq!(dry["items"][0]["victims"].as_array().map(Vec::len), Some(1), "{dry}");
     let before = command_line::json(cell, 1, &["get", "placements"]);
-    let held = command_line::json(cell, 1, &[&urgent[..], &["--reserve"]].concat());
-    let victim = text(&held["items"][0]["victims"][0]["id"]);
+    let reserved = command_line::json(cell, 1, &[&urgent[..], &["--reserve"]].concat());
+    let victim = text(&reserved["items"][0]["victims"][0]["id"]);
     let after = command_line::json(cell, 2, &["get", "placements"]);
     let count = |list: &Value| list.as_array().map(Vec::len);
     assert_eq!(count(&before), count(&after), "one came, one went");
@@ -176,7 +176,7 @@ fn preemption(cell: &Cell) {
 }
 
 fn failover_capacity(cell: &Cell) {
-    claim("what the loss of a host would need is kept, and the refusal says so");
+    claim("admission control keeps failover capacity free and is named in the refusal");
     command_line::ok(cell, 1, &["policy", "set", "default", "--tolerate", "1"]);
     let fit = fill(cell, "0");
     let outcome = command_line::run(cell, 1, &["place", "--cpus", "1", "-m", "64m"]);
@@ -185,13 +185,13 @@ fn failover_capacity(cell: &Cell) {
     assert_eq!(lost["refused"], 0, "{lost}");
     assert!(lost["placed"].as_u64().is_some_and(|placed| placed > 0), "{lost}");
     command_line::ok(cell, 1, &["policy", "set", "default", "--tolerate", "0"]);
-    let room = command_line::json(cell, 1, &["capacity", "--cpus", "1", "-m", "64m"]);
-    assert!(room["now"].as_u64() > Some(0), "nothing was kept: {room} after {fit}");
+    let capacity = command_line::json(cell, 1, &["capacity", "--cpus", "1", "-m", "64m"]);
+    assert!(capacity["now"].as_u64() > Some(0), "nothing was kept: {capacity} after {fit}");
     release_all(cell);
 }
 
-fn questions(cell: &Cell) {
-    claim("maintenance, what a drain would do, and every kind of list");
+fn queries(cell: &Cell) {
+    claim("maintenance blocks placement, and what-if drain and all list commands work");
     let host = first_host(cell);
     command_line::ok(cell, 1, &["maintenance", &host]);
     let outcome = command_line::run(cell, 1, &["place", "-m", "64m", "--host", &host]);
@@ -207,18 +207,18 @@ fn questions(cell: &Cell) {
 }
 
 fn events(cell: &Cell) {
-    claim("the stream of events goes on after a break where it broke off, on any replica");
+    claim("the event stream resumes from its last event id on any replica");
     let oldest = command_line::ok(cell, 1, &["events", "-o", "json"]);
     let oldest: Value =
         serde_json::from_str(oldest.lines().next().expect("an event")).expect("a line of JSON");
-    let whole = stream(cell, 1, &text(&oldest["revision"]), 5);
-    let ids: Vec<&str> = whole.iter().map(|(id, _)| id.as_str()).collect();
+    let first_five = stream(cell, 1, &text(&oldest["revision"]), 5);
+    let ids: Vec<&str> = first_five.iter().map(|(id, _)| id.as_str()).collect();
     assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len(), "a revision came twice");
     let rest = stream(cell, 3, ids[1], 3);
-    assert_eq!(rest[..], whole[2..5], "after the second");
-    let told = command_line::ok(cell, 2, &["events"]);
+    assert_eq!(rest[..], first_five[2..5], "after the second");
+    let events = command_line::ok(cell, 2, &["events"]);
     for word in ["rule", "placement", "container-vm", "maintenance-began", "expired"] {
-        assert!(told.contains(word), "`{word}` is not in {told}");
+        assert!(events.contains(word), "`{word}` is not in {events}");
     }
 }
 
@@ -254,10 +254,8 @@ fn first_host(cell: &Cell) -> String {
 /// The hosts of the container VMs whose names start with `prefix`.
 fn hosts_of(cell: &Cell, prefix: &str) -> BTreeSet<String> {
     let all = command_line::json(cell, 1, &["get", "container-vms"]);
-    let mine = all.as_array().expect("a list").iter();
-    mine.filter(|one| text(&one["name"]).starts_with(prefix))
-        .map(|one| text(&one["host"]))
-        .collect()
+    let vms = all.as_array().expect("a list").iter();
+    vms.filter(|one| text(&one["name"]).starts_with(prefix)).map(|one| text(&one["host"])).collect()
 }
 
 fn text(value: &Value) -> String {
@@ -266,8 +264,8 @@ fn text(value: &Value) -> String {
 
 fn refused(outcome: &Outcome, words: &[&str]) {
     assert_ne!(outcome.code, Some(0), "{outcome:?}");
-    let said = format!("{}{}", outcome.stdout, outcome.stderr);
+    let output = format!("{}{}", outcome.stdout, outcome.stderr);
     for word in words {
-        assert!(said.contains(word), "`{word}` is not in: {said}");
+        assert!(output.contains(word), "`{word}` is not in: {output}");
     }
 }

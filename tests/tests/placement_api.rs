@@ -18,7 +18,7 @@ const EXAMPLES_LONG: &str = "200";
 const SEED: &str = "1";
 
 #[test]
-fn every_answer_is_what_the_document_promises_and_every_operation_can_succeed() {
+fn responses_match_openapi_document_and_every_operation_can_succeed() {
     let server = Server::start("127.0.0.1:18101");
     let document: Value = serde_json::from_str(&server.get("v1/openapi.json")).expect("JSON");
     let operations = operations(&document);
@@ -32,7 +32,7 @@ fn every_answer_is_what_the_document_promises_and_every_operation_can_succeed() 
 
 /// This test sends about ten thousand requests.
 #[test]
-fn each_bound_of_each_field_is_handled_as_the_document_promises() {
+fn field_boundary_values_are_handled_as_documented() {
     Server::start("127.0.0.1:18102").check("examples,coverage");
 }
 
@@ -48,19 +48,19 @@ impl Server {
     /// lost host.
     fn start(address: &'static str) -> Server {
         let directory = tempfile::tempdir().expect("a directory");
-        let said = directory.path().join("serve.out");
-        let beside = PathBuf::from(from_environment("BERTH_BIN"));
-        let program = beside.parent().expect("a directory").join("examples/serve");
+        let output = directory.path().join("serve.out");
+        let berth_binary = PathBuf::from(from_environment("BERTH_BIN"));
+        let program = berth_binary.parent().expect("a directory").join("examples/serve");
         let child = Command::new(&program)
             .arg(address)
             .stdin(Stdio::null())
-            .stdout(std::fs::File::create(&said).expect("a file"))
+            .stdout(std::fs::File::create(&output).expect("a file"))
             .spawn()
             .unwrap_or_else(|error| panic!("{}: {error}", program.display()));
         let server = Server { child, address, directory };
         wait::until(Duration::from_secs(60), "the example serves", || {
-            let said = std::fs::read_to_string(&said).map_err(|error| error.to_string())?;
-            if said.ends_with('\n') { Ok(()) } else { Err(said) }
+            let output = std::fs::read_to_string(&output).map_err(|error| error.to_string())?;
+            if output.ends_with('\n') { Ok(()) } else { Err(output) }
         });
         server
     }
@@ -124,9 +124,9 @@ fn successes(metrics: &str) -> BTreeSet<(String, String)> {
 /// Resolves a `$ref` within the document. Any other value is returned unchanged.
 fn resolved<'a>(document: &'a Value, value: &'a Value) -> &'a Value {
     match value["$ref"].as_str() {
-        Some(reference) => {
-            document.pointer(reference.trim_start_matches('#')).expect("what a reference names")
-        }
+        Some(reference) => document
+            .pointer(reference.trim_start_matches('#'))
+            .expect("the target of the reference"),
         None => value,
     }
 }
@@ -144,18 +144,18 @@ fn schemathesis(directory: &Path, address: &str, phases: &str) -> Result<(), Str
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("schemathesis: {error}"))?;
-    let said = format!(
+    let report = format!(
         "{}{}",
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr)
     );
-    eprintln!("{said}");
-    if output.status.success() { Ok(()) } else { Err(said) }
+    eprintln!("{report}");
+    if output.status.success() { Ok(()) } else { Err(report) }
 }
 
 /// Checks the document as clients fetch it from a real cell.
 #[test]
-fn the_document_names_its_version_and_the_problem_of_every_refusal() {
+fn openapi_document_is_3_1_and_errors_use_problem_json() {
     let cell = Cell::up_with("ad", 18200, few_starts());
     let document = fetch(&format!("{}/v1/openapi.json", cell.api(2))).expect("the document");
     let document: Value = serde_json::from_str(&document).expect("the document is JSON");

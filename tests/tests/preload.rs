@@ -6,7 +6,7 @@ use berth_tests::install::{berth, refused, text};
 const SMALL: [&str; 6] = ["--hosts", "1", "--replicas", "1", "--hypervisor", "simulated"];
 
 #[test]
-fn images_are_preloaded_into_a_new_cell_only() {
+fn images_are_preloaded_only_into_new_cell() {
     let archives = ["busybox", "hello-world"].map(Cell::image_archive);
     let preload = ["--preload", text(&archives[0]), "--preload", text(&archives[1])];
     let mut cell = Cell::up_with("pre", 29700, &[&SMALL[..], &preload].concat());
@@ -21,7 +21,7 @@ fn images_are_preloaded_into_a_new_cell_only() {
 }
 
 #[test]
-fn an_archive_that_cannot_be_preloaded_is_named() {
+fn preload_error_names_bad_archive() {
     let directory = tempfile::tempdir().expect("a directory");
     let (archive, state) = (directory.path().join("image.tar"), directory.path().join("state"));
     let up =

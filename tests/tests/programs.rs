@@ -17,67 +17,67 @@ fn run_with(cell: &Cell, flags: &[&str], image: &str, script: &str) -> String {
     let docker = cell.docker(1);
     let archive = Cell::image_archive(image);
     let load = ["load", "-i", archive.to_str().expect("a text path")];
-    let mut said = String::new();
+    let mut stdout = String::new();
     let run = [&["run", "--rm"], flags, &[image, "bash", "-c", script]].concat();
     for command in [&load[..], &run] {
         let output = docker.command(command).output().expect("the `docker` client is on PATH");
-        said = String::from_utf8_lossy(&output.stdout).into_owned();
+        stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{image}: {}: {said}{errors}", output.status);
+        assert!(output.status.success(), "{image}: {}: {stdout}{errors}", output.status);
     }
-    said
+    stdout
 }
 
 /// # Panics
 /// If the output lacks any of the `wanted` strings.
-fn require(said: &str, wanted: &[&str]) {
+fn require(stdout: &str, wanted: &[&str]) {
     for text in wanted {
-        assert!(said.contains(text), "{text:?} in {said}");
+        assert!(stdout.contains(text), "{text:?} in {stdout}");
     }
 }
 
 #[test]
-fn servers_withstand_their_benchmarks() {
+fn redis_nginx_and_postgres_pass_their_benchmarks() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("sb", 24600, &SMALL);
 
-    claim("redis-benchmark");
+    claim("redis-benchmark completes against redis");
     let script = "redis-server --daemonize yes >/dev/null; \
                   until redis-cli ping 2>/dev/null | grep -q PONG; do :; done; \
                   redis-benchmark -q -n 1000 -c 10 -t set,get; redis-cli dbsize";
-    let said = run(&cell, "redis", script);
-    require(&said, &["SET: ", "GET: "]);
-    assert_eq!(said.matches("requests per second").count(), 2, "{said}");
-    assert!(said.ends_with("\n1\n"), "all was written to one key: {said}");
+    let stdout = run(&cell, "redis", script);
+    require(&stdout, &["SET: ", "GET: "]);
+    assert_eq!(stdout.matches("requests per second").count(), 2, "{stdout}");
+    assert!(stdout.ends_with("\n1\n"), "all was written to one key: {stdout}");
 
-    claim("ab against nginx, at a port that iptables redirects with both of its backends");
+    claim("ab reaches nginx through a port redirect, with both iptables backends working");
     let script =
         "set -e; nginx; redirect='-t nat -A OUTPUT -p tcp -j REDIRECT --to-ports 80 --dport'
                   iptables-legacy $redirect 81; iptables-nft $redirect 82; : </dev/tcp/127.0.0.1/81
                   ab -q -n 300 -c 10 http://127.0.0.1:82/ | tr -s ' '";
-    let said = run_with(&cell, &["--cap-add", "NET_ADMIN"], "nginx", script);
-    require(&said, &["Complete requests: 300\n", "Failed requests: 0\n"]);
-    assert!(!said.contains("Non-2xx"), "{said}");
+    let stdout = run_with(&cell, &["--cap-add", "NET_ADMIN"], "nginx", script);
+    require(&stdout, &["Complete requests: 300\n", "Failed requests: 0\n"]);
+    assert!(!stdout.contains("Non-2xx"), "{stdout}");
 
-    claim("initdb takes a new volume, as at the official image's first start; pgbench");
+    claim("initdb accepts a new volume, as in the official image, and pgbench completes");
     let script = "set -e; export PGDATA=/var/lib/postgresql/data; install -d -o postgres $PGDATA /var/run/postgresql; \
                   su postgres -c 'set -e; PATH=/usr/lib/postgresql/15/bin:$PATH; initdb --no-sync; \
                   pg_ctl start -t 600 -l /tmp/log; pgbench -i -q 2>&1; pgbench -c 4 -t 25'";
-    let said = run_with(&cell, &["-v", "/var/lib/postgresql/data"], "postgres", script);
-    require(&said, &["actually processed: 100/100\n", "failed transactions: 0 "]);
+    let stdout = run_with(&cell, &["-v", "/var/lib/postgresql/data"], "postgres", script);
+    require(&stdout, &["actually processed: 100/100\n", "failed transactions: 0 "]);
 }
 
 #[test]
-fn languages_pass_their_own_tests() {
+fn python_and_java_pass_self_tests() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("lt", 24700, &SMALL);
 
-    claim("python's tests of the kernel and of its libraries");
+    claim("Python passes its epoll, mmap, struct and zlib tests");
     let tests = "test_epoll test_mmap test_struct test_zlib";
-    let said = run(&cell, "python", &format!("python3 -m test {tests} 2>&1"));
-    require(&said, &["All 4 tests OK.", "Tests result: SUCCESS"]);
+    let stdout = run(&cell, "python", &format!("python3 -m test {tests} 2>&1"));
+    require(&stdout, &["All 4 tests OK.", "Tests result: SUCCESS"]);
 
-    claim("a Java program is compiled and runs, and Java checks its heap around collections");
+    claim("a Java program compiles and runs with heap verification around each GC");
     let script = format!(
         "cat > /tmp/Primes.java <<'END'\n{PRIMES}END\n\
          java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:+UnlockDiagnosticVMOptions \

@@ -8,7 +8,7 @@ use std::time::Duration;
 use berth_tests::cell::{Cell, fetch, files_below};
 use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, Outcome};
-use berth_tests::islands::ran_as_root;
+use berth_tests::namespaces::ran_as_root;
 use berth_tests::{command_line, from_environment, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
@@ -52,7 +52,7 @@ struct Projects {
 }
 
 #[test]
-fn the_example_projects_come_up_as_they_are_written() {
+fn example_compose_projects_run_unmodified() {
     let _claims = Claims::begin();
     if ran_as_root() {
         return;
@@ -71,14 +71,14 @@ fn the_example_projects_come_up_as_they_are_written() {
     let copied = Command::new("cp").arg("-r").arg(examples).arg(directory.path()).status();
     assert!(copied.expect("cp").success());
     let projects = Projects { cell, docker, directory };
-    projects.nginx_follows_its_files();
-    projects.postgres_reads_its_secret();
-    projects.workers_share_a_volume();
-    projects.a_push_keeps_what_containers_wrote();
-    projects.links_and_inline_configs_follow_their_sources();
-    projects.a_stalled_pull_blocks_no_start();
-    projects.clean_up_keeps_pushed_files_and_the_builders_image();
-    projects.an_app_is_built();
+    projects.check_nginx_config();
+    projects.check_postgres_secret();
+    projects.check_shared_workers();
+    projects.check_push_conflict();
+    projects.check_links_and_inline_configs();
+    projects.check_stalled_pull();
+    projects.check_prune_protection();
+    projects.check_built_app();
 }
 
 impl Projects {
@@ -98,16 +98,16 @@ impl Projects {
         self.berth(project, line).expect_success(line)
     }
 
-    fn nginx_follows_its_files(&self) {
+    fn check_nginx_config(&self) {
         let project = "nginx-config";
-        claim("a path that was not pushed is refused, with the command that pushes it");
+        claim("mounting an unpushed path is refused, and the error gives the push command");
         self.write("nginx-config/.env", &format!("PORT={NGINX_PORT}"));
         let refused =
             self.docker.run_in(&self.path(project), "docker", "compose up -d --pull never");
         let advice = format!("berth files push {}", self.path(project).display());
         assert!(refused.stderr.contains(&advice), "{refused:?}");
 
-        claim("nginx serves pushed files, and no file server runs for them");
+        claim("nginx serves pushed files without a file server VM");
         self.ok(project, "compose up -d --pull never");
         await_page(NGINX_PORT, "Served from a pushed directory");
         let vms = command_line::ok(&self.cell, 1, &["get", "container-vms"]);
@@ -115,8 +115,8 @@ impl Projects {
 
         claim("a second push sends only the change, which the container sees after a migration");
         let web = "nginx-config-web-1";
-        let away = if command_line::host_of(&self.cell, web) == "h1" { "h2" } else { "h1" };
-        command_line::ok(&self.cell, 1, &["migrate", web, "--to", away]);
+        let other_host = if command_line::host_of(&self.cell, web) == "h1" { "h2" } else { "h1" };
+        command_line::ok(&self.cell, 1, &["migrate", web, "--to", other_host]);
         self.write("nginx-config/site/index.html", "changed");
         let pushed = self.berth(project, "files push site nginx.conf");
         assert!(pushed.stderr.contains("pushed 1 file (7 B)"), "{pushed:?}");
@@ -124,7 +124,7 @@ impl Projects {
         self.ok(project, "compose down -t 0");
     }
 
-    fn postgres_reads_its_secret(&self) {
+    fn check_postgres_secret(&self) {
         let project = "postgres-secret";
         claim("PostgreSQL takes its password from a secret");
         self.write("postgres-secret/compose.override.yaml", POSTGRES_ENTRY_POINT);
@@ -144,18 +144,18 @@ impl Projects {
         let is_disk = |file: &PathBuf| file.starts_with(self.cell.state.path().join("datastores"));
         let files: Vec<_> =
             files_below(self.cell.state.path()).into_iter().filter(|it| !is_disk(it)).collect();
-        let holders = |text: &str| {
+        let files_containing = |text: &str| {
             let found =
                 Command::new("grep").args(["-lsF", "-D", "skip", text]).args(&files).output();
             String::from_utf8_lossy(&found.expect("grep").stdout).into_owned()
         };
-        assert_ne!(holders("POSTGRES_PASSWORD_FILE"), "");
-        assert_eq!(holders(&password), "");
+        assert_ne!(files_containing("POSTGRES_PASSWORD_FILE"), "");
+        assert_eq!(files_containing(&password), "");
         self.ok(project, "compose down -v -t 0");
     }
 
-    fn workers_share_a_volume(&self) {
-        claim("one worker consumes what the other produces");
+    fn check_shared_workers(&self) {
+        claim("two workers exchange jobs through a shared volume");
         self.ok("shared-workers", "compose up -d --pull never");
         wait::until(TIMEOUT, "the consumer takes jobs", || {
             let log = self.docker.ok(&["logs", "shared-workers-consumer-1"]);
@@ -164,8 +164,8 @@ impl Projects {
         self.ok("shared-workers", "compose down -v -t 0");
     }
 
-    fn a_push_keeps_what_containers_wrote(&self) {
-        claim("a container writes a bind mount, and a push keeps that");
+    fn check_push_conflict(&self) {
+        claim("a push does not overwrite a file that a container wrote to a bind mount");
         std::fs::create_dir(self.path("data")).expect("a directory");
         self.write("data/note", "client");
         self.ok("", "files push data");
@@ -174,12 +174,15 @@ impl Projects {
         let run = ["run", "--rm", "-m", "128m", "-v", &mount, "busybox", "sh", "-c", script];
         assert_eq!(self.docker.ok(&run), "client");
         self.write("data/note", "edited");
-        let kept = self.berth("", "files push data");
-        assert!(kept.stderr.contains("data/note") && kept.stderr.contains("--force"), "{kept:?}");
+        let conflict = self.berth("", "files push data");
+        assert!(
+            conflict.stderr.contains("data/note") && conflict.stderr.contains("--force"),
+            "{conflict:?}"
+        );
         assert!(self.ok("", "files ls data").contains("written"));
         assert_ne!(self.berth("", "files rm data").code, Some(0));
 
-        claim("a pull brings it to the client");
+        claim("a pull copies the container's version of the file to the client");
         std::fs::remove_file(self.path("data/note")).expect("the local file");
         self.ok("", "files pull data");
         assert_eq!(std::fs::read_to_string(self.path("data/note")).expect("the file"), "container");
@@ -187,7 +190,7 @@ impl Projects {
         assert!(self.docker.run(&run).stderr.contains("berth files push"));
     }
 
-    fn links_and_inline_configs_follow_their_sources(&self) {
+    fn check_links_and_inline_configs(&self) {
         let project = "renewal";
         std::fs::create_dir_all(self.path("renewal/certs")).expect("a directory");
         self.write("renewal/compose.yaml", RENEWAL);
@@ -195,7 +198,7 @@ impl Projects {
         std::os::unix::fs::symlink("1", self.path("renewal/certs/current")).expect("a link");
         self.ok(project, "compose up -d --pull never");
 
-        claim("an inline config lands in the live mount that covers its target");
+        claim("an inline config is written to the live mount that covers its target");
         assert_eq!(self.ok(project, "compose exec -T renew cat /certs/inline"), "inline");
 
         claim("a link in a mount's source is resolved at each start");
@@ -207,7 +210,7 @@ impl Projects {
         self.ok(project, "compose down -t 0");
     }
 
-    fn a_stalled_pull_blocks_no_start(&self) {
+    fn check_stalled_pull(&self) {
         claim("a container with a live mount starts while a client stalls a pull");
         let large = std::fs::File::create(self.path("large")).expect("a file");
         large.set_len(48 << 20).expect("a sparse file");
@@ -228,7 +231,7 @@ impl Projects {
         assert_eq!(self.docker.ok(&run), "container");
     }
 
-    fn clean_up_keeps_pushed_files_and_the_builders_image(&self) {
+    fn check_prune_protection(&self) {
         claim("no clean-up command removes the pushed files or the builder's image");
         let dangling = self.docker.ok(&["volume", "ls", "-q", "--filter", "dangling=true"]);
         assert!(!dangling.contains("berth-files"), "{dangling}");
@@ -243,10 +246,8 @@ impl Projects {
         self.docker.load(&["busybox"]);
     }
 
-    fn an_app_is_built(&self) {
-        claim(
-            "an app is built from an image of the endpoint, in a builder that Docker does not show",
-        );
+    fn check_built_app(&self) {
+        claim("an app is built from an endpoint's image, and docker ps hides the builder");
         self.write("built-app/.env", &format!("PORT={APP_PORT}"));
         self.ok("built-app", "compose up -d");
         await_page(APP_PORT, "Hello from a built image");

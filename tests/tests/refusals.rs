@@ -11,41 +11,41 @@ use berth_tests::docker::{Docker, Outcome, finish};
 use berth_tests::{from_environment, leftovers};
 
 #[test]
-fn what_cannot_be_done_is_refused_by_name_and_leaves_nothing() {
+fn invalid_requests_get_clear_errors_and_leave_nothing_behind() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("rf", 17500, &["--spares", "0"]);
     let docker = cell.docker(2);
     let archive = Cell::image_archive("busybox");
 
-    claim("an unknown image");
+    claim("an image that cannot be pulled is refused with advice");
     // The registry address is a closed port on the hosts' own loopback.
     let outcome = docker.run(&["run", "--rm", "127.0.0.1:9/nope", "true"]);
     refused(&outcome, &["127.0.0.1:9/nope:latest", "cannot reach the registry", "docker load"]);
-    nothing_was_made(&docker);
+    assert_no_containers(&docker);
 
-    claim("a broken archive");
-    let whole = std::fs::read(&archive).expect("the busybox archive");
+    claim("a truncated image archive is refused");
+    let bytes = std::fs::read(&archive).expect("the busybox archive");
     let broken = cell.state.path().join("broken.tar");
-    std::fs::write(&broken, &whole[..whole.len() / 2]).expect("half an archive");
+    std::fs::write(&broken, &bytes[..bytes.len() / 2]).expect("half an archive");
     let outcome = docker.run(&["load", "-i", text(&broken)]);
     refused(&outcome, &["archive"]);
     assert_eq!(docker.ok(&["images", "-q"]), "");
 
     docker.ok(&["load", "-i", text(&archive)]);
-    docker_refuses_options(&docker);
+    check_unsupported_options(&docker);
 
-    claim("a cluster too full says which filter refused how many hosts");
+    claim("a full cluster reports how many hosts each filter refused");
     let outcome = docker.run(&["run", "-m", "900g", "busybox", "true"]);
     refused(&outcome, &["0 of 3 hosts fit", "3 refused by capacity", "less memory"]);
-    nothing_was_made(&docker);
+    assert_no_containers(&docker);
 
-    claim("a name taken says by whom");
+    claim("a name conflict reports the container that has the name");
     let id = docker.ok(&["create", "--name", "taken", "busybox", "true"]);
     let outcome = docker.run(&["create", "--name", "taken", "busybox", "true"]);
     refused(&outcome, &["/taken", "already in use", &id]);
     docker.ok(&["rm", "taken"]);
 
-    claim("a hypervisor that dies ends its container with an error");
+    claim("a killed hypervisor stops its container with an error");
     docker.ok(&["run", "-d", "--name", "doomed", "-m", "64m", "busybox", "sleep", "3600"]);
     signal(&cell.hypervisors(), "KILL");
     assert_eq!(docker.ok(&["wait", "doomed"]), "255");
@@ -53,12 +53,12 @@ fn what_cannot_be_done_is_refused_by_name_and_leaves_nothing() {
     assert!(error.starts_with("exited ") && error.len() > "exited ".len(), "{error}");
     docker.ok(&["rm", "doomed"]);
 
-    claim("a hypervisor that hangs with its guest's agent does not hinder the end");
+    claim("a container can be removed while its hypervisor and guest agent are frozen");
     docker.ok(&["run", "-d", "--name", "hung", "-m", "64m", "busybox", "sleep", "3600"]);
     signal(&cell.hypervisors(), "STOP");
     docker.ok(&["rm", "-f", "hung"]);
 
-    claim("ports taken and a missing kernel, before anything is started");
+    claim("berth up refuses busy ports and a missing kernel before starting anything");
     let elsewhere = tempfile::tempdir().expect("a directory");
     let outcome = up(elsewhere.path(), "rf2", 17500, &from_environment("BERTH_ASSETS"));
     refused(&outcome, &["port 1750", "--port-base"]);
@@ -67,18 +67,18 @@ fn what_cannot_be_done_is_refused_by_name_and_leaves_nothing() {
 
     assert!(!elsewhere.path().join("state").exists(), "a state directory is left");
 
-    claim("nothing is left");
-    nothing_was_made(&docker);
+    claim("no container, hypervisor, file or template is left");
+    assert_no_containers(&docker);
     berth_tests::wait::until(std::time::Duration::from_secs(30), "hypervisors are gone", || {
         let left = cell.hypervisors();
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
     leftovers::await_none(&cell);
-    let made = files_below(&cell.state.path().join("templates"));
-    assert!(made.is_empty(), "templates, though no spares are wanted: {made:?}");
+    let templates = files_below(&cell.state.path().join("templates"));
+    assert!(templates.is_empty(), "templates, though no spares are wanted: {templates:?}");
 }
 
-fn docker_refuses_options(docker: &Docker) {
+fn check_unsupported_options(docker: &Docker) {
     let cases: &[(&[&str], &[&str])] = &[
         (&["-v", "/etc:/x"], &["berth files push /etc"]),
         (&["--privileged"], &["Privileged"]),
@@ -98,11 +98,11 @@ fn docker_refuses_options(docker: &Docker) {
         run.extend_from_slice(options);
         run.extend(["busybox", "true"]);
         refused(&docker.run(&run), words);
-        nothing_was_made(docker);
+        assert_no_containers(docker);
     }
 }
 
-fn nothing_was_made(docker: &Docker) {
+fn assert_no_containers(docker: &Docker) {
     assert_eq!(docker.ok(&["ps", "-aq"]), "");
 }
 
@@ -116,9 +116,9 @@ fn signal(pids: &BTreeSet<u32>, signal: &str) {
 
 fn refused(outcome: &Outcome, words: &[&str]) {
     assert_ne!(outcome.code, Some(0), "{outcome:?}");
-    let said = format!("{}{}", outcome.stdout, outcome.stderr);
+    let output = format!("{}{}", outcome.stdout, outcome.stderr);
     for word in words {
-        assert!(said.contains(word), "`{word}` is not in: {said}");
+        assert!(output.contains(word), "`{word}` is not in: {output}");
     }
 }
 

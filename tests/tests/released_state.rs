@@ -27,17 +27,15 @@ type Claim = (&'static str, fn(&Cell));
 
 /// The order matters: the volumes are read before the stopped container writes to them again.
 const CLAIMS: [Claim; 5] = [
-    ("snapshot", has_the_objects_of_the_snapshot),
-    ("log", has_the_objects_of_the_log),
-    ("volumes", volumes_have_their_files_snapshot_and_backup),
-    ("image", the_image_is_saved_and_runs),
-    ("stopped container", the_stopped_container_starts_again_with_its_files),
+    ("snapshot", check_snapshot_objects),
+    ("log", check_log_objects),
+    ("volumes", check_volumes),
+    ("image", check_image),
+    ("stopped container", check_stopped_container),
 ];
 
-const LATER_CLAIMS: [Claim; 2] = [
-    ("tenant", the_tenant_has_its_cluster_and_its_data),
-    ("shared volume and pushed files", shared_and_pushed_files_are_served),
-];
+const LATER_CLAIMS: [Claim; 2] =
+    [("tenant", check_tenant), ("shared volume and pushed files", check_shared_and_pushed_files)];
 
 fn shape(release: &Path) -> String {
     let hosts =
@@ -46,7 +44,7 @@ fn shape(release: &Path) -> String {
 }
 
 #[test]
-fn a_cell_goes_on_from_the_state_of_each_release() {
+fn cell_starts_from_state_of_each_release() {
     for release in releases::all() {
         let cell = Cell::up_prepared_with("rl-state", 29100, &words(&shape(&release)), |state| {
             unpack(&release, state);
@@ -62,7 +60,7 @@ fn a_cell_goes_on_from_the_state_of_each_release() {
 }
 
 #[test]
-fn the_cell_backup_of_each_release_is_restored() {
+fn cell_backup_of_each_release_can_be_restored() {
     const PORT_BASE: u16 = 29200;
     for release in releases::all() {
         let arguments = format!("{} --hypervisor simulated", shape(&release));
@@ -74,7 +72,7 @@ fn the_cell_backup_of_each_release_is_restored() {
             restore.args(["restore", "cell.backup", "--data", "scheduler-1", "--address", &raft]);
             succeed(restore.current_dir(state));
         });
-        has_the_objects_of_the_snapshot(&cell);
+        check_snapshot_objects(&cell);
         assert_eq!(quota(&cell, "in-log"), 22);
         let later = if release.ends_with(FIRST_RELEASE) { "" } else { "\nsharing:exited" };
         let listed = docker(&cell, "ps --all --format {{.Names}}:{{.State}}");
@@ -88,7 +86,7 @@ fn the_cell_backup_of_each_release_is_restored() {
     }
 }
 
-fn has_the_objects_of_the_snapshot(cell: &Cell) {
+fn check_snapshot_objects(cell: &Cell) {
     assert_eq!(quota(cell, "in-snapshot"), 11);
     let rule = berth(cell, "get rule in-snapshot");
     assert_eq!((&rule["rule"]["kind"], &rule["rule"]["count"]), (&json!("at-most"), &json!(2)));
@@ -108,14 +106,14 @@ fn has_the_objects_of_the_snapshot(cell: &Cell) {
     assert!(container["NetworkSettings"]["Networks"]["front"].is_object(), "{container}");
 }
 
-fn has_the_objects_of_the_log(cell: &Cell) {
+fn check_log_objects(cell: &Cell) {
     assert_eq!(quota(cell, "in-log"), 22);
     assert_eq!(quota(cell, "after-backup"), 33);
     assert_eq!(inspect(cell, "container", "created")["State"]["Status"], "created");
 }
 
 /// The container ran twice. The volume snapshot and the volume backup were taken in between.
-fn volumes_have_their_files_snapshot_and_backup(cell: &Cell) {
+fn check_volumes(cell: &Cell) {
     let backups = berth(cell, "volume backups --endpoint default --from backups");
     let backup = backups[0]["backup"].as_str().unwrap_or_else(|| panic!("{backups}"));
     docker(cell, "volume create -o Capacity=16MB restored");
@@ -134,7 +132,7 @@ fn volumes_have_their_files_snapshot_and_backup(cell: &Cell) {
 }
 
 /// `docker save` exercises the layers, and a new container exercises the base disk.
-fn the_image_is_saved_and_runs(cell: &Cell) {
+fn check_image(cell: &Cell) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let saved = directory.path().join("image.tar");
     cell.docker(1).ok(&["save", "-o", saved.to_str().expect("a text path"), "append:1"]);
@@ -149,7 +147,7 @@ fn the_image_is_saved_and_runs(cell: &Cell) {
     assert_ran(cell.docker(1).run(&words("run --rm --pull never -m 64m append:1")));
 }
 
-fn the_stopped_container_starts_again_with_its_files(cell: &Cell) {
+fn check_stopped_container(cell: &Cell) {
     assert_eq!(docker(cell, "logs stopped"), LINE.repeat(2).trim_end());
     assert_ran(cell.docker(1).run(&words("start --attach stopped")));
     assert_eq!(docker(cell, "logs stopped"), LINE.repeat(3).trim_end());
@@ -160,7 +158,7 @@ fn the_stopped_container_starts_again_with_its_files(cell: &Cell) {
     assert_eq!(std::fs::read_to_string(copy).expect("the copied file"), LINE.repeat(3));
 }
 
-fn the_tenant_has_its_cluster_and_its_data(cell: &Cell) {
+fn check_tenant(cell: &Cell) {
     assert_eq!(quota(cell, "tenant"), 44);
     let as_tenant = |line: &str| {
         let mut command = cell.docker(1).command(&words(line));
@@ -175,7 +173,7 @@ fn the_tenant_has_its_cluster_and_its_data(cell: &Cell) {
 }
 
 /// Requires the busybox image, which an earlier check loads.
-fn shared_and_pushed_files_are_served(cell: &Cell) {
+fn check_shared_and_pushed_files(cell: &Cell) {
     let list = format!("files ls {FILES}/conf {FILES}/live -o json");
     let listed = cell.docker(1).run_in(cell.state.path(), &from_environment("BERTH_BIN"), &list);
     let listed: Vec<Value> = serde_json::from_str(&listed.expect_success(&list)).expect("JSON");

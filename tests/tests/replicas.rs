@@ -23,7 +23,7 @@ struct Schedulers {
 }
 
 impl Schedulers {
-    fn found(port_base: u16) -> Schedulers {
+    fn bootstrap(port_base: u16) -> Schedulers {
         let directory = tempfile::tempdir().expect("a directory");
         let mut schedulers = Schedulers { port_base, directory, running: Vec::new(), node: None };
         schedulers.berth(&["ca", "init", "--directory", &schedulers.path("pki")]);
@@ -119,9 +119,9 @@ impl Schedulers {
 
     /// Kills the node with SIGKILL.
     fn kill_node(&mut self) {
-        let mut node = self.node.take().expect("it runs");
-        node.kill().expect("a child of ours can be killed");
-        node.wait().expect("a killed child ends");
+        let mut node = self.node.take().expect("the node is running");
+        node.kill().expect("the child process can be killed");
+        node.wait().expect("the killed child process exits");
     }
 
     /// Waits until one of `replicas` has `count` node sessions.
@@ -140,10 +140,11 @@ impl Schedulers {
     /// Kills a replica with SIGKILL and deletes its data directory.
     fn lose(&mut self, replica: u16) {
         let position = self.running.iter().position(|(running, _)| *running == replica);
-        let (_, mut child) = self.running.remove(position.expect("it runs"));
-        child.kill().expect("a child of ours can be killed");
-        child.wait().expect("a killed child ends");
-        std::fs::remove_dir_all(self.path(&format!("data-{replica}"))).expect("its disk");
+        let (_, mut child) = self.running.remove(position.expect("the replica is running"));
+        child.kill().expect("the child process can be killed");
+        child.wait().expect("the killed child process exits");
+        std::fs::remove_dir_all(self.path(&format!("data-{replica}")))
+            .expect("the replica's data directory");
     }
 
     /// Runs `berth`, asserts that it succeeds, and returns its output.
@@ -157,8 +158,8 @@ impl Schedulers {
             .stdin(Stdio::null())
             .output()
             .expect("BERTH_BIN names the berth binary");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "berth {arguments:?}: {said}\n{}", self.logs());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "berth {arguments:?}: {stderr}\n{}", self.logs());
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
@@ -210,8 +211,8 @@ impl Drop for Schedulers {
 }
 
 #[test]
-fn nodes_follow_a_scheduler_that_their_configuration_does_not_name() {
-    let mut schedulers = Schedulers::found(18500);
+fn node_follows_scheduler_missing_from_its_configuration() {
+    let mut schedulers = Schedulers::bootstrap(18500);
     (1..=3).for_each(|replica| schedulers.await_ready(replica));
     let config = schedulers.configure_node(3);
     schedulers.start_node(&config);
@@ -231,8 +232,8 @@ fn nodes_follow_a_scheduler_that_their_configuration_does_not_name() {
 }
 
 #[test]
-fn a_scheduler_lost_with_its_disk_is_replaced_in_one_command() {
-    let mut schedulers = Schedulers::found(18700);
+fn scheduler_lost_with_disk_is_replaced_in_one_command() {
+    let mut schedulers = Schedulers::bootstrap(18700);
     (1..=3).for_each(|replica| schedulers.await_ready(replica));
     schedulers.berth(&["endpoint", "create", "before", "--no-credential"]);
     schedulers.lose(3);

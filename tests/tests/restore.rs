@@ -28,7 +28,7 @@ impl Drop for Scheduler {
 impl Scheduler {
     /// Starts replica 1 of the cell as the only scheduler, with `data` as its data directory.
     fn start(&mut self, cell: &Cell, data: &Path) {
-        let config = moved(cell, data);
+        let config = write_config_for(cell, data);
         let log = fs::File::create(cell.state.path().join("restored.log")).expect("a log file");
         let child = Command::new(from_environment("BERTH_BIN"))
             .arg("scheduler")
@@ -48,25 +48,26 @@ fn configuration(cell: &Cell) -> String {
     let description = cell.description();
     let processes = description["processes"].as_array().expect("a list of processes");
     let first = processes.iter().find(|p| p["kind"] == "scheduler" && p["number"] == 1);
-    let config = first.and_then(|p| p["config"].as_str()).expect("scheduler 1 has a file");
-    fs::read_to_string(config).expect("it can be read")
+    let config =
+        first.and_then(|p| p["config"].as_str()).expect("scheduler 1 has a configuration file");
+    fs::read_to_string(config).expect("the configuration file is readable")
 }
 
 /// The Raft listen address of scheduler 1.
 fn address(cell: &Cell) -> String {
     let text = configuration(cell);
-    let (_, raft) = text.split_once("[raft]").expect("a section of the log");
+    let (_, raft) = text.split_once("[raft]").expect("a [raft] section");
     let listen = raft.lines().find_map(|line| line.strip_prefix("listen = "));
     listen.expect("an address").trim_matches('"').to_owned()
 }
 
 /// Writes a copy of scheduler 1's configuration with another data directory, and returns its path.
-fn moved(cell: &Cell, data: &Path) -> PathBuf {
+fn write_config_for(cell: &Cell, data: &Path) -> PathBuf {
     let moved = format!("data = {:?}", data.display().to_string());
     let line = |line: &str| if line.starts_with("data = ") { moved.clone() } else { line.into() };
     let text = configuration(cell).lines().map(line).collect::<Vec<_>>().join("\n");
     let path = cell.state.path().join("restored.toml");
-    fs::write(&path, text).expect("it can be written");
+    fs::write(&path, text).expect("the configuration file is writable");
     path
 }
 
@@ -91,7 +92,7 @@ fn status_of(cell: &Cell, path: &str) -> String {
 }
 
 #[test]
-fn a_restored_cell_takes_back_what_runs_and_touches_nothing_before_it_knows() {
+fn restored_cell_adopts_running_vms_and_changes_nothing_during_roll_call() {
     let mut scheduler = Scheduler(None);
     let mut cell = Cell::up("rs", 18000);
     let docker = cell.docker(1);
@@ -105,18 +106,18 @@ fn a_restored_cell_takes_back_what_runs_and_touches_nothing_before_it_knows() {
     let file = cell.state.path().join("cell.backup");
     let backup = file.to_str().expect("a text path");
     let follower = (1..=3).find(|replica| *replica != cell.leader()).expect("three replicas");
-    let enough = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut count = 0;
-            while !enough.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 count += 1;
                 docker.ok(&["create", "--name", &format!("load-{count}"), "busybox", "true"]);
             }
         });
-        let told = command_line::ok(&cell, follower, &["backup", backup]);
-        enough.store(true, Ordering::Relaxed);
-        assert!(told.contains("hosts"), "{told}");
+        let output = command_line::ok(&cell, follower, &["backup", backup]);
+        stop.store(true, Ordering::Relaxed);
+        assert!(output.contains("hosts"), "{output}");
     });
     command_line::ok(&cell, 1, &["backup", "--verify", backup]);
     let revision = cell_view(&cell).expect("the cell")["revision"].clone();

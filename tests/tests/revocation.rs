@@ -15,7 +15,7 @@ const HOST: &str = "host-00000000000000000000000000000001";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_lost_key_opens_no_listener_and_its_holder_comes_back_with_another() {
+fn revoked_key_is_refused_by_every_listener_and_holder_can_rejoin() {
     let _claims = Claims::begin();
     let mut cell = Install::new(18_600);
     let node = copy(&cell.certify("node", HOST));
@@ -29,14 +29,14 @@ fn a_lost_key_opens_no_listener_and_its_holder_comes_back_with_another() {
         (cell.streams(1), Role::Node, &scheduler),
     ];
     for (address, role, files) in listeners {
-        assert!(is_let_in(&cell, address, role, files), "{address} is closed to who may come in");
+        assert!(is_accepted(&cell, address, role, files), "{address} is closed to who may come in");
     }
 
-    claim("a host whose key is revoked is heard of no longer");
+    claim("a host becomes silent when its key is revoked");
     cell.admin(2, &["ca", "revoke", "--role", "node", "--id", HOST]).expect_success("ca revoke");
     await_host(&cell, "silent");
     await_refusal(&cell, listeners[0]);
-    claim("and is back once its machine joined again, into the directory that has the old one");
+    claim("the host reconnects after it rejoins into its existing certificate directory");
     cell.stop("node", HOST);
     let again = ["token", "create", "again", "--join", "node", "--host", HOST];
     let token = cell.admin(1, &again).expect_success("token create --host");
@@ -46,7 +46,7 @@ fn a_lost_key_opens_no_listener_and_its_holder_comes_back_with_another() {
     cell.start_node(1, HOST);
     await_host(&cell, "connected");
 
-    claim("a scheduler's key is revoked once it has another, and not before");
+    claim("a scheduler's key can be revoked only after it has restarted with a new key");
     let revoke = ["ca", "revoke", "--role", "scheduler", "--id", "3"];
     refused(&cell.admin(1, &revoke), "restart the replica with it");
     let next = cell.certify("scheduler", "3").with_extension("pem");
@@ -66,7 +66,7 @@ fn a_lost_key_opens_no_listener_and_its_holder_comes_back_with_another() {
         if running == 3 { Ok(()) } else { Err(format!("{listed:?}")) }
     });
 
-    claim("what is revoked stays so when every scheduler starts anew");
+    claim("revocations survive a restart of all schedulers");
     for replica in ["1", "2", "3"] {
         cell.stop("scheduler", replica);
     }
@@ -91,8 +91,8 @@ fn copy(files: &Path) -> std::path::PathBuf {
 fn await_host(cell: &Install, state: &str) {
     wait::until(WAIT_TIMEOUT, &format!("the host is {state}"), || {
         let listed = cell.admin(1, &["get", "hosts"]);
-        let shown = listed.stdout.lines().any(|line| line.contains(state));
-        if shown { Ok(()) } else { Err(format!("{listed:?}")) }
+        let is_listed = listed.stdout.lines().any(|line| line.contains(state));
+        if is_listed { Ok(()) } else { Err(format!("{listed:?}")) }
     });
 }
 
@@ -100,12 +100,12 @@ fn await_host(cell: &Install, state: &str) {
 /// command returns.
 fn await_refusal(cell: &Install, (address, role, files): (SocketAddr, Role, &std::path::PathBuf)) {
     wait::until(WAIT_TIMEOUT, &format!("{address} refuses the old key"), || {
-        if is_let_in(cell, address, role, files) { Err("it does not".to_owned()) } else { Ok(()) }
+        if is_accepted(cell, address, role, files) { Err("it does not".to_owned()) } else { Ok(()) }
     });
 }
 
 /// Whether a client with this certificate completes the Hello exchange.
-fn is_let_in(cell: &Install, address: SocketAddr, role: Role, files: &Path) -> bool {
+fn is_accepted(cell: &Install, address: SocketAddr, role: Role, files: &Path) -> bool {
     let files = TlsFiles {
         ca: cell.path("pki/ca.pem"),
         certificate: files.with_extension("pem"),

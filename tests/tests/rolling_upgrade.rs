@@ -8,27 +8,27 @@ use std::time::Duration;
 use berth_client::view::{CellView, HostView};
 use berth_model::FeatureLevel;
 use berth_tests::cell::fetch;
-use berth_tests::islands::ran_as_root;
 use berth_tests::load::{Caller, Load};
-use berth_tests::schedulers::{HOST, NODE_METRICS, READY, REPLICAS, Schedulers};
+use berth_tests::namespaces::ran_as_root;
+use berth_tests::schedulers::{HOST, NODE_METRICS, READY_TIMEOUT, REPLICAS, Schedulers};
 use berth_tests::{from_environment, wait};
 
 const CLIENTS: usize = 2;
 /// Number of writes that must be accepted between two steps.
-const MEANWHILE: usize = 20;
+const WRITES_PER_STEP: usize = 20;
 /// A write outage of this length is tolerated on a busy test machine, even if the leader's death
 /// caused a shorter outage. Hosts are not yet marked silent by then.
-const PAUSE: Duration = Duration::from_secs(5);
+const PAUSE_TOLERATED: Duration = Duration::from_secs(5);
 
 fn cell(caller: &Caller) -> Result<CellView, String> {
-    match caller.ask(|api| async move { api.cell().await }) {
+    match caller.request(|api| async move { api.cell().await }) {
         Some(Ok(cell)) => Ok(cell),
         other => Err(format!("{other:?}")),
     }
 }
 
 fn connected_host(caller: &Caller) -> Result<HostView, String> {
-    match caller.ask(|api| async move { api.host(HOST).await }) {
+    match caller.request(|api| async move { api.host(HOST).await }) {
         Some(Ok(host)) if host.state == "connected" => Ok(host),
         other => Err(format!("{other:?}")),
     }
@@ -37,9 +37,9 @@ fn connected_host(caller: &Caller) -> Result<HostView, String> {
 /// Waits until all replicas agree on a leader and more writes are accepted. Returns the leader's
 /// index.
 fn settle(load: &Load, caller: &mut Caller) -> usize {
-    let leader = wait::until(READY, "all agree on a leader", || caller.leader());
-    let goal = load.accepted() + MEANWHILE;
-    wait::until(READY, "more writes are accepted", || match load.accepted() {
+    let leader = wait::until(READY_TIMEOUT, "all agree on a leader", || caller.leader());
+    let goal = load.accepted() + WRITES_PER_STEP;
+    wait::until(READY_TIMEOUT, "more writes are accepted", || match load.accepted() {
         accepted if accepted >= goal => Ok(()),
         accepted => Err(format!("{accepted} of {goal}")),
     });
@@ -47,7 +47,7 @@ fn settle(load: &Load, caller: &mut Caller) -> usize {
 }
 
 #[test]
-fn a_cell_is_upgraded_one_process_after_the_other_under_load() {
+fn rolling_upgrade_under_load_loses_no_acknowledged_write() {
     if ran_as_root() {
         return;
     }
@@ -55,34 +55,37 @@ fn a_cell_is_upgraded_one_process_after_the_other_under_load() {
     let mut schedulers = Schedulers::start_with(&old, "berth-ro", 8);
     schedulers.start_node(&old);
     let load = Load::start(&schedulers, CLIENTS);
-    let mut caller = Caller::new(schedulers.doors(), 0);
+    let mut caller = Caller::new(schedulers.namespace_handles(), 0);
     let leader = settle(&load, &mut caller);
-    let host = wait::until(READY, "the host is there", || connected_host(&caller));
-    let level = wait::until(READY, "the cell answers", || cell(&caller)).feature_level;
+    let host = wait::until(READY_TIMEOUT, "the host is there", || connected_host(&caller));
+    let level = wait::until(READY_TIMEOUT, "the cell answers", || cell(&caller)).feature_level;
 
     let before = load.now();
     schedulers.kill(leader);
-    wait::until(READY, "the others go on", || load.accepted_after(before));
-    let ordinary = load.longest_pause(before);
+    wait::until(READY_TIMEOUT, "the others go on", || load.accepted_after(before));
+    let failover_pause = load.longest_pause(before);
     schedulers.restart_with(&old, leader);
 
     // Upgrade the leader last, as an operator would.
     let leader = settle(&load, &mut caller);
-    let began = load.now();
+    let started = load.now();
     for step in 1..=REPLICAS {
         let at = (leader + step) % REPLICAS;
-        let found = wait::until(READY, "the cell answers", || cell(&caller)).feature_level;
+        let found = wait::until(READY_TIMEOUT, "the cell answers", || cell(&caller)).feature_level;
         assert_eq!(found, level, "one of the old release is left");
         schedulers.stop(at);
         schedulers.restart_with(&new, at);
         settle(&load, &mut caller);
     }
-    let longest = load.longest_pause(began);
-    eprintln!("longest pause: {longest:?}; after a leader's death: {ordinary:?}");
-    assert!(longest <= ordinary.max(PAUSE), "{longest:?}, and {ordinary:?} when a leader died");
+    let longest = load.longest_pause(started);
+    eprintln!("longest pause: {longest:?}; after a leader's death: {failover_pause:?}");
+    assert!(
+        longest <= failover_pause.max(PAUSE_TOLERATED),
+        "{longest:?}, and {failover_pause:?} when a leader died"
+    );
 
     let newest = FeatureLevel::NEWEST.0;
-    wait::until(READY, "the feature level is the new release's", || match cell(&caller)? {
+    wait::until(READY_TIMEOUT, "the feature level is the new release's", || match cell(&caller)? {
         cell if cell.feature_level == newest => Ok(()),
         cell => Err(format!("{} of {newest}", cell.feature_level)),
     });
@@ -90,27 +93,27 @@ fn a_cell_is_upgraded_one_process_after_the_other_under_load() {
     if newest > level {
         schedulers.stop(0);
         schedulers.restart_with(&old, 0);
-        let said = schedulers.await_refusal(0);
+        let log = schedulers.await_failure(0);
         // The old release stops at the log entry that raises the level, or at a snapshot of the new
         // release.
-        let refused = said.contains(&format!("the cell is at feature level {newest}"))
-            || said.contains("run the release that wrote it or a newer one");
-        assert!(refused, "{said}");
+        let refused = log.contains(&format!("the cell is at feature level {newest}"))
+            || log.contains("run the release that wrote it or a newer one");
+        assert!(refused, "{log}");
         schedulers.restart_with(&new, 0);
         settle(&load, &mut caller);
     }
 
-    let after = wait::until(READY, "the old node follows", || connected_host(&caller));
+    let after = wait::until(READY_TIMEOUT, "the old node follows", || connected_host(&caller));
     assert_eq!(after.state_since_ms, host.state_since_ms, "the host was never called silent");
     schedulers.start_node(&new);
-    let door = &schedulers.doors()[0];
-    wait::until(READY, "the new node follows", || {
-        let metrics = door.within(|| fetch(NODE_METRICS))?;
+    let namespace = &schedulers.namespace_handles()[0];
+    wait::until(READY_TIMEOUT, "the new node follows", || {
+        let metrics = namespace.within(|| fetch(NODE_METRICS))?;
         let registered = metrics.contains("berth_node_session_state{state=\"registered\"} 1");
         registered.then_some(()).ok_or(metrics)
     });
-    let told = load.stop(&schedulers);
-    if let Err(fault) = told.check() {
+    let history = load.stop(&schedulers);
+    if let Err(fault) = history.check() {
         panic!("{fault}");
     }
 }

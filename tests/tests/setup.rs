@@ -42,7 +42,8 @@ impl Machine {
         let machine = Machine { root: tempfile::tempdir().expect("a directory"), ports };
         let script = machine.path("systemctl");
         fs::write(&script, SYSTEMCTL).expect("a script");
-        fs::set_permissions(script, fs::Permissions::from_mode(0o755)).expect("its mode");
+        fs::set_permissions(script, fs::Permissions::from_mode(0o755))
+            .expect("the script's mode can be set");
         machine
     }
 
@@ -56,7 +57,7 @@ impl Machine {
         command.env_clear().args(arguments).env("HOME", root).env("ROOT", root);
         command.env("PATH", format!("{root}:{}", from_environment("PATH"))).stdin(Stdio::null());
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        finish(child.expect("the program is there"), &arguments.join(" "))
+        finish(child.expect("the program exists"), &arguments.join(" "))
     }
 
     fn berth(&self, arguments: &[&str]) -> Outcome {
@@ -87,7 +88,7 @@ impl Machine {
             let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
             if line.unwrap_or_default().is_empty() { Ok(()) } else { Err(unit.to_owned()) }
         });
-        fs::remove_file(file).expect("it was just read");
+        fs::remove_file(file).expect("the PID file exists");
     }
 }
 
@@ -104,7 +105,7 @@ fn join_commands(printed: &str) -> Vec<Vec<&str>> {
 }
 
 #[test]
-fn one_command_a_machine_makes_a_cell_that_docker_reaches_over_tls() {
+fn init_and_join_create_cell_that_docker_reaches_over_tls() {
     let [first, host, second, third] = [30_000, 30_100, 30_200, 30_300].map(Machine::new);
     let printed = first.set_up(&["init", "--name", "h1"], &HOST).expect_success("init");
     let [as_host, as_second, as_third] = &join_commands(&printed)[..] else { panic!("{printed}") };
@@ -145,20 +146,23 @@ fn one_command_a_machine_makes_a_cell_that_docker_reaches_over_tls() {
         docker(&["volume", "create", "own"]).expect_success("a volume in the default store");
         assert_eq!(docker(&["volume", "ls", "-q"]).expect_success("volumes"), "own");
     }
-    let shown = first.berth(&["endpoint", "show", "--token-file", text(&team.join("token"))]);
-    assert!(shown.expect_success("show").contains("default (any datastore)"));
+    let output = first.berth(&["endpoint", "show", "--token-file", text(&team.join("token"))]);
+    assert!(output.expect_success("show").contains("default (any datastore)"));
 
     refused(&first.set_up(&["init"], &[]), "already has a cell");
     refused(&host.set_up(as_host, &[]), "has already joined");
     refused(&second.local(&["context", "create"]), "authority");
     host.stop("keeper");
     host.stop("node");
-    let ill = host.local(&["doctor"]);
-    assert!(ill.code == Some(1) && ill.stdout.contains("systemctl start berth-node"), "{ill:?}");
+    let diagnosis = host.local(&["doctor"]);
+    assert!(
+        diagnosis.code == Some(1) && diagnosis.stdout.contains("systemctl start berth-node"),
+        "{diagnosis:?}"
+    );
 }
 
 #[test]
-fn a_failed_check_changes_nothing() {
+fn failed_preflight_check_changes_nothing() {
     let machine = Machine::new(30_400);
     let _taken = std::net::TcpListener::bind("127.0.0.1:30411").expect("a free port");
     refused(&machine.set_up(&["init"], &HOST), "127.0.0.1:30411 is in use");
@@ -168,7 +172,7 @@ fn a_failed_check_changes_nothing() {
 }
 
 #[test]
-fn certificates_renew_themselves_and_a_host_announces_its_reboot() {
+fn certificates_auto_renew_and_host_shutdown_enters_maintenance() {
     let machine = Machine::new(30_500);
     machine.set_up(&["init", "--name", "h1", "--no-start"], &HOST).expect_success("init");
     let (etc, config) = (machine.path("etc/berth"), machine.path("etc/berth/node.toml"));
@@ -180,7 +184,7 @@ fn certificates_renew_themselves_and_a_host_announces_its_reboot() {
         let place = ["--directory", text(&pki), "--out", text(&etc)];
         machine.berth(&[&holder[..], &place].concat()).expect_success("a short certificate");
         let file = etc.join(format!("{role}-{id}.pem"));
-        (fs::read(&file).expect("it is there"), file)
+        (fs::read(&file).expect("the certificate exists"), file)
     });
     machine.local(&["init"]).expect_success("the start");
     for (before, file) in short {

@@ -42,7 +42,7 @@ volumes:
 "#;
 
 #[test]
-fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_failover() {
+fn shared_volume_keeps_locks_and_synced_writes_across_migration_and_failover() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("sv", 25400, &["--replicas", "1"]);
     let berth = |line: &str| command_line::ok(&cell, 1, &line.split(' ').collect::<Vec<_>>());
@@ -69,7 +69,7 @@ fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_fa
     };
 
     claim(
-        "a volume of two services is shared with a warning, and Docker shows no file server and no storage NIC",
+        "a volume that two services use is shared with a warning; its file server and storage NIC are hidden",
     );
     let up = docker.run(&[&compose[..], &["up", "-d"]].concat());
     assert!(up.code == Some(0) && up.stderr.contains("also writes volume app_data"), "{up:?}");
@@ -91,8 +91,8 @@ fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_fa
 
     claim("a writer and the file server migrate");
     let server = holder(&docker, "app_data");
-    let away = if command_line::host_of(&cell, "app-writer-1") == "h1" { "h2" } else { "h1" };
-    for host in [away, "h1"] {
+    let other_host = if command_line::host_of(&cell, "app-writer-1") == "h1" { "h2" } else { "h1" };
+    for host in [other_host, "h1"] {
         move_to("app-writer-1", host);
     }
     for host in ["h2", "h3"] {
@@ -101,7 +101,7 @@ fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_fa
     await_write(&docker);
     assert!(is_locked());
 
-    claim("the file server's host dies, and the writer keeps its lock and goes on");
+    claim("after the file server's host dies, the writer keeps its lock and resumes");
     move_to("app-other-1", "h2");
     berth(&format!("host kill h3 --state {}", cell.state.path().display()));
     wait::until(TIMEOUT, "the file server fails over", || {
@@ -115,7 +115,7 @@ fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_fa
     await_write(&docker);
     assert!(is_locked());
 
-    claim("no synced write is lost, and the lock ends with its container");
+    claim("no synced write is lost, and the lock is released when its container stops");
     docker.ok(&["stop", "app-writer-1"]);
     let log = other("cat /data/log").expect_success("cat");
     let stored: Vec<usize> = log.lines().map(|line| line.parse().expect("a number")).collect();
@@ -123,7 +123,7 @@ fn a_shared_volume_keeps_its_locks_and_synced_writes_through_migrations_and_a_fa
     assert!(stored.len() >= writes(&docker));
     assert!(!is_locked());
 
-    claim("a stopped container's own files can be copied, and its shared volume is refused");
+    claim("docker cp on a stopped container works, except on its shared volume");
     assert!(docker.ok(&["cp", "app-writer-1:/etc/debian_version", "-"]).contains("debian_version"));
     let refused = docker.run(&["cp", "app-writer-1:/data/log", "-"]);
     assert!(refused.stderr.contains("is on shared volume app_data"), "{refused:?}");

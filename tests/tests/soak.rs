@@ -21,10 +21,10 @@ use berth_tests::{leftovers, wait};
 ///
 /// Two hours have about 800 rounds, so the test detects a leak of 20 KiB per round, or 3 KiB per VM
 /// start.
-const MEMORY_KIB: u64 = 16 << 10;
+const MEMORY_GROWTH_KIB: u64 = 16 << 10;
 /// Allowed growth since the first sample, both in files and in open descriptors. Each of up to 16
 /// spare VMs has six files, and its node holds a few open. The schedulers' logs add some more.
-const FILES: usize = 200;
+const FILE_GROWTH: usize = 200;
 
 fn duration() -> Duration {
     let minutes = std::env::var("BERTH_SOAK_MINUTES");
@@ -33,30 +33,30 @@ fn duration() -> Duration {
 }
 
 #[test]
-fn a_long_life_leaves_the_cell_as_it_was() {
+fn soak_test_leaks_no_memory_files_or_processes() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("so", 24800, &["--hosts", "2"]);
-    let doors = [1, 2, 3].map(|replica| cell.docker(replica));
-    doors[0].ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
+    let clients = [1, 2, 3].map(|replica| cell.docker(replica));
+    clients[0].ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
     let directory = tempfile::tempdir().expect("a directory");
     let processes = own_processes(&cell);
 
-    claim("rounds of mixed life, through all endpoints");
-    let (time, began) = (duration(), wait::now());
-    let (mut round, mut due, mut looks) = (0, time / 10, Vec::new());
-    while round < 2 || began.elapsed() < time {
-        let [docker, other] = [round, round + 1].map(|at| &doors[at % doors.len()]);
-        live(docker, other, round, directory.path());
+    claim("rounds of mixed container operations succeed through all replicas");
+    let (time, start_time) = (duration(), wait::now());
+    let (mut round, mut due, mut samples) = (0, time / 10, Vec::new());
+    while round < 2 || start_time.elapsed() < time {
+        let [docker, other] = [round, round + 1].map(|at| &clients[at % clients.len()]);
+        run_round(docker, other, round, directory.path());
         round += 1;
-        if began.elapsed() >= due {
-            due = began.elapsed() + time / 10;
-            let look = Look::at(&cell);
-            eprintln!("{round} rounds: {look}");
-            looks.push(look);
+        if start_time.elapsed() >= due {
+            due = start_time.elapsed() + time / 10;
+            let sample = Usage::sample(&cell);
+            eprintln!("{round} rounds: {sample}");
+            samples.push(sample);
         }
     }
 
-    claim("nothing of them is left");
+    claim("no container, process, file or memory is leaked");
     leftovers::await_none(&cell);
     wait::until(Duration::from_secs(60), "only spare machines run", || {
         let started = children(&cell);
@@ -65,9 +65,9 @@ fn a_long_life_leaves_the_cell_as_it_was() {
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
     assert_eq!(own_processes(&cell), processes, "none had to be started again");
-    let first = &looks[0];
+    let first = &samples[0];
     let last = wait::until(Duration::from_secs(120), "the cell is as small as it was", || {
-        let now = Look::at(&cell);
+        let now = Usage::sample(&cell);
         if now.has_outgrown(first) {
             Err(format!("{now} {:?}; at first {first} {:?}", now.memory, first.memory))
         } else {
@@ -78,14 +78,14 @@ fn a_long_life_leaves_the_cell_as_it_was() {
 }
 
 /// Runs one round. Changes made through one replica's endpoint are checked through the other.
-fn live(docker: &Docker, other: &Docker, round: usize, directory: &Path) {
+fn run_round(docker: &Docker, other: &Docker, round: usize, directory: &Path) {
     let keep = format!("echo {round} > /kept/number; {}", script(round));
     let run = ["run", "--rm", "-m", "64m", "-v", "kept:/kept", "busybox", "sh", "-c", &keep];
-    require_said(spawn(docker.command(&run)), round);
+    assert_script_result(spawn(docker.command(&run)), round);
 
-    one_is_worked_with(docker, other, round, directory);
+    exercise_container(docker, other, round, directory);
     docker.ok(&["volume", "rm", "kept"]);
-    clients_vanish(docker, other);
+    kill_attached_clients(docker, other);
 
     docker.ok(&["run", "-d", "--name", "gone", "-m", "64m", "busybox", "sleep", "1000"]);
     other.ok(&["rm", "-f", "gone"]);
@@ -96,7 +96,7 @@ fn live(docker: &Docker, other: &Docker, round: usize, directory: &Path) {
     assert_eq!(docker.ok(&["ps", "-aq"]), "");
 }
 
-fn one_is_worked_with(docker: &Docker, other: &Docker, round: usize, directory: &Path) {
+fn exercise_container(docker: &Docker, other: &Docker, round: usize, directory: &Path) {
     let main = "trap 'echo bye; exit 3' TERM; echo up; while :; do sleep 0.2; done";
     let run = ["run", "-d", "--name", "box", "-m", "64m", "-v", "kept:/kept", "busybox"];
     docker.ok(&[&run[..], &["sh", "-c", main]].concat());
@@ -104,11 +104,11 @@ fn one_is_worked_with(docker: &Docker, other: &Docker, round: usize, directory: 
     assert_eq!(other.ok(&["exec", "box", "cat", "/kept/number"]), round.to_string());
 
     let exec = |number: usize| {
-        let door = [docker, other][number % 2];
-        spawn(door.command(&["exec", "box", "sh", "-c", &script(number)]))
+        let client = [docker, other][number % 2];
+        spawn(client.command(&["exec", "box", "sh", "-c", &script(number)]))
     };
     let execs: Vec<Child> = (0..4).map(exec).collect();
-    execs.into_iter().enumerate().for_each(|(number, exec)| require_said(exec, number));
+    execs.into_iter().enumerate().for_each(|(number, exec)| assert_script_result(exec, number));
     let outcome = other.run(&["exec", "-t", "box", "sh", "-c", "tty; exit 5"]);
     assert_eq!(outcome.code, Some(5), "{outcome:?}");
     assert!(outcome.stdout.starts_with("/dev/pts/"), "{outcome:?}");
@@ -123,7 +123,7 @@ fn one_is_worked_with(docker: &Docker, other: &Docker, round: usize, directory: 
 }
 
 /// Kills clients while they are attached, and checks that the container keeps running.
-fn clients_vanish(docker: &Docker, other: &Docker) {
+fn kill_attached_clients(docker: &Docker, other: &Docker) {
     let run = ["run", "--name", "left", "-m", "64m", "busybox", "sh", "-c", "echo up; sleep 1000"];
     let mut run = spawn(docker.command(&run));
     await_logs(other, "left", "up\n");
@@ -133,8 +133,8 @@ fn clients_vanish(docker: &Docker, other: &Docker) {
         if top.contains("sleep 999") { Ok(()) } else { Err(top) }
     });
     for client in [&mut run, &mut exec] {
-        client.kill().expect("a child of ours can be killed");
-        client.wait().expect("a killed child ends");
+        client.kill().expect("the child process can be killed");
+        client.wait().expect("the killed child process exits");
     }
     assert_eq!(docker.ok(&["inspect", "-f", "{{.State.Status}}", "left"]), "running");
     docker.ok(&["kill", "left"]);
@@ -148,7 +148,7 @@ fn copy_in_and_out(docker: &Docker, other: &Docker, container: &str, directory: 
     std::fs::write(&from, container).expect("a file can be written");
     docker.ok(&["cp", from.to_str().expect("a text path"), &inside]);
     other.ok(&["cp", &inside, to.to_str().expect("a text path")]);
-    assert_eq!(std::fs::read_to_string(&to).expect("the file came back"), container);
+    assert_eq!(std::fs::read_to_string(&to).expect("the file was copied back"), container);
 }
 
 /// A script whose output and exit code are derived from `number`.
@@ -158,7 +158,7 @@ fn script(number: usize) -> String {
 
 /// # Panics
 /// If the client's output or exit code does not match [`script`].
-fn require_said(client: Child, number: usize) {
+fn assert_script_result(client: Child, number: usize) {
     let outcome = finish(client, "docker");
     let expected = (i32::try_from(number % 100).ok(), format!("{number}\n"));
     assert_eq!((outcome.code, outcome.stdout), expected, "{}", outcome.stderr);
@@ -172,7 +172,7 @@ fn await_logs(docker: &Docker, container: &str, expected: &str) {
 }
 
 /// A sample of a cell's resource usage.
-struct Look {
+struct Usage {
     processes: usize,
     /// The number of hypervisors, which are also counted in `processes`.
     hypervisors: usize,
@@ -184,10 +184,10 @@ struct Look {
     containers: usize,
 }
 
-impl Look {
-    fn at(cell: &Cell) -> Look {
+impl Usage {
+    fn sample(cell: &Cell) -> Usage {
         let own = own_processes(cell);
-        Look {
+        Usage {
             processes: own.len() + children(cell).len(),
             hypervisors: cell.hypervisors().len() + cell.spare_hypervisors().len(),
             open_files: own.iter().map(|(_, pid)| open_files(*pid)).sum(),
@@ -197,11 +197,11 @@ impl Look {
         }
     }
 
-    fn has_outgrown(&self, first: &Look) -> bool {
+    fn has_outgrown(&self, first: &Usage) -> bool {
         let mut memory = self.memory.iter().zip(&first.memory);
-        memory.any(|((_, now), (_, then))| *now > then + MEMORY_KIB)
-            || self.open_files > first.open_files + FILES
-            || self.files > first.files + FILES
+        memory.any(|((_, now), (_, then))| *now > then + MEMORY_GROWTH_KIB)
+            || self.open_files > first.open_files + FILE_GROWTH
+            || self.files > first.files + FILE_GROWTH
     }
 
     fn mib(&self, kind: &str) -> u64 {
@@ -210,9 +210,9 @@ impl Look {
     }
 }
 
-impl fmt::Display for Look {
+impl fmt::Display for Usage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Look { processes, hypervisors, open_files, files, containers, .. } = self;
+        let Usage { processes, hypervisors, open_files, files, containers, .. } = self;
         let (schedulers, nodes) = (self.mib("scheduler"), self.mib("node"));
         write!(
             f,

@@ -9,13 +9,13 @@ use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::Docker;
 use berth_tests::hosts::Host;
 use berth_tests::install::{refused, text};
-use berth_tests::islands::ran_as_root;
+use berth_tests::namespaces::ran_as_root;
 use berth_tests::redis::Counter;
 use berth_tests::{command_line, wait};
 use serde_json::Value;
 
 const PORT_BASE: u16 = 28100;
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const SERVICES: &str = r#"
 services:
@@ -43,7 +43,7 @@ struct Tenant {
 }
 
 #[test]
-fn two_tenants_share_two_clusters_and_a_database_migrates_between_them() {
+fn tenants_are_isolated_and_database_migrates_between_clusters() {
     if ran_as_root() {
         return;
     }
@@ -52,16 +52,16 @@ fn two_tenants_share_two_clusters_and_a_database_migrates_between_them() {
     let cell = Cell::up_with("tn", PORT_BASE, &[&shape, few_starts()].concat());
     let berth = |arguments: &[&str]| command_line::ok(&cell, 1, arguments);
 
-    claim("each new endpoint works at once, on any replica");
+    claim("a new endpoint works immediately on any replica");
     let red = Tenant::create(&cell, "red", 2, PORT_BASE + 80);
     let blue = Tenant::create(&cell, "blue", 3, PORT_BASE + 90);
 
-    claim("both run the same Compose file, and names lead across clusters to their own database");
+    claim("both tenants run one Compose file, and each resolves its own db across clusters");
     for tenant in [&red, &blue] {
         tenant.compose(&cell, &["up", "-d"]);
     }
     for tenant in [&red, &blue] {
-        wait::until(LIMIT, "the database answers", || {
+        wait::until(TIMEOUT, "the database answers", || {
             match tenant.redis(&["set", "owner", tenant.name]) {
                 answer if answer == "OK" => Ok(()),
                 answer => Err(answer),
@@ -83,9 +83,9 @@ fn two_tenants_share_two_clusters_and_a_database_migrates_between_them() {
         (2, 0)
     );
 
-    claim("the published port answers in both clusters");
+    claim("the published port is reachable in both clusters");
     let at = |host: &Host| {
-        Counter::start(&host.name, vec![SocketAddr::new(host.address, red.port)], LIMIT)
+        Counter::start(&host.name, vec![SocketAddr::new(host.address, red.port)], TIMEOUT)
     };
     let hosts = Host::all(&cell);
     let clients: Vec<Counter> = hosts.iter().map(at).collect();
@@ -102,7 +102,7 @@ fn two_tenants_share_two_clusters_and_a_database_migrates_between_them() {
     clients.iter().for_each(Counter::await_more);
     assert_eq!(red.redis(&["get", "owner"]), "red");
 
-    claim("a drain moves it back, but only if it may move pinned containers");
+    claim("a cluster drain moves the pinned database back only with --move-pinned");
     for tenant in [&red, &blue] {
         tenant.docker.ok(&["kill", "shop-client-1"]);
     }
@@ -116,12 +116,12 @@ fn two_tenants_share_two_clusters_and_a_database_migrates_between_them() {
         assert_eq!((tally.connections, tally.answers), (1, tally.count), "{tally:?}");
     }
 
-    claim("a forced deletion revokes the credential, and leaves the other tenant alone");
+    claim("force-deleting an endpoint revokes its token and does not affect other tenants");
     berth(&["endpoint", "delete", "red", "--force"]);
     refused(&red.docker.run(&["ps"]), "unknown token");
     assert_eq!(blue.docker.ok(&["exec", "shop-db-1", "redis-cli", "get", "owner"]), "blue");
 
-    claim("its volume was kept, with every acknowledged write");
+    claim("the deleted endpoint's volume is kept, with every acknowledged write");
     let red = Tenant::create(&cell, "red", 1, red.port);
     berth(&["volume", "adopt", "--endpoint", "red", "--store", "default"]);
     let count = format!("cat /data/appendonlydir/*.aof | grep -c '^{}'", hosts[0].name);

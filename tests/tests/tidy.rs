@@ -3,6 +3,8 @@
 //!
 //! The rules are described in CONTRIBUTING.md. Each failure names the file and the rule.
 
+mod wording;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -61,9 +63,9 @@ fn allowed_edges() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
 }
 
 #[test]
-fn crates_use_only_the_crates_below_them() {
+fn crate_dependencies_follow_layering_table() {
     let allowed = allowed_edges();
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for package in metadata().workspace_packages() {
         let Some(uses) = allowed.get(package.name.as_str()) else {
             assert_eq!(package.name.as_str(), "berth-tests", "a crate without a row in the table");
@@ -76,15 +78,15 @@ fn crates_use_only_the_crates_below_them() {
                     name.strip_suffix('*').map_or(*name == used, |start| used.starts_with(start))
                 })
             {
-                wrong.push(format!("{} must not use berth-{used}", package.name));
+                violations.push(format!("{} must not use berth-{used}", package.name));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
-fn the_pure_crates_depend_on_no_runtime() {
+fn pure_crates_have_no_runtime_dependencies() {
     let metadata = metadata();
     for name in ["berth-model", "berth-scheduler-core", "berth-scheduler-solvers"] {
         let packages = metadata.workspace_packages();
@@ -100,11 +102,14 @@ fn the_pure_crates_depend_on_no_runtime() {
 
 /// A module's dependencies are the modules that it names as `crate::name` outside its tests.
 #[test]
-fn the_modules_of_the_node_and_the_api_form_no_cycle() {
+fn node_and_api_modules_have_no_dependency_cycle() {
     for source in ["node/src", "api/src"].map(|source| root().join(source)) {
         let mut uses = BTreeMap::<String, BTreeSet<String>>::new();
         for file in rust_files(&source) {
-            let inside = file.strip_prefix(&source).expect("it was found there").with_extension("");
+            let inside = file
+                .strip_prefix(&source)
+                .expect("the file is below the source directory")
+                .with_extension("");
             let parts: Vec<_> = inside.iter().map(|part| part.to_string_lossy()).collect();
             if parts.iter().any(|part| ["tests", "compat"].contains(&&**part)) {
                 continue;
@@ -168,8 +173,8 @@ const FORBIDDEN_IN_PURE_ZONES: &[&str] = &[
 ];
 
 #[test]
-fn pure_zones_touch_nothing() {
-    let mut wrong = Vec::new();
+fn pure_zones_use_no_forbidden_apis() {
+    let mut violations = Vec::new();
     for zone in PURE_ZONES {
         let files = zone_files(zone);
         assert!(!files.is_empty(), "pure zone {zone} has no files: mend the list");
@@ -181,13 +186,13 @@ fn pure_zones_touch_nothing() {
             for (number, line) in code_lines(&text) {
                 for word in FORBIDDEN_IN_PURE_ZONES {
                     if contains_word(line, word) {
-                        wrong.push(format!("{}:{number}: {word}", shown(&file)));
+                        violations.push(format!("{}:{number}: {word}", display_path(&file)));
                     }
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "pure zones must not use:\n{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "pure zones must not use:\n{}", violations.join("\n"));
 }
 
 /// The Rust files of a zone: everything in the folder `zone`, and the file `zone.rs`.
@@ -222,20 +227,20 @@ fn contains_word(line: &str, word: &str) -> bool {
 }
 
 #[test]
-fn every_file_says_what_it_is() {
-    let wrong: Vec<String> = our_rust_files()
+fn every_rust_file_starts_with_module_doc() {
+    let violations: Vec<String> = our_rust_files()
         .into_iter()
         .filter(|file| !read(file).starts_with("//!"))
-        .map(|file| shown(&file))
+        .map(|file| display_path(&file))
         .collect();
-    assert!(wrong.is_empty(), "these do not open with `//!`:\n{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "these do not open with `//!`:\n{}", violations.join("\n"));
 }
 
 #[test]
-fn no_module_is_a_grab_bag() {
+fn no_module_has_generic_name_like_utils() {
     const BANNED: &[&str] =
         &["util", "utils", "common", "helpers", "helper", "types", "manager", "misc"];
-    let wrong: Vec<String> = our_rust_files()
+    let violations: Vec<String> = our_rust_files()
         .into_iter()
         .filter(|file| {
             let stem = file.file_stem().and_then(|s| s.to_str()).unwrap_or_default();
@@ -243,44 +248,55 @@ fn no_module_is_a_grab_bag() {
                 file.parent().and_then(Path::file_name).and_then(|s| s.to_str()).unwrap_or("");
             BANNED.contains(&stem) || (stem == "mod" && BANNED.contains(&folder))
         })
-        .map(|file| shown(&file))
+        .map(|file| display_path(&file))
         .collect();
-    assert!(wrong.is_empty(), "say what these hold:\n{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "say what these hold:\n{}", violations.join("\n"));
 }
 
 #[test]
-fn no_test_is_switched_off() {
+fn no_test_is_ignored() {
     let mark = concat!("#[", "ignore");
-    let wrong: Vec<String> = our_rust_files()
+    let violations: Vec<String> = our_rust_files()
         .into_iter()
         .filter(|file| read(file).contains(mark))
-        .map(|file| shown(&file))
+        .map(|file| display_path(&file))
         .collect();
-    assert!(wrong.is_empty(), "a test that cannot run says so and fails:\n{}", wrong.join("\n"));
+    assert!(
+        violations.is_empty(),
+        "a test that cannot run says so and fails:\n{}",
+        violations.join("\n")
+    );
 }
 
 /// These crates have a single test binary, so a file that its `main.rs` does not declare would
 /// never run.
 #[test]
-fn no_file_of_tests_is_left_out_of_its_program() {
-    let mut wrong = Vec::new();
+fn every_test_file_is_declared_in_main_rs() {
+    let mut violations = Vec::new();
     for folder in ["api/tests", "tests/tests"].map(|folder| root().join(folder)) {
         let program = read(&folder.join("main.rs"));
         for file in rust_files(&folder) {
-            let inside = file.strip_prefix(&folder).expect("it was found there").with_extension("");
+            let inside = file
+                .strip_prefix(&folder)
+                .expect("the file is below the test directory")
+                .with_extension("");
             let module = inside.iter().next().expect("a file has a name").to_string_lossy();
             if module != "main" && !program.contains(&format!("mod {module};")) {
-                wrong.push(shown(&file));
+                violations.push(display_path(&file));
             }
         }
     }
-    assert!(wrong.is_empty(), "name these in the main.rs above them:\n{}", wrong.join("\n"));
+    assert!(
+        violations.is_empty(),
+        "name these in the main.rs above them:\n{}",
+        violations.join("\n")
+    );
 }
 
 #[test]
-fn versions_and_reasons_stand_in_the_root_manifest_alone() {
+fn dependencies_are_versioned_and_justified_only_in_root_manifest() {
     let text = read(&root().join("Cargo.toml"));
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let mut inside = false;
     for line in text.lines() {
         if line.starts_with('[') {
@@ -291,7 +307,7 @@ fn versions_and_reasons_stand_in_the_root_manifest_alone() {
             && !line.trim_start().starts_with('#')
             && !line.contains(" # ")
         {
-            wrong.push(format!("Cargo.toml: no reason beside `{line}`"));
+            violations.push(format!("Cargo.toml: no reason beside `{line}`"));
         }
     }
     for package in metadata().workspace_packages() {
@@ -305,11 +321,12 @@ fn versions_and_reasons_stand_in_the_root_manifest_alone() {
                 && !line.trim_start().starts_with('#')
                 && !line.contains("workspace = true")
             {
-                wrong.push(format!("{}: `{line}` has a version of its own", shown(manifest)));
+                violations
+                    .push(format!("{}: `{line}` has a version of its own", display_path(manifest)));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 const LICENCES: &[&str] = &[
@@ -335,20 +352,20 @@ const LICENCES: &[&str] = &[
 ];
 
 #[test]
-fn every_dependency_comes_under_an_allowed_licence() {
-    let mut wrong = Vec::new();
+fn every_dependency_has_allowed_licence() {
+    let mut violations = Vec::new();
     for package in &metadata().packages {
         let Some(licence) = &package.license else {
             if package.license_file.is_none() {
-                wrong.push(format!("{} names no licence", package.name));
+                violations.push(format!("{} names no licence", package.name));
             }
             continue;
         };
         if !licence_allowed(licence) {
-            wrong.push(format!("{}: {licence}", package.name));
+            violations.push(format!("{}: {licence}", package.name));
         }
     }
-    assert!(wrong.is_empty(), "licences not on the list:\n{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "licences not on the list:\n{}", violations.join("\n"));
 }
 
 /// An SPDX expression is allowed if each AND part has an allowed alternative.
@@ -361,7 +378,7 @@ fn licence_allowed(expression: &str) -> bool {
 }
 
 #[test]
-fn no_banned_crate_comes_in() {
+fn no_banned_crate_is_in_dependency_graph() {
     const BANNED: &[(&str, &str)] = &[
         ("openssl", "rustls carries TLS"),
         ("openssl-sys", "rustls carries TLS"),
@@ -371,17 +388,17 @@ fn no_banned_crate_comes_in() {
         ("rocksdb", "raft-engine is the log"),
     ];
     let present: BTreeSet<String> = resolved_packages(&metadata()).into_iter().collect();
-    let wrong: Vec<String> = BANNED
+    let violations: Vec<String> = BANNED
         .iter()
         .filter(|(name, _)| present.contains(*name))
         .map(|(name, reason)| format!("{name}: {reason}"))
         .collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 /// BuildKit's API uses protobuf. None of berth's own protocols do.
 #[test]
-fn only_the_build_proxy_depends_on_prost() {
+fn only_build_proxy_depends_on_prost() {
     let metadata = metadata();
     let users = metadata.workspace_packages().into_iter();
     let users = users.filter(|package| package.dependencies.iter().any(|it| it.name == "prost"));
@@ -423,6 +440,6 @@ fn read(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_else(|e| panic!("{}: {e}", file.display()))
 }
 
-fn shown(file: &Path) -> String {
+fn display_path(file: &Path) -> String {
     file.strip_prefix(root()).unwrap_or(file).display().to_string()
 }

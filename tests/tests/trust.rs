@@ -9,8 +9,8 @@ use std::time::Duration;
 use berth_tests::cell::{Cell, few_starts};
 use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, finish, spawn};
-use berth_tests::islands::{Door, ip, ran_as_root};
-use berth_tests::outside::{Outside, doors_that_answer, own_doors};
+use berth_tests::namespaces::{NamespaceHandle, ip, ran_as_root};
+use berth_tests::outside::{Outside, protected_addresses, reachable_addresses};
 use berth_tests::{by_length, command_line, leftovers, shell, wait};
 
 /// Each level, and whether it allows these connections: container to outside, peer to an
@@ -24,7 +24,7 @@ const LEVELS: [(&str, [bool; 5]); 5] = [
     ("open", [true, true, true, true, true]),
 ];
 /// An external address that is reached through the gateway of every network.
-const BEYOND: &str = "203.0.113.9";
+const REMOTE_ADDRESS: &str = "203.0.113.9";
 const PUBLISHED: u16 = 8;
 const OTHER: u16 = 9;
 
@@ -45,7 +45,7 @@ while (1) {
 
 /// A Perl client that probes all `protocol,address:port` arguments concurrently, and prints the
 /// arguments that respond.
-const ASK: &str = r#"
+const PROBE: &str = r#"
 use IO::Socket::INET; use IO::Select;
 for my $at (@ARGV) {
     next if fork;
@@ -62,7 +62,7 @@ for my $at (@ARGV) {
 1 while wait > 0;"#;
 
 #[test]
-fn each_trust_level_lets_begin_whom_it_says() {
+fn trust_levels_are_enforced_with_switch_driver() {
     let _claims = Claims::begin();
     if !ran_as_root() {
         levels("ts", 26700, "switch");
@@ -70,7 +70,7 @@ fn each_trust_level_lets_begin_whom_it_says() {
 }
 
 #[test]
-fn the_kernel_holds_trust_levels_as_well() {
+fn trust_levels_are_enforced_with_kernel_driver() {
     let _claims = Claims::begin();
     if !ran_as_root() {
         levels("tk", 26800, "kernel");
@@ -81,12 +81,12 @@ fn levels(name: &str, port_base: u16, driver: &str) {
     let uplink = ["--uplink", "lan=br-lan", "--network-driver", driver];
     let arguments = [&["--hosts", "2", "--replicas", "1"][..], &uplink, few_starts()].concat();
     let cell = Cell::up_with(name, port_base, &arguments);
-    let outside = Outside::make(&cell);
-    outside.ip(&["addr", "add", &format!("{BEYOND}/32"), "dev", "lo"]);
+    let outside = Outside::create(&cell);
+    outside.ip(&["addr", "add", &format!("{REMOTE_ADDRESS}/32"), "dev", "lo"]);
     // Like a real router, the external machine must send ARP requests from its on-link address.
     let announce = "echo 2 > /proc/sys/net/ipv4/conf/all/arp_announce";
-    let told = outside.command("sh").args(["-c", announce]).status();
-    assert!(told.is_ok_and(|status| status.success()), "{announce}");
+    let announced = outside.command("sh").args(["-c", announce]).status();
+    assert!(announced.is_ok_and(|status| status.success()), "{announce}");
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("debian").to_str().expect("a text path")]);
     for host in ["h1", "h2"] {
@@ -94,31 +94,33 @@ fn levels(name: &str, port_base: u16, driver: &str) {
         command_line::ok(&cell, 1, &["rule", "create", host, "--select", &select, "hosts", host]);
     }
 
-    let beyond = format!("{BEYOND}:{OTHER}");
-    let _speaker = Speaker(
+    let remote = format!("{REMOTE_ADDRESS}:{OTHER}");
+    let _server = Server(
         outside
             .command("perl")
-            .args(["-e", SERVE, &beyond])
+            .args(["-e", SERVE, &remote])
             .stdin(Stdio::null())
             .spawn()
             .expect("`ip` is on PATH"),
     );
-    let asks_beyond = || outside.command("perl");
-    let reached = BTreeSet::from(asked(BEYOND, OTHER));
+    let external_perl = || outside.command("perl");
+    let reached = BTreeSet::from(probes(REMOTE_ADDRESS, OTHER));
     wait::until(Duration::from_secs(30), "the outside answers itself", || {
-        let found = answers(asks_beyond(), &asked(BEYOND, OTHER));
+        let found = responding_probes(external_perl(), &probes(REMOTE_ADDRESS, OTHER));
         if found == reached { Ok(()) } else { Err(format!("{found:?}")) }
     });
 
     let with_new_containers = by_length(2, LEVELS.len());
     let mut before = None;
-    for (number, (level, begins)) in (1..).zip(LEVELS) {
+    for (number, (level, allowed)) in (1..).zip(LEVELS) {
         claim(&format!("{driver}: level {level}"));
         let network = Network { level, subnet: format!("10.7.{number}") };
-        network.make(&cell, &outside);
+        network.create(&cell, &outside);
         match before.replace(level) {
             None => network.start(&docker),
-            Some(before) if number > with_new_containers => network.take_over(&docker, before),
+            Some(before) if number > with_new_containers => {
+                network.move_containers_from(&docker, before)
+            }
             Some(_) => {
                 remove_containers(&cell, &docker);
                 network.start(&docker);
@@ -126,9 +128,9 @@ fn levels(name: &str, port_base: u16, driver: &str) {
         }
         let target = docker.ok(&["inspect", "-f", ADDRESS, "target"]);
         let target = target.as_str();
-        let [out, peer, peer_at_port, outside_at_port, outsider] = begins;
+        let [out, peer, peer_at_port, outside_at_port, outsider] = allowed;
         let rows = [
-            ("target", BEYOND, OTHER, out),
+            ("target", REMOTE_ADDRESS, OTHER, out),
             ("near", target, OTHER, peer),
             ("far", target, OTHER, peer),
             ("near", target, PUBLISHED, peer_at_port),
@@ -140,21 +142,25 @@ fn levels(name: &str, port_base: u16, driver: &str) {
         // round.
         wait::until(Duration::from_secs(90), &format!("{driver}, {level}: all that may"), || {
             // Probe concurrently, because a blocked probe retries for many seconds.
-            let asking = ["target", "near", "far", "outside"].map(|who| {
-                let within = || docker.command(&["exec", who, "perl"]);
-                let perl = if who == "outside" { asks_beyond() } else { within() };
-                let own = rows.iter().filter(|row| row.0 == who);
-                let all: Vec<String> = own.flat_map(|row| asked(row.1, row.2)).collect();
-                (who, ask(perl, &all))
+            let clients = ["target", "near", "far", "outside"].map(|source| {
+                let within = || docker.command(&["exec", source, "perl"]);
+                let perl = if source == "outside" { external_perl() } else { within() };
+                let own = rows.iter().filter(|row| row.0 == source);
+                let all: Vec<String> = own.flat_map(|row| probes(row.1, row.2)).collect();
+                (source, spawn_probes(perl, &all))
             });
-            let reached = BTreeMap::from(asking.map(|(who, asker)| (who, heard(asker))));
+            let reached =
+                BTreeMap::from(clients.map(|(source, client)| (source, collect_responses(client))));
             let mut missing = Vec::new();
-            for (who, whom, port, passes) in rows {
-                let all = BTreeSet::from(asked(whom, port));
-                let found = &reached[who] & &all;
-                assert!(passes || found.is_empty(), "{driver}, {level}: {who} reaches {found:?}");
+            for (source, destination, port, passes) in rows {
+                let all = BTreeSet::from(probes(destination, port));
+                let found = &reached[source] & &all;
+                assert!(
+                    passes || found.is_empty(),
+                    "{driver}, {level}: {source} reaches {found:?}"
+                );
                 if passes && found != all {
-                    missing.push(format!("{who} asks {all:?} and reaches {found:?}"));
+                    missing.push(format!("{source} asks {all:?} and reaches {found:?}"));
                 }
             }
             if missing.is_empty() { Ok(()) } else { Err(missing.join("; ")) }
@@ -182,20 +188,20 @@ struct Network {
 }
 
 impl Network {
-    fn make(&self, cell: &Cell, outside: &Outside) {
+    fn create(&self, cell: &Cell, outside: &Outside) {
         let Network { level, subnet } = self;
-        let (whole, gateway) = (format!("{subnet}.0/24"), format!("{subnet}.1"));
+        let (cidr, gateway) = (format!("{subnet}.0/24"), format!("{subnet}.1"));
         outside.ip(&["addr", "add", &format!("{gateway}/24"), "dev", "eth0"]);
         // The external machine's own connections use the remote address as their source.
-        outside.ip(&["route", "replace", &whole, "dev", "eth0", "src", BEYOND]);
+        outside.ip(&["route", "replace", &cidr, "dev", "eth0", "src", REMOTE_ADDRESS]);
         let set = ["network", "set", level, "--endpoint", "default", "--uplink", "lan"];
-        let plan = ["--subnet", &whole, "--gateway", &gateway, "--trust", level];
+        let plan = ["--subnet", &cidr, "--gateway", &gateway, "--trust", level];
         command_line::ok(cell, 1, &[&set[..], &plan].concat());
     }
 
     /// Moves the containers from another network to this network, which is much faster than
     /// starting new containers.
-    fn take_over(&self, docker: &Docker, other: &str) {
+    fn move_containers_from(&self, docker: &Docker, other: &str) {
         for name in ["target", "near", "far"] {
             docker.ok(&["network", "disconnect", other, name]);
             docker.ok(&["network", "connect", self.level, name]);
@@ -217,9 +223,9 @@ impl Network {
         );
         for (name, child) in starting {
             finish(child, "docker run").expect_success(name);
-            let own = asked("127.0.0.1", OTHER);
+            let own = probes("127.0.0.1", OTHER);
             wait::until(Duration::from_secs(60), "it listens", || {
-                let found = answers(docker.command(&["exec", name, "perl"]), &own);
+                let found = responding_probes(docker.command(&["exec", name, "perl"]), &own);
                 if found.len() == own.len() { Ok(()) } else { Err(format!("{name}: {found:?}")) }
             });
         }
@@ -227,30 +233,30 @@ impl Network {
 }
 
 /// The TCP and UDP probe arguments for an address, in the format of [`PROBE`].
-fn asked(address: &str, port: u16) -> [String; 2] {
+fn probes(address: &str, port: u16) -> [String; 2] {
     ["tcp", "udp"].map(|kind| format!("{kind},{address}:{port}"))
 }
 
 /// Returns the probes that get a response. `perl` is a command that runs Perl at the probes'
 /// source.
-fn answers(perl: Command, all: &[String]) -> BTreeSet<String> {
-    heard(ask(perl, all))
+fn responding_probes(perl: Command, all: &[String]) -> BTreeSet<String> {
+    collect_responses(spawn_probes(perl, all))
 }
 
-fn ask(mut perl: Command, all: &[String]) -> Child {
-    perl.args(["-e", ASK]).args(all);
+fn spawn_probes(mut perl: Command, all: &[String]) -> Child {
+    perl.args(["-e", PROBE]).args(all);
     spawn(perl)
 }
 
-fn heard(asker: Child) -> BTreeSet<String> {
-    let said = finish(asker, "perl").expect_success("perl");
-    said.lines().map(str::to_owned).collect()
+fn collect_responses(client: Child) -> BTreeSet<String> {
+    let stdout = finish(client, "perl").expect_success("perl");
+    stdout.lines().map(str::to_owned).collect()
 }
 
 /// A server process that is killed on drop.
-struct Speaker(Child);
+struct Server(Child);
 
-impl Drop for Speaker {
+impl Drop for Server {
     fn drop(&mut self) {
         if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
             eprintln!("a server could not be ended: {error}");
@@ -265,9 +271,9 @@ fn no_container_reaches_hosts_or_schedulers() {
     }
     let _claims = Claims::begin();
     let cell = Cell::up_with("pr", 26900, &["--cluster", "default", "--cluster", "other"]);
-    let outside = Outside::make(&cell);
-    outside.answer();
-    outside.pass_for(&cell, BEYOND);
+    let outside = Outside::create(&cell);
+    outside.serve();
+    outside.add_routed_address(&cell, REMOTE_ADDRESS);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
 
@@ -276,11 +282,11 @@ fn no_container_reaches_hosts_or_schedulers() {
     let create = ["create", "--endpoint", "default", "--name", "placed", "--start", "busybox"];
     command_line::ok(&cell, 1, &[&create[..], &shell::COMMAND].concat());
 
-    claim("no container of Docker's and none of /v1 reaches a host of any cluster at any address");
-    let open = format!("{BEYOND}:{}", shell::PORT);
-    let mut doors = own_doors(&cell);
-    doors.extend(more_addresses(&cell));
-    doors.push(open.clone());
+    claim("no container, whether created by Docker or /v1, reaches any address of any host");
+    let open = format!("{REMOTE_ADDRESS}:{}", shell::PORT);
+    let mut addresses = protected_addresses(&cell);
+    addresses.extend(add_host_addresses(&cell));
+    addresses.push(open.clone());
     // Restart the nodes, because they read their host's addresses at startup.
     cell.kill_processes(&["node"]);
     for container in ["docked", "placed"] {
@@ -289,29 +295,29 @@ fn no_container_reaches_hosts_or_schedulers() {
             if outcome.code == Some(0) { Ok(()) } else { Err(format!("{outcome:?}")) }
         });
         wait::until(Duration::from_secs(90), "all of the cell is closed", || {
-            let answering = doors_that_answer(&docker, container, &doors);
-            if answering == [open.as_str()] { Ok(()) } else { Err(format!("{answering:?}")) }
+            let reachable = reachable_addresses(&docker, container, &addresses);
+            if reachable == [open.as_str()] { Ok(()) } else { Err(format!("{reachable:?}")) }
         });
     }
 
-    claim("one of /v1 speaks with the outside alone");
+    claim("a container created through /v1 is isolated from other containers");
     let [docked, placed] = ["docked", "placed"].map(|name| {
         let address = docker.ok(&["inspect", "-f", ADDRESS, name]);
         format!("{address}:{}", shell::PORT)
     });
-    for (asker, whom, reached) in
+    for (client, destination, reached) in
         [("docked", &docked, true), ("docked", &placed, false), ("placed", &docked, false)]
     {
-        let answering = doors_that_answer(&docker, asker, std::slice::from_ref(whom));
-        assert_eq!(!answering.is_empty(), reached, "{asker} asks {whom}");
+        let reachable = reachable_addresses(&docker, client, std::slice::from_ref(destination));
+        assert_eq!(!reachable.is_empty(), reached, "{client} asks {destination}");
     }
 }
 
 /// Adds a second address with a listener to each host, and returns the listeners' addresses.
-fn more_addresses(cell: &Cell) -> Vec<String> {
+fn add_host_addresses(cell: &Cell) -> Vec<String> {
     let description = cell.description();
     let hosts = description["hosts"].as_array().expect("a list of hosts");
-    let doors = hosts.iter().map(|host| {
+    let addresses = hosts.iter().map(|host| {
         let namespace = host["namespace"].as_str().expect("hosts have namespaces");
         let address = host["address"].as_str().expect("the address of a host");
         let [first, second, third, last] =
@@ -319,9 +325,9 @@ fn more_addresses(cell: &Cell) -> Vec<String> {
         let more = Ipv4Addr::new(first, second, third, last + 100);
         ip(&["-n", namespace, "addr", "add", &format!("{more}/24"), "dev", "eth0"]);
         let bind = || TcpListener::bind((more, shell::PORT));
-        let listener = Door::to(namespace).within(bind).expect("nobody else listens there");
+        let listener = NamespaceHandle::open(namespace).within(bind).expect("the port is free");
         std::thread::spawn(move || listener.incoming().for_each(drop));
         format!("{more}:{}", shell::PORT)
     });
-    doors.collect()
+    addresses.collect()
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use berth_tests::cell::{Cell, files_below};
 use berth_tests::claims::{Claims, claim, independently};
 use berth_tests::command_line::host_of;
-use berth_tests::database::{self, ask, run_database, transactions};
+use berth_tests::database::{self, query, run_database, transactions};
 use berth_tests::docker::Docker;
 use berth_tests::{by_length, command_line, wait};
 use serde_json::Value;
@@ -65,41 +65,47 @@ fn newest_backup(cell: &Cell, name: &str) -> String {
 }
 
 /// The modification time of each chunk in the backup store.
-fn pieces(cell: &Cell) -> BTreeMap<PathBuf, SystemTime> {
+fn chunk_times(cell: &Cell) -> BTreeMap<PathBuf, SystemTime> {
     let mut files = files_below(&cell.state.path().join(STORE));
     files.retain(|file| file.parent().is_some_and(|folder| folder.ends_with("chunks")));
     assert!(!files.is_empty(), "no pieces in the store");
     let written = |file: &PathBuf| file.metadata().and_then(|file| file.modified());
-    files.into_iter().map(|file| (file.clone(), written(&file).expect("a piece"))).collect()
+    files
+        .into_iter()
+        .map(|file| (file.clone(), written(&file).expect("a chunk's modification time")))
+        .collect()
 }
 
 /// Takes a backup, asserts that no existing chunk was uploaded again, and returns the command's
 /// output.
 fn back_up(cell: &Cell, name: &str) -> String {
-    let before = pieces(cell);
-    let said = job(cell, &["backup", name, "--to", STORE]);
-    let after = pieces(cell);
-    for (piece, written) in &before {
-        assert_eq!(after.get(piece), Some(written), "{} was sent again", piece.display());
+    let before = chunk_times(cell);
+    let output = job(cell, &["backup", name, "--to", STORE]);
+    let after = chunk_times(cell);
+    for (chunk, written) in &before {
+        assert_eq!(after.get(chunk), Some(written), "{} was sent again", chunk.display());
     }
-    said
+    output
 }
 
 #[test]
-fn a_database_is_backed_up_while_it_works() {
+fn database_under_load_is_backed_up_and_restored() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("vj", 25600, &["--hosts", "2"]);
     let docker = cell.docker(1);
     load(&docker, "postgres");
     run_database(&docker, "db", "tables");
-    database::make_tables(&docker, "db");
+    database::create_tables(&docker, "db");
     database::put_under_load(&docker, "db");
     database::await_transactions(&docker, "db", 20);
 
-    claim("a backup has every commit from before it, and a new volume can have it");
+    claim("a backup contains all earlier commits and can be restored into a new volume");
     let committed = transactions(&docker, "db");
-    let said = job(&cell, &["backup", "tables", "--to", STORE]);
-    assert!(said.contains("a full backup, because backups has no backup to base it on"), "{said}");
+    let output = job(&cell, &["backup", "tables", "--to", STORE]);
+    assert!(
+        output.contains("a full backup, because backups has no backup to base it on"),
+        "{output}"
+    );
     let first = newest_backup(&cell, "tables");
     job(&cell, &["verify", "tables", "--from", STORE, &first]);
     docker.ok(&["volume", "create", "copy"]);
@@ -111,26 +117,26 @@ fn a_database_is_backed_up_while_it_works() {
     database::check_files(&docker, "other");
     docker.ok(&["rm", "-f", "other"]);
 
-    claim("after a stop, also from another host, the next backup has what changed");
+    claim("after a clean stop and a move to another host, the next backup is incremental");
     let before = host_of(&cell, "db");
     docker.ok(&["stop", "db"]);
     docker.ok(&["rm", "db"]);
     command_line::ok(&cell, 1, &["maintenance", &before]);
     run_database(&docker, "db", "tables");
     assert_ne!(host_of(&cell, "db"), before);
-    let said = back_up(&cell, "tables");
-    assert!(said.contains("changed since manual-"), "{said}");
+    let output = back_up(&cell, "tables");
+    assert!(output.contains("changed since manual-"), "{output}");
 
-    claim("after a power cut it reads all, says so, and still sends nothing twice");
+    claim("after a power cut, the backup is reported as full but uploads no chunk twice");
     cell.kill_hypervisors();
     assert_eq!(docker.ok(&["wait", "db"]), "255");
     docker.ok(&["start", "db"]);
-    ask(&docker, "db", "select 1");
-    let said = back_up(&cell, "tables");
-    assert!(said.contains("a full backup, because the previous backup was deleted"), "{said}");
+    query(&docker, "db", "select 1");
+    let output = back_up(&cell, "tables");
+    assert!(output.contains("a full backup, because the previous backup was deleted"), "{output}");
 
-    claim("a backup goes on when the leader dies");
-    ask(&docker, "db", "create table kept as select generate_series(1, 100000) as n");
+    claim("a backup completes although the leader is killed");
+    query(&docker, "db", "create table kept as select generate_series(1, 100000) as n");
     let leader = cell.leader();
     job(&cell, &["backup", "tables", "--to", STORE, "--detach"]);
     cell.kill_scheduler(leader);
@@ -140,24 +146,24 @@ fn a_database_is_backed_up_while_it_works() {
     job(&cell, &["restore", "late", "--from", STORE, &newest_backup(&cell, "tables")]);
     docker.ok(&["rm", "-f", "db"]);
     run_database(&docker, "db", "late");
-    assert_eq!(ask(&docker, "db", "select count(*) from kept"), "100000");
+    assert_eq!(query(&docker, "db", "select count(*) from kept"), "100000");
 }
 
 #[test]
-fn volumes_move_and_lose_nothing() {
+fn volume_moves_and_drains_lose_no_data() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("vm", 25700, &["--hosts", "2", "--replicas", "1"]);
     let docker = cell.docker(1);
     load(&docker, "busybox");
-    independently(|| a_move_under_a_writer_loses_nothing(&cell, &docker));
-    independently(|| a_move_that_is_cancelled_changes_nothing(&cell, &docker));
-    independently(|| a_drain_leaves_nothing_without_a_word(&cell, &docker));
-    independently(|| a_schedule_keeps_so_many(&cell, &docker));
+    independently(|| check_move_in_use(&cell, &docker));
+    independently(|| check_cancelled_move(&cell, &docker));
+    independently(|| check_datastore_drain(&cell, &docker));
+    independently(|| check_snapshot_schedule(&cell, &docker));
 }
 
 /// Waits until run number `runs` of the counter container has made progress. Returns the line count
 /// that the run found at its start, and the current count.
-fn counted(docker: &Docker, runs: usize) -> (u64, u64) {
+fn await_counter(docker: &Docker, runs: usize) -> (u64, u64) {
     wait::until(Duration::from_secs(60), "it counts on", || {
         let log = docker.ok(&["logs", "busy"]);
         let found: Vec<&str> = log.split("found ").skip(1).collect();
@@ -180,15 +186,15 @@ fn check_after_a_power_cut(cell: &Cell, docker: &Docker) -> u64 {
     let log = docker.ok(&["logs", "busy"]);
     let synced: u64 = log.lines().last().and_then(|n| n.parse().ok()).expect("a number");
     docker.ok(&["start", "busy"]);
-    let (found, _) = counted(docker, 2);
+    let (found, _) = await_counter(docker, 2);
     assert!(found >= synced, "{found} are found, and {synced} were synced");
     found
 }
 
-fn a_move_under_a_writer_loses_nothing(cell: &Cell, docker: &Docker) {
-    claim("a volume moves under its container, which may lose its power right after it");
+fn check_move_in_use(cell: &Cell, docker: &Docker) {
+    claim("a volume moves while in use and survives a power cut right after the move");
     docker.ok(&["run", "-d", "--name", "busy", "-v", "data:/data", "busybox", "sh", "-c", COUNT]);
-    counted(docker, 1);
+    await_counter(docker, 1);
     let local = format!("{}-local", host_of(cell, "busy"));
     job(cell, &["move", "data", "--to", &local]);
     assert_eq!(volume(cell, "data")["datastore"], local.as_str());
@@ -209,28 +215,28 @@ fn a_move_under_a_writer_loses_nothing(cell: &Cell, docker: &Docker) {
     });
     await_job(cell, "data");
     assert_eq!(volume(cell, "data")["datastore"], "shared");
-    let (again, _) = counted(docker, 3);
+    let (again, _) = await_counter(docker, 3);
     assert!(again >= found, "{again} are found, and there were {found}");
     docker.ok(&["rm", "-f", "busy"]);
 }
 
-fn a_move_that_is_cancelled_changes_nothing(cell: &Cell, docker: &Docker) {
-    claim("a move that is cancelled half way leaves all where it was, and nothing where it went");
+fn check_cancelled_move(cell: &Cell, docker: &Docker) {
+    claim("a cancelled move leaves the volume in place and no files on the target datastore");
     let mount = ["-v", "large:/data", "busybox"];
     // Make the volume large enough that copying it takes seconds.
     let fill = ["dd", "if=/dev/zero", "of=/data/much", "bs=1M", "count=512"];
     docker.ok(&[&["run", "--rm"][..], &mount, &fill].concat());
     let count = ["sh", "-c", COUNT];
     docker.ok(&[&["run", "-d", "--name", "busy"][..], &mount, &count].concat());
-    counted(docker, 1);
+    await_counter(docker, 1);
     let local = format!("{}-local", host_of(cell, "busy"));
     let copies = || files_below(&cell.datastore(&local).join("volumes"));
     assert!(copies().is_empty(), "{:?}", copies());
     job(cell, &["move", "large", "--to", &local, "--detach"]);
     wait::until(Duration::from_secs(60), "it is being copied", || {
         let copies = copies();
-        let begun = copies.iter().any(|file| file.ends_with("volume.qcow2"));
-        if begun { Ok(()) } else { Err(format!("{copies:?}")) }
+        let has_started = copies.iter().any(|file| file.ends_with("volume.qcow2"));
+        if has_started { Ok(()) } else { Err(format!("{copies:?}")) }
     });
     job(cell, &["cancel", "large"]);
     wait::until(Duration::from_secs(180), "the move has ended", || {
@@ -248,8 +254,8 @@ fn a_move_that_is_cancelled_changes_nothing(cell: &Cell, docker: &Docker) {
     docker.ok(&["volume", "rm", "large"]);
 }
 
-fn a_drain_leaves_nothing_without_a_word(cell: &Cell, docker: &Docker) {
-    claim("a drain takes volumes at rest along with their snapshots, and names what stays");
+fn check_datastore_drain(cell: &Cell, docker: &Docker) {
+    claim("a datastore drain moves idle volumes with their snapshots and lists the rest");
     let set = ["volume-store", "set", "local", "--endpoint", "default", "--datastore", "h1-local"];
     command_line::ok(cell, 1, &set);
     for name in ["rests", "held"] {
@@ -269,8 +275,8 @@ fn a_drain_leaves_nothing_without_a_word(cell: &Cell, docker: &Docker) {
     let left = command_line::run(cell, 1, &drain);
     let reason =
         "its snapshots two can move only while no container uses it; stop user and drain again";
-    let said = format!("{}{}", left.stdout, left.stderr);
-    assert!(left.code != Some(0) && said.contains(reason), "{left:?}");
+    let output = format!("{}{}", left.stdout, left.stderr);
+    assert!(left.code != Some(0) && output.contains(reason), "{left:?}");
     assert_eq!(volume(cell, "held")["datastore"], "h1-local");
     assert_eq!(volume(cell, "rests")["datastore"], "shared");
     assert_eq!(snapshots(cell, "rests"), ["one"]);
@@ -278,7 +284,7 @@ fn a_drain_leaves_nothing_without_a_word(cell: &Cell, docker: &Docker) {
     job(cell, &["restore", "rests", "--snapshot", "one"]);
     assert_eq!(run("cat /data/file"), "first");
 
-    claim("what stayed goes with the next one");
+    claim("a second drain moves the remaining volume once it is unused");
     docker.ok(&["rm", "-f", "user"]);
     command_line::ok(cell, 1, &drain);
     assert_eq!(volume(cell, "held")["datastore"], "shared");
@@ -286,8 +292,8 @@ fn a_drain_leaves_nothing_without_a_word(cell: &Cell, docker: &Docker) {
 
 /// The first snapshot is taken immediately, and later snapshots every five minutes. Only with
 /// `BERTH_LONG=1` are there enough for the oldest to be deleted.
-fn a_schedule_keeps_so_many(cell: &Cell, docker: &Docker) {
-    claim("a schedule takes snapshots of what it selects, and keeps two");
+fn check_snapshot_schedule(cell: &Cell, docker: &Docker) {
+    claim("a schedule snapshots the volumes that it selects and keeps the newest two");
     let wanted = by_length(1, 3);
     docker.ok(&["volume", "create", "--label", "app=db", "-o", "Capacity=64MB", "watched"]);
     docker.ok(&["run", "--rm", "-v", "watched:/data", "busybox", "true"]);

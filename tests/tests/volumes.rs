@@ -34,10 +34,10 @@ fn create_apart(cell: &Cell, docker: &Docker, command: &[&str]) {
 /// Starts both containers concurrently through different schedulers, `rounds` times. Exactly one
 /// must run, on its own host, and the other must be refused with the reason. `inspect` is called
 /// with the winner.
-fn race(cell: &Cell, rounds: usize, look: impl Fn(&str, usize)) {
-    let doors = [cell.docker(1), cell.docker(2)];
+fn race(cell: &Cell, rounds: usize, inspect: impl Fn(&str, usize)) {
+    let clients = [cell.docker(1), cell.docker(2)];
     for round in 1..=rounds {
-        let start = |at: usize| spawn(doors[at].command(&["start", NAMES[at]]));
+        let start = |at: usize| spawn(clients[at].command(&["start", NAMES[at]]));
         let [one, two] = [start(0), start(1)].map(|start| finish(start, "docker start"));
         let (at, refused) = match (one.code, two.code) {
             (Some(0), Some(1)) => (0, two),
@@ -48,14 +48,14 @@ fn race(cell: &Cell, rounds: usize, look: impl Fn(&str, usize)) {
         let reason = format!("volume data is held by container {winner}");
         assert!(refused.stderr.contains(&reason), "round {round}: {refused:?}");
         assert_eq!(command_line::host_of(cell, winner), HOSTS[at], "round {round}");
-        look(winner, round);
-        doors[0].ok(&["kill", winner]);
-        doors[1].ok(&["wait", winner]);
+        inspect(winner, round);
+        clients[0].ok(&["kill", winner]);
+        clients[1].ok(&["wait", winner]);
     }
 }
 
 #[test]
-fn of_two_that_start_at_once_on_two_hosts_one_has_the_volume() {
+fn concurrent_starts_on_two_hosts_give_volume_to_exactly_one() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("vr", 24900, &["--hypervisor", "simulated"]);
     let docker = cell.docker(3);
@@ -65,40 +65,41 @@ fn of_two_that_start_at_once_on_two_hosts_one_has_the_volume() {
 }
 
 #[test]
-fn what_is_on_a_volume_stays() {
+fn volume_data_survives_containers_host_changes_and_power_cuts() {
     let _claims = Claims::begin();
     let cell = Cell::up("vo", 25000);
     let docker = cell.docker(1);
     load(&docker, "busybox");
-    independently(|| volumes_are_listed_and_removed(&docker));
-    independently(|| one_writes_or_several_read(&docker));
-    independently(|| hosts_write_in_turn(&cell, &docker));
-    independently(|| power_cuts_lose_nothing_that_was_synced(&cell, &docker));
-    independently(|| it_grows_under_its_container(&cell, &docker));
+    independently(|| check_create_and_remove(&docker));
+    independently(|| check_locking(&docker));
+    independently(|| check_writer_race(&cell, &docker));
+    independently(|| check_power_cuts(&cell, &docker));
+    independently(|| check_online_resize(&cell, &docker));
 
-    claim("nothing of them is left");
+    claim("removing the volumes leaves no files on the datastores");
     let names = docker.ok(&["volume", "ls", "-q"]);
     docker.ok(&["volume", "rm"].into_iter().chain(names.lines()).collect::<Vec<&str>>());
     leftovers::await_none(&cell);
 }
 
-fn volumes_are_listed_and_removed(docker: &Docker) {
-    claim("a name that is not there is a new volume, with what the image has at its path");
+fn check_create_and_remove(docker: &Docker) {
+    claim("an unknown volume name creates a volume, filled from the image's directory");
     let run = ["run", "--rm", "-v", "mail:/var/spool", "busybox", "sh", "-c"];
     docker.ok(&[&run[..], &["echo kept > /var/spool/mail/new"]].concat());
-    let look = ["run", "--rm", "-v", "mail:/other:ro", "busybox", "sh", "-c"];
-    let seen = docker.ok(&[&look[..], &["cat /other/mail/new; stat -c %u /other/mail"]].concat());
-    assert_eq!(seen, "kept\n8");
+    let read_only_run = ["run", "--rm", "-v", "mail:/other:ro", "busybox", "sh", "-c"];
+    let output =
+        docker.ok(&[&read_only_run[..], &["cat /other/mail/new; stat -c %u /other/mail"]].concat());
+    assert_eq!(output, "kept\n8");
     assert_eq!(docker.ok(&["volume", "ls", "-q"]), "mail");
 
-    claim("inspect tells what it takes");
+    claim("docker volume inspect reports the disk usage");
     wait::until(Duration::from_secs(30), "a host tells it", || {
-        let shown = docker.run(&["volume", "inspect", "-f", "{{.UsageData.Size}}", "mail"]);
-        let takes = shown.stdout.trim().parse::<u64>().is_ok_and(|bytes| bytes > 0);
-        if takes { Ok(()) } else { Err(format!("{shown:?}")) }
+        let usage = docker.run(&["volume", "inspect", "-f", "{{.UsageData.Size}}", "mail"]);
+        let has_usage = usage.stdout.trim().parse::<u64>().is_ok_and(|bytes| bytes > 0);
+        if has_usage { Ok(()) } else { Err(format!("{usage:?}")) }
     });
 
-    claim("one that is used is not removed, and one without a name goes with its container");
+    claim("a volume in use cannot be removed, and rm -v removes anonymous volumes");
     docker.ok(&["create", "--name", "user", "-v", "mail:/mail", "-v", "/own", "busybox", "true"]);
     assert_eq!(docker.ok(&["volume", "ls", "-q"]).lines().count(), 2);
     let used = docker.run(&["volume", "rm", "mail"]);
@@ -107,13 +108,13 @@ fn volumes_are_listed_and_removed(docker: &Docker) {
     assert_eq!(docker.ok(&["volume", "ls", "-q"]), "mail");
     docker.ok(&["volume", "rm", "mail"]);
 
-    claim("with nocopy a new one stays empty");
+    claim("a new volume stays empty with nocopy");
     let bare = ["run", "--rm", "-v", "bare:/var/spool:nocopy", "busybox", "ls", "/var/spool"];
     assert_eq!(docker.ok(&bare), "");
 }
 
-fn one_writes_or_several_read(docker: &Docker) {
-    claim("beside one that writes there is no other, and any number may read");
+fn check_locking(docker: &Docker) {
+    claim("a volume allows either one writer or any number of readers");
     let run = |name: &str, mount: &str| {
         docker.run(&["run", "-d", "--name", name, "-v", mount, "busybox", "sleep", "1000"])
     };
@@ -133,8 +134,8 @@ fn one_writes_or_several_read(docker: &Docker) {
     docker.ok(&["rm", "-f", "reader", "other"]);
 }
 
-fn hosts_write_in_turn(cell: &Cell, docker: &Docker) {
-    claim("of two that start at once on two hosts one writes, behind all that was written before");
+fn check_writer_race(cell: &Cell, docker: &Docker) {
+    claim("one of two racing containers on two hosts wins and sees all earlier writes");
     let script = "hostname >> /data/log; exec sleep 1000";
     create_apart(cell, docker, &["sh", "-c", script]);
     race(cell, by_length(3, 20), |winner, round| {
@@ -151,8 +152,8 @@ fn hosts_write_in_turn(cell: &Cell, docker: &Docker) {
     }
 }
 
-fn power_cuts_lose_nothing_that_was_synced(cell: &Cell, docker: &Docker) {
-    claim("what a container had synced is there after a power cut, and whole");
+fn check_power_cuts(cell: &Cell, docker: &Docker) {
+    claim("synced data is intact after a power cut");
     let script = "touch /data/log; n=$(wc -l < /data/log); seq $n | cmp - /data/log && echo found $n; \
                   while :; do n=$((n+1)); echo $n >> /data/log; sync; echo $n; done";
     let run = ["run", "-d", "--name", "busy", "-v", "counted:/data", "busybox", "sh", "-c", script];
@@ -182,15 +183,15 @@ fn power_cuts_lose_nothing_that_was_synced(cell: &Cell, docker: &Docker) {
     docker.ok(&["rm", "-f", "busy"]);
 }
 
-fn it_grows_under_its_container(cell: &Cell, docker: &Docker) {
+fn check_online_resize(cell: &Cell, docker: &Docker) {
     claim("a volume grows while its container runs");
     docker.ok(&["volume", "create", "-o", "Capacity=64MB", "small"]);
     docker.ok(&["run", "-d", "--name", "user", "-v", "small:/small", "busybox", "sleep", "1000"]);
     let mib = || -> u64 {
-        let shown = docker.ok(&["exec", "user", "df", "-m", "/small"]);
+        let output = docker.ok(&["exec", "user", "df", "-m", "/small"]);
         let size =
-            shown.lines().last().and_then(|line| line.split_whitespace().nth(1)?.parse().ok());
-        size.unwrap_or_else(|| panic!("no size in {shown}"))
+            output.lines().last().and_then(|line| line.split_whitespace().nth(1)?.parse().ok());
+        size.unwrap_or_else(|| panic!("no size in {output}"))
     };
     assert!((40..=64).contains(&mib()), "{} MiB", mib());
     command_line::ok(cell, 2, &["volume", "resize", "small", "256MiB"]);
@@ -201,14 +202,14 @@ fn it_grows_under_its_container(cell: &Cell, docker: &Docker) {
         });
     };
     await_more_than(200);
-    claim("and by a label, for those who have docker alone");
+    claim("a volume can also be grown with a label, using only the Docker client");
     docker.ok(&["volume", "create", "--label", "berth.capacity=384MB", "small"]);
     await_more_than(300);
     docker.ok(&["rm", "-f", "user"]);
 }
 
 #[test]
-fn a_volume_is_adopted_by_another_cell() {
+fn volume_is_adopted_by_another_cell() {
     let _claims = Claims::begin();
     let (first, second) = (Cell::up_with("va", 25100, &SMALL), Cell::up_with("vb", 25200, &SMALL));
     let [old, new] = [&first, &second].map(|cell| cell.docker(1));
@@ -220,17 +221,17 @@ fn a_volume_is_adopted_by_another_cell() {
     };
     run(&old, "echo first > /data/file").expect_success("the first cell writes");
 
-    claim("a volume that another cell reaches is adopted with its name and content");
+    claim("a second cell adopts a volume with its name and content");
     let [from, to] = [&first, &second].map(|cell| cell.datastore("shared").join("volumes"));
     std::fs::create_dir_all(&to).expect("a directory for volumes");
     std::os::unix::fs::symlink(from.join("default"), to.join("default")).expect("a link");
     let adopt = ["volume", "adopt", "--endpoint", "default", "--store", "default"];
     command_line::ok(&second, 1, &adopt);
     assert_eq!(new.ok(&["volume", "ls", "-q"]), "data");
-    let seen = run(&new, "cat /data/file; echo second > /data/file").expect_success("the second");
-    assert_eq!(seen, "first");
+    let output = run(&new, "cat /data/file; echo second > /data/file").expect_success("the second");
+    assert_eq!(output, "first");
 
-    claim("whoever had it before does not mount it any more, and can forget it");
+    claim("the first cell is refused when it mounts the adopted volume, and can forget it");
     let late = run(&old, "echo late > /data/file");
     assert!(late.code != Some(0) && late.stderr.contains("was written under"), "{late:?}");
     command_line::ok(&first, 1, &["volume", "forget", "data"]);

@@ -7,12 +7,12 @@ use std::time::Duration;
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, claim};
 use berth_tests::docker::{Docker, finish_within, spawn};
-use berth_tests::islands::ran_as_root;
+use berth_tests::namespaces::ran_as_root;
 use berth_tests::nfs::NfsServer;
 use berth_tests::{command_line, leftovers, wait};
 
 #[test]
-fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
+fn containers_share_nfs_volume_and_survive_server_hang() {
     if ran_as_root() {
         return;
     }
@@ -22,7 +22,7 @@ fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("busybox").to_str().expect("a text path")]);
 
-    claim("a store on NFS gives each volume a directory of its own, with the owner that it names");
+    claim("an NFS store gives each volume its own directory with the configured owner");
     let export = format!("{}?uid=1000&gid=100&vers=4.1", server.url);
     let set = ["volume-store", "set", "files", "--endpoint", "default", "--nfs", &export];
     command_line::ok(&cell, 1, &set);
@@ -30,7 +30,7 @@ fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
     assert!(sized.stderr.contains("volumes have no Capacity"), "{sized:?}");
     docker.ok(&["volume", "create", "-o", "VolumeStore=files", "shared"]);
 
-    claim("two write it at once, from two hosts");
+    claim("two containers on two hosts write the volume concurrently");
     // Wherever the loop blocks, the open file has cached data.
     let write = "while :; do echo; date +%s%N > /shared/$0; sleep 0.1; done > /shared/$0.open";
     let mount = ["-m", "64m", "-v", "shared:/shared", "busybox"];
@@ -42,12 +42,13 @@ fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
         docker.ok(&[&run[..], &mount, &["sh", "-c", write, name]].concat());
         assert_eq!(command_line::host_of(&cell, name), host);
     }
-    await_news(&docker, "one", "two");
-    await_news(&docker, "two", "one");
-    let made = std::fs::metadata(server.files().join("default/shared")).expect("its directory");
-    assert_eq!((made.uid(), made.gid()), (1000, 100));
+    await_new_data(&docker, "one", "two");
+    await_new_data(&docker, "two", "one");
+    let metadata =
+        std::fs::metadata(server.files().join("default/shared")).expect("the volume's directory");
+    assert_eq!((metadata.uid(), metadata.gid()), (1000, 100));
 
-    claim("while the server hangs all else goes on");
+    claim("other operations keep working while the NFS server hangs");
     let state = || docker.ok(&["volume", "inspect", "-f", "{{.Status.berth.server}}", "shared"]);
     assert_eq!(state(), "answers");
     server.pause();
@@ -56,7 +57,7 @@ fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
     assert_eq!(docker.ok(&["run", "--rm", "-m", "64m", "busybox", "echo", "here"]), "here");
     let stop = spawn(docker.command(&["stop", "-t", "1", "one"]));
 
-    claim("a start that needs it is given up, and says why");
+    claim("a start that needs the hung server fails with a clear error");
     let late = docker.run(&[&["run", "--name", "late"][..], &mount, &["true"]].concat());
     let address = server.url.split('/').nth(2).expect("an address");
     let reason = format!("NFS server {address} does not respond");
@@ -76,21 +77,21 @@ fn containers_share_a_volume_on_nfs_and_outlive_its_server() {
     assert!(command_line::ok(&cell, 1, &["events"]).contains("writes-may-be-lost"));
     server.resume();
 
-    claim("once it answers, the others go on");
-    await_news(&docker, "two", "two");
+    claim("blocked containers resume when the server responds again");
+    await_new_data(&docker, "two", "two");
     docker.ok(&["rm", "-f", "one", "two", "late"]);
     docker.ok(&["volume", "rm", "shared"]);
     leftovers::await_none(&cell);
 }
 
 /// Waits until the container `reader` sees new data from the container `writer`.
-fn await_news(docker: &Docker, reader: &str, writer: &str) {
+fn await_new_data(docker: &Docker, reader: &str, writer: &str) {
     let file = format!("/shared/{writer}");
     let read = || docker.run(&["exec", reader, "cat", &file]);
     let before = read().stdout;
     wait::until(Duration::from_secs(120), "the other's news arrive", || {
         let now = read();
-        let news = !now.stdout.is_empty() && now.stdout != before;
-        if news { Ok(()) } else { Err(format!("{now:?}")) }
+        let has_new_data = !now.stdout.is_empty() && now.stdout != before;
+        if has_new_data { Ok(()) } else { Err(format!("{now:?}")) }
     });
 }

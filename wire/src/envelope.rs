@@ -93,31 +93,31 @@ mod tests {
     const FORMAT: Format = Format(0x0701);
 
     #[test]
-    fn what_was_sealed_opens() {
+    fn sealed_payload_round_trips() {
         let sealed = seal(FORMAT, 3, b"payload");
         assert_eq!(open(FORMAT, 1..=3, &sealed), Ok((3, b"payload".as_slice())));
     }
 
     #[test]
-    fn the_bytes_of_version_one_never_change() {
+    fn envelope_encoding_is_stable() {
         assert_eq!(seal(FORMAT, 1, b"ab"), [1, 7, 1, 0, 225, 147, 88, 175, b'a', b'b']);
     }
 
     #[test]
-    fn an_unknown_version_is_an_error() {
+    fn unknown_version_is_rejected() {
         let sealed = seal(FORMAT, 4, b"payload");
         let refused = open(FORMAT, 1..=3, &sealed);
         assert!(matches!(refused, Err(EnvelopeError::UnknownVersion { found: 4, .. })));
     }
 
     #[test]
-    fn another_format_is_an_error() {
+    fn wrong_format_is_rejected() {
         let sealed = seal(Format(9), 1, b"payload");
         assert!(matches!(open(FORMAT, 1..=1, &sealed), Err(EnvelopeError::WrongFormat { .. })));
     }
 
     #[test]
-    fn every_flipped_bit_and_every_truncation_is_an_error() {
+    fn every_bit_flip_and_truncation_is_rejected() {
         let sealed = seal(FORMAT, 1, b"payload");
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.clone();

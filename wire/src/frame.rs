@@ -16,7 +16,7 @@ const HEADER: usize = 4;
 const TRAILER: usize = 4;
 /// Frames up to this size, which is nearly all frames, get their buffer allocated as soon as the
 /// header arrives.
-const AT_ONCE: usize = 1 << 20;
+const PREALLOCATION_MAX: usize = 1 << 20;
 
 /// A framing error. The stream is unusable afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ pub enum FrameError {
 
 /// Encodes a payload as a frame. Panics if the payload exceeds 4 GiB, which no link limit allows.
 pub fn frame(payload: &[u8]) -> Bytes {
-    let length = u32::try_from(payload.len()).expect("limits of links are far below 4 GiB");
+    let length = u32::try_from(payload.len()).expect("link limits are far below 4 GiB");
     let mut frame = BytesMut::with_capacity(HEADER + payload.len() + TRAILER);
     frame.put_u32_le(length);
     frame.put_slice(payload);
@@ -73,7 +73,10 @@ impl FrameDecoder {
     }
 
     /// Returns the payload of the next complete frame, or `None` if more bytes are needed.
-    #[expect(clippy::should_implement_trait, reason = "an iterator would end at None, this waits")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "None means that more input is needed, not the end"
+    )]
     pub fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER>() else {
             return Ok(None);
@@ -82,18 +85,18 @@ impl FrameDecoder {
         if length > self.limit {
             return Err(FrameError::TooLong { length, limit: self.limit });
         }
-        let whole = HEADER + length + TRAILER;
-        if self.buffer.len() < whole {
+        let frame_length = HEADER + length + TRAILER;
+        if self.buffer.len() < frame_length {
             // Reserve space for the rest of the frame to avoid repeated copies. The length of a
             // large frame is trusted only once half of the frame has arrived. Until then, the
             // buffer grows by doubling.
-            let missing = whole - self.buffer.len();
-            if missing <= self.buffer.len().max(AT_ONCE) {
+            let missing = frame_length - self.buffer.len();
+            if missing <= self.buffer.len().max(PREALLOCATION_MAX) {
                 self.buffer.reserve(missing);
             }
             return Ok(None);
         }
-        let mut frame = self.buffer.split_to(whole).freeze();
+        let mut frame = self.buffer.split_to(frame_length).freeze();
         let expected = crc32fast::hash(&frame[..HEADER + length]);
         if (&frame[HEADER + length..]).get_u32_le() != expected {
             return Err(FrameError::Damaged);
@@ -109,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_out_however_the_stream_is_cut() {
+    fn frames_decode_for_any_chunk_size() {
         let mut stream = Vec::new();
         let payloads = [b"one".to_vec(), Vec::new(), vec![7; 1000]];
         for payload in &payloads {
@@ -131,7 +134,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_give_frames_within_the_limit_or_an_error(
+        fn arbitrary_bytes_yield_frames_within_limit_or_error(
             bytes: Vec<u8>, limit in 0usize..64, step in 1usize..16,
         ) {
             let mut decoder = FrameDecoder::new(limit);
@@ -149,27 +152,27 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_frame_is_refused_from_its_header() {
+    fn oversized_frame_is_rejected_from_header() {
         let mut decoder = FrameDecoder::new(10);
         decoder.push(&11u32.to_le_bytes());
         assert_eq!(decoder.next(), Err(FrameError::TooLong { length: 11, limit: 10 }));
     }
 
     #[test]
-    fn a_length_alone_sets_little_memory_aside() {
+    fn length_prefix_alone_causes_no_large_allocation() {
         const LIMIT: usize = 32 << 20;
         let mut decoder = FrameDecoder::new(LIMIT);
         decoder.push(&(LIMIT as u32).to_le_bytes());
         assert_eq!(decoder.next(), Ok(None));
-        assert!(decoder.buffer.capacity() < 2 * AT_ONCE);
+        assert!(decoder.buffer.capacity() < 2 * PREALLOCATION_MAX);
     }
 
     #[test]
-    fn a_long_frame_comes_out_whole() {
-        let payload = vec![7_u8; 5 * AT_ONCE];
+    fn large_frame_is_reassembled() {
+        let payload = vec![7_u8; 5 * PREALLOCATION_MAX];
         let mut decoder = FrameDecoder::new(payload.len());
-        let whole = frame(&payload);
-        let (last, pieces) = whole.split_last().unwrap();
+        let encoded = frame(&payload);
+        let (last, pieces) = encoded.split_last().unwrap();
         for piece in pieces.chunks(100_000) {
             decoder.push(piece);
             assert_eq!(decoder.next(), Ok(None));
@@ -179,19 +182,19 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_frame_waits_and_is_seen_as_cut() {
-        let whole = frame(b"payload");
+    fn truncated_frame_stays_buffered() {
+        let encoded = frame(b"payload");
         let mut decoder = FrameDecoder::new(100);
-        decoder.push(&whole[..whole.len() - 1]);
+        decoder.push(&encoded[..encoded.len() - 1]);
         assert_eq!(decoder.next(), Ok(None));
         assert!(!decoder.is_empty());
     }
 
     #[test]
-    fn a_flipped_bit_never_yields_a_frame() {
-        let whole = frame(b"payload");
-        for bit in 0..whole.len() * 8 {
-            let mut damaged = whole.to_vec();
+    fn bit_flip_never_yields_frame() {
+        let encoded = frame(b"payload");
+        for bit in 0..encoded.len() * 8 {
+            let mut damaged = encoded.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let mut decoder = FrameDecoder::new(1000);
             decoder.push(&damaged);
@@ -200,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_frame_never_change() {
+    fn frame_encoding_is_stable() {
         assert_eq!(&frame(b"hi")[..], [2, 0, 0, 0, b'h', b'i', 251, 56, 64, 101]);
     }
 }

@@ -59,24 +59,24 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_common_version_is_taken() {
+    fn highest_common_version_is_chosen() {
         assert_eq!(agree(&hello(1, 4), &hello(2, 3)), Ok(3));
         assert_eq!(agree(&hello(2, 3), &hello(3, 9)), Ok(3));
     }
 
     #[test]
-    fn disjoint_ranges_are_refused() {
+    fn disjoint_version_ranges_are_rejected() {
         let refused = agree(&hello(1, 2), &hello(3, 4));
         assert!(matches!(refused, Err(HelloError::NoCommonVersion { .. })));
     }
 
     #[test]
-    fn an_empty_range_is_refused() {
+    fn empty_version_range_is_rejected() {
         assert_eq!(agree(&hello(1, 2), &hello(2, 1)), Err(HelloError::EmptyRange(2, 1)));
     }
 
     #[test]
-    fn the_bytes_of_a_hello_never_change() {
+    fn hello_encoding_is_stable() {
         let hello = Hello {
             protocol_min: 1,
             protocol_max: 300,

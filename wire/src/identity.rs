@@ -140,8 +140,11 @@ impl Peer {
 
     /// Reads the peer from the certificate chain of a TLS handshake that used one of berth's
     /// verifying configurations.
-    pub fn of_handshake(shown: Option<&[CertificateDer<'_>]>) -> Result<Self, IdentityError> {
-        let certificate = shown.and_then(|all| all.first()).ok_or(IdentityError::Missing)?;
+    pub fn of_handshake(
+        peer_certificates: Option<&[CertificateDer<'_>]>,
+    ) -> Result<Self, IdentityError> {
+        let certificate =
+            peer_certificates.and_then(|all| all.first()).ok_or(IdentityError::Missing)?;
         Self::from_certificate(certificate)
     }
 }
@@ -184,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_is_shown_as_it_is_parsed() {
+    fn identity_round_trips_through_string() {
         for role in Role::ALL {
             let identity = Identity::new("cell-1", role, "a.b_c");
             assert_eq!(identity.to_string().parse(), Ok(identity));
@@ -193,7 +196,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_spelling_that_is_accepted_is_the_only_one(text in "(berth://)?[a-z0-9/.%-]{0,40}") {
+        fn accepted_identity_has_canonical_spelling(text in "(berth://)?[a-z0-9/.%-]{0,40}") {
             if let Ok(identity) = text.parse::<Identity>() {
                 proptest::prop_assert_eq!(identity.to_string(), text);
             }
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn loose_spellings_are_refused() {
+    fn non_canonical_identities_are_rejected() {
         for text in [
             "",
             "berth://",

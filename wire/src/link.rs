@@ -79,12 +79,12 @@ pub struct LinkReceiver {
     stream: ReadHalf<TlsStream<TcpStream>>,
     decoder: FrameDecoder,
     limit: usize,
-    standing: RevocationCheck,
+    revocation: RevocationCheck,
     presence: Presence,
 }
 
 impl Link {
-    pub(crate) fn new(stream: TlsStream<TcpStream>, standing: RevocationCheck) -> Self {
+    pub(crate) fn new(stream: TlsStream<TcpStream>, revocation: RevocationCheck) -> Self {
         let (read, write) = tokio::io::split(stream);
         Self {
             sender: LinkSender { stream: write, limit: DEFAULT_LIMIT },
@@ -92,7 +92,7 @@ impl Link {
                 stream: read,
                 decoder: FrameDecoder::new(DEFAULT_LIMIT),
                 limit: DEFAULT_LIMIT,
-                standing,
+                revocation,
                 presence: Presence::default(),
             },
         }
@@ -221,13 +221,13 @@ impl LinkReceiver {
             // Read directly into the decoder's buffer, so that cancellation loses no bytes.
             let buffer = self.decoder.buffer_mut();
             buffer.reserve(READ_CHUNK);
-            if self.standing.has_ended() {
+            if self.revocation.is_newly_revoked() {
                 return Err(LinkError::Revoked);
             }
             let read = tokio::select! {
                 biased;
                 read = self.stream.read_buf(buffer) => read,
-                () = self.standing.ended() => return Err(LinkError::Revoked),
+                () = self.revocation.wait_until_revoked() => return Err(LinkError::Revoked),
             };
             let count = read.map_err(LinkError::Io)?;
             if count == 0 {

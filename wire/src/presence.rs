@@ -35,26 +35,26 @@ impl Presence {
         self.closed(Interest::WRITABLE).await;
     }
 
-    async fn closed(&self, way: Interest) {
-        if self.watch_socket(way).await.is_err() {
+    async fn closed(&self, interest: Interest) {
+        if self.watch_socket(interest).await.is_err() {
             // The socket cannot be watched, so never resolve. A failed write will reveal the
             // disconnect instead.
             std::future::pending::<()>().await;
         }
     }
 
-    async fn watch_socket(&self, way: Interest) -> io::Result<()> {
+    async fn watch_socket(&self, interest: Interest) -> io::Result<()> {
         let Some(socket) = &self.0 else { return Err(io::ErrorKind::Unsupported.into()) };
         let socket = TcpStream::from_std(StdStream::from(socket.try_clone()?))?;
         loop {
-            let ready = socket.ready(way | Interest::ERROR).await?;
+            let ready = socket.ready(interest | Interest::ERROR).await?;
             if ready.is_read_closed() || ready.is_write_closed() || ready.is_error() {
                 return Ok(());
             }
             // Clear the readiness flag, so that the loop sleeps until the next event. Other tasks
             // do the actual I/O.
-            let nothing = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
-            if let Err(error) = socket.try_io(way, nothing)
+            let would_block = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
+            if let Err(error) = socket.try_io(interest, would_block)
                 && error.kind() != io::ErrorKind::WouldBlock
             {
                 return Err(error);
@@ -69,13 +69,13 @@ pub async fn unless_gone<T>(
     work: impl Future<Output = T>,
     gone: impl Future<Output = ()>,
 ) -> Option<T> {
-    let given_up = async {
+    let abandoned = async {
         tokio::time::sleep(GRACE_PERIOD).await;
         gone.await;
     };
     tokio::select! {
         biased;
         done = work => Some(done),
-        () = given_up => None,
+        () = abandoned => None,
     }
 }

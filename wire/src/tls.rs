@@ -8,7 +8,7 @@
 //! Does not: watch files. A process reads them at startup, and [`Tls::replace_certificate`]
 //! installs a renewed certificate.
 
-mod own;
+mod own_certificate;
 mod revoked;
 mod server_verifier;
 mod trust;
@@ -35,7 +35,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 pub use crate::identity::{Identity, IdentityError, Peer, Role};
 use crate::keepalive;
 use crate::link::{Link, LinkError};
-use own::OwnCertificate;
+use own_certificate::OwnCertificate;
 pub(crate) use revoked::RevocationCheck;
 pub use revoked::Revoked;
 pub use server_verifier::{AnyCertificate, CertificatePolicy, ServerVerifier};
@@ -161,7 +161,7 @@ impl Tls {
 
     /// Returns the expiry time of this process's certificate, in Unix milliseconds.
     pub fn expires_at_ms(&self) -> u64 {
-        self.inner.material.own.expires_at_ms()
+        self.inner.material.own_certificate.expires_at_ms()
     }
 
     /// Returns the days until the certificate expires, or `None` if it is not yet due for renewal.
@@ -172,10 +172,10 @@ impl Tls {
 
     /// Replaces the set of revoked certificates. Each call must pass the complete set.
     pub fn revoke(&self, revoked: Revoked) {
-        self.inner.material.revoked.send_if_modified(|held| {
-            let changes = **held != revoked;
+        self.inner.material.revoked.send_if_modified(|current| {
+            let changes = **current != revoked;
             if changes {
-                *held = Arc::new(revoked);
+                *current = Arc::new(revoked);
             }
             changes
         });
@@ -286,12 +286,12 @@ impl Tls {
         let peer = Peer::of_handshake(session.peer_certificates())?;
         peer.identity.admit(&self.inner.identity.cell, allow)?;
         let identity = peer.identity.clone();
-        let standing = RevocationCheck { peer, revoked: self.inner.material.revoked.subscribe() };
+        let revocation = RevocationCheck { peer, revoked: self.inner.material.revoked.subscribe() };
         // The certificate may have been revoked since the handshake checked it.
-        if standing.is_revoked() {
+        if revocation.is_revoked() {
             return Err(LinkError::Revoked);
         }
-        Ok((Link::new(stream, standing), identity))
+        Ok((Link::new(stream, revocation), identity))
     }
 }
 
@@ -299,7 +299,7 @@ impl Tls {
 struct Material {
     identity: Identity,
     issued_at_ms: u64,
-    own: Arc<OwnCertificate>,
+    own_certificate: Arc<OwnCertificate>,
     revoked: watch::Sender<Arc<Revoked>>,
     authorities_pem: String,
     pin: Pin,
@@ -348,7 +348,7 @@ impl Material {
         Ok(Self {
             identity,
             issued_at_ms,
-            own: Arc::new(OwnCertificate::new(key, expires_at_ms)),
+            own_certificate: Arc::new(OwnCertificate::new(key, expires_at_ms)),
             revoked: watch::Sender::default(),
             authorities_pem,
             pin,
@@ -378,7 +378,7 @@ impl Material {
         let mut config = rustls::ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(self.verifier(allow, clients))
-            .with_cert_resolver(self.own.clone());
+            .with_cert_resolver(self.own_certificate.clone());
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
@@ -389,7 +389,7 @@ impl Material {
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(self.verifier(allow, ClientVerifier::Certified))
-            .with_client_cert_resolver(self.own.clone());
+            .with_client_cert_resolver(self.own_certificate.clone());
         config.resumption = Resumption::disabled();
         Ok(config)
     }

@@ -11,52 +11,52 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// The limit on unauthenticated connections. Cheap to clone; clones share their counts.
 #[derive(Clone, Debug)]
 pub struct UnauthenticatedLimit {
-    most: usize,
-    present: Arc<Mutex<UnauthenticatedCounts>>,
+    max_connections: usize,
+    counts: Arc<Mutex<UnauthenticatedCounts>>,
 }
 
 /// The current counts of unauthenticated connections.
 #[derive(Debug, Default)]
 struct UnauthenticatedCounts {
-    all: usize,
-    from: HashMap<IpAddr, usize>,
+    total: usize,
+    by_address: HashMap<IpAddr, usize>,
 }
 
 /// One connection's slot, released on drop.
 #[derive(Debug)]
 pub struct UnauthenticatedPermit {
     address: IpAddr,
-    present: Arc<Mutex<UnauthenticatedCounts>>,
+    counts: Arc<Mutex<UnauthenticatedCounts>>,
 }
 
 impl UnauthenticatedLimit {
     /// Creates a limit of `max_connections`, raised to at least 2.
-    pub fn new(most: usize) -> Self {
-        Self { most: most.max(2), present: Arc::default() }
+    pub fn new(max_connections: usize) -> Self {
+        Self { max_connections: max_connections.max(2), counts: Arc::default() }
     }
 
     /// Acquires a slot for a connection from `address`. Returns `None` if no slot is available, and
     /// the caller should then close the connection.
     pub fn enter(&self, address: IpAddr) -> Option<UnauthenticatedPermit> {
-        let mut present = self.present.lock().unwrap_or_else(PoisonError::into_inner);
-        let here = present.from.get(&address).copied().unwrap_or(0);
-        if present.all >= self.most || here >= self.most / 2 {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let address_count = counts.by_address.get(&address).copied().unwrap_or(0);
+        if counts.total >= self.max_connections || address_count >= self.max_connections / 2 {
             return None;
         }
-        present.all += 1;
-        present.from.insert(address, here + 1);
-        Some(UnauthenticatedPermit { address, present: Arc::clone(&self.present) })
+        counts.total += 1;
+        counts.by_address.insert(address, address_count + 1);
+        Some(UnauthenticatedPermit { address, counts: Arc::clone(&self.counts) })
     }
 }
 
 impl Drop for UnauthenticatedPermit {
     fn drop(&mut self) {
-        let mut present = self.present.lock().unwrap_or_else(PoisonError::into_inner);
-        present.all -= 1;
-        if let Some(here) = present.from.get_mut(&self.address) {
-            *here -= 1;
-            if *here == 0 {
-                present.from.remove(&self.address);
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        counts.total -= 1;
+        if let Some(address_count) = counts.by_address.get_mut(&self.address) {
+            *address_count -= 1;
+            if *address_count == 0 {
+                counts.by_address.remove(&self.address);
             }
         }
     }
@@ -67,17 +67,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_cannot_take_all_places_and_gives_them_back() {
+    fn one_address_gets_at_most_half_the_slots_until_released() {
         let [one, two, three] = [1, 2, 3].map(|n| IpAddr::from([192, 0, 2, n]));
-        let strangers = UnauthenticatedLimit::new(8);
-        let mut inside: Vec<_> = (0..9).filter_map(|_| strangers.enter(one)).collect();
-        assert_eq!(inside.len(), 4);
-        inside.extend((0..9).filter_map(|_| strangers.enter(two)));
-        assert_eq!(inside.len(), 8);
-        assert!(strangers.enter(three).is_none());
-        inside.remove(0);
-        assert!(strangers.enter(three).is_some());
-        inside.clear();
-        assert!(strangers.present.lock().unwrap().from.is_empty());
+        let limit = UnauthenticatedLimit::new(8);
+        let mut permits: Vec<_> = (0..9).filter_map(|_| limit.enter(one)).collect();
+        assert_eq!(permits.len(), 4);
+        permits.extend((0..9).filter_map(|_| limit.enter(two)));
+        assert_eq!(permits.len(), 8);
+        assert!(limit.enter(three).is_none());
+        permits.remove(0);
+        assert!(limit.enter(three).is_some());
+        permits.clear();
+        assert!(limit.counts.lock().unwrap().by_address.is_empty());
     }
 }

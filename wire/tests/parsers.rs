@@ -66,84 +66,84 @@ const NONCE: u64 = 7;
 
 /// Records the bytes that the host and the guest send in a short session. The host sends the
 /// messages if `host_sends` is set, otherwise the guest does.
-fn conversation(host_tells: bool) -> (Vec<u8>, Vec<u8>) {
+fn conversation(host_sends: bool) -> (Vec<u8>, Vec<u8>) {
     let (mut host, mut guest) = (Endpoint::host(1..=1), Endpoint::guest(1..=1));
     let (mut from_host, mut from_guest) = (Vec::new(), Vec::new());
     host.reconnected(NONCE);
     for round in 0..3 {
-        let said = taken(&mut host);
-        guest.receive(&said).expect("a host that speaks the protocol");
-        from_host.extend(said);
-        let said = taken(&mut guest);
-        host.receive(&said).expect("a guest that speaks the protocol");
-        from_guest.extend(said);
+        let bytes = drain_outgoing(&mut host);
+        guest.receive(&bytes).expect("the guest accepts a valid host stream");
+        from_host.extend(bytes);
+        let bytes = drain_outgoing(&mut guest);
+        host.receive(&bytes).expect("the host accepts a valid guest stream");
+        from_guest.extend(bytes);
         while host.pop().is_some() || guest.pop().is_some() {}
         if round == 0 {
-            let teller = if host_tells { &mut host } else { &mut guest };
-            teller.send(b"a short message").expect("room in the window");
-            teller.send(&[1; 40_000]).expect("room in the window");
+            let sender = if host_sends { &mut host } else { &mut guest };
+            sender.send(b"a short message").expect("room in the window");
+            sender.send(&[1; 40_000]).expect("room in the window");
         }
     }
     (from_host, from_guest)
 }
 
-fn taken(endpoint: &mut Endpoint) -> Vec<u8> {
-    let mut said = Vec::new();
+fn drain_outgoing(endpoint: &mut Endpoint) -> Vec<u8> {
+    let mut bytes = Vec::new();
     loop {
         let outgoing = endpoint.outgoing().to_vec();
         if outgoing.is_empty() {
-            return said;
+            return bytes;
         }
         endpoint.written(outgoing.len());
-        said.extend(outgoing);
+        bytes.extend(outgoing);
     }
 }
 
 /// Feeds `input` to the endpoint in chunks, and discards its messages and output.
-fn hear(endpoint: &mut Endpoint, input: &[u8]) -> Result<(), ChannelError> {
+fn feed(endpoint: &mut Endpoint, input: &[u8]) -> Result<(), ChannelError> {
     for piece in input.chunks(10_000) {
         endpoint.receive(piece)?;
         while endpoint.pop().is_some() {}
-        taken(endpoint);
+        drain_outgoing(endpoint);
     }
     Ok(())
 }
 
 /// Fuzzes the host's channel endpoint, whose input comes from an untrusted guest.
 #[test]
-fn a_host_hears_a_guest() {
+fn host_channel_input() {
     let (_, from_guest) = conversation(false);
     Fuzz::new([from_guest]).with_memory(1 << 20, 4).run(|input| {
         let mut host = Endpoint::host(1..=1);
         host.reconnected(NONCE);
-        hear(&mut host, input)
+        feed(&mut host, input)
     });
 }
 
 /// Fuzzes the restore of a saved endpoint, which a migration's source host sends.
 #[test]
-fn a_host_goes_on_with_what_another_saved() {
+fn migrated_channel_state() {
     let (_, from_guest) = conversation(false);
     let mut source = Endpoint::host(1..=1);
     source.reconnected(NONCE);
-    hear(&mut source, &from_guest).unwrap();
+    feed(&mut source, &from_guest).unwrap();
     source.send(b"not taken yet").unwrap();
     Fuzz::new([source.save().unwrap()]).run(|input| {
         let mut host = Endpoint::host(1..=1).restore(input).ok_or("it is no endpoint")?;
         host.reconnected(NONCE);
         // The restored state may not match this guest's stream, but it must not cause a panic.
-        let _verdict = hear(&mut host, &from_guest);
-        taken(&mut host);
+        let _verdict = feed(&mut host, &from_guest);
+        drain_outgoing(&mut host);
         Ok::<(), &str>(())
     });
 }
 
 #[test]
-fn a_guest_hears_a_host() {
+fn guest_channel_input() {
     let (from_host, _) = conversation(true);
     Fuzz::new([from_host]).with_memory(1 << 20, 4).run(|input| {
         let mut guest = Endpoint::guest(1..=1);
-        hear(&mut guest, input)
+        feed(&mut guest, input)
     });
 }
 
@@ -188,14 +188,16 @@ mod certificates {
     fn certificates() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
         let authority = Authority::create("cell", directory.path()).expect("an authority");
-        let (pem, _) = authority.issue(&identity(), &["localhost", "127.0.0.1"]).expect("issued");
+        let (pem, _) = authority
+            .issue(&identity(), &["localhost", "127.0.0.1"])
+            .expect("the CA issues a certificate");
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).expect("one certificate");
         let fuzz = Fuzz::new([certificate.to_vec()]).with_words(&WORDS);
         fuzz.run(|input| Peer::from_certificate(&CertificateDer::from(input)));
     }
 
     #[test]
-    fn names_in_certificates() {
+    fn certificate_subject_names() {
         let fuzz = Fuzz::new([identity().to_string().into_bytes()]).with_words(&WORDS);
         fuzz.run(|input| -> Result<(), IdentityError> {
             let text = String::from_utf8_lossy(input);
@@ -207,7 +209,7 @@ mod certificates {
 
     /// Fuzzes the CA bundle that a joining machine receives from an unverified server.
     #[test]
-    fn authorities_to_trust() {
+    fn trusted_ca_certificates() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
         let authority = Authority::create("cell", directory.path()).expect("an authority");
         let pem = authority.certificate_pem();
@@ -232,7 +234,7 @@ mod certificates {
     }
 
     #[test]
-    fn requests_to_sign() {
+    fn certificate_signing_requests() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
         let authority = Authority::create("cell", directory.path()).expect("an authority");
         let (request, _) = pki::request().expect("a request");
@@ -244,7 +246,7 @@ mod certificates {
     /// The requester holds the private key and can validly sign any content, so sign each fuzzed
     /// input.
     #[test]
-    fn requests_whose_signature_holds() {
+    fn validly_signed_certificate_requests() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
         let authority = Authority::create("cell", directory.path()).expect("an authority");
         let key = KeyPair::generate().expect("a key");
@@ -253,7 +255,8 @@ mod certificates {
         params.distinguished_name.push(DnType::CommonName, "h1");
         params.key_usages.push(KeyUsagePurpose::KeyCertSign);
         let request = params.serialize_request(&key).expect("a request");
-        let (_, parsed) = X509CertificationRequest::from_der(request.der()).expect("its parts");
+        let (_, parsed) =
+            X509CertificationRequest::from_der(request.der()).expect("the request parses");
         let content = parsed.certification_request_info.raw.to_vec();
         Fuzz::new([content]).with_words(&WORDS).run(|input| {
             let signature = key.sign(input).expect("a signature");

@@ -39,7 +39,7 @@ commands:
                            run the public suites for Docker's API, the Docker clients, Ansible and
                            Testcontainers against a running endpoint; this removes the endpoint's
                            containers. See `suites --help` for more options
-  suites --data DIR        run the external data sets in DIR (docs/data-sets.md); needs no endpoint
+  suites --data DIR        run the external data sets in DIR (CONTRIBUTING.md); needs no endpoint
   package [--dev]          build the Debian package and the tarball, and print their paths; --dev
                            packages the slower development build, in a third of the time
   lab [--dev]              install the package on a Debian 13 VM with systemd, NFS, a watchdog and
@@ -109,24 +109,24 @@ impl Command {
             Some("up") => {
                 let (release, rest): (Vec<_>, _) =
                     rest.into_iter().partition(|argument| argument == "--release");
-                let (install, arguments) = passed_on(rest);
+                let (install, arguments) = split_install_flag(rest);
                 Ok(Command::Up { install, release: !release.is_empty(), arguments })
             }
             Some("bench") => {
-                let (install, arguments) = passed_on(rest);
+                let (install, arguments) = split_install_flag(rest);
                 Ok(Command::Bench { install, arguments })
             }
             Some("bench-etcd") => {
-                let (install, arguments) = passed_on(rest);
+                let (install, arguments) = split_install_flag(rest);
                 Ok(Command::BenchEtcd { install, arguments })
             }
             Some("suites") => {
-                let (install, arguments) = passed_on(rest);
+                let (install, arguments) = split_install_flag(rest);
                 Ok(Command::Suites { install, arguments })
             }
             Some("test") => test(rest),
             Some("fuzz") => {
-                let (install, names) = passed_on(rest);
+                let (install, names) = split_install_flag(rest);
                 let packages = names.iter().map(|name| name.display().to_string()).collect();
                 Ok(Command::Fuzz { install, packages })
             }
@@ -149,7 +149,7 @@ const NO_INSTALL: &str = "--no-install";
 
 /// Strips a leading `--no-install`. Returns whether to install, and the arguments to pass on to the
 /// child program.
-fn passed_on(mut rest: Vec<OsString>) -> (bool, Vec<OsString>) {
+fn split_install_flag(mut rest: Vec<OsString>) -> (bool, Vec<OsString>) {
     let install = rest.first().is_none_or(|first| first != NO_INSTALL);
     if !install {
         rest.remove(0);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_behind_up_belongs_to_berth_up() {
+    fn arguments_after_up_are_passed_to_berth_up() {
         let arguments = vec!["--hosts".into(), "3".into(), "--no-install".into()];
         assert_eq!(
             parse("up --hosts 3 --no-install").unwrap(),
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn test_takes_filters_and_options_in_any_order() {
+    fn test_command_accepts_filters_and_options_in_any_order() {
         let filters = vec!["redis".into(), "attach".into()];
         let options = TestOptions { length: Length::Long, parts: vec![], filters };
         assert_eq!(
@@ -248,35 +248,35 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_of_the_long_run_and_goes_with_nothing_that_selects_less() {
+    fn part_implies_long_and_rejects_other_selectors() {
         let options =
             TestOptions { length: Length::Long, parts: vec!["api".into()], filters: vec![] };
         assert_eq!(parse("test --part api").unwrap(), Command::Test { install: true, options });
-        for wrong in
+        for invalid in
             ["--part", "--part api redis", "--part api --quick", "--quick --long", "--quick a"]
         {
-            assert!(parse(&format!("test {wrong}")).is_err(), "{wrong}");
+            assert!(parse(&format!("test {invalid}")).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_share_must_exist_and_stands_alone() {
+    fn share_must_be_in_range_and_rejects_other_selectors() {
         let options = TestOptions { length: Length::Share(4), ..TestOptions::default() };
         assert_eq!(parse("test --share 4").unwrap(), Command::Test { install: true, options });
-        for wrong in ["", "0", "5", "one", "1 --share 2", "1 --full", "1 redis"] {
-            assert!(parse(&format!("test --share {wrong}")).is_err(), "{wrong}");
+        for invalid in ["", "0", "5", "one", "1 --share 2", "1 --full", "1 redis"] {
+            assert!(parse(&format!("test --share {invalid}")).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn an_unknown_option_is_refused_by_name() {
+    fn error_names_unknown_option_or_command() {
         assert!(parse("test --fast").unwrap_err().to_string().contains("--fast"));
         assert!(parse("images busybox").unwrap_err().to_string().contains("busybox"));
         assert!(parse("tset").unwrap_err().to_string().contains("tset"));
     }
 
     #[test]
-    fn no_command_prints_the_usage() {
+    fn missing_command_prints_usage() {
         assert_eq!(parse("").unwrap(), Command::Help);
     }
 }

@@ -20,8 +20,8 @@ const PACKAGE: &str = "etcd-server";
 pub fn run(install: bool, arguments: Vec<OsString>) -> Result<()> {
     let mut steps = Steps::new();
     let etcd = steps.step("etcd", "Debian's archive must be reachable the first time", || {
-        if let Some(there) = find("etcd") {
-            return Ok(there);
+        if let Some(installed) = find("etcd") {
+            return Ok(installed);
         }
         let unpacked = Apt::new(install).unpacked(&Cache::open()?, PACKAGE, false)?;
         let file = unpacked.join("usr/bin/etcd");

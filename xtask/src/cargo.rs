@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::process::{self, capture, succeed};
-use crate::steps::say;
+use crate::steps::print_progress;
 
 /// The target triple for the guest agent and for fuzzing. An explicit `--target` keeps their
 /// `RUSTFLAGS` from applying to build scripts and procedural macros.
@@ -57,10 +57,10 @@ impl Workspace {
         let mut cargo = process::command(program());
         cargo.args(["metadata", "--no-deps", "--format-version", "1"]);
         cargo.current_dir(env!("CARGO_MANIFEST_DIR"));
-        let answer: Value = serde_json::from_str(&capture(&mut cargo)?)
+        let metadata: Value = serde_json::from_str(&capture(&mut cargo)?)
             .context("cargo metadata printed invalid JSON")?;
         let path = |key: &str| {
-            let text = answer.get(key).and_then(Value::as_str);
+            let text = metadata.get(key).and_then(Value::as_str);
             text.map(PathBuf::from).with_context(|| format!("cargo metadata lacks {key}"))
         };
         Ok(Workspace { root: path("workspace_root")?, target: path("target_directory")? })
@@ -68,14 +68,14 @@ impl Workspace {
 
     /// Warns if the disk is likely to fill up, because the resulting errors of Cargo and the linker
     /// are hard to recognize.
-    pub fn tell_of_little_room(&self) -> Result<()> {
+    pub fn warn_if_low_disk_space(&self) -> Result<()> {
         let built = self.target.join("debug/deps").is_dir();
         let needed = if built { BUILT_GIB } else { FRESH_GIB };
         let disk = rustix::fs::statvfs(&self.root)
             .with_context(|| format!("cannot get the free space of {}", self.root.display()))?;
         let free = (disk.f_bavail * disk.f_frsize) >> 30;
         if free < needed {
-            say(&format!(
+            print_progress(&format!(
                 "only {free} GiB are free on the disk with the sources, and this needs up to \
                  {needed} GiB; if a step fails unexpectedly, free some space and try again"
             ));
@@ -85,11 +85,11 @@ impl Workspace {
 
     /// Builds the statically linked guest agent and returns its path.
     pub fn build_guest(&self) -> Result<PathBuf> {
-        let theirs = env::var("RUSTFLAGS").unwrap_or_default();
+        let user_flags = env::var("RUSTFLAGS").unwrap_or_default();
         let mut cargo = self.cargo(["build", "--profile", "guest", "--target", HOST_TARGET]);
         // Quiet, because this build runs in parallel with the main build.
         cargo.args(["--package", "berth-guest", "--quiet"]);
-        cargo.env("RUSTFLAGS", format!("{theirs} {GUEST_FLAGS}").trim_start());
+        cargo.env("RUSTFLAGS", format!("{user_flags} {GUEST_FLAGS}").trim_start());
         succeed(cargo.env_remove("CARGO_ENCODED_RUSTFLAGS"))?;
         Ok(self.target.join(HOST_TARGET).join("guest/berth-guest"))
     }
@@ -188,7 +188,7 @@ impl Workspace {
 
 /// Builds the binary of another checkout with that checkout's lock file, and returns its path. To
 /// save time, the binary is unoptimised and has no guest agent.
-pub fn build_elsewhere(source: &Path, target: &Path) -> Result<PathBuf> {
+pub fn build_checkout(source: &Path, target: &Path) -> Result<PathBuf> {
     let mut cargo = process::command(program());
     cargo.args(["build", "--locked", "--package=berth", "--no-default-features", "--target-dir"]);
     cargo.arg(target).env("CARGO_PROFILE_DEV_OPT_LEVEL", "0").env("CARGO_INCREMENTAL", "0");

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 
 use crate::cache::Cache;
 use crate::process::{command, succeed};
-use crate::steps::say;
+use crate::steps::print_progress;
 
 const SUITE: &str = "trixie";
 /// The plugin directory's path inside the tar archive of the packages.
@@ -18,14 +18,14 @@ const PLUGINS: &str = "./usr/libexec/docker/cli-plugins";
 /// Returns the path of the Compose plugin. The buildx plugin is in the same directory.
 pub fn prepare(cache: &Cache) -> Result<PathBuf> {
     let entry = Path::new("cli-plugins").join(SUITE);
-    let there = cache.path(&entry);
-    if !there.is_dir() {
-        say("fetching Compose 2 and buildx (into the cache, not installed)");
+    let directory = cache.path(&entry);
+    if !directory.is_dir() {
+        print_progress("fetching Compose 2 and buildx (into the cache, not installed)");
         cache
             .publish(&entry, unpack)
             .context("cannot fetch Debian's packages docker-compose and docker-buildx")?;
     }
-    Ok(there.join(PLUGINS).join("docker-compose"))
+    Ok(directory.join(PLUGINS).join("docker-compose"))
 }
 
 fn unpack(folder: &Path) -> Result<()> {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::cache::Cache;
 use crate::process::{command, find, succeed};
-use crate::steps::say;
+use crate::steps::print_progress;
 
 /// Returns the path of the program `name`, and fetches it on first use. The rest of the package is
 /// discarded.
@@ -16,7 +16,7 @@ pub fn program(cache: &Cache, package: &str, version: &str, name: &str) -> Resul
     let entry = Path::new(package).join(version);
     if !cache.path(&entry).is_dir() {
         let mut create = command(find("micromamba").context("micromamba is not installed")?);
-        say(&format!("fetching {package} {version} (into the cache, not installed)"));
+        print_progress(&format!("fetching {package} {version} (into the cache, not installed)"));
         cache.publish(&entry, |folder| {
             let work = tempfile::tempdir_in(folder)?;
             let prefix = work.path().join("prefix");

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::cargo::{HOST_TARGET, Workspace};
 use crate::packages::Apt;
 use crate::process::{capture, command};
-use crate::steps::say;
+use crate::steps::print_progress;
 use crate::tools;
 
 /// The flags that `cargo bolero` passes for libFuzzer without a sanitizer. They all work on stable
@@ -66,13 +66,13 @@ pub fn run(workspace: &Workspace, install: bool, packages: &[String]) -> Result<
                     break;
                 }
                 parsers += 1;
-                say(&format!("{name}: {}", if passed { "passed" } else { "FAILED" }));
+                print_progress(&format!("{name}: {}", if passed { "passed" } else { "FAILED" }));
             }
         }
     }
     ensure!(failures.is_empty(), "fuzzing failed; see\n{}", failures.join("\n"));
     ensure!(parsers > 0, "these packages have no fuzz tests");
-    say(&format!("{parsers} parsers passed"));
+    print_progress(&format!("{parsers} parsers passed"));
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 //! standard error, and only results for scripts go to standard output. Of berth's crates it depends
 //! only on `berth-assets`, so it builds quickly and works while the others do not compile.
 
-#![allow(clippy::print_stdout, reason = "a command line program answers on standard output")]
+#![allow(clippy::print_stdout, reason = "a command line program prints results to standard output")]
 
 mod arguments;
 mod assets;

@@ -7,7 +7,7 @@ use anyhow::Result;
 use crate::cache::Cache;
 use crate::cargo::Workspace;
 use crate::process::{find, succeed};
-use crate::steps::say;
+use crate::steps::print_progress;
 
 const PROGRAM: &str = "cargo-nextest";
 /// This version builds with the oldest Rust that berth supports.
@@ -21,7 +21,7 @@ pub fn prepare(workspace: &Workspace, cache: &Cache) -> Result<PathBuf> {
     }
     let entry = Path::new(PROGRAM).join(VERSION);
     if !cache.path(&entry).is_dir() {
-        say(&format!("building {PROGRAM} {VERSION} (into the cache, not installed)"));
+        print_progress(&format!("building {PROGRAM} {VERSION} (into the cache, not installed)"));
         cache.publish(&entry, |folder| {
             let mut cargo = workspace.cargo(["install", "--quiet", "--locked", "--debug", PROGRAM]);
             cargo.args(["--version", VERSION, "--no-default-features", "--root"]).arg(folder);

@@ -86,7 +86,7 @@ fn stage(source: &Path, berth: &Path, assets: &Path, prefix: &Path) -> Result<()
     for name in ["vmlinuz", "initramfs.img", "assets.json", "modules"] {
         copy(&assets.join(name), &prefix.join("lib/berth/assets").join(name))?;
     }
-    for name in ["README.md", "CHANGELOG.md", "docs"] {
+    for name in ["README.md", "CHANGELOG.md", "SECURITY.md", "CONTRIBUTING.md", "docs"] {
         copy(&source.join(name), &prefix.join("share/doc/berth").join(name))?;
     }
     for (shell, file) in COMPLETIONS {

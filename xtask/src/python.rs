@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::cache::Cache;
 use crate::process::{command, find, succeed};
-use crate::steps::say;
+use crate::steps::print_progress;
 
 /// A PyPI package and its program. The version is pinned, because another version would report
 /// different findings.
@@ -29,13 +29,13 @@ impl Program {
     /// fetched on first use.
     pub fn prepare(&self, cache: &Cache) -> Result<PathBuf> {
         let Program { name, version } = self;
-        if let Some(there) = find(name) {
-            return Ok(there);
+        if let Some(installed) = find(name) {
+            return Ok(installed);
         }
         let environment = cache.path(Path::new(name).join(version));
         let program = environment.join("bin").join(name);
         if !program.is_file() {
-            say(&format!("fetching {name} {version} (into the cache, not installed)"));
+            print_progress(&format!("fetching {name} {version} (into the cache, not installed)"));
             // Install in place, without an atomic rename, because a virtual environment embeds its
             // own path.
             self.install(&environment).with_context(|| {
@@ -50,9 +50,12 @@ impl Program {
 
     /// Creates the environment from scratch, discarding anything that an interrupted run left.
     fn install(&self, environment: &Path) -> Result<()> {
-        let mut make = command("virtualenv");
-        make.args(["--quiet", "--clear"]).arg(environment).stdout(Stdio::from(std::io::stderr()));
-        succeed(&mut make)?;
+        let mut virtualenv = command("virtualenv");
+        virtualenv
+            .args(["--quiet", "--clear"])
+            .arg(environment)
+            .stdout(Stdio::from(std::io::stderr()));
+        succeed(&mut virtualenv)?;
         let mut pip = command(environment.join("bin/pip"));
         pip.args(["install", "--quiet", "--disable-pip-version-check"]);
         pip.arg(format!("{}=={}", self.name, self.version));

@@ -14,12 +14,12 @@ use crate::cache::Cache;
 use crate::cargo;
 use crate::process::{self, succeed};
 
-/// The commit of the newest release. docs/formats.md lists the other steps for a new release.
+/// The commit of the newest release. CONTRIBUTING.md lists the other steps for a new release.
 const PREVIOUS: &str = "fdc6c2aedda4db0f0d47a828bbdcf26c728a6fb7";
 
 /// The only test that needs the previous release's binary.
 pub const TEST: &str =
-    "berth-tests::whole rolling_upgrade::a_cell_is_upgraded_one_process_after_the_other_under_load";
+    "berth-tests::whole rolling_upgrade::rolling_upgrade_under_load_loses_no_acknowledged_write";
 
 /// Returns the path of the previous release's binary, and builds it if it is not cached.
 pub fn previous(repository: &Path, cache: &Cache) -> Result<OsString> {
@@ -38,10 +38,10 @@ fn git(repository: &Path) -> std::process::Command {
 }
 
 fn check_history(repository: &Path, commit: &str) -> Result<()> {
-    let mut ask = git(repository);
-    ask.args(["cat-file", "-e", &format!("{commit}^{{commit}}")]);
+    let mut cat_file = git(repository);
+    cat_file.args(["cat-file", "-e", &format!("{commit}^{{commit}}")]);
     let found =
-        ask.output().context("cannot run git to get the sources of the previous release")?;
+        cat_file.output().context("cannot run git to get the sources of the previous release")?;
     anyhow::ensure!(
         found.status.success(),
         "the previous release is built from commit {commit}, which is not in the history of {}; \
@@ -56,7 +56,7 @@ fn build(repository: &Path, commit: &str, folder: &Path) -> Result<()> {
     fs::create_dir(&source)?;
     succeed(git(repository).args(["archive", "--output"]).arg(&archive).arg(commit))?;
     tar::Archive::new(fs::File::open(&archive)?).unpack(&source)?;
-    let berth = cargo::build_elsewhere(&source, &target)?;
+    let berth = cargo::build_checkout(&source, &target)?;
     fs::rename(berth, folder.join("berth"))?;
     fs::remove_file(archive)?;
     fs::remove_dir_all(source)?;
@@ -68,14 +68,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_previous_release_has_its_lists_and_state_in_the_tree() {
+    fn previous_release_state_is_checked_in() {
         let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/releases");
         let state = releases.join(&PREVIOUS[..7]).join("state.tar.gz");
-        assert!(state.is_file(), "{} is missing; see docs/formats.md", state.display());
+        assert!(state.is_file(), "{} is missing; see CONTRIBUTING.md", state.display());
     }
 
     #[test]
-    fn a_repository_without_its_history_is_told_what_to_fetch() {
+    fn missing_history_error_suggests_git_fetch_unshallow() {
         let folder = tempfile::tempdir().unwrap();
         succeed(git(folder.path()).args(["init", "--quiet"])).unwrap();
         let error = check_history(folder.path(), PREVIOUS).unwrap_err().to_string();

@@ -14,7 +14,7 @@ pub const VARIABLE: &str = "SEAWEEDFS";
 const VERSION: &str = "4.18";
 /// The only test that needs SeaweedFS.
 pub const TEST: &str = "berth-node volumes::backups::tests::server::\
-                        backups_are_made_verified_repaired_and_deleted_on_seaweedfs";
+                        backup_lifecycle_works_on_seaweedfs";
 
 /// Returns the path of the program `weed`.
 pub fn prepare(cache: &Cache) -> Result<PathBuf> {

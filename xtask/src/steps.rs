@@ -3,23 +3,23 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-pub use berth_assets::say;
+pub use berth_assets::print_progress;
 
 /// The steps that have run so far, in order.
 pub struct Steps {
-    began: Instant,
-    taken: Vec<FinishedStep>,
+    started: Instant,
+    finished: Vec<FinishedStep>,
 }
 
 struct FinishedStep {
     name: String,
-    took: Duration,
+    duration: Duration,
     failed: bool,
 }
 
 impl Steps {
     pub fn new() -> Steps {
-        Steps { began: now(), taken: Vec::new() }
+        Steps { started: now(), finished: Vec::new() }
     }
 
     /// Runs one step. If it fails, `advice` is added to the error.
@@ -29,13 +29,17 @@ impl Steps {
         advice: &str,
         work: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        say(&format!("{name} ..."));
+        print_progress(&format!("{name} ..."));
         let start = now();
         let outcome = work();
-        let took = start.elapsed();
+        let duration = start.elapsed();
         let failed = outcome.is_err();
-        say(&format!("{name}: {} after {}", if failed { "FAILED" } else { "done" }, seconds(took)));
-        self.taken.push(FinishedStep { name: name.to_owned(), took, failed });
+        print_progress(&format!(
+            "{name}: {} after {}",
+            if failed { "FAILED" } else { "done" },
+            seconds(duration)
+        ));
+        self.finished.push(FinishedStep { name: name.to_owned(), duration, failed });
         outcome.with_context(|| format!("{name} failed; {advice}"))
     }
 
@@ -51,28 +55,29 @@ impl Steps {
             let second = scope.spawn(|| second(&mut other));
             (first(self), second.join())
         });
-        let marked = |taken: FinishedStep| FinishedStep {
-            name: format!("{} (in parallel)", taken.name),
-            ..taken
+        let marked = |finished: FinishedStep| FinishedStep {
+            name: format!("{} (in parallel)", finished.name),
+            ..finished
         };
-        self.taken.extend(other.taken.into_iter().map(marked));
+        self.finished.extend(other.finished.into_iter().map(marked));
         Ok((first?, second.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
     }
 
     /// The table of durations.
     pub fn table(&self) -> String {
-        let width = self.taken.iter().map(|taken| taken.name.len()).max().unwrap_or(0).max(5);
+        let width =
+            self.finished.iter().map(|finished| finished.name.len()).max().unwrap_or(0).max(5);
         let mut text = String::new();
-        for taken in &self.taken {
-            let mark = if taken.failed { "  FAILED" } else { "" };
-            text += &format!("{:width$}  {:>9}{mark}\n", taken.name, seconds(taken.took));
+        for finished in &self.finished {
+            let mark = if finished.failed { "  FAILED" } else { "" };
+            text += &format!("{:width$}  {:>9}{mark}\n", finished.name, seconds(finished.duration));
         }
-        text + &format!("{:width$}  {:>9}\n", "total", seconds(self.began.elapsed()))
+        text + &format!("{:width$}  {:>9}\n", "total", seconds(self.started.elapsed()))
     }
 }
 
-fn seconds(took: Duration) -> String {
-    format!("{:.1} s", took.as_secs_f64())
+fn seconds(duration: Duration) -> String {
+    format!("{:.1} s", duration.as_secs_f64())
 }
 
 #[expect(clippy::disallowed_methods, reason = "durations of build steps are shown to a person")]
@@ -85,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_step_says_what_to_do_and_is_marked_in_the_table() {
+    fn failed_step_gives_advice_and_is_marked_in_table() {
         let mut steps = Steps::new();
         steps.step("first", "", || Ok(())).unwrap();
         let error = steps.step("second", "try again", || anyhow::bail!("it broke") as Result<()>);

@@ -14,7 +14,7 @@ use crate::cargo::{Profile, Workspace};
 use crate::images;
 use crate::packages::Apt;
 use crate::process::command;
-use crate::steps::{Steps, say};
+use crate::steps::{Steps, print_progress};
 use crate::tools;
 
 pub fn up(install: bool, release: bool, arguments: Vec<OsString>) -> Result<()> {
@@ -42,7 +42,7 @@ pub fn up(install: bool, release: bool, arguments: Vec<OsString>) -> Result<()> 
             Ok((assets::prepare(steps, &workspace, &cache, &apt, false)?, busybox))
         },
     )?;
-    say(&format!("starting {} up", berth.display()));
+    print_progress(&format!("starting {} up", berth.display()));
     let mut run = command(&berth);
     run.arg("up").arg("--assets").arg(assets).arg("--preload").arg(busybox).args(arguments);
     Err(run.exec()).with_context(|| format!("cannot run {}", berth.display()))

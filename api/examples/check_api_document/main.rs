@@ -5,13 +5,17 @@
 //! parameters and body fields with the document, and validates the responses of an in-process cell
 //! against its schemas. It panics at the first check that fails.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a tool: it says so and ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a developer tool may print and panic"
+)]
 
-mod answers;
 #[path = "../../tests/conformance/calls.rs"]
 mod calls;
 #[path = "../../tests/cell/mod.rs"]
 mod cell;
+mod responses;
 mod schema;
 mod tables;
 
@@ -28,7 +32,7 @@ fn main() -> ExitCode {
     };
     let document = &document;
     schema::self_test();
-    answers::self_test(document);
+    responses::self_test(document);
     tables::check_routes(document);
     println!("ok: every operation has a route, and every route an operation");
     tables::check_queries(document);
@@ -37,10 +41,10 @@ fn main() -> ExitCode {
     println!("ok: every body field has a row, and every row a field");
     tables::check_wrong_values_are_tried(document);
     println!("ok: every operation that takes values is called with a wrong one");
-    for calls in [calls::CALLS, calls::WRONG_VALUES] {
+    for calls in [calls::CALLS, calls::INVALID_CALLS] {
         cell::with_networks(1, |cell| async move {
             calls::check(&cell, calls, |operation, answer| {
-                answers::fault(document, operation, answer)
+                responses::fault(document, operation, answer)
             })
             .await;
         });

@@ -7,7 +7,7 @@
 use serde_json::Value;
 
 /// Schema keywords that are not checked as constraints.
-const WORDS: [&str; 8] = [
+const ANNOTATION_KEYWORDS: [&str; 8] = [
     "description",
     "example",
     "default",
@@ -46,29 +46,31 @@ impl Check<'_> {
             }
             return;
         }
-        for (word, rule) in schema {
-            if !WORDS.contains(&word.as_str()) && !self.obeys(word, rule, schema, value, at) {
-                self.fault(at, &format!("{value} breaks {word} {rule}"));
+        for (keyword, rule) in schema {
+            if !ANNOTATION_KEYWORDS.contains(&keyword.as_str())
+                && !self.satisfies(keyword, rule, schema, value, at)
+            {
+                self.fault(at, &format!("{value} breaks {keyword} {rule}"));
             }
         }
     }
 
-    fn fault(&mut self, at: &str, what: &str) {
-        self.faults.push(format!("{}: {what}", if at.is_empty() { "/" } else { at }));
+    fn fault(&mut self, at: &str, message: &str) {
+        self.faults.push(format!("{}: {message}", if at.is_empty() { "/" } else { at }));
     }
 
     /// Whether `value` satisfies one schema keyword. Violations in nested members and items are
     /// recorded separately.
-    fn obeys(
+    fn satisfies(
         &mut self,
-        word: &str,
+        keyword: &str,
         rule: &Value,
         schema: &serde_json::Map<String, Value>,
         value: &Value,
         at: &str,
     ) -> bool {
         let length = || value.as_array().map_or(0, Vec::len) as u64;
-        match word {
+        match keyword {
             "type" => match rule.as_str().unwrap() {
                 "string" => value.is_string(),
                 "integer" => value.is_i64() || value.is_u64(),
@@ -104,8 +106,8 @@ impl Check<'_> {
                 true
             }
             "items" => {
-                for (place, item) in value.as_array().into_iter().flatten().enumerate() {
-                    self.value(rule, item, &format!("{at}/{place}"));
+                for (index, item) in value.as_array().into_iter().flatten().enumerate() {
+                    self.value(rule, item, &format!("{at}/{index}"));
                 }
                 true
             }

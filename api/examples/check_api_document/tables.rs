@@ -1,7 +1,7 @@
 //! Compares berth's tables of routes, query parameters and body fields with the Docker API
 //! document.
 
-use crate::calls::WRONG_VALUES;
+use crate::calls::INVALID_CALLS;
 use berth_api::docker::routes::ROUTES;
 use berth_api::translate::fields::{BODIES, Field, QUERIES};
 use serde_json::Value;
@@ -65,7 +65,7 @@ pub fn check_wrong_values_are_tried(document: &Value) {
     for (operation, _) in QUERIES {
         let takes_values = parameters(document, operation)
             .any(|it| it["in"] == "body" || it["in"] == "query" && it["type"] != "boolean");
-        let tried = WRONG_VALUES.iter().any(|(tried, ..)| tried == operation);
+        let tried = INVALID_CALLS.iter().any(|(tried, ..)| tried == operation);
         assert!(tried || !takes_values, "{operation} never had a wrong value");
     }
 }
@@ -79,9 +79,9 @@ fn parameters<'a>(document: &'a Value, operation: &str) -> std::slice::Iter<'a, 
 fn compare(operation: &str, rows: &[Field], documented: &BTreeSet<String>) {
     let rows: BTreeSet<String> = rows.iter().map(|row| row.0.to_owned()).collect();
     let missing: Vec<_> = documented.difference(&rows).collect();
-    let invented: Vec<_> = rows.difference(documented).collect();
+    let undocumented: Vec<_> = rows.difference(documented).collect();
     assert!(missing.is_empty(), "{operation}: without a row: {missing:?}");
-    assert!(invented.is_empty(), "{operation}: not in the document: {invented:?}");
+    assert!(undocumented.is_empty(), "{operation}: not in the document: {undocumented:?}");
 }
 
 /// Collects every field path below `schema`, in the notation of [`Field`].
@@ -96,9 +96,9 @@ fn walk(document: &Value, schema: &Value, path: &str, seen: &[&str], found: &mut
         walk(document, part, path, seen, found);
     }
     for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-        let under = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-        found.insert(under.clone());
-        walk(document, property, &under, seen, found);
+        let child_path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+        found.insert(child_path.clone());
+        walk(document, property, &child_path, seen, found);
     }
     if schema["items"].is_object() {
         walk(document, &schema["items"], &format!("{path}[]"), seen, found);

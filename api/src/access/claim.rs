@@ -144,8 +144,10 @@ mod tests {
             |name: &str| headers.iter().find(|(found, _)| *found == name).map(|(_, value)| *value);
         match Claim::read(connection, header) {
             Ok(Claim::Local) => "Local".to_owned(),
-            Ok(Claim::Admin(shown)) => format!("admin {} of {}", shown.holder, shown.issued_at.0),
-            Ok(Claim::Tenant(shown)) => format!("tenant {}", shown.holder.id),
+            Ok(Claim::Admin(certificate)) => {
+                format!("admin {} of {}", certificate.holder, certificate.issued_at.0)
+            }
+            Ok(Claim::Tenant(certificate)) => format!("tenant {}", certificate.holder.id),
             Ok(Claim::Token(token)) => token.id().to_string(),
             Err(denied) => format!("{denied:?}"),
         }
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_web_page_gains_nothing_from_loopback_or_from_a_certificate_in_the_browser() {
+    fn web_page_is_not_authenticated_by_loopback_or_certificate() {
         for connection in [Connection::Local, certified(Role::Client), certified(Role::Endpoint)] {
             for site in ["same-origin", "same-site", "cross-site"] {
                 assert_eq!(claim(&connection, &[("sec-fetch-site", site)]), "Nobody");
@@ -171,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_says_who_shows_it_and_others_than_clients_are_nobody() {
+    fn only_client_and_endpoint_certificates_authenticate() {
         assert_eq!(claim(&certified(Role::Client), &[]), "admin client/alice of 7");
         assert_eq!(claim(&certified(Role::Endpoint), &[]), "tenant alice");
         for role in [Role::Scheduler, Role::Node, Role::Keeper, Role::Switch, Role::Monitor] {
@@ -181,13 +183,13 @@ mod tests {
     }
 
     #[test]
-    fn a_token_counts_before_all_else_and_a_wrong_one_too() {
+    fn token_takes_precedence_even_when_invalid() {
         let token = Credential::random(&mut rand::rng());
-        let shown = format!("bearer {}", token.reveal());
+        let valid = format!("bearer {}", token.reveal());
         let wrong = format!("Bearer {}0", token.reveal());
         for connection in [Connection::Local, Connection::Anonymous, certified(Role::Client)] {
             let with = |value| claim(&connection, &[("authorization", value)]);
-            assert_eq!(with(&shown), token.id().to_string());
+            assert_eq!(with(&valid), token.id().to_string());
             for refused in [wrong.as_str(), "Bearer", "", "Basic YTpi"] {
                 assert_eq!(with(refused), "UnknownToken", "{refused}");
             }
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn the_local_user_is_who_asks_from_here_and_not_through_a_browser_or_a_proxy() {
+    fn local_user_excludes_browser_and_proxy_requests() {
         let local = |headers: &[(&str, &str)]| claim(&Connection::Local, headers);
         assert_eq!(local(&[]), "Local");
         for host in ["127.0.0.1:7101", "localhost:80", "[::1]:1", "::1", "docker", "a.localhost"] {
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_websocket_of_a_program_comes_from_where_it_goes_to() {
+    fn local_websocket_requires_origin_matching_host() {
         let check = |host: &str, origin: &str, upgrade: &str| {
             let headers = [("host", host), ("origin", origin), ("upgrade", upgrade)];
             claim(&Connection::Local, &headers)
@@ -240,7 +242,7 @@ mod parsers {
     /// The fuzz input holds one header value per line. An empty line means that the header is
     /// absent.
     #[test]
-    fn what_a_request_shows() {
+    fn request_credential_headers() {
         let token = format!("Bearer {}", Credential::random(&mut rand::rng()).reveal());
         let websocket = "\nlocalhost:80\nhttp://localhost:80\nwebsocket".to_owned();
         let seeds = [token, "\n127.0.0.1:7101".to_owned(), "\n[::1]:80".to_owned(), websocket];

@@ -46,11 +46,11 @@ impl TenantLimits {
     /// Counts a request at `now`, and returns how long it must wait.
     pub(super) fn delay(
         &self,
-        counted: (EndpointId, Requests),
+        key: (EndpointId, Requests),
         per_second: u32,
         now: Instant,
     ) -> Result<Duration, Denied> {
-        let mut arrival = self.arrivals.entry(counted).or_insert(now);
+        let mut arrival = self.arrivals.entry(key).or_insert(now);
         let next = (*arrival).max(now) + Duration::from_secs(1) / per_second.max(1);
         let delay = (next - now).saturating_sub(BURST);
         if delay > DELAY_MAX {
@@ -76,19 +76,19 @@ impl TenantLimits {
         endpoint: EndpointId,
         slot: Slot,
         count: u32,
-        most: usize,
+        limit: usize,
     ) -> Result<OwnedSemaphorePermit, Denied> {
         let slots = self
             .slots
             .entry((endpoint, slot))
-            .or_insert_with(|| Arc::new(Semaphore::new(most)))
+            .or_insert_with(|| Arc::new(Semaphore::new(limit)))
             .clone();
         let what = match slot {
             Slot::DockerConnection => "connections",
             Slot::EventStream => "event streams",
             Slot::PlacementItem => "placement requests",
         };
-        slots.try_acquire_many_owned(count).map_err(|_| Denied::TooManyOpen { what, most })
+        slots.try_acquire_many_owned(count).map_err(|_| Denied::TooManyOpen { what, most: limit })
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
     const OTHER: EndpointId = EndpointId::from_bytes([2; 16]);
 
     #[test]
-    fn a_flood_is_delayed_and_then_refused_and_costs_others_nothing() {
+    fn flood_is_delayed_then_refused_without_affecting_other_endpoints() {
         let (limits, now) = (TenantLimits::default(), Instant::now());
         let delays: Vec<_> = (0..50).map(|_| limits.delay((ONE, Requests::All), 10, now)).collect();
         assert!(delays[..20].iter().all(|delay| *delay == Ok(Duration::ZERO)));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_counted_by_endpoint() {
+    fn slots_are_counted_per_endpoint() {
         let limits = TenantLimits::default();
         let held = limits.take(ONE, Slot::EventStream, 1, 1).unwrap();
         assert!(limits.take(ONE, Slot::EventStream, 1, 1).is_err());

@@ -94,13 +94,13 @@ impl Caller {
     }
 
     /// Returns an unprivileged caller for operations that need no authentication.
-    pub fn nobody() -> Self {
+    pub fn anonymous() -> Self {
         let endpoint = Some(EndpointId::SYSTEM);
         Self { principal: Principal::Local, access: Access::Viewer, endpoint }
     }
 
     pub fn may(&self, need: RequiredAccess) -> Result<(), Denied> {
-        let (access, everywhere) = match need {
+        let (access, cell_wide) = match need {
             RequiredAccess::Nothing => return Ok(()),
             RequiredAccess::Cell(access) => (access, true),
             RequiredAccess::Endpoint(access) => (access, false),
@@ -109,35 +109,35 @@ impl Caller {
             return Err(Denied::TooLittle { need: title(access), held: title(self.access) });
         }
         match self.endpoint {
-            Some(_) if everywhere => Err(Denied::OtherEndpoint),
+            Some(_) if cell_wide => Err(Denied::OtherEndpoint),
             Some(_) | None => Ok(()),
         }
     }
 
     /// Whether the caller's credential is still valid. An open stream must end once its token
     /// expires or is revoked, or its certificate is revoked.
-    pub fn is_known_still(&self, fleet: &Fleet) -> bool {
+    pub fn is_still_valid(&self, fleet: &Fleet) -> bool {
         match &self.principal {
             Principal::Token(id) => {
                 let now = clock::now();
                 let token = fleet.token(*id);
                 token.is_some_and(|token| token.expires_at.is_none_or(|end| now < end))
             }
-            Principal::Certificate(shown) => !fleet.revokes(shown),
+            Principal::Certificate(certificate) => !fleet.revokes(certificate),
             Principal::Local | Principal::Node(_) | Principal::Scheduler(_) => true,
         }
     }
 
     /// Resolves when the caller's credential becomes invalid, so that its open streams must end.
     /// Never resolves for the local user.
-    pub async fn ended(&self, scheduler: &Scheduler) {
+    pub async fn credential_invalidated(&self, scheduler: &Scheduler) {
         if self.principal == Principal::Local {
             return std::future::pending().await;
         }
         let mut fleets = scheduler.watch();
         loop {
             let fleet = fleets.borrow_and_update().clone();
-            if !self.is_known_still(&fleet) {
+            if !self.is_still_valid(&fleet) {
                 return;
             }
             // A token can expire without any change to the fleet, so also recheck on a timer.
@@ -167,12 +167,12 @@ fn title(access: Access) -> &'static str {
 pub async fn identify(
     scheduler: &Scheduler,
     claim: Claim,
-    wanted: Consistency,
+    consistency: Consistency,
 ) -> Result<Caller, Denied> {
     if let Claim::Local = claim {
         return Ok(Caller::admin(Principal::Local));
     }
-    let fleet = newest(scheduler, wanted).await?;
+    let fleet = read_newest_fleet(scheduler, consistency).await?;
     resolve_claim(&claim, &fleet)
 }
 
@@ -205,15 +205,19 @@ pub async fn throttle(
 fn resolve_claim(claim: &Claim, fleet: &Fleet) -> Result<Caller, Denied> {
     match claim {
         Claim::Local => Ok(Caller::admin(Principal::Local)),
-        Claim::Admin(shown) | Claim::Tenant(shown) if fleet.revokes(shown) => Err(Denied::Revoked),
-        Claim::Admin(shown) => Ok(Caller::admin(Principal::Certificate(shown.clone()))),
-        Claim::Tenant(shown) => {
-            let endpoint = fleet.endpoint_named(&shown.holder.id).ok_or(Denied::UnknownEndpoint)?;
-            let principal = Principal::Certificate(shown.clone());
+        Claim::Admin(credential) | Claim::Tenant(credential) if fleet.revokes(credential) => {
+            Err(Denied::Revoked)
+        }
+        Claim::Admin(credential) => Ok(Caller::admin(Principal::Certificate(credential.clone()))),
+        Claim::Tenant(credential) => {
+            let endpoint =
+                fleet.endpoint_named(&credential.holder.id).ok_or(Denied::UnknownEndpoint)?;
+            let principal = Principal::Certificate(credential.clone());
             Ok(Caller { principal, access: Access::Operator, endpoint: Some(endpoint.id) })
         }
-        Claim::Token(shown) => {
-            let token = fleet.token_shown(shown, clock::now()).ok_or(Denied::UnknownToken)?;
+        Claim::Token(credential) => {
+            let token =
+                fleet.authenticate_token(credential, clock::now()).ok_or(Denied::UnknownToken)?;
             let Grant::Api(access) = token.grant else { return Err(Denied::UnknownToken) };
             let owner = token.meta.endpoint;
             let endpoint = (owner != EndpointId::SYSTEM).then_some(owner);
@@ -222,10 +226,13 @@ fn resolve_claim(claim: &Claim, fleet: &Fleet) -> Result<Caller, Denied> {
     }
 }
 
-async fn newest(scheduler: &Scheduler, wanted: Consistency) -> Result<Arc<Fleet>, ReadError> {
+async fn read_newest_fleet(
+    scheduler: &Scheduler,
+    consistency: Consistency,
+) -> Result<Arc<Fleet>, ReadError> {
     // Without a leader, answer stale reads locally. Otherwise they could fill the queue of reads
     // that wait for a leader.
-    if wanted == Consistency::Stale && scheduler.replica().leader.is_none() {
+    if consistency == Consistency::Stale && scheduler.replica().leader.is_none() {
         return Ok(scheduler.read(Consistency::Stale).await?.fleet);
     }
     match scheduler.read(Consistency::Linearizable).await {
@@ -252,7 +259,7 @@ mod tests {
     use std::path::Path;
 
     /// Starts one replica of a three-replica group whose peers are unreachable.
-    async fn cut_off(directory: &Path) -> Scheduler {
+    async fn start_isolated_replica(directory: &Path) -> Scheduler {
         let cell = CellId::random(&mut rand::rng()).to_string();
         let authority = Authority::create(&cell, &directory.join("ca")).unwrap();
         let identity = Identity::new(cell, Role::Scheduler, "1");
@@ -268,22 +275,22 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_what_is_here_waits_for_no_leader() {
+    fn stale_authentication_does_not_wait_for_leader() {
         actix_rt::System::new().block_on(async {
             let directory = tempfile::tempdir().unwrap();
-            let scheduler = cut_off(directory.path()).await;
-            let shown = Certificate {
+            let scheduler = start_isolated_replica(directory.path()).await;
+            let certificate = Certificate {
                 holder: CertificateSubject::new("client", "a"),
                 issued_at: Timestamp(1),
             };
-            let known = identify(&scheduler, Claim::Admin(shown), Consistency::Stale);
-            assert!(known.now_or_never().expect("an answer at once").is_ok());
+            let caller = identify(&scheduler, Claim::Admin(certificate), Consistency::Stale);
+            assert!(caller.now_or_never().expect("ready without waiting").is_ok());
             scheduler.shutdown().await;
         });
     }
 
     #[test]
-    fn a_caller_may_what_their_role_allows_where_it_holds() {
+    fn authorization_checks_role_and_scope() {
         let of = |access, endpoint| Caller { principal: Principal::Local, access, endpoint };
         let own = EndpointId::from_bytes([1; 16]);
         for held in Access::ALL {
@@ -300,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_reaches_what_is_theirs() {
+    fn tenant_accesses_only_own_endpoint() {
         let [own, other] = [1, 2].map(|n| EndpointId::from_bytes([n; 16]));
         let of = |endpoint| Caller { endpoint, ..Caller::admin(Principal::Local) };
         assert!(of(None).reaches(own) && of(Some(own)).reaches(own));

@@ -71,17 +71,17 @@ impl RotatingFile {
 pub(super) fn newest(
     files: Vec<File>,
     limit: usize,
-    wanted: impl Fn(&AuditEntry) -> bool,
+    predicate: impl Fn(&AuditEntry) -> bool,
 ) -> io::Result<VecDeque<AuditEntry>> {
     let mut newer = VecDeque::new();
     for file in files {
-        let (room, mut found) = (limit - newer.len(), VecDeque::new());
-        if room == 0 {
+        let (remaining, mut found) = (limit - newer.len(), VecDeque::new());
+        if remaining == 0 {
             break;
         }
         for line in BufReader::new(file).split(b'\n') {
-            found.extend(serde_json::from_slice(&line?).ok().filter(&wanted));
-            if found.len() > room {
+            found.extend(serde_json::from_slice(&line?).ok().filter(&predicate));
+            if found.len() > remaining {
                 found.pop_front();
             }
         }

@@ -62,13 +62,13 @@ impl AuditLog {
     pub(crate) fn newest(
         &self,
         limit: usize,
-        wanted: impl Fn(&AuditEntry) -> bool,
+        predicate: impl Fn(&AuditEntry) -> bool,
     ) -> io::Result<(Vec<AuditEntry>, bool)> {
         let mut all = Vec::new();
         for log in [&self.changes, &self.denials] {
             // Open files survive a rotation, so they are read without the lock.
             let files = lock(log).open_all()?;
-            all.extend(files::newest(files, limit + 1, &wanted)?);
+            all.extend(files::newest(files, limit + 1, &predicate)?);
         }
         all.sort_by_key(|entry| entry.at_ms);
         let older = all.len().saturating_sub(limit);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn old_files_are_deleted_and_denials_do_not_displace_changes() {
+    fn rotation_deletes_old_files_and_denials_do_not_displace_changes() {
         let directory = tempfile::tempdir().unwrap();
         let options =
             AuditOptions { directory: directory.path().join("audit"), file_bytes: 1024, files: 3 };
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_a_crash_cut_short_costs_no_other_entry() {
+    fn torn_line_does_not_corrupt_other_entries() {
         let directory = tempfile::tempdir().unwrap();
         let options =
             AuditOptions { directory: directory.path().into(), file_bytes: 1 << 20, files: 2 };

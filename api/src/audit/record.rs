@@ -78,8 +78,8 @@ impl AuditRecord {
         }
         let object = self.entry.object.get_or_insert_default();
         let separator = if object.is_empty() { "" } else { " " };
-        let room = OBJECT_MAX.saturating_sub(object.chars().count());
-        object.extend(separator.chars().chain(name.chars()).take(room));
+        let remaining = OBJECT_MAX.saturating_sub(object.chars().count());
+        object.extend(separator.chars().chain(name.chars()).take(remaining));
     }
 
     /// Records a request that failed after its status line was sent.

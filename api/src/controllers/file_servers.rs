@@ -1,7 +1,7 @@
 //! Removes the file servers of unused shared volumes, and starts missing file servers, for example
 //! after a restart policy has started a client.
 
-use super::{Controllers, leads, submit_own};
+use super::{Controllers, is_leader, submit_own};
 use crate::listener::stopped;
 use berth_model::VolumeId;
 use berth_model::command::CommandBody;
@@ -25,14 +25,14 @@ pub async fn run(controllers: Arc<Controllers>) {
             () = stopped(controllers.stop.clone()) => return,
             () = tokio::time::sleep(PERIOD) => {}
         }
-        let before = std::mem::take(&mut pending);
+        let previous = std::mem::take(&mut pending);
         let fleet = controllers.scheduler.watch().borrow().clone();
-        if !leads(&controllers) || fleet.roll_call().is_some() {
+        if !is_leader(&controllers) || fleet.roll_call().is_some() {
             continue;
         }
         for volume in fleet.shared_volumes() {
             let Some(step) = fleet.file_server_step(volume, crate::clock::now()) else { continue };
-            let age = before.get(&volume).filter(|it| it.0 == step).map_or(0, |it| it.1 + 1);
+            let age = previous.get(&volume).filter(|it| it.0 == step).map_or(0, |it| it.1 + 1);
             pending.insert(volume, (step, age));
             let is_due = match step {
                 Step::Start => age.is_multiple_of(RETRY_PERIODS),

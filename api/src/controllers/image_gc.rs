@@ -28,13 +28,13 @@ const FULL: &str = "no space left on datastore";
 pub async fn run(controllers: Arc<Controllers>) {
     let mut collectors = BTreeMap::new();
     loop {
-        let asked = tokio::select! {
+        let requested = tokio::select! {
             () = stopped(controllers.stop.clone()) => return,
             () = controllers.unneeded.notified() => true,
             () = tokio::time::sleep(PERIOD) => false,
         };
         let status = controllers.scheduler.replica();
-        if !asked && status.leader != Some(status.id) {
+        if !requested && status.leader != Some(status.id) {
             continue;
         }
         let fleet = controllers.scheduler.watch().borrow().clone();
@@ -49,12 +49,12 @@ pub async fn run(controllers: Arc<Controllers>) {
 /// during a collection trigger one more collection. Collections never overlap, because each would
 /// block another thread of the node if the storage hangs.
 fn start_collector(controllers: Arc<Controllers>, datastore: DatastoreId) -> Arc<Notify> {
-    let told = Arc::new(Notify::new());
-    let hears = told.clone();
+    let trigger = Arc::new(Notify::new());
+    let wakeup = trigger.clone();
     tokio::spawn(async move {
         loop {
             let collecting = async {
-                hears.notified().await;
+                wakeup.notified().await;
                 free_space(&controllers, datastore).await;
             };
             tokio::select! {
@@ -63,7 +63,7 @@ fn start_collector(controllers: Arc<Controllers>, datastore: DatastoreId) -> Arc
             }
         }
     });
-    told
+    trigger
 }
 
 /// Whether a node's error means that the datastore is full.
@@ -109,8 +109,8 @@ async fn request_collection(
     datastore: DatastoreId,
 ) -> Result<(), StreamError> {
     let (_open, mut receiver) = controllers.streams.open(host, request).await?.split();
-    while let Some(piece) = receiver.next().await? {
-        if let StreamChunk::Collected { images, bytes } = piece
+    while let Some(chunk) = receiver.next().await? {
+        if let StreamChunk::Collected { images, bytes } = chunk
             && images > 0
         {
             tracing::info!(%datastore, images, %bytes, "deleted unused images");

@@ -62,16 +62,16 @@ impl Controllers {
 /// Returns a connected host that reaches the datastore and supports volumes.
 pub fn host_on(fleet: &Fleet, datastore: DatastoreId) -> Option<&Host> {
     let mut hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
-    hosts.find(|host| is_there(host))
+    hosts.find(|host| can_serve_volumes(host))
 }
 
 /// Whether the host is connected and its node supports volumes.
-pub fn is_there(host: &Host) -> bool {
+pub fn can_serve_volumes(host: &Host) -> bool {
     matches!(host.state, HostState::Connected { .. }) && host.facts.knows_volumes()
 }
 
 /// Whether this replica is the leader.
-fn leads(controllers: &Controllers) -> bool {
+fn is_leader(controllers: &Controllers) -> bool {
     let status = controllers.scheduler.replica();
     status.leader == Some(status.id)
 }
@@ -107,16 +107,20 @@ pub fn host_matching<'a>(
     purpose: &str,
     fits: impl Fn(&Host) -> bool,
 ) -> Option<&'a Host> {
-    let draw = |host: &&Host| -> [u8; 32] {
+    let rank = |host: &&Host| -> [u8; 32] {
         let mut hash = Sha256::new();
         hash.update(host.id.as_bytes());
         hash.update(purpose);
         hash.finalize().into()
     };
-    fleet.hosts().filter(|host| is_in_service(host) && fits(host)).max_by_key(draw)
+    fleet.hosts().filter(|host| is_in_service(host) && fits(host)).max_by_key(rank)
 }
 
 /// Whether the host is connected and not in maintenance.
 pub fn is_in_service(host: &Host) -> bool {
     matches!(host.state, HostState::Connected { .. }) && !host.maintenance
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::can_serve_volumes as is_there;

@@ -112,29 +112,29 @@ impl Cell {
         self.fleet.volume(volume_id(1)).unwrap()
     }
 
-    pub fn begin(&mut self, work: VolumeWork) {
+    pub fn start_job(&mut self, work: VolumeWork) {
         let (id, work) = (volume_id(1), Box::new(work));
         self.apply(CommandBody::StartVolumeJob { id, work });
     }
 
-    pub fn tell(&mut self, state: JobState) {
+    pub fn report_job(&mut self, state: JobState) {
         let since = self.volume().job.as_ref().unwrap().since;
         let report = Box::new(JobReport { state, snapshots: None });
         self.apply(CommandBody::TellVolumeJob { id: volume_id(1), since, report });
     }
 
     pub fn done(&mut self) {
-        self.tell(JobState::Done { note: String::new() });
+        self.report_job(JobState::Done { note: String::new() });
     }
 
     /// Adds a container VM that mounts volume 1 and waits for a host.
     pub fn wait_with_volume(&mut self, n: u8, writes: bool) {
         let (image, defaults) = (self.fleet.image(ENDPOINT, IMAGE), EndpointDefaults::default());
-        let wanted =
+        let options =
             ContainerOptions { command: vec!["true".to_owned()], ..ContainerOptions::default() };
         let within = PlacementScope::default();
         let merged =
-            spec::merge(vm_id(n), wanted, image.unwrap(), "busybox", &defaults, within, "".into());
+            spec::merge(vm_id(n), options, image.unwrap(), "busybox", &defaults, within, "".into());
         let mut spec = merged.unwrap().spec;
         let (volume, path) = (volume_id(1), "/data".to_owned());
         let mount = VolumeMount {
@@ -160,8 +160,8 @@ impl Cell {
     }
 
     pub fn run(&mut self, n: u8, host: u8) {
-        let held = self.fleet.container(vm_id(n)).unwrap().epoch;
-        let (host, epoch) = (host_id(host), self.fleet.incarnation().epoch_after(held));
+        let current_epoch = self.fleet.container(vm_id(n)).unwrap().epoch;
+        let (host, epoch) = (host_id(host), self.fleet.incarnation().epoch_after(current_epoch));
         self.place(n, Decision::Host { host, epoch });
         let (container, started_at) = (vm_id(n), Timestamp(self.time));
         let facts = vec![Fact::VmStarted { container, epoch, started_at }];
@@ -203,5 +203,17 @@ fn facts(n: u8) -> HostFacts {
         build: "0".to_owned(),
         labels: BTreeMap::from([(VOLUMES_LABEL.to_owned(), KNOWN.to_owned())]),
         supply: Supply::default(),
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Cell {
+    pub fn tell(&mut self, state: JobState) {
+        self.report_job(state)
+    }
+
+    pub fn begin(&mut self, work: VolumeWork) {
+        self.start_job(work)
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! Does not: store state outside the fleet, or decide which job comes next.
 
-use super::{Controllers, leads, submit_once, submit_own};
+use super::{Controllers, is_leader, submit_once, submit_own};
 use crate::listener::stopped;
 use crate::streams::{StreamChunk, StreamError};
 use berth_model::command::CommandBody;
@@ -75,10 +75,10 @@ impl Drop for RunningJob {
 /// The jobs that this replica runs while it is the leader.
 #[derive(Default)]
 struct JobRunner {
-    errands: BTreeMap<VolumeId, RunningJob>,
+    jobs: BTreeMap<VolumeId, RunningJob>,
     /// The earliest time at which each volume's job may start.
-    rests: BTreeMap<VolumeId, Instant>,
-    turns: BTreeMap<HostId, Arc<Semaphore>>,
+    not_before: BTreeMap<VolumeId, Instant>,
+    slots: BTreeMap<HostId, Arc<Semaphore>>,
 }
 
 /// Runs until the controllers are stopped.
@@ -91,7 +91,7 @@ pub async fn run(controllers: Arc<Controllers>) {
 
 async fn run_when_leader(controllers: &Arc<Controllers>) {
     loop {
-        if leads(controllers) {
+        if is_leader(controllers) {
             lead(controllers).await;
         }
         tokio::time::sleep(PERIOD).await;
@@ -102,9 +102,9 @@ async fn run_when_leader(controllers: &Arc<Controllers>) {
 async fn lead(controllers: &Arc<Controllers>) {
     let mut fleets = controllers.scheduler.watch();
     let mut runner = JobRunner::default();
-    while leads(controllers) {
+    while is_leader(controllers) {
         let fleet = fleets.borrow_and_update().clone();
-        runner.follow(controllers, &fleet);
+        runner.reconcile(controllers, &fleet);
         // A retry delay can expire without a change to the fleet.
         let _ = tokio::time::timeout(PERIOD, fleets.changed()).await;
         tokio::time::sleep(PAUSE).await;
@@ -112,33 +112,34 @@ async fn lead(controllers: &Arc<Controllers>) {
 }
 
 impl JobRunner {
-    fn follow(&mut self, controllers: &Arc<Controllers>, fleet: &Fleet) {
+    fn reconcile(&mut self, controllers: &Arc<Controllers>, fleet: &Fleet) {
         let now = Instant::now();
-        self.rests.retain(|_, until| *until > now);
-        let mut errands = BTreeMap::new();
-        for volume in fleet.volumes_at_work() {
+        self.not_before.retain(|_, until| *until > now);
+        let mut jobs = BTreeMap::new();
+        for volume in fleet.busy_volumes() {
             let id = volume.id;
-            let before = self.errands.remove(&id).filter(|errand| !errand.task.is_finished());
-            if before.is_none() && self.rests.contains_key(&id) {
+            let previous =
+                self.jobs.remove(&id).filter(|running_job| !running_job.task.is_finished());
+            if previous.is_none() && self.not_before.contains_key(&id) {
                 continue;
             }
-            let host = before.as_ref().map(|errand| errand.order.host);
-            match (before, order(fleet, volume, host)) {
-                (Some(errand), Some(order)) if errand.order == order => {
-                    errands.insert(id, errand);
+            let host = previous.as_ref().map(|running_job| running_job.order.host);
+            match (previous, order(fleet, volume, host)) {
+                (Some(running_job), Some(order)) if running_job.order == order => {
+                    jobs.insert(id, running_job);
                 }
-                (Some(_cut), _) => {
-                    self.rests.insert(id, now + RETRY_INTERVAL);
+                (Some(_outdated), _) => {
+                    self.not_before.insert(id, now + RETRY_INTERVAL);
                 }
                 (None, Some(order)) => {
-                    errands.insert(id, self.begin(controllers, id, order));
+                    jobs.insert(id, self.begin(controllers, id, order));
                 }
                 (None, None) => {
-                    self.rests.insert(id, now + PERIOD);
+                    self.not_before.insert(id, now + PERIOD);
                 }
             }
         }
-        self.errands = errands;
+        self.jobs = jobs;
     }
 
     fn begin(
@@ -147,10 +148,10 @@ impl JobRunner {
         id: VolumeId,
         order: JobOrder,
     ) -> RunningJob {
-        let turns = self.turns.entry(order.host);
-        let turns = turns.or_insert_with(|| Arc::new(Semaphore::new(JOBS_PER_HOST_MAX))).clone();
-        let turns = needs_slot(&order).then_some(turns);
-        let task = tokio::spawn(run_job(Arc::clone(controllers), id, order.clone(), turns));
+        let slots = self.slots.entry(order.host);
+        let slots = slots.or_insert_with(|| Arc::new(Semaphore::new(JOBS_PER_HOST_MAX))).clone();
+        let slots = needs_slot(&order).then_some(slots);
+        let task = tokio::spawn(run_job(Arc::clone(controllers), id, order.clone(), slots));
         RunningJob { order, task }
     }
 }
@@ -164,28 +165,28 @@ pub(crate) fn is_possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> 
 
 /// Decides how to run the volume's job, or returns `None` if the job cannot run yet.
 /// `previous_host` is the host that has run the job so far.
-fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOrder> {
-    let job = volume.job.as_ref().filter(|job| job.state.goes_on())?;
+fn order(fleet: &Fleet, volume: &Volume, previous_host: Option<HostId>) -> Option<JobOrder> {
+    let job = volume.job.as_ref().filter(|job| job.state.is_in_progress())?;
     if fleet.roll_call().is_some() {
         return None;
     }
     let cancelled = job.state == JobState::Cancelled;
-    let needs = HostRequirements::of(volume.datastore()?, &job.work);
+    let requirements = HostRequirements::of(volume.datastore()?, &job.work);
     // Verification, clean-up and backup removal open no disk that a container VM can have attached.
-    let apart = matches!(
+    let skips_attached_disk = matches!(
         job.work,
         VolumeWork::Verify { .. } | VolumeWork::Clear { .. } | VolumeWork::DropBackup { .. }
     );
     // Backups and cancelled moves only read the disk, so they can run alongside read-only mounts.
-    let beside_readers = matches!(job.work, VolumeWork::BackUp { .. })
+    let allows_readers = matches!(job.work, VolumeWork::BackUp { .. })
         || cancelled && matches!(job.work, VolumeWork::Move { .. });
     let mut writer = None;
-    for (vm, writes) in fleet.volume_holders(volume.id).filter(|_| !apart) {
+    for (vm, writes) in fleet.volume_holders(volume.id).filter(|_| !skips_attached_disk) {
         // A job must not delay a container VM that is waiting or starting with this volume.
         let VmState::Running { host, .. } = &vm.state else { return None };
         if writes {
             writer = Some((*host, (vm.id, vm.epoch)));
-        } else if !beside_readers {
+        } else if !allows_readers {
             return None;
         }
     }
@@ -194,9 +195,9 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOr
             (fleet.host(host).filter(|host| is_connected(host))?.id, Some(holder))
         }
         None => {
-            let host = needs.host(fleet, volume.id, before);
+            let host = requirements.host(fleet, volume.id, previous_host);
             // A cancelled job must finish even if its destination or backup store is lost.
-            let any = || needs.of_an_end().host(fleet, volume.id, before);
+            let any = || requirements.for_cancellation().host(fleet, volume.id, previous_host);
             (host.or_else(|| cancelled.then(any).flatten())?, None)
         }
     };
@@ -204,7 +205,7 @@ fn order(fleet: &Fleet, volume: &Volume, before: Option<HostId>) -> Option<JobOr
         since: job.since,
         work: job.work.clone(),
         cancelled,
-        epoch: if apart { Epoch(0) } else { volume.epoch },
+        epoch: if skips_attached_disk { Epoch(0) } else { volume.epoch },
         host,
         holder,
     })
@@ -237,7 +238,7 @@ impl<'a> HostRequirements<'a> {
 
     /// The requirements of a cancelled job. Any host that reaches the disk can confirm that the
     /// work has stopped.
-    fn of_an_end(&self) -> HostRequirements<'a> {
+    fn for_cancellation(&self) -> HostRequirements<'a> {
         HostRequirements {
             datastores: self.datastores.iter().copied().take(1).collect(),
             store: None,
@@ -246,17 +247,22 @@ impl<'a> HostRequirements<'a> {
 
     /// Keeps the previous host if it qualifies. Otherwise spreads volumes over the qualifying
     /// hosts.
-    fn host(&self, fleet: &Fleet, volume: VolumeId, before: Option<HostId>) -> Option<HostId> {
-        let will_do = |host: &&Host| {
+    fn host(
+        &self,
+        fleet: &Fleet,
+        volume: VolumeId,
+        previous_host: Option<HostId>,
+    ) -> Option<HostId> {
+        let qualifies = |host: &&Host| {
             is_connected(host)
                 && host.facts.knows_volumes()
                 && self.datastores.iter().all(|id| host.facts.datastores.contains_key(id))
                 && self.store.is_none_or(|store| host.facts.has_backup_store(store))
         };
-        if let Some(host) = before.and_then(|id| fleet.host(id)).filter(will_do) {
+        if let Some(host) = previous_host.and_then(|id| fleet.host(id)).filter(qualifies) {
             return Some(host.id);
         }
-        let hosts: Vec<HostId> = fleet.hosts().filter(will_do).map(|host| host.id).collect();
+        let hosts: Vec<HostId> = fleet.hosts().filter(qualifies).map(|host| host.id).collect();
         let number: usize = volume.as_bytes().iter().map(|byte| usize::from(*byte)).sum();
         hosts.get(number.checked_rem(hosts.len())?).copied()
     }
@@ -298,7 +304,7 @@ async fn run_job(
     controllers: Arc<Controllers>,
     id: VolumeId,
     order: JobOrder,
-    turns: Option<Arc<Semaphore>>,
+    slots: Option<Arc<Semaphore>>,
 ) {
     let work = order.work.name();
     let pause = if matches!(order.work, VolumeWork::Clear { .. }) {
@@ -307,12 +313,12 @@ async fn run_job(
         RETRY_INTERVAL
     };
     loop {
-        let turn = match &turns {
-            Some(turns) => turns.acquire().await.ok(),
+        let permit = match &slots {
+            Some(slots) => slots.acquire().await.ok(),
             None => None,
         };
         let Err(error) = run_on_node(&controllers, id, &order).await else { return };
-        drop(turn);
+        drop(permit);
         controllers.metrics.volume_job(work, "again");
         tracing::warn!(%error, volume = %id, work, "volume job did not finish; retrying");
         tokio::time::sleep(pause).await;
@@ -331,36 +337,36 @@ async fn run_on_node(
     let (Some(volume), Some(host)) = (volume, fleet.host(order.host)) else { return Ok(()) };
     let Some(request) = request(volume, order) else { return Ok(()) };
     let (_open, mut receiver) = controllers.streams.open(host, request).await?.split();
-    let confused = || StreamError::Confused(host.facts.name.clone());
-    let (mut report, mut told) = (Vec::new(), Progress::begin());
-    while let Some(piece) = receiver.next().await? {
-        if let StreamChunk::Progress { current, total, .. } = piece {
-            if let Some(permille) = told.next(current, total, Instant::now()) {
+    let protocol_error = || StreamError::Confused(host.facts.name.clone());
+    let (mut report, mut progress) = (Vec::new(), Progress::begin());
+    while let Some(chunk) = receiver.next().await? {
+        if let StreamChunk::Progress { current, total, .. } = chunk {
+            if let Some(permille) = progress.next(current, total, Instant::now()) {
                 let state = JobState::Going { permille };
                 let report = Box::new(JobReport { state, snapshots: None });
-                let tell = CommandBody::TellVolumeJob { id, since: order.since, report };
-                if let Err(error) = submit_own(controllers, tell).await {
+                let command = CommandBody::TellVolumeJob { id, since: order.since, report };
+                if let Err(error) = submit_own(controllers, command).await {
                     // A failed progress update must not abort hours of work.
                     tracing::debug!(%error, volume = %id, "cannot record the progress of a volume \
                          job");
                 }
             }
-        } else if let StreamChunk::Output { data, .. } = piece
+        } else if let StreamChunk::Output { data, .. } = chunk
             && report.len() + data.len() <= REPORT_MAX
         {
             report.extend_from_slice(&data);
         } else {
-            return Err(confused().into());
+            return Err(protocol_error().into());
         }
     }
-    let report: JobReport = codec::decode(&report, REPORT_MAX).map_err(|_| confused())?;
+    let report: JobReport = codec::decode(&report, REPORT_MAX).map_err(|_| protocol_error())?;
     let outcome = match report.state {
         JobState::Done { .. } => "done",
         JobState::Failed { .. } => "failed",
-        JobState::Going { .. } | JobState::Cancelled => return Err(confused().into()),
+        JobState::Going { .. } | JobState::Cancelled => return Err(protocol_error().into()),
     };
-    let tell = CommandBody::TellVolumeJob { id, since: order.since, report: Box::new(report) };
-    submit_once(controllers, Some(key_of_end(id, order)), tell).await?;
+    let command = CommandBody::TellVolumeJob { id, since: order.since, report: Box::new(report) };
+    submit_once(controllers, Some(result_key(id, order)), command).await?;
     controllers.metrics.volume_job(order.work.name(), outcome);
     Ok(())
 }
@@ -368,14 +374,14 @@ async fn run_on_node(
 /// Returns the idempotency key for a job's result. A move and its clean-up are one job in the
 /// fleet, so the key includes the kind of work. Otherwise a move's result that is reported by two
 /// leaders could be mistaken for the clean-up's result.
-fn key_of_end(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
-    let end = Sha256::new()
+fn result_key(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
+    let digest = Sha256::new()
         .chain_update(id.as_bytes())
         .chain_update(order.since.0.to_be_bytes())
         .chain_update(order.work.name())
         .finalize();
     let mut key = [0; 16];
-    key.copy_from_slice(&end[..16]);
+    key.copy_from_slice(&digest[..16]);
     IdempotencyKey::from_bytes(key)
 }
 
@@ -390,22 +396,24 @@ fn request(volume: &Volume, order: &JobOrder) -> Option<StreamRequest> {
 
 /// Limits the rate of a job's progress commands.
 struct Progress {
-    told: u16,
+    reported_permille: u16,
     at: Instant,
 }
 
 impl Progress {
     fn begin() -> Progress {
-        Progress { told: 0, at: Instant::now() }
+        Progress { reported_permille: 0, at: Instant::now() }
     }
 
     fn next(&mut self, current: Bytes, total: Bytes, now: Instant) -> Option<u16> {
         let permille = (u128::from(current.0) * 1000).checked_div(u128::from(total.0))?;
         let permille = u16::try_from(permille.min(1000)).ok()?;
-        if permille < self.told + PROGRESS_STEP_PERMILLE || now < self.at + PROGRESS_INTERVAL {
+        if permille < self.reported_permille + PROGRESS_STEP_PERMILLE
+            || now < self.at + PROGRESS_INTERVAL
+        {
             return None;
         }
-        *self = Progress { told: permille, at: now };
+        *self = Progress { reported_permille: permille, at: now };
         Some(permille)
     }
 }

@@ -6,7 +6,7 @@
 //! deleted during a roll call. A deletion that fails or times out is retried, and delays other
 //! datastores by at most one round.
 
-use super::{Controllers, host_on, leads, submit_own};
+use super::{Controllers, host_on, is_leader, submit_own};
 use crate::listener::stopped;
 use crate::streams::StreamError;
 use berth_model::command::CommandBody;
@@ -25,11 +25,11 @@ const PERIOD: Duration = Duration::from_secs(10);
 pub async fn run(controllers: Arc<Controllers>) {
     loop {
         let round = async {
-            let told = tokio::select! {
+            let notified = tokio::select! {
                 () = controllers.removals.notified() => true,
                 () = tokio::time::sleep(PERIOD) => false,
             };
-            if told || leads(&controllers) {
+            if notified || is_leader(&controllers) {
                 remove_all(&controllers).await;
             }
         };
@@ -54,12 +54,12 @@ async fn remove_all(controllers: &Controllers) {
     }
     let mut removed: BTreeMap<DatastoreId, Vec<(&Volume, &str)>> = BTreeMap::new();
     // A job or a file server may still write to the disk, so the deletion waits for them.
-    let is_left = |volume: &&Volume| {
+    let is_deletable = |volume: &&Volume| {
         volume.state == VolumeState::Removing
             && volume.work().is_none()
             && fleet.file_server(volume.id).is_none()
     };
-    for volume in fleet.volumes().filter(is_left) {
+    for volume in fleet.volumes().filter(is_deletable) {
         if let VolumePlace::Disk { datastore, folder } = &volume.place {
             removed.entry(*datastore).or_default().push((volume, folder));
         }
@@ -81,8 +81,8 @@ async fn remove_on(
         let (folder, id) = (folder.to_owned(), volume.id);
         let ask = VolumeStreamRequest::Remove { volume: id, epoch: volume.epoch };
         let request = StreamRequest::Volumes { datastore, folder, ask };
-        match controllers.streams.carry_out(host, request).await {
-            Ok(()) => forget(controllers, volume).await,
+        match controllers.streams.execute(host, request).await {
+            Ok(()) => record_deletion(controllers, volume).await,
             Err(error) => {
                 tracing::warn!(%error, volume = %id, "cannot delete the disk of a removed volume");
                 // A refusal may concern only this volume. If the node does not respond, the next
@@ -95,7 +95,7 @@ async fn remove_on(
     }
 }
 
-async fn forget(controllers: &Controllers, volume: &Volume) {
+async fn record_deletion(controllers: &Controllers, volume: &Volume) {
     if let Err(error) = submit_own(controllers, CommandBody::VolumeGone { id: volume.id }).await {
         // The next round finds the disk already deleted and retries this command.
         tracing::debug!(%error, volume = %volume.id, "cannot record the deletion of a volume's \

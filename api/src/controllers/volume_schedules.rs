@@ -9,7 +9,7 @@
 //! own series.
 
 use super::volume_jobs::is_possible;
-use super::{Controllers, leads, submit_own};
+use super::{Controllers, is_leader, submit_own};
 use crate::clock;
 use crate::listener::stopped;
 use berth_model::command::CommandBody;
@@ -32,14 +32,14 @@ type LastAttempts = BTreeMap<(VolumeId, String), Timestamp>;
 
 /// Runs until the controllers are stopped.
 pub(super) async fn run(controllers: Arc<Controllers>) {
-    let mut asked = LastAttempts::new();
+    let mut attempts = LastAttempts::new();
     loop {
         tokio::select! {
             () = stopped(controllers.stop.clone()) => return,
             () = tokio::time::sleep(PERIOD) => {}
         }
-        if leads(&controllers) {
-            start_due(&controllers, &mut asked).await;
+        if is_leader(&controllers) {
+            start_due(&controllers, &mut attempts).await;
         } else {
             controllers.metrics.volumes_overdue.set(0);
         }
@@ -52,7 +52,7 @@ pub(crate) fn name_at(series: &str, now: Timestamp) -> String {
     format!("{series}-{}", time.unwrap_or_default().format("%Y%m%dT%H%M%SZ"))
 }
 
-async fn start_due(controllers: &Controllers, asked: &mut LastAttempts) {
+async fn start_due(controllers: &Controllers, attempts: &mut LastAttempts) {
     let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
         Ok(reading) => reading,
         Err(error) => {
@@ -62,11 +62,11 @@ async fn start_due(controllers: &Controllers, asked: &mut LastAttempts) {
     };
     let (fleet, now) = (&reading.fleet, clock::now());
     controllers.metrics.volumes_overdue.set(i64::try_from(overdue(fleet, now)).unwrap_or(i64::MAX));
-    asked.retain(|(id, name), _| {
+    attempts.retain(|(id, name), _| {
         let volume = fleet.volume(*id);
         volume.is_some_and(|volume| fleet.volume_schedule(volume.endpoint(), name).is_some())
     });
-    for ((id, schedule), work) in due(fleet, asked, now) {
+    for ((id, schedule), work) in due(fleet, attempts, now) {
         let name = work.name();
         let start = CommandBody::StartVolumeJob { id, work: Box::new(work) };
         match submit_own(controllers, start).await {
@@ -81,14 +81,14 @@ async fn start_due(controllers: &Controllers, asked: &mut LastAttempts) {
                 return;
             }
         }
-        asked.insert((id, schedule), now);
+        attempts.insert((id, schedule), now);
     }
 }
 
 /// Returns the jobs that are due, each with its volume and the name of its schedule.
 fn due(
     fleet: &Fleet,
-    asked: &LastAttempts,
+    attempts: &LastAttempts,
     now: Timestamp,
 ) -> Vec<((VolumeId, String), VolumeWork)> {
     let mut due: BTreeMap<VolumeId, (Timestamp, &str, VolumeWork)> = BTreeMap::new();
@@ -96,12 +96,16 @@ fn due(
         return Vec::new();
     }
     for (volume, name, schedule) in scheduled(fleet) {
-        let turn = next_attempt(volume, name, schedule, asked);
-        let waits_longer = due.get(&volume.id).is_none_or(|(other, _, _)| turn < *other);
-        if turn <= now && volume.work().is_none() && !failed_lately(volume, now) && waits_longer {
+        let attempt_at = next_attempt(volume, name, schedule, attempts);
+        let waits_longer = due.get(&volume.id).is_none_or(|(other, _, _)| attempt_at < *other);
+        if attempt_at <= now
+            && volume.work().is_none()
+            && !failed_recently(volume, now)
+            && waits_longer
+        {
             let work = work(schedule, name_at(name, now));
             if is_possible(fleet, volume, &work) {
-                due.insert(volume.id, (turn, name, work));
+                due.insert(volume.id, (attempt_at, name, work));
             }
         }
     }
@@ -114,11 +118,13 @@ fn next_attempt(
     volume: &Volume,
     name: &str,
     schedule: &VolumeSchedule,
-    asked: &LastAttempts,
+    attempts: &LastAttempts,
 ) -> Timestamp {
     let since = due_since(volume, name, schedule);
-    match asked.get(&(volume.id, name.to_owned())) {
-        Some(asked) if since <= *asked => Timestamp(asked.0.saturating_add(AFTER_FAILURE_MS)),
+    match attempts.get(&(volume.id, name.to_owned())) {
+        Some(attempts) if since <= *attempts => {
+            Timestamp(attempts.0.saturating_add(AFTER_FAILURE_MS))
+        }
         Some(_) | None => since,
     }
 }
@@ -161,7 +167,7 @@ fn every_ms(schedule: &VolumeSchedule) -> u64 {
     u64::from(schedule.every_minutes) * MINUTE_MS
 }
 
-fn failed_lately(volume: &Volume, now: Timestamp) -> bool {
+fn failed_recently(volume: &Volume, now: Timestamp) -> bool {
     volume.job.as_ref().is_some_and(|job| {
         matches!(job.state, JobState::Failed { .. })
             && now.0 < job.since.0.saturating_add(AFTER_FAILURE_MS)

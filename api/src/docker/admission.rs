@@ -32,8 +32,9 @@ pub(super) async fn identify(
 ) -> Result<Caller, Denied> {
     let claim = Claim::read(&peer.connection, |name| header(request, name))?;
     let scheduler = &docker.scheduler;
-    let (known, throttled) = access::throttle(scheduler, &docker.shared.limits, &claim).await;
-    known.iter().for_each(|caller| record.set_caller(&scheduler.watch().borrow(), caller));
+    let (cached_caller, throttled) =
+        access::throttle(scheduler, &docker.shared.limits, &claim).await;
+    cached_caller.iter().for_each(|caller| record.set_caller(&scheduler.watch().borrow(), caller));
     throttled?;
     let caller = access::identify(scheduler, claim, Consistency::Linearizable).await?;
     record.set_caller(&scheduler.watch().borrow(), &caller);
@@ -49,15 +50,15 @@ pub(super) fn admit(
     record: &mut AuditRecord,
 ) -> Result<String, DockerError> {
     let fleet = docker.scheduler.watch().borrow().clone();
-    let wanted = header(request, ENDPOINT_HEADER);
+    let requested = header(request, ENDPOINT_HEADER);
     let name = match caller.endpoint {
-        None => wanted.unwrap_or(&docker.endpoint),
+        None => requested.unwrap_or(&docker.endpoint),
         Some(own) => &fleet.endpoint(own).ok_or(Denied::UnknownEndpoint)?.name,
     };
     if let Some(endpoint) = fleet.endpoint_named(name) {
         record.set_endpoint(&fleet, endpoint.id);
     }
-    if wanted.is_some_and(|wanted| wanted != name) {
+    if requested.is_some_and(|requested| requested != name) {
         return Err(Denied::OtherEndpoint.into());
     }
     caller.may(RequiredAccess::Endpoint(route.access()))?;

@@ -22,17 +22,17 @@ pub type Answer = Response<Body>;
 pub type BodySender = mpsc::Sender<Result<Bytes, io::Error>>;
 
 /// Maximum number of chunks of a streamed response that are buffered for the client.
-const PIECES_MAX: usize = 16;
+const CHUNKS_MAX: usize = 16;
 
-fn whole(bytes: impl Into<Bytes>) -> Body {
+fn full_body(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never: Infallible| match never {}).boxed_unsync()
 }
 
-fn answer(status: StatusCode, content: Option<&'static str>, body: Body) -> Answer {
+fn answer(status: StatusCode, content_type: Option<&'static str>, body: Body) -> Answer {
     let mut answer = Response::new(body);
     *answer.status_mut() = status;
-    if let Some(content) = content {
-        answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
+    if let Some(content_type) = content_type {
+        answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     }
     answer
 }
@@ -40,16 +40,16 @@ fn answer(status: StatusCode, content: Option<&'static str>, body: Body) -> Answ
 pub fn json(status: StatusCode, value: &Value) -> Answer {
     let mut text = value.to_string();
     text.push('\n');
-    answer(status, Some("application/json"), whole(text))
+    answer(status, Some("application/json"), full_body(text))
 }
 
 pub fn text(status: StatusCode, text: impl Into<Bytes>) -> Answer {
-    answer(status, Some("text/plain; charset=utf-8"), whole(text))
+    answer(status, Some("text/plain; charset=utf-8"), full_body(text))
 }
 
 /// Returns a response without a body, for status 204 or 304.
 pub fn empty(status: StatusCode) -> Answer {
-    answer(status, None, whole(Bytes::new()))
+    answer(status, None, full_body(Bytes::new()))
 }
 
 /// Returns an error response in Docker's JSON format.
@@ -66,15 +66,15 @@ pub fn error(error: &DockerError) -> Answer {
 }
 
 /// Returns a response whose headers are sent immediately, and a sender for streaming its body.
-pub fn stream(content: &'static str) -> (Answer, BodySender) {
-    let (sender, receiver) = mpsc::channel::<Result<Bytes, io::Error>>(PIECES_MAX);
-    let frames = ReceiverStream::new(receiver).map(|piece| piece.map(Frame::data));
-    (answer(StatusCode::OK, Some(content), StreamBody::new(frames).boxed_unsync()), sender)
+pub fn stream(content_type: &'static str) -> (Answer, BodySender) {
+    let (sender, receiver) = mpsc::channel::<Result<Bytes, io::Error>>(CHUNKS_MAX);
+    let frames = ReceiverStream::new(receiver).map(|chunk| chunk.map(Frame::data));
+    (answer(StatusCode::OK, Some(content_type), StreamBody::new(frames).boxed_unsync()), sender)
 }
 
 /// Returns the response that upgrades the connection to a raw stream.
-pub fn upgraded(content: &'static str) -> Answer {
-    switching("tcp", Some(content))
+pub fn upgraded(content_type: &'static str) -> Answer {
+    switching("tcp", Some(content_type))
 }
 
 /// Returns the raw-stream response for clients that did not request an upgrade. The response is
@@ -94,8 +94,8 @@ pub fn websocket(accept: HeaderValue) -> Answer {
 }
 
 /// Returns a `101 Switching Protocols` response for `protocol`.
-pub fn switching(protocol: &'static str, content: Option<&'static str>) -> Answer {
-    let mut answer = answer(StatusCode::SWITCHING_PROTOCOLS, content, whole(Bytes::new()));
+pub fn switching(protocol: &'static str, content_type: Option<&'static str>) -> Answer {
+    let mut answer = answer(StatusCode::SWITCHING_PROTOCOLS, content_type, full_body(Bytes::new()));
     let headers = answer.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(header::UPGRADE, HeaderValue::from_static(protocol));

@@ -58,7 +58,7 @@ pub(super) async fn answer(
     peer: Arc<Peer>,
     request: Request<Upload>,
 ) -> Answer {
-    let begun = Instant::now();
+    let started = Instant::now();
     let metrics = docker.metrics.clone();
     let method = request.method().clone();
     metrics.in_flight.inc();
@@ -66,7 +66,7 @@ pub(super) async fn answer(
     metrics.in_flight.dec();
     let (verb, route) = route.unwrap_or((NO_ROUTE, NO_ROUTE));
     let status = answer.status();
-    metrics.answered(DOCKER, verb, route, status.as_u16(), begun.elapsed().as_secs_f64());
+    metrics.answered(DOCKER, verb, route, status.as_u16(), started.elapsed().as_secs_f64());
     if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
         tracing::warn!(%method, route, status = status.as_u16(), "Docker request failed");
     } else {
@@ -126,7 +126,7 @@ async fn serve(
 ) -> Result<Answer, DockerError> {
     let served = match matched.served {
         Served::By(endpoint) => Ok(endpoint),
-        Served::NotYet(reason) | Served::Never(reason) => Err(DockerError::not_yet(reason)),
+        Served::NotYet(reason) | Served::Never(reason) => Err(DockerError::not_implemented(reason)),
         Served::Absent(reason) => Err(DockerError::unavailable(reason)),
     };
     let caller = admission::identify(&docker, &peer, &request, record).await;
@@ -135,7 +135,7 @@ async fn serve(
     }
     let (route, caller) = (served?, caller?);
     let endpoint = admission::admit(&docker, &peer, &caller, (route, &request), record)?;
-    peer.let_in();
+    peer.mark_authorized();
     let key = format!("{} {}", matched.method, matched.template);
     let query = Query::read(&key, request.uri().query().unwrap_or_default())?;
     let traceparent = request
@@ -269,8 +269,8 @@ impl Call {
 
     /// Resolves when the caller's credential expires or is revoked. A stream must not outlive its
     /// credential.
-    pub async fn dismissed(&self) {
-        self.caller.ended(&self.docker.scheduler).await;
+    pub async fn credential_invalidated(&self) {
+        self.caller.credential_invalidated(&self.docker.scheduler).await;
     }
 
     /// Performs a linearizable read, so the view includes every command acknowledged before this
@@ -297,10 +297,13 @@ impl Call {
     /// Returns the registries that the endpoint may use. An empty list allows all registries.
     pub async fn registries(&self) -> Result<Vec<String>, DockerError> {
         let view = self.view().await?;
-        let own = view.fleet.endpoint(view.endpoint).map(|endpoint| &endpoint.policy.registries);
-        Ok(match own.filter(|own| !own.is_empty()) {
-            Some(own) if own.iter().any(|it| it == EndpointPolicy::ANY_REGISTRY) => Vec::new(),
-            Some(own) => own.clone(),
+        let allowed =
+            view.fleet.endpoint(view.endpoint).map(|endpoint| &endpoint.policy.registries);
+        Ok(match allowed.filter(|allowed| !allowed.is_empty()) {
+            Some(allowed) if allowed.iter().any(|it| it == EndpointPolicy::ANY_REGISTRY) => {
+                Vec::new()
+            }
+            Some(allowed) => allowed.clone(),
             None => self.docker.registries.clone(),
         })
     }
@@ -321,15 +324,15 @@ impl Call {
     }
 
     /// Returns a prefetcher that copies images to the datastores where this request needs them.
-    pub fn bringing(&self) -> ImagePrefetcher<'_> {
+    pub fn image_prefetcher(&self) -> ImagePrefetcher<'_> {
         let (scheduler, streams) = (&self.docker.scheduler, &self.docker.streams);
         ImagePrefetcher { scheduler, streams, principal: &self.caller.principal }
     }
 
     /// Publishes a Docker event about a container.
-    pub async fn tell(&self, vm: &ContainerVm, deed: DockerAction) {
-        let told = event_publisher::of_container(vm, deed);
-        self.docker.teller.tell(&self.caller, vm.endpoint(), told).await;
+    pub async fn publish_event(&self, vm: &ContainerVm, action: DockerAction) {
+        let event = event_publisher::of_container(vm, action);
+        self.docker.event_publisher.publish(&self.caller, vm.endpoint(), event).await;
     }
 
     /// Reads the request body, up to `limit` bytes.
@@ -379,7 +382,7 @@ pub(super) async fn submit_to(
     let request_id = RequestId::random(&mut rand::rng());
     tracing::debug!(request = %request_id, command = body.name(), "submitting a command for a \
          Docker client");
-    let wish = Wish {
+    let request = Wish {
         principal: caller.principal.clone(),
         endpoint,
         key: None,
@@ -389,5 +392,5 @@ pub(super) async fn submit_to(
         condition: None,
         body,
     };
-    scheduler.submit(wish).await
+    scheduler.submit(request).await
 }

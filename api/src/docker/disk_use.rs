@@ -40,12 +40,12 @@ pub(super) async fn sizes<'a>(
             by_host.entry((host.id, datastore)).or_default().push(vm.id);
         }
     }
-    let asked = by_host.into_iter().flat_map(|((host, datastore), containers)| {
-        let pieces: Vec<Vec<ContainerId>> =
+    let requests = by_host.into_iter().flat_map(|((host, datastore), containers)| {
+        let batches: Vec<Vec<ContainerId>> =
             containers.chunks(BATCH_MAX).map(<[_]>::to_vec).collect();
-        pieces.into_iter().map(move |containers| (host, datastore, containers))
+        batches.into_iter().map(move |containers| (host, datastore, containers))
     });
-    let answers = asked.map(|(host, datastore, containers)| async move {
+    let responses = requests.map(|(host, datastore, containers)| async move {
         let host = view.fleet.host(host)?;
         let request = StreamRequest::DiskUse { datastore, containers: containers.clone() };
         match call.docker.streams.ask(host, request).await {
@@ -57,46 +57,47 @@ pub(super) async fn sizes<'a>(
             }
         }
     });
-    for (containers, found) in join_all(answers).await.into_iter().flatten() {
+    for (containers, found) in join_all(responses).await.into_iter().flatten() {
         sizes.extend(containers.into_iter().zip(found));
     }
     sizes
 }
 
 pub(super) async fn show(call: &Call) -> Result<Answer, DockerError> {
-    let wanted = call.query.all("type");
-    if let Some(unknown) = wanted.iter().find(|kind| !TYPES.contains(&kind.as_str())) {
+    let requested = call.query.all("type");
+    if let Some(unknown) = requested.iter().find(|kind| !TYPES.contains(&kind.as_str())) {
         return Err(DockerError::bad(format!("unknown object type: {unknown}")));
     }
-    let asked = |kind: &str| wanted.is_empty() || wanted.iter().any(|wanted| wanted == kind);
+    let includes =
+        |kind: &str| requested.is_empty() || requested.iter().any(|requested| requested == kind);
     let view = call.view().await?;
-    let mut shown = serde_json::Map::new();
+    let mut body = serde_json::Map::new();
     let vms: Vec<&ContainerVm> = view.containers().collect();
-    if asked("image") {
+    if includes("image") {
         let images: Vec<_> = view.fleet.images_of(view.endpoint).collect();
         let used = |id| vms.iter().filter(|vm| vm.spec.image == id).count();
         let counts = image::layer_counts(images.iter().copied());
         let lines = images.iter().map(|found| {
             image::summary(found, Some(used(found.id)), Some(image::shared(found, &counts)))
         });
-        shown.insert("Images".to_owned(), Value::Array(lines.collect()));
+        body.insert("Images".to_owned(), Value::Array(lines.collect()));
         // Count each layer once, even if several images share it.
         let layers = images.iter().flat_map(|image| &image.layers);
         let layers: BTreeMap<_, _> = layers.map(|layer| (layer.id, layer.size.0)).collect();
         let total: u64 = layers.values().sum();
-        shown.insert("LayersSize".to_owned(), json!(total));
+        body.insert("LayersSize".to_owned(), json!(total));
     }
-    if asked("container") {
+    if includes("container") {
         let sizes = sizes(call, &view, vms.iter().copied()).await;
         let now = clock::now();
         let line = |vm: &&ContainerVm| {
-            let mut line = listing::summary(vm, &view.around(vm), now);
+            let mut line = listing::summary(vm, &view.inspect_context(vm), now);
             add_sizes(&mut line, &view, vm, &sizes);
             line
         };
-        shown.insert("Containers".to_owned(), Value::Array(vms.iter().map(line).collect()));
+        body.insert("Containers".to_owned(), Value::Array(vms.iter().map(line).collect()));
     }
-    if asked("volume") {
+    if includes("volume") {
         let fleet = &view.fleet;
         let found: Vec<&Volume> = fleet.volumes_of(view.endpoint).collect();
         let sizes = volumes::sizes(call, fleet, found.iter().copied()).await;
@@ -105,18 +106,18 @@ pub(super) async fn show(call: &Call) -> Result<Answer, DockerError> {
             line["UsageData"] = volumes::show::usage(fleet, volume, &sizes);
             line
         };
-        shown.insert("Volumes".to_owned(), Value::Array(found.iter().map(line).collect()));
+        body.insert("Volumes".to_owned(), Value::Array(found.iter().map(line).collect()));
     }
-    if asked("build-cache") {
-        shown.insert("BuildCache".to_owned(), super::build::cache_records(call, &view).await);
+    if includes("build-cache") {
+        body.insert("BuildCache".to_owned(), super::build::cache_records(call, &view).await);
     }
-    Ok(answer::json(StatusCode::OK, &Value::Object(shown)))
+    Ok(answer::json(StatusCode::OK, &Value::Object(body)))
 }
 
 /// Adds `SizeRw` and `SizeRootFs` to a container's JSON, if its size is known.
 pub(super) fn add_sizes(line: &mut Value, view: &View, vm: &ContainerVm, sizes: &Sizes) {
-    let Some(own) = sizes.get(&vm.id) else { return };
+    let Some(layer_size) = sizes.get(&vm.id) else { return };
     let image = view.fleet.image(view.endpoint, vm.spec.image).map_or(0, |image| image.size.0);
-    line["SizeRw"] = json!(own.0);
-    line["SizeRootFs"] = json!(own.0 + image);
+    line["SizeRw"] = json!(layer_size.0);
+    line["SizeRootFs"] = json!(layer_size.0 + image);
 }

@@ -36,7 +36,7 @@ impl DockerError {
         Self::new(StatusCode::CONFLICT, message)
     }
 
-    pub fn not_yet(message: impl Into<String>) -> Self {
+    pub fn not_implemented(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 
@@ -70,18 +70,18 @@ impl DockerError {
 
     /// Returns the error for removing an active container. `status` is `running`, `paused` or
     /// `restarting`. Clients match on parts of this text.
-    pub fn cannot_remove(id: ContainerId, does: &str) -> Self {
-        let first = if does == "paused" { "Unpause and then stop" } else { "Stop" };
+    pub fn cannot_remove(id: ContainerId, status: &str) -> Self {
+        let first = if status == "paused" { "Unpause and then stop" } else { "Stop" };
         Self::conflict(format!(
-            "You cannot remove a {does} container {id}. {first} the container before attempting \
+            "You cannot remove a {status} container {id}. {first} the container before attempting \
              removal or force remove"
         ))
     }
 
     /// Returns the error for a refused placement. `location_hint` names the locations to which
     /// volumes restrict the container; see `volumes::place::location_hint`.
-    pub fn no_room(what: &str, explanation: &Explanation, lie: &str) -> Self {
-        Self::unavailable(format!("no host can {what}: {explanation}{lie}"))
+    pub fn no_room(action: &str, explanation: &Explanation, location_hint: &str) -> Self {
+        Self::unavailable(format!("no host can {action}: {explanation}{location_hint}"))
     }
 }
 
@@ -103,7 +103,7 @@ impl From<Invalid> for DockerError {
     fn from(invalid: Invalid) -> Self {
         match invalid {
             Invalid::Bad(text) => Self::bad(text),
-            Invalid::NotYet(text) => Self::not_yet(text),
+            Invalid::NotYet(text) => Self::not_implemented(text),
             Invalid::NotFound(text) => Self::not_found(text),
             Invalid::Conflict(text) => Self::conflict(text),
         }
@@ -114,7 +114,7 @@ impl From<Refused> for DockerError {
     fn from(refused: Refused) -> Self {
         match refused {
             Refused::Never { .. } => Self::bad(refused.to_string()),
-            Refused::NotYet { .. } => Self::not_yet(refused.to_string()),
+            Refused::NotYet { .. } => Self::not_implemented(refused.to_string()),
         }
     }
 }
@@ -210,8 +210,8 @@ impl From<ReadError> for DockerError {
 }
 
 impl From<SchedulerStopping> for DockerError {
-    fn from(ending: SchedulerStopping) -> Self {
-        Self::unavailable(ending.to_string())
+    fn from(stopping: SchedulerStopping) -> Self {
+        Self::unavailable(stopping.to_string())
     }
 }
 
@@ -262,17 +262,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_no_key_is_not_told_to_ask_again_with_it() {
-        let told = DockerError::from(SubmitError::Unknown);
-        assert_eq!(told.status, StatusCode::SERVICE_UNAVAILABLE);
+    fn unknown_outcome_error_does_not_mention_idempotency_key() {
+        let error = DockerError::from(SubmitError::Unknown);
+        assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
         assert!(
-            told.message.contains("outcome is unknown") && !told.message.contains("key"),
-            "{told}"
+            error.message.contains("outcome is unknown") && !error.message.contains("key"),
+            "{error}"
         );
     }
 
     #[test]
-    fn a_volume_that_went_is_not_taken_for_a_missing_image() {
+    fn missing_volume_maps_to_conflict_instead_of_not_found() {
         let id = berth_model::VolumeId::from_bytes([7; 16]);
         assert_eq!(DockerError::from(Rejection::NoSuchVolume(id)).status, StatusCode::CONFLICT);
     }

@@ -31,9 +31,9 @@ const BATCH_BYTES_MAX: usize = 64 << 10;
 struct QueuedEvent {
     caller: Caller,
     endpoint: EndpointId,
-    told: DockerEventBody,
+    event: DockerEventBody,
     /// Signalled or dropped once the event has been committed or lost.
-    heard: Option<oneshot::Sender<()>>,
+    ack: Option<oneshot::Sender<()>>,
 }
 
 /// A handle for queueing events.
@@ -48,28 +48,32 @@ impl EventPublisher {
         EventPublisher(sender)
     }
 
-    pub async fn tell(&self, caller: &Caller, endpoint: EndpointId, told: DockerEventBody) {
-        self.queue(QueuedEvent { caller: caller.clone(), endpoint, told, heard: None }).await;
+    pub async fn publish(&self, caller: &Caller, endpoint: EndpointId, event: DockerEventBody) {
+        self.queue(QueuedEvent { caller: caller.clone(), endpoint, event, ack: None }).await;
     }
 
     /// Publishes an event and waits until it is visible to clients that request events.
-    pub async fn tell_all(&self, caller: &Caller, endpoint: EndpointId, told: DockerEventBody) {
-        let (heard, hearing) = oneshot::channel();
-        self.queue(QueuedEvent { caller: caller.clone(), endpoint, told, heard: Some(heard) })
-            .await;
+    pub async fn publish_and_wait(
+        &self,
+        caller: &Caller,
+        endpoint: EndpointId,
+        event: DockerEventBody,
+    ) {
+        let (ack, acked) = oneshot::channel();
+        self.queue(QueuedEvent { caller: caller.clone(), endpoint, event, ack: Some(ack) }).await;
         // A dropped sender also ends the wait.
-        let _ = hearing.await;
+        let _ = acked.await;
     }
 
-    async fn queue(&self, word: QueuedEvent) {
-        if self.0.send(word).await.is_err() {
+    async fn queue(&self, queued: QueuedEvent) {
+        if self.0.send(queued).await.is_err() {
             tracing::debug!("the event publisher has stopped");
         }
     }
 }
 
 /// Builds an event for an action on a container.
-pub(super) fn of_container(vm: &ContainerVm, deed: DockerAction) -> DockerEventBody {
+pub(super) fn of_container(vm: &ContainerVm, action: DockerAction) -> DockerEventBody {
     let subject = DockerEventSubject::Container {
         id: vm.id,
         name: vm.name.clone(),
@@ -77,7 +81,7 @@ pub(super) fn of_container(vm: &ContainerVm, deed: DockerAction) -> DockerEventB
         network: vm.spec.network.kind(),
         labels: vm.spec.labels.clone(),
     };
-    DockerEventBody { subject, deed }
+    DockerEventBody { subject, deed: action }
 }
 
 /// Builds the event for a container prune, which refers to no specific container.
@@ -93,31 +97,31 @@ pub(super) fn of_prune(reclaimed: Bytes) -> DockerEventBody {
 }
 
 async fn publish_batches(scheduler: Scheduler, mut waiting: mpsc::Receiver<QueuedEvent>) {
-    let mut words = Vec::new();
-    while waiting.recv_many(&mut words, BATCH_MAX).await > 0 {
-        let mut rest = std::mem::take(&mut words).into_iter().peekable();
+    let mut received = Vec::new();
+    while waiting.recv_many(&mut received, BATCH_MAX).await > 0 {
+        let mut rest = std::mem::take(&mut received).into_iter().peekable();
         while let Some(first) = rest.next() {
-            let QueuedEvent { caller, endpoint, told, heard } = first;
-            let mut text = told.text_bytes();
-            let (mut together, mut listeners) = (vec![told], vec![heard]);
-            let fits = |word: &QueuedEvent, text: usize| {
-                word.endpoint == endpoint
-                    && word.caller.principal == caller.principal
-                    && text + word.told.text_bytes() <= BATCH_BYTES_MAX
+            let QueuedEvent { caller, endpoint, event: published, ack } = first;
+            let mut batch_bytes = published.text_bytes();
+            let (mut batch, mut acks) = (vec![published], vec![ack]);
+            let fits = |queued: &QueuedEvent, batch_bytes: usize| {
+                queued.endpoint == endpoint
+                    && queued.caller.principal == caller.principal
+                    && batch_bytes + queued.event.text_bytes() <= BATCH_BYTES_MAX
             };
-            while let Some(next) = rest.next_if(|word| fits(word, text)) {
-                text += next.told.text_bytes();
-                together.push(next.told);
-                listeners.push(next.heard);
+            while let Some(next) = rest.next_if(|queued| fits(queued, batch_bytes)) {
+                batch_bytes += next.event.text_bytes();
+                batch.push(next.event);
+                acks.push(next.ack);
             }
-            let body = CommandBody::Tell { told: together };
-            let told = call::submit_to(&scheduler, &caller, None, endpoint, body).await;
-            if let Err(error) = told {
+            let body = CommandBody::Tell { told: batch };
+            let published = call::submit_to(&scheduler, &caller, None, endpoint, body).await;
+            if let Err(error) = published {
                 tracing::warn!(%error, "cannot record Docker events of client actions");
             }
-            for heard in listeners.into_iter().flatten() {
+            for ack in acks.into_iter().flatten() {
                 // The waiting client may have disconnected.
-                let _ = heard.send(());
+                let _ = ack.send(());
             }
         }
     }

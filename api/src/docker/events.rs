@@ -37,7 +37,7 @@ struct StreamDone;
 
 pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), event::FILTERS)?;
-    let (since, until) = (moment(&call, "since")?, moment(&call, "until")?);
+    let (since, until) = (time_parameter(&call, "since")?, time_parameter(&call, "until")?);
     if let (Some(from), Some(upto)) = (since, until)
         && from > upto
     {
@@ -47,23 +47,23 @@ pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
         )));
     }
     let view = call.view().await?;
-    let wanted = EventQuery { endpoint: view.endpoint, since, until, filters };
+    let query = EventQuery { endpoint: view.endpoint, since, until, filters };
     let (answer, sender) = answer::stream("application/json");
     tokio::spawn(async move {
-        let cut = tokio::select! {
+        let abort_reason = tokio::select! {
             biased;
-            cut = wanted.send_events(&call, &view.fleet, &sender) => cut,
+            abort_reason = query.send_events(&call, &view.fleet, &sender) => abort_reason,
             () = sender.closed() => None,
             () = call.peer.hung_up() => None,
-            () = call.dismissed() => None,
+            () = call.credential_invalidated() => None,
             () = stopped(call.docker.stop.clone()) => Some("this scheduler is shutting down"),
             () = leaderless(&call.docker.scheduler) => Some("this scheduler has lost contact with \
                  its cell"),
         };
-        if let Some(cut) = cut {
+        if let Some(abort_reason) = abort_reason {
             // Abort the response so that the client notices the interruption and retries on another
             // scheduler.
-            if sender.send(Err(io::Error::other(cut))).await.is_err() {
+            if sender.send(Err(io::Error::other(abort_reason))).await.is_err() {
                 tracing::debug!("events client disconnected while its stream was being aborted");
             }
         }
@@ -73,7 +73,7 @@ pub(super) async fn follow(call: Call) -> Result<Answer, DockerError> {
 
 /// Parses a time parameter. Unlike on other routes, 0 is a valid time here and requests all stored
 /// events.
-fn moment(call: &Call, name: &str) -> Result<Option<u64>, DockerError> {
+fn time_parameter(call: &Call, name: &str) -> Result<Option<u64>, DockerError> {
     match call.query.text(name) {
         "" => Ok(None),
         text => Ok(Some(time::parse_ns(name, text)?.unwrap_or(0))),
@@ -82,24 +82,24 @@ fn moment(call: &Call, name: &str) -> Result<Option<u64>, DockerError> {
 
 /// Resolves once this replica has had no leader for several seconds.
 async fn leaderless(scheduler: &Scheduler) {
-    let mut looks = 0;
-    while looks < LEADERLESS_CHECKS_MAX {
+    let mut checks = 0;
+    while checks < LEADERLESS_CHECKS_MAX {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
-        looks = if scheduler.replica().leader.is_some() { 0 } else { looks + 1 };
+        checks = if scheduler.replica().leader.is_some() { 0 } else { checks + 1 };
     }
 }
 
 impl EventQuery {
     async fn send_event(
         &self,
-        happening: &DockerEvent,
+        docker_event: &DockerEvent,
         sender: &BodySender,
     ) -> Result<(), StreamDone> {
-        let wanted = |message: &Message| {
+        let is_selected = |message: &Message| {
             event::is_between(message, self.since, self.until)
                 && event::passes(message, &self.filters)
         };
-        for message in event::messages(happening).into_iter().filter(wanted) {
+        for message in event::messages(docker_event).into_iter().filter(is_selected) {
             let line = format!("{}\n", event::show(&message));
             sender.send(Ok(Bytes::from(line))).await.map_err(|_| StreamDone)?;
         }
@@ -120,8 +120,8 @@ impl EventQuery {
             Instant::now() + Duration::from_nanos(until.saturating_sub(now))
         });
         if self.since.is_some() || self.until.is_some() {
-            for happening in first.docker_events_of(self.endpoint) {
-                self.send_event(happening, sender).await.ok()?;
+            for docker_event in first.docker_events_of(self.endpoint) {
+                self.send_event(docker_event, sender).await.ok()?;
             }
         }
         let mut index = first.index();
@@ -129,14 +129,14 @@ impl EventQuery {
         loop {
             let is_last = end.is_some_and(|end| end <= Instant::now());
             let fleet = fleets.borrow_and_update().clone();
-            let Ok(happenings) = fleet.docker_events_after(self.endpoint, index) else {
+            let Ok(docker_events) = fleet.docker_events_after(self.endpoint, index) else {
                 return Some(
                     "the event stream fell behind, and the missed events are no longer \
                      stored",
                 );
             };
-            for happening in happenings {
-                self.send_event(happening, sender).await.ok()?;
+            for docker_event in docker_events {
+                self.send_event(docker_event, sender).await.ok()?;
             }
             index = index.max(fleet.index());
             if is_last {

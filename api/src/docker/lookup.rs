@@ -52,7 +52,8 @@ impl View {
 
     pub fn image(&self, name: &str) -> Result<&Image, DockerError> {
         let reference = reference::parse(name)?;
-        let missing = |shown: &str| DockerError::not_found(format!("No such image: {shown}"));
+        let missing =
+            |display_name: &str| DockerError::not_found(format!("No such image: {display_name}"));
         let digits = match &reference {
             Reference::Tag(tag) => {
                 if let Some(image) = self.fleet.image_by_reference(self.endpoint, tag) {
@@ -64,9 +65,9 @@ impl View {
                 name
             }
             Reference::Id(digits) => digits,
-            Reference::Digest(whole) => {
-                let found = self.fleet.image_by_reference(self.endpoint, whole);
-                return found.ok_or_else(|| missing(whole));
+            Reference::Digest(digest_reference) => {
+                let found = self.fleet.image_by_reference(self.endpoint, digest_reference);
+                return found.ok_or_else(|| missing(digest_reference));
             }
         };
         match self.fleet.image_by_prefix(self.endpoint, digits) {
@@ -82,28 +83,30 @@ impl View {
     }
 
     pub fn networks(&self) -> Vec<Listed<'_>> {
-        let kept = self.fleet.networks_of(self.endpoint);
-        network::all(self.endpoint, kept, self.fleet.knows_networks())
+        let stored = self.fleet.networks_of(self.endpoint);
+        network::all(self.endpoint, stored, self.fleet.knows_networks())
     }
 
-    pub fn network(&self, wanted: &str) -> Result<Listed<'_>, DockerError> {
+    pub fn network(&self, name_or_id: &str) -> Result<Listed<'_>, DockerError> {
         let all = self.networks();
-        let named = all.iter().find(|network| network.id.to_string() == wanted);
-        if let Some(found) = named.or_else(|| all.iter().find(|network| network.name == wanted)) {
+        let named = all.iter().find(|network| network.id.to_string() == name_or_id);
+        if let Some(found) = named.or_else(|| all.iter().find(|network| network.name == name_or_id))
+        {
             return Ok(*found);
         }
-        let starts = |it: &&Listed<'_>| !wanted.is_empty() && it.id.to_string().starts_with(wanted);
+        let starts =
+            |it: &&Listed<'_>| !name_or_id.is_empty() && it.id.to_string().starts_with(name_or_id);
         match all.iter().filter(starts).collect::<Vec<_>>()[..] {
             [found] => Ok(*found),
-            [] => Err(DockerError::no_such_network(wanted)),
+            [] => Err(DockerError::no_such_network(name_or_id)),
             [..] => Err(DockerError::bad(format!(
-                "network {wanted} is ambiguous: several ids start with it"
+                "network {name_or_id} is ambiguous: several ids start with it"
             ))),
         }
     }
 
     /// Collects the related objects that inspect and list show with a container VM.
-    pub fn around<'a>(&'a self, vm: &ContainerVm) -> InspectContext<'a> {
+    pub fn inspect_context<'a>(&'a self, vm: &ContainerVm) -> InspectContext<'a> {
         let host: Option<&Host> = vm
             .state
             .charged()

@@ -72,7 +72,7 @@ struct Docker {
     endpoint: String,
     registries: Vec<String>,
     metrics: ApiMetrics,
-    teller: EventPublisher,
+    event_publisher: EventPublisher,
     controllers: Arc<Controllers>,
     shared: Arc<SharedState>,
     /// Becomes true when the server should stop.
@@ -106,7 +106,7 @@ pub async fn serve_with(
         scheduler: scheduler.clone(),
         streams,
         endpoint: options.endpoint,
-        teller: EventPublisher::start(scheduler),
+        event_publisher: EventPublisher::start(scheduler),
         registries: options.registries,
         metrics,
         controllers: controllers.clone(),

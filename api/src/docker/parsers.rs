@@ -39,19 +39,19 @@ const CREATE: &str = r#"{"Image": "busybox", "Cmd": ["sh", "-c", "true"], "Env":
     "VolumeOptions": {"DriverConfig": {"Options": {"Capacity": "10GB"}}}}]}}"#;
 
 #[test]
-fn bodies_of_create() {
+fn container_create_bodies() {
     let words = ["null", "-1", "1e999", "\"\\u0000\"", "[[[[", "{\"\":", "9223372036854775807"];
     Fuzz::new([CREATE.as_bytes().to_vec()]).with_words(&words).run(|input| {
         let body = serde_json::from_slice(input).map_err(|error| error.to_string())?;
         let checked = fields::check_container_create(body).map_err(|error| error.to_string())?;
         let request = CreateRequest::read(checked).map_err(|error| error.to_string())?;
         mounts::read(&request).map_err(|error| error.to_string())?;
-        request.wanted().map_err(|error| error.to_string())
+        request.options().map_err(|error| error.to_string())
     });
 }
 
 #[test]
-fn bodies_of_volumes() {
+fn volume_request_bodies() {
     let body = r#"{"Name": "data", "Driver": "local", "Labels": {"app": "web"},
         "DriverOpts": {"VolumeStore": "fast", "Capacity": "10GB"}}"#;
     let words = ["null", "-1", "16TB", "\"\"", "[[[[", "{\"\":", "99999999999999999999M"];
@@ -59,13 +59,13 @@ fn bodies_of_volumes() {
         let body = serde_json::from_slice(input).map_err(|error| error.to_string())?;
         let checked = fields::check_volume_create(body).map_err(|error| error.to_string())?;
         VolumeRequest::read(checked)
-            .and_then(VolumeRequest::wish)
+            .and_then(VolumeRequest::validate)
             .map_err(|error| error.to_string())
     });
 }
 
 #[test]
-fn bodies_of_exec() {
+fn exec_request_bodies() {
     let body = r#"{"Cmd": ["sh"], "Env": ["A=b"], "Tty": true, "ConsoleSize": [24, 80],
         "AttachStdout": true, "User": "app", "WorkingDir": "/"}"#;
     let words = ["null", "-1", "65536", "[[[[", "{\"\":"];
@@ -77,7 +77,7 @@ fn bodies_of_exec() {
 }
 
 #[test]
-fn bodies_of_update() {
+fn container_update_bodies() {
     let body = r#"{"Memory": 67108864, "MemorySwap": 67108864, "MemoryReservation": 0,
         "NanoCpus": 500000000, "CpusetCpus": "0", "CpuShares": 512, "PidsLimit": -1,
         "RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3}}"#;
@@ -93,7 +93,7 @@ fn bodies_of_update() {
 /// The first line of the fuzz input is a `changes` query value, and the remaining lines are the
 /// body.
 #[test]
-fn bodies_of_commit() {
+fn commit_request_bodies() {
     let body = r#"{"Cmd": ["sh"], "Env": ["A=b"], "Labels": {"app": "web"}, "User": "app",
         "ExposedPorts": {"80/tcp": {}}, "Volumes": {"/data": {}}, "WorkingDir": "/"}"#;
     let changes = [
@@ -112,10 +112,10 @@ fn bodies_of_commit() {
         let text = String::from_utf8_lossy(input);
         let (change, body) = text.split_once('\n').ok_or("no body")?;
         let body: Value = serde_json::from_str(body).map_err(|error| error.to_string())?;
-        let given = fields::check_commit(body).map_err(|error| error.to_string())?;
+        let requested_config = fields::check_commit(body).map_err(|error| error.to_string())?;
         let changes = [change.to_owned()];
         let words = ImageMetadata { changes: &changes, author: "", comment: "", now: Timestamp(0) };
-        image_config::committed(&image, (id, &config), &given, &words)
+        image_config::committed(&image, (id, &config), &requested_config, &words)
             .map_err(|error| error.to_string())
     });
 }
@@ -153,12 +153,12 @@ fn request_lines() {
     let seeds = seeds.map(|seed| seed.as_bytes().to_vec());
     let words = ["\"", "<", "\r", "\n", "\r\n\r\n"];
     Fuzz::new(seeds).with_words(&words).run(|input| -> Result<(), String> {
-        let read = |pieces: std::slice::Chunks<'_, u8>| {
-            let (mut place, mut read) = (ParseState::Before(0), Vec::new());
-            for piece in pieces {
-                read.extend(place.pass(piece).unwrap_or_else(|| piece.to_vec()));
+        let read = |chunks: std::slice::Chunks<'_, u8>| {
+            let (mut state, mut read) = (ParseState::Before(0), Vec::new());
+            for chunk in chunks {
+                read.extend(state.pass(chunk).unwrap_or_else(|| chunk.to_vec()));
             }
-            (place, read)
+            (state, read)
         };
         assert_eq!(read(input.chunks(1 + input.len())), read(input.chunks(1 + input.len() / 3)));
         Ok(())
@@ -167,7 +167,7 @@ fn request_lines() {
 
 /// Runs each value parser on the whole input, because a query parameter holds a single value.
 #[test]
-fn words_in_queries() {
+fn query_parameter_values() {
     let seeds = ["busybox:latest", "RTMIN+3", "ctrl-p,ctrl-q", "1700000000.5"];
     let words = ["sha256:", "@", "2023-11-14T22:13:20Z", "-", "e9", "\u{130}"];
     Fuzz::new(seeds.map(|seed| seed.as_bytes().to_vec())).with_words(&words).run(|input| {
@@ -204,58 +204,58 @@ fn process() -> ProcessInfo {
 }
 
 #[test]
-fn arguments_of_top() {
-    let around = top::ColumnContext { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
+fn top_arguments() {
+    let context = top::ColumnContext { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
     let seeds = ["-ef", "auxww", "-eo pid,comm", "-o etime,%cpu stat"];
     let words = ["-", "-o", "axo", "--", ",", "pid", "\u{a0}", "\u{130}"];
     Fuzz::new(seeds.map(|seed| seed.as_bytes().to_vec())).with_words(&words).run(|input| {
-        let shown = top::show(&String::from_utf8_lossy(input), &[process()], around);
-        shown.map(drop).map_err(|invalid| invalid.to_string())
+        let table = top::show(&String::from_utf8_lossy(input), &[process()], context);
+        table.map(drop).map_err(|invalid| invalid.to_string())
     });
 }
 
 /// Fuzzes the archives that `docker cp` sends, split into chunks.
 #[test]
-fn packed_archives() {
+fn compressed_archives() {
     let packed = |content: &[u8]| {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        encoder.write_all(content).expect("room in memory");
-        encoder.finish().expect("room in memory")
+        encoder.write_all(content).expect("writing to a Vec succeeds");
+        encoder.finish().expect("writing to a Vec succeeds")
     };
     let (text, zeros) = (packed(b"hosts of a tar archive"), packed(&[0; 100_000]));
     let seeds = [[&text[..], &zeros].concat(), text, b"hosts as they are".to_vec()];
     // Deflate can expand one input byte to as many as 1032 bytes.
     Fuzz::new(seeds).with_memory(4 << 20, 1100).run(|input| -> Result<(), String> {
-        let mut packing = ArchiveCompression::default();
-        for piece in input.chunks(1 + input.len() / 3) {
-            packing.unpack(piece).map_err(|error| error.message)?;
+        let mut compression = ArchiveCompression::default();
+        for chunk in input.chunks(1 + input.len() / 3) {
+            compression.unpack(chunk).map_err(|error| error.message)?;
         }
-        packing.finish().map(drop).map_err(|error| error.message)
+        compression.finish().map(drop).map_err(|error| error.message)
     });
 }
 
 /// Nodes forward guest agent replies without validating them, so this decoder sees untrusted input.
 #[test]
-fn processes_that_a_guest_tells_of() {
-    let around = top::ColumnContext { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
+fn guest_process_lists() {
+    let context = top::ColumnContext { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
     Fuzz::new([codec::encode(&vec![process(), process()])]).run(|input| -> Result<(), String> {
         let processes = Processes::read(input).map_err(|error| error.to_string())?;
         for columns in ["-ef", "aux", "-o etime,stat,comm,ni"] {
-            top::show(columns, &processes.0, around).map_err(|invalid| invalid.to_string())?;
+            top::show(columns, &processes.0, context).map_err(|invalid| invalid.to_string())?;
         }
         Ok(())
     });
 }
 
 #[test]
-fn changes_that_a_guest_tells_of() {
+fn guest_filesystem_changes() {
     let changes = [("/etc/passwd", ChangeKind::Modified), ("/new", ChangeKind::Added)]
         .map(|(path, kind)| FileChange { path: path.to_owned(), kind });
     Fuzz::new([codec::encode(&changes.to_vec())]).run(Changes::read);
 }
 
 #[test]
-fn a_path_that_a_guest_tells_of() {
+fn guest_path_metadata() {
     let path = PathInfo {
         name: "hosts".into(),
         size: 300,
@@ -271,7 +271,7 @@ fn a_path_that_a_guest_tells_of() {
 }
 
 #[test]
-fn what_a_node_answers() {
+fn node_stream_responses() {
     let process = ProcessSpec {
         arguments: vec!["sh".to_owned()],
         environment: vec!["A=b".to_owned()],

@@ -16,10 +16,10 @@ pub struct Peer {
     presence: Presence,
     /// Permit against the server's connection limit. Held while anything serves this client, even
     /// after the connection is hijacked.
-    _place: Option<OwnedSemaphorePermit>,
+    _connection_permit: Option<OwnedSemaphorePermit>,
     /// Permit against the limit on unauthenticated connections. Held until the first authorized
     /// request.
-    stranger: Mutex<Option<UnauthenticatedPermit>>,
+    unauthenticated_permit: Mutex<Option<UnauthenticatedPermit>>,
     pub address: Option<IpAddr>,
     /// Permit against the connection limit of the first tenant that used this connection.
     tenant_slot: OnceLock<OwnedSemaphorePermit>,
@@ -29,16 +29,16 @@ impl Peer {
     pub fn new(
         connection: Connection,
         socket: &TcpStream,
-        place: Option<OwnedSemaphorePermit>,
-        stranger: Option<UnauthenticatedPermit>,
+        connection_permit: Option<OwnedSemaphorePermit>,
+        unauthenticated_permit: Option<UnauthenticatedPermit>,
     ) -> Self {
         let presence = Presence::of(socket);
         let address = socket.peer_addr().ok().map(|address| address.ip());
         Self {
             connection,
             presence,
-            _place: place,
-            stranger: Mutex::new(stranger),
+            _connection_permit: connection_permit,
+            unauthenticated_permit: Mutex::new(unauthenticated_permit),
             address,
             tenant_slot: OnceLock::new(),
         }
@@ -57,17 +57,17 @@ impl Peer {
     }
 
     /// Whether this connection has not yet made an authorized request.
-    pub fn is_stranger(&self) -> bool {
+    pub fn is_unauthenticated(&self) -> bool {
         self.unauthenticated().is_some()
     }
 
     /// Records that the connection has made an authorized request.
-    pub fn let_in(&self) {
+    pub fn mark_authorized(&self) {
         self.unauthenticated().take();
     }
 
     fn unauthenticated(&self) -> MutexGuard<'_, Option<UnauthenticatedPermit>> {
-        self.stranger.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unauthenticated_permit.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Resolves when the client closes its sending side. A client that waits for a response of
@@ -93,7 +93,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn a_client_that_sends_is_there_and_one_that_closed_is_not() {
+    async fn hung_up_resolves_on_close_but_not_on_data() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, _) = listener.accept().await.unwrap();
@@ -101,14 +101,14 @@ mod tests {
         client.write_all(b"x").await.unwrap();
         socket.readable().await.unwrap();
         let mut hung_up = std::pin::pin!(peer.hung_up());
-        let first_look = std::future::poll_fn(|cx| Poll::Ready(hung_up.as_mut().poll(cx))).await;
-        assert!(first_look.is_pending());
+        let first_poll = std::future::poll_fn(|cx| Poll::Ready(hung_up.as_mut().poll(cx))).await;
+        assert!(first_poll.is_pending());
         drop(client);
         hung_up.await;
     }
 
     #[tokio::test]
-    async fn a_client_that_closed_its_side_is_lost_once_nothing_reaches_it() {
+    async fn half_closed_client_is_lost_only_after_reset() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut socket, _) = listener.accept().await.unwrap();
@@ -119,7 +119,7 @@ mod tests {
         socket.write_all(b"x").await.unwrap();
         tokio::select! {
             () = &mut lost => panic!("it hears yet"),
-            heard = client.read_u8() => assert_eq!(heard.unwrap(), b'x'),
+            received = client.read_u8() => assert_eq!(received.unwrap(), b'x'),
         }
         client.set_zero_linger().unwrap();
         drop(client);
@@ -127,14 +127,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_is_a_stranger_until_it_is_let_in() {
+    async fn authorization_releases_unauthenticated_permit() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, from) = listener.accept().await.unwrap();
-        let strangers = UnauthenticatedLimit::new(2);
-        let peer = Peer::new(Connection::Anonymous, &socket, None, strangers.enter(from.ip()));
-        assert!(peer.is_stranger() && strangers.enter(from.ip()).is_none());
-        peer.let_in();
-        assert!(!peer.is_stranger() && strangers.enter(from.ip()).is_some());
+        let limit = UnauthenticatedLimit::new(2);
+        let peer = Peer::new(Connection::Anonymous, &socket, None, limit.enter(from.ip()));
+        assert!(peer.is_unauthenticated() && limit.enter(from.ip()).is_none());
+        peer.mark_authorized();
+        assert!(!peer.is_unauthenticated() && limit.enter(from.ip()).is_some());
     }
 }

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn truths_and_numbers_are_read_as_the_engine_does() {
+    fn booleans_and_numbers_parse_as_in_docker_engine() {
         let text = "all=1&limit=x&size=0&filters=%7B%22a%22%3A1%7D&frob=1";
         let query = Query::read("GET /containers/json", text).unwrap();
         assert!(query.truth("all") && !query.truth("size") && !query.truth("frob"));

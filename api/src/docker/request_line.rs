@@ -28,10 +28,10 @@ const REFUSED: &[u8] = b"\"<>";
 /// A connection wrapper that percent-encodes request lines so that hyper accepts them.
 pub struct Lenient<S> {
     io: S,
-    place: ParseState,
+    state: ParseState,
     answered: mpsc::Receiver<Option<u64>>,
     /// Rewritten bytes that have not yet been copied to the caller's buffer.
-    held: Bytes,
+    pending: Bytes,
 }
 
 /// Notifies [`Lenient`] of each answered request that another request may follow on the connection.
@@ -54,17 +54,17 @@ pub enum ParseState {
 
 pub fn lenient<S>(io: S) -> (Lenient<S>, Answered) {
     let (sender, answered) = mpsc::channel(1);
-    let lenient = Lenient { io, place: ParseState::Before(0), answered, held: Bytes::new() };
+    let lenient = Lenient { io, state: ParseState::Before(0), answered, pending: Bytes::new() };
     (lenient, Answered(sender))
 }
 
 impl Answered {
     /// Reports an answered request. `length` is the request's body length, if it was known in
     /// advance.
-    pub fn tell(&self, length: Option<u64>) {
+    pub fn notify(&self, length: Option<u64>) {
         // The channel is full only if the client pipelines requests, and then the parser has lost
         // its position anyway.
-        let _told = self.0.try_send(length);
+        let _sent = self.0.try_send(length);
     }
 }
 
@@ -120,13 +120,13 @@ impl ParseState {
 }
 
 /// Returns `bytes` with the bytes at `positions` percent-encoded.
-fn encode(bytes: &[u8], places: &[usize]) -> Vec<u8> {
-    let mut encoded = Vec::with_capacity(bytes.len() + 2 * places.len());
+fn encode(bytes: &[u8], positions: &[usize]) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(bytes.len() + 2 * positions.len());
     let mut from = 0;
-    for &place in places {
-        encoded.extend_from_slice(&bytes[from..place]);
-        encoded.extend_from_slice(percent_encode_byte(bytes[place]).as_bytes());
-        from = place + 1;
+    for &position in positions {
+        encoded.extend_from_slice(&bytes[from..position]);
+        encoded.extend_from_slice(percent_encode_byte(bytes[position]).as_bytes());
+        from = position + 1;
     }
     encoded.extend_from_slice(&bytes[from..]);
     encoded
@@ -136,23 +136,23 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lenient<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        room: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<Result<()>> {
         let this = self.get_mut();
-        if this.held.is_empty() {
+        if this.pending.is_empty() {
             if let Ok(length) = this.answered.try_recv() {
-                this.place.answered(length);
+                this.state.answered(length);
             }
-            let before = room.filled().len();
-            ready!(Pin::new(&mut this.io).poll_read(context, room))?;
-            let Some(altered) = this.place.pass(&room.filled()[before..]) else {
+            let before = buffer.filled().len();
+            ready!(Pin::new(&mut this.io).poll_read(context, buffer))?;
+            let Some(altered) = this.state.pass(&buffer.filled()[before..]) else {
                 return Poll::Ready(Ok(()));
             };
-            room.set_filled(before);
-            this.held = altered.into();
+            buffer.set_filled(before);
+            this.pending = altered.into();
         }
-        let count = this.held.len().min(room.remaining());
-        room.put_slice(&this.held.split_to(count));
+        let count = this.pending.len().min(buffer.remaining());
+        buffer.put_slice(&this.pending.split_to(count));
         Poll::Ready(Ok(()))
     }
 }
@@ -169,9 +169,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Lenient<S> {
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
+        chunks: &[IoSlice<'_>],
     ) -> Poll<Result<usize>> {
-        Pin::new(&mut self.get_mut().io).poll_write_vectored(context, pieces)
+        Pin::new(&mut self.get_mut().io).poll_write_vectored(context, chunks)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -198,33 +198,33 @@ mod tests {
 
     /// Asserts that hyper reads `expected` when the client sends `chunks`. Each chunk is followed
     /// by a response notification with the paired body length.
-    async fn check(pieces: &[(&str, Option<u64>)], expected: &[&str]) {
+    async fn check(chunks: &[(&str, Option<u64>)], expected: &[&str]) {
         let (mut client, server) = duplex(1 << 10);
         let (mut lenient, answered) = lenient(server);
-        for ((piece, length), expected) in pieces.iter().zip(expected) {
-            client.write_all(piece.as_bytes()).await.unwrap();
+        for ((chunk, length), expected) in chunks.iter().zip(expected) {
+            client.write_all(chunk.as_bytes()).await.unwrap();
             let mut read = vec![0; expected.len()];
             // Use a read buffer that is smaller than the input.
             for part in read.chunks_mut(7) {
                 lenient.read_exact(part).await.unwrap();
             }
             assert_eq!(String::from_utf8_lossy(&read), *expected);
-            answered.tell(*length);
+            answered.notify(*length);
         }
         drop(client);
         assert_eq!(lenient.read(&mut [0; 9]).await.unwrap(), 0, "all was read");
     }
 
     #[tokio::test]
-    async fn every_request_line_of_a_connection_is_encoded_and_nothing_else() {
-        let pieces = [(QUOTED, Some(0)), (POST, Some(3)), (QUOTED, Some(0)), (QUOTED, Some(0))];
-        check(&pieces, &[ENCODED, POST, ENCODED, ENCODED]).await;
+    async fn only_request_lines_are_percent_encoded() {
+        let chunks = [(QUOTED, Some(0)), (POST, Some(3)), (QUOTED, Some(0)), (QUOTED, Some(0))];
+        check(&chunks, &[ENCODED, POST, ENCODED, ENCODED]).await;
         let (late, expected) = (["\r\n\r\n", QUOTED].concat(), ["\r\n\r\n", ENCODED].concat());
         check(&[(late.as_str(), Some(0))], &[expected.as_str()]).await;
     }
 
     #[tokio::test]
-    async fn a_request_line_is_found_behind_a_body_that_comes_after_its_answer() {
+    async fn request_line_is_found_after_body_that_follows_response() {
         let (head, body) = POST.split_at(POST.len() - 2);
         let both = [body, QUOTED].concat();
         let expected = [body, ENCODED].concat();
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn where_the_next_request_begins_is_not_guessed() {
+    async fn rewriting_stops_after_chunked_body_or_pipelined_request() {
         let chunked = "POST /a HTTP/1.1\r\n\r\n1\r\n\"\r\n0\r\n\r\n";
         check(&[(chunked, None), (QUOTED, Some(0)), (POST, Some(3))], &[chunked, QUOTED, POST])
             .await;
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_follows_a_request_without_an_answer_is_left_alone() {
+    async fn bytes_after_unanswered_request_are_unchanged() {
         let (mut client, server) = duplex(1 << 10);
         let (mut lenient, _answered) = lenient(server);
         let sent = ["POST /attach HTTP/1.1\r\n\r\n", QUOTED, QUOTED].concat();

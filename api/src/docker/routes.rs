@@ -322,7 +322,7 @@ pub fn find(method: &str, path: &str) -> Option<Matched> {
         if *verb != method {
             continue;
         }
-        let Some(name) = fit(template, &segments) else { continue };
+        let Some(name) = match_template(template, &segments) else { continue };
         let literal = name.is_none();
         let name = name.unwrap_or_default();
         let name = percent_encoding::percent_decode_str(&name).decode_utf8().ok()?.into_owned();
@@ -337,18 +337,18 @@ pub fn find(method: &str, path: &str) -> Option<Matched> {
 
 /// Matches path segments against a template. Returns `Some(None)` for a literal match, and
 /// `Some(Some(name))` for a match with placeholder value `name`.
-fn fit(template: &str, segments: &[&str]) -> Option<Option<String>> {
+fn match_template(template: &str, segments: &[&str]) -> Option<Option<String>> {
     let parts: Vec<&str> = template.strip_prefix('/')?.split('/').collect();
-    let Some(place) = parts.iter().position(|part| part.starts_with('{')) else {
+    let Some(placeholder) = parts.iter().position(|part| part.starts_with('{')) else {
         return (parts == segments).then_some(None);
     };
-    let (head, tail) = (&parts[..place], &parts[place + 1..]);
+    let (head, tail) = (&parts[..placeholder], &parts[placeholder + 1..]);
     let long = head.first().is_some_and(|first| LONG_NAMES.contains(first));
     let count = segments.len().checked_sub(head.len() + tail.len())?;
     if count == 0 || (count > 1 && !long) {
         return None;
     }
-    let name = segments[place..place + count].join("/");
+    let name = segments[placeholder..placeholder + count].join("/");
     let fits = segments.starts_with(head) && segments.ends_with(tail) && !name.is_empty();
     fits.then_some(Some(name))
 }
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_find_their_routes() {
+    fn paths_match_route_templates() {
         assert_eq!(check("GET", "/containers/json"), "/containers/json ");
         assert_eq!(check("GET", "/containers/web/json"), "/containers/{id}/json web");
         assert_eq!(check("POST", "/containers/create"), "/containers/create ");
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_route_is_not_found() {
+    fn unknown_path_or_method_matches_no_route() {
         for path in ["", "/", "/containers", "/containers//json", "/containers/a/b/json", "/frob"] {
             assert_eq!(check("GET", path), "not found", "{path}");
         }

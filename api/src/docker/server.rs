@@ -68,8 +68,8 @@ async fn accept(
     acceptor: Option<tokio_rustls::TlsAcceptor>,
     docker: Arc<Docker>,
 ) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let strangers = UnauthenticatedLimit::new(CONNECTIONS_MAX);
+    let connection_permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let unauthenticated_limit = UnauthenticatedLimit::new(CONNECTIONS_MAX);
     loop {
         let (tcp, from) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -80,8 +80,10 @@ async fn accept(
                 continue;
             }
         };
-        let place = places.clone().try_acquire_owned().ok();
-        let (Some(place), Some(stranger)) = (place, strangers.enter(from.ip())) else {
+        let connection_permit = connection_permits.clone().try_acquire_owned().ok();
+        let (Some(connection_permit), Some(unauthenticated_permit)) =
+            (connection_permit, unauthenticated_limit.enter(from.ip()))
+        else {
             docker.metrics.connections_refused.inc();
             continue;
         };
@@ -90,7 +92,7 @@ async fn accept(
             docker.metrics.connections.inc();
             tokio::select! {
                 () = stopped(docker.stop.clone()) => {}
-                () = connection(tcp, (place, stranger), acceptor, docker.clone()) => {}
+                () = connection(tcp, (connection_permit, unauthenticated_permit), acceptor, docker.clone()) => {}
             }
             docker.metrics.connections.dec();
         });
@@ -99,7 +101,7 @@ async fn accept(
 
 async fn connection(
     tcp: TcpStream,
-    (place, stranger): (OwnedSemaphorePermit, UnauthenticatedPermit),
+    (connection_permit, unauthenticated_permit): (OwnedSemaphorePermit, UnauthenticatedPermit),
     acceptor: Option<tokio_rustls::TlsAcceptor>,
     docker: Arc<Docker>,
 ) {
@@ -107,13 +109,14 @@ async fn connection(
         tracing::debug!(%error, "connection closed before it was served");
         return;
     }
-    let mut peer = Peer::new(Connection::Local, &tcp, Some(place), Some(stranger));
+    let mut peer =
+        Peer::new(Connection::Local, &tcp, Some(connection_permit), Some(unauthenticated_permit));
     let Some(acceptor) = acceptor else { return serve(tcp, peer, docker).await };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
         Ok(Ok(stream)) => {
             // A client without a certificate may still authenticate with a token.
-            let shown = CertifiedPeer::of_handshake(stream.get_ref().1.peer_certificates());
-            peer.connection = match shown {
+            let certified = CertifiedPeer::of_handshake(stream.get_ref().1.peer_certificates());
+            peer.connection = match certified {
                 Ok(client) => Connection::Certified(client),
                 Err(_) => Connection::Anonymous,
             };
@@ -132,9 +135,9 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let metrics = docker.metrics.clone();
-    let (peer, asked) = (Arc::new(peer), Arc::new(Notify::new()));
-    let first = asked.clone();
-    let (takeover, mut askers) = takeover::channel();
+    let (peer, request_received) = (Arc::new(peer), Arc::new(Notify::new()));
+    let first = request_received.clone();
+    let (takeover, mut waiters) = takeover::channel();
     let (stream, answered) = request_line::lenient(stream);
     let service = service_fn(move |mut request: Request<Incoming>| {
         let (docker, peer) = (docker.clone(), peer.clone());
@@ -144,10 +147,10 @@ where
         request.extensions_mut().insert(takeover.clone());
         Box::pin(async move {
             let mut response = call::answer(docker, peer.clone(), request.map(Upload::new)).await;
-            if !takeover.is_asked() {
-                answered.tell(length);
+            if !takeover.is_requested() {
+                answered.notify(length);
             }
-            if response.status() == StatusCode::UNAUTHORIZED || peer.is_stranger() {
+            if response.status() == StatusCode::UNAUTHORIZED || peer.is_unauthenticated() {
                 // Close unauthenticated connections so that they do not occupy a connection slot.
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
@@ -162,19 +165,19 @@ where
         // Match Docker Engine's header case, because scripts search for `Content-Type`.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
-    let silent = async {
-        if tokio::time::timeout(FIRST_TIMEOUT, asked.notified()).await.is_ok() {
+    let first_request_timeout = async {
+        if tokio::time::timeout(FIRST_TIMEOUT, request_received.notified()).await.is_ok() {
             std::future::pending::<()>().await;
         }
     };
     let served = tokio::select! {
         served = std::future::poll_fn(|cx| http.poll_without_shutdown(cx)) => served,
-        () = silent => return metrics.connections_refused.inc(),
+        () = first_request_timeout => return metrics.connections_refused.inc(),
     };
-    let ended = match (served, askers.try_recv()) {
-        (Ok(()), Ok(asker)) => {
+    let ended = match (served, waiters.try_recv()) {
+        (Ok(()), Ok(waiter)) => {
             let parts = http.into_parts();
-            return asker.give(parts.io.into_inner(), parts.read_buf);
+            return waiter.hand_over(parts.io.into_inner(), parts.read_buf);
         }
         // No handler requested a takeover, so shut the connection down cleanly.
         (Ok(()), Err(_)) => http.await,

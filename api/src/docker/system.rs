@@ -72,8 +72,8 @@ pub(super) async fn version(call: &Call) -> Result<Answer, DockerError> {
 }
 
 /// Returns the distinct non-empty values of one field of the hosts' facts.
-fn distinct_facts(fleet: &Fleet, word: fn(&HostFacts) -> &str) -> BTreeSet<&str> {
-    fleet.hosts().map(|host| word(&host.facts)).filter(|word| !word.is_empty()).collect()
+fn distinct_facts(fleet: &Fleet, field: fn(&HostFacts) -> &str) -> BTreeSet<&str> {
+    fleet.hosts().map(|host| field(&host.facts)).filter(|field| !field.is_empty()).collect()
 }
 
 /// Returns the kernel versions of the hosts, since Docker Engine also reports the host kernel.

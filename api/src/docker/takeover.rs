@@ -41,31 +41,31 @@ pub type Writer = WriteHalf<Box<dyn Io>>;
 /// Creates the takeover channel for one connection. The capacity is 1, because a connection can be
 /// taken over only once.
 pub fn channel() -> (Takeover, mpsc::Receiver<TakeoverWaiter>) {
-    let (takeover, askers) = mpsc::channel(1);
-    (Takeover(takeover), askers)
+    let (takeover, waiters) = mpsc::channel(1);
+    (Takeover(takeover), waiters)
 }
 
 /// Requests a takeover of the connection of `request`. The next response must be the last response
 /// on that connection.
 pub fn request_takeover<B>(request: &Request<B>) -> PendingTakeover {
-    let (asker, taking) = oneshot::channel();
-    if let Some(Takeover(askers)) = request.extensions().get::<Takeover>()
-        && askers.try_send(TakeoverWaiter(asker)).is_err()
+    let (sender, receiver) = oneshot::channel();
+    if let Some(Takeover(waiters)) = request.extensions().get::<Takeover>()
+        && waiters.try_send(TakeoverWaiter(sender)).is_err()
     {
         tracing::debug!("connection closed before the takeover was requested");
     }
-    PendingTakeover(taking)
+    PendingTakeover(receiver)
 }
 
 impl Takeover {
     /// Whether the connection will be taken over after the response is sent.
-    pub fn is_asked(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         self.0.capacity() == 0
     }
 }
 
 impl TakeoverWaiter {
-    pub fn give(self, io: impl Io + 'static, early: Bytes) {
+    pub fn hand_over(self, io: impl Io + 'static, early: Bytes) {
         if self.0.send(RawConnection { early, io: Box::new(io) }).is_err() {
             tracing::debug!("connection takeover was abandoned");
         }

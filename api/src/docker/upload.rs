@@ -57,16 +57,16 @@ impl Upload {
     /// Reads the entire body, up to `limit` bytes.
     pub async fn read(&mut self, limit: usize) -> Result<Bytes, DockerError> {
         self.idle = IDLE;
-        let mut whole = Vec::new();
+        let mut body_bytes = Vec::new();
         loop {
             let announced = usize::try_from(self.size_hint().lower()).unwrap_or(usize::MAX);
-            if whole.len().saturating_add(announced) > limit {
+            if body_bytes.len().saturating_add(announced) > limit {
                 let text = format!("the request body exceeds {limit} bytes");
                 return Err(DockerError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
             }
-            let Some(frame) = self.frame().await else { return Ok(whole.into()) };
+            let Some(frame) = self.frame().await else { return Ok(body_bytes.into()) };
             if let Some(data) = frame.map_err(unreadable)?.data_ref() {
-                whole.extend_from_slice(data);
+                body_bytes.extend_from_slice(data);
             }
         }
     }
@@ -74,8 +74,8 @@ impl Upload {
 
 /// Converts a body read error into the error response for the client.
 pub fn unreadable(error: io::Error) -> DockerError {
-    let is_late = error.kind() == io::ErrorKind::TimedOut;
-    let status = if is_late { StatusCode::REQUEST_TIMEOUT } else { StatusCode::BAD_REQUEST };
+    let timed_out = error.kind() == io::ErrorKind::TimedOut;
+    let status = if timed_out { StatusCode::REQUEST_TIMEOUT } else { StatusCode::BAD_REQUEST };
     DockerError::new(status, format!("cannot read the request body: {error}"))
 }
 
@@ -140,16 +140,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn half_a_body_times_out() {
-        let ((client, mut upload), began) = (chunked(), Instant::now());
+    async fn incomplete_body_times_out() {
+        let ((client, mut upload), started) = (chunked(), Instant::now());
         assert!(send(&client, "{\"Image\":").await);
         assert_eq!(upload.read(100).await.unwrap_err().status, StatusCode::REQUEST_TIMEOUT);
-        assert_eq!(began.elapsed(), IDLE);
+        assert_eq!(started.elapsed(), IDLE);
         assert!(client.is_closed());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_streamed_archive_may_pause_and_a_slow_reader_does_not_count() {
+    async fn streamed_archive_has_longer_idle_timeout_excluding_reader_delay() {
         let (client, mut upload) = chunked();
         let late = async {
             sleep(IDLE * 10).await;
@@ -157,13 +157,13 @@ mod tests {
         };
         assert!(tokio::join!(upload.frame(), late).0.unwrap().is_ok());
         sleep(IDLE_STREAMED * 2).await;
-        let began = Instant::now();
+        let started = Instant::now();
         assert_eq!(upload.frame().await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(began.elapsed(), IDLE_STREAMED);
+        assert_eq!(started.elapsed(), IDLE_STREAMED);
     }
 
     #[tokio::test]
-    async fn a_body_may_reach_its_limit_and_not_pass_it() {
+    async fn body_size_limit_is_inclusive() {
         let read = async |limit| Upload::new(Full::new(Bytes::from("1234"))).read(limit).await;
         assert_eq!(read(4).await.unwrap(), "1234");
         assert_eq!(read(3).await.unwrap_err().status, StatusCode::PAYLOAD_TOO_LARGE);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_dropped_body_is_discarded_briefly_unless_its_client_is_authenticated() {
+    async fn dropped_body_is_drained_briefly_unless_authenticated() {
         for authenticated in [true, false] {
             let (client, mut upload) = chunked();
             if authenticated {

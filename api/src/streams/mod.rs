@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// Timeout for a node's response to a request. Generous, because the node may have to access a
 /// disk.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A node accepts an exec's start only when the process runs. The guest agent starts processes one
 /// at a time, so a burst of execs in a busy guest takes longer than [`RESPONSE_TIMEOUT`].
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(300);
@@ -200,8 +200,8 @@ impl Streams {
         let starts_exec =
             matches!(request, StreamRequest::Exec { ask: ExecRequest::Start { .. }, .. });
         let deadline =
-            Instant::now() + if starts_exec { EXEC_START_TIMEOUT } else { ANSWER_TIMEOUT };
-        let sent = timeout(ANSWER_TIMEOUT, self.send_request(host, request)).await;
+            Instant::now() + if starts_exec { EXEC_START_TIMEOUT } else { RESPONSE_TIMEOUT };
+        let sent = timeout(RESPONSE_TIMEOUT, self.send_request(host, request)).await;
         let (mut link, address) = sent.map_err(timed_out)??;
         match timeout_at(deadline, link.receive::<FromNode>()).await.map_err(timed_out)? {
             Ok(Some(FromNode::Accepted)) => Ok(link.split()),
@@ -240,20 +240,20 @@ impl Streams {
         request: StreamRequest,
     ) -> Result<Option<StreamChunk>, StreamError> {
         let (_sender, mut receiver) = self.open(host, request).await?.split();
-        match timeout(ANSWER_TIMEOUT, receiver.next()).await {
+        match timeout(RESPONSE_TIMEOUT, receiver.next()).await {
             Ok(answer) => answer,
             Err(_) => Err(StreamError::Silent(host.facts.name.clone())),
         }
     }
 
     /// Sends a request for a short operation, and waits until the operation completes.
-    pub async fn carry_out(&self, host: &Host, request: StreamRequest) -> Result<(), StreamError> {
+    pub async fn execute(&self, host: &Host, request: StreamRequest) -> Result<(), StreamError> {
         let (_sender, mut receiver) = self.open(host, request).await?.split();
         let done = async {
             while receiver.next().await?.is_some() {}
             Ok(())
         };
-        match timeout(ANSWER_TIMEOUT, done).await {
+        match timeout(RESPONSE_TIMEOUT, done).await {
             Ok(done) => done,
             Err(_) => Err(StreamError::Silent(host.facts.name.clone())),
         }
@@ -265,9 +265,10 @@ async fn address_of(host: &Host) -> Result<SocketAddr, StreamError> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
-    let wrong = || StreamError::Address { host: host.facts.name.clone(), address: text.clone() };
+    let invalid_address =
+        || StreamError::Address { host: host.facts.name.clone(), address: text.clone() };
     let found = tokio::net::lookup_host(text).await;
-    found.ok().and_then(|mut all| all.next()).ok_or_else(wrong)
+    found.ok().and_then(|mut all| all.next()).ok_or_else(invalid_address)
 }
 
 impl NodeStream {
@@ -285,8 +286,8 @@ impl StreamSender {
 
     /// Sends `data`, split into messages within the protocol's size limit.
     pub async fn data(&mut self, data: &[u8]) -> Result<(), StreamError> {
-        for piece in data.chunks(DATA_MAX) {
-            self.send(&ToNode::Data(piece.to_vec())).await?;
+        for chunk in data.chunks(DATA_MAX) {
+            self.send(&ToNode::Data(chunk.to_vec())).await?;
         }
         Ok(())
     }
@@ -355,8 +356,8 @@ impl StreamReceiver {
                 Ok(Some(StreamChunk::Collected { images, bytes }))
             }
             Ok(Some(FromNode::Found(found))) => Ok(Some(StreamChunk::Found(found))),
-            Ok(Some(FromNode::RegistryRefused { trouble, reason })) => {
-                Err(registry_refused(&self.host, trouble, reason))
+            Ok(Some(FromNode::RegistryRefused { trouble: kind, reason })) => {
+                Err(registry_refused(&self.host, kind, reason))
             }
             Ok(Some(FromNode::End)) => {
                 self.ended = true;
@@ -383,9 +384,9 @@ impl StreamReceiver {
         let (mut all, mut bytes) = (Vec::new(), 0);
         loop {
             match self.receiver.receive::<FromNode>().await {
-                Ok(Some(FromNode::Untaken(said))) if bytes < UNTAKEN_MAX => {
-                    bytes += if let ToNode::Data(data) = &*said { data.len().max(1) } else { 1 };
-                    all.push(*said);
+                Ok(Some(FromNode::Untaken(message))) if bytes < UNTAKEN_MAX => {
+                    bytes += if let ToNode::Data(data) = &*message { data.len().max(1) } else { 1 };
+                    all.push(*message);
                 }
                 Ok(Some(FromNode::End)) => return Ok(all),
                 Ok(Some(_)) => return Err(StreamError::Confused(self.host.clone())),
@@ -397,8 +398,8 @@ impl StreamReceiver {
 
 /// Builds a registry error. For an unreachable registry, adds advice on fixing the node's network
 /// or configuration.
-fn registry_refused(host: &str, trouble: RegistryErrorKind, reason: String) -> StreamError {
-    let reason = match trouble {
+fn registry_refused(host: &str, kind: RegistryErrorKind, reason: String) -> StreamError {
+    let reason = match kind {
         RegistryErrorKind::Unreachable => format!(
             "host {host} cannot reach the registry: {reason}; check its network, or set a proxy or \
              a mirror under `registries` in its node's configuration; `docker load` loads images \
@@ -408,5 +409,13 @@ fn registry_refused(host: &str, trouble: RegistryErrorKind, reason: String) -> S
             reason
         }
     };
-    StreamError::Registry { trouble, reason }
+    StreamError::Registry { trouble: kind, reason }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Streams {
+    pub async fn carry_out(&self, host: &Host, request: StreamRequest) -> Result<(), StreamError> {
+        self.execute(host, request).await
+    }
 }

@@ -11,7 +11,7 @@ pub fn disk_reader<'a>(
     datastore: DatastoreId,
     fits: impl Fn(&Host) -> bool,
 ) -> Option<&'a Host> {
-    let own = match &vm.state {
+    let preferred = match &vm.state {
         VmState::Starting { host, .. } | VmState::Running { host, .. } => Some(*host),
         VmState::Pending { .. }
         | VmState::Created
@@ -21,7 +21,7 @@ pub fn disk_reader<'a>(
     };
     let reaches = |host: &&Host| host.facts.datastores.contains_key(&datastore) && fits(host);
     let connected = |host: &&Host| matches!(host.state, HostState::Connected { .. });
-    let own = own.and_then(|id| fleet.host(id)).filter(reaches);
+    let preferred = preferred.and_then(|id| fleet.host(id)).filter(reaches);
     let any = || fleet.hosts().filter(reaches).find(connected);
-    own.filter(connected).or_else(any).or(own)
+    preferred.filter(connected).or_else(any).or(preferred)
 }

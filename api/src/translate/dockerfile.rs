@@ -102,7 +102,7 @@ fn variables(
             None => (declaration.as_str(), None),
         };
         let value = match (options.arguments.get(name), default) {
-            (Some(given), _) => given.clone(),
+            (Some(argument), _) => argument.clone(),
             (None, Some(default)) => expand(default, &variables).ok()?,
             (None, None) => continue,
         };
@@ -177,7 +177,7 @@ COPY --from=EMPTY / /
     }
 
     #[test]
-    fn buildkit_needs_the_stages_of_its_target_and_the_classic_builder_all_before_it() {
+    fn buildkit_skips_unused_stages_and_classic_builder_does_not() {
         let common = "nginx python:3 tools-amd64";
         assert_eq!(check(STAGES, &buildkit()), format!("assets:2 docker/dockerfile:1 {common}"));
         assert_eq!(check(STAGES, &BuildOptions::default()), format!("assets:2 {common} unused"));
@@ -199,13 +199,13 @@ COPY --from=EMPTY / /
     }
 
     #[test]
-    fn a_stage_may_be_named_like_its_image() {
+    fn stage_may_share_name_with_its_base_image() {
         assert_eq!(check("FROM node AS node\r\nFROM node\r\n", &buildkit()), "node");
         assert_eq!(check("\u{feff}FROM node\n", &buildkit()), "node");
     }
 
     #[test]
-    fn a_broken_or_huge_dockerfile_is_unreadable() {
+    fn malformed_or_oversized_dockerfile_is_unreadable() {
         for text in ["", "RUN x", "FROM a\nFROB", "FROM ${a", &"FROM a\n".repeat(COUNT_MAX + 1)] {
             assert_eq!(check(text, &buildkit()), "unreadable", "{text}");
         }

@@ -39,13 +39,15 @@ pub struct Message {
 
 /// Returns the messages for one Docker event, in order. A container's start or exit can also
 /// produce a network message.
-pub fn messages(happening: &DockerEvent) -> Vec<Message> {
-    let deed = &happening.told.deed;
-    let time_ns = happening.at.0.saturating_mul(1_000_000);
-    let (action, more) = action_of(deed);
-    let (kind, id, mut attributes) = match &happening.told.subject {
+pub fn messages(event: &DockerEvent) -> Vec<Message> {
+    let docker_action = &event.told.deed;
+    let time_ns = event.at.0.saturating_mul(1_000_000);
+    let (action, more) = action_of(docker_action);
+    let (kind, id, mut attributes) = match &event.told.subject {
         // A prune event refers to no specific container.
-        DockerEventSubject::Container { .. } if matches!(deed, DockerAction::Pruned { .. }) => {
+        DockerEventSubject::Container { .. }
+            if matches!(docker_action, DockerAction::Pruned { .. }) =>
+        {
             ("container", String::new(), BTreeMap::new())
         }
         DockerEventSubject::Container { id, name, image, labels, .. } => {
@@ -85,14 +87,14 @@ pub fn messages(happening: &DockerEvent) -> Vec<Message> {
     };
     attributes.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)));
     let own = Message { kind, action, id, attributes, time_ns };
-    let connection = if *deed == DockerAction::Started {
+    let connection = if *docker_action == DockerAction::Started {
         "connect"
-    } else if matches!(deed, DockerAction::Died { .. }) {
+    } else if matches!(docker_action, DockerAction::Died { .. }) {
         "disconnect"
     } else {
         return vec![own];
     };
-    let DockerEventSubject::Container { id, network: mode, .. } = &happening.told.subject else {
+    let DockerEventSubject::Container { id, network: mode, .. } = &event.told.subject else {
         return vec![own];
     };
     let driver = match mode {
@@ -107,7 +109,7 @@ pub fn messages(happening: &DockerEvent) -> Vec<Message> {
     let other = Message {
         kind: "network",
         action: connection.to_owned(),
-        id: network::predefined_id(happening.endpoint, name).to_string(),
+        id: network::predefined_id(event.endpoint, name).to_string(),
         attributes,
         time_ns,
     };
@@ -121,60 +123,64 @@ fn network_attributes(name: &str, driver: &str) -> BTreeMap<String, String> {
 type EventAttributes = Vec<(&'static str, String)>;
 
 /// Returns Docker's action name and the action's own attributes.
-fn action_of(deed: &DockerAction) -> (String, EventAttributes) {
-    let word = |word: &str, more: EventAttributes| (word.to_owned(), more);
-    match deed {
-        DockerAction::Created => word("create", vec![]),
-        DockerAction::Started => word("start", vec![]),
-        DockerAction::Died { code, lasted_ms, .. } => word(
+fn action_of(docker_action: &DockerAction) -> (String, EventAttributes) {
+    let entry = |entry: &str, more: EventAttributes| (entry.to_owned(), more);
+    match docker_action {
+        DockerAction::Created => entry("create", vec![]),
+        DockerAction::Started => entry("start", vec![]),
+        DockerAction::Died { code, lasted_ms, .. } => entry(
             "die",
             vec![("exitCode", code.to_string()), ("execDuration", (lasted_ms / 1000).to_string())],
         ),
-        DockerAction::OutOfMemory => word("oom", vec![]),
-        DockerAction::WritesMayBeLost => word("writes-may-be-lost", vec![]),
-        DockerAction::Removed => word("destroy", vec![]),
-        DockerAction::Renamed { before } => word("rename", vec![("oldName", format!("/{before}"))]),
-        DockerAction::Paused => word("pause", vec![]),
-        DockerAction::Unpaused => word("unpause", vec![]),
-        DockerAction::Updated => word("update", vec![]),
-        DockerAction::Checked(health) => word(&format!("health_status: {}", health.name()), vec![]),
-        DockerAction::Signalled { signal } => word("kill", vec![("signal", signal.to_string())]),
-        DockerAction::Stopped => word("stop", vec![]),
-        DockerAction::Restarted => word("restart", vec![]),
-        DockerAction::Attached => word("attach", vec![]),
-        DockerAction::Detached => word("detach", vec![]),
-        DockerAction::Resized { rows, columns } => {
-            word("resize", vec![("height", rows.to_string()), ("width", columns.to_string())])
+        DockerAction::OutOfMemory => entry("oom", vec![]),
+        DockerAction::WritesMayBeLost => entry("writes-may-be-lost", vec![]),
+        DockerAction::Removed => entry("destroy", vec![]),
+        DockerAction::Renamed { before } => {
+            entry("rename", vec![("oldName", format!("/{before}"))])
         }
-        DockerAction::ProcessesListed => word("top", vec![]),
-        DockerAction::Exported => word("export", vec![]),
-        DockerAction::PathRead { path } => word("archive-path", vec![("path", path.clone())]),
-        DockerAction::PathWritten { path } => word("extract-to-dir", vec![("path", path.clone())]),
+        DockerAction::Paused => entry("pause", vec![]),
+        DockerAction::Unpaused => entry("unpause", vec![]),
+        DockerAction::Updated => entry("update", vec![]),
+        DockerAction::Checked(health) => {
+            entry(&format!("health_status: {}", health.name()), vec![])
+        }
+        DockerAction::Signalled { signal } => entry("kill", vec![("signal", signal.to_string())]),
+        DockerAction::Stopped => entry("stop", vec![]),
+        DockerAction::Restarted => entry("restart", vec![]),
+        DockerAction::Attached => entry("attach", vec![]),
+        DockerAction::Detached => entry("detach", vec![]),
+        DockerAction::Resized { rows, columns } => {
+            entry("resize", vec![("height", rows.to_string()), ("width", columns.to_string())])
+        }
+        DockerAction::ProcessesListed => entry("top", vec![]),
+        DockerAction::Exported => entry("export", vec![]),
+        DockerAction::PathRead { path } => entry("archive-path", vec![("path", path.clone())]),
+        DockerAction::PathWritten { path } => entry("extract-to-dir", vec![("path", path.clone())]),
         DockerAction::ExecCreated { exec, command } => {
-            word(&format!("exec_create: {command}"), vec![("execID", exec.to_string())])
+            entry(&format!("exec_create: {command}"), vec![("execID", exec.to_string())])
         }
         DockerAction::ExecStarted { exec, command } => {
-            word(&format!("exec_start: {command}"), vec![("execID", exec.to_string())])
+            entry(&format!("exec_start: {command}"), vec![("execID", exec.to_string())])
         }
         DockerAction::ExecDetached { exec } => {
-            word("exec_detach", vec![("execID", exec.to_string())])
+            entry("exec_detach", vec![("execID", exec.to_string())])
         }
         DockerAction::ExecEnded { exec, code } => {
-            word("exec_die", vec![("execID", exec.to_string()), ("exitCode", code.to_string())])
+            entry("exec_die", vec![("execID", exec.to_string()), ("exitCode", code.to_string())])
         }
-        DockerAction::Committed { comment } => word("commit", vec![("comment", comment.clone())]),
-        DockerAction::Deleted => word("delete", vec![]),
-        DockerAction::Imported => word("import", vec![]),
-        DockerAction::Loaded => word("load", vec![]),
-        DockerAction::Pulled => word("pull", vec![]),
-        DockerAction::Pushed => word("push", vec![]),
-        DockerAction::Saved => word("save", vec![]),
-        DockerAction::Tagged => word("tag", vec![]),
-        DockerAction::Untagged => word("untag", vec![]),
-        DockerAction::Connected => word("connect", vec![]),
-        DockerAction::Disconnected => word("disconnect", vec![]),
+        DockerAction::Committed { comment } => entry("commit", vec![("comment", comment.clone())]),
+        DockerAction::Deleted => entry("delete", vec![]),
+        DockerAction::Imported => entry("import", vec![]),
+        DockerAction::Loaded => entry("load", vec![]),
+        DockerAction::Pulled => entry("pull", vec![]),
+        DockerAction::Pushed => entry("push", vec![]),
+        DockerAction::Saved => entry("save", vec![]),
+        DockerAction::Tagged => entry("tag", vec![]),
+        DockerAction::Untagged => entry("untag", vec![]),
+        DockerAction::Connected => entry("connect", vec![]),
+        DockerAction::Disconnected => entry("disconnect", vec![]),
         DockerAction::Pruned { reclaimed } => {
-            word("prune", vec![("reclaimed", reclaimed.0.to_string())])
+            entry("prune", vec![("reclaimed", reclaimed.0.to_string())])
         }
     }
 }
@@ -185,10 +191,10 @@ pub fn passes(message: &Message, filters: &Filters) -> bool {
     // An object filter matches only events of its own type: a container name selects no network
     // event.
     let fits = |kind: &str| {
-        filters.pass(kind, |wanted| {
+        filters.pass(kind, |value| {
             message.kind == kind
-                && !wanted.is_empty()
-                && (message.id.starts_with(wanted) || attribute("name").starts_with(wanted))
+                && !value.is_empty()
+                && (message.id.starts_with(value) || attribute("name").starts_with(value))
         })
     };
     let image = if message.kind == "image" { "name" } else { "image" };
@@ -196,33 +202,33 @@ pub fn passes(message: &Message, filters: &Filters) -> bool {
         Some((bare, tag)) if !tag.contains('/') => bare.to_owned(),
         Some(_) | None => name.to_owned(),
     };
-    filters.pass("type", |wanted| wanted == message.kind)
-        && filters.pass("scope", |wanted| wanted == "local")
-        && filters.pass("event", |wanted| event_fits(wanted, &message.action))
+    filters.pass("type", |value| value == message.kind)
+        && filters.pass("scope", |value| value == "local")
+        && filters.pass("event", |value| event_fits(value, &message.action))
         && ["container", "network", "volume", "plugin", "node", "service", "secret", "config"]
             .into_iter()
             .all(fits)
         && filters.pass("daemon", |_| message.kind == "daemon")
-        && filters.pass("image", |wanted| {
+        && filters.pass("image", |value| {
             let name = attribute(image);
             let named = [message.id.as_str(), name];
             matches!(message.kind, "container" | "image")
-                && named.into_iter().any(|name| wanted == name || wanted == bare(name))
+                && named.into_iter().any(|name| value == name || value == bare(name))
         })
         && filters.pass_labels(&message.attributes)
 }
 
 /// Matches an `event` filter. `exec_start`, `exec_create` and `health_status` match regardless of
 /// the command or status that follows.
-fn event_fits(wanted: &str, action: &str) -> bool {
-    match wanted {
-        "health_status" | "exec_create" | "exec_start" => action.starts_with(wanted),
-        _ => wanted == action,
+fn event_fits(value: &str, action: &str) -> bool {
+    match value {
+        "health_status" | "exec_create" | "exec_start" => action.starts_with(value),
+        _ => value == action,
     }
 }
 
 pub fn show(message: &Message) -> Value {
-    let mut shown = json!({
+    let mut rendered = json!({
         "Type": message.kind,
         "Action": message.action,
         "Actor": {"ID": message.id, "Attributes": message.attributes},
@@ -232,13 +238,13 @@ pub fn show(message: &Message) -> Value {
     });
     // Clients from before API 1.22 read these.
     if matches!(message.kind, "container" | "image") {
-        shown["status"] = json!(message.action);
-        shown["id"] = json!(message.id);
+        rendered["status"] = json!(message.action);
+        rendered["id"] = json!(message.id);
     }
     if let ("container", Some(image)) = (message.kind, message.attributes.get("image")) {
-        shown["from"] = json!(image);
+        rendered["from"] = json!(image);
     }
-    shown
+    rendered
 }
 
 /// Whether a message is within the requested time range. The bounds are in nanoseconds since 1970.
@@ -254,7 +260,7 @@ mod tests {
         ContainerId, DockerEventBody, EndpointId, Epoch, ExecId, Health, NetworkId, Timestamp,
     };
 
-    fn happening(deed: DockerAction) -> DockerEvent {
+    fn event(docker_action: DockerAction) -> DockerEvent {
         let subject = DockerEventSubject::Container {
             id: ContainerId::from_bytes([7; 32]),
             name: "web".to_owned(),
@@ -267,13 +273,13 @@ mod tests {
             index: 5,
             at: Timestamp(7_500),
             endpoint,
-            told: DockerEventBody { subject, deed },
+            told: DockerEventBody { subject, deed: docker_action },
         }
     }
 
     fn check(filters: &str) -> String {
         let exec = ExecId::from_bytes([7; 32]);
-        let deeds = [
+        let actions = [
             DockerAction::Created,
             DockerAction::Started,
             DockerAction::ExecStarted { exec, command: "sh -c x".to_owned() },
@@ -281,20 +287,20 @@ mod tests {
             DockerAction::Died { epoch: Epoch(1), code: 3, lasted_ms: 2_900 },
         ];
         let filters = Filters::parse(filters, FILTERS).unwrap();
-        let all = deeds.into_iter().flat_map(|deed| messages(&happening(deed)));
-        let heard = all.filter(|message| passes(message, &filters));
-        heard.map(|message| message.action).collect::<Vec<_>>().join(", ")
+        let all = actions.into_iter().flat_map(|docker_action| messages(&event(docker_action)));
+        let selected = all.filter(|message| passes(message, &filters));
+        selected.map(|message| message.action).collect::<Vec<_>>().join(", ")
     }
 
     #[test]
-    fn a_life_is_told_with_its_network() {
+    fn container_lifecycle_includes_network_events() {
         let all = "create, connect, start, exec_start: sh -c x, health_status: healthy, disconnect, \
                    die";
         assert_eq!(check(""), all);
     }
 
     #[test]
-    fn filters_select_as_the_engine_does() {
+    fn event_filters_match_like_docker_engine() {
         assert_eq!(check(r#"{"type":["network"]}"#), "connect, disconnect");
         assert_eq!(check(r#"{"event":["exec_start","die"]}"#), "exec_start: sh -c x, die");
         assert_eq!(check(r#"{"container":["web"],"event":{"create":true}}"#), "create");
@@ -304,39 +310,42 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_told_by_its_name() {
-        let told = |name: &str, deed| {
+    fn volume_event_uses_name_as_id() {
+        let event = |name: &str, docker_action| {
             let subject = DockerEventSubject::Volume { name: name.to_owned() };
             let endpoint = EndpointId::from_bytes([1; 16]);
-            let told = DockerEventBody { subject, deed };
-            messages(&DockerEvent { index: 5, at: Timestamp(7_500), endpoint, told }).remove(0)
+            let event = DockerEventBody { subject, deed: docker_action };
+            messages(&DockerEvent { index: 5, at: Timestamp(7_500), endpoint, told: event })
+                .remove(0)
         };
-        let removed = told("data", DockerAction::Removed);
-        let shown = show(&removed);
+        let removed = event("data", DockerAction::Removed);
+        let rendered = show(&removed);
         let actor = json!({"ID": "data", "Attributes": {"driver": "local"}});
-        assert_eq!((&shown["Action"], &shown["Actor"]), (&json!("destroy"), &actor));
-        assert_eq!((&shown["Type"], shown.get("status")), (&json!("volume"), None));
-        for (filter, heard) in [(r#"{"volume":["data"]}"#, true), (r#"{"volume":["x"]}"#, false)] {
-            assert_eq!(passes(&removed, &Filters::parse(filter, FILTERS).unwrap()), heard);
+        assert_eq!((&rendered["Action"], &rendered["Actor"]), (&json!("destroy"), &actor));
+        assert_eq!((&rendered["Type"], rendered.get("status")), (&json!("volume"), None));
+        for (filter, selected) in [(r#"{"volume":["data"]}"#, true), (r#"{"volume":["x"]}"#, false)]
+        {
+            assert_eq!(passes(&removed, &Filters::parse(filter, FILTERS).unwrap()), selected);
         }
-        let pruned = show(&told("", DockerAction::Pruned { reclaimed: berth_model::Bytes(7) }));
+        let pruned = show(&event("", DockerAction::Pruned { reclaimed: berth_model::Bytes(7) }));
         assert_eq!(pruned["Actor"], json!({"ID": "", "Attributes": {"reclaimed": "7"}}));
     }
 
     #[test]
-    fn a_network_is_told_with_who_was_connected() {
-        let told = |name: &str, container, deed| {
+    fn network_event_includes_driver_and_container() {
+        let event = |name: &str, container, docker_action| {
             let (id, outer) = (NetworkId::from_bytes([3; 32]), name == "lan");
             let subject =
                 DockerEventSubject::Network { id, name: name.to_owned(), container, outer };
             let endpoint = EndpointId::from_bytes([1; 16]);
-            let told = DockerEventBody { subject, deed };
-            let all = messages(&DockerEvent { index: 5, at: Timestamp(7_500), endpoint, told });
+            let event = DockerEventBody { subject, deed: docker_action };
+            let all =
+                messages(&DockerEvent { index: 5, at: Timestamp(7_500), endpoint, told: event });
             assert_eq!(all.len(), 1);
             show(&all[0])
         };
         let container = ContainerId::from_bytes([7; 32]);
-        let connected = told("web", Some(container), DockerAction::Connected);
+        let connected = event("web", Some(container), DockerAction::Connected);
         let attributes =
             json!({"name": "web", "type": "bridge", "container": container.to_string()});
         assert_eq!(connected["Actor"]["Attributes"], attributes);
@@ -344,18 +353,18 @@ mod tests {
             (&connected["Type"], &connected["Action"]),
             (&json!("network"), &json!("connect"))
         );
-        let removed = told("web", None, DockerAction::Removed);
+        let removed = event("web", None, DockerAction::Removed);
         assert_eq!(removed["Action"], "destroy");
         assert_eq!(removed["Actor"]["Attributes"], json!({"name": "web", "type": "bridge"}));
-        let removed = told("lan", None, DockerAction::Removed);
+        let removed = event("lan", None, DockerAction::Removed);
         assert_eq!(removed["Actor"]["Attributes"], json!({"name": "lan", "type": "external"}));
-        let pruned = told("", None, DockerAction::Pruned { reclaimed: berth_model::Bytes(0) });
+        let pruned = event("", None, DockerAction::Pruned { reclaimed: berth_model::Bytes(0) });
         assert_eq!(pruned["Actor"], json!({"ID": "", "Attributes": {"reclaimed": "0"}}));
     }
 
     #[test]
-    fn one_on_networks_has_no_other_events_of_them_than_the_fleet_tells() {
-        let mut started = happening(DockerAction::Started);
+    fn attached_container_gets_no_synthesized_network_events() {
+        let mut started = event(DockerAction::Started);
         if let DockerEventSubject::Container { network, .. } = &mut started.told.subject {
             *network = NetworkMode::Attached(Box::default());
         }
@@ -364,25 +373,28 @@ mod tests {
     }
 
     #[test]
-    fn a_prune_is_about_no_single_container() {
+    fn prune_event_has_no_container_id() {
         let pruned = DockerAction::Pruned { reclaimed: berth_model::Bytes(7) };
-        let shown = show(&messages(&happening(pruned))[0]);
+        let rendered = show(&messages(&event(pruned))[0]);
         let actor = json!({"ID": "", "Attributes": {"reclaimed": "7"}});
-        assert_eq!((&shown["Type"], &shown["Actor"]), (&json!("container"), &actor));
+        assert_eq!((&rendered["Type"], &rendered["Actor"]), (&json!("container"), &actor));
     }
 
     #[test]
-    fn a_message_has_what_old_and_new_clients_read() {
+    fn message_has_legacy_and_current_fields() {
         let died =
-            messages(&happening(DockerAction::Died { epoch: Epoch(1), code: 3, lasted_ms: 2_900 }))
+            messages(&event(DockerAction::Died { epoch: Epoch(1), code: 3, lasted_ms: 2_900 }))
                 .remove(1);
-        let shown = show(&died);
-        assert_eq!((&shown["status"], &shown["from"]), (&json!("die"), &json!("nginx:1")));
-        let attributes = &shown["Actor"]["Attributes"];
+        let rendered = show(&died);
+        assert_eq!((&rendered["status"], &rendered["from"]), (&json!("die"), &json!("nginx:1")));
+        let attributes = &rendered["Actor"]["Attributes"];
         assert_eq!(
             (&attributes["exitCode"], &attributes["execDuration"]),
             (&json!("3"), &json!("2"))
         );
-        assert_eq!((&shown["time"], &shown["timeNano"]), (&json!(7), &json!(7_500_000_000_u64)));
+        assert_eq!(
+            (&rendered["time"], &rendered["timeNano"]),
+            (&json!(7), &json!(7_500_000_000_u64))
+        );
     }
 }

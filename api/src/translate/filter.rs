@@ -17,8 +17,8 @@ impl Filters {
         if text.is_empty() {
             return Ok(Self::default());
         }
-        let wrong = || Invalid::bad(format!("invalid filter: {text} is not a map of filters"));
-        let Ok(Value::Object(names)) = serde_json::from_str(text) else { return Err(wrong()) };
+        let malformed = || Invalid::bad(format!("invalid filter: {text} is not a map of filters"));
+        let Ok(Value::Object(names)) = serde_json::from_str(text) else { return Err(malformed()) };
         let mut by_name = BTreeMap::new();
         for (name, values) in names {
             if !known.contains(&name.as_str()) {
@@ -38,7 +38,7 @@ impl Filters {
                     .collect(),
                 Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => None,
             };
-            let values = values.ok_or_else(wrong)?;
+            let values = values.ok_or_else(malformed)?;
             if !values.is_empty() {
                 by_name.insert(name, values);
             }
@@ -56,9 +56,9 @@ impl Filters {
     }
 
     /// Returns true if filter `name` is not set or one of its values matches.
-    pub fn pass(&self, name: &str, fits: impl Fn(&str) -> bool) -> bool {
+    pub fn pass(&self, name: &str, matches: impl Fn(&str) -> bool) -> bool {
         let values = self.values(name);
-        values.is_empty() || values.iter().any(|value| fits(value))
+        values.is_empty() || values.iter().any(|value| matches(value))
     }
 
     /// Returns true if `labels` match every `label` value and no `label!` value; other filters need
@@ -72,7 +72,7 @@ impl Filters {
     }
 
     /// Parses the single value of a boolean filter: `true`, `1`, `false` or `0`.
-    pub fn truth(&self, name: &str) -> Result<Option<bool>, Invalid> {
+    pub fn boolean(&self, name: &str) -> Result<Option<bool>, Invalid> {
         match self.values(name) {
             [] => Ok(None),
             [one] => match one.as_str() {
@@ -102,12 +102,20 @@ impl Filters {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl Filters {
+    pub fn truth(&self, name: &str) -> Result<Option<bool>, Invalid> {
+        self.boolean(name)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_say_the_same() {
+    fn map_and_list_forms_parse_identically() {
         let new = Filters::parse(r#"{"label":{"a=b":true,"c":true}}"#, &["label"]).unwrap();
         let old = Filters::parse(r#"{"label":["a=b","c"]}"#, &["label"]).unwrap();
         assert_eq!(new, old);
@@ -120,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_filter_is_refused_by_name() {
+    fn unknown_or_malformed_filter_is_refused() {
         let refused = Filters::parse(r#"{"frob":["x"]}"#, &["label"]).unwrap_err();
         assert!(refused.to_string().starts_with("invalid filter 'frob'"), "{refused}");
         assert!(Filters::parse("[]", &["label"]).is_err());
@@ -128,9 +136,9 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_that_is_not_given_lets_all_pass() {
+    fn unset_filter_matches_everything() {
         let none = Filters::parse("{}", &[]).unwrap();
         assert!(none.pass("id", |_| false) && none.pass_labels(&BTreeMap::new()));
-        assert_eq!(none.truth("dangling"), Ok(None));
+        assert_eq!(none.boolean("dangling"), Ok(None));
     }
 }

@@ -102,13 +102,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_create_body_breaks_anything(body in any_json()) {
+        fn arbitrary_create_body_does_not_panic(body in any_json()) {
             if let Ok(checked) = fields::check_container_create(body)
                 && let Ok(request) = request::CreateRequest::read(checked)
                 && mounts::read(&request).is_ok()
                 && nic::requested_networks(&request).is_ok()
                 && ports::read(&request, &[]).is_ok()
-                && let Ok(wanted) = request.wanted()
+                && let Ok(wanted) = request.options()
             {
                 let config = berth_model::image::ImageConfig::default();
                 let _ = spec::tests::merged(wanted, config);
@@ -116,7 +116,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_breaks_a_notation(text in "[ -~é\u{0}]{0,40}") {
+        fn arbitrary_text_does_not_panic_value_parsers(text in "[ -~é\u{0}]{0,40}") {
             let _ = signal::parse(&text);
             let _ = reference::parse(&text);
             let _ = name::checked(&text);

@@ -23,15 +23,15 @@ const LENGTH_MAX: usize = 255;
 
 /// Generates an `adjective_noun` name from `random`. On a retry after a name collision (`attempt` >
 /// 0), appends a number.
-pub fn generate(draw: u64, attempt: u32) -> String {
+pub fn generate(random: u64, attempt: u32) -> String {
     let adjectives = ADJECTIVES.len() as u64;
     let nouns = NOUNS.len() as u64;
-    let adjective = ADJECTIVES[usize::try_from(draw % adjectives).unwrap_or(0)];
-    let noun = NOUNS[usize::try_from(draw / adjectives % nouns).unwrap_or(0)];
+    let adjective = ADJECTIVES[usize::try_from(random % adjectives).unwrap_or(0)];
+    let noun = NOUNS[usize::try_from(random / adjectives % nouns).unwrap_or(0)];
     if attempt == 0 {
         format!("{adjective}_{noun}")
     } else {
-        format!("{adjective}_{noun}_{}", draw / adjectives / nouns % 100_000)
+        format!("{adjective}_{noun}_{}", random / adjectives / nouns % 100_000)
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn names_are_held_to_the_engine_s_rule() {
+    fn container_names_follow_docker_engine_rules() {
         assert_eq!(checked("/web.1_a-b"), Ok("web.1_a-b"));
         for name in ["", "/", "a", "-ab", "a b", "a/b", "//ab", "é1"] {
             let text = checked(name).unwrap_err().to_string();
@@ -110,8 +110,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_made_up_name_is_valid(draw in any::<u64>(), attempt in 0u32..3) {
-            let name = generate(draw, attempt);
+        fn generated_name_is_valid(random in any::<u64>(), attempt in 0u32..3) {
+            let name = generate(random, attempt);
             prop_assert_eq!(checked(&name), Ok(name.as_str()));
         }
     }

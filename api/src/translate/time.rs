@@ -28,7 +28,7 @@ pub fn seconds(time: Timestamp) -> i64 {
 /// Parses a query timestamp (`1700000000`, `1700000000.5` or RFC 3339) into nanoseconds since 1970.
 /// Returns `None` for `0` and the empty string. Truncates to nanoseconds, as Docker Engine does.
 pub fn parse_ns(name: &str, text: &str) -> Result<Option<u64>, Invalid> {
-    let wrong = || {
+    let invalid = || {
         Invalid::bad(format!(
             "{name}: {text:?} is not a time; use a Unix timestamp or an RFC 3339 time"
         ))
@@ -38,18 +38,18 @@ pub fn parse_ns(name: &str, text: &str) -> Result<Option<u64>, Invalid> {
     }
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
         let ns = time.timestamp_nanos_opt().and_then(|ns| u64::try_from(ns).ok());
-        return ns.map(Some).ok_or_else(wrong);
+        return ns.map(Some).ok_or_else(invalid);
     }
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits = |part: &str| part.bytes().all(|b| b.is_ascii_digit());
     if !digits(whole) || !digits(fraction) {
-        return Err(wrong());
+        return Err(invalid());
     }
-    let seconds: u64 = whole.parse().map_err(|_| wrong())?;
-    let nanos: u64 = format!("{fraction:0<9.9}").parse().map_err(|_| wrong())?;
+    let seconds: u64 = whole.parse().map_err(|_| invalid())?;
+    let nanos: u64 = format!("{fraction:0<9.9}").parse().map_err(|_| invalid())?;
     let ns = seconds.checked_mul(1_000_000_000).and_then(|ns| ns.checked_add(nanos));
     // Reject times that overflow `i64` nanoseconds: no log entry can have such a timestamp.
-    ns.filter(|ns| i64::try_from(*ns).is_ok()).map(|ns| (ns > 0).then_some(ns)).ok_or_else(wrong)
+    ns.filter(|ns| i64::try_from(*ns).is_ok()).map(|ns| (ns > 0).then_some(ns)).ok_or_else(invalid)
 }
 
 /// Like [`parse_past_ns`], but with millisecond precision.
@@ -124,13 +124,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_shown_with_nanoseconds() {
+    fn timestamp_is_formatted_with_nanoseconds() {
         assert_eq!(show(Timestamp(1_700_000_000_123)), "2023-11-14T22:13:20.123000000Z");
         assert_eq!(show(Timestamp(u64::MAX)), NEVER);
     }
 
     #[test]
-    fn every_notation_of_a_moment_is_read() {
+    fn unix_and_rfc3339_timestamps_are_parsed() {
         let ns = 1_700_000_000_500_000_000;
         let long = "1700000000.5000000009999999999";
         for text in ["1700000000.5", "1700000000.500000000", long, "2023-11-14T22:13:20.5Z"] {
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_may_be_so_long_ago() {
+    fn relative_durations_and_zoneless_dates_are_parsed() {
         let now = Timestamp(1_700_000_000_000);
         let ago = |text| parse_past_ns("until", text, now).map(|ns| ns.unwrap() / 1_000_000_000);
         assert_eq!(ago("1h30m"), Ok(1_700_000_000 - 5400));
@@ -160,18 +160,18 @@ mod tests {
     }
 
     #[test]
-    fn spans_read_as_docker_tells_them() {
-        let told = |seconds: u64| span(seconds * 1000);
-        assert_eq!(told(0), "Less than a second");
-        assert_eq!(told(1), "1 second");
-        assert_eq!(told(59), "59 seconds");
-        assert_eq!(told(60), "About a minute");
-        assert_eq!(told(3599), "59 minutes");
-        assert_eq!(told(3600), "About an hour");
-        assert_eq!(told(7200), "2 hours");
-        assert_eq!(told(3 * 86400), "3 days");
-        assert_eq!(told(21 * 86400), "3 weeks");
-        assert_eq!(told(90 * 86400), "3 months");
-        assert_eq!(told(800 * 86400), "2 years");
+    fn durations_are_formatted_like_docker() {
+        let formatted = |seconds: u64| span(seconds * 1000);
+        assert_eq!(formatted(0), "Less than a second");
+        assert_eq!(formatted(1), "1 second");
+        assert_eq!(formatted(59), "59 seconds");
+        assert_eq!(formatted(60), "About a minute");
+        assert_eq!(formatted(3599), "59 minutes");
+        assert_eq!(formatted(3600), "About an hour");
+        assert_eq!(formatted(7200), "2 hours");
+        assert_eq!(formatted(3 * 86400), "3 days");
+        assert_eq!(formatted(21 * 86400), "3 weeks");
+        assert_eq!(formatted(90 * 86400), "3 months");
+        assert_eq!(formatted(800 * 86400), "2 years");
     }
 }

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_prefix_is_optional_and_bounded() {
+    fn version_prefix_is_optional_and_range_checked() {
         assert_eq!(check("/_ping"), "1.50 /_ping");
         assert_eq!(check("/v1.41/containers/json"), "1.41 /containers/json");
         assert_eq!(check("/version"), "1.50 /version");
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn multiplexed_output_says_so_to_those_who_know_the_word() {
+    fn multiplexed_media_type_needs_recent_api_and_no_tty() {
         let version = |minor| ApiVersion { major: 1, minor };
         assert!(version(50).output_type(false).contains("multiplexed"));
         assert!(version(50).output_type(true).contains("raw"));

@@ -16,7 +16,7 @@ use berth_model::view::{AuditEntry, AuditView};
 use berth_model::{Access, RequestId};
 use percent_encoding::percent_decode_str;
 
-const LIMIT: u64 = 100;
+const LIMIT_DEFAULT: u64 = 100;
 const TEXT: ParameterType = ParameterType::Text { least: 1, most: 255, pattern: "^[!-~]+$" };
 const RESULTS: &[&str] = &["ok", "denied", "throttled", "failed", "interrupted"];
 /// Operations that use POST and change nothing.
@@ -72,14 +72,14 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let log = call.api.shared.audit.clone();
     let log = log.ok_or_else(|| Problem::not_found("this replica keeps no audit log"))?;
     // A tenant is matched by id, so it does not see an earlier endpoint of the same name.
-    let own = call.caller.endpoint.map(|_| lookup::asked_owner(&call, &fleet)).transpose()?;
-    let own = own.map(|id| id.to_string());
+    let tenant_id = call.caller.endpoint.map(|_| lookup::asked_owner(&call, &fleet)).transpose()?;
+    let tenant_id = tenant_id.map(|id| id.to_string());
     let [endpoint, principal, request, result] = ["endpoint", "principal", "request_id", "result"]
         .map(|name| call.text(name).map(str::to_owned));
     let times = call.number("since_ms").unwrap_or(0)..call.number("until_ms").unwrap_or(u64::MAX);
-    let wanted = move |entry: &AuditEntry| {
+    let matches = move |entry: &AuditEntry| {
         times.contains(&entry.at_ms)
-            && own.as_ref().is_none_or(|id| *id == entry.endpoint_id)
+            && tenant_id.as_ref().is_none_or(|id| *id == entry.endpoint_id)
             && endpoint.as_ref().is_none_or(|it| *it == entry.endpoint || *it == entry.endpoint_id)
             && principal
                 .as_ref()
@@ -87,16 +87,16 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
             && request.as_ref().is_none_or(|id| *id == entry.request_id)
             && result.as_ref().is_none_or(|result| *result == entry.result)
     };
-    let limit = usize::try_from(call.number("limit").unwrap_or(LIMIT)).unwrap_or(1);
-    let turn = acquire_permit(
+    let limit = usize::try_from(call.number("limit").unwrap_or(LIMIT_DEFAULT)).unwrap_or(1);
+    let permit = acquire_permit(
         &call.api.audit_reads[usize::from(call.caller.endpoint.is_some())],
         "the audit log is busy; try again later",
     )
     .await?;
     let replica = log.replica();
     let read = web::block(move || {
-        let _turn = turn;
-        log.newest(limit, wanted)
+        let _permit = permit;
+        log.newest(limit, matches)
     });
     let (items, more) = read.await.map_err(std::io::Error::other).flatten().map_err(|error| {
         tracing::error!(%error, "cannot read the audit log");
@@ -156,13 +156,13 @@ pub fn finish(
     mut record: AuditRecord,
     operation: &Operation,
     concerned: &ConcernedEndpoint,
-    answer: &Result<HttpResponse, Problem>,
+    result: &Result<HttpResponse, Problem>,
 ) {
     if let Some(endpoint) = concerned.0.get() {
         record.set_endpoint(&newest(api), *endpoint);
     }
-    let status = answer.as_ref().map_or_else(ResponseError::status_code, HttpResponse::status);
-    let location = answer.as_ref().ok().and_then(|answer| answer.headers().get("location"));
+    let status = result.as_ref().map_or_else(ResponseError::status_code, HttpResponse::status);
+    let location = result.as_ref().ok().and_then(|result| result.headers().get("location"));
     if let Some(created) = location.and_then(|path| path.to_str().ok()?.rsplit('/').next()) {
         record.add_object(created);
     }

@@ -21,7 +21,7 @@ use berth_model::{Access, Bytes, ClusterId, EndpointId};
 use std::net::SocketAddr;
 
 /// The maximum number of attempts when concurrent changes conflict.
-const TRIES: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 const STEP: &str = "set availability";
 
 const NAME: Parameter =
@@ -122,59 +122,62 @@ async fn disarm(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn release_brake(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let cluster = lookup::cluster(&reading(&call).await?.fleet, call.path("cluster"))?.id;
     let release = CommandBody::ReleaseBrake { cluster };
-    wish.submit(&call.api, EndpointId::SYSTEM, "release brake", release).await?;
-    answer(&call, cluster)
+    write.submit(&call.api, EndpointId::SYSTEM, "release brake", release).await?;
+    respond(&call, cluster)
 }
 
 async fn change(call: &Call, patch: &AvailabilityPatch) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(call);
-    for _ in 0..TRIES {
+    let write = WriteRequest::read(call);
+    for _ in 0..ATTEMPTS_MAX {
         let fleet = reading(call).await?.fleet;
         let found = lookup::cluster(&fleet, call.path("cluster"))?;
         let (cluster, modified) = (found.id, found.meta.modified);
         let subject = Subject::Cluster(cluster);
-        let asked = condition(call, &fleet, subject, modified)?;
-        let is_ours = asked.is_none();
-        let on = asked.or(Some(Condition { subject, modified }));
+        let client_condition = condition(call, &fleet, subject, modified)?;
+        let is_internal_condition = client_condition.is_none();
+        let precondition = client_condition.or(Some(Condition { subject, modified }));
         let policy = Box::new(patched(fleet.availability_policy(cluster), patch)?);
         let set = CommandBody::SetAvailability { cluster, policy };
-        match wish.submit_if(&call.api, EndpointId::SYSTEM, STEP, on, set).await {
-            Ok(_) => return answer(call, cluster),
-            Err(problem) if problem.kind == ProblemKind::ConditionFailed && is_ours => {}
+        match write.submit_if(&call.api, EndpointId::SYSTEM, STEP, precondition, set).await {
+            Ok(_) => return respond(call, cluster),
+            Err(problem)
+                if problem.kind == ProblemKind::ConditionFailed && is_internal_condition => {}
             Err(problem) => return Err(problem),
         }
     }
     Err(Problem::new(ProblemKind::Conflict, "the cluster is being changed concurrently; try again"))
 }
 
-fn answer(call: &Call, cluster: ClusterId) -> Result<HttpResponse, Problem> {
+fn respond(call: &Call, cluster: ClusterId) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let view = show::availability(&fleet, fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?);
     Ok(write_response(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))
 }
 
 fn patched(
-    held: &AvailabilityPolicy,
+    current: &AvailabilityPolicy,
     patch: &AvailabilityPatch,
 ) -> Result<AvailabilityPolicy, Problem> {
-    let AvailabilityPolicy { migration, balancing, .. } = held;
-    let bandwidth = patch.migration_bandwidth_bytes.map(|said| said.map(Bytes));
+    let AvailabilityPolicy { migration, balancing, .. } = current;
+    let bandwidth = patch.migration_bandwidth_bytes.map(|bytes| bytes.map(Bytes));
     Ok(AvailabilityPolicy {
-        armed: patch.armed.unwrap_or(held.armed),
-        lease_seconds: patch.lease_seconds.unwrap_or(held.lease_seconds),
-        unheard_seconds: patch.unheard_seconds.unwrap_or(held.unheard_seconds),
-        isolation: patch.isolation.unwrap_or(held.isolation),
+        armed: patch.armed.unwrap_or(current.armed),
+        lease_seconds: patch.lease_seconds.unwrap_or(current.lease_seconds),
+        unheard_seconds: patch.unheard_seconds.unwrap_or(current.unheard_seconds),
+        isolation: patch.isolation.unwrap_or(current.isolation),
         isolation_addresses: match &patch.isolation_addresses {
             Some(texts) => texts.iter().map(|text| address(text)).collect::<Result<_, _>>()?,
-            None => held.isolation_addresses.clone(),
+            None => current.isolation_addresses.clone(),
         },
-        restarts_per_host: patch.restarts_per_host.unwrap_or(held.restarts_per_host),
-        restarts_per_datastore: patch.restarts_per_datastore.unwrap_or(held.restarts_per_datastore),
-        shutdown: patch.shutdown.unwrap_or(held.shutdown),
-        move_back: patch.move_back.unwrap_or(held.move_back),
+        restarts_per_host: patch.restarts_per_host.unwrap_or(current.restarts_per_host),
+        restarts_per_datastore: patch
+            .restarts_per_datastore
+            .unwrap_or(current.restarts_per_datastore),
+        shutdown: patch.shutdown.unwrap_or(current.shutdown),
+        move_back: patch.move_back.unwrap_or(current.move_back),
         migration: MigrationLimits {
             per_host: patch.migrations_per_host.unwrap_or(migration.per_host),
             per_datastore: patch.migrations_per_datastore.unwrap_or(migration.per_datastore),

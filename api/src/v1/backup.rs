@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Capacity, in chunks, of the channel between the backup task and the socket.
-const AHEAD: usize = 4;
+const CHANNEL_CAPACITY: usize = 4;
 /// A client that accepts no chunk within this time is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -46,12 +46,12 @@ pub const OPERATIONS: &[Operation] = &[Operation {
 }];
 
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
-    let turn = call.api.backup_permit().await?;
+    let permit = call.api.backup_permit().await?;
     let reading = reading(&call).await?;
     let (index, fleet) = (reading.index, reading.fleet.clone());
     let encoding = tokio::task::spawn_blocking(move || backup::write(&fleet));
-    let pieces = match encoding.await {
-        Ok(Some(pieces)) => pieces,
+    let chunks = match encoding.await {
+        Ok(Some(chunks)) => chunks,
         Ok(None) => {
             return Err(Problem::new(ProblemKind::NoLeader, "the cell has not been created yet"));
         }
@@ -59,16 +59,16 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
             return Err(Problem::new(ProblemKind::Internal, "the backup could not be encoded"));
         }
     };
-    let (sender, receiver) = mpsc::channel(AHEAD);
+    let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     actix_rt::spawn(async move {
-        let is_whole = feed(pieces, &sender, SEND_TIMEOUT).await;
-        drop(turn);
-        if !is_whole {
+        let is_complete = feed(chunks, &sender, SEND_TIMEOUT).await;
+        drop(permit);
+        if !is_complete {
             tracing::warn!(index, "a client did not finish downloading its backup");
             // End the stream with an error, so that a client that resumes reading cannot mistake a
             // truncated backup for a complete one.
-            let cut = io::Error::new(io::ErrorKind::TimedOut, "the client was too slow");
-            let _ = sender.send(Err(cut)).await;
+            let abort_error = io::Error::new(io::ErrorKind::TimedOut, "the client was too slow");
+            let _ = sender.send(Err(abort_error)).await;
         }
     });
     let response = HttpResponse::Ok()
@@ -82,12 +82,12 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 /// Sends all `chunks`. Returns false if the client disconnects or does not accept a chunk within
 /// `timeout`.
 async fn feed(
-    pieces: impl Iterator<Item = Vec<u8>>,
+    chunks: impl Iterator<Item = Vec<u8>>,
     sender: &mpsc::Sender<io::Result<Bytes>>,
-    patience: Duration,
+    timeout: Duration,
 ) -> bool {
-    for piece in pieces {
-        let sent = tokio::time::timeout(patience, sender.send(Ok(piece.into()))).await;
+    for chunk in chunks {
+        let sent = tokio::time::timeout(timeout, sender.send(Ok(chunk.into()))).await;
         if !matches!(sent, Ok(Ok(()))) {
             return false;
         }
@@ -100,21 +100,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_that_stalls_does_not_get_the_rest() {
-        let pieces = || (0..9).map(|n| vec![n]);
-        let (sender, mut receiver) = mpsc::channel(AHEAD);
-        assert!(!feed(pieces(), &sender, Duration::from_millis(5)).await);
+    async fn backup_feed_stops_for_stalled_or_disconnected_client() {
+        let chunks = || (0..9).map(|n| vec![n]);
+        let (sender, mut receiver) = mpsc::channel(CHANNEL_CAPACITY);
+        assert!(!feed(chunks(), &sender, Duration::from_millis(5)).await);
         receiver.close();
-        assert!(!feed(pieces(), &sender, SEND_TIMEOUT).await, "it is gone");
-        let (sender, mut receiver) = mpsc::channel::<io::Result<Bytes>>(AHEAD);
-        let taking = async {
-            let mut taken = Vec::new();
-            while taken.len() < 9 {
-                taken.extend(receiver.recv().await.unwrap().unwrap());
+        assert!(!feed(chunks(), &sender, SEND_TIMEOUT).await, "it is gone");
+        let (sender, mut receiver) = mpsc::channel::<io::Result<Bytes>>(CHANNEL_CAPACITY);
+        let receiving = async {
+            let mut received = Vec::new();
+            while received.len() < 9 {
+                received.extend(receiver.recv().await.unwrap().unwrap());
             }
-            taken
+            received
         };
-        let told = tokio::join!(feed(pieces(), &sender, SEND_TIMEOUT), taking);
-        assert_eq!(told, (true, (0..9).collect()));
+        let outcome = tokio::join!(feed(chunks(), &sender, SEND_TIMEOUT), receiving);
+        assert_eq!(outcome, (true, (0..9).collect()));
     }
 }

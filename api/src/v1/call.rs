@@ -56,7 +56,7 @@ impl Call {
         self.text(name).unwrap_or_default()
     }
 
-    pub fn truth(&self, name: &str) -> bool {
+    pub fn flag(&self, name: &str) -> bool {
         matches!(self.text(name), Some("" | "true"))
     }
 
@@ -66,11 +66,11 @@ impl Call {
 
     /// Returns the timeout that `?wait` requests, or `None` if the client does not wait.
     pub fn wait(&self) -> Option<Duration> {
-        let most = self.api.limits.wait;
+        let max = self.api.limits.wait;
         match self.text("wait") {
             None | Some("false") => None,
-            Some("" | "true") => Some(most),
-            Some(_) => self.number("wait").map(|seconds| Duration::from_secs(seconds).min(most)),
+            Some("" | "true") => Some(max),
+            Some(_) => self.number("wait").map(|seconds| Duration::from_secs(seconds).min(max)),
         }
     }
 
@@ -109,13 +109,13 @@ fn path(
     request: &HttpRequest,
     values: &mut Vec<(&'static str, String)>,
 ) -> Result<(), Problem> {
-    for ready in route.parameters_in(ParameterLocation::Path) {
-        let name = ready.parameter.name;
+    for compiled in route.parameters_in(ParameterLocation::Path) {
+        let name = compiled.parameter.name;
         let text = request.match_info().get(name).unwrap_or_default();
         let text = percent_decode_str(text).decode_utf8();
         let text = text.map_err(|_| Problem::not_found(format!("{name}: not valid UTF-8")))?;
         // A syntactically invalid name cannot exist, so report 404 rather than 400.
-        ready.check(&text).map_err(|problem| Problem::not_found(problem.detail))?;
+        compiled.check(&text).map_err(|problem| Problem::not_found(problem.detail))?;
         values.push((name, text.into_owned()));
     }
     Ok(())
@@ -128,23 +128,23 @@ fn query(
 ) -> Result<(), Problem> {
     let first = values.len();
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
-        let Some(ready) =
+        let Some(compiled) =
             route.parameters_in(ParameterLocation::Query).find(|r| r.parameter.name == name)
         else {
             return Err(unknown(route, &name));
         };
-        ready.check(&value)?;
-        let before = values[first..].iter().filter(|(found, _)| *found == name).count();
-        match ready.may_repeat() {
-            None if before > 0 => {
+        compiled.check(&value)?;
+        let earlier_count = values[first..].iter().filter(|(found, _)| *found == name).count();
+        match compiled.may_repeat() {
+            None if earlier_count > 0 => {
                 return Err(Problem::bad(format!("{name}: specified more than once")));
             }
-            Some(most) if before >= most => {
-                return Err(Problem::bad(format!("{name}: specified more than {most} times")));
+            Some(max) if earlier_count >= max => {
+                return Err(Problem::bad(format!("{name}: specified more than {max} times")));
             }
             Some(_) | None => {}
         }
-        values.push((ready.parameter.name, value.into_owned()));
+        values.push((compiled.parameter.name, value.into_owned()));
     }
     Ok(())
 }
@@ -163,29 +163,29 @@ fn unknown(route: &Route, name: &str) -> Problem {
 
 /// Precondition headers. An operation that does not support such a header rejects it, because
 /// ignoring it would be unsafe.
-const CONDITIONS: [&str; 2] = ["If-Match", "If-Unmodified-Since"];
+const PRECONDITION_HEADERS: [&str; 2] = ["If-Match", "If-Unmodified-Since"];
 
 fn headers(
     route: &Route,
     request: &HttpRequest,
     values: &mut Vec<(&'static str, String)>,
 ) -> Result<(), Problem> {
-    for ready in route.parameters_in(ParameterLocation::Header) {
-        let name = ready.parameter.name;
+    for compiled in route.parameters_in(ParameterLocation::Header) {
+        let name = compiled.parameter.name;
         for (position, value) in request.headers().get_all(name).enumerate() {
             if position > 0 {
                 return Err(Problem::bad(format!("{name}: specified more than once")));
             }
             let text = value.to_str();
             let text = text.map_err(|_| Problem::bad(format!("{name}: not visible ASCII")))?;
-            ready.check(text)?;
+            compiled.check(text)?;
             values.push((name, text.to_owned()));
         }
     }
-    for name in CONDITIONS {
+    for name in PRECONDITION_HEADERS {
         let known = route
             .parameters_in(ParameterLocation::Header)
-            .any(|ready| ready.parameter.name == name);
+            .any(|compiled| compiled.parameter.name == name);
         if !known && request.headers().contains_key(name) {
             return Err(Problem::bad(format!("this operation does not support {name}; omit it")));
         }
@@ -199,14 +199,14 @@ async fn body(
     request: &HttpRequest,
     payload: web::Payload,
 ) -> Result<Bytes, Problem> {
-    let most = api.limits.body;
+    let max = api.limits.body;
     let too_large =
-        || Problem::new(ProblemKind::TooLarge, format!("the body is larger than {most} bytes"));
-    let late = |_| {
+        || Problem::new(ProblemKind::TooLarge, format!("the body is larger than {max} bytes"));
+    let timed_out = |_| {
         Problem::bad(format!("the body did not arrive within {} seconds", BODY_TIMEOUT.as_secs()))
     };
-    let read = tokio::time::timeout(BODY_TIMEOUT, payload.to_bytes_limited(most));
-    let bytes = match read.await.map_err(late)? {
+    let read = tokio::time::timeout(BODY_TIMEOUT, payload.to_bytes_limited(max));
+    let bytes = match read.await.map_err(timed_out)? {
         Ok(Ok(bytes)) => bytes,
         Ok(Err(error)) => return Err(Problem::bad(format!("the body was cut off: {error}"))),
         Err(_) => return Err(too_large()),
@@ -242,18 +242,18 @@ async fn body(
 }
 
 fn media_type(request: &HttpRequest) -> Result<(), Problem> {
-    let wrong = || Problem::new(ProblemKind::MediaType, "the body must be application/json");
-    let value = request.headers().get(CONTENT_TYPE).ok_or_else(wrong)?;
-    let text = value.to_str().map_err(|_| wrong())?;
+    let unsupported = || Problem::new(ProblemKind::MediaType, "the body must be application/json");
+    let value = request.headers().get(CONTENT_TYPE).ok_or_else(unsupported)?;
+    let text = value.to_str().map_err(|_| unsupported())?;
     let essence = text.split(';').next().unwrap_or_default().trim();
-    if essence.eq_ignore_ascii_case("application/json") { Ok(()) } else { Err(wrong()) }
+    if essence.eq_ignore_ascii_case("application/json") { Ok(()) } else { Err(unsupported()) }
 }
 
 impl Route {
     pub fn parameters_in(
         &self,
-        place: ParameterLocation,
+        location: ParameterLocation,
     ) -> impl Iterator<Item = &CompiledParameter> {
-        self.parameters.iter().filter(move |ready| ready.parameter.place == place)
+        self.parameters.iter().filter(move |compiled| compiled.parameter.place == location)
     }
 }

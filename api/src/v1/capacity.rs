@@ -5,7 +5,7 @@ use super::errors::{Problem, ProblemKind};
 use super::operation::{Body, Content, HttpMethod, Operation, ResponseSpec, handler, schema_of};
 use super::page::revision;
 use super::request::reading;
-use super::what_if::ask_in_turn;
+use super::what_if::run_query;
 use super::{lookup, resolve, show};
 use crate::access::RequiredAccess;
 use actix_web::HttpResponse;
@@ -15,7 +15,7 @@ use berth_scheduler::WhatIfQuery;
 use berth_scheduler_core::whatif::WhatIfResult as Found;
 use std::sync::Arc;
 
-const MOST: u64 = 100_000;
+const COUNT_MAX_DEFAULT: u64 = 100_000;
 
 pub const OPERATIONS: &[Operation] = &[Operation {
     verb: HttpMethod::Post,
@@ -43,14 +43,14 @@ pub const OPERATIONS: &[Operation] = &[Operation {
 }];
 
 async fn ask(call: Call) -> Result<HttpResponse, Problem> {
-    let wanted: CapacityRequest = call.body()?;
+    let body: CapacityRequest = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let endpoint = lookup::owner(fleet, wanted.endpoint.as_deref())?;
-    let wish = Arc::new(resolve::placement(fleet, endpoint, wanted.request)?);
-    let most = wanted.most.unwrap_or(MOST);
-    let question = WhatIfQuery::Capacity { endpoint, wish, most };
-    let Found::Capacity(found) = ask_in_turn(&call, question).await? else {
+    let endpoint = lookup::owner(fleet, body.endpoint.as_deref())?;
+    let placement = Arc::new(resolve::placement(fleet, endpoint, body.request)?);
+    let most = body.most.unwrap_or(COUNT_MAX_DEFAULT);
+    let query = WhatIfQuery::Capacity { endpoint, wish: placement, most };
+    let Found::Capacity(found) = run_query(&call, query).await? else {
         return Err(Problem::new(
             ProblemKind::Internal,
             "the scheduler returned the wrong kind of result",

@@ -63,10 +63,10 @@ fn roll_call(fleet: &Fleet) -> Option<RollCallView> {
     /// Maximum number of awaited hosts that the view lists by name.
     const NAMES_MAX: usize = 100;
     let call = fleet.roll_call()?;
-    let named = |id| fleet.host(id).map_or_else(String::new, |host| host.facts.name.clone());
+    let host_name = |id| fleet.host(id).map_or_else(String::new, |host| host.facts.name.clone());
     Some(RollCallView {
         since_ms: call.since.0,
         awaited: call.awaited.len() as u64,
-        hosts: call.awaited.iter().take(NAMES_MAX).map(|id| named(*id)).collect(),
+        hosts: call.awaited.iter().take(NAMES_MAX).map(|id| host_name(*id)).collect(),
     })
 }

@@ -162,31 +162,32 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: ClusterRequest = call.body()?;
+    let write = WriteRequest::read(&call);
+    let body: ClusterRequest = call.body()?;
     let reading = reading(&call).await?;
-    let policy = policies::policy_of_new(&reading.fleet, wanted.policy)?;
-    let id = ClusterId::from_bytes(wish.derive_short("cluster id"));
-    let create = CommandBody::CreateCluster { id, name: wanted.name, policy };
+    let policy = policies::policy_of_new(&reading.fleet, body.policy)?;
+    let id = ClusterId::from_bytes(write.derive_short("cluster id"));
+    let create = CommandBody::CreateCluster { id, name: body.name, policy };
     let api = &call.api;
-    wish.submit(api, EndpointId::SYSTEM, "create cluster", create).await?;
+    write.submit(api, EndpointId::SYSTEM, "create cluster", create).await?;
     let fleet = newest(api);
     let cluster = fleet.cluster(id).ok_or_else(|| gone("cluster"))?;
     let etag = revision(&fleet, cluster.meta.modified);
-    let answer = write_response(StatusCode::CREATED, &etag.0, &show::cluster(&fleet, cluster));
-    Ok(with_location(answer, &format!("/v1/clusters/{id}")))
+    let response = write_response(StatusCode::CREATED, &etag.0, &show::cluster(&fleet, cluster));
+    Ok(with_location(response, &format!("/v1/clusters/{id}")))
 }
 
 /// Returns the error for an object that a concurrent request removed.
-pub fn gone(what: &str) -> Problem {
-    Problem::new(ProblemKind::Conflict, format!("the {what} was removed by a concurrent request"))
+pub fn gone(kind: &str) -> Problem {
+    Problem::new(ProblemKind::Conflict, format!("the {kind} was removed by a concurrent request"))
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::cluster(&reading.fleet, call.path("cluster"));
-    let Some(cluster) = wish.left(&reading.fleet, "remove cluster", found)? else {
+    let Some(cluster) = write.unless_already_removed(&reading.fleet, "remove cluster", found)?
+    else {
         return Ok(HttpResponse::NoContent().finish());
     };
     let id = cluster.id;
@@ -194,19 +195,19 @@ async fn delete(call: Call) -> Result<HttpResponse, Problem> {
     let condition = condition(&call, &reading.fleet, subject, cluster.meta.modified)?;
     let remove = CommandBody::RemoveCluster { cluster: id };
     let api = &call.api;
-    wish.submit_if(api, EndpointId::SYSTEM, "remove cluster", condition, remove).await?;
+    write.submit_if(api, EndpointId::SYSTEM, "remove cluster", condition, remove).await?;
     Ok(HttpResponse::NoContent().finish())
 }
 
 async fn put_failover(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: FailoverRequest = call.body()?;
+    let write = WriteRequest::read(&call);
+    let body: FailoverRequest = call.body()?;
     let fleet = reading(&call).await?.fleet;
     let id_of = |name: &str| lookup::cluster(&fleet, name).map(|cluster| cluster.id);
     let cluster = id_of(call.path("cluster"))?;
-    let clusters = wanted.clusters.map(|names| names.iter().map(|name| id_of(name)).collect());
+    let clusters = body.clusters.map(|names| names.iter().map(|name| id_of(name)).collect());
     let set = CommandBody::SetFailoverClusters { cluster, clusters: clusters.transpose()? };
-    wish.submit(&call.api, EndpointId::SYSTEM, "set failover clusters", set).await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "set failover clusters", set).await?;
     let fleet = newest(&call.api);
     let view = show::cluster(&fleet, fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?);
     Ok(write_response(StatusCode::OK, &revision(&fleet, fleet.index()).0, &view))

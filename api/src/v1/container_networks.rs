@@ -150,25 +150,25 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: ContainerNetworkRequest = call.body()?;
+    let write = WriteRequest::read(&call);
+    let body: ContainerNetworkRequest = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let (endpoint, name) =
         (lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?.id, call.path("name"));
-    let new = new_network(NetworkId::from_bytes(wish.derive("network id")), name, wanted)?;
+    let new = new_network(NetworkId::from_bytes(write.derive("network id")), name, body)?;
     if !fleet.knows_networks() {
         let detail =
             "some hosts run an older release without container networks; upgrade them first";
         return Err(Problem::new(ProblemKind::NotSupported, detail));
     }
     match fleet.network_named(endpoint, name) {
-        Some(held) => check_same(held, &new)?,
+        Some(existing) => check_same(existing, &new)?,
         None => {
             // Create `bridge` first, or the new network could take its subnet.
-            make_default(&call.api, &wish, endpoint).await?;
+            ensure_default_network(&call.api, &write, endpoint).await?;
             let create = CommandBody::CreateNetwork(Box::new(new));
-            wish.submit(&call.api, endpoint, "create container network", create).await?;
+            write.submit(&call.api, endpoint, "create container network", create).await?;
         }
     }
     let fleet = newest(&call.api);
@@ -178,23 +178,23 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let found = find(&reading.fleet, endpoint.id, call.path("name"));
     let step = "remove container network";
-    let Some(network) = wish.left(&reading.fleet, step, found)? else {
+    let Some(network) = write.unless_already_removed(&reading.fleet, step, found)? else {
         return Ok(HttpResponse::NoContent().finish());
     };
     let remove = CommandBody::RemoveNetwork { id: network.id };
-    wish.submit(&call.api, EndpointId::SYSTEM, step, remove).await?;
+    write.submit(&call.api, EndpointId::SYSTEM, step, remove).await?;
     Ok(HttpResponse::NoContent().finish())
 }
 
 /// Creates an endpoint's `bridge` network if it does not exist.
-pub async fn make_default(
+pub async fn ensure_default_network(
     api: &Api,
-    wish: &WriteRequest,
+    write: &WriteRequest,
     owner: EndpointId,
 ) -> Result<(), Problem> {
     let new = network::default_network(owner);
@@ -202,10 +202,10 @@ pub async fn make_default(
         return Ok(());
     }
     let create = CommandBody::CreateNetwork(Box::new(new));
-    match wish.submit(api, owner, "create default network", create).await {
+    match write.submit(api, owner, "create default network", create).await {
         // A concurrent request created it first.
         Err(problem) if problem.kind == ProblemKind::NameTaken => Ok(()),
-        made => made.map(drop),
+        result => result.map(drop),
     }
 }
 
@@ -220,7 +220,7 @@ fn find<'a>(fleet: &'a Fleet, endpoint: EndpointId, name: &str) -> Result<&'a Ne
 fn view(fleet: &Fleet, network: &Network) -> ContainerNetworkView {
     let outer = network.outer.as_ref();
     let uplink = outer.map(|outer| outer.uplink.clone()).unwrap_or_default();
-    let reaches = fleet.hosts().filter(|host| host.facts.supply.networks.contains(&uplink));
+    let reaching_hosts = fleet.hosts().filter(|host| host.facts.supply.networks.contains(&uplink));
     let users = fleet.network_users(network.id).count();
     let dhcp = outer.is_some_and(|outer| outer.dhcp);
     ContainerNetworkView {
@@ -232,7 +232,7 @@ fn view(fleet: &Fleet, network: &Network) -> ContainerNetworkView {
         dns: outer.into_iter().flat_map(|outer| &outer.dns).map(ToString::to_string).collect(),
         trust: network.trust,
         keep_addresses: (!dhcp).then(|| network.kept_addresses()),
-        hosts: reaches.map(|host| host.facts.name.clone()).collect(),
+        hosts: reaching_hosts.map(|host| host.facts.name.clone()).collect(),
         container_vms: u32::try_from(users).unwrap_or(u32::MAX),
         uplink,
     }
@@ -243,46 +243,47 @@ fn view(fleet: &Fleet, network: &Network) -> ContainerNetworkView {
 fn new_network(
     id: NetworkId,
     name: &str,
-    wanted: ContainerNetworkRequest,
+    body: ContainerNetworkRequest,
 ) -> Result<NewNetwork, Problem> {
     if network::is_predefined(name) {
         let detail =
             format!("the network name {name} is predefined in every endpoint; choose another name");
         return Err(Problem::new(ProblemKind::Contradiction, detail));
     }
-    if wanted.dhcp && wanted.range.is_some() {
+    if body.dhcp && body.range.is_some() {
         let detail = "range: cannot be combined with dhcp; omit one of them";
         return Err(Problem::new(ProblemKind::Contradiction, detail).at("range"));
     }
-    if wanted.dhcp && wanted.dns.is_empty() {
+    if body.dhcp && body.dns.is_empty() {
         let detail =
             "dns: required with dhcp, because only addresses are taken from the DHCP server";
         return Err(Problem::new(ProblemKind::Contradiction, detail).at("dns"));
     }
-    if wanted.dhcp && wanted.keep_addresses.is_some() {
+    if body.dhcp && body.keep_addresses.is_some() {
         let detail = "keep_addresses: cannot be combined with dhcp; omit one of them";
         return Err(Problem::new(ProblemKind::Contradiction, detail).at("keep_addresses"));
     }
-    let kept = (!wanted.dhcp).then(|| wanted.keep_addresses.unwrap_or_default());
-    let option = kept.map(|kept| (KeptAddresses::OPTION.to_owned(), kept.name().to_owned()));
-    let range = wanted.range.map(|text| read::<Subnet>("range", &text)).transpose()?;
-    let subnet: Subnet = read("subnet", &wanted.subnet)?;
-    let dns = wanted.dns.iter().map(|text| read::<IpAddr>("dns", text));
+    let retention = (!body.dhcp).then(|| body.keep_addresses.unwrap_or_default());
+    let option =
+        retention.map(|retention| (KeptAddresses::OPTION.to_owned(), retention.name().to_owned()));
+    let range = body.range.map(|text| read::<Subnet>("range", &text)).transpose()?;
+    let subnet: Subnet = read("subnet", &body.subnet)?;
+    let dns = body.dns.iter().map(|text| read::<IpAddr>("dns", text));
     let dns = dns.collect::<Result<Vec<_>, Problem>>()?;
     Ok(NewNetwork {
         id,
         name: name.to_owned(),
         subnet: Some(subnet),
-        gateway: Some(read("gateway", &wanted.gateway)?),
+        gateway: Some(read("gateway", &body.gateway)?),
         range,
         reserved: name_servers(&subnet, &dns),
         internal: false,
         mtu: EXTERNAL_MTU,
         options: option.into_iter().collect(),
         labels: BTreeMap::new(),
-        trust: wanted.trust.unwrap_or(Trust::Published),
+        trust: body.trust.unwrap_or(Trust::Published),
         subnet6: None,
-        outer: Some(ExternalNetwork { uplink: wanted.uplink, dhcp: wanted.dhcp, dns }),
+        outer: Some(ExternalNetwork { uplink: body.uplink, dhcp: body.dhcp, dns }),
     })
 }
 
@@ -297,34 +298,34 @@ fn name_servers(subnet: &Subnet, dns: &[IpAddr]) -> BTreeMap<String, Ipv4Addr> {
     inside.map(|(number, address): (u32, _)| (format!("name-server-{number}"), address)).collect()
 }
 
-fn read<T: FromStr<Err: std::fmt::Display>>(member: &str, text: &str) -> Result<T, Problem> {
-    let wrong =
-        |error| Problem::new(ProblemKind::Contradiction, format!("{member}: {error}")).at(member);
-    text.parse::<T>().map_err(wrong)
+fn read<T: FromStr<Err: std::fmt::Display>>(field: &str, text: &str) -> Result<T, Problem> {
+    let invalid =
+        |error| Problem::new(ProblemKind::Contradiction, format!("{field}: {error}")).at(field);
+    text.parse::<T>().map_err(invalid)
 }
 
 /// Checks that the existing network has the requested settings.
-fn check_same(held: &Network, new: &NewNetwork) -> Result<(), Problem> {
-    if held.outer.is_none() {
-        let detail = format!("the endpoint already has a Docker network named {}", held.name);
+fn check_same(existing: &Network, new: &NewNetwork) -> Result<(), Problem> {
+    if existing.outer.is_none() {
+        let detail = format!("the endpoint already has a Docker network named {}", existing.name);
         return Err(Problem::new(ProblemKind::NameTaken, detail));
     }
-    let is_same = held.outer == new.outer
-        && held.trust == new.trust
+    let is_same = existing.outer == new.outer
+        && existing.trust == new.trust
         && new
             .options
             .get(KeptAddresses::OPTION)
-            .is_none_or(|it| it == held.kept_addresses().name())
-        && Some(held.subnet) == new.subnet
-        && Some(held.gateway) == new.gateway
-        && held.range == new.range.unwrap_or(held.subnet);
+            .is_none_or(|it| it == existing.kept_addresses().name())
+        && Some(existing.subnet) == new.subnet
+        && Some(existing.gateway) == new.gateway
+        && existing.range == new.range.unwrap_or(existing.subnet);
     if is_same {
         return Ok(());
     }
     let detail = format!(
         "container network {} already exists with different settings, and its addresses may be in \
          use; delete it first",
-        held.name
+        existing.name
     );
     Err(Problem::new(ProblemKind::Conflict, detail))
 }
@@ -342,35 +343,36 @@ mod tests {
         }
     }
 
-    fn made(wanted: ContainerNetworkRequest) -> Result<NewNetwork, Problem> {
-        new_network(NetworkId::from_bytes([1; 32]), "lan", wanted)
+    fn convert(body: ContainerNetworkRequest) -> Result<NewNetwork, Problem> {
+        new_network(NetworkId::from_bytes([1; 32]), "lan", body)
     }
 
     #[test]
-    fn what_is_not_said_is_the_whole_subnet_and_published_ports() {
-        let new = made(request()).unwrap();
+    fn container_network_defaults_to_whole_subnet_and_published_trust() {
+        let new = convert(request()).unwrap();
         assert_eq!((new.range, new.trust, new.mtu), (None, Trust::Published, 1500));
         let outer = ExternalNetwork { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() };
         assert_eq!(new.outer, Some(outer));
     }
 
     #[test]
-    fn nobody_gets_the_address_of_a_name_server() {
+    fn name_server_addresses_in_subnet_are_reserved() {
         let dns = ["192.0.2.53", "10.7.0.53"].map(str::to_owned).into();
-        let new = made(ContainerNetworkRequest { dns, ..request() }).unwrap();
-        let kept = [("name-server-2".to_owned(), Ipv4Addr::new(10, 7, 0, 53))];
-        assert_eq!(new.reserved, BTreeMap::from(kept));
+        let new = convert(ContainerNetworkRequest { dns, ..request() }).unwrap();
+        let reserved = [("name-server-2".to_owned(), Ipv4Addr::new(10, 7, 0, 53))];
+        assert_eq!(new.reserved, BTreeMap::from(reserved));
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_name() {
+    fn invalid_settings_and_predefined_names_are_refused() {
         let range = || Some("10.7.0.128/25".to_owned());
-        assert!(made(ContainerNetworkRequest { range: range(), ..request() }).is_ok());
-        let bits = ContainerNetworkRequest { subnet: "10.7.0.1/24".to_owned(), ..request() };
-        let both = ContainerNetworkRequest { range: range(), dhcp: true, ..request() };
-        let nameless = ContainerNetworkRequest { dhcp: true, ..request() };
-        for (wanted, at) in [(bits, "subnet"), (both, "range"), (nameless, "dns")] {
-            let problem = made(wanted).unwrap_err();
+        assert!(convert(ContainerNetworkRequest { range: range(), ..request() }).is_ok());
+        let host_bits = ContainerNetworkRequest { subnet: "10.7.0.1/24".to_owned(), ..request() };
+        let range_with_dhcp = ContainerNetworkRequest { range: range(), dhcp: true, ..request() };
+        let without_dns = ContainerNetworkRequest { dhcp: true, ..request() };
+        for (body, at) in [(host_bits, "subnet"), (range_with_dhcp, "range"), (without_dns, "dns")]
+        {
+            let problem = convert(body).unwrap_err();
             assert_eq!(
                 (problem.kind, problem.at.as_deref()),
                 (ProblemKind::Contradiction, Some(at))

@@ -120,18 +120,18 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let host = call.text("host").map(|name| lookup::host(fleet, name)).transpose()?;
     let host = host.map(|host| host.id);
-    let (class, troubles) = (call.text("class"), fleet.datastore_troubles());
-    let wanted = |datastore: &&Datastore| {
+    let (class, datastore_errors) = (call.text("class"), fleet.datastore_problems());
+    let matches = |datastore: &&Datastore| {
         host.is_none_or(|host| datastore.hosts.contains(&host))
             && class.is_none_or(|class| class == datastore.class)
     };
     let list = Page::read(&call, fleet)?.of_named(
         fleet,
-        fleet.datastores().filter(wanted),
+        fleet.datastores().filter(matches),
         |datastore| datastore.id.to_string(),
         |datastore| &datastore.name,
         |datastore| &datastore.meta.labels,
-        |datastore| show::datastore(fleet, datastore, &troubles),
+        |datastore| show::datastore(fleet, datastore, &datastore_errors),
     );
     Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
@@ -140,12 +140,12 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let datastore = lookup::datastore(fleet, call.path("datastore"))?;
-    let view = show::datastore(fleet, datastore, &fleet.datastore_troubles());
+    let view = show::datastore(fleet, datastore, &fleet.datastore_problems());
     Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let DatastoreChange { maintenance } = call.body()?;
     let reading = reading(&call).await?;
     let datastore = lookup::datastore(&reading.fleet, call.path("datastore"))?;
@@ -153,24 +153,26 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
     let condition = condition(&call, &reading.fleet, Subject::Datastore(id), modified)?;
     let set = CommandBody::SetDatastoreMaintenance { datastore: id, maintenance };
     let api = &call.api;
-    wish.submit_if(api, EndpointId::SYSTEM, "set datastore maintenance", condition, set).await?;
+    write.submit_if(api, EndpointId::SYSTEM, "set datastore maintenance", condition, set).await?;
     let fleet = newest(api);
     let datastore = fleet.datastore(id).ok_or_else(|| gone("datastore"))?;
     let etag = revision(&fleet, datastore.meta.modified);
-    let view = show::datastore(&fleet, datastore, &fleet.datastore_troubles());
+    let view = show::datastore(&fleet, datastore, &fleet.datastore_problems());
     Ok(write_response(StatusCode::OK, &etag.0, &view))
 }
 
 async fn forget(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::datastore(&reading.fleet, call.path("datastore"));
-    let Some(datastore) = wish.left(&reading.fleet, "forget datastore", found)? else {
+    let Some(datastore) =
+        write.unless_already_removed(&reading.fleet, "forget datastore", found)?
+    else {
         return Ok(HttpResponse::NoContent().finish());
     };
     let (id, modified) = (datastore.id, datastore.meta.modified);
     let condition = condition(&call, &reading.fleet, Subject::Datastore(id), modified)?;
     let forget = CommandBody::ForgetDatastore { datastore: id };
-    wish.submit_if(&call.api, EndpointId::SYSTEM, "forget datastore", condition, forget).await?;
+    write.submit_if(&call.api, EndpointId::SYSTEM, "forget datastore", condition, forget).await?;
     Ok(HttpResponse::NoContent().finish())
 }

@@ -121,14 +121,14 @@ pub async fn purge(
     mut condition: Option<Condition>,
 ) -> Result<HttpResponse, Problem> {
     // Each step is safe to repeat, and an idempotency key would make a resumed deletion skip steps.
-    let wish = WriteRequest::read(call).without_key();
-    let (api, remove_volumes) = (&call.api, call.truth("remove_volumes"));
+    let write = WriteRequest::read(call).without_key();
+    let (api, remove_volumes) = (&call.api, call.flag("remove_volumes"));
     let is_gone = |fleet: &Fleet| fleet.endpoint(id).is_none();
     for _ in 0..STEPS_MAX {
         let before = newest(api).owned_by(id);
         let step = CommandBody::PurgeEndpoint { id, remove_volumes };
         let index =
-            match wish.submit_if(api, EndpointId::SYSTEM, "purge", condition.take(), step).await {
+            match write.submit_if(api, EndpointId::SYSTEM, "purge", condition.take(), step).await {
                 Ok(accepted) => accepted.revision.index,
                 Err(_) if is_gone(&newest(api)) => break,
                 Err(problem) => return Err(problem),

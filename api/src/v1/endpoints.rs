@@ -232,62 +232,62 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: EndpointRequest = call.body()?;
-    if wanted.name == SYSTEM_ENDPOINT {
+    let write = WriteRequest::read(&call);
+    let body: EndpointRequest = call.body()?;
+    if body.name == SYSTEM_ENDPOINT {
         let detail =
             format!("the name `{SYSTEM_ENDPOINT}` is reserved for the cell itself; choose another");
         return Err(Problem::new(ProblemKind::NameTaken, detail));
     }
     let settings = EndpointSettings {
-        default_cpu_millis: wanted.default_cpu_millis,
-        default_memory_bytes: wanted.default_memory_bytes,
-        default_disk_bytes: wanted.default_disk_bytes,
-        cold_boot: wanted.cold_boot,
-        quota: wanted.quota,
+        default_cpu_millis: body.default_cpu_millis,
+        default_memory_bytes: body.default_memory_bytes,
+        default_disk_bytes: body.default_disk_bytes,
+        cold_boot: body.cold_boot,
+        quota: body.quota,
     };
     let (defaults, quota) = (defaults(&settings), quota(&settings.quota));
-    let id = EndpointId::from_bytes(wish.derive_short("endpoint id"));
+    let id = EndpointId::from_bytes(write.derive_short("endpoint id"));
     let api = &call.api;
-    let create = CommandBody::CreateEndpoint { id, name: wanted.name, defaults: defaults.clone() };
-    wish.submit(api, EndpointId::SYSTEM, "create endpoint", create).await?;
-    wish.concerns(id);
-    if quota != Quota::default() || wanted.cold_boot.is_some() {
-        let configure = set_up(id, (defaults, quota, wanted.cold_boot));
-        wish.submit(api, EndpointId::SYSTEM, "first quota", configure).await?;
+    let create = CommandBody::CreateEndpoint { id, name: body.name, defaults: defaults.clone() };
+    write.submit(api, EndpointId::SYSTEM, "create endpoint", create).await?;
+    write.concerns(id);
+    if quota != Quota::default() || body.cold_boot.is_some() {
+        let configure = settings_command(id, (defaults, quota, body.cold_boot));
+        write.submit(api, EndpointId::SYSTEM, "first quota", configure).await?;
     }
     let fleet = newest(api);
     let endpoint = fleet.endpoint(id).ok_or_else(|| gone("endpoint"))?;
     let etag = revision(&fleet, endpoint.meta.modified);
-    let answer = write_response(StatusCode::CREATED, &etag.0, &show::endpoint(&fleet, endpoint));
-    Ok(with_location(answer, &format!("/v1/endpoints/{id}")))
+    let response = write_response(StatusCode::CREATED, &etag.0, &show::endpoint(&fleet, endpoint));
+    Ok(with_location(response, &format!("/v1/endpoints/{id}")))
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wanted: EndpointSettings = call.body()?;
-    let settings = (defaults(&wanted), quota(&wanted.quota), wanted.cold_boot);
-    configure(&call, false, |_, endpoint| Ok(set_up(endpoint.id, settings))).await
+    let body: EndpointSettings = call.body()?;
+    let settings = (defaults(&body), quota(&body.quota), body.cold_boot);
+    configure(&call, false, |_, endpoint| Ok(settings_command(endpoint.id, settings))).await
 }
 
 async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
-    let wanted: DockerSettings = call.body()?;
+    let body: DockerSettings = call.body()?;
     let text = |number: Option<u64>| number.map(|number| Some(number.to_string()));
     let labels = [
-        (PRIVILEGED_LABEL, wanted.privileged.map(|allowed| allowed.then(|| true.to_string()))),
-        (builder::IMAGE_LABEL, wanted.builder_image.map(Some)),
-        (builder::CPU_LABEL, text(wanted.builder_cpu_millis)),
-        (builder::MEMORY_LABEL, text(wanted.builder_memory_bytes)),
+        (PRIVILEGED_LABEL, body.privileged.map(|allowed| allowed.then(|| true.to_string()))),
+        (builder::IMAGE_LABEL, body.builder_image.map(Some)),
+        (builder::CPU_LABEL, text(body.builder_cpu_millis)),
+        (builder::MEMORY_LABEL, text(body.builder_memory_bytes)),
     ];
     let labels = labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
     let labels: Vec<_> = labels.collect();
     let command = |endpoint: &Endpoint| {
         if labels.is_empty() {
             // A cell that is being upgraded may not support `SetEndpointLabels` yet.
-            let shown = wanted.placement_labels.unwrap_or(endpoint.shows_placement_labels());
+            let shown = body.placement_labels.unwrap_or(endpoint.shows_placement_labels());
             return CommandBody::SetPlacementLabels { endpoint: endpoint.id, shown };
         }
         let mut labels = labels.clone();
-        let hidden = wanted.placement_labels.map(|shown| (!shown).then(|| false.to_string()));
+        let hidden = body.placement_labels.map(|shown| (!shown).then(|| false.to_string()));
         labels.extend(hidden.map(|value| (PLACEMENT_LABELS.to_owned(), value)));
         CommandBody::SetEndpointLabels { endpoint: endpoint.id, labels }
     };
@@ -295,11 +295,11 @@ async fn patch_docker(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// The maximum number of attempts at a patch when concurrent changes conflict.
-const PATCH_TRIES: u32 = 5;
+const PATCH_ATTEMPTS_MAX: u32 = 5;
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
     let patch: EndpointPatch = call.body()?;
-    configure_with_retries(&call, |_, it| Ok(set_up(it.id, patched(it, &patch)))).await
+    configure_with_retries(&call, |_, it| Ok(settings_command(it.id, patched(it, &patch)))).await
 }
 
 /// Applies a change that depends on the endpoint's current settings, and retries after a conflict.
@@ -307,21 +307,21 @@ pub async fn configure_with_retries(
     call: &Call,
     command: impl Fn(&Fleet, &Endpoint) -> Result<CommandBody, Problem>,
 ) -> Result<HttpResponse, Problem> {
-    let mut tries = 0;
+    let mut attempts = 0;
     loop {
-        let answer = configure(call, true, &command).await;
-        tries += 1;
-        match answer {
+        let result = configure(call, true, &command).await;
+        attempts += 1;
+        match result {
             Err(problem)
                 if problem.kind == ProblemKind::ConditionFailed
                     && call.text("If-Match").is_none() =>
             {
-                if tries == PATCH_TRIES {
+                if attempts == PATCH_ATTEMPTS_MAX {
                     let detail = "the endpoint is being changed concurrently; try again";
                     return Err(Problem::new(ProblemKind::Conflict, detail));
                 }
             }
-            answer => return answer,
+            result => return result,
         }
     }
 }
@@ -332,7 +332,7 @@ type Settings = (EndpointDefaults, Quota, Option<bool>);
 /// Builds the command that applies the settings. The command depends only on the request, so a
 /// retry builds an identical command. Without `cold_boot`, uses a command that replicas of an older
 /// release also accept.
-fn set_up(id: EndpointId, (defaults, quota, cold_boot): Settings) -> CommandBody {
+fn settings_command(id: EndpointId, (defaults, quota, cold_boot): Settings) -> CommandBody {
     match cold_boot {
         None => CommandBody::ConfigureEndpoint { id, defaults, quota },
         Some(cold_boot) => CommandBody::SetUpEndpoint { id, defaults, quota, cold_boot },
@@ -343,80 +343,81 @@ fn set_up(id: EndpointId, (defaults, quota, cold_boot): Settings) -> CommandBody
 /// the endpoint has changed since the command was computed.
 async fn configure(
     call: &Call,
-    on_this: bool,
+    require_unchanged: bool,
     command: impl FnOnce(&Fleet, &Endpoint) -> Result<CommandBody, Problem>,
 ) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(call);
+    let write = WriteRequest::read(call);
     let reading = reading(call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let id = endpoint.id;
     let (subject, modified) = (Subject::Endpoint(id), endpoint.meta.modified);
     let mut condition = condition(call, &reading.fleet, subject, modified)?;
-    if on_this {
+    if require_unchanged {
         condition = condition.or(Some(Condition { subject, modified }));
     }
     let configure = command(&reading.fleet, endpoint)?;
     let api = &call.api;
-    wish.submit_if(api, EndpointId::SYSTEM, "configure endpoint", condition, configure).await?;
+    write.submit_if(api, EndpointId::SYSTEM, "configure endpoint", condition, configure).await?;
     let fleet = newest(api);
     let endpoint = fleet.endpoint(id).ok_or_else(|| gone("endpoint"))?;
     let etag = revision(&fleet, endpoint.meta.modified);
     Ok(write_response(StatusCode::OK, &etag.0, &show::endpoint(&fleet, endpoint)))
 }
 
-fn defaults(wanted: &EndpointSettings) -> EndpointDefaults {
+fn defaults(body: &EndpointSettings) -> EndpointDefaults {
     let default = EndpointDefaults::default();
     EndpointDefaults {
-        cpu: wanted.default_cpu_millis.map_or(default.cpu, MilliCpus),
-        memory: wanted.default_memory_bytes.map_or(default.memory, Bytes),
-        disk: wanted.default_disk_bytes.map_or(default.disk, Bytes),
+        cpu: body.default_cpu_millis.map_or(default.cpu, MilliCpus),
+        memory: body.default_memory_bytes.map_or(default.memory, Bytes),
+        disk: body.default_disk_bytes.map_or(default.disk, Bytes),
     }
 }
 
-fn quota(wanted: &QuotaView) -> Quota {
+fn quota(body: &QuotaView) -> Quota {
     Quota {
-        cpu: wanted.cpu_millis.map(MilliCpus),
-        memory: wanted.memory_bytes.map(Bytes),
-        disk: wanted.disk_bytes.map(Bytes),
-        containers: wanted.container_vms,
+        cpu: body.cpu_millis.map(MilliCpus),
+        memory: body.memory_bytes.map(Bytes),
+        disk: body.disk_bytes.map(Bytes),
+        containers: body.container_vms,
     }
 }
 
 fn patched(endpoint: &Endpoint, patch: &EndpointPatch) -> Settings {
-    let (held, limits) = (&endpoint.defaults, &endpoint.quota);
+    let (current, limits) = (&endpoint.defaults, &endpoint.quota);
     let QuotaPatch { cpu_millis, memory_bytes, disk_bytes, container_vms } = patch.quota;
     let defaults = EndpointDefaults {
-        cpu: patch.default_cpu_millis.map_or(held.cpu, MilliCpus),
-        memory: patch.default_memory_bytes.map_or(held.memory, Bytes),
-        disk: patch.default_disk_bytes.map_or(held.disk, Bytes),
+        cpu: patch.default_cpu_millis.map_or(current.cpu, MilliCpus),
+        memory: patch.default_memory_bytes.map_or(current.memory, Bytes),
+        disk: patch.default_disk_bytes.map_or(current.disk, Bytes),
     };
     let quota = Quota {
-        cpu: cpu_millis.map_or(limits.cpu, |said| said.map(MilliCpus)),
-        memory: memory_bytes.map_or(limits.memory, |said| said.map(Bytes)),
-        disk: disk_bytes.map_or(limits.disk, |said| said.map(Bytes)),
+        cpu: cpu_millis.map_or(limits.cpu, |limit| limit.map(MilliCpus)),
+        memory: memory_bytes.map_or(limits.memory, |limit| limit.map(Bytes)),
+        disk: disk_bytes.map_or(limits.disk, |limit| limit.map(Bytes)),
         containers: container_vms.unwrap_or(limits.containers),
     };
     (defaults, quota, patch.cold_boot)
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::endpoint(&reading.fleet, call.path("endpoint"));
-    let Some(endpoint) = wish.left(&reading.fleet, "remove endpoint", found)? else {
+    let Some(endpoint) = write.unless_already_removed(&reading.fleet, "remove endpoint", found)?
+    else {
         return Ok(HttpResponse::NoContent().finish());
     };
     let id = endpoint.id;
     let subject = Subject::Endpoint(id);
     let condition = condition(&call, &reading.fleet, subject, endpoint.meta.modified)?;
-    if call.truth("force") {
+    if call.flag("force") {
         return super::endpoint_policy::purge(&call, id, condition).await;
     }
-    if call.truth("remove_volumes") {
+    if call.flag("remove_volumes") {
         return Err(Problem::new(ProblemKind::Contradiction, "remove_volumes: requires `force`"));
     }
     let remove = CommandBody::RemoveEndpoint { id };
     let api = &call.api;
-    wish.submit_if(api, EndpointId::SYSTEM, "remove endpoint", condition, remove).await?;
+    write.submit_if(api, EndpointId::SYSTEM, "remove endpoint", condition, remove).await?;
     Ok(HttpResponse::NoContent().finish())
 }

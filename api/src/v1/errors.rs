@@ -153,7 +153,7 @@ impl ProblemKind {
     }
 
     /// Returns true if the error is transient, so that a retry may succeed.
-    pub fn passes(self) -> bool {
+    pub fn is_retryable(self) -> bool {
         matches!(
             self,
             ProblemKind::TooMany
@@ -226,7 +226,7 @@ impl ResponseError for Problem {
     /// request id.
     fn error_response(&self) -> HttpResponse {
         let mut response = HttpResponse::new(self.status_code());
-        if self.kind.passes() {
+        if self.kind.is_retryable() {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
         if self.kind == ProblemKind::Unauthenticated {
@@ -331,8 +331,8 @@ impl From<ReadError> for Problem {
 }
 
 impl From<SchedulerStopping> for Problem {
-    fn from(ending: SchedulerStopping) -> Self {
-        Self::new(ProblemKind::Ending, ending.to_string())
+    fn from(stopping: SchedulerStopping) -> Self {
+        Self::new(ProblemKind::Ending, stopping.to_string())
     }
 }
 
@@ -348,13 +348,21 @@ impl From<Invalid> for Problem {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl ProblemKind {
+    pub fn passes(self) -> bool {
+        self.is_retryable()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
     /// Returns the status, the problem code and the `Retry-After` header for `error`.
-    fn told(error: SubmitError) -> (u16, &'static str, Option<String>) {
+    fn response_for(error: SubmitError) -> (u16, &'static str, Option<String>) {
         let problem = Problem::from(error);
         let response = problem.error_response();
         let after = response.headers().get(RETRY_AFTER).map(|value| value.to_str().unwrap());
@@ -362,22 +370,22 @@ mod tests {
     }
 
     #[test]
-    fn a_write_under_pressure_is_told_what_to_do_next() {
-        let soon = || Some("1".to_owned());
-        assert_eq!(told(SubmitError::Full), (429, "too-many", soon()));
-        assert_eq!(told(SubmitError::NoLeader), (503, "no-leader", soon()));
-        assert_eq!(told(SubmitError::Unknown), (503, "unconfirmed", soon()));
-        assert_eq!(told(SubmitError::Stopped), (503, "ending", soon()));
-        assert_eq!(told(SubmitError::TooLarge), (413, "too-large", None));
-        assert_eq!(told(SubmitError::LowSpace), (507, "low-space", None));
+    fn submit_errors_map_to_status_code_and_retry_after() {
+        let one_second = || Some("1".to_owned());
+        assert_eq!(response_for(SubmitError::Full), (429, "too-many", one_second()));
+        assert_eq!(response_for(SubmitError::NoLeader), (503, "no-leader", one_second()));
+        assert_eq!(response_for(SubmitError::Unknown), (503, "unconfirmed", one_second()));
+        assert_eq!(response_for(SubmitError::Stopped), (503, "ending", one_second()));
+        assert_eq!(response_for(SubmitError::TooLarge), (413, "too-large", None));
+        assert_eq!(response_for(SubmitError::LowSpace), (507, "low-space", None));
         let late = SubmitError::Rejected(Rejection::DeadlinePassed);
-        assert_eq!(told(late), (504, "timed-out", None));
+        assert_eq!(response_for(late), (504, "timed-out", None));
         let detail = Problem::from(SubmitError::Unknown).detail;
         assert!(detail.contains("retry with the same idempotency key"), "{detail}");
     }
 
     #[test]
-    fn the_guide_names_each_code_beside_its_status() {
+    fn api_guide_lists_every_code_under_matching_status() {
         let guide = include_str!("../../../docs/api.md");
         for kind in ProblemKind::ALL {
             let status = format!("| {} |", kind.status());
@@ -387,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_a_code_of_its_own() {
+    fn problem_codes_are_unique_and_sorted_by_status() {
         let codes: BTreeSet<&str> = ProblemKind::ALL.iter().map(|kind| kind.code()).collect();
         assert_eq!(codes.len(), ProblemKind::ALL.len());
         assert!(ProblemKind::ALL.is_sorted_by_key(|kind| kind.status()));

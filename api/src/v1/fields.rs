@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
 /// Maximum nesting depth of a field name.
-const LEVELS: usize = 3;
+const DEPTH_MAX: usize = 3;
 
 /// Returns every field name of `schema`, with dots between levels. Maps with client-defined keys
 /// have no nested names and are always shown in full.
@@ -22,15 +22,15 @@ fn walk(
     level: usize,
     names: &mut BTreeSet<String>,
 ) {
-    if level >= LEVELS {
+    if level >= DEPTH_MAX {
         return;
     }
     let target = schema["$ref"].as_str().and_then(|reference| reference.rsplit('/').next());
     if let Some(target) = target.and_then(|target| definitions.get(target)) {
         walk(target, definitions, prefix, level, names);
     }
-    for word in ["oneOf", "anyOf", "allOf"] {
-        for one in schema[word].as_array().into_iter().flatten() {
+    for keyword in ["oneOf", "anyOf", "allOf"] {
+        for one in schema[keyword].as_array().into_iter().flatten() {
             walk(one, definitions, prefix, level, names);
         }
     }
@@ -59,7 +59,10 @@ fn walk_items(
 pub fn cut(value: Value, names: &[&str]) -> Value {
     match value {
         Value::Object(members) => Value::Object(
-            members.into_iter().filter_map(|(name, member)| kept(name, member, names)).collect(),
+            members
+                .into_iter()
+                .filter_map(|(name, member)| project_field(name, member, names))
+                .collect(),
         ),
         Value::Array(items) => {
             Value::Array(items.into_iter().map(|item| cut(item, names)).collect())
@@ -68,18 +71,18 @@ pub fn cut(value: Value, names: &[&str]) -> Value {
     }
 }
 
-fn kept(name: String, member: Value, names: &[&str]) -> Option<(String, Value)> {
+fn project_field(name: String, member: Value, names: &[&str]) -> Option<(String, Value)> {
     if names.contains(&name.as_str()) {
         return Some((name, member));
     }
-    let deeper: Vec<&str> = names
+    let nested_names: Vec<&str> = names
         .iter()
         .filter_map(|wanted| wanted.strip_prefix(name.as_str())?.strip_prefix('.'))
         .collect();
-    if deeper.is_empty() {
+    if nested_names.is_empty() {
         return None;
     }
-    Some((name, cut(member, &deeper)))
+    Some((name, cut(member, &nested_names)))
 }
 
 #[cfg(test)]
@@ -91,7 +94,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn names_are_those_of_the_view() {
+    fn field_names_are_derived_from_view_schema() {
         let mut generator = SchemaGenerator::default();
         let schema = schema_of::<ContainerVmView>(&mut generator);
         let names = names(schema.as_value(), generator.definitions());
@@ -103,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_named_is_kept() {
+    fn projection_keeps_only_named_fields() {
         let value = json!({"id": 1, "a": {"b": 2, "c": 3}, "list": [{"x": 1, "y": 2}]});
         let cut = cut(value, &["id", "a.b", "list.x"]);
         assert_eq!(cut, json!({"id": 1, "a": {"b": 2}, "list": [{"x": 1}]}));

@@ -97,9 +97,10 @@ async fn metrics(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = call.api.scheduler.replica().settled.then(|| super::request::newest(&call.api));
     let registry = call.api.registry.clone();
     let export = move || {
-        let own = berth_metrics::exposition::text(&registry)?;
-        let of_fleet = fleet.map(|fleet| super::monitoring::gauges::text(&fleet)).transpose()?;
-        Ok::<_, berth_metrics::Error>(own + &of_fleet.unwrap_or_default())
+        let process_metrics = berth_metrics::exposition::text(&registry)?;
+        let fleet_metrics =
+            fleet.map(|fleet| super::monitoring::gauges::text(&fleet)).transpose()?;
+        Ok::<_, berth_metrics::Error>(process_metrics + &fleet_metrics.unwrap_or_default())
     };
     let text = super::in_background(export)
         .await?

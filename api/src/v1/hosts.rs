@@ -159,20 +159,20 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         call.text("datastore").map(|name| lookup::datastore(fleet, name)).transpose()?;
     let datastore = datastore.map(|datastore| datastore.id);
     let (state, maintenance) = (call.text("state"), call.text("maintenance"));
-    let wanted = |host: &&Host| {
-        let found = match host.state {
+    let matches = |host: &&Host| {
+        let host_state = match host.state {
             HostState::Connected { .. } => "connected",
             HostState::Silent { .. } => "silent",
         };
         cluster.is_none_or(|cluster| cluster == host.cluster)
             && datastore.is_none_or(|id| host.facts.datastores.contains_key(&id))
-            && state.is_none_or(|state| state == found)
+            && state.is_none_or(|state| state == host_state)
             && call.text("condition").is_none_or(|word| word == show::condition(fleet, host).0)
-            && maintenance.is_none_or(|_| call.truth("maintenance") == host.maintenance)
+            && maintenance.is_none_or(|_| call.flag("maintenance") == host.maintenance)
     };
     let list = Page::read(&call, fleet)?.of_named(
         fleet,
-        fleet.hosts().filter(wanted),
+        fleet.hosts().filter(matches),
         |host| host.id.to_string(),
         |host| &host.facts.name,
         |host| &host.facts.labels,
@@ -191,15 +191,15 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: HostPatch = call.body()?;
+    let write = WriteRequest::read(&call);
+    let body: HostPatch = call.body()?;
     let reading = reading(&call).await?;
     let host = lookup::host(&reading.fleet, call.path("host"))?;
     let id = host.id;
     let condition = condition(&call, &reading.fleet, Subject::Host(id), host.meta.modified)?;
-    let set = CommandBody::SetMaintenance { host: id, maintenance: wanted.maintenance };
+    let set = CommandBody::SetMaintenance { host: id, maintenance: body.maintenance };
     let api = &call.api;
-    wish.submit_if(api, EndpointId::SYSTEM, "set maintenance", condition, set).await?;
+    write.submit_if(api, EndpointId::SYSTEM, "set maintenance", condition, set).await?;
     let fleet = newest(api);
     let host = fleet.host(id).ok_or_else(|| gone("host"))?;
     let etag = revision(&fleet, host.meta.modified);
@@ -207,27 +207,27 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::host(&reading.fleet, call.path("host"));
-    let Some(host) = wish.left(&reading.fleet, "remove host", found)? else {
+    let Some(host) = write.unless_already_removed(&reading.fleet, "remove host", found)? else {
         return Ok(HttpResponse::NoContent().finish());
     };
     let id = host.id;
     let condition = condition(&call, &reading.fleet, Subject::Host(id), host.meta.modified)?;
     let remove = CommandBody::RemoveHost { host: id };
-    wish.submit_if(&call.api, EndpointId::SYSTEM, "remove host", condition, remove).await?;
+    write.submit_if(&call.api, EndpointId::SYSTEM, "remove host", condition, remove).await?;
     Ok(HttpResponse::NoContent().finish())
 }
 
 async fn give_up(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let host = lookup::host(&reading.fleet, call.path("host"))?;
     let id = host.id;
     let condition = condition(&call, &reading.fleet, Subject::Host(id), host.meta.modified)?;
     let give_up = CommandBody::GiveUpHost { host: id };
-    wish.submit_if(&call.api, EndpointId::SYSTEM, "give up host", condition, give_up).await?;
+    write.submit_if(&call.api, EndpointId::SYSTEM, "give up host", condition, give_up).await?;
     let fleet = newest(&call.api);
     let host = fleet.host(id).ok_or_else(|| gone("host"))?;
     let etag = revision(&fleet, host.meta.modified);

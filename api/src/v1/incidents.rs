@@ -96,18 +96,19 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
-    let wanted = |one: &&Incident| {
+    let matches = |one: &&Incident| {
         // Match by the recorded name or id: an incident outlives its host.
-        let is_of = |host: &str| one.host_name == host || host.parse().ok() == Some(one.host);
+        let matches_host =
+            |host: &str| one.host_name == host || host.parse().ok() == Some(one.host);
         cluster.is_none_or(|cluster| cluster.id == one.cluster)
-            && call.text("host").is_none_or(is_of)
+            && call.text("host").is_none_or(matches_host)
             && call.text("state").is_none_or(|state| (state == "open") == one.is_open())
     };
     let unlabelled = BTreeMap::new();
     let list = Page::of_numbered(
         &call,
         fleet,
-        fleet.incidents().filter(wanted).collect(),
+        fleet.incidents().filter(matches).collect(),
         |one| one.number,
         |one| fleet.host(one.host).map_or(&unlabelled, |host| &host.facts.labels),
         |one| show::incident(fleet, one),
@@ -130,23 +131,23 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn fence(call: Call) -> Result<HttpResponse, Problem> {
     const STEP: &str = "fence";
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let fleet = reading(&call).await?.fleet;
     let host = lookup::host(&fleet, call.path("host"))?;
     // The operator's declaration applies to one incident. A retried request must not fence a later
     // incident of the host.
-    let mut its_own = fleet.incidents().rev().filter(|one| one.host == host.id);
-    let done_before = its_own.find(|one| one.off == Some(Proof::Operator));
-    let done_before = done_before.filter(|_| wish.has_done(&fleet, STEP));
-    let incident = done_before.or(fleet.incident_of(host.id)).map(|one| one.number);
+    let mut host_incidents = fleet.incidents().rev().filter(|one| one.host == host.id);
+    let already_fenced = host_incidents.find(|one| one.off == Some(Proof::Operator));
+    let already_fenced = already_fenced.filter(|_| write.has_done(&fleet, STEP));
+    let incident = already_fenced.or(fleet.incident_of(host.id)).map(|one| one.number);
     let incident = incident.ok_or_else(|| {
         let detail =
             format!("{} has no incident; only an unresponsive host can be fenced", host.facts.name);
         Problem::new(ProblemKind::Conflict, detail)
     })?;
     let declare = CommandBody::DeclareDead { incident, proof: Proof::Operator };
-    wish.submit(&call.api, EndpointId::SYSTEM, STEP, declare).await?;
-    tracing::warn!(host = %host.id, incident, by = %wish.principal,
+    write.submit(&call.api, EndpointId::SYSTEM, STEP, declare).await?;
+    tracing::warn!(host = %host.id, incident, by = %write.principal,
         "an operator declared a host powered off");
     let fleet = newest(&call.api);
     let view = show::incident(&fleet, fleet.incident(incident).ok_or_else(|| gone("incident"))?);

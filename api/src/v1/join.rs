@@ -111,9 +111,9 @@ async fn authority(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn join(call: Call) -> Result<HttpResponse, Problem> {
-    let wanted: JoinRequest = call.body()?;
+    let body: JoinRequest = call.body()?;
     let reading = reading(&call).await?;
-    let (token, process) = shown(&reading.fleet, &wanted.token)?;
+    let (token, process) = join_token(&reading.fleet, &body.token)?;
     let id = token.id;
     let directory = authority_directory(&call)?;
     let identity = identity(call.api.tls.identity().cell.clone(), process);
@@ -121,9 +121,10 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     // client chooses.
     let address = call.request.peer_addr().map(|peer| peer.ip().to_string());
     let names: Vec<String> = address.into_iter().collect();
-    let request = wanted.signing_request;
-    let signed = web::block(move || certified(directory, identity, &names, &request)).await;
-    let mut view = signed.map_err(ending)??;
+    let request = body.signing_request;
+    let signed =
+        web::block(move || issue_join_certificate(directory, identity, &names, &request)).await;
+    let mut view = signed.map_err(shutting_down)??;
     let schedulers = reading.fleet.schedulers().map(|known| known.addresses).unwrap_or_default();
     view.schedulers = schedulers.iter().map(|(id, at)| (id.to_string(), at.to_string())).collect();
     view.clusters = reading.fleet.clusters().map(|cluster| cluster.name.clone()).collect();
@@ -136,10 +137,10 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
         switch.len() <= others.len()
     });
     view.kernel_driver_clusters = suitable.map(|cluster| cluster.name.clone()).collect();
-    let mut wish = WriteRequest::read(&call);
-    wish.principal = Principal::Token(id);
+    let mut write = WriteRequest::read(&call);
+    write.principal = Principal::Token(id);
     let spend = CommandBody::SpendToken { id };
-    wish.submit(&call.api, EndpointId::SYSTEM, "spend token", spend).await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "spend token", spend).await?;
     tracing::info!(token = %id, identity = view.identity, "a machine joined the cell");
     Ok(HttpResponse::Ok().json(view))
 }
@@ -147,12 +148,13 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
 async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     let CertificateRequest { role, id, signing_request } = call.body()?;
     let cell = call.api.tls.identity().cell.clone();
-    let identity = Identity::new(cell, revocations::certified(role), id);
-    let is_own = self_service::require(&call, identity.role, &identity.id)?;
-    let earlier = call.request.conn_data::<PresentedCertificate>().filter(|_| is_own).cloned();
+    let identity = Identity::new(cell, revocations::tls_role(role), id);
+    let is_renewal_request = self_service::require(&call, identity.role, &identity.id)?;
+    let earlier =
+        call.request.conn_data::<PresentedCertificate>().filter(|_| is_renewal_request).cloned();
     // Use an up-to-date read: a stale state might not include the caller's revocation.
     let fleet = reading(&call).await?.fleet;
-    if !call.caller.is_known_still(&fleet) {
+    if !call.caller.is_still_valid(&fleet) {
         return Err(Denied::Revoked.into());
     }
     revocations::check(role, &identity.id, &fleet)?;
@@ -170,7 +172,7 @@ pub(super) async fn sign(
     tracing::info!(%identity, is_renewal = earlier.is_some(), "certificate requested");
     let trusted = call.api.tls.authorities_pem().to_owned();
     let sign = move || {
-        let authority = Authority::load(&directory).map_err(unusable)?;
+        let authority = Authority::load(&directory).map_err(ca_unusable)?;
         // Refuse during a rotation, or the holder of a leaked key could get a certificate that
         // outlasts the rotation.
         if is_rotating(&trusted, authority.certificate_pem()) {
@@ -182,9 +184,9 @@ pub(super) async fn sign(
             Some(earlier) => authority.renew(&earlier.0.into(), &signing_request),
             None => authority.sign(&identity, &[], &signing_request),
         };
-        signed.map_err(refused)
+        signed.map_err(signing_error)
     };
-    let certificate = web::block(sign).await.map_err(ending)??;
+    let certificate = web::block(sign).await.map_err(shutting_down)??;
     Ok(HttpResponse::Ok().json(CertificateView { certificate }))
 }
 
@@ -199,14 +201,14 @@ fn authority_directory(call: &Call) -> Result<PathBuf, Problem> {
     call.api.authority.clone().ok_or_else(|| Problem::new(ProblemKind::NotSupported, detail))
 }
 
-fn ending(_: actix_web::error::BlockingError) -> Problem {
+fn shutting_down(_: actix_web::error::BlockingError) -> Problem {
     Problem::new(ProblemKind::Ending, "this scheduler is shutting down")
 }
 
 /// Looks up the token `text` and checks that it is a join token.
-fn shown<'a>(fleet: &'a Fleet, text: &str) -> Result<(&'a Token, Joiner), Problem> {
+fn join_token<'a>(fleet: &'a Fleet, text: &str) -> Result<(&'a Token, Joiner), Problem> {
     let credential: Credential = text.parse().map_err(|_| Denied::UnknownToken)?;
-    let token = fleet.token_shown(&credential, clock::now()).ok_or(Denied::UnknownToken)?;
+    let token = fleet.authenticate_token(&credential, clock::now()).ok_or(Denied::UnknownToken)?;
     match token.grant {
         Grant::Join { process, .. } => Ok((token, process)),
         Grant::Api(_) => Err(Denied::UnknownToken.into()),
@@ -223,15 +225,15 @@ fn identity(cell: String, process: Joiner) -> Identity {
     }
 }
 
-fn certified(
+fn issue_join_certificate(
     directory: PathBuf,
     identity: Identity,
     names: &[String],
     request: &str,
 ) -> Result<JoinedView, Problem> {
-    let authority = Authority::load(&directory).map_err(unusable)?;
+    let authority = Authority::load(&directory).map_err(ca_unusable)?;
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let certificate = authority.sign(&identity, &names, request).map_err(refused)?;
+    let certificate = authority.sign(&identity, &names, request).map_err(signing_error)?;
     Ok(JoinedView {
         identity: identity.to_string(),
         certificate,
@@ -243,16 +245,16 @@ fn certified(
 }
 
 /// Maps a signing error to a problem. An invalid signing request is a client error.
-fn refused(error: PkiError) -> Problem {
+fn signing_error(error: PkiError) -> Problem {
     if !matches!(error, PkiError::Certificate(_)) {
-        return unusable(error);
+        return ca_unusable(error);
     }
     let detail = "signing_request: not a valid request signed by its own key";
     Problem::new(ProblemKind::Contradiction, detail).at("signing_request")
 }
 
 /// Logs the cause for the operator. The client gets only an internal error.
-fn unusable(error: PkiError) -> Problem {
+fn ca_unusable(error: PkiError) -> Problem {
     tracing::error!(error = &error as &dyn std::error::Error, "cannot use the CA");
     Problem::new(ProblemKind::Internal, "this scheduler cannot use its CA; see its log")
 }
@@ -262,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rotation_lasts_until_the_scheduler_trusts_the_new_authority_alone() {
+    fn rotation_lasts_until_only_new_ca_is_trusted() {
         let [old, new] = ["old", "new"].map(|it| format!("-----BEGIN CERTIFICATE-----\n{it}\n"));
         let both = format!("{new}{old}");
         let steps = [(&old, &old), (&old, &both), (&both, &both), (&both, &new), (&new, &new)];

@@ -77,8 +77,8 @@ pub fn volume_store<'a>(
     endpoint: &Endpoint,
     label: &str,
 ) -> Result<&'a VolumeStore, Problem> {
-    let none = || Problem::not_found(format!("{} has no volume store {label}", endpoint.name));
-    fleet.volume_store(endpoint.id, label).ok_or_else(none)
+    let not_found = || Problem::not_found(format!("{} has no volume store {label}", endpoint.name));
+    fleet.volume_store(endpoint.id, label).ok_or_else(not_found)
 }
 
 pub fn reservation<'a>(
@@ -87,8 +87,9 @@ pub fn reservation<'a>(
     id: &str,
 ) -> Result<&'a Reservation, Problem> {
     let found = id.parse().ok().and_then(|id| fleet.reservation(id));
-    let is_visible =
-        |held: &&Reservation| !held.is_for_migration() && caller.reaches(held.meta.endpoint);
+    let is_visible = |reservation: &&Reservation| {
+        !reservation.is_for_migration() && caller.reaches(reservation.meta.endpoint)
+    };
     found.filter(is_visible).ok_or_else(|| missing("placement", id))
 }
 
@@ -111,21 +112,21 @@ pub fn token<'a>(caller: &Caller, fleet: &'a Fleet, name: &str) -> Result<&'a To
 }
 
 /// Finds a rule visible to the caller by id, `endpoint/name` or an unambiguous name.
-pub fn rule<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a Rule, Problem> {
-    if let Some((owner_name, name)) = wanted.split_once('/') {
+pub fn rule<'a>(caller: &Caller, fleet: &'a Fleet, name_or_id: &str) -> Result<&'a Rule, Problem> {
+    if let Some((owner_name, name)) = name_or_id.split_once('/') {
         let owner = owner_for(caller, fleet, Some(owner_name))?;
-        return fleet.rule_named(owner, name).ok_or_else(|| missing("rule", wanted));
+        return fleet.rule_named(owner, name).ok_or_else(|| missing("rule", name_or_id));
     }
-    let by_id = wanted.parse().ok().and_then(|id| fleet.rule(id));
+    let by_id = name_or_id.parse().ok().and_then(|id| fleet.rule(id));
     if let Some(rule) = by_id.filter(|rule| caller.reaches(rule.meta.endpoint)) {
         return Ok(rule);
     }
     let owners = owners(caller, fleet).into_iter();
-    let mut named = owners.filter_map(|owner| fleet.rule_named(owner, wanted));
+    let mut named = owners.filter_map(|owner| fleet.rule_named(owner, name_or_id));
     match (named.next(), named.next()) {
         (Some(rule), None) => Ok(rule),
-        (Some(_), Some(_)) => Err(ambiguous("rule", wanted)),
-        (None, _) => Err(missing("rule", wanted)),
+        (Some(_), Some(_)) => Err(ambiguous("rule", name_or_id)),
+        (None, _) => Err(missing("rule", name_or_id)),
     }
 }
 
@@ -190,72 +191,83 @@ fn ambiguous(kind: &str, name: &str) -> Problem {
 pub fn container_vm<'a>(
     caller: &Caller,
     fleet: &'a Fleet,
-    wanted: &str,
+    name_or_id: &str,
 ) -> Result<&'a ContainerVm, Problem> {
-    let none = || missing("container VM", wanted);
-    if let Some((owner_name, name)) = wanted.split_once('/') {
+    let not_found = || missing("container VM", name_or_id);
+    if let Some((owner_name, name)) = name_or_id.split_once('/') {
         let owner = owner(fleet, Some(owner_name)).ok().filter(|owner| caller.reaches(*owner));
-        return owner.and_then(|owner| fleet.container_named(owner, name)).ok_or_else(none);
+        return owner.and_then(|owner| fleet.container_named(owner, name)).ok_or_else(not_found);
     }
-    let mut named =
-        owners(caller, fleet).into_iter().filter_map(|owner| fleet.container_named(owner, wanted));
+    let mut named = owners(caller, fleet)
+        .into_iter()
+        .filter_map(|owner| fleet.container_named(owner, name_or_id));
     match (named.next(), named.next()) {
         (Some(vm), None) => return Ok(vm),
-        (Some(_), Some(_)) => return Err(ambiguous("container VM", wanted)),
+        (Some(_), Some(_)) => return Err(ambiguous("container VM", name_or_id)),
         (None, _) => {}
     }
-    match fleet.container_by_prefix(caller.endpoint.unwrap_or(EndpointId::SYSTEM), wanted) {
+    match fleet.container_by_prefix(caller.endpoint.unwrap_or(EndpointId::SYSTEM), name_or_id) {
         Prefixed::One(vm) => Ok(vm),
-        Prefixed::None => Err(none()),
+        Prefixed::None => Err(not_found()),
         Prefixed::Many => Err(Problem::new(
             ProblemKind::Ambiguous,
-            format!("several ids start with `{wanted}`; use a longer prefix"),
+            format!("several ids start with `{name_or_id}`; use a longer prefix"),
         )),
     }
 }
 
 /// Finds a volume visible to the caller by id, `endpoint/name` or an unambiguous name.
-pub fn volume<'a>(caller: &Caller, fleet: &'a Fleet, wanted: &str) -> Result<&'a Volume, Problem> {
-    let none = || missing("volume", wanted);
-    if let Some((owner_name, name)) = wanted.split_once('/') {
+pub fn volume<'a>(
+    caller: &Caller,
+    fleet: &'a Fleet,
+    name_or_id: &str,
+) -> Result<&'a Volume, Problem> {
+    let not_found = || missing("volume", name_or_id);
+    if let Some((owner_name, name)) = name_or_id.split_once('/') {
         let owner = owner(fleet, Some(owner_name)).ok().filter(|owner| caller.reaches(*owner));
-        return owner.and_then(|owner| fleet.volume_named(owner, name)).ok_or_else(none);
+        return owner.and_then(|owner| fleet.volume_named(owner, name)).ok_or_else(not_found);
     }
-    let by_id = wanted.parse().ok().and_then(|id| fleet.volume(id));
+    let by_id = name_or_id.parse().ok().and_then(|id| fleet.volume(id));
     if let Some(volume) = by_id {
-        return if caller.reaches(volume.endpoint()) { Ok(volume) } else { Err(none()) };
+        return if caller.reaches(volume.endpoint()) { Ok(volume) } else { Err(not_found()) };
     }
     let mut named =
-        owners(caller, fleet).into_iter().filter_map(|owner| fleet.volume_named(owner, wanted));
+        owners(caller, fleet).into_iter().filter_map(|owner| fleet.volume_named(owner, name_or_id));
     match (named.next(), named.next()) {
         (Some(volume), None) => Ok(volume),
-        (Some(_), Some(_)) => Err(ambiguous("volume", wanted)),
-        (None, _) => Err(none()),
+        (Some(_), Some(_)) => Err(ambiguous("volume", name_or_id)),
+        (None, _) => Err(not_found()),
     }
 }
 
-pub fn image<'a>(fleet: &'a Fleet, owner: EndpointId, wanted: &str) -> Result<&'a Image, Problem> {
-    let none = || {
-        Problem::not_found(format!("no image `{wanted}`; add it with docker pull or docker load"))
+pub fn image<'a>(
+    fleet: &'a Fleet,
+    owner: EndpointId,
+    name_or_id: &str,
+) -> Result<&'a Image, Problem> {
+    let not_found = || {
+        Problem::not_found(format!(
+            "no image `{name_or_id}`; add it with docker pull or docker load"
+        ))
     };
-    let digits = match reference::parse(wanted)? {
+    let digits = match reference::parse(name_or_id)? {
         Reference::Tag(tag) => {
             if let Some(image) = fleet.image_by_reference(owner, &tag) {
                 return Ok(image);
             }
-            wanted.to_owned()
+            name_or_id.to_owned()
         }
         Reference::Id(digits) => digits,
-        Reference::Digest(whole) => {
-            return fleet.image_by_reference(owner, &whole).ok_or_else(none);
+        Reference::Digest(digest) => {
+            return fleet.image_by_reference(owner, &digest).ok_or_else(not_found);
         }
     };
     match fleet.image_by_prefix(owner, &digits) {
         Prefixed::One(image) => Ok(image),
-        Prefixed::None => Err(none()),
+        Prefixed::None => Err(not_found()),
         Prefixed::Many => Err(Problem::new(
             ProblemKind::Ambiguous,
-            format!("several images start with `{wanted}`"),
+            format!("several images start with `{name_or_id}`"),
         )),
     }
 }

@@ -28,11 +28,11 @@ pub fn note_client(connection: &dyn Any, extensions: &mut Extensions) {
         extensions.insert(Connection::Local);
     }
     let Some(stream) = connection.downcast_ref::<TlsStream<TcpStream>>() else { return };
-    let shown = stream.get_ref().1.peer_certificates();
-    if let Some(first) = shown.and_then(<[_]>::first) {
+    let certificates = stream.get_ref().1.peer_certificates();
+    if let Some(first) = certificates.and_then(<[_]>::first) {
         extensions.insert(PresentedCertificate(first.to_vec()));
     }
-    extensions.insert(match Peer::of_handshake(shown) {
+    extensions.insert(match Peer::of_handshake(certificates) {
         Ok(client) => Connection::Certified(client),
         Err(_) => Connection::Anonymous,
     });
@@ -45,14 +45,14 @@ pub async fn observe(
     request: ServiceRequest,
     next: Next<impl MessageBody + 'static>,
 ) -> Result<ServiceResponse<BoxBody>, Error> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let id = RequestId::random(&mut rand::rng());
     request.extensions_mut().insert(id);
-    let method = known(request.method().as_str());
+    let method = method_label(request.method().as_str());
     api.metrics.in_flight.inc();
-    let answered = next.call(request).await;
+    let result = next.call(request).await;
     api.metrics.in_flight.dec();
-    let mut response = answered?.map_into_boxed_body();
+    let mut response = result?.map_into_boxed_body();
     let problem = response.response().extensions().get::<ProblemView>().cloned();
     if let Some(mut problem) = problem {
         problem.request_id = id.to_string();
@@ -68,7 +68,7 @@ pub async fn observe(
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     let route = response.request().match_pattern().unwrap_or_else(|| NO_ROUTE.to_owned());
     let status = response.status().as_u16();
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     api.metrics.answered(PLACEMENT, method, &route, status, seconds);
     tracing::debug!(request = %id, method, route, status, "API request completed");
     Ok(response)
@@ -76,7 +76,7 @@ pub async fn observe(
 
 /// Returns the metric label for `method`. Unknown methods map to `other`, so that clients cannot
 /// create new series.
-fn known(method: &str) -> &'static str {
+fn method_label(method: &str) -> &'static str {
     const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
-    METHODS.into_iter().find(|known| *known == method).unwrap_or("other")
+    METHODS.into_iter().find(|method_label| *method_label == method).unwrap_or("other")
 }

@@ -83,7 +83,7 @@ const WORKERS: usize = 2;
 const CONCURRENT_QUERIES: usize = 2;
 /// Maximum number of concurrent backup downloads. Each download holds the whole serialized fleet in
 /// memory.
-const BACKUPS: usize = 2;
+const CONCURRENT_BACKUPS: usize = 2;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Configuration of the `/v1` server.
@@ -135,7 +135,7 @@ struct Api {
     limits: Limits,
     streams: Streams,
     /// Limits concurrent what-if queries, which can take seconds of CPU time.
-    questions: Arc<Semaphore>,
+    query_permits: Arc<Semaphore>,
     backups: Arc<Semaphore>,
     table: Arc<Table>,
     /// This process's TLS identity and trusted CA.
@@ -150,7 +150,7 @@ struct Api {
 impl Api {
     /// Acquires a permit for a what-if query. The limit keeps queries from starving real work.
     async fn query_permit(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        acquire_permit(&self.questions, "too many queries are running; try again later").await
+        acquire_permit(&self.query_permits, "too many queries are running; try again later").await
     }
 
     /// Returns a client that opens streams to nodes.
@@ -168,10 +168,10 @@ impl Api {
 }
 
 async fn acquire_permit(
-    few: &Arc<Semaphore>,
+    semaphore: &Arc<Semaphore>,
     detail: &'static str,
 ) -> Result<OwnedSemaphorePermit, Problem> {
-    match tokio::time::timeout(PERMIT_TIMEOUT, few.clone().acquire_owned()).await {
+    match tokio::time::timeout(PERMIT_TIMEOUT, semaphore.clone().acquire_owned()).await {
         Ok(Ok(permit)) => Ok(permit),
         Ok(Err(_)) | Err(_) => Err(Problem::new(ProblemKind::TooMany, detail)),
     }
@@ -207,8 +207,8 @@ pub async fn serve_with(
     let limits = options.limits;
     let streams = Streams::new(limits.streams);
     let table = Arc::new(Table::new().map_err(ServeError::Table)?);
-    let questions = Arc::new(Semaphore::new(CONCURRENT_QUERIES));
-    let backups = Arc::new(Semaphore::new(BACKUPS));
+    let query_permits = Arc::new(Semaphore::new(CONCURRENT_QUERIES));
+    let backups = Arc::new(Semaphore::new(CONCURRENT_BACKUPS));
     let authority = options.authority;
     let api = Api {
         scheduler,
@@ -216,13 +216,13 @@ pub async fn serve_with(
         registry,
         limits,
         streams,
-        questions,
+        query_permits,
         backups,
         table,
         tls: tls.clone(),
         authority,
         shared,
-        audit_reads: [1, 1].map(|most| Arc::new(Semaphore::new(most))),
+        audit_reads: [1, 1].map(|permits| Arc::new(Semaphore::new(permits))),
     };
     let server = HttpServer::new(move || {
         let table = api.table.clone();

@@ -12,40 +12,40 @@ use std::net::Ipv4Addr;
 const RESERVED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'?').add(b'#');
 
 pub fn parse(text: &str) -> Result<NfsExport, String> {
-    let (place, options) = text.split_once('?').unwrap_or((text, ""));
-    let place = place.strip_prefix("nfs://").and_then(|place| place.split_once('/'));
-    let (server, path) = place.ok_or("use the form nfs://192.0.2.5/path")?;
+    let (location, options) = text.split_once('?').unwrap_or((text, ""));
+    let location = location.strip_prefix("nfs://").and_then(|location| location.split_once('/'));
+    let (server, path) = location.ok_or("use the form nfs://192.0.2.5/path")?;
     let address = server.parse::<Ipv4Addr>();
     let server = address.map_err(|_| format!("`{server}` is not an IPv4 address"))?;
     let path = percent_decode_str(path).decode_utf8().map_err(|_| "the path is not UTF-8")?;
     if path.contains(char::is_control) {
         return Err("the path contains control characters".to_owned());
     }
-    let mut said = BTreeMap::new();
+    let mut option_values = BTreeMap::new();
     for (name, value) in form_urlencoded::parse(options.as_bytes()) {
-        if said.insert(name.clone(), value).is_some() {
+        if option_values.insert(name.clone(), value).is_some() {
             return Err(format!("`{name}` is given twice"));
         }
     }
     let mut owner = |name: &str| {
-        let number = said.remove(name).map_or(Ok(0), |value| value.parse::<u32>());
+        let number = option_values.remove(name).map_or(Ok(0), |value| value.parse::<u32>());
         number.map_err(|_| format!("`{name}` is not a number"))
     };
     let (uid, gid) = (owner("uid")?, owner("gid")?);
-    let minor = match said.remove("vers").as_deref() {
+    let minor = match option_values.remove("vers").as_deref() {
         None | Some("4.2") => 2,
         Some("4.1") => 1,
         Some("4.0") => 0,
         Some(other) => return Err(format!("`vers={other}` is not supported; use 4.0, 4.1 or 4.2")),
     };
-    if let Some((name, _)) = said.pop_first() {
+    if let Some((name, _)) = option_values.pop_first() {
         return Err(format!("unknown option `{name}`; expected uid, gid or vers"));
     }
     Ok(NfsExport { server, path: format!("/{}", path.trim_end_matches('/')), uid, gid, minor })
 }
 
 /// Formats an export as a URL with every option. Inverse of [`parse`].
-pub fn written(export: &NfsExport) -> String {
+pub fn to_url(export: &NfsExport) -> String {
     let NfsExport { server, path, uid, gid, minor } = export;
     let path = utf8_percent_encode(path, RESERVED);
     format!("nfs://{server}{path}?uid={uid}&gid={gid}&vers=4.{minor}")
@@ -57,7 +57,7 @@ mod tests {
     use berth_fuzz::Fuzz;
 
     #[test]
-    fn an_export_is_read_with_its_options() {
+    fn export_url_is_parsed_with_options() {
         let server = "192.0.2.5".parse().unwrap();
         let plain = NfsExport { server, path: "/srv/a b".to_owned(), uid: 0, gid: 0, minor: 2 };
         assert_eq!(parse("nfs://192.0.2.5/srv/a%20b/").unwrap(), plain);
@@ -68,8 +68,8 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_ignored_is_refused_by_name() {
-        for (text, named) in [
+    fn invalid_export_url_error_names_offending_part() {
+        for (text, expected) in [
             ("192.0.2.5:/srv", "nfs://"),
             ("nfs://192.0.2.5", "nfs://"),
             ("nfs://files.example/srv", "files.example"),
@@ -82,18 +82,18 @@ mod tests {
             ("nfs://192.0.2.5/srv?soft", "soft"),
         ] {
             let refused = parse(text).unwrap_err();
-            assert!(refused.contains(named), "{text}: {refused}");
+            assert!(refused.contains(expected), "{text}: {refused}");
         }
     }
 
     #[test]
-    fn what_is_taken_is_written_as_it_is_read() {
+    fn parsed_export_round_trips_through_formatting() {
         let seeds = ["nfs://192.0.2.5/srv/a%20b?uid=1&gid=2&vers=4.0", "nfs://192.0.2.5/%25%3f%23"];
         let words = ["%2F", "%25", "?", "&", "uid=", "vers=4.1", "..", "é"];
         let seeds = seeds.map(|seed| seed.as_bytes().to_vec());
         Fuzz::new(seeds).with_words(&words).run(|input| -> Result<(), String> {
             let export = parse(&String::from_utf8_lossy(input))?;
-            assert_eq!(parse(&written(&export)), Ok(export));
+            assert_eq!(parse(&to_url(&export)), Ok(export));
             Ok(())
         });
     }

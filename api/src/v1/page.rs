@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 const LIMIT_DEFAULT: u64 = 100;
 pub const LIMIT_MAX: u64 = 1000;
 /// Length of a page token's header: cell id prefix, incarnation and checksum. The last id follows.
-const HEAD: usize = 8 + 4 + 4;
+const TOKEN_HEADER_LEN: usize = 8 + 4 + 4;
 
 /// The pagination and filter parameters of a list request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Page {
         let after = self.after.as_deref();
         let rest = objects
             .filter(|object| after.is_none_or(|after| id(object).as_str() > after))
-            .filter(|object| self.wants(labels(object)));
+            .filter(|object| self.matches_labels(labels(object)));
         self.first_of(fleet, rest, &id, view)
     }
 
@@ -92,11 +92,11 @@ impl Page {
         let after = self.after.as_deref().and_then(|key| key.rsplit_once(' '));
         // Keeps the smallest `limit + 1` objects, sorted. Most objects cost one comparison.
         let mut first: Vec<T> = Vec::new();
-        for object in found.filter(|object| self.wants(labels(object))) {
+        for object in found.filter(|object| self.matches_labels(labels(object))) {
             let follows = |other: &T| order(&object, name(other), &|| id(other)).is_gt();
-            let was_shown =
+            let is_on_earlier_page =
                 |(last, id): (&str, &str)| order(&object, last, &|| id.to_owned()).is_le();
-            if first.get(self.limit).is_some_and(follows) || after.is_some_and(was_shown) {
+            if first.get(self.limit).is_some_and(follows) || after.is_some_and(is_on_earlier_page) {
                 continue;
             }
             let position = first.partition_point(follows);
@@ -131,20 +131,20 @@ impl Page {
         id: impl Fn(&T) -> String,
         view: impl Fn(&T) -> V,
     ) -> ListView<V> {
-        let shown: Vec<T> = rest.by_ref().take(self.limit).collect();
-        let next = match (shown.last(), rest.next()) {
+        let page_objects: Vec<T> = rest.by_ref().take(self.limit).collect();
+        let next = match (page_objects.last(), rest.next()) {
             (Some(last), Some(_)) => Some(seal(&id(last), &self.path, fleet)),
             (Some(_) | None, _) => None,
         };
         ListView {
             cell: fleet.cell().map(|cell| cell.to_string()).unwrap_or_default(),
             revision: revision(fleet, fleet.index()),
-            items: shown.iter().map(view).collect(),
+            items: page_objects.iter().map(view).collect(),
             next,
         }
     }
 
-    fn wants(&self, labels: &BTreeMap<String, String>) -> bool {
+    fn matches_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         self.labels.iter().all(|wanted| match wanted.split_once('=') {
             Some((name, value)) => labels.get(name).is_some_and(|found| found == value),
             None => labels.contains_key(wanted),
@@ -175,7 +175,7 @@ pub fn revision(fleet: &Fleet, index: u64) -> OpaqueRevision {
     OpaqueRevision(fleet.revision_at(index).map(|found| found.to_string()).unwrap_or_default())
 }
 
-fn place(fleet: &Fleet) -> [u8; 12] {
+fn cell_stamp(fleet: &Fleet) -> [u8; 12] {
     let mut bytes = [0; 12];
     if let Some(cell) = fleet.cell() {
         bytes[..8].copy_from_slice(&cell.as_bytes()[..8]);
@@ -186,41 +186,41 @@ fn place(fleet: &Fleet) -> [u8; 12] {
 
 /// Computes a page token's checksum. It covers the list's path, so a token of one list is invalid
 /// for another.
-fn check(place: &[u8], path: &str, id: &[u8]) -> [u8; 4] {
-    let digest = sha2::Sha256::new().chain_update(place).chain_update(path).chain_update(id);
+fn checksum(cell_stamp: &[u8], path: &str, id: &[u8]) -> [u8; 4] {
+    let digest = sha2::Sha256::new().chain_update(cell_stamp).chain_update(path).chain_update(id);
     let digest = digest.finalize();
     [digest[0], digest[1], digest[2], digest[3]]
 }
 
 pub(super) fn seal(id: &str, path: &str, fleet: &Fleet) -> String {
-    let place = place(fleet);
-    let mut bytes = place.to_vec();
-    bytes.extend_from_slice(&check(&place, path, id.as_bytes()));
+    let cell_stamp = cell_stamp(fleet);
+    let mut bytes = cell_stamp.to_vec();
+    bytes.extend_from_slice(&checksum(&cell_stamp, path, id.as_bytes()));
     bytes.extend_from_slice(id.as_bytes());
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
 pub(super) fn unseal(token: &str, path: &str, fleet: &Fleet) -> Result<String, Problem> {
-    let wrong = || {
+    let invalid_token = || {
         let detail = "page: not a page token of this list; start again without it";
         Problem::new(ProblemKind::UnknownToken, detail)
     };
-    let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| wrong())?;
-    if bytes.len() < HEAD {
-        return Err(wrong());
+    let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| invalid_token())?;
+    if bytes.len() < TOKEN_HEADER_LEN {
+        return Err(invalid_token());
     }
-    let (place, rest) = bytes.split_at(12);
+    let (cell_stamp, rest) = bytes.split_at(12);
     let (sum, id) = rest.split_at(4);
-    if sum != check(place, path, id) || place[..8] != self::place(fleet)[..8] {
-        return Err(wrong());
+    if sum != checksum(cell_stamp, path, id) || cell_stamp[..8] != self::cell_stamp(fleet)[..8] {
+        return Err(invalid_token());
     }
-    if place[8..] != self::place(fleet)[8..] {
+    if cell_stamp[8..] != self::cell_stamp(fleet)[8..] {
         return Err(Problem::new(
             ProblemKind::Gone,
             "page: the cell was restored after this token was issued; start again without it",
         ));
     }
-    String::from_utf8(id.to_vec()).map_err(|_| wrong())
+    String::from_utf8(id.to_vec()).map_err(|_| invalid_token())
 }
 
 #[cfg(test)]
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_go_on_where_the_last_one_ended() {
+    fn next_page_resumes_after_last_id_despite_inserts() {
         let fleet = Fleet::default();
         let mut page = Page {
             path: "/v1/rules".to_owned(),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invented_token_is_refused() {
+    fn forged_page_token_is_refused() {
         let fleet = Fleet::default();
         for token in ["", "x", "AAAAAAAAAAAAAAAAAAAAAAAA", "%%%"] {
             assert_eq!(

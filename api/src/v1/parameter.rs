@@ -186,8 +186,9 @@ impl CompiledParameter {
 
     pub fn check(&self, value: &str) -> Result<(), Problem> {
         let name = self.parameter.name;
-        let shown: String = value.chars().take(80).collect();
-        let wrong = |what: String| Err(Problem::bad(format!("{name}={shown}: expected {what}")));
+        let excerpt: String = value.chars().take(80).collect();
+        let invalid =
+            |expected: String| Err(Problem::bad(format!("{name}={excerpt}: expected {expected}")));
         let number_in = |least: u64, most: u64| {
             // Reject `+1`, which `str::parse` would accept.
             let digits = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
@@ -196,25 +197,25 @@ impl CompiledParameter {
         match self.parameter.shape {
             ParameterType::Truth => match value {
                 "" | "true" | "false" => Ok(()),
-                _ => wrong("true or false".to_owned()),
+                _ => invalid("true or false".to_owned()),
             },
             ParameterType::Wait { seconds_max } => match value {
                 "" | "true" | "false" => Ok(()),
                 _ if number_in(1, seconds_max) => Ok(()),
-                _ => wrong(format!("true, false, or 1 to {seconds_max} seconds")),
+                _ => invalid(format!("true, false, or 1 to {seconds_max} seconds")),
             },
             ParameterType::Number { least, most } if number_in(least, most) => Ok(()),
-            ParameterType::Number { least, most } => wrong(format!("{least} to {most}")),
+            ParameterType::Number { least, most } => invalid(format!("{least} to {most}")),
             ParameterType::Word(words) if words.contains(&value) => Ok(()),
-            ParameterType::Word(words) => wrong(words.join(" or ")),
+            ParameterType::Word(words) => invalid(words.join(" or ")),
             ParameterType::Text { least, most, .. } | ParameterType::Texts { least, most, .. } => {
                 let length = value.chars().count();
                 if !(least..=most).contains(&length) {
-                    return wrong(format!("{least} to {most} characters"));
+                    return invalid(format!("{least} to {most} characters"));
                 }
                 match &self.pattern {
                     Some(pattern) if !pattern.is_match(value) => {
-                        wrong(format!("a string that matches {pattern}"))
+                        invalid(format!("a string that matches {pattern}"))
                     }
                     Some(_) | None => Ok(()),
                 }
@@ -225,10 +226,10 @@ impl CompiledParameter {
                     Some(name) => {
                         let name: String = name.chars().take(80).collect();
                         let known = self.fields.join(", ");
-                        wrong(format!("field names, not `{name}`; the fields are: {known}"))
+                        invalid(format!("field names, not `{name}`; the fields are: {known}"))
                     }
                     None if value.split(',').count() > FIELDS_MAX => {
-                        wrong(format!("at most {FIELDS_MAX} names"))
+                        invalid(format!("at most {FIELDS_MAX} names"))
                     }
                     None => Ok(()),
                 }
@@ -369,19 +370,21 @@ mod tests {
     }
 
     #[test]
-    fn values_are_held_to_their_shape() {
-        for (value, fits) in [("", true), ("true", true), ("5", true), ("0", false), ("x", false)] {
-            assert_eq!(check(&WAIT, value), fits, "{value}");
+    fn parameter_values_are_validated_against_type() {
+        for (value, is_valid) in
+            [("", true), ("true", true), ("5", true), ("0", false), ("x", false)]
+        {
+            assert_eq!(check(&WAIT, value), is_valid, "{value}");
         }
-        for (value, fits) in [("1", true), ("1000", true), ("1001", false), ("+1", false)] {
-            assert_eq!(check(&LIST[2], value), fits, "{value}");
+        for (value, is_valid) in [("1", true), ("1000", true), ("1001", false), ("+1", false)] {
+            assert_eq!(check(&LIST[2], value), is_valid, "{value}");
         }
-        for (value, fits) in [("a", true), ("a=b=c", true), ("=a", false), ("", false)] {
-            assert_eq!(check(&LIST[4], value), fits, "{value}");
+        for (value, is_valid) in [("a", true), ("a=b=c", true), ("=a", false), ("", false)] {
+            assert_eq!(check(&LIST[4], value), is_valid, "{value}");
         }
         static FIELDS: Parameter = fields(super::super::operation::schema_of::<u8>);
-        for (value, fits) in [("id", true), ("id,demand.cpu_millis", true), ("id,", false)] {
-            assert_eq!(check(&FIELDS, value), fits, "{value}");
+        for (value, is_valid) in [("id", true), ("id,demand.cpu_millis", true), ("id,", false)] {
+            assert_eq!(check(&FIELDS, value), is_valid, "{value}");
         }
         assert!(
             check(&IF_MATCH, "*") && check(&IF_MATCH, "\"x\", \"y\"") && !check(&IF_MATCH, " ")

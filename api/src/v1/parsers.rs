@@ -75,7 +75,7 @@ const READERS: [(&str, Reader); 37] = [
 
 #[test]
 fn bodies() {
-    let table = Table::new().expect("a table that does not contradict itself");
+    let table = Table::new().expect("the operation table is consistent");
     let readers = BTreeMap::from(READERS);
     let bodies: Vec<_> =
         table.routes().filter_map(|route| route.body.as_ref().map(|b| (route, b))).collect();
@@ -109,7 +109,7 @@ fn bodies() {
 /// Each input is a line with a method and a request target, followed by one header per line.
 #[test]
 fn targets_and_headers() {
-    let table = Table::new().expect("a table that does not contradict itself");
+    let table = Table::new().expect("the operation table is consistent");
     let routes: Vec<_> =
         table.routes().map(|route| (ResourceDef::new(route.operation.path), route)).collect();
     let seeds = [
@@ -150,21 +150,21 @@ fn targets_and_headers() {
 /// Fuzzes the opaque strings that clients send back: credentials, join tokens, revisions and page
 /// tokens.
 #[test]
-fn what_was_given_out() {
+fn revision_and_page_tokens() {
     let (cell, fleet) = (CellId::from_bytes([1; 16]), Fleet::default());
     let credential = Credential::random(&mut rand::rng());
-    let shown = credential.reveal();
+    let secret = credential.reveal();
     let revision = Revision { cell, incarnation: Incarnation(0), index: 7 }.to_string();
     let join = JoinToken { authority: [3; 32], credential }.reveal();
-    let seeds = [shown, join, revision, seal("rule-1", "/v1/rules", &fleet)];
+    let seeds = [secret, join, revision, seal("rule-1", "/v1/rules", &fleet)];
     Fuzz::new(seeds.map(String::into_bytes)).run(|input| -> Result<(), &str> {
         let text = String::from_utf8_lossy(input);
-        let taken = [
+        let accepted = [
             text.parse::<Credential>().is_ok(),
             text.parse::<JoinToken>().is_ok(),
             Revision::parse(&text, cell).is_ok(),
             unseal(&text, "/v1/rules", &fleet).is_ok(),
         ];
-        if taken.contains(&true) { Ok(()) } else { Err("nobody gave it out") }
+        if accepted.contains(&true) { Ok(()) } else { Err("nobody gave it out") }
     });
 }

@@ -206,20 +206,21 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
     let (host, cluster) = (host.map(|host| host.id), cluster.map(|cluster| cluster.id));
     let gang: Option<Option<GangId>> = call.text("gang").map(|id| id.parse().ok());
-    let wanted = |held: &&Reservation| {
-        let on = held.place.host;
-        owner.is_none_or(|owner| owner == held.meta.endpoint)
-            && host.is_none_or(|host| host == on)
-            && gang.is_none_or(|gang| gang.is_some() && gang == held.gang)
-            && cluster
-                .is_none_or(|cluster| fleet.host(on).is_some_and(|host| host.cluster == cluster))
+    let matches = |reservation: &&Reservation| {
+        let host_id = reservation.place.host;
+        owner.is_none_or(|owner| owner == reservation.meta.endpoint)
+            && host.is_none_or(|host| host == host_id)
+            && gang.is_none_or(|gang| gang.is_some() && gang == reservation.gang)
+            && cluster.is_none_or(|cluster| {
+                fleet.host(host_id).is_some_and(|host| host.cluster == cluster)
+            })
     };
     let list = Page::read(&call, fleet)?.of(
         fleet,
-        fleet.reservations_of(EndpointId::SYSTEM).filter(wanted),
-        |held| held.id.to_string(),
-        |held| &held.wish.labels,
-        |held| show::reservation(fleet, held),
+        fleet.reservations_of(EndpointId::SYSTEM).filter(matches),
+        |reservation| reservation.id.to_string(),
+        |reservation| &reservation.wish.labels,
+        |reservation| show::reservation(fleet, reservation),
     );
     Ok(read_response(&call, &reading, &list.revision.0, &list))
 }
@@ -227,9 +228,9 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let held = lookup::reservation(&call.caller, fleet, call.path("placement"))?;
-    let etag = revision(fleet, held.meta.modified);
-    Ok(read_response(&call, &reading, &etag.0, &show::reservation(fleet, held)))
+    let reservation = lookup::reservation(&call.caller, fleet, call.path("placement"))?;
+    let etag = revision(fleet, reservation.meta.modified);
+    Ok(read_response(&call, &reading, &etag.0, &show::reservation(fleet, reservation)))
 }
 
 /// Whether a request has one item, a batch or a gang.
@@ -241,13 +242,13 @@ enum PlacementForm {
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let body: PlacementRequest = call.body()?;
     if body.hold_seconds.is_some() && !body.reserve {
         let detail = "hold_seconds: requires `reserve`";
         return Err(Problem::new(ProblemKind::Contradiction, detail).at("hold_seconds"));
     }
-    let dry_run = call.truth("dry_run");
+    let dry_run = call.flag("dry_run");
     let hold = body.reserve && !dry_run;
     if call.wait().is_some() && !hold {
         let detail = "wait: requires `reserve`, and cannot be combined with `dry_run`";
@@ -261,23 +262,24 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     };
     let resolved = |fleet: &Fleet| {
         let owner = lookup::owner_for(&call.caller, fleet, body.endpoint.as_deref())?;
-        wish.concerns(owner);
-        distinct_specs(fleet, &wish, owner, &items)
+        write.concerns(owner);
+        distinct_specs(fleet, &write, owner, &items)
     };
     // Names rarely change and apply validates them again, so try this replica's local state first.
     // Fall back to a linearizable read if a name is unknown.
-    let (wishes, items) = match resolved(&newest(&call.api)) {
+    let (specs, items) = match resolved(&newest(&call.api)) {
         Err(problem) if problem.kind == ProblemKind::NotFound => {
             resolved(&reading(&call).await?.fleet)?
         }
         resolved => resolved?,
     };
-    wishes.iter().try_for_each(|spec| resolve::check_priority(&call.caller, &spec.demand))?;
+    specs.iter().try_for_each(|spec| resolve::check_priority(&call.caller, &spec.demand))?;
     let count = u32::try_from(items.len()).unwrap_or(u32::MAX);
     let slots =
         |own| call.api.shared.limits.take(own, Slot::PlacementItem, count, TENANT_ITEMS_MAX);
     let _slots = call.caller.endpoint.map(slots).transpose()?;
-    let gang = (form == PlacementForm::Gang).then(|| GangId::from_bytes(wish.derive_short("gang")));
+    let gang =
+        (form == PlacementForm::Gang).then(|| GangId::from_bytes(write.derive_short("gang")));
     let explain = body.explain_hosts.unwrap_or(match form {
         PlacementForm::One => EXPLAIN_ONE,
         PlacementForm::Batch | PlacementForm::Gang => EXPLAIN_MANY,
@@ -286,13 +288,13 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         true => PlaceMode::Hold { hold_ms: body.hold_seconds.map(|seconds| seconds * 1000) },
         false => PlaceMode::Decide,
     };
-    let asked: Vec<u32> = items.iter().map(|item| item.wish).collect();
+    let spec_indexes: Vec<u32> = items.iter().map(|item| item.wish).collect();
     let request = PlaceRequest {
-        principal: wish.principal.clone(),
-        request_id: wish.request_id,
-        traceparent: wish.traceparent.clone(),
+        principal: write.principal.clone(),
+        request_id: write.request_id,
+        traceparent: write.traceparent.clone(),
         deadline: DEADLINE + call.wait().unwrap_or_default(),
-        wishes: wishes.clone(),
+        wishes: specs.clone(),
         items,
         gang,
         mode,
@@ -307,13 +309,13 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     {
         return Err(refused(&fleet, refusal));
     }
-    let mut view = decided(&fleet, &wishes, &asked, &answer, gang.filter(|_| hold));
+    let mut view = placements_view(&fleet, &specs, &spec_indexes, &answer, gang.filter(|_| hold));
     if call.caller.endpoint.is_some() {
         // Preemption victims may belong to other tenants.
         view.items.iter_mut().for_each(|item| item.victims.clear());
     }
-    let held = hold && view.placed > 0;
-    let status = if held { StatusCode::CREATED } else { StatusCode::OK };
+    let is_reserved = hold && view.placed > 0;
+    let status = if is_reserved { StatusCode::CREATED } else { StatusCode::OK };
     Ok(HttpResponse::build(status).json(view))
 }
 
@@ -339,71 +341,75 @@ fn submit_problem(error: SubmitError) -> Problem {
 
 /// Number of recent distinct specs with which an item is compared for deduplication. Large requests
 /// usually have few distinct specs.
-const SHAPES_TRIED: usize = 8;
+const DEDUP_WINDOW: usize = 8;
 
 /// Deduplicates the specs of `items`. Returns the specs, and for each item a request with the index
 /// of its spec.
 fn distinct_specs(
     fleet: &Fleet,
-    wish: &WriteRequest,
+    write: &WriteRequest,
     owner: EndpointId,
     items: &[PlacementItem],
 ) -> Result<(Vec<Arc<PlacementSpec>>, Vec<PlaceItemRequest>), Problem> {
-    let mut shapes: Vec<&PlacementItem> = Vec::new();
-    let mut wishes = Vec::new();
+    let mut distinct_items: Vec<&PlacementItem> = Vec::new();
+    let mut specs = Vec::new();
     let mut placed = Vec::with_capacity(items.len());
     let many = items.len() > 1;
-    let request = wish.derive_short("reservations");
+    let request = write.derive_short("reservations");
     let id = |position| {
         let id = ReservationId::of_request(&request, position);
-        if wish.may_be_repeated() { id } else { id.once() }
+        if write.may_be_repeated() { id } else { id.once() }
     };
     for (position, item) in items.iter().enumerate() {
-        let recent = shapes.len().saturating_sub(SHAPES_TRIED);
-        let shape = match shapes.iter().skip(recent).position(|shape| *shape == item) {
+        let recent = distinct_items.len().saturating_sub(DEDUP_WINDOW);
+        let distinct_item = match distinct_items
+            .iter()
+            .skip(recent)
+            .position(|distinct_item| *distinct_item == item)
+        {
             Some(found) => recent + found,
             None => {
                 let resolved =
                     resolve::placement(fleet, owner, item.clone()).map_err(|problem| {
-                        if many { within(problem, position) } else { problem }
+                        if many { with_item_index(problem, position) } else { problem }
                     })?;
-                wishes.push(Arc::new(resolved));
-                shapes.push(item);
-                shapes.len() - 1
+                specs.push(Arc::new(resolved));
+                distinct_items.push(item);
+                distinct_items.len() - 1
             }
         };
         let position = u32::try_from(position).unwrap_or(u32::MAX);
         placed.push(PlaceItemRequest {
-            wish: u32::try_from(shape).unwrap_or(u32::MAX),
+            wish: u32::try_from(distinct_item).unwrap_or(u32::MAX),
             endpoint: owner,
             id: id(position),
         });
     }
-    Ok((wishes, placed))
+    Ok((specs, placed))
 }
 
 /// Prefixes `problem` with the index of the batch or gang item that caused it.
-fn within(mut problem: Problem, position: usize) -> Problem {
+fn with_item_index(mut problem: Problem, position: usize) -> Problem {
     problem.detail = format!("[{position}] {}", problem.detail);
     problem.at = problem.at.map(|at| format!("[{position}].{at}"));
     problem
 }
 
-fn decided(
+fn placements_view(
     fleet: &Fleet,
-    wishes: &[Arc<PlacementSpec>],
-    asked: &[u32],
+    specs: &[Arc<PlacementSpec>],
+    spec_indexes: &[u32],
     answer: &PlaceAnswer,
     gang: Option<GangId>,
 ) -> PlacementsView {
-    let nothing = PlacementSpec::default();
-    let demand = |wish: u32| {
-        let wish = usize::try_from(wish).ok().and_then(|wish| wishes.get(wish));
-        &wish.map_or(&nothing, AsRef::as_ref).demand
+    let default_spec = PlacementSpec::default();
+    let demand = |spec: u32| {
+        let spec = usize::try_from(spec).ok().and_then(|spec| specs.get(spec));
+        &spec.map_or(&default_spec, AsRef::as_ref).demand
     };
-    let decisions = asked.iter().zip(&answer.items);
+    let decisions = spec_indexes.iter().zip(&answer.items);
     let items: Vec<DecisionView> =
-        decisions.map(|(wish, item)| show::decision(fleet, demand(*wish), item)).collect();
+        decisions.map(|(spec, item)| show::decision(fleet, demand(*spec), item)).collect();
     let placed = answer.items.iter().filter(|item| item.is_ok()).count();
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     PlacementsView {
@@ -417,36 +423,36 @@ fn decided(
 }
 
 async fn extend(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: ExtendRequest = call.body()?;
+    let write = WriteRequest::read(&call);
+    let body: ExtendRequest = call.body()?;
     let reading = reading(&call).await?;
-    let held = lookup::reservation(&call.caller, &reading.fleet, call.path("placement"))?;
-    let (id, owner) = (held.id, held.meta.endpoint);
+    let reservation = lookup::reservation(&call.caller, &reading.fleet, call.path("placement"))?;
+    let (id, owner) = (reservation.id, reservation.meta.endpoint);
     let subject = Subject::Reservation(id);
-    let condition = condition(&call, &reading.fleet, subject, held.meta.modified)?;
+    let condition = condition(&call, &reading.fleet, subject, reservation.meta.modified)?;
     let now = reading.fleet.time().max(clock::now());
     let expires_at =
-        wanted.hold_seconds.map(|seconds| Timestamp(now.0.saturating_add(seconds * 1000)));
+        body.hold_seconds.map(|seconds| Timestamp(now.0.saturating_add(seconds * 1000)));
     let extend = CommandBody::Extend { id, expires_at };
     let api = &call.api;
-    wish.submit_if(api, owner, "extend", condition, extend).await?;
+    write.submit_if(api, owner, "extend", condition, extend).await?;
     let fleet = newest(api);
-    let held = fleet.reservation(id).ok_or_else(|| gone("reservation"))?;
-    let etag = revision(&fleet, held.meta.modified);
-    Ok(write_response(StatusCode::OK, &etag.0, &show::reservation(&fleet, held)))
+    let reservation = fleet.reservation(id).ok_or_else(|| gone("reservation"))?;
+    let etag = revision(&fleet, reservation.meta.modified);
+    Ok(write_response(StatusCode::OK, &etag.0, &show::reservation(&fleet, reservation)))
 }
 
 async fn release(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::reservation(&call.caller, &reading.fleet, call.path("placement"));
-    let Some(held) = wish.left(&reading.fleet, "release", found)? else {
+    let Some(reservation) = write.unless_already_removed(&reading.fleet, "release", found)? else {
         return Ok(HttpResponse::NoContent().finish());
     };
-    let (id, owner) = (held.id, held.meta.endpoint);
+    let (id, owner) = (reservation.id, reservation.meta.endpoint);
     let subject = Subject::Reservation(id);
-    let condition = condition(&call, &reading.fleet, subject, held.meta.modified)?;
+    let condition = condition(&call, &reading.fleet, subject, reservation.meta.modified)?;
     let release = CommandBody::Release { ids: vec![id] };
-    wish.submit_if(&call.api, owner, "release", condition, release).await?;
+    write.submit_if(&call.api, owner, "release", condition, release).await?;
     Ok(HttpResponse::NoContent().finish())
 }

@@ -115,16 +115,16 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: PolicyRequest = call.body()?;
+    let write = WriteRequest::read(&call);
+    let request: PolicyRequest = call.body()?;
     let reading = reading(&call).await?;
     let cluster = lookup::cluster(&reading.fleet, call.path("cluster"))?;
     let id = cluster.id;
     let subject = Subject::Cluster(id);
     let condition = condition(&call, &reading.fleet, subject, cluster.meta.modified)?;
-    let set = set(&reading.fleet, id, wanted)?;
+    let set = set(&reading.fleet, id, request)?;
     let api = &call.api;
-    wish.submit_if(api, EndpointId::SYSTEM, "set policy", condition, set).await?;
+    write.submit_if(api, EndpointId::SYSTEM, "set policy", condition, set).await?;
     let fleet = newest(api);
     let cluster = fleet.cluster(id).ok_or_else(|| gone("cluster"))?;
     let etag = revision(&fleet, cluster.meta.modified);
@@ -133,10 +133,10 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 
 /// Builds the command that sets the policy. A retried request builds an identical command, even if
 /// its first attempt took effect.
-fn set(fleet: &Fleet, cluster: ClusterId, wanted: PolicyRequest) -> Result<CommandBody, Problem> {
-    let ports = wanted.published_ports.unwrap_or_default();
-    let present = fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?;
-    let policy = policy(fleet, wanted, &present.policy.cpu_model)?;
+fn set(fleet: &Fleet, cluster: ClusterId, request: PolicyRequest) -> Result<CommandBody, Problem> {
+    let ports = request.published_ports.unwrap_or_default();
+    let current = fleet.cluster(cluster).ok_or_else(|| gone("cluster"))?;
+    let policy = policy(fleet, request, &current.policy.cpu_model)?;
     if fleet.feature_level() >= FeatureLevel::NETWORKS {
         let ports_where_it_runs = ports == PortHosts::WhereItRuns;
         return Ok(CommandBody::SetUpCluster { cluster, policy, ports_where_it_runs });
@@ -152,11 +152,11 @@ fn set(fleet: &Fleet, cluster: ClusterId, wanted: PolicyRequest) -> Result<Comma
 
 /// Builds the policy of a new cluster. A non-default `published_ports` is not part of the policy
 /// and can be set only by a later update.
-pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPolicy, Problem> {
+pub fn policy_of_new(fleet: &Fleet, request: PolicyRequest) -> Result<ClusterPolicy, Problem> {
     let has_levels = fleet.feature_level() >= FeatureLevel::CPU_LEVELS;
     let cpu_model = if has_levels { AUTO } else { CpuLevel::V2.model() };
-    match wanted.published_ports {
-        None | Some(PortHosts::EveryHost) => policy(fleet, wanted, cpu_model),
+    match request.published_ports {
+        None | Some(PortHosts::EveryHost) => policy(fleet, request, cpu_model),
         Some(PortHosts::WhereItRuns) => {
             let detail = "policy.published_ports: create the cluster first, then set it with PUT \
                           /v1/policies/{cluster}";
@@ -166,8 +166,12 @@ pub fn policy_of_new(fleet: &Fleet, wanted: PolicyRequest) -> Result<ClusterPoli
 }
 
 /// Converts a request into a policy. `cpu_model` is the default if the request has no CPU model.
-fn policy(fleet: &Fleet, wanted: PolicyRequest, cpu_model: &str) -> Result<ClusterPolicy, Problem> {
-    let cpu_model = wanted.cpu_model.unwrap_or_else(|| cpu_model.to_owned());
+fn policy(
+    fleet: &Fleet,
+    request: PolicyRequest,
+    cpu_model: &str,
+) -> Result<ClusterPolicy, Problem> {
+    let cpu_model = request.cpu_model.unwrap_or_else(|| cpu_model.to_owned());
     let is_new = cpu_model == AUTO || CpuLevel::named(&cpu_model).is_some();
     if (is_new || cpu_model.contains(',')) && fleet.feature_level() < FeatureLevel::CPU_LEVELS {
         let detail =
@@ -175,16 +179,16 @@ fn policy(fleet: &Fleet, wanted: PolicyRequest, cpu_model: &str) -> Result<Clust
         return Err(Problem::new(ProblemKind::NotSupported, detail).at("cpu_model"));
     }
     let default = ClusterPolicy::default();
-    let permille = |wanted: Option<u32>, default| wanted.map_or(default, Permille);
+    let permille = |request: Option<u32>, default| request.map_or(default, Permille);
     Ok(ClusterPolicy {
-        strategy: wanted.strategy.unwrap_or(default.strategy),
-        cpu_overcommit: permille(wanted.cpu_overcommit_permille, default.cpu_overcommit),
-        memory_overcommit: permille(wanted.memory_overcommit_permille, default.memory_overcommit),
-        disk_overcommit: permille(wanted.disk_overcommit_permille, default.disk_overcommit),
-        cpu_reserve: permille(wanted.cpu_reserve_permille, default.cpu_reserve),
-        memory_reserve: permille(wanted.memory_reserve_permille, default.memory_reserve),
-        disk_reserve: permille(wanted.disk_reserve_permille, default.disk_reserve),
-        admission: match wanted.admission {
+        strategy: request.strategy.unwrap_or(default.strategy),
+        cpu_overcommit: permille(request.cpu_overcommit_permille, default.cpu_overcommit),
+        memory_overcommit: permille(request.memory_overcommit_permille, default.memory_overcommit),
+        disk_overcommit: permille(request.disk_overcommit_permille, default.disk_overcommit),
+        cpu_reserve: permille(request.cpu_reserve_permille, default.cpu_reserve),
+        memory_reserve: permille(request.memory_reserve_permille, default.memory_reserve),
+        disk_reserve: permille(request.disk_reserve_permille, default.disk_reserve),
+        admission: match request.admission {
             None | Some(AdmissionView::Off) => Admission::Off,
             Some(AdmissionView::HostFailures { count }) => Admission::HostFailures { count },
             Some(AdmissionView::Percentage { cpu_permille, memory_permille }) => {
@@ -202,7 +206,7 @@ fn policy(fleet: &Fleet, wanted: PolicyRequest, cpu_model: &str) -> Result<Clust
                 Admission::Slots { cpu, memory, failures }
             }
         },
-        preemption: wanted.preemption.unwrap_or(default.preemption),
+        preemption: request.preemption.unwrap_or(default.preemption),
         cpu_model,
     })
 }

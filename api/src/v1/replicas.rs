@@ -28,7 +28,7 @@ const COMPLETE: ResponseSpec = ResponseSpec {
     content: &[Content::Json(schema_of::<ReplicasView>)],
     etag: false,
 };
-const BEGUN: ResponseSpec = ResponseSpec {
+const IN_PROGRESS: ResponseSpec = ResponseSpec {
     status: 202,
     summary: "The replicas. The change continues in the \
         background.",
@@ -65,7 +65,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Add a scheduler with an empty disk. It becomes a voter after it catches up.",
         parameters: &[&[WAIT], WRITE],
         body: Some(NEW),
-        answers: &[COMPLETE, BEGUN],
+        answers: &[COMPLETE, IN_PROGRESS],
         problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(add),
@@ -79,7 +79,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Remove a replica, if the others keep a quorum without it.",
         parameters: &[&[replica("7"), WAIT], WRITE],
         body: None,
-        answers: &[COMPLETE, BEGUN],
+        answers: &[COMPLETE, IN_PROGRESS],
         problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(remove),
@@ -93,7 +93,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Replace a live or dead replica with a scheduler that has an empty disk.",
         parameters: &[&[replica("1"), WAIT], WRITE],
         body: Some(NEW),
-        answers: &[COMPLETE, BEGUN],
+        answers: &[COMPLETE, IN_PROGRESS],
         problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(replace),
@@ -107,7 +107,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Transfer leadership to a replica.",
         parameters: &[&[replica("1"), WAIT], WRITE],
         body: None,
-        answers: &[COMPLETE, BEGUN],
+        answers: &[COMPLETE, IN_PROGRESS],
         problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(transfer),
@@ -119,30 +119,30 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn add(call: Call) -> Result<HttpResponse, Problem> {
-    let (id, address) = newcomer(&call)?;
+    let (id, address) = new_replica(&call)?;
     super::self_service::require(&call, berth_wire::tls::Role::Scheduler, &id.to_string())?;
     change(&call, MembershipChange::Add { id, address }).await
 }
 
 async fn remove(call: Call) -> Result<HttpResponse, Problem> {
-    change(&call, MembershipChange::Remove { id: named(&call)? }).await
+    change(&call, MembershipChange::Remove { id: path_replica(&call)? }).await
 }
 
 async fn replace(call: Call) -> Result<HttpResponse, Problem> {
-    let (new, address) = newcomer(&call)?;
-    change(&call, MembershipChange::Replace { old: named(&call)?, new, address }).await
+    let (new, address) = new_replica(&call)?;
+    change(&call, MembershipChange::Replace { old: path_replica(&call)?, new, address }).await
 }
 
 async fn transfer(call: Call) -> Result<HttpResponse, Problem> {
-    change(&call, MembershipChange::Transfer { to: named(&call)? }).await
+    change(&call, MembershipChange::Transfer { to: path_replica(&call)? }).await
 }
 
-fn named(call: &Call) -> Result<u64, Problem> {
+fn path_replica(call: &Call) -> Result<u64, Problem> {
     call.number("replica")
         .ok_or_else(|| Problem::not_found("a replica is identified by its number"))
 }
 
-fn newcomer(call: &Call) -> Result<(u64, SocketAddr), Problem> {
+fn new_replica(call: &Call) -> Result<(u64, SocketAddr), Problem> {
     let ReplicaRequest { id, address } = call.body()?;
     let parsed = address.parse();
     let parsed =
@@ -161,11 +161,11 @@ async fn change(call: &Call, change: MembershipChange) -> Result<HttpResponse, P
     };
     tracing::info!(change = summary.as_str(), "replica change requested");
     let group = call.api.scheduler.change_group(change, call.wait()).await?;
-    let mut answer = match change.is_complete(&group.members, group.leader) {
+    let mut response = match change.is_complete(&group.members, group.leader) {
         true => HttpResponse::Ok(),
         false => HttpResponse::Accepted(),
     };
-    Ok(answer.json(view(&group)))
+    Ok(response.json(view(&group)))
 }
 
 pub(super) fn view(group: &Group) -> ReplicasView {
@@ -215,7 +215,7 @@ mod tests {
     proptest::proptest! {
         /// The handler must parse every address that the OpenAPI pattern accepts.
         #[test]
-        fn every_address_that_fits_the_document_can_be_parsed(
+        fn every_address_matching_openapi_pattern_parses(
             text in proptest::string::string_regex(bounds::ADDRESS.trim_matches(['^', '$'])).unwrap(),
         ) {
             proptest::prop_assert!(text.parse::<SocketAddr>().is_ok(), "{text}");
@@ -224,13 +224,13 @@ mod tests {
 
         /// The OpenAPI pattern must accept every address that a listener may have.
         #[test]
-        fn every_address_as_it_is_written_fits_the_document(
-            four: u32, six: u128, port in 1..=u16::MAX,
+        fn every_formatted_socket_address_matches_openapi_pattern(
+            ipv4: u32, ipv6: u128, port in 1..=u16::MAX,
         ) {
             let pattern = Regex::new(bounds::ADDRESS).unwrap();
             // Avoid `0.0.0.0/8`, which contains no host address.
-            let four = IpAddr::from(Ipv4Addr::from_bits(four | 1 << 24));
-            for address in [four, IpAddr::from(Ipv6Addr::from_bits(six | 1 << 127))] {
+            let ipv4 = IpAddr::from(Ipv4Addr::from_bits(ipv4 | 1 << 24));
+            for address in [ipv4, IpAddr::from(Ipv6Addr::from_bits(ipv6 | 1 << 127))] {
                 let text = SocketAddr::from((address, port)).to_string();
                 proptest::prop_assert!(pattern.is_match(&text), "{text}");
             }

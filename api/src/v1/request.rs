@@ -48,7 +48,7 @@ impl WriteRequest {
         // Idempotency keys are scoped per tenant. A header value cannot contain the newline
         // separator.
         let key = call.text("Idempotency-Key").map(|key| match call.caller.endpoint {
-            Some(own) => format!("{own}\n{key}"),
+            Some(tenant) => format!("{tenant}\n{key}"),
             None => key.to_owned(),
         });
         let concerned = call.request.extensions().get().cloned().unwrap_or_default();
@@ -100,7 +100,7 @@ impl WriteRequest {
 
     /// Returns the object to remove, or `None` if an earlier attempt of this request already
     /// removed it in `step`.
-    pub fn left<T>(
+    pub fn unless_already_removed<T>(
         &self,
         fleet: &Fleet,
         step: &str,
@@ -231,11 +231,11 @@ pub fn newest_tagged_revision(fleet: &Fleet, tags: &str) -> Result<Revision, Pro
 }
 
 /// Parses a revision that a client sent back. `parameter` names its source, for the error message.
-pub fn parse_revision(fleet: &Fleet, text: &str, what: &str) -> Result<Revision, Problem> {
+pub fn parse_revision(fleet: &Fleet, text: &str, parameter: &str) -> Result<Revision, Problem> {
     let unknown = || {
         Problem::new(
             ProblemKind::UnknownToken,
-            format!("{what}: this cell did not issue that revision"),
+            format!("{parameter}: this cell did not issue that revision"),
         )
     };
     let cell = fleet.cell().ok_or_else(unknown)?;
@@ -251,12 +251,12 @@ pub fn read_response<T: Serialize>(
     resource: &T,
 ) -> HttpResponse {
     let tag = format!("\"{etag}\"");
-    let known = call.text("If-None-Match").is_some_and(|tags| {
-        tags.split(',')
-            .map(str::trim)
-            .any(|held| held == "*" || held.strip_prefix("W/").unwrap_or(held) == tag)
+    let is_unmodified = call.text("If-None-Match").is_some_and(|tags| {
+        tags.split(',').map(str::trim).any(|client_tag| {
+            client_tag == "*" || client_tag.strip_prefix("W/").unwrap_or(client_tag) == tag
+        })
     });
-    let mut response = match (known, call.text("fields")) {
+    let mut response = match (is_unmodified, call.text("fields")) {
         (true, _) => HttpResponse::NotModified().finish(),
         (false, None) => HttpResponse::Ok().json(resource),
         (false, Some(names)) => HttpResponse::Ok().json(cut(resource, names)),
@@ -314,16 +314,16 @@ pub fn with_location(mut response: HttpResponse, path: &str) -> HttpResponse {
 mod tests {
     use super::*;
 
-    fn wish(key: Option<&str>) -> WriteRequest {
+    fn write_request(key: Option<&str>) -> WriteRequest {
         WriteRequest::with(Principal::Local, RequestId::random(&mut rand::rng()), None, key)
     }
 
     #[test]
-    fn one_key_asks_for_one_object() {
-        let with = |key| wish(Some(key));
+    fn derived_ids_depend_only_on_key_and_purpose() {
+        let with = |key| write_request(Some(key));
         assert_eq!(with("a").derive("id"), with("a").derive("id"));
         assert_ne!(with("a").derive("id"), with("b").derive("id"));
         assert_ne!(with("a").derive("id"), with("a").derive("other"));
-        assert_ne!(wish(None).derive("id"), wish(None).derive("id"));
+        assert_ne!(write_request(None).derive("id"), write_request(None).derive("id"));
     }
 }

@@ -34,51 +34,51 @@ pub fn defaults(fleet: &Fleet, owner: EndpointId) -> EndpointDefaults {
 fn demand(
     fleet: &Fleet,
     owner: EndpointId,
-    wanted: DemandRequest,
+    requested: DemandRequest,
     defaults: &EndpointDefaults,
 ) -> Result<Demand, Problem> {
-    let machine_memory = wanted.machine_memory_bytes.map(Bytes);
-    let memory = match (wanted.memory_bytes, machine_memory) {
+    let machine_memory = requested.machine_memory_bytes.map(Bytes);
+    let memory = match (requested.memory_bytes, machine_memory) {
         (Some(memory), _) => Bytes(memory),
         // The container gets the VM's memory minus the guest's overhead.
-        (None, Some(whole)) => whole.saturating_sub(guest_overhead(whole)),
+        (None, Some(vm_memory)) => vm_memory.saturating_sub(guest_overhead(vm_memory)),
         (None, None) => defaults.memory,
     };
-    if let Some(whole) = machine_memory
-        && memory + guest_overhead(memory) > whole
+    if let Some(vm_memory) = machine_memory
+        && memory + guest_overhead(memory) > vm_memory
     {
         return Err(contradiction(
             "memory_bytes",
-            format!("{whole} of VM memory cannot fit {memory} plus the guest's overhead"),
+            format!("{vm_memory} of VM memory cannot fit {memory} plus the guest's overhead"),
         ));
     }
-    let cluster = wanted.cluster.as_deref().map(|name| {
+    let cluster = requested.cluster.as_deref().map(|name| {
         cluster::named(fleet, owner, name)
             .map_err(|unknown| Problem::not_found(unknown.to_string()))
     });
     // A host or datastore overrides the endpoint's default cluster.
-    let is_pinned = wanted.host.is_some() || wanted.datastore.is_some();
+    let is_pinned = requested.host.is_some() || requested.datastore.is_some();
     let default = cluster::default_of(fleet, owner).filter(|_| !is_pinned);
-    let host = wanted.host.as_deref().map(|name| lookup::own_host(fleet, owner, name));
+    let host = requested.host.as_deref().map(|name| lookup::own_host(fleet, owner, name));
     let datastore =
-        wanted.datastore.as_deref().map(|name| lookup::own_datastore(fleet, owner, name));
+        requested.datastore.as_deref().map(|name| lookup::own_datastore(fleet, owner, name));
     let demand = Demand {
-        cpu: wanted.cpu_millis.map_or(defaults.cpu, MilliCpus),
+        cpu: requested.cpu_millis.map_or(defaults.cpu, MilliCpus),
         memory,
         machine_memory,
-        memory_reservation: Bytes(wanted.memory_reservation_bytes.unwrap_or(0)),
-        shares: Shares { cpu: wanted.cpu_shares, memory: wanted.memory_shares },
-        disk: wanted.disk_bytes.map_or(defaults.disk, Bytes),
-        datastore_labels: wanted.datastore_labels,
+        memory_reservation: Bytes(requested.memory_reservation_bytes.unwrap_or(0)),
+        shares: Shares { cpu: requested.cpu_shares, memory: requested.memory_shares },
+        disk: requested.disk_bytes.map_or(defaults.disk, Bytes),
+        datastore_labels: requested.datastore_labels,
         disks: Vec::new(),
         networks: BTreeSet::new(),
-        numa: wanted.numa,
-        resources: wanted.resources,
-        host_labels: wanted.host_labels,
+        numa: requested.numa,
+        resources: requested.resources,
+        host_labels: requested.host_labels,
         cluster: cluster.transpose()?.map(|cluster| cluster.id).or(default),
         host: host.transpose()?.map(|host| host.id),
         datastore: datastore.transpose()?.map(|datastore| datastore.id),
-        priority: wanted.priority.unwrap_or(0),
+        priority: requested.priority.unwrap_or(0),
     };
     if demand.memory_reservation > demand.memory_class() {
         let class = demand.memory_class();
@@ -105,8 +105,8 @@ pub fn check_priority(caller: &Caller, demand: &Demand) -> Result<(), Problem> {
     Err(Problem::new(ProblemKind::Forbidden, detail).at("demand.priority"))
 }
 
-fn contradiction(member: &str, detail: String) -> Problem {
-    let at = format!("demand.{member}");
+fn contradiction(field: &str, detail: String) -> Problem {
+    let at = format!("demand.{field}");
     Problem::new(ProblemKind::Contradiction, format!("{at}: {detail}")).at(at)
 }
 
@@ -116,11 +116,11 @@ pub fn placement(
     owner: EndpointId,
     item: PlacementItem,
 ) -> Result<PlacementSpec, Problem> {
-    let PlacementItem { demand: wanted, disks, networks, labels } = item;
+    let PlacementItem { demand: requested, disks, networks, labels } = item;
     // A placement has a delta disk only if it requests one. The endpoint's default size does not
     // apply.
     let defaults = EndpointDefaults { disk: Bytes::ZERO, ..defaults(fleet, owner) };
-    let mut demand = demand(fleet, owner, wanted, &defaults)?;
+    let mut demand = demand(fleet, owner, requested, &defaults)?;
     let mut names = BTreeSet::new();
     for disk in disks {
         if !names.insert(disk.name.clone()) {
@@ -154,64 +154,64 @@ pub struct Resolved {
 pub fn container_vm(
     caller: &Caller,
     fleet: &Fleet,
-    wish: &WriteRequest,
+    write: &WriteRequest,
     body: ContainerVmRequest,
 ) -> Result<Resolved, Problem> {
     let owner = lookup::owner_for(caller, fleet, body.endpoint.as_deref())?;
     let image = lookup::image(fleet, owner, &body.image)?.clone();
-    let id = ContainerId::from_bytes(wish.derive("container id"));
+    let id = ContainerId::from_bytes(write.derive("container id"));
     let name = match &body.name {
         Some(name) => name::checked(name)?.to_owned(),
         // The id is pseudorandom, so names rarely collide. A retry generates the same name.
         None => name::generate(name_seed(id), 1),
     };
-    let held =
+    let reserved =
         body.reservation.as_deref().map(|id| lookup::reservation(caller, fleet, id)).transpose()?;
     let mut defaults = defaults(fleet, owner);
-    let mut asked = body.demand;
-    if let Some(held) = held {
+    let mut requested = body.demand;
+    if let Some(reserved) = reserved {
         // Unspecified resources default to the reservation's.
-        let held = &held.wish.demand;
-        defaults.cpu = held.cpu;
-        defaults.memory = held.memory;
-        if held.disk > Bytes::ZERO {
-            defaults.disk = held.disk;
+        let reserved = &reserved.wish.demand;
+        defaults.cpu = reserved.cpu;
+        defaults.memory = reserved.memory;
+        if reserved.disk > Bytes::ZERO {
+            defaults.disk = reserved.disk;
         }
-        if asked.memory_bytes.is_none() && asked.machine_memory_bytes.is_none() {
-            asked.machine_memory_bytes = held.machine_memory.map(|memory| memory.0);
-            asked.memory_bytes = Some(held.memory.0).filter(|m| *m >= bounds::MEMORY_MIN);
+        if requested.memory_bytes.is_none() && requested.machine_memory_bytes.is_none() {
+            requested.machine_memory_bytes = reserved.machine_memory.map(|memory| memory.0);
+            requested.memory_bytes = Some(reserved.memory.0).filter(|m| *m >= bounds::MEMORY_MIN);
         }
-        asked.numa = asked.numa.or(held.numa);
-        asked.priority = asked.priority.or(Some(held.priority));
+        requested.numa = requested.numa.or(reserved.numa);
+        requested.priority = requested.priority.or(Some(reserved.priority));
     }
-    let labelled = cluster::of_labels(fleet, owner, &body.labels)?;
-    let has_memory_reservation = asked.memory_reservation_bytes.is_some();
-    let has_cluster = asked.cluster.is_some();
-    let mut demand = demand(fleet, owner, asked, &defaults)?;
-    match labelled {
-        Some(_) if has_cluster && labelled != demand.cluster => {
+    let label_cluster = cluster::of_labels(fleet, owner, &body.labels)?;
+    let has_memory_reservation = requested.memory_reservation_bytes.is_some();
+    let has_cluster = requested.cluster.is_some();
+    let mut demand = demand(fleet, owner, requested, &defaults)?;
+    match label_cluster {
+        Some(_) if has_cluster && label_cluster != demand.cluster => {
             return Err(contradiction(
                 "cluster",
                 format!("differs from the label {CLUSTER_LABEL}"),
             ));
         }
-        Some(_) => demand.cluster = labelled,
+        Some(_) => demand.cluster = label_cluster,
         // The reservation has already chosen the host, so the endpoint's default cluster does not
         // apply.
-        None if held.is_some() && !has_cluster => demand.cluster = None,
+        None if reserved.is_some() && !has_cluster => demand.cluster = None,
         None => {}
     }
     let mut labels = body.labels;
-    if let Some(held) = held {
-        let own = demand.memory_reservation;
-        held.wish.pass_on(&mut demand, &mut labels);
+    if let Some(reserved) = reserved {
+        let requested_reservation = demand.memory_reservation;
+        reserved.wish.apply_defaults_to(&mut demand, &mut labels);
         if has_memory_reservation {
-            demand.memory_reservation = own;
+            demand.memory_reservation = requested_reservation;
         }
     }
     check_priority(caller, &demand)?;
     let network = network(body.network, owner, fleet.knows_networks())?;
-    let wanted = ContainerOptions {
+    let options = ContainerOptions {
         entrypoint: body.entrypoint,
         command: body.command,
         environment: body.environment,
@@ -228,25 +228,25 @@ pub fn container_vm(
         labels: labels.clone(),
         ..ContainerOptions::default()
     };
-    let within = PlacementScope::default();
-    let merged = spec::merge(id, wanted, &image, &body.image, &defaults, within, String::new())?;
+    let scope = PlacementScope::default();
+    let merged = spec::merge(id, options, &image, &body.image, &defaults, scope, String::new())?;
     spec::check_not_builder(&merged.spec)?;
     let mut spec = merged.spec;
     spec.demand = demand;
-    let reservation = held.map(|held| held.id);
+    let reservation = reserved.map(|reserved| reserved.id);
     let new = NewContainer { id, name, spec, labels, reservation };
     Ok(Resolved { owner, new, image })
 }
 
 /// Resolves the network mode. `networks_supported` is true if all hosts support networks.
 fn network(
-    asked: Option<NetworkKind>,
+    requested: Option<NetworkKind>,
     owner: EndpointId,
-    known: bool,
+    networks_supported: bool,
 ) -> Result<NetworkMode, Problem> {
-    match asked {
+    match requested {
         Some(NetworkKind::None) => Ok(NetworkMode::None),
-        Some(NetworkKind::Egress) | None if known => Ok(outbound(owner)),
+        Some(NetworkKind::Egress) | None if networks_supported => Ok(outbound(owner)),
         Some(NetworkKind::Egress) | None => Ok(NetworkMode::Egress),
         Some(NetworkKind::Attached) => {
             let detail = "networks can only be attached through the Docker API";
@@ -275,42 +275,47 @@ fn outbound(owner: EndpointId) -> NetworkMode {
 }
 
 fn name_seed(id: ContainerId) -> u64 {
-    id.as_bytes()[..8].iter().fold(0, |draw, byte| draw << 8 | u64::from(*byte))
+    id.as_bytes()[..8].iter().fold(0, |seed, byte| seed << 8 | u64::from(*byte))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn resolved(wanted: DemandRequest) -> Result<Demand, Problem> {
-        demand(&Fleet::default(), EndpointId::SYSTEM, wanted, &EndpointDefaults::default())
+    fn resolved(requested: DemandRequest) -> Result<Demand, Problem> {
+        demand(&Fleet::default(), EndpointId::SYSTEM, requested, &EndpointDefaults::default())
     }
 
     #[test]
-    fn what_is_not_said_is_the_endpoint_s_default() {
+    fn unspecified_demand_uses_endpoint_defaults() {
         let demand = resolved(DemandRequest::default()).unwrap();
         assert_eq!((demand.cpu, demand.memory), (MilliCpus(1000), Bytes::mib(512)));
     }
 
     #[test]
-    fn a_machine_of_named_size_holds_its_container() {
-        let whole = |memory, machine: u64| {
+    fn explicit_vm_memory_must_fit_container_and_overhead() {
+        let with_vm_memory = |memory, machine: u64| {
             resolved(DemandRequest {
                 memory_bytes: memory,
                 machine_memory_bytes: Some(machine << 20),
                 ..DemandRequest::default()
             })
         };
-        let demand = whole(None, 1024).unwrap();
+        let demand = with_vm_memory(None, 1024).unwrap();
         assert_eq!(demand.memory_class(), Bytes::gib(1));
         assert!(demand.memory + guest_overhead(demand.memory) <= Bytes::gib(1));
-        assert!(whole(Some(512 << 20), 1024).is_ok());
-        assert_eq!(whole(Some(1 << 30), 1024).unwrap_err().kind, ProblemKind::Contradiction);
+        assert!(with_vm_memory(Some(512 << 20), 1024).is_ok());
+        assert_eq!(
+            with_vm_memory(Some(1 << 30), 1024).unwrap_err().kind,
+            ProblemKind::Contradiction
+        );
     }
 
     #[test]
-    fn no_network_is_joined_here() {
-        let network = |asked, known| network(asked, EndpointId::SYSTEM, known);
+    fn attached_network_mode_is_refused_in_v1() {
+        let network = |requested, networks_supported| {
+            network(requested, EndpointId::SYSTEM, networks_supported)
+        };
         assert_eq!(network(None, false), Ok(NetworkMode::Egress));
         assert_eq!(network(Some(NetworkKind::None), true), Ok(NetworkMode::None));
         let problem = network(Some(NetworkKind::Attached), true).unwrap_err();
@@ -319,9 +324,9 @@ mod tests {
     }
 
     #[test]
-    fn the_way_out_is_that_of_a_network_on_which_nobody_is_reached() {
-        for asked in [None, Some(NetworkKind::Egress)] {
-            let network = network(asked, EndpointId::SYSTEM, true).unwrap();
+    fn egress_mode_attaches_outbound_only_nic_to_bridge() {
+        for requested in [None, Some(NetworkKind::Egress)] {
+            let network = network(requested, EndpointId::SYSTEM, true).unwrap();
             let [nic] = &network.attachments().unwrap().nics[..] else { panic!("{network:?}") };
             let bridge = docker_network::default_network(EndpointId::SYSTEM).id;
             assert_eq!((nic.network, nic.trust), (bridge, Some(Trust::Outbound)));
@@ -329,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_contradict_each_other_are_refused_by_name() {
+    fn contradictory_fields_are_refused_with_field_path() {
         let reserved = DemandRequest {
             memory_bytes: Some(64 << 20),
             memory_reservation_bytes: Some(1 << 40),

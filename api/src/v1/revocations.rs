@@ -85,7 +85,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
     let RevocationRequest { role, id, issued_until_ms } = call.body()?;
     check(role, &id, &reading(&call).await?.fleet)?;
-    let holder = CertificateSubject::new(certified(role).as_str(), id);
+    let holder = CertificateSubject::new(tls_role(role).as_str(), id);
     let revocation = submit(&call, &holder, issued_until_ms).await?;
     Ok(HttpResponse::Ok().json(show(&holder, &revocation)))
 }
@@ -95,14 +95,14 @@ pub(super) async fn submit(
     holder: &CertificateSubject,
     issued_until_ms: Option<u64>,
 ) -> Result<Revocation, Problem> {
-    let wish = WriteRequest::read(call);
+    let write = WriteRequest::read(call);
     let body = CommandBody::RevokeCertificates {
         holder: holder.clone(),
         until: issued_until_ms.map(Timestamp),
         longest_ms: LONGEST_MS,
     };
-    wish.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", body).await?;
-    tracing::info!(%holder, by = %wish.principal, "certificates were revoked");
+    write.submit(&call.api, EndpointId::SYSTEM, "revoke certificates", body).await?;
+    tracing::info!(%holder, by = %write.principal, "certificates were revoked");
     let fleet = newest(&call.api);
     let stored = fleet.revocations().get(holder).copied();
     stored.ok_or_else(|| Problem::not_found("the revocation has already expired"))
@@ -111,18 +111,18 @@ pub(super) async fn submit(
 /// Rejects a subject that could not have a certificate. Such an id is a typo, and the intended
 /// subject would keep its access.
 pub(super) fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), Problem> {
-    let wrong = |detail: &str| Err(Problem::new(ProblemKind::Contradiction, detail).at("id"));
+    let invalid = |detail: &str| Err(Problem::new(ProblemKind::Contradiction, detail).at("id"));
     match role {
         CertifiedRole::Endpoint if fleet.endpoint_named(id).is_none() => {
             Err(Problem::not_found(format!("no endpoint named `{id}`")))
         }
         CertifiedRole::Scheduler if id.parse::<u64>().is_err() => {
-            wrong("id: a scheduler's id is its replica number")
+            invalid("id: a scheduler's id is its replica number")
         }
         CertifiedRole::Node | CertifiedRole::Keeper | CertifiedRole::Switch
             if id.parse::<HostId>().is_err() =>
         {
-            wrong("id: a node, keeper or switch has the id of its host, host-…")
+            invalid("id: a node, keeper or switch has the id of its host, host-…")
         }
         CertifiedRole::Scheduler
         | CertifiedRole::Node
@@ -133,7 +133,7 @@ pub(super) fn check(role: CertifiedRole, id: &str, fleet: &Fleet) -> Result<(), 
     }
 }
 
-pub(super) const fn certified(role: CertifiedRole) -> Role {
+pub(super) const fn tls_role(role: CertifiedRole) -> Role {
     match role {
         CertifiedRole::Scheduler => Role::Scheduler,
         CertifiedRole::Node => Role::Node,
@@ -155,7 +155,7 @@ fn show(holder: &CertificateSubject, revocation: &Revocation) -> Option<Revocati
         CertifiedRole::Client,
         CertifiedRole::Endpoint,
     ];
-    let role = roles.into_iter().find(|role| certified(*role).as_str() == holder.role)?;
+    let role = roles.into_iter().find(|role| tls_role(*role).as_str() == holder.role)?;
     Some(RevocationView {
         role,
         id: holder.id.clone(),

@@ -169,14 +169,14 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let owner = lookup::owner_filter(&call, fleet)?;
     let kind = call.text("kind");
-    let wanted = |rule: &&Arc<Rule>| {
+    let matches = |rule: &&Arc<Rule>| {
         owner.is_none_or(|owner| owner == rule.meta.endpoint)
             && kind.is_none_or(|kind| kind == rule.spec.kind.name())
     };
-    let with_status = call.truth("status");
+    let with_status = call.flag("status");
     let list = Page::read(&call, fleet)?.of(
         fleet,
-        fleet.rules().filter(wanted),
+        fleet.rules().filter(matches),
         |rule| rule.id.to_string(),
         |rule| &rule.meta.labels,
         |rule| show::rule(fleet, rule, with_status),
@@ -209,29 +209,29 @@ fn datastore(fleet: &Fleet, owner: EndpointId, name: &str) -> Result<DatastoreId
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: RuleRequest = call.body()?;
+    let write = WriteRequest::read(&call);
+    let body: RuleRequest = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
-    let owner = lookup::owner_for(&call.caller, fleet, wanted.endpoint.as_deref())?;
+    let owner = lookup::owner_for(&call.caller, fleet, body.endpoint.as_deref())?;
     if call.caller.endpoint.is_some() && fleet.rules_of(owner).count() >= TENANT_RULES_MAX {
         let detail =
             format!("an endpoint can have at most {TENANT_RULES_MAX} rules; remove unused rules");
         return Err(Problem::new(ProblemKind::Conflict, detail));
     }
-    let RuleRequest { name, mut labels, select, each, weight, rule, endpoint: _ } = wanted;
+    let RuleRequest { name, mut labels, select, each, weight, rule, endpoint: _ } = body;
     let spec = show::rule_spec(select, each, weight, rule, |name| datastore(fleet, owner, name))?;
     if call.caller.endpoint.is_some() {
         labels.insert(TENANT_MANAGED.to_owned(), "true".to_owned());
     }
-    let id = RuleId::from_bytes(wish.derive_short("rule id"));
+    let id = RuleId::from_bytes(write.derive_short("rule id"));
     let create = CommandBody::CreateRule(Box::new(NewRule { id, name, spec, labels }));
-    wish.submit(&call.api, owner, "create rule", create).await?;
-    let answer = answer(&call, id, StatusCode::CREATED)?;
-    Ok(with_location(answer, &format!("/v1/rules/{id}")))
+    write.submit(&call.api, owner, "create rule", create).await?;
+    let rule_response = rule_response(&call, id, StatusCode::CREATED)?;
+    Ok(with_location(rule_response, &format!("/v1/rules/{id}")))
 }
 
-fn answer(call: &Call, id: RuleId, status: StatusCode) -> Result<HttpResponse, Problem> {
+fn rule_response(call: &Call, id: RuleId, status: StatusCode) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let rule = fleet.rule(id).ok_or_else(|| gone("rule"))?;
     let etag = revision(&fleet, rule.meta.modified);
@@ -239,7 +239,7 @@ fn answer(call: &Call, id: RuleId, status: StatusCode) -> Result<HttpResponse, P
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let RulePut { select, each, weight, rule: kind } = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
@@ -249,21 +249,21 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let condition = condition(&call, fleet, Subject::Rule(id), rule.meta.modified)?;
     let spec = show::rule_spec(select, each, weight, kind, |name| datastore(fleet, owner, name))?;
     let replace = CommandBody::ReplaceRule { id, spec };
-    wish.submit_if(&call.api, owner, "replace rule", condition, replace).await?;
-    answer(&call, id, StatusCode::OK)
+    write.submit_if(&call.api, owner, "replace rule", condition, replace).await?;
+    rule_response(&call, id, StatusCode::OK)
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::rule(&call.caller, &reading.fleet, call.path("rule"));
-    let Some(rule) = wish.left(&reading.fleet, "remove rule", found)? else {
+    let Some(rule) = write.unless_already_removed(&reading.fleet, "remove rule", found)? else {
         return Ok(HttpResponse::NoContent().finish());
     };
     check_manager(&call, rule)?;
     let (id, owner) = (rule.id, rule.meta.endpoint);
     let condition = condition(&call, &reading.fleet, Subject::Rule(id), rule.meta.modified)?;
     let remove = CommandBody::RemoveRule { id };
-    wish.submit_if(&call.api, owner, "remove rule", condition, remove).await?;
+    write.submit_if(&call.api, owner, "remove rule", condition, remove).await?;
     Ok(HttpResponse::NoContent().finish())
 }

@@ -31,7 +31,7 @@ pub async fn admit(
     api: &Api,
 ) -> Result<Caller, Problem> {
     let (role, id) = (peer.identity.role, peer.identity.id.as_str());
-    let may = match (role, operation) {
+    let is_allowed = match (role, operation) {
         (_, "issueCertificate") | (Role::Scheduler, "addReplica") => true,
         (Role::Node, "shutDownHost" | "getHostDrain") => {
             let fleet = super::request::newest(api);
@@ -40,12 +40,12 @@ pub async fn admit(
         }
         _ => false,
     };
-    if !may {
+    if !is_allowed {
         return Err(Denied::Nobody.into());
     }
     let holder = CertificateSubject::new(role.as_str(), id);
-    let shown = Claim::Admin(Certificate { holder, issued_at: Timestamp(peer.issued_at_ms) });
-    Ok(access::identify(&api.scheduler, shown, Consistency::Linearizable).await?)
+    let claim = Claim::Admin(Certificate { holder, issued_at: Timestamp(peer.issued_at_ms) });
+    Ok(access::identify(&api.scheduler, claim, Consistency::Linearizable).await?)
 }
 
 /// Returns true if the caller's certificate has this role and id. Refuses a node or scheduler with

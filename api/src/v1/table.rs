@@ -147,14 +147,14 @@ impl Table {
     pub fn configure(&self, config: &mut web::ServiceConfig) {
         // Routes are tried in order. Register static paths first: they cost a string comparison,
         // while paths with parameters cost a regex match.
-        let (plain, named): (Vec<_>, Vec<_>) =
+        let (plain, parameterized): (Vec<_>, Vec<_>) =
             self.routes.iter().partition(|(path, _)| !path.contains('{'));
-        for (path, routes) in plain.into_iter().chain(named) {
+        for (path, routes) in plain.into_iter().chain(parameterized) {
             let mut resource = web::resource(*path);
             for route in routes {
-                resource = resource.route(served(route, method(route.operation.verb)));
+                resource = resource.route(actix_route(route, method(route.operation.verb)));
                 if route.operation.verb == HttpMethod::Get {
-                    resource = resource.route(served(route, Method::HEAD));
+                    resource = resource.route(actix_route(route, Method::HEAD));
                 }
             }
             let allow = allow(routes);
@@ -176,13 +176,13 @@ fn method(verb: HttpMethod) -> Method {
     }
 }
 
-fn served(route: &Arc<Route>, method: Method) -> actix_web::Route {
+fn actix_route(route: &Arc<Route>, method: Method) -> actix_web::Route {
     let route = route.clone();
     web::method(method)
-        .to(move |request, payload, api| answer(route.clone(), request, payload, api))
+        .to(move |request, payload, api| dispatch(route.clone(), request, payload, api))
 }
 
-async fn answer(
+async fn dispatch(
     route: Arc<Route>,
     request: HttpRequest,
     payload: web::Payload,
@@ -198,9 +198,9 @@ async fn answer(
         let call = Call::read(&route, api.clone(), caller, request, payload).await?;
         (operation.handler)(call).await
     };
-    let answer = serve.await;
-    audit::finish(&api, record, operation, &concerned, &answer);
-    answer
+    let dispatch = serve.await;
+    audit::finish(&api, record, operation, &concerned, &dispatch);
+    dispatch
 }
 
 /// Authenticates and authorizes the caller. Runs before the rest of the request is parsed.
@@ -212,7 +212,7 @@ async fn admit(
 ) -> Result<Caller, Problem> {
     let need = operation.needs;
     if need == RequiredAccess::Nothing {
-        return Ok(Caller::nobody());
+        return Ok(Caller::anonymous());
     }
     // A connection without identity data is treated as anonymous.
     let connection = request.conn_data::<Connection>().unwrap_or(&Connection::Anonymous);
@@ -234,16 +234,17 @@ async fn admit(
         return monitoring::authorize(operation.id).map(|()| caller);
     }
     let claim = Claim::read(connection, header)?;
-    let (known, throttled) = access::throttle(&api.scheduler, &api.shared.limits, &claim).await;
-    known.iter().for_each(|caller| record.set_caller(&newest(api), caller));
+    let (known_caller, throttled) =
+        access::throttle(&api.scheduler, &api.shared.limits, &claim).await;
+    known_caller.iter().for_each(|caller| record.set_caller(&newest(api), caller));
     throttled?;
-    let caller = access::identify(&api.scheduler, claim, wanted(request)).await?;
-    if known.is_none() {
+    let caller = access::identify(&api.scheduler, claim, requested_consistency(request)).await?;
+    if known_caller.is_none() {
         record.set_caller(&newest(api), &caller);
     }
     caller.may(need)?;
-    if let Some(own) = caller.endpoint.filter(|_| is_costly(operation, request)) {
-        api.shared.limits.pace_costly(own).await?;
+    if let Some(tenant) = caller.endpoint.filter(|_| is_costly(operation, request)) {
+        api.shared.limits.pace_costly(tenant).await?;
     }
     Ok(caller)
 }
@@ -260,7 +261,7 @@ fn is_costly(operation: &Operation, request: &HttpRequest) -> bool {
 }
 
 /// Returns the requested read consistency. An operation without that parameter rejects it later.
-fn wanted(request: &HttpRequest) -> Consistency {
+fn requested_consistency(request: &HttpRequest) -> Consistency {
     let mut query = form_urlencoded::parse(request.query_string().as_bytes());
     match query.any(|(name, value)| name == "consistency" && value == "stale") {
         true => Consistency::Stale,

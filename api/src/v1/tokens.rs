@@ -113,11 +113,11 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: TokenRequest = call.body()?;
+    let write = WriteRequest::read(&call);
+    let body: TokenRequest = call.body()?;
     let reading = reading(&call).await?;
-    let endpoint = lookup::owner_for(&call.caller, &reading.fleet, wanted.endpoint.as_deref())?;
-    let grant = granted(&wanted.grant, endpoint)?;
+    let endpoint = lookup::owner_for(&call.caller, &reading.fleet, body.endpoint.as_deref())?;
+    let grant = resolve_grant(&body.grant, endpoint)?;
     let credential = Credential::random(&mut rand::rng());
     let secret = match &grant {
         Grant::Api(_) => credential.reveal(),
@@ -128,18 +128,18 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let id = credential.id();
     let new = NewToken {
         id,
-        name: wanted.name,
+        name: body.name,
         endpoint,
         grant,
         digest: credential.digest(),
-        lifetime_ms: lifetime_ms(&call, &reading.fleet, wanted.lifetime_seconds)?,
+        lifetime_ms: lifetime_ms(&call, &reading.fleet, body.lifetime_seconds)?,
     };
     let api = &call.api;
     let create = CommandBody::CreateToken(Box::new(new));
-    wish.concerns(endpoint);
+    write.concerns(endpoint);
     let issuer = call.caller.endpoint.unwrap_or(EndpointId::SYSTEM);
-    wish.submit(api, issuer, "create token", create).await?;
-    tracing::info!(token = %id, by = %wish.principal, "a token was created");
+    write.submit(api, issuer, "create token", create).await?;
+    tracing::info!(token = %id, by = %write.principal, "a token was created");
     let fleet = newest(api);
     let token = fleet.token(id).ok_or_else(|| gone("token"))?;
     let view = NewTokenView { token: show::token(&fleet, token), secret };
@@ -152,16 +152,19 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
 
 /// Validates the requested lifetime. A tenant's token cannot create a token that outlives it.
 fn lifetime_ms(call: &Call, fleet: &Fleet, seconds: Option<u64>) -> Result<Option<u64>, Problem> {
-    let wanted = seconds.map(|seconds| seconds * 1000);
-    let (Some(_), Principal::Token(own)) = (call.caller.endpoint, &call.caller.principal) else {
-        return Ok(wanted);
+    let requested = seconds.map(|seconds| seconds * 1000);
+    let (Some(_), Principal::Token(caller_token)) = (call.caller.endpoint, &call.caller.principal)
+    else {
+        return Ok(requested);
     };
     // Below this feature level, token names and limits are cell-wide instead of per tenant.
     fleet.check_level(FeatureLevel::TENANTS)?;
-    let Some(end) = fleet.token(*own).and_then(|token| token.expires_at) else { return Ok(wanted) };
+    let Some(end) = fleet.token(*caller_token).and_then(|token| token.expires_at) else {
+        return Ok(requested);
+    };
     let left = end.0.saturating_sub(clock::now().0);
-    if wanted.is_some_and(|wanted| wanted <= left) {
-        return Ok(wanted);
+    if requested.is_some_and(|requested| requested <= left) {
+        return Ok(requested);
     }
     let detail = format!(
         "lifetime_seconds: your own token expires in {} seconds; ask for at most that",
@@ -170,11 +173,11 @@ fn lifetime_ms(call: &Call, fleet: &Fleet, seconds: Option<u64>) -> Result<Optio
     Err(Problem::new(ProblemKind::Forbidden, detail).at("lifetime_seconds"))
 }
 
-fn granted(wanted: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {
+fn resolve_grant(requested: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {
     let contradiction = |at: &str, detail: &str| {
         Err(Problem::new(ProblemKind::Contradiction, detail).at(at.to_owned()))
     };
-    let (process, left) = match wanted {
+    let (process, left) = match requested {
         GrantView::Api { role } => return Ok(Grant::Api(*role)),
         GrantView::JoinNode { host: None, uses } => (Joiner::NewHost, *uses),
         GrantView::JoinNode { host: Some(host), uses: 1 } => match host.parse() {
@@ -199,13 +202,13 @@ fn granted(wanted: &GrantView, endpoint: EndpointId) -> Result<Grant, Problem> {
 }
 
 async fn revoke(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let token = lookup::token(&call.caller, &reading.fleet, call.path("token"))?;
     let id = token.id;
-    wish.concerns(token.meta.endpoint);
+    write.concerns(token.meta.endpoint);
     let revoke = CommandBody::RevokeToken { id };
-    wish.submit(&call.api, EndpointId::SYSTEM, "revoke token", revoke).await?;
-    tracing::info!(token = %id, by = %wish.principal, "a token was revoked");
+    write.submit(&call.api, EndpointId::SYSTEM, "revoke token", revoke).await?;
+    tracing::info!(token = %id, by = %write.principal, "a token was revoked");
     Ok(HttpResponse::NoContent().finish())
 }

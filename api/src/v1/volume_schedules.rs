@@ -119,10 +119,10 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let endpoint = lookup::own_endpoint(&call.caller, fleet, call.path("endpoint"))?;
     let unlabelled = BTreeMap::new();
-    let own = fleet.volume_schedules().filter(|(owner, _, _)| *owner == endpoint.id);
+    let schedules = fleet.volume_schedules().filter(|(owner, _, _)| *owner == endpoint.id);
     let list = Page::read(&call, fleet)?.of(
         fleet,
-        own,
+        schedules,
         |(_, name, _)| (*name).to_owned(),
         |_| &unlabelled,
         |(_, name, schedule)| show::volume_schedule(name, schedule),
@@ -145,12 +145,13 @@ fn find<'a>(
     endpoint: &Endpoint,
     name: &str,
 ) -> Result<&'a VolumeSchedule, Problem> {
-    let none = || Problem::not_found(format!("{} has no volume schedule {name}", endpoint.name));
-    fleet.volume_schedule(endpoint.id, name).ok_or_else(none)
+    let not_found =
+        || Problem::not_found(format!("{} has no volume schedule {name}", endpoint.name));
+    fleet.volume_schedule(endpoint.id, name).ok_or_else(not_found)
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let VolumeScheduleRequest { select, every_minutes, keep, store } = call.body()?;
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?.id;
@@ -158,7 +159,7 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
     let selector = show::selector(select);
     let schedule = Some(Box::new(VolumeSchedule { selector, every_minutes, keep, store }));
     let set = CommandBody::SetVolumeSchedule { endpoint, name: name.to_owned(), schedule };
-    wish.submit(&call.api, EndpointId::SYSTEM, "set volume schedule", set).await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "set volume schedule", set).await?;
     let fleet = newest(&call.api);
     let schedule = fleet.volume_schedule(endpoint, name).ok_or_else(|| gone("schedule"))?;
     let etag = revision(&fleet, fleet.index());
@@ -166,16 +167,16 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let name = call.path("name");
     let found = find(&reading.fleet, endpoint, name);
-    if wish.left(&reading.fleet, "remove volume schedule", found)?.is_none() {
+    if write.unless_already_removed(&reading.fleet, "remove volume schedule", found)?.is_none() {
         return Ok(HttpResponse::NoContent().finish());
     }
     let (endpoint, name) = (endpoint.id, name.to_owned());
     let remove = CommandBody::SetVolumeSchedule { endpoint, name, schedule: None };
-    wish.submit(&call.api, EndpointId::SYSTEM, "remove volume schedule", remove).await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "remove volume schedule", remove).await?;
     Ok(HttpResponse::NoContent().finish())
 }

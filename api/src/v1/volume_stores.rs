@@ -30,7 +30,7 @@ const SPARE: Parameter =
     Parameter::path("label", bounds::NAME, "Label that clients use to select the store.", "spare");
 
 /// Default volume size if neither the client nor the store specifies a size.
-const CAPACITY: Bytes = Bytes::gib(1);
+const CAPACITY_DEFAULT: Bytes = Bytes::gib(1);
 
 const ONE: ResponseSpec = ResponseSpec {
     status: 200,
@@ -140,14 +140,14 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn put(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: VolumeStoreRequest = call.body()?;
+    let write = WriteRequest::read(&call);
+    let request: VolumeStoreRequest = call.body()?;
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let label = call.path("label");
-    let store = Some(Box::new(store(&reading.fleet, endpoint, wanted)?));
+    let store = Some(Box::new(store(&reading.fleet, endpoint, request)?));
     let set = CommandBody::SetVolumeStore { endpoint: endpoint.id, label: label.to_owned(), store };
-    wish.submit(&call.api, EndpointId::SYSTEM, "set volume store", set).await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "set volume store", set).await?;
     let fleet = newest(&call.api);
     let store = fleet.volume_store(endpoint.id, label).ok_or_else(|| gone("store"))?;
     let etag = revision(&fleet, fleet.index());
@@ -158,23 +158,23 @@ async fn put(call: Call) -> Result<HttpResponse, Problem> {
 fn store(
     fleet: &Fleet,
     endpoint: &Endpoint,
-    wanted: VolumeStoreRequest,
+    request: VolumeStoreRequest,
 ) -> Result<VolumeStore, Problem> {
     let VolumeStoreRequest { datastore, class, nfs: export, folder, capacity_bytes, quota_bytes } =
-        wanted;
-    let wrong = |member: &str, reason: &str| {
-        Problem::new(ProblemKind::Contradiction, format!("{member}: {reason}")).at(member)
+        request;
+    let invalid = |field: &str, reason: &str| {
+        Problem::new(ProblemKind::Contradiction, format!("{field}: {reason}")).at(field)
     };
     if let Some(export) = export {
-        let beside = [
+        let disk_only_fields = [
             ("folder", folder.is_some()),
             ("capacity_bytes", capacity_bytes.is_some()),
             ("quota_bytes", quota_bytes.is_some()),
         ];
-        if let Some((member, _)) = beside.into_iter().find(|(_, is_said)| *is_said) {
-            return Err(wrong(member, "does not apply to an NFS store; omit it"));
+        if let Some((field, _)) = disk_only_fields.into_iter().find(|(_, is_set)| *is_set) {
+            return Err(invalid(field, "does not apply to an NFS store; omit it"));
         }
-        let export = nfs::parse(&export).map_err(|reason| wrong("nfs", &reason))?;
+        let export = nfs::parse(&export).map_err(|reason| invalid("nfs", &reason))?;
         let place = StorePlace::Nfs(export);
         return Ok(VolumeStore { place, capacity: Bytes::ZERO, quota: None });
     }
@@ -189,24 +189,26 @@ fn store(
             }
             StorePlace::Class { class, folder }
         }
-        (None, None) => return Err(wrong("datastore", "specify one of datastore, class and nfs")),
+        (None, None) => {
+            return Err(invalid("datastore", "specify one of datastore, class and nfs"));
+        }
     };
-    let capacity = capacity_bytes.map_or(CAPACITY, Bytes);
+    let capacity = capacity_bytes.map_or(CAPACITY_DEFAULT, Bytes);
     Ok(VolumeStore { place, capacity, quota: quota_bytes.map(Bytes) })
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let endpoint = lookup::endpoint(&reading.fleet, call.path("endpoint"))?;
     let label = call.path("label");
     let found = lookup::volume_store(&reading.fleet, endpoint, label);
-    if wish.left(&reading.fleet, "remove volume store", found)?.is_none() {
+    if write.unless_already_removed(&reading.fleet, "remove volume store", found)?.is_none() {
         return Ok(HttpResponse::NoContent().finish());
     }
     let label = label.to_owned();
     let remove = CommandBody::SetVolumeStore { endpoint: endpoint.id, label, store: None };
-    wish.submit(&call.api, EndpointId::SYSTEM, "remove volume store", remove).await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "remove volume store", remove).await?;
     Ok(HttpResponse::NoContent().finish())
 }
 
@@ -215,7 +217,7 @@ mod tests {
     use super::*;
     use berth_model::{Meta, Quota, Timestamp};
 
-    fn read(wanted: VolumeStoreRequest) -> Result<VolumeStore, Problem> {
+    fn read(request: VolumeStoreRequest) -> Result<VolumeStore, Problem> {
         let meta = Meta {
             endpoint: EndpointId::SYSTEM,
             created: 1,
@@ -233,22 +235,22 @@ mod tests {
             quota: Quota::default(),
             meta,
         };
-        store(&Fleet::default(), &endpoint, wanted)
+        store(&Fleet::default(), &endpoint, request)
     }
 
     #[test]
-    fn what_is_not_said_is_the_endpoint_s_folder_and_a_gibibyte() {
+    fn store_defaults_to_endpoint_folder_and_one_gibibyte() {
         let class = Some("ssd".to_owned());
         let quota_bytes = Some(1 << 40);
-        let wanted = VolumeStoreRequest { class, quota_bytes, ..VolumeStoreRequest::default() };
-        let store = read(wanted).unwrap();
+        let request = VolumeStoreRequest { class, quota_bytes, ..VolumeStoreRequest::default() };
+        let store = read(request).unwrap();
         let place = StorePlace::Class { class: "ssd".to_owned(), folder: "team".to_owned() };
         let quota = quota_bytes.map(Bytes);
         assert_eq!(store, VolumeStore { place, capacity: Bytes::gib(1), quota });
     }
 
     #[test]
-    fn what_a_store_on_nfs_cannot_have_is_refused_by_name() {
+    fn invalid_nfs_store_fields_are_refused_with_field_path() {
         let nfs = || VolumeStoreRequest {
             nfs: Some("nfs://192.0.2.5/srv?gid=7".to_owned()),
             ..VolumeStoreRequest::default()
@@ -258,13 +260,13 @@ mod tests {
         let capacity = VolumeStoreRequest { capacity_bytes: Some(1 << 30), ..nfs() };
         let quota = VolumeStoreRequest { quota_bytes: Some(1 << 30), ..nfs() };
         let vers = VolumeStoreRequest { nfs: Some("nfs://192.0.2.5/?vers=3".to_owned()), ..nfs() };
-        for (wanted, at) in [
+        for (request, at) in [
             (folder, "folder"),
             (capacity, "capacity_bytes"),
             (quota, "quota_bytes"),
             (vers, "nfs"),
         ] {
-            let problem = read(wanted).unwrap_err();
+            let problem = read(request).unwrap_err();
             assert_eq!(
                 (problem.kind, problem.at.as_deref()),
                 (ProblemKind::Contradiction, Some(at))

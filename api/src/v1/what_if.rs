@@ -38,11 +38,11 @@ pub const OPERATIONS: &[Operation] = &[Operation {
 }];
 
 async fn ask(call: Call) -> Result<HttpResponse, Problem> {
-    let wanted: WhatIfOptions = call.body()?;
+    let body: WhatIfOptions = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let host = |name: &String| lookup::host(fleet, name).map(|host| host.id);
-    let question = match (&wanted.lose, &wanted.drain, &wanted.lose_cluster) {
+    let query = match (&body.lose, &body.drain, &body.lose_cluster) {
         (Some(names), _, _) => {
             let hosts = names.iter().map(host).collect::<Result<_, Problem>>()?;
             WhatIfQuery::LoseHosts { hosts }
@@ -56,13 +56,13 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
             return Err(Problem::bad("specify one of lose, lose_cluster and drain"));
         }
     };
-    let Found::Moves(found) = ask_in_turn(&call, question).await? else {
+    let Found::Moves(found) = run_query(&call, query).await? else {
         return Err(Problem::new(
             ProblemKind::Internal,
             "the scheduler returned the wrong kind of result",
         ));
     };
-    let moves: Vec<MoveView> = found.moves.iter().map(|one| shown(fleet, one)).collect();
+    let moves: Vec<MoveView> = found.moves.iter().map(|one| move_view(fleet, one)).collect();
     let placed = moves.iter().filter(|one| one.to.is_some()).count();
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let view = WhatIfView {
@@ -77,21 +77,21 @@ async fn ask(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Runs a what-if query after acquiring a query permit.
-pub async fn ask_in_turn(call: &Call, question: WhatIfQuery) -> Result<Found, Problem> {
-    let _turn = call.api.query_permit().await?;
-    Ok(call.api.scheduler.what_if(question).await?)
+pub async fn run_query(call: &Call, query: WhatIfQuery) -> Result<Found, Problem> {
+    let _permit = call.api.query_permit().await?;
+    Ok(call.api.scheduler.what_if(query).await?)
 }
 
-fn shown(fleet: &Fleet, one: &Move) -> MoveView {
-    let nothing = Demand::default();
+fn move_view(fleet: &Fleet, one: &Move) -> MoveView {
+    let default_demand = Demand::default();
     let (kind, id, name, demand) = match one.subject {
         MoveSubject::ContainerVm(id) => {
             let vm = fleet.container(id);
-            let demand = vm.map_or(&nothing, |vm| &vm.spec.demand);
+            let demand = vm.map_or(&default_demand, |vm| &vm.spec.demand);
             ("container-vm", id.to_string(), vm.map(|vm| vm.name.clone()), demand)
         }
         MoveSubject::Reservation(id) => {
-            let demand = fleet.reservation(id).map_or(&nothing, |held| &held.wish.demand);
+            let demand = fleet.reservation(id).map_or(&default_demand, |held| &held.wish.demand);
             ("placement", id.to_string(), None, demand)
         }
     };

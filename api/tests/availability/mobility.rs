@@ -13,7 +13,7 @@ async fn join(cell: &Cell, number: usize) -> node::Node {
 }
 
 /// Adds `host-1`, loads an image and returns a client.
-async fn begin(cell: &Cell) -> Client {
+async fn set_up(cell: &Cell) -> Client {
     join(cell, 1).await;
     cell.load_busybox().await;
     client(cell)
@@ -25,9 +25,9 @@ fn only(answer: Result<MigrationsView, ClientError>) -> MigrationView {
 }
 
 #[test]
-fn a_container_vm_moves_live_with_its_run_and_cold_with_another() {
+fn live_migration_keeps_epoch_and_cold_migration_raises_it() {
     with_cell(0, |cell| async move {
-        let client = begin(&cell).await;
+        let client = set_up(&cell).await;
         let epoch = run(&cell, "web", json!({})).await.epoch;
         let anywhere = MigrationRequest::default();
         let (code, detail) = refusal(client.migrate("web", &anywhere, &NONE).await);
@@ -56,10 +56,10 @@ fn a_container_vm_moves_live_with_its_run_and_cold_with_another() {
 }
 
 #[test]
-fn a_migration_shows_at_its_container_vm_until_it_is_cancelled() {
+fn container_vm_shows_migration_until_cancelled() {
     with_cell(0, |cell| async move {
-        let client = begin(&cell).await;
-        run(&cell, "db", json!({"command": ["sleep", node::RESTLESS]})).await;
+        let client = set_up(&cell).await;
+        run(&cell, "db", json!({"command": ["sleep", node::NEVER_CONVERGES]})).await;
         join(&cell, 2).await;
         let path = "/v1/container-vms/db";
         let before = http::get(cell.api, path).await;
@@ -80,9 +80,9 @@ fn a_migration_shows_at_its_container_vm_until_it_is_cancelled() {
 }
 
 #[test]
-fn a_drain_moves_what_it_can_and_names_what_holds_the_host() {
+fn drain_migrates_movable_vms_and_reports_blockers() {
     with_cell(0, |cell| async move {
-        let client = begin(&cell).await;
+        let client = set_up(&cell).await;
         run(&cell, "web", json!({})).await;
         run(&cell, "old", json!({"labels": {"berth.ha.move": "never"}})).await;
         join(&cell, 2).await;
@@ -102,14 +102,14 @@ fn a_drain_moves_what_it_can_and_names_what_holds_the_host() {
 }
 
 #[test]
-fn a_reboot_freezes_what_runs_there() {
+fn host_reboot_freezes_running_vms() {
     with_cell(0, |cell| async move {
-        let client = begin(&cell).await;
+        let client = set_up(&cell).await;
         run(&cell, "web", json!({})).await;
         let reboot = ShutdownRequest { reboot: true, policy: None };
-        let begun = client.shut_down_host("host-1", &reboot, &NONE).await.unwrap();
-        assert_eq!(begun.shutdown, Some(ShutdownPolicy::Freeze));
-        assert!(begun.left.iter().all(|one| one.state == LeavingState::Waiting), "{begun:?}");
+        let drain = client.shut_down_host("host-1", &reboot, &NONE).await.unwrap();
+        assert_eq!(drain.shutdown, Some(ShutdownPolicy::Freeze));
+        assert!(drain.left.iter().all(|one| one.state == LeavingState::Waiting), "{drain:?}");
         until(&cell, |fleet| fleet.containers().all(|vm| vm.state.charged().is_none())).await;
         let empty = client.host_drain("host-1").await.unwrap();
         assert_eq!((empty.left, empty.frozen), (Vec::new(), vec!["web".to_owned()]));
@@ -117,17 +117,17 @@ fn a_reboot_freezes_what_runs_there() {
 }
 
 #[test]
-fn advice_moves_nothing_until_it_is_applied() {
+fn balancing_advice_migrates_nothing_until_applied() {
     with_cell(0, |cell| async move {
-        let client = begin(&cell).await;
+        let client = set_up(&cell).await;
         for number in 1..=6 {
             run(&cell, &format!("web-{number}"), json!({})).await;
         }
         join(&cell, 2).await;
         // Balancing does not propose a host that has only just joined, so poll for advice.
-        let mut looks = tokio::time::interval(std::time::Duration::from_millis(250));
+        let mut poll = tokio::time::interval(std::time::Duration::from_millis(250));
         let advice = loop {
-            looks.tick().await;
+            poll.tick().await;
             let advice = client.advice("main").await.unwrap();
             if !advice.proposals.is_empty() {
                 break advice;
@@ -143,14 +143,14 @@ fn advice_moves_nothing_until_it_is_applied() {
 }
 
 #[test]
-fn an_exec_reaches_a_run_that_its_source_has_already_deleted() {
+fn exec_follows_run_already_deleted_on_migration_source() {
     with_cell(0, |cell| async move {
         let source = join(&cell, 1).await;
         cell.load_busybox().await;
         run(&cell, "web", json!({})).await;
         join(&cell, 2).await;
         let departure = std::sync::Arc::new(tokio::sync::Barrier::new(2));
-        *source.played.execs.departure.lock().unwrap() = Some(departure.clone());
+        *source.fake.execs.departure.lock().unwrap() = Some(departure.clone());
         let create = http::post(cell.docker, "/containers/web/exec", r#"{"Cmd": ["true"]}"#);
         let migrate = async {
             departure.wait().await;

@@ -26,20 +26,20 @@ fn refusal<T: std::fmt::Debug>(answer: Result<T, ClientError>) -> (String, Strin
     (problem.code.clone(), problem.detail.clone())
 }
 
-async fn until(cell: &Cell, is_so: impl Fn(&Fleet) -> bool) {
-    cell.scheduler.watch().wait_for(|fleet| is_so(fleet)).await.unwrap();
+async fn until(cell: &Cell, condition: impl Fn(&Fleet) -> bool) {
+    cell.scheduler.watch().wait_for(|fleet| condition(fleet)).await.unwrap();
 }
 
 /// Starts a container VM through `/v1`, with the members of `extra` added to the request body.
-async fn run(cell: &Cell, name: &str, more: Value) -> ContainerVmView {
+async fn run(cell: &Cell, name: &str, extra: Value) -> ContainerVmView {
     let mut body = json!({"image": "busybox", "name": name, "endpoint": "default", "start": true,
         "command": ["sleep"], "demand": {"cpu_millis": 500, "memory_bytes": 256 << 20}});
-    for (member, value) in more.as_object().unwrap() {
+    for (member, value) in extra.as_object().unwrap() {
         body[member] = value.clone();
     }
-    let made = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
-    assert_eq!(made.status, 201, "{made:?}");
-    serde_json::from_slice(&made.body).unwrap()
+    let created = http::post(cell.api, "/v1/container-vms?wait", &body.to_string()).await;
+    assert_eq!(created.status, 201, "{created:?}");
+    serde_json::from_slice(&created.body).unwrap()
 }
 
 /// Returns the cell's events, each formatted as `what` or `what:phase`.
@@ -53,7 +53,7 @@ async fn events(cell: &Cell) -> Vec<String> {
 }
 
 #[test]
-fn a_change_of_the_policy_keeps_what_it_does_not_name() {
+fn policy_patch_keeps_unspecified_fields() {
     with_cell(0, |cell| async move {
         let client = client(&cell);
         let before = client.availability("main").await.unwrap();
@@ -70,11 +70,11 @@ fn a_change_of_the_policy_keeps_what_it_does_not_name() {
             client.set_armed("main", false, &NONE),
         );
         assert!([&first, &second, &third].iter().all(|answer| answer.is_ok()));
-        let mut wanted = before.policy;
-        (wanted.armed, wanted.isolation) = (false, IsolationResponse::Leave);
-        wanted.isolation_addresses = vec!["[2001:db8::1]:22".to_owned()];
-        wanted.migration_bandwidth_bytes = Some(1 << 20);
-        assert_eq!(client.availability("main").await.unwrap().policy, wanted);
+        let mut expected = before.policy;
+        (expected.armed, expected.isolation) = (false, IsolationResponse::Leave);
+        expected.isolation_addresses = vec!["[2001:db8::1]:22".to_owned()];
+        expected.migration_bandwidth_bytes = Some(1 << 20);
+        assert_eq!(client.availability("main").await.unwrap().policy, expected);
 
         let free = AvailabilityPatch { migration_bandwidth_bytes: Some(None), ..leaving };
         let stale = WriteOptions { if_match: Some(before.meta.modified), ..NONE };
@@ -89,17 +89,18 @@ fn a_change_of_the_policy_keeps_what_it_does_not_name() {
 }
 
 #[test]
-fn an_operator_may_disarm_and_only_an_admin_set_timers() {
+fn operator_may_disarm_but_only_admin_may_patch_policy() {
     with_cell(0, |cell| async move {
         let base = "/v1/clusters/main/availability";
         for (role, statuses) in [("viewer", [200, 403, 403]), ("operator", [200, 200, 403])] {
             let body = json!({"name": role, "grant": {"kind": "api", "role": role}});
-            let made = http::post(cell.api, "/v1/tokens", &body.to_string()).await.json();
-            let shown = format!("Bearer {}", made["secret"].as_str().unwrap());
-            let headers = [("authorization", &*shown), ("content-type", "application/json")];
-            let asked = [("GET", "", ""), ("POST", "/disarm", ""), ("PATCH", "", "{}")];
-            for ((method, more, body), status) in asked.into_iter().zip(statuses) {
-                let path = format!("{base}{more}");
+            let created = http::post(cell.api, "/v1/tokens", &body.to_string()).await.json();
+            let authorization = format!("Bearer {}", created["secret"].as_str().unwrap());
+            let headers =
+                [("authorization", &*authorization), ("content-type", "application/json")];
+            let requests = [("GET", "", ""), ("POST", "/disarm", ""), ("PATCH", "", "{}")];
+            for ((method, suffix, body), status) in requests.into_iter().zip(statuses) {
+                let path = format!("{base}{suffix}");
                 let answer = http::request(cell.api, method, &path, &headers, body).await;
                 assert_eq!(answer.status, status, "{role}: {method} {path}: {answer:?}");
             }
@@ -109,7 +110,7 @@ fn an_operator_may_disarm_and_only_an_admin_set_timers() {
 
 /// Adds `host-2` with three container VMs whose delta disks are on a local datastore. Returns the
 /// host's node.
-async fn furnish_a_host(cell: &Cell) -> node::Node {
+async fn add_host_with_vms(cell: &Cell) -> node::Node {
     let client = client(cell);
     cell.load_busybox().await;
     let mut facts = node::facts(2, SMALL);
@@ -132,10 +133,10 @@ async fn furnish_a_host(cell: &Cell) -> node::Node {
 }
 
 #[test]
-fn an_incident_tells_what_was_restarted_and_why_the_rest_is_left() {
+fn incident_reports_restarted_vms_and_reasons_for_the_rest() {
     with_cell(1, |cell| async move {
         let client = client(&cell);
-        let node = furnish_a_host(&cell).await;
+        let node = add_host_with_vms(&cell).await;
         let host = client.host("host-2").await.unwrap();
         assert_eq!((host.condition.as_str(), host.fences.as_deref()), ("connected", Some("weak")));
         assert_eq!(refusal(client.fence_host("host-2", &NONE).await).0, "conflict");
@@ -176,7 +177,7 @@ fn an_incident_tells_what_was_restarted_and_why_the_rest_is_left() {
 }
 
 #[test]
-fn a_label_that_means_nothing_is_refused_by_name() {
+fn invalid_ha_label_is_refused_and_named_in_error() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let body = json!({"image": "busybox", "command": ["sleep"], "labels": {"berth.ha": "on"}});
@@ -186,7 +187,7 @@ fn a_label_that_means_nothing_is_refused_by_name() {
 }
 
 #[test]
-fn two_hosts_of_three_brake_their_cluster_until_it_is_released() {
+fn losing_two_of_three_hosts_engages_brake_until_released() {
     with_cell(3, |cell| async move {
         let client = client(&cell);
         cell.nodes[..2].iter().for_each(node::Node::kill);

@@ -5,14 +5,19 @@ use super::*;
 use berth_model::FeatureLevel;
 
 #[test]
-fn the_container_vms_of_a_dead_host_are_reported_as_predicted() {
+fn dead_host_vms_are_reported_as_predicted() {
     with_cell(1, |cell| async move {
-        let (node, admin) = (furnish_a_host(&cell).await, cell.admin().await);
+        let (node, admin) = (add_host_with_vms(&cell).await, cell.admin().await);
         let predicted = admin.v1("POST /what-if", json!({"lose": ["host-2"]})).await.expect(200);
         let moves = predicted["moves"].as_array().unwrap();
-        let of = |name| moves.iter().find(|one| one["name"] == name).unwrap();
-        assert_eq!((&predicted["placed"], &of("web")["to"]["host"]), (&json!(1), &json!("host-1")));
-        assert!(of("job")["explanation"]["summary"].as_str().unwrap().contains("berth.ha=off"));
+        let move_of = |name| moves.iter().find(|one| one["name"] == name).unwrap();
+        assert_eq!(
+            (&predicted["placed"], &move_of("web")["to"]["host"]),
+            (&json!(1), &json!("host-1"))
+        );
+        assert!(
+            move_of("job")["explanation"]["summary"].as_str().unwrap().contains("berth.ha=off")
+        );
 
         node.kill();
         until(&cell, |fleet| fleet.incident_of(node.host).is_some()).await;
@@ -34,7 +39,7 @@ fn the_container_vms_of_a_dead_host_are_reported_as_predicted() {
 }
 
 #[test]
-fn a_violated_required_rule_needs_attention() {
+fn violated_required_rule_appears_in_overview_and_metrics() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         for name in ["web-1", "web-2"] {
@@ -52,7 +57,7 @@ fn a_violated_required_rule_needs_attention() {
 }
 
 #[test]
-fn a_reservation_passes_on_its_demand_and_only_a_requested_pin() {
+fn vm_inherits_reservation_demand_and_only_explicit_pin() {
     with_cell(2, |cell| async move {
         cell.load_busybox().await;
         until(&cell, |fleet| fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS).await;
@@ -77,7 +82,7 @@ fn a_reservation_passes_on_its_demand_and_only_a_requested_pin() {
 }
 
 #[test]
-fn a_reservation_does_not_exempt_a_resized_container_from_the_quota() {
+fn reservation_does_not_exempt_resized_container_from_quota() {
     with_cell(1, |cell| async move {
         let (admin, red) = (cell.admin().await, cell.tenant("red").await);
         until(&cell, |fleet| fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS).await;

@@ -1,7 +1,7 @@
 //! A client of both APIs with one credential: the local admin's, or a tenant's token.
 
 use super::Cell;
-use super::http::{self, Answer, Open};
+use super::http::{self, OpenResponse, Response};
 use berth_model::FeatureLevel;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -59,16 +59,16 @@ impl Caller {
 
     /// Sends a Docker API request. `line` is a method and a path without the version. A string body
     /// is sent verbatim.
-    pub async fn docker(&self, line: &str, body: Value) -> Answer {
+    pub async fn docker(&self, line: &str, body: Value) -> Response {
         self.send(self.docker, "/v1.50", line, &body).await
     }
 
     /// Sends a `/v1` request. `line` is a method and a path below `/v1`.
-    pub async fn v1(&self, line: &str, body: Value) -> Answer {
+    pub async fn v1(&self, line: &str, body: Value) -> Response {
         self.send(self.api, "/v1", line, &body).await
     }
 
-    pub async fn send(&self, to: SocketAddr, prefix: &str, line: &str, body: &Value) -> Answer {
+    pub async fn send(&self, to: SocketAddr, prefix: &str, line: &str, body: &Value) -> Response {
         let (method, path) = line.split_once(' ').unwrap();
         let body = match body {
             Value::Null => String::new(),
@@ -81,8 +81,8 @@ impl Caller {
     }
 
     /// Sends a request and returns as soon as the response headers have arrived.
-    pub async fn open(&self, to: SocketAddr, method: &str, path: &str) -> Open {
-        Open::send(to, method, path, &self.headers(), "").await
+    pub async fn open(&self, to: SocketAddr, method: &str, path: &str) -> OpenResponse {
+        OpenResponse::send(to, method, path, &self.headers(), "").await
     }
 
     fn headers(&self) -> Vec<(&str, &str)> {
@@ -96,21 +96,21 @@ impl Caller {
 
     /// Creates a container that runs until it is stopped, with the members of `extra` added to the
     /// request body.
-    pub async fn create(&self, name: &str, more: Value) -> Answer {
+    pub async fn create(&self, name: &str, extra: Value) -> Response {
         let mut body = json!({"Image": "busybox", "Cmd": ["sleep"]});
-        for (key, value) in more.as_object().into_iter().flatten() {
+        for (key, value) in extra.as_object().into_iter().flatten() {
             body[key] = value.clone();
         }
         self.docker(&format!("POST /containers/create?name={name}"), body).await
     }
 
-    pub async fn start(&self, name: &str) -> Answer {
+    pub async fn start(&self, name: &str) -> Response {
         self.docker(&format!("POST /containers/{name}/start"), EMPTY).await
     }
 
     /// Creates and starts a container, and returns its id.
-    pub async fn run(&self, name: &str, more: Value) -> String {
-        let created = self.create(name, more).await.expect(201);
+    pub async fn run(&self, name: &str, extra: Value) -> String {
+        let created = self.create(name, extra).await.expect(201);
         self.start(name).await.expect(204);
         created["Id"].as_str().unwrap().to_owned()
     }
@@ -129,7 +129,7 @@ impl Caller {
         values
     }
 
-    pub async fn set_policy(&self, endpoint: &str, patch: Value) -> Answer {
+    pub async fn set_policy(&self, endpoint: &str, patch: Value) -> Response {
         self.v1(&format!("PATCH /endpoints/{endpoint}/policy"), patch).await
     }
 }

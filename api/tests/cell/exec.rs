@@ -24,7 +24,7 @@ impl Execs {
     pub async fn serve(
         &self,
         (container, exec): (ContainerId, ExecId),
-        ask: ExecRequest,
+        request: ExecRequest,
         mut sender: LinkSender,
         mut receiver: LinkReceiver,
     ) {
@@ -35,21 +35,21 @@ impl Execs {
             let _ = sender.send(&FromNode::Refused(StreamRefusal::NotHere(container))).await;
             return;
         }
-        if let ExecRequest::Create { spec, .. } = &ask {
-            let (spec, standing) = (ExecSpec::clone(spec), ExecStatus::Created);
-            self.known.lock().unwrap().insert(exec, ExecState { spec, standing });
+        if let ExecRequest::Create { spec, .. } = &request {
+            let (spec, status) = (ExecSpec::clone(spec), ExecStatus::Created);
+            self.known.lock().unwrap().insert(exec, ExecState { spec, standing: status });
         }
         let known = self.known.lock().unwrap().get(&exec).cloned();
         let Some(state) = known else {
             let _ = sender.send(&FromNode::Refused(StreamRefusal::NoSuchExec(exec))).await;
             return;
         };
-        if matches!(ask, ExecRequest::Start { .. }) {
+        if matches!(request, ExecRequest::Start { .. }) {
             let delay = *self.start_delay.lock().unwrap();
             tokio::time::sleep(delay).await;
         }
         sender.send(&FromNode::Accepted).await.unwrap();
-        match ask {
+        match request {
             ExecRequest::Create { .. } | ExecRequest::Resize { .. } => {}
             ExecRequest::Inspect => {
                 let _ = sender.send(&FromNode::Exec(Box::new(state))).await;
@@ -61,8 +61,8 @@ impl Execs {
                     let stream = OutputStream::Stdout;
                     let _ = sender.send(&FromNode::Output { stream, time_ns: 1, data }).await;
                 }
-                let standing = ExecStatus::Ended { code: 0, pid: Some(7) };
-                self.known.lock().unwrap().insert(exec, ExecState { standing, ..state });
+                let status = ExecStatus::Ended { code: 0, pid: Some(7) };
+                self.known.lock().unwrap().insert(exec, ExecState { standing: status, ..state });
             }
         }
         let _ = sender.send(&FromNode::End).await;

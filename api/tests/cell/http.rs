@@ -5,13 +5,13 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub head: String,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
@@ -48,15 +48,15 @@ impl Answer {
     }
 }
 
-pub async fn get(address: SocketAddr, path: &str) -> Answer {
+pub async fn get(address: SocketAddr, path: &str) -> Response {
     request(address, "GET", path, &[], "").await
 }
 
-pub async fn post(address: SocketAddr, path: &str, body: &str) -> Answer {
+pub async fn post(address: SocketAddr, path: &str, body: &str) -> Response {
     request(address, "POST", path, &[("content-type", "application/json")], body).await
 }
 
-pub async fn delete(address: SocketAddr, path: &str) -> Answer {
+pub async fn delete(address: SocketAddr, path: &str) -> Response {
     request(address, "DELETE", path, &[], "").await
 }
 
@@ -66,28 +66,28 @@ pub async fn request(
     path: &str,
     headers: &[(&str, &str)],
     body: &str,
-) -> Answer {
-    let mut open = Open::send(address, method, path, headers, body).await;
-    let body = open.body().await.expect("a whole body");
-    Answer { status: open.status, head: open.head, body }
+) -> Response {
+    let mut open = OpenResponse::send(address, method, path, headers, body).await;
+    let body = open.body().await.expect("a complete body");
+    Response { status: open.status, head: open.head, body }
 }
 
 /// An HTTP response whose headers have been read, but not its body.
-pub struct Open {
+pub struct OpenResponse {
     pub status: u16,
     pub head: String,
     pub stream: BufReader<TcpStream>,
     is_head: bool,
 }
 
-impl Open {
+impl OpenResponse {
     pub async fn send(
         address: SocketAddr,
         method: &str,
         path: &str,
         headers: &[(&str, &str)],
         body: &str,
-    ) -> Open {
+    ) -> OpenResponse {
         let stream = BufReader::new(TcpStream::connect(address).await.unwrap());
         Self::send_on(stream, method, path, headers, body).await
     }
@@ -100,7 +100,7 @@ impl Open {
         path: &str,
         headers: &[(&str, &str)],
         body: &str,
-    ) -> Open {
+    ) -> OpenResponse {
         let mut text = format!("{method} {path} HTTP/1.1\r\nhost: docker\r\n");
         for (name, value) in headers {
             text.push_str(&format!("{name}: {value}\r\n"));
@@ -110,7 +110,7 @@ impl Open {
         Self::read_head(stream, method == "HEAD").await
     }
 
-    async fn read_head(mut stream: BufReader<TcpStream>, is_head: bool) -> Open {
+    async fn read_head(mut stream: BufReader<TcpStream>, is_head: bool) -> OpenResponse {
         let mut head = String::new();
         loop {
             let mut line = String::new();
@@ -121,7 +121,7 @@ impl Open {
             head.push_str(&line);
         }
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        Open { status, head, stream, is_head }
+        OpenResponse { status, head, stream, is_head }
     }
 
     fn header(&self, name: &str) -> Option<String> {
@@ -152,12 +152,12 @@ impl Open {
 
     /// Reads the next chunk of a chunked body, or `None` at the end.
     pub async fn chunk(&mut self) -> std::io::Result<Option<Vec<u8>>> {
-        let cut = || std::io::Error::from(std::io::ErrorKind::UnexpectedEof);
+        let truncated = || std::io::Error::from(std::io::ErrorKind::UnexpectedEof);
         let mut line = String::new();
         if self.stream.read_line(&mut line).await? == 0 {
-            return Err(cut());
+            return Err(truncated());
         }
-        let length = usize::from_str_radix(line.trim(), 16).map_err(|_| cut())?;
+        let length = usize::from_str_radix(line.trim(), 16).map_err(|_| truncated())?;
         let mut chunk = vec![0; length + 2];
         self.stream.read_exact(&mut chunk).await?;
         chunk.truncate(length);
@@ -166,10 +166,10 @@ impl Open {
 }
 
 /// Attaches to a container as the Docker CLI does, and returns the raw connection.
-pub async fn attach(address: SocketAddr, container: &str, query: &str) -> Open {
+pub async fn attach(address: SocketAddr, container: &str, query: &str) -> OpenResponse {
     let path = format!("/v1.50/containers/{container}/attach?{query}");
     let headers = [("connection", "Upgrade"), ("upgrade", "tcp"), ("content-type", "text/plain")];
-    Open::send(address, "POST", &path, &headers, "").await
+    OpenResponse::send(address, "POST", &path, &headers, "").await
 }
 
 /// Demultiplexes Docker stream frames into stdout, stderr and daemon errors.

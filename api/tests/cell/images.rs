@@ -80,10 +80,10 @@ pub async fn load(mut sender: LinkSender, mut receiver: LinkReceiver) {
 
 /// Simulates a pull. The tag `none` is missing, `far` has an unreachable registry, and `large`
 /// fails unless `has_space`. Other tags succeed.
-pub async fn pull(order: PullOrder, room: bool, mut sender: LinkSender) {
+pub async fn pull(order: PullOrder, has_space: bool, mut sender: LinkSender) {
     sender.send(&FromNode::Accepted).await.unwrap();
     let PullSelector::Tag(tag) = order.wanted else { return };
-    if tag == "large" && !room {
+    if tag == "large" && !has_space {
         let reason =
             "no space left on datastore `shared`; free some space or use another datastore".into();
         return sender.send(&FromNode::Failed(reason)).await.unwrap();
@@ -95,8 +95,8 @@ pub async fn pull(order: PullOrder, room: bool, mut sender: LinkSender) {
         return sender.send(&refused).await.unwrap();
     }
     if tag == "far" {
-        let (trouble, reason) = (RegistryErrorKind::Unreachable, "connection refused".into());
-        return sender.send(&FromNode::RegistryRefused { trouble, reason }).await.unwrap();
+        let (kind, reason) = (RegistryErrorKind::Unreachable, "connection refused".into());
+        return sender.send(&FromNode::RegistryRefused { trouble: kind, reason }).await.unwrap();
     }
     sender.send(&FromNode::Pulling { tag: tag.clone() }).await.unwrap();
     let layer = FromNode::Layer { layer: "0123456789ab".into(), step: LayerStep::Pulled };
@@ -112,9 +112,9 @@ pub async fn make(recipe: ImageRecipe, mut sender: LinkSender, mut receiver: Lin
     sender.send(&FromNode::Accepted).await.unwrap();
     while let Ok(Some(ToNode::Data(_))) = receiver.receive::<ToNode>().await {}
     let ImageRecipe { document, references, .. } = recipe;
-    let made =
+    let created =
         LoadedImage { id: id_of(&document), document, references, ..image("made".to_owned()) };
-    sender.send(&FromNode::Loaded(Box::new(made))).await.unwrap();
+    sender.send(&FromNode::Loaded(Box::new(created))).await.unwrap();
     let _ = sender.send(&FromNode::End).await;
 }
 

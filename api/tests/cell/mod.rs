@@ -3,13 +3,13 @@
 #![allow(dead_code, reason = "the tests and the example `serve` each use their own part")]
 
 pub mod caller;
-mod errand;
 mod exec;
+mod guest_operations;
 pub mod http;
 pub mod images;
+pub mod migrating;
 pub mod node;
 pub mod program;
-pub mod restless;
 pub mod volumes;
 
 use berth_api::audit::{AuditLog, AuditOptions};
@@ -53,15 +53,15 @@ pub struct Cell {
 }
 
 /// Runs `test` on a cell with `hosts` hosts, inside an actix system.
-pub fn with_cell<F: Future<Output = ()>>(hosts: usize, story: impl FnOnce(Cell) -> F) {
+pub fn with_cell<F: Future<Output = ()>>(hosts: usize, test: impl FnOnce(Cell) -> F) {
     actix_rt::System::new().block_on(async {
         let cell = Cell::start(hosts).await;
-        tokio::time::timeout(WAIT_TIMEOUT, story(cell)).await.expect("the story ends in time");
+        tokio::time::timeout(WAIT_TIMEOUT, test(cell)).await.expect("the test finishes in time");
     });
 }
 
 /// Like [`with_cell`], but the hosts support networks.
-pub fn with_networks<F: Future<Output = ()>>(hosts: usize, story: impl FnOnce(Cell) -> F) {
+pub fn with_networks<F: Future<Output = ()>>(hosts: usize, test: impl FnOnce(Cell) -> F) {
     with_cell(0, |mut cell| async move {
         for number in 1..=hosts {
             let mut facts = node::facts(number, SMALL);
@@ -71,7 +71,7 @@ pub fn with_networks<F: Future<Output = ()>>(hosts: usize, story: impl FnOnce(Ce
         }
         let mut fleets = cell.scheduler.watch();
         fleets.wait_for(|fleet| fleet.knows_networks()).await.unwrap();
-        story(cell).await;
+        test(cell).await;
     });
 }
 
@@ -211,16 +211,16 @@ impl Cell {
         assert!(answer.text().contains("Loaded image: busybox:latest"), "{answer:?}");
     }
 
-    pub async fn create(&self, query: &str, body: serde_json::Value) -> http::Answer {
+    pub async fn create(&self, query: &str, body: serde_json::Value) -> http::Response {
         let path = format!("/v1.50/containers/create{query}");
         http::post(self.docker, &path, &body.to_string()).await
     }
 
     /// Creates a container that runs `command`, with the members of `extra` added to the request
     /// body. Returns the container's id.
-    pub async fn created(&self, name: &str, command: &[&str], more: serde_json::Value) -> String {
+    pub async fn created(&self, name: &str, command: &[&str], extra: serde_json::Value) -> String {
         let mut body = serde_json::json!({"Image": "busybox", "Cmd": command});
-        for (key, value) in more.as_object().into_iter().flatten() {
+        for (key, value) in extra.as_object().into_iter().flatten() {
             body[key] = value.clone();
         }
         let answer = self.create(&format!("?name={name}"), body).await;
@@ -228,15 +228,15 @@ impl Cell {
         answer.json()["Id"].as_str().unwrap().to_owned()
     }
 
-    pub async fn send(&self, path: &str, body: serde_json::Value) -> http::Answer {
+    pub async fn send(&self, path: &str, body: serde_json::Value) -> http::Response {
         http::post(self.docker, &format!("/v1.50{path}"), &body.to_string()).await
     }
 
-    pub async fn post(&self, path: &str) -> http::Answer {
+    pub async fn post(&self, path: &str) -> http::Response {
         http::post(self.docker, &format!("/v1.50{path}"), "").await
     }
 
-    pub async fn get(&self, path: &str) -> http::Answer {
+    pub async fn get(&self, path: &str) -> http::Response {
         http::get(self.docker, &format!("/v1.50{path}")).await
     }
 

@@ -1,9 +1,9 @@
 //! A fake node. It implements the session and stream protocols of `model`, and simulates programs
 //! instead of running VMs.
 
-use super::errand::found;
 use super::exec::Execs;
-use super::program::{First, Run};
+use super::guest_operations::canned_output;
+use super::program::{Run, StartOutcome};
 use super::{Size, identity, images, volumes};
 use berth_model::cluster::host::{Accelerator, DatastoreFacts, NumaNode, Supply};
 use berth_model::container::health::CheckResult;
@@ -39,18 +39,18 @@ pub const SHARED: DatastoreId = DatastoreId::from_bytes([0xdd; 16]);
 /// Image deletion on this datastore never finishes.
 pub const HANGING: DatastoreId = DatastoreId::from_bytes([0x11; 16]);
 /// A live migration never completes for a program that has this argument.
-pub const RESTLESS: &str = "restless";
+pub const NEVER_CONVERGES: &str = "restless";
 /// Downtime reported for every completed live migration.
 pub const DOWNTIME_MS: u64 = 17;
 const NOW: Timestamp = Timestamp(1_700_000_000_000);
 
 pub struct Node {
     pub host: HostId,
-    pub played: Arc<Played>,
+    pub fake: Arc<FakeState>,
     tasks: Vec<AbortHandle>,
 }
 
-pub struct Played {
+pub struct FakeState {
     runs: Mutex<BTreeMap<(ContainerId, Epoch), Arc<Run>>>,
     ordered: Mutex<BTreeSet<(ContainerId, Epoch)>>,
     /// Queue of facts for the scheduler. Each `Vec` is sent as one report.
@@ -58,7 +58,7 @@ pub struct Played {
     pub signals: Mutex<Vec<u8>>,
     pub execs: Execs,
     /// Received orders to copy an image from another datastore.
-    pub brought: Mutex<Vec<ImageTransferOrder>>,
+    pub image_transfers: Mutex<Vec<ImageTransferOrder>>,
     /// Datastores on which the node was ordered to delete unused images.
     pub collected: watch::Sender<Vec<DatastoreId>>,
     /// Volumes whose disks the node was ordered to delete, with the maximum epoch of each order.
@@ -88,13 +88,13 @@ impl Node {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         facts.stream_address = listener.local_addr().unwrap().to_string();
         let (sender, receiver) = mpsc::unbounded_channel();
-        let played = Arc::new(Played {
+        let fake = Arc::new(FakeState {
             runs: Mutex::default(),
             ordered: Mutex::default(),
             facts: sender,
             signals: Mutex::default(),
             execs: Execs::default(),
-            brought: Mutex::default(),
+            image_transfers: Mutex::default(),
             collected: watch::Sender::default(),
             deleted: Mutex::default(),
             jobs: volumes::Jobs::default(),
@@ -105,9 +105,9 @@ impl Node {
             streams: Mutex::default(),
         });
         let address = scheduler.nodes_address();
-        let session = tokio::spawn(session(address, tls.clone(), facts, played.clone(), receiver));
-        let streams = tokio::spawn(accept(listener, tls, played.clone()));
-        Node { host, played, tasks: vec![session.abort_handle(), streams.abort_handle()] }
+        let session = tokio::spawn(session(address, tls.clone(), facts, fake.clone(), receiver));
+        let streams = tokio::spawn(accept(listener, tls, fake.clone()));
+        Node { host, fake, tasks: vec![session.abort_handle(), streams.abort_handle()] }
     }
 
     /// Simulates `kill -9` of the node by dropping its session and streams.
@@ -115,7 +115,7 @@ impl Node {
         for task in &self.tasks {
             task.abort();
         }
-        self.played.cut_streams();
+        self.fake.cut_streams();
     }
 }
 
@@ -187,8 +187,8 @@ async fn session(
     address: SocketAddr,
     tls: Tls,
     facts: HostFacts,
-    played: Arc<Played>,
-    mut news: mpsc::UnboundedReceiver<Vec<Fact>>,
+    fake: Arc<FakeState>,
+    mut pending_facts: mpsc::UnboundedReceiver<Vec<Fact>>,
 ) {
     let (mut link, _) = tls.connect(address, Role::Scheduler).await.unwrap();
     link.hello(&hello(session::PROTOCOL_MIN, session::PROTOCOL_MAX)).await.unwrap();
@@ -197,7 +197,7 @@ async fn session(
     link.send(&register).await.unwrap();
     let (mut sender, mut receiver) = link.split();
     let mut held = Assignment::default();
-    let mut beat = tokio::time::interval(Duration::from_secs(1));
+    let mut heartbeat_timer = tokio::time::interval(Duration::from_secs(1));
     let mut last = 0;
     let mut sequence = 0;
     loop {
@@ -206,23 +206,23 @@ async fn session(
                 Ok(Some(FromScheduler::Assignment(update))) => {
                     held = held.updated(&update, |id, order| codec::encode(&(id, order))).unwrap();
                     let generation = held.generation;
-                    played.obey(&held);
-                    let obeyed = session::FromNode::Obeyed { generation };
-                    if sender.send(&obeyed).await.is_err() { return }
+                    fake.apply_assignment(&held);
+                    let ack = session::FromNode::Obeyed { generation };
+                    if sender.send(&ack).await.is_err() { return }
                 }
                 Ok(Some(FromScheduler::Directory(update))) => {
-                    played.directory.send_modify(|directory| directory.update(*update));
+                    fake.directory.send_modify(|directory| directory.update(*update));
                 }
                 Ok(Some(_)) => {}
                 Ok(None) | Err(_) => return,
             },
-            facts = news.recv() => {
+            facts = pending_facts.recv() => {
                 let Some(facts) = facts else { return };
                 last += facts.len() as u64;
                 let report = Report { last, facts };
                 if sender.send(&session::FromNode::Report(report)).await.is_err() { return }
             }
-            _ = beat.tick() => {
+            _ = heartbeat_timer.tick() => {
                 sequence += 1;
                 let heartbeat = session::FromNode::Heartbeat { sequence };
                 if sender.send(&heartbeat).await.is_err() { return }
@@ -231,7 +231,7 @@ async fn session(
     }
 }
 
-impl Played {
+impl FakeState {
     pub fn cut_streams(&self) {
         for stream in self.streams.lock().unwrap().drain(..) {
             stream.abort();
@@ -241,14 +241,18 @@ impl Played {
     pub fn run(&self, container: &str) -> Arc<Run> {
         let id: ContainerId = container.parse().unwrap();
         let runs = self.runs.lock().unwrap();
-        runs.iter().rfind(|((found, _), _)| *found == id).expect("it runs here").1.clone()
+        runs.iter()
+            .rfind(|((found, _), _)| *found == id)
+            .expect("the container has a run on this node")
+            .1
+            .clone()
     }
 
-    fn tell(&self, fact: Fact) {
+    fn report(&self, fact: Fact) {
         let _ = self.facts.send(vec![fact]);
     }
 
-    fn obey(&self, assignment: &Assignment) {
+    fn apply_assignment(&self, assignment: &Assignment) {
         for (id, order) in &assignment.vms {
             let key = (*id, order.epoch);
             match &order.want {
@@ -260,21 +264,23 @@ impl Played {
                 }
                 Want::Stop { order, .. } => {
                     let run = self.runs.lock().unwrap().get(&key).cloned();
-                    let ignores = |run: &Run| run.words.iter().any(|it| it == "ignoring-sigterm");
+                    let ignores = |run: &Run| run.argv.iter().any(|it| it == "ignoring-sigterm");
                     if let Some(run) = run.filter(|run| order.signal != 15 || !ignores(run)) {
                         self.exit(key, &run, 128 + i32::from(order.signal));
                     }
                 }
                 Want::Send { order, .. } if order.cancelled => {
                     let reason = "it was given up".to_owned();
-                    self.tell(Fact::VmStayed { container: *id, number: order.number, reason });
+                    self.report(Fact::VmStayed { container: *id, number: order.number, reason });
                 }
-                Want::Receive { run, order } if !run.spec.command.contains(&RESTLESS.into()) => {
+                Want::Receive { run, order }
+                    if !run.spec.command.contains(&NEVER_CONVERGES.into()) =>
+                {
                     self.ordered.lock().unwrap().insert(key);
                     let run = Arc::new(Run::new(run.spec.command.clone()));
                     self.runs.lock().unwrap().insert(key, run);
                     let cost = MigrationCost { downtime_ms: DOWNTIME_MS, ..Default::default() };
-                    self.tell(Fact::VmMoved { container: *id, number: order.number, cost });
+                    self.report(Fact::VmMoved { container: *id, number: order.number, cost });
                 }
                 Want::Send { .. } | Want::Receive { .. } => {}
                 Want::Discard => {
@@ -283,7 +289,7 @@ impl Played {
                             run.end();
                         }
                     }
-                    self.tell(Fact::Discarded { container: *id });
+                    self.report(Fact::Discarded { container: *id });
                 }
             }
         }
@@ -294,27 +300,27 @@ impl Played {
         self.runs.lock().unwrap().insert(key, run.clone());
         let (container, epoch) = key;
         let started = Fact::VmStarted { container, epoch, started_at: NOW };
-        match run.begin() {
-            First::Missing(error) => {
+        match run.start() {
+            StartOutcome::Missing(error) => {
                 run.end();
                 let exit = Exit { code: 127, oom_killed: false, error };
-                self.tell(Fact::VmStartFailed { container, epoch, exit, finished_at: NOW });
+                self.report(Fact::VmStartFailed { container, epoch, exit, finished_at: NOW });
             }
-            First::Exit(code) => {
-                self.tell(started);
+            StartOutcome::Exit(code) => {
+                self.report(started);
                 self.exit(key, &run, code);
             }
-            First::Unclean => {
+            StartOutcome::Unclean => {
                 run.end();
                 let error = "the power was cut before its disk was at rest".to_owned();
                 let exit = Exit { code: 0, oom_killed: false, error };
                 let exited = Fact::VmExited { container, epoch, exit, finished_at: NOW };
                 let _ = self.facts.send(vec![started, exited]);
             }
-            First::GoOn => self.tell(started),
-            First::Well => {
-                self.tell(started);
-                self.tell(Fact::VmChecked { container, epoch, health: Health::Healthy });
+            StartOutcome::Running => self.report(started),
+            StartOutcome::Healthy => {
+                self.report(started);
+                self.report(Fact::VmChecked { container, epoch, health: Health::Healthy });
             }
         }
     }
@@ -323,15 +329,15 @@ impl Played {
         if !std::mem::replace(&mut *run.ended.lock().unwrap(), true) {
             run.changed.send_modify(|count| *count += 1);
             let exit = Exit { code, oom_killed: false, error: String::new() };
-            self.tell(Fact::VmExited { container, epoch, exit, finished_at: NOW });
+            self.report(Fact::VmExited { container, epoch, exit, finished_at: NOW });
         }
     }
 }
 
-async fn accept(listener: TcpListener, tls: Tls, played: Arc<Played>) {
+async fn accept(listener: TcpListener, tls: Tls, fake: Arc<FakeState>) {
     loop {
         let (tcp, _) = listener.accept().await.unwrap();
-        let (tls, serving) = (tls.clone(), played.clone());
+        let (tls, serving) = (tls.clone(), fake.clone());
         let task = tokio::spawn(async move {
             let (mut link, _) = tls.accept(tcp, &[Role::Scheduler]).await.unwrap();
             let newest = serving.protocol.load(Ordering::Relaxed);
@@ -341,21 +347,21 @@ async fn accept(listener: TcpListener, tls: Tls, played: Arc<Played>) {
             let (sender, receiver) = link.split();
             serve(&serving, request, sender, receiver).await;
         });
-        played.streams.lock().unwrap().push(task.abort_handle());
+        fake.streams.lock().unwrap().push(task.abort_handle());
     }
 }
 
 async fn serve(
-    played: &Played,
+    fake: &FakeState,
     request: StreamRequest,
     mut sender: LinkSender,
     receiver: LinkReceiver,
 ) {
-    let moves_to = *played.moves_to.lock().unwrap();
+    let moves_to = *fake.moves_to.lock().unwrap();
     if let Some(to) = moves_to {
-        return super::restless::serve(to, request, sender, receiver).await;
+        return super::migrating::serve(to, request, sender, receiver).await;
     }
-    let find = |container, epoch| played.runs.lock().unwrap().get(&(container, epoch)).cloned();
+    let find = |container, epoch| fake.runs.lock().unwrap().get(&(container, epoch)).cloned();
     match request {
         StreamRequest::Attach { container, epoch, from, stdin } => {
             let Some(run) = find(container, epoch) else {
@@ -371,7 +377,7 @@ async fn serve(
             };
             let key = (container, epoch);
             let feed = async {
-                feed(played, key, &run, stdin, receiver).await;
+                feed(fake, key, &run, stdin, receiver).await;
                 std::future::pending::<()>().await;
             };
             tokio::select! {
@@ -382,7 +388,7 @@ async fn serve(
         StreamRequest::Logs { container, epoch, follow, tail, .. } => {
             sender.send(&FromNode::Accepted).await.unwrap();
             let runs: Vec<_> = {
-                let all = played.runs.lock().unwrap();
+                let all = fake.runs.lock().unwrap();
                 let upto = all.range((container, Epoch(0))..=(container, epoch));
                 upto.map(|(_, run)| run.clone()).collect()
             };
@@ -402,7 +408,7 @@ async fn serve(
         }
         StreamRequest::Signal { container, epoch, signal } => {
             sender.send(&FromNode::Accepted).await.unwrap();
-            played.signals.lock().unwrap().push(signal);
+            fake.signals.lock().unwrap().push(signal);
             if let Some(run) = find(container, epoch) {
                 run.write(OutputStream::Stdout, format!("signal {signal}\n"));
             }
@@ -417,11 +423,11 @@ async fn serve(
         }
         StreamRequest::Stats { follow, .. } => {
             let sample = |time_ns| Sample { cpus: 1, processes: 1, time_ns, ..Sample::default() };
-            let mut said = vec![FromNode::Stats(Box::new(sample(1)))];
+            let mut messages = vec![FromNode::Stats(Box::new(sample(1)))];
             if follow {
-                said.push(FromNode::Stats(Box::new(sample(2))));
+                messages.push(FromNode::Stats(Box::new(sample(2))));
             }
-            answer(sender, said).await;
+            answer(sender, messages).await;
         }
         StreamRequest::Health { .. } => {
             let result = CheckResult { began_ns: 1, ended_ns: 2, code: 0, output: "fine".into() };
@@ -431,24 +437,24 @@ async fn serve(
         StreamRequest::DiskUse { containers, .. } => {
             answer(sender, vec![FromNode::DiskUse(vec![Bytes::mib(1); containers.len()])]).await;
         }
-        StreamRequest::Errand { errand, .. }
-        | StreamRequest::HaltedErrand { errand, .. }
-        | StreamRequest::Visit { errand, .. } => {
-            answer(sender, found(&errand)).await;
+        StreamRequest::Errand { errand: operation, .. }
+        | StreamRequest::HaltedErrand { errand: operation, .. }
+        | StreamRequest::Visit { errand: operation, .. } => {
+            answer(sender, canned_output(&operation)).await;
         }
-        StreamRequest::AwaitNics { .. } if played.no_leases.load(Ordering::Relaxed) => {
+        StreamRequest::AwaitNics { .. } if fake.no_leases.load(Ordering::Relaxed) => {
             answer(sender, vec![FromNode::Failed("nothing came in time".to_owned())]).await;
         }
         StreamRequest::AwaitFrozen { .. } | StreamRequest::AwaitNics { .. } => {
             answer(sender, Vec::new()).await;
         }
-        StreamRequest::Exec { container, exec, ask } => {
-            played.execs.serve((container, exec), ask, sender, receiver).await;
+        StreamRequest::Exec { container, exec, ask: inner_request } => {
+            fake.execs.serve((container, exec), inner_request, sender, receiver).await;
         }
         StreamRequest::LoadImages { .. } => images::load(sender, receiver).await,
         StreamRequest::PullImages(order) => {
-            let room = !played.collected.borrow().is_empty();
-            images::pull(*order, room, sender).await;
+            let has_space = !fake.collected.borrow().is_empty();
+            images::pull(*order, has_space, sender).await;
         }
         StreamRequest::MakeImage(recipe) => images::make(*recipe, sender, receiver).await,
         StreamRequest::SaveImages { .. } => answer(sender, images::saved()).await,
@@ -458,31 +464,31 @@ async fn serve(
         }
         StreamRequest::SearchRegistry(order) => answer(sender, images::search(order)).await,
         StreamRequest::CollectImages { datastore, .. } => {
-            played.collected.send_modify(|all| all.push(datastore));
+            fake.collected.send_modify(|all| all.push(datastore));
             if datastore == HANGING {
                 sender.send(&FromNode::Accepted).await.unwrap();
                 std::future::pending::<()>().await;
             }
             answer(sender, vec![FromNode::Collected { images: 0, bytes: Bytes(0) }]).await;
         }
-        StreamRequest::Volumes { ask, .. } => {
-            if played.jobs.trouble(&ask, &mut sender).await {
+        StreamRequest::Volumes { ask: inner_request, .. } => {
+            if fake.jobs.inject_fault(&inner_request, &mut sender).await {
                 return;
             }
-            let said = volumes::asked(&mut played.deleted.lock().unwrap(), ask);
-            answer(sender, said).await;
+            let messages = volumes::reply_to(&mut fake.deleted.lock().unwrap(), inner_request);
+            answer(sender, messages).await;
         }
         StreamRequest::Backups { .. } => answer(sender, volumes::backups()).await,
         StreamRequest::NfsServer(server) => answer(sender, volumes::nfs_server(server)).await,
         StreamRequest::BringImage(order) => {
-            played.brought.lock().unwrap().push(*order);
+            fake.image_transfers.lock().unwrap().push(*order);
             answer(sender, Vec::new()).await;
         }
     }
 }
 
-async fn answer(mut sender: LinkSender, said: Vec<FromNode>) {
-    for message in [FromNode::Accepted].into_iter().chain(said).chain([FromNode::End]) {
+async fn answer(mut sender: LinkSender, messages: Vec<FromNode>) {
+    for message in [FromNode::Accepted].into_iter().chain(messages).chain([FromNode::End]) {
         let _ = sender.send(&message).await;
     }
 }
@@ -513,7 +519,7 @@ async fn send_output(run: &Run, skip: usize, follow: bool, sender: &mut LinkSend
 
 /// Stdin: `cat` writes it out again and ends with it.
 async fn feed(
-    played: &Played,
+    fake: &FakeState,
     key: (ContainerId, Epoch),
     run: &Run,
     stdin: bool,
@@ -522,7 +528,7 @@ async fn feed(
     while let Ok(Some(message)) = receiver.receive::<ToNode>().await {
         match message {
             ToNode::Data(data) if stdin => run.write(OutputStream::Stdout, data),
-            ToNode::Eof if stdin => played.exit(key, run, 0),
+            ToNode::Eof if stdin => fake.exit(key, run, 0),
             ToNode::Data(_) | ToNode::Eof | ToNode::Request(_) => return,
         }
     }

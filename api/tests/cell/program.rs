@@ -10,20 +10,20 @@ pub struct Run {
     /// Incremented on each output record and when the run ends.
     pub changed: watch::Sender<u64>,
     pub ended: Mutex<bool>,
-    pub words: Vec<String>,
+    pub argv: Vec<String>,
 }
 
 /// The behaviour of a simulated program when it starts.
-pub enum First {
+pub enum StartOutcome {
     /// Exits immediately with this code.
     Exit(i32),
     /// Exits immediately with code 0, but its disk writes may be lost. The start and the exit are
     /// reported together.
     Unclean,
     /// Runs until it is stopped or its stdin closes.
-    GoOn,
+    Running,
     /// Runs until it is stopped, and reports a successful health check.
-    Well,
+    Healthy,
     /// The executable does not exist.
     Missing(String),
 }
@@ -31,7 +31,7 @@ pub enum First {
 impl Run {
     pub fn new(words: Vec<String>) -> Run {
         let changed = watch::channel(0).0;
-        Run { records: Mutex::default(), changed, ended: Mutex::new(false), words }
+        Run { records: Mutex::default(), changed, ended: Mutex::new(false), argv: words }
     }
 
     pub fn write(&self, stream: OutputStream, text: impl AsRef<[u8]>) {
@@ -48,41 +48,41 @@ impl Run {
         self.changed.send_modify(|count| *count += 1);
     }
 
-    pub fn begin(&self) -> First {
-        let words: Vec<&str> = self.words.iter().map(String::as_str).collect();
+    pub fn start(&self) -> StartOutcome {
+        let words: Vec<&str> = self.argv.iter().map(String::as_str).collect();
         match words.as_slice() {
-            ["true"] => First::Exit(0),
-            ["exit", code] => First::Exit(code.parse().unwrap()),
+            ["true"] => StartOutcome::Exit(0),
+            ["exit", code] => StartOutcome::Exit(code.parse().unwrap()),
             ["echo", rest @ ..] => {
                 self.write(OutputStream::Stdout, format!("{}\n", rest.join(" ")));
-                First::Exit(0)
+                StartOutcome::Exit(0)
             }
             ["both"] => {
                 self.write(OutputStream::Stdout, "out\n");
                 self.write(OutputStream::Stderr, "err\n");
-                First::Exit(0)
+                StartOutcome::Exit(0)
             }
             ["say-and-sleep"] => {
                 self.write(OutputStream::Stdout, "up\n");
-                First::GoOn
+                StartOutcome::Running
             }
-            ["unclean"] => First::Unclean,
-            ["well"] => First::Well,
+            ["unclean"] => StartOutcome::Unclean,
+            ["well"] => StartOutcome::Healthy,
             // Commands used by the recorded client sessions.
-            ["false"] => First::Exit(1),
+            ["false"] => StartOutcome::Exit(1),
             [program @ ("uname" | "wget"), ..] => {
                 self.write(OutputStream::Stdout, format!("output of {program}\n"));
-                First::Exit(0)
+                StartOutcome::Exit(0)
             }
             ["sh", "-c", script] if script.contains("exec httpd") => {
                 self.write(OutputStream::Stderr, "output of httpd\n");
-                First::Well
+                StartOutcome::Healthy
             }
-            ["cat" | "sleep" | "terminal", ..] => First::GoOn,
-            [program, ..] => {
-                First::Missing(format!("exec: \"{program}\": executable file not found in $PATH"))
-            }
-            [] => First::Missing("nothing to run".to_owned()),
+            ["cat" | "sleep" | "terminal", ..] => StartOutcome::Running,
+            [program, ..] => StartOutcome::Missing(format!(
+                "exec: \"{program}\": executable file not found in $PATH"
+            )),
+            [] => StartOutcome::Missing("nothing to run".to_owned()),
         }
     }
 }

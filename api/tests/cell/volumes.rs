@@ -20,7 +20,7 @@ use tokio::sync::watch;
 pub const NFS_SERVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 5);
 
 /// A fault to inject into a volume job.
-pub enum Trouble {
+pub enum JobFault {
     Refused,
     Hangs,
 }
@@ -28,25 +28,29 @@ pub enum Trouble {
 /// The volume jobs that a fake node received, and the faults to inject into its next jobs.
 #[derive(Default)]
 pub struct Jobs {
-    pub asked: watch::Sender<Vec<Volume>>,
-    pub troubles: Mutex<VecDeque<Trouble>>,
+    pub received: watch::Sender<Vec<Volume>>,
+    pub faults: Mutex<VecDeque<JobFault>>,
 }
 
 impl Jobs {
     /// Records a job request and injects the next queued fault. Returns true if a fault was
     /// injected, in which case the request is already answered.
-    pub async fn trouble(&self, ask: &VolumeStreamRequest, sender: &mut LinkSender) -> bool {
-        let VolumeStreamRequest::Work { volume, .. } = ask else { return false };
-        self.asked.send_modify(|all| all.push(Volume::clone(volume)));
-        let trouble = self.troubles.lock().unwrap().pop_front();
-        match trouble {
+    pub async fn inject_fault(
+        &self,
+        request: &VolumeStreamRequest,
+        sender: &mut LinkSender,
+    ) -> bool {
+        let VolumeStreamRequest::Work { volume, .. } = request else { return false };
+        self.received.send_modify(|all| all.push(Volume::clone(volume)));
+        let fault = self.faults.lock().unwrap().pop_front();
+        match fault {
             None => false,
-            Some(Trouble::Refused) => {
+            Some(JobFault::Refused) => {
                 let refusal = StreamRefusal::Other("not now".to_owned());
                 let _ = sender.send(&FromNode::Refused(refusal)).await;
                 true
             }
-            Some(Trouble::Hangs) => {
+            Some(JobFault::Hangs) => {
                 let _ = sender.send(&FromNode::Accepted).await;
                 std::future::pending().await
             }
@@ -55,8 +59,11 @@ impl Jobs {
 }
 
 /// Returns the replies to a volume request. Every volume uses 2 MiB.
-pub fn asked(deleted: &mut BTreeMap<VolumeId, Epoch>, ask: VolumeStreamRequest) -> Vec<FromNode> {
-    match ask {
+pub fn reply_to(
+    deleted: &mut BTreeMap<VolumeId, Epoch>,
+    request: VolumeStreamRequest,
+) -> Vec<FromNode> {
+    match request {
         VolumeStreamRequest::Sizes(volumes) => {
             vec![FromNode::DiskUse(vec![Bytes::mib(2); volumes.len()])]
         }
@@ -64,14 +71,16 @@ pub fn asked(deleted: &mut BTreeMap<VolumeId, Epoch>, ask: VolumeStreamRequest) 
             deleted.insert(volume, epoch);
             Vec::new()
         }
-        VolumeStreamRequest::Find => vec![told(&Vec::<Volume>::new())],
-        VolumeStreamRequest::Work { volume, holder: _ } => vec![told(&done(&volume))],
+        VolumeStreamRequest::Find => vec![encode_output(&Vec::<Volume>::new())],
+        VolumeStreamRequest::Work { volume, holder: _ } => {
+            vec![encode_output(&finish_job(&volume))]
+        }
     }
 }
 
 /// Returns a fixed backup list, for any endpoint and any store.
 pub fn backups() -> Vec<FromNode> {
-    vec![told(&Vec::from(["data/nightly-20261217T084123Z"]))]
+    vec![encode_output(&Vec::from(["data/nightly-20261217T084123Z"]))]
 }
 
 /// Simulates probing an NFS server. Only `NFS_SERVER` responds.
@@ -80,7 +89,7 @@ pub fn nfs_server(server: Ipv4Addr) -> Vec<FromNode> {
 }
 
 /// Completes a job immediately, or reports it as failed if it was cancelled.
-fn done(volume: &Volume) -> JobReport {
+fn finish_job(volume: &Volume) -> JobReport {
     let job = volume.job.as_ref().unwrap();
     let mut snapshots = volume.snapshots.clone();
     if job.state == JobState::Cancelled {
@@ -95,7 +104,7 @@ fn done(volume: &Volume) -> JobReport {
     JobReport { state: JobState::Done { note: "played".to_owned() }, snapshots: Some(snapshots) }
 }
 
-fn told(value: &impl Serialize) -> FromNode {
+fn encode_output(value: &impl Serialize) -> FromNode {
     FromNode::Output { stream: OutputStream::Stdout, time_ns: 0, data: codec::encode(value) }
 }
 

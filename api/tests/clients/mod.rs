@@ -20,7 +20,7 @@ const CREATE: &str = "POST /containers/create";
 const INSPECT: &str = "GET /containers/{id}/json";
 
 #[test]
-fn the_cli_lists_inspects_and_runs_images() {
+fn docker_cli_lists_inspects_and_runs_images() {
     with_networks(1, |cell| async move {
         let mut cli = Replay::new(&cell, CLI);
         assert_eq!(cli.step("version").await.last("GET /version").json()["ApiVersion"], "1.50");
@@ -56,7 +56,7 @@ fn the_cli_lists_inspects_and_runs_images() {
 }
 
 #[test]
-fn compose_brings_two_services_up_recreates_one_and_takes_them_down() {
+fn compose_up_recreate_and_down_succeed() {
     with_networks(1, |cell| async move {
         let store = StorePlace::Datastore { datastore: node::SHARED, folder: "main".to_owned() };
         cell.set_store(DEFAULT_STORE, store).await;
@@ -83,8 +83,8 @@ fn compose_brings_two_services_up_recreates_one_and_takes_them_down() {
         // Compose compares this label with its own hash of the service.
         let hash =
             |container: &Value| container["Labels"]["com.docker.compose.config-hash"].clone();
-        let kept = containers(&compose.step("up without a change keeps the containers").await);
-        assert_eq!(kept["/shop-web-1"]["Id"], before["/shop-web-1"]["Id"]);
+        let unchanged = containers(&compose.step("up without a change keeps the containers").await);
+        assert_eq!(unchanged["/shop-web-1"]["Id"], before["/shop-web-1"]["Id"]);
         let recreate = compose.step("up after a change recreates that service").await;
         let store = cell.get("/containers/shop-store-1/json").await.json();
         assert_eq!(store["Id"], recreate.last(CREATE).json()["Id"]);
@@ -109,7 +109,7 @@ fn compose_brings_two_services_up_recreates_one_and_takes_them_down() {
 /// Without the h2c upgrade, buildx would pull a BuildKit image. `docker::build` tests the gRPC
 /// calls after the upgrade.
 #[test]
-fn buildx_gets_its_upgrade_to_grpc() {
+fn buildx_connection_is_upgraded_to_grpc() {
     with_networks(1, |cell| async move {
         let mut buildx = Replay::new(&cell, BUILDX);
         for step in ["ls", "inspect", "prune"] {

@@ -1,7 +1,7 @@
 //! Sends recorded requests to a cell, one step of a scenario at a time.
 
 use crate::cell::Cell;
-use crate::cell::http::{Answer, Open};
+use crate::cell::http::{OpenResponse, Response};
 use crate::conformance::models;
 use berth_api::docker::routes;
 use serde::Deserialize;
@@ -30,7 +30,7 @@ pub struct Replay<'a> {
 }
 
 /// The responses of one step, each with its operation, such as `GET /containers/{id}/json`.
-pub struct Step(Vec<(String, Answer)>);
+pub struct Step(Vec<(String, Response)>);
 
 impl<'a> Replay<'a> {
     pub fn new(cell: &'a Cell, fixture: &str) -> Self {
@@ -48,9 +48,9 @@ impl<'a> Replay<'a> {
             let operation = operation(&request);
             let open = self.send(&request, &operation).await;
             if open.status != request.status {
-                let (wanted, answer) = (request.status, finish(open).await);
+                let (expected, answer) = (request.status, finish(open).await);
                 panic!(
-                    "{name}: {}: not {wanted}: {}{}",
+                    "{name}: {}: not {expected}: {}{}",
                     request.target,
                     answer.head,
                     answer.text()
@@ -83,7 +83,7 @@ impl<'a> Replay<'a> {
         assert_eq!(self.remaining.front().map(|next| &next.step), None, "a step was not replayed");
     }
 
-    async fn send(&self, request: &Recorded, operation: &str) -> Open {
+    async fn send(&self, request: &Recorded, operation: &str) -> OpenResponse {
         let body = match &request.body {
             Some(body) => body.to_string(),
             // Archives are not recorded. The fake node accepts an image name in place of an
@@ -96,16 +96,16 @@ impl<'a> Replay<'a> {
         });
         let headers: Vec<_> =
             request.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        Open::send(self.cell.docker, &request.method, &target, &headers, &body).await
+        OpenResponse::send(self.cell.docker, &request.method, &target, &headers, &body).await
     }
 }
 
 impl Step {
-    pub fn all(&self, operation: &str) -> Vec<&Answer> {
+    pub fn all(&self, operation: &str) -> Vec<&Response> {
         self.0.iter().filter(|(of, _)| of == operation).map(|(_, answer)| answer).collect()
     }
 
-    pub fn last(&self, operation: &str) -> &Answer {
+    pub fn last(&self, operation: &str) -> &Response {
         self.all(operation).pop().unwrap_or_else(|| panic!("the step has no {operation}"))
     }
 }
@@ -117,15 +117,15 @@ fn operation(request: &Recorded) -> String {
     format!("{} {}", route.method, route.template)
 }
 
-fn head_only(open: Open) -> Answer {
-    Answer { status: open.status, head: open.head, body: Vec::new() }
+fn head_only(open: OpenResponse) -> Response {
+    Response { status: open.status, head: open.head, body: Vec::new() }
 }
 
-async fn finish(mut open: Open) -> Answer {
+async fn finish(mut open: OpenResponse) -> Response {
     if open.status == 101 {
         // The client has no stdin to send. The server may have closed the connection already.
         let _closed = open.stream.shutdown().await;
     }
     let body = open.body().await.unwrap();
-    Answer { body, ..head_only(open) }
+    Response { body, ..head_only(open) }
 }

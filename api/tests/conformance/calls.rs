@@ -13,7 +13,8 @@ pub type Call = (&'static str, &'static str, &'static str, u16);
 
 const BAD_FILTER: &str = "filters=%7B%22frob%22%3A%5B%22x%22%5D%7D";
 /// The Docker CLI's create request for a container without a network.
-const STOCK: &str = include_str!("../../../tests/fixtures/create-requests/cli-run-no-network.json");
+const CLI_CREATE_BODY: &str =
+    include_str!("../../../tests/fixtures/create-requests/cli-run-no-network.json");
 
 /// The calls must run in order, because later calls use the state left by earlier calls. The
 /// container `up` is running, and `down` was never started. `EXEC` is replaced with the id of the
@@ -83,7 +84,7 @@ pub const CALLS: &[Call] = &[
     ("POST /containers/create", "/containers/create?name=more", r#"{"Image":"busybox"}"#, 201),
     ("POST /containers/create", "/containers/create?name=more", r#"{"Image":"busybox"}"#, 409),
     ("POST /containers/create", "/containers/create", r#"{"Image":"nope"}"#, 404),
-    ("POST /containers/create", "/containers/create?name=stock", STOCK, 201),
+    ("POST /containers/create", "/containers/create?name=stock", CLI_CREATE_BODY, 201),
     ("GET /containers/json", "/containers/json?all=1&size=1", "", 200),
     ("GET /containers/{id}/json", "/containers/up/json?size=1", "", 200),
     ("GET /containers/{id}/json", "/containers/down/json", "", 200),
@@ -148,11 +149,11 @@ pub const CALLS: &[Call] = &[
 
 const TWO_LIMITS: &str =
     r#"{"Image":"busybox","HostConfig":{"NanoCpus":1000000000,"CpuQuota":50000}}"#;
-const COMES_BACK_AND_GOES: &str =
+const RESTART_WITH_AUTO_REMOVE: &str =
     r#"{"Image":"busybox","HostConfig":{"AutoRemove":true,"RestartPolicy":{"Name":"always"}}}"#;
 
 /// Calls on existing objects, with invalid or unsupported values.
-pub const WRONG_VALUES: &[Call] = &[
+pub const INVALID_CALLS: &[Call] = &[
     ("GET /images/json", "/images/json?BAD", "", 400),
     ("GET /images/{name}/json", "/images/busybox/json?platform=linux/arm64", "", 404),
     ("GET /images/{name}/json", "/images/busybox/json?platform=%7B", "", 400),
@@ -201,7 +202,7 @@ pub const WRONG_VALUES: &[Call] = &[
     ("POST /containers/create", "/containers/create", "{", 400),
     ("POST /containers/create", "/containers/create", r#"{"Image":7}"#, 400),
     ("POST /containers/create", "/containers/create", TWO_LIMITS, 400),
-    ("POST /containers/create", "/containers/create", COMES_BACK_AND_GOES, 400),
+    ("POST /containers/create", "/containers/create", RESTART_WITH_AUTO_REMOVE, 400),
     ("POST /containers/create", "/containers/create?name=a%20b", r#"{"Image":"busybox"}"#, 400),
     ("GET /containers/json", "/containers/json?BAD", "", 400),
     ("GET /containers/json", "/containers/json?limit=x", "", 400),
@@ -233,7 +234,7 @@ pub const WRONG_VALUES: &[Call] = &[
 ];
 
 /// Returns a create body with many options set, so that inspect returns many fields.
-fn much() -> Value {
+fn many_options() -> Value {
     json!({"HostConfig": {
         "Binds": ["kept:/kept"],
         "CapAdd": ["NET_ADMIN"],
@@ -266,16 +267,16 @@ fn much() -> Value {
 pub async fn check(
     cell: &Cell,
     calls: &[Call],
-    wrong: impl Fn(&str, &http::Answer) -> Option<String>,
+    validate: impl Fn(&str, &http::Response) -> Option<String>,
 ) {
     cell.load_busybox().await;
     let store = StorePlace::Datastore { datastore: node::SHARED, folder: "main".to_owned() };
     cell.set_store(DEFAULT_STORE, store).await;
     let health = json!({"Healthcheck": {"Test": ["CMD", "true"]}, "ExposedPorts": {"80/tcp": {}}});
     cell.created("up", &["well"], health).await;
-    cell.created("down", &["sleep"], much()).await;
+    cell.created("down", &["sleep"], many_options()).await;
     cell.post("/containers/up/start").await;
-    let (mut trouble, mut exec) = (Vec::new(), String::new());
+    let (mut failures, mut exec) = (Vec::new(), String::new());
     for call in calls {
         let (operation, path, body, status) = *call;
         let now = cell.scheduler.watch().borrow().time().0 / 1000 + 1;
@@ -284,14 +285,14 @@ pub async fn check(
         let method = operation.split_once(' ').unwrap().0;
         let answer = http::request(cell.docker, method, &path, &[], body).await;
         if answer.status != status {
-            trouble.push(format!("{call:?}: {} {}", answer.status, answer.text()));
+            failures.push(format!("{call:?}: {} {}", answer.status, answer.text()));
         } else if status >= 400 && method != "HEAD" && answer.message().is_empty() {
-            trouble.push(format!("{call:?}: an error without a message"));
-        } else if let Some(wrong) = wrong(operation, &answer) {
-            trouble.push(format!("{call:?}: {wrong}"));
+            failures.push(format!("{call:?}: an error without a message"));
+        } else if let Some(validate) = validate(operation, &answer) {
+            failures.push(format!("{call:?}: {validate}"));
         } else if operation == "POST /containers/{id}/exec" && status == 201 {
             exec = answer.json()["Id"].as_str().unwrap().to_owned();
         }
     }
-    assert!(trouble.is_empty(), "{}", trouble.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

@@ -7,13 +7,13 @@ pub mod models;
 
 use crate::cell::{http, with_cell, with_networks};
 use berth_api::docker::routes::{ROUTES, Served};
-use calls::{CALLS, WRONG_VALUES, check};
+use calls::{CALLS, INVALID_CALLS, check};
 
 /// Operations that take no input that could be invalid.
-const HARMLESS: [&str; 5] =
+const WITHOUT_INPUT: [&str; 5] =
     ["POST /build/cancel", "GET /_ping", "HEAD /_ping", "GET /info", "GET /version"];
 /// Operations that hijack their connection. Separate tests cover them.
-const TAKEN_OVER: [&str; 4] = [
+const HIJACKING: [&str; 4] = [
     "POST /containers/{id}/attach",
     "GET /containers/{id}/attach/ws",
     "POST /grpc",
@@ -25,29 +25,30 @@ const NEED_GUESTS: [&str; 4] =
     ["POST /build", "POST /berth/files", "DELETE /berth/files", "GET /berth/files/archive"];
 
 #[test]
-fn every_answer_decodes_as_its_model() {
+fn every_response_decodes_as_bollard_type() {
     with_networks(1, |cell| async move { check(&cell, CALLS, models::fault).await });
 }
 
 #[test]
-fn a_wrong_value_is_refused_with_a_message() {
-    with_networks(1, |cell| async move { check(&cell, WRONG_VALUES, models::fault).await });
+fn invalid_values_are_refused_with_message() {
+    with_networks(1, |cell| async move { check(&cell, INVALID_CALLS, models::fault).await });
 }
 
 #[test]
-fn every_served_route_is_called_with_good_and_with_bad_input() {
+fn every_supported_route_has_valid_and_invalid_test_calls() {
     for (method, path, _) in ROUTES.iter().filter(|route| matches!(route.2, Served::By(_))) {
         let operation = &*format!("{method} {path}");
-        let calls = || CALLS.iter().chain(WRONG_VALUES).filter(|call| call.0 == operation);
+        let calls = || CALLS.iter().chain(INVALID_CALLS).filter(|call| call.0 == operation);
         let (good, bad) = (calls().any(|call| call.3 < 400), calls().any(|call| call.3 >= 400));
-        let is_elsewhere = TAKEN_OVER.contains(&operation) || NEED_GUESTS.contains(&operation);
-        assert!(good || is_elsewhere, "{operation} never succeeds");
-        assert!(bad || HARMLESS.contains(&operation), "{operation} never fails");
+        let is_tested_elsewhere =
+            HIJACKING.contains(&operation) || NEED_GUESTS.contains(&operation);
+        assert!(good || is_tested_elsewhere, "{operation} never succeeds");
+        assert!(bad || WITHOUT_INPUT.contains(&operation), "{operation} never fails");
     }
 }
 
 #[test]
-fn every_other_route_is_refused_with_a_message() {
+fn every_unsupported_route_is_refused_with_message() {
     with_cell(0, |cell| async move {
         for (method, path, _) in ROUTES.iter().filter(|route| !matches!(route.2, Served::By(_))) {
             // Docker Engine answers `/swarm/leave` with 503 when the node is not part of a swarm.

@@ -1,11 +1,11 @@
 //! Maps each operation to the bollard-stubs type that its response must decode as.
 
-use crate::cell::http::Answer;
+use crate::cell::http::Response;
 use bollard_stubs::models::*;
 use serde::de::DeserializeOwned;
 
 /// Returns the reason if a successful response to `operation` does not decode.
-pub fn fault(operation: &str, answer: &Answer) -> Option<String> {
+pub fn fault(operation: &str, answer: &Response) -> Option<String> {
     if answer.status >= 300 {
         return None;
     }
@@ -67,7 +67,7 @@ struct DiskUsage {
 }
 
 /// Decodes each line of the body as a `T`, and returns the first error.
-fn decode<T: DeserializeOwned>(answer: &Answer) -> Option<String> {
+fn decode<T: DeserializeOwned>(answer: &Response) -> Option<String> {
     if answer.header("content-type") != Some("application/json") || answer.body.is_empty() {
         return Some(format!("no JSON: {}", answer.head));
     }
@@ -78,10 +78,10 @@ fn decode<T: DeserializeOwned>(answer: &Answer) -> Option<String> {
 }
 
 #[test]
-fn a_wrong_media_type_or_shape_is_a_fault() {
+fn wrong_media_type_or_shape_fails_to_decode() {
     let check = |content: &str, body: &str| {
         let head = format!("HTTP/1.1 200 OK\r\ncontent-type: {content}\r\n");
-        fault("GET /images/json", &Answer { status: 200, head, body: body.into() })
+        fault("GET /images/json", &Response { status: 200, head, body: body.into() })
     };
     assert_eq!(check("application/json", "[]"), None);
     assert!(check("text/plain", "[]").is_some());

@@ -7,7 +7,7 @@ use hyper::Request;
 const ADVICE: &str = "berth endpoint set default --builder-image IMAGE";
 
 #[test]
-fn the_classic_builder_can_send_its_whole_context_before_it_reads_the_error() {
+fn classic_build_client_can_upload_whole_context_before_error() {
     with_cell(0, |cell| async move {
         // The context is larger than the socket buffers.
         let context = "x".repeat(32 << 20);
@@ -18,7 +18,7 @@ fn the_classic_builder_can_send_its_whole_context_before_it_reads_the_error() {
 }
 
 #[test]
-fn an_invalid_build_is_refused_before_a_builder_starts() {
+fn invalid_build_is_refused_before_builder_starts() {
     with_cell(0, |cell| async move {
         for (query, status, reason) in [
             ("t=Upper", 400, "must be lowercase"),
@@ -33,10 +33,10 @@ fn an_invalid_build_is_refused_before_a_builder_starts() {
 }
 
 #[test]
-fn buildx_sees_the_error_but_needs_no_builder_for_an_empty_cache() {
+fn buildx_needs_builder_to_build_but_not_for_empty_cache() {
     with_cell(0, |cell| async move {
         let headers = [("connection", "Upgrade"), ("upgrade", "h2c")];
-        let open = http::Open::send(cell.docker, "POST", "/grpc", &headers, "").await;
+        let open = http::OpenResponse::send(cell.docker, "POST", "/grpc", &headers, "").await;
         assert_eq!(open.status, 101);
         let (mut client, connection) = h2::client::handshake(open.stream).await.unwrap();
         tokio::spawn(connection);
@@ -60,7 +60,7 @@ fn buildx_sees_the_error_but_needs_no_builder_for_an_empty_cache() {
 }
 
 #[test]
-fn a_client_cannot_create_the_builder() {
+fn client_cannot_create_builder_container() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let body = r#"{"Image": "busybox", "Labels": {"berth.builder": "true"}}"#;
@@ -70,7 +70,7 @@ fn a_client_cannot_create_the_builder() {
 }
 
 #[test]
-fn an_image_without_triggers_has_a_null_on_build_before_api_1_50() {
+fn empty_on_build_field_is_null_before_api_1_50() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         for (version, expected) in [("1.49", Some(&serde_json::Value::Null)), ("1.50", None)] {

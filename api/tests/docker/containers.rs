@@ -4,7 +4,7 @@ use crate::cell::{http, with_cell};
 use serde_json::json;
 
 #[test]
-fn create_refuses_what_cannot_be_and_names_what_is_missing() {
+fn create_rejects_invalid_requests_and_reports_missing_image() {
     with_cell(1, |cell| async move {
         let missing = cell.create("", json!({"Image": "nope"})).await;
         assert_eq!(
@@ -32,7 +32,7 @@ fn create_refuses_what_cannot_be_and_names_what_is_missing() {
 }
 
 #[test]
-fn a_name_that_is_taken_is_a_conflict_that_names_the_holder() {
+fn duplicate_name_conflict_reports_existing_container_id() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("web", &["sleep"], json!({})).await;
@@ -51,7 +51,7 @@ fn a_name_that_is_taken_is_a_conflict_that_names_the_holder() {
 }
 
 #[test]
-fn a_container_lives_its_life() {
+fn container_lifecycle_from_create_to_remove() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("life", &["say-and-sleep"], json!({})).await;
@@ -60,9 +60,9 @@ fn a_container_lives_its_life() {
         assert_eq!((kill.status, kill.message().contains("is not running")), (409, true));
         assert_eq!(cell.post("/containers/life/start").await.status, 204);
         assert_eq!(cell.post("/containers/life/start").await.status, 304);
-        let shown = cell.get(&format!("/containers/{}/json", &id[..12])).await.json();
-        assert_eq!(shown["State"]["Status"], "running");
-        assert_eq!(shown["Config"]["Labels"]["berth.host"], "host-1");
+        let inspected = cell.get(&format!("/containers/{}/json", &id[..12])).await.json();
+        assert_eq!(inspected["State"]["Status"], "running");
+        assert_eq!(inspected["Config"]["Labels"]["berth.host"], "host-1");
         let list = cell.get("/containers/json").await.json();
         assert_eq!(list[0]["Names"], json!(["/life"]));
         let busy = http::delete(cell.docker, "/containers/life").await;
@@ -71,7 +71,7 @@ fn a_container_lives_its_life() {
             (409, true)
         );
         assert_eq!(cell.post("/containers/life/kill?signal=USR1").await.status, 204);
-        assert_eq!(*cell.nodes[0].played.signals.lock().unwrap(), [10]);
+        assert_eq!(*cell.nodes[0].fake.signals.lock().unwrap(), [10]);
         assert_eq!(cell.post("/containers/life/stop?t=1").await.status, 204);
         assert_eq!(cell.post("/containers/life/stop").await.status, 304);
         let wait = cell.post("/containers/life/wait").await;
@@ -88,11 +88,11 @@ fn a_container_lives_its_life() {
 }
 
 #[test]
-fn a_restart_keeps_one_that_is_removed_at_its_end() {
+fn restart_does_not_delete_auto_remove_container() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let more = json!({"HostConfig": {"AutoRemove": true}});
-        cell.created("again", &["say-and-sleep"], more).await;
+        let extra = json!({"HostConfig": {"AutoRemove": true}});
+        cell.created("again", &["say-and-sleep"], extra).await;
         assert_eq!(cell.post("/containers/again/start").await.status, 204);
         assert_eq!(cell.post("/containers/again/restart?t=1").await.status, 204);
         let state = cell.get("/containers/again/json").await.json()["State"].clone();
@@ -104,13 +104,13 @@ fn a_restart_keeps_one_that_is_removed_at_its_end() {
 }
 
 #[test]
-fn a_missing_program_fails_the_start_with_the_words_that_clients_know() {
+fn missing_executable_fails_start_with_docker_error_text() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id =
             cell.created("miss", &["no-such"], json!({"HostConfig": {"AutoRemove": true}})).await;
         let path = format!("/v1.50/containers/{id}/wait?condition=removed");
-        let mut wait = http::Open::send(cell.docker, "POST", &path, &[], "").await;
+        let mut wait = http::OpenResponse::send(cell.docker, "POST", &path, &[], "").await;
         let start = cell.post(&format!("/containers/{id}/start")).await;
         assert_eq!(start.status, 400);
         assert!(start.message().contains("executable file not found"), "{start:?}");
@@ -121,26 +121,26 @@ fn a_missing_program_fails_the_start_with_the_words_that_clients_know() {
 }
 
 #[test]
-fn a_process_that_ran_was_started_whatever_became_of_its_disk() {
+fn start_succeeds_despite_unclean_disk_shutdown() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let more = json!({"HostConfig": {"AutoRemove": true}});
-        cell.created("unclean1", &["unclean"], more).await;
+        let extra = json!({"HostConfig": {"AutoRemove": true}});
+        cell.created("unclean1", &["unclean"], extra).await;
         let start = cell.post("/containers/unclean1/start").await;
         assert_eq!(start.status, 204, "{start:?}");
     });
 }
 
 #[test]
-fn a_full_cluster_refuses_with_its_reason_and_leaves_nothing_behind() {
+fn full_cluster_refuses_with_reason_and_leaves_no_pending_container() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let huge = json!({"HostConfig": {"Memory": 64_u64 << 30}});
         let mut body = json!({"Image": "busybox", "Cmd": ["sleep"]});
         body["HostConfig"] = huge["HostConfig"].clone();
-        let never = cell.create("", body).await;
-        assert_eq!(never.status, 503, "{never:?}");
-        assert!(never.message().contains("0 of 1 hosts fit"), "{never:?}");
+        let too_large = cell.create("", body).await;
+        assert_eq!(too_large.status, 503, "{too_large:?}");
+        assert!(too_large.message().contains("0 of 1 hosts fit"), "{too_large:?}");
         assert_eq!(cell.get("/containers/json?all=1").await.json(), json!([]));
         // The host fits only one of these containers. Starting the second fails instead of waiting.
         for name in ["one-1", "two-2", "three-3"] {
@@ -156,12 +156,12 @@ fn a_full_cluster_refuses_with_its_reason_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_wait_of_a_client_that_left_is_given_up() {
+fn wait_is_cancelled_when_client_disconnects() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("left", &["sleep"], json!({})).await;
         let path = format!("/v1.50/containers/{id}/wait?condition=next-exit");
-        let wait = http::Open::send(cell.docker, "POST", &path, &[], "").await;
+        let wait = http::OpenResponse::send(cell.docker, "POST", &path, &[], "").await;
         drop(wait);
         // Poll until the server has closed the Docker API connection.
         let deadline = tokio::time::Instant::now() + crate::cell::WAIT_TIMEOUT;
@@ -178,7 +178,7 @@ fn a_wait_of_a_client_that_left_is_given_up() {
 }
 
 #[test]
-fn containers_are_found_by_any_image_that_theirs_was_made_on() {
+fn ancestor_filter_matches_containers_of_derived_images() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         cell.created("low", &["sleep"], json!({})).await;
@@ -194,14 +194,18 @@ fn containers_are_found_by_any_image_that_theirs_was_made_on() {
 }
 
 #[test]
-fn a_name_that_is_taken_and_a_signal_to_nobody_are_told_in_the_engine_s_words() {
+fn rename_conflict_and_kill_of_stopped_container_use_docker_errors() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("down", &["sleep"], json!({})).await;
         cell.created("other", &["sleep"], json!({})).await;
-        let taken = cell.post("/containers/other/rename?name=down").await;
+        let conflict = cell.post("/containers/other/rename?name=down").await;
         let text = "Error when allocating new name: Conflict. The container name \"/down\" is";
-        assert_eq!((taken.status, taken.message().starts_with(text)), (409, true), "{taken:?}");
+        assert_eq!(
+            (conflict.status, conflict.message().starts_with(text)),
+            (409, true),
+            "{conflict:?}"
+        );
         let killed = cell.post("/containers/down/kill").await;
         let text = format!("cannot kill container: down: container {id} is not running");
         assert_eq!((killed.status, killed.message()), (409, text));
@@ -209,7 +213,7 @@ fn a_name_that_is_taken_and_a_signal_to_nobody_are_told_in_the_engine_s_words() 
 }
 
 #[test]
-fn a_stop_returns_when_its_run_has_ended_although_a_restart_brings_another() {
+fn stop_returns_when_run_ends_despite_concurrent_restart() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         cell.created("slow", &["sleep", "ignoring-sigterm"], json!({})).await;
@@ -229,18 +233,22 @@ fn a_stop_returns_when_its_run_has_ended_although_a_restart_brings_another() {
 }
 
 #[test]
-fn a_misspelt_berth_label_is_warned_of() {
+fn misspelt_berth_label_produces_warning() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         for (label, warned) in
             [("berth.boot", false), ("berth.host", true), ("berth.bot", true), ("Berth.boot", true)]
         {
             let body = json!({"Image": "busybox", "Cmd": ["true"], "Labels": {label: "cold"}});
-            let made = cell.create("", body).await;
-            assert_eq!((made.status, made.text().contains(label)), (201, warned), "{made:?}");
+            let created = cell.create("", body).await;
+            assert_eq!(
+                (created.status, created.text().contains(label)),
+                (201, warned),
+                "{created:?}"
+            );
         }
         let copied = json!({"berth.host": "host-1", "berth.datastore": "shared"});
-        let made = cell.create("", json!({"Image": "busybox", "Labels": copied})).await;
-        assert!(made.status == 201 && !made.text().contains("berth."), "{}", made.text());
+        let created = cell.create("", json!({"Image": "busybox", "Labels": copied})).await;
+        assert!(created.status == 201 && !created.text().contains("berth."), "{}", created.text());
     });
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 use std::sync::atomic::Ordering;
 
 #[test]
-fn an_image_is_loaded_recorded_and_shown() {
+fn loaded_image_can_be_listed_and_inspected() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let images = cell.get("/images/json").await.json();
@@ -31,7 +31,7 @@ fn an_image_is_loaded_recorded_and_shown() {
 }
 
 #[test]
-fn a_layer_that_images_share_takes_its_room_once() {
+fn shared_layer_counts_once_in_disk_usage() {
     with_cell(1, |cell| async move {
         for archive in ["layers:13", "layers:23"] {
             let loaded = http::post(cell.docker, "/v1.50/images/load?quiet=1", archive).await;
@@ -48,32 +48,34 @@ fn lines(text: &str) -> Vec<serde_json::Value> {
 }
 
 #[test]
-fn a_pull_is_told_line_by_line_and_its_image_recorded() {
+fn pull_streams_progress_and_records_image() {
     with_cell(1, |cell| async move {
-        let pull = async |what: &str| cell.post(&format!("/images/create?{what}")).await;
-        let told = pull("fromImage=played&tag=1").await;
-        assert_eq!(told.status, 200);
-        let told: Vec<String> = lines(&told.text())
+        let pull = async |query: &str| cell.post(&format!("/images/create?{query}")).await;
+        let output = pull("fromImage=played&tag=1").await;
+        assert_eq!(output.status, 200);
+        let output: Vec<String> = lines(&output.text())
             .iter()
             .map(|line| line["status"].as_str().unwrap().into())
             .collect();
-        assert_eq!(told[..2], ["Pulling from library/played", "Pull complete"]);
-        assert!(told[2].starts_with("Digest: sha256:"), "{told:?}");
-        assert_eq!(told[3], "Status: Downloaded newer image for played:1");
+        assert_eq!(output[..2], ["Pulling from library/played", "Pull complete"]);
+        assert!(output[2].starts_with("Digest: sha256:"), "{output:?}");
+        assert_eq!(output[3], "Status: Downloaded newer image for played:1");
         let again = pull("fromImage=played&tag=1").await.text();
         assert!(again.contains("Status: Image is up to date for played:1"), "{again}");
-        let shown = cell.get("/images/played:1/json").await.json();
-        assert_eq!(shown["RepoTags"], json!(["played:1"]));
-        let digest = shown["RepoDigests"][0].as_str().unwrap().to_owned();
+        let inspected = cell.get("/images/played:1/json").await.json();
+        assert_eq!(inspected["RepoTags"], json!(["played:1"]));
+        let digest = inspected["RepoDigests"][0].as_str().unwrap().to_owned();
         assert!(digest.starts_with("played@sha256:"), "{digest}");
-        assert_eq!(cell.get(&format!("/images/{digest}/json")).await.json()["Id"], shown["Id"]);
+        assert_eq!(cell.get(&format!("/images/{digest}/json")).await.json()["Id"], inspected["Id"]);
 
         let none = pull("fromImage=played&tag=none").await;
         assert_eq!(none.status, 404);
         assert!(none.message().contains("manifest unknown"), "{none:?}");
-        let far = pull("fromImage=played&tag=far").await;
-        assert_eq!(far.status, 500);
-        assert!(far.message().contains("cannot reach the registry: connection refused; check"));
+        let unreachable = pull("fromImage=played&tag=far").await;
+        assert_eq!(unreachable.status, 500);
+        assert!(
+            unreachable.message().contains("cannot reach the registry: connection refused; check")
+        );
         for source in ["fromImage=played", "fromSrc=-"] {
             let arm = pull(&format!("{source}&platform=linux/arm64")).await;
             assert_eq!(arm.status, 400);
@@ -84,8 +86,8 @@ fn a_pull_is_told_line_by_line_and_its_image_recorded() {
         let headers = [("x-registry-auth", "%")];
         assert_eq!(http::request(cell.docker, "POST", path, &headers, "").await.status, 200);
         let elsewhere = pull("fromImage=localhost:5000/team/app&tag=1").await.text();
-        let begins = json!({"status": "Pulling from team/app", "id": "1"});
-        assert_eq!(lines(&elsewhere)[0], begins);
+        let first_line = json!({"status": "Pulling from team/app", "id": "1"});
+        assert_eq!(lines(&elsewhere)[0], first_line);
         // The pull succeeds after the deletion of unused images has freed space.
         let large = pull("fromImage=played&tag=large").await.text();
         assert!(large.contains("Status: Downloaded newer image for played:large"), "{large}");
@@ -93,27 +95,27 @@ fn a_pull_is_told_line_by_line_and_its_image_recorded() {
 }
 
 #[test]
-fn a_search_goes_to_the_registry_that_its_term_names() {
+fn search_uses_registry_named_in_term() {
     with_cell(1, |cell| async move {
         // The header is the base64 encoding of `{"username":"ann"}`.
         let headers = [("x-registry-auth", "eyJ1c2VybmFtZSI6ImFubiJ9")];
-        let search = async |what: &str| {
-            let path = format!("/v1.50/images/search?{what}");
+        let search = async |query: &str| {
+            let path = format!("/v1.50/images/search?{query}");
             http::request(cell.docker, "GET", &path, &headers, "").await
         };
         let found = search("term=a.example:5000/box&limit=7").await.json();
-        let shown = json!([{
+        let expected = json!([{
             "name": "box",
             "description": "a.example:5000, 7 for \"ann\"",
             "star_count": 3,
             "is_official": true,
             "is_automated": false,
         }]);
-        assert_eq!(found, shown);
+        assert_eq!(found, expected);
         // The filter is the URL encoding of `{"stars":["4"]}`.
         let few = search("term=box&filters=%7B%22stars%22%3A%5B%224%22%5D%7D").await;
         assert_eq!(few.json(), json!([]));
-        cell.nodes[0].played.protocol.store(stream::PROTOCOL_MIN, Ordering::Relaxed);
+        cell.nodes[0].fake.protocol.store(stream::PROTOCOL_MIN, Ordering::Relaxed);
         let refused = search("term=box").await;
         assert_eq!(refused.status, 503);
         assert!(refused.message().contains("host-1 runs an earlier release"), "{refused:?}");
@@ -121,7 +123,7 @@ fn a_search_goes_to_the_registry_that_its_term_names() {
 }
 
 #[test]
-fn images_that_no_host_reaches_together_are_saved_together() {
+fn save_combines_images_from_disjoint_datastores() {
     with_cell(0, |cell| async move {
         let mut nodes = Vec::new();
         // A new image goes to the datastore that most hosts reach. On a tie, it goes to the first
@@ -137,20 +139,20 @@ fn images_that_no_host_reaches_together_are_saved_together() {
         }
         let saved = cell.get("/images/get?names=one:1&names=two:1").await;
         assert_eq!(saved.status, 200, "{saved:?}");
-        let brought = nodes.iter().map(|node| node.played.brought.lock().unwrap().len());
-        assert_eq!(brought.sum::<usize>(), 1);
+        let transfers = nodes.iter().map(|node| node.fake.image_transfers.lock().unwrap().len());
+        assert_eq!(transfers.sum::<usize>(), 1);
     });
 }
 
 #[test]
-fn a_datastore_that_hangs_keeps_no_other_from_being_tidied() {
+fn hanging_datastore_does_not_block_image_cleanup_elsewhere() {
     with_cell(0, |cell| async move {
         let mut facts = node::facts(1, SMALL);
         let mut hanging = facts.datastores[&node::SHARED].clone();
         hanging.name = "hanging".to_owned();
         facts.datastores.insert(node::HANGING, hanging);
         let host = cell.join(facts).await;
-        let mut collected = host.played.collected.subscribe();
+        let mut collected = host.fake.collected.subscribe();
         for round in 1..=3 {
             cell.load_busybox().await;
             let removed = http::delete(cell.docker, "/v1.50/images/busybox").await;
@@ -165,12 +167,12 @@ fn a_datastore_that_hangs_keeps_no_other_from_being_tidied() {
 }
 
 #[test]
-fn a_push_says_whether_it_is_the_name_or_the_tag_that_is_not_there() {
+fn push_error_distinguishes_missing_repository_from_missing_tag() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let push = async |name: &str| {
-            let told = cell.post(&format!("/images/{name}")).await.text();
-            lines(&told).pop().unwrap()["error"].as_str().unwrap_or_default().to_owned()
+            let output = cell.post(&format!("/images/{name}")).await.text();
+            lines(&output).pop().unwrap()["error"].as_str().unwrap_or_default().to_owned()
         };
         let unknown = "An image does not exist locally with the tag: nosuch";
         assert_eq!(push("nosuch/push?tag=latest").await, unknown);
@@ -179,7 +181,7 @@ fn a_push_says_whether_it_is_the_name_or_the_tag_that_is_not_there() {
 }
 
 #[test]
-fn images_are_called_and_removed_as_the_engine_does_it() {
+fn image_tag_and_remove_match_docker_engine() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let tag = async |to: &str| cell.post(&format!("/images/busybox/tag?{to}")).await;
@@ -212,7 +214,7 @@ fn images_are_called_and_removed_as_the_engine_does_it() {
 }
 
 #[test]
-fn who_still_sends_an_archive_hears_why_it_is_refused() {
+fn client_still_uploading_archive_receives_the_error() {
     with_cell(1, |cell| async move {
         // The archive is larger than all buffers between client and server.
         let archive = "x".repeat(32 << 20);
@@ -228,17 +230,17 @@ fn who_still_sends_an_archive_hears_why_it_is_refused() {
 }
 
 #[test]
-fn a_broken_archive_is_an_error_and_never_an_image() {
+fn broken_archive_reports_error_and_creates_no_image() {
     with_cell(1, |cell| async move {
         let load = |body: &'static str| http::post(cell.docker, "/v1.50/images/load", body);
-        for (archive, trouble) in [
+        for (archive, error) in [
             ("broken", "the archive is no tar archive"),
             ("empty", "the archive contains no image"),
             ("half", "the second layer is cut short"),
         ] {
-            let told = load(archive).await;
-            assert_eq!(told.status, 200, "{told:?}");
-            assert_eq!(lines(&told.text()).pop().unwrap()["error"], trouble);
+            let output = load(archive).await;
+            assert_eq!(output.status, 200, "{output:?}");
+            assert_eq!(lines(&output.text()).pop().unwrap()["error"], error);
         }
         assert_eq!(cell.get("/images/json").await.json(), json!([]));
     });

@@ -3,7 +3,6 @@
 mod addresses;
 mod build;
 mod containers;
-mod growth;
 mod images;
 mod networks;
 mod removal;
@@ -11,4 +10,5 @@ mod round_trip;
 mod streams;
 mod system;
 mod uploads;
+mod volume_resize;
 mod volumes;

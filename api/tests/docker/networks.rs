@@ -5,16 +5,16 @@ use berth_model::{ContainerId, Host, HostState};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-fn told(answer: &http::Answer) -> (u16, String) {
+fn status_and_message(answer: &http::Response) -> (u16, String) {
     (answer.status, answer.message())
 }
 
-async fn make_network(cell: &Cell, name: &str, subnet: &str) -> String {
+async fn create_network(cell: &Cell, name: &str, subnet: &str) -> String {
     let config = if subnet.is_empty() { json!([]) } else { json!([{"Subnet": subnet}]) };
     let body = json!({"Name": name, "IPAM": {"Config": config}});
-    let made = cell.send("/networks/create", body).await;
-    assert_eq!(made.status, 201, "{made:?}");
-    made.json()["Id"].as_str().unwrap().to_owned()
+    let created = cell.send("/networks/create", body).await;
+    assert_eq!(created.status, 201, "{created:?}");
+    created.json()["Id"].as_str().unwrap().to_owned()
 }
 
 async fn inspect(cell: &Cell, path: &str) -> Value {
@@ -24,7 +24,7 @@ async fn inspect(cell: &Cell, path: &str) -> Value {
 }
 
 #[test]
-fn a_container_without_a_word_of_networks_is_on_bridge() {
+fn container_without_network_options_joins_bridge() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         let before = inspect(&cell, "/networks/bridge").await;
@@ -34,26 +34,26 @@ fn a_container_without_a_word_of_networks_is_on_bridge() {
         assert_eq!(down["HostConfig"]["NetworkMode"], "bridge");
         assert_eq!(cell.post("/containers/web/start").await.status, 204);
         let up = inspect(&cell, "/containers/web/json").await;
-        let shown = &up["NetworkSettings"]["Networks"]["bridge"];
-        assert_eq!(shown["IPAddress"], "172.17.0.2");
-        assert_eq!(shown["MacAddress"], "02:42:ac:11:00:02");
-        assert_eq!(shown["Gateway"], "172.17.0.1");
+        let inspected = &up["NetworkSettings"]["Networks"]["bridge"];
+        assert_eq!(inspected["IPAddress"], "172.17.0.2");
+        assert_eq!(inspected["MacAddress"], "02:42:ac:11:00:02");
+        assert_eq!(inspected["Gateway"], "172.17.0.1");
         for member in ["IPAddress", "MacAddress", "Gateway", "IPPrefixLen"] {
-            assert_eq!(up["NetworkSettings"][member], shown[member], "{member}");
+            assert_eq!(up["NetworkSettings"][member], inspected[member], "{member}");
         }
         let network = inspect(&cell, "/networks/bridge").await;
-        assert_eq!((&network["Id"], &network["Id"]), (&before["Id"], &shown["NetworkID"]));
+        assert_eq!((&network["Id"], &network["Id"]), (&before["Id"], &inspected["NetworkID"]));
         let member = &network["Containers"][&id];
         assert_eq!(
             (&member["Name"], &member["IPv4Address"]),
             (&json!("web"), &json!("172.17.0.2/16"))
         );
-        assert_eq!(member["EndpointID"], shown["EndpointID"]);
+        assert_eq!(member["EndpointID"], inspected["EndpointID"]);
     });
 }
 
 #[test]
-fn compose_1_finds_its_network_and_its_names() {
+fn compose_v1_requests_get_network_aliases_and_ports() {
     with_networks(2, |cell| async move {
         cell.load_busybox().await;
         let labels = json!({
@@ -64,8 +64,8 @@ fn compose_1_finds_its_network_and_its_names() {
             "Name": "app_default", "Driver": null, "Options": null, "IPAM": null,
             "CheckDuplicate": true, "Labels": labels, "Attachable": true,
         });
-        let made = http::post(cell.docker, "/v1.41/networks/create", &network.to_string()).await;
-        assert_eq!((made.status, &made.json()["Warning"]), (201, &json!("")));
+        let created = http::post(cell.docker, "/v1.41/networks/create", &network.to_string()).await;
+        assert_eq!((created.status, &created.json()["Warning"]), (201, &json!("")));
         let container = json!({
             "Image": "busybox", "Cmd": ["sleep"],
             "HostConfig": {
@@ -79,12 +79,12 @@ fn compose_1_finds_its_network_and_its_names() {
             }},
         });
         let path = "/v1.41/containers/create?name=app_web_1";
-        let made = http::post(cell.docker, path, &container.to_string()).await;
-        assert_eq!(made.status, 201, "{made:?}");
-        let id = made.json()["Id"].as_str().unwrap()[..12].to_owned();
+        let created = http::post(cell.docker, path, &container.to_string()).await;
+        assert_eq!(created.status, 201, "{created:?}");
+        let id = created.json()["Id"].as_str().unwrap()[..12].to_owned();
         assert_eq!(cell.post("/containers/app_web_1/start").await.status, 204);
-        let shown = http::get(cell.docker, "/v1.41/containers/app_web_1/json").await.json();
-        let settings = &shown["NetworkSettings"];
+        let inspected = http::get(cell.docker, "/v1.41/containers/app_web_1/json").await.json();
+        let settings = &inspected["NetworkSettings"];
         assert_eq!(settings["Networks"]["app_default"]["Aliases"], json!(["web", id]));
         assert_eq!(settings["Networks"]["app_default"].get("DNSNames"), None);
         assert_eq!(settings["Ports"]["80/tcp"], json!([{"HostIp": "0.0.0.0", "HostPort": "8080"}]));
@@ -101,7 +101,7 @@ fn compose_1_finds_its_network_and_its_names() {
 }
 
 #[test]
-fn compose_2_has_a_container_on_several_networks_from_the_start() {
+fn compose_v2_creates_container_on_several_networks() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         for name in ["app_back", "app_front"] {
@@ -111,8 +111,8 @@ fn compose_2_has_a_container_on_several_networks_from_the_start() {
                 "ConfigFrom": null, "Options": null, "Name": name,
                 "Labels": {"com.docker.compose.project": "app", "com.docker.compose.version": "2.26.1"},
             });
-            let made = cell.send("/networks/create", network).await;
-            assert_eq!(made.status, 201, "{made:?}");
+            let created = cell.send("/networks/create", network).await;
+            assert_eq!(created.status, 201, "{created:?}");
         }
         let endpoint = json!({
             "IPAMConfig": null, "Links": null, "Aliases": ["app-web-1", "web"], "MacAddress": "",
@@ -128,10 +128,10 @@ fn compose_2_has_a_container_on_several_networks_from_the_start() {
         let older = "/v1.43/containers/create?name=older";
         let older = http::post(cell.docker, older, &body.to_string()).await;
         assert!(older.message().starts_with("Container cannot be connected"), "{older:?}");
-        let made = cell.create("?name=app-web-1", body).await;
-        assert_eq!(made.status, 201, "{made:?}");
-        let shown = inspect(&cell, "/containers/app-web-1/json").await;
-        let networks = shown["NetworkSettings"]["Networks"].as_object().unwrap();
+        let created = cell.create("?name=app-web-1", body).await;
+        assert_eq!(created.status, 201, "{created:?}");
+        let inspected = inspect(&cell, "/containers/app-web-1/json").await;
+        let networks = inspected["NetworkSettings"]["Networks"].as_object().unwrap();
         assert_eq!(networks.len(), 2, "{networks:?}");
         let filters = "filters=%7B%22network%22%3A%5B%22app_back%22%5D%7D";
         let found = inspect(&cell, &format!("/containers/json?all=1&{filters}")).await;
@@ -140,27 +140,30 @@ fn compose_2_has_a_container_on_several_networks_from_the_start() {
 }
 
 #[test]
-fn compose_makes_the_successor_of_one_with_a_fixed_address_while_that_runs() {
+fn replacement_with_same_static_ip_starts_after_original_stops() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
-        make_network(&cell, "back", "10.5.0.0/24").await;
+        create_network(&cell, "back", "10.5.0.0/24").await;
         let endpoint = json!({
             "IPAMConfig": {"IPv4Address": "10.5.0.9"}, "IPAddress": "10.5.0.9", "IPv6Gateway": "",
             "MacAddress": "0a:00:00:00:00:01",
         });
-        let more = json!({
+        let extra = json!({
             "HostConfig": {"NetworkMode": "back"},
             "NetworkingConfig": {"EndpointsConfig": {"back": endpoint}},
         });
-        cell.created("old", &["sleep"], more.clone()).await;
+        cell.created("old", &["sleep"], extra.clone()).await;
         assert_eq!(cell.post("/containers/old/start").await.status, 204);
-        cell.created("new", &["sleep"], more).await;
+        cell.created("new", &["sleep"], extra).await;
         let text = "Address already in use: 10.5.0.9 on network back is assigned to container old";
-        assert_eq!(told(&cell.post("/containers/new/start").await), (409, text.to_owned()));
+        assert_eq!(
+            status_and_message(&cell.post("/containers/new/start").await),
+            (409, text.to_owned())
+        );
         assert_eq!(cell.post("/containers/old/stop?t=1").await.status, 204);
         assert_eq!(cell.post("/containers/new/start").await.status, 204);
-        let shown = inspect(&cell, "/containers/new/json").await;
-        assert_eq!(shown["NetworkSettings"]["Networks"]["back"]["IPAddress"], "10.5.0.9");
+        let inspected = inspect(&cell, "/containers/new/json").await;
+        assert_eq!(inspected["NetworkSettings"]["Networks"]["back"]["IPAddress"], "10.5.0.9");
 
         cell.created("late", &["sleep"], json!({})).await;
         let body = json!({"Container": "late", "EndpointConfig": endpoint});
@@ -170,28 +173,31 @@ fn compose_makes_the_successor_of_one_with_a_fixed_address_while_that_runs() {
 }
 
 #[test]
-fn a_link_is_to_one_that_is_there_only_where_nobody_has_a_name() {
+fn link_target_must_exist_only_on_default_bridge() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
-        make_network(&cell, "back", "").await;
-        let on = |network: &str| {
+        create_network(&cell, "back", "").await;
+        let body_for = |network: &str| {
             let host = json!({"NetworkMode": network, "Links": ["store:db"]});
             json!({"Image": "busybox", "Cmd": ["sleep"], "HostConfig": host})
         };
-        let refused = cell.create("?name=bridge", on("bridge")).await;
+        let refused = cell.create("?name=bridge", body_for("bridge")).await;
         assert!(refused.message().contains("store"), "{refused:?}");
-        assert_eq!(cell.create("?name=back", on("back")).await.status, 201);
+        assert_eq!(cell.create("?name=back", body_for("back")).await.status, 201);
         cell.created("store", &["sleep"], json!({})).await;
-        assert_eq!(cell.create("?name=bridge", on("bridge")).await.status, 201);
+        assert_eq!(cell.create("?name=bridge", body_for("bridge")).await.status, 201);
         for name in ["back", "bridge"] {
-            let shown = inspect(&cell, &format!("/containers/{name}/json")).await;
-            assert_eq!(shown["NetworkSettings"]["Networks"][name]["Links"], json!(["store:db"]));
+            let inspected = inspect(&cell, &format!("/containers/{name}/json")).await;
+            assert_eq!(
+                inspected["NetworkSettings"]["Networks"][name]["Links"],
+                json!(["store:db"])
+            );
         }
     });
 }
 
 #[test]
-fn an_ipv6_address_ends_with_the_one_beside_it() {
+fn ipv6_address_embeds_container_ipv4_address() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         let config = json!([{"Subnet": "10.5.0.0/24"}, {"Subnet": "fd00:5::/64"}]);
@@ -199,50 +205,50 @@ fn an_ipv6_address_ends_with_the_one_beside_it() {
             json!({"Name": "named", "EnableIPv6": true, "IPAM": {"Config": config}}),
             json!({"Name": "drawn", "EnableIPv6": true}),
         ] {
-            let made = cell.send("/networks/create", body).await;
-            assert_eq!(made.status, 201, "{made:?}");
+            let created = cell.send("/networks/create", body).await;
+            assert_eq!(created.status, 201, "{created:?}");
         }
-        let drawn = inspect(&cell, "/networks/drawn").await;
-        let subnet = drawn["IPAM"]["Config"][1]["Subnet"].as_str().unwrap().to_owned();
-        assert!(subnet.starts_with("fd") && subnet.ends_with("::/64"), "{drawn}");
+        let auto_subnet = inspect(&cell, "/networks/drawn").await;
+        let subnet = auto_subnet["IPAM"]["Config"][1]["Subnet"].as_str().unwrap().to_owned();
+        assert!(subnet.starts_with("fd") && subnet.ends_with("::/64"), "{auto_subnet}");
         let id = cell.created("web", &["sleep"], json!({"HostConfig": {"NetworkMode": "named"}}));
         let id = id.await;
         assert_eq!(cell.post("/containers/web/start").await.status, 204);
         let up = inspect(&cell, "/containers/web/json").await;
-        let shown = &up["NetworkSettings"]["Networks"]["named"];
-        assert_eq!(shown["IPAddress"], "10.5.0.2");
-        assert_eq!(shown["GlobalIPv6Address"], "fd00:5::a05:2");
-        assert_eq!(shown["IPv6Gateway"], "fd00:5::a05:1");
+        let inspected = &up["NetworkSettings"]["Networks"]["named"];
+        assert_eq!(inspected["IPAddress"], "10.5.0.2");
+        assert_eq!(inspected["GlobalIPv6Address"], "fd00:5::a05:2");
+        assert_eq!(inspected["IPv6Gateway"], "fd00:5::a05:1");
         let network = inspect(&cell, "/networks/named").await;
         assert_eq!(network["Containers"][&id]["IPv6Address"], "fd00:5::a05:2/64");
     });
 }
 
 #[test]
-fn a_running_container_comes_and_goes() {
+fn running_container_connects_to_and_disconnects_from_network() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("web", &["sleep"], json!({})).await;
         assert_eq!(cell.post("/containers/web/start").await.status, 204);
-        make_network(&cell, "back", "10.5.0.0/24").await;
+        create_network(&cell, "back", "10.5.0.0/24").await;
         let body = json!({
             "Container": "web",
             "EndpointConfig": {"IPAMConfig": {"IPv4Address": "10.5.0.9"}, "Aliases": ["db"]},
         });
         let connected = cell.send("/networks/back/connect", body.clone()).await;
         assert_eq!(connected.status, 200, "{connected:?}");
-        let shown = inspect(&cell, "/containers/web/json").await;
-        let shown = &shown["NetworkSettings"]["Networks"]["back"];
-        assert_eq!(shown["IPAMConfig"], json!({"IPv4Address": "10.5.0.9"}));
-        assert_eq!(shown["IPAddress"], "10.5.0.9");
+        let inspected = inspect(&cell, "/containers/web/json").await;
+        let inspected = &inspected["NetworkSettings"]["Networks"]["back"];
+        assert_eq!(inspected["IPAMConfig"], json!({"IPv4Address": "10.5.0.9"}));
+        assert_eq!(inspected["IPAddress"], "10.5.0.9");
         let again = cell.send("/networks/back/connect", body).await;
         let text = "endpoint with name web already exists in network back".to_owned();
-        assert_eq!(told(&again), (403, text));
-        let mut directory = cell.nodes[0].played.directory.subscribe();
-        let is_told = |directory: &berth_model::network::Directory| {
+        assert_eq!(status_and_message(&again), (403, text));
+        let mut directory = cell.nodes[0].fake.directory.subscribe();
+        let has_alias = |directory: &berth_model::network::Directory| {
             directory.neighbours.values().any(|it| it.names.iter().any(|name| name == "db"))
         };
-        directory.wait_for(is_told).await.unwrap();
+        directory.wait_for(has_alias).await.unwrap();
         let busy = http::delete(cell.docker, "/v1.50/networks/back").await;
         let text =
             "error while removing network: network back has active endpoints (name:\"web\" id:";
@@ -251,7 +257,7 @@ fn a_running_container_comes_and_goes() {
             || cell.send("/networks/back/disconnect", json!({"Container": "web", "Force": true}));
         assert_eq!(leave().await.status, 200);
         let text = format!("container {id} is not connected to network back");
-        assert_eq!(told(&leave().await), (403, text));
+        assert_eq!(status_and_message(&leave().await), (403, text));
         assert_eq!(http::delete(cell.docker, "/v1.50/networks/back").await.status, 204);
         let now = cell.scheduler.watch().borrow().time().0 / 1000 + 1;
         let filters = "filters=%7B%22network%22%3A%5B%22back%22%5D%7D";
@@ -263,10 +269,10 @@ fn a_running_container_comes_and_goes() {
 }
 
 #[test]
-fn a_network_is_shown_with_its_containers_on_all_hosts() {
+fn network_inspect_lists_containers_of_all_hosts() {
     with_networks(2, |cell| async move {
         cell.load_busybox().await;
-        make_network(&cell, "web", "").await;
+        create_network(&cell, "web", "").await;
         let (mut ids, mut hosts) = (BTreeSet::new(), BTreeSet::new());
         for name in ["one", "two"] {
             let host = json!({"HostConfig": {"NetworkMode": "web"}});
@@ -278,19 +284,19 @@ fn a_network_is_shown_with_its_containers_on_all_hosts() {
             ids.insert(id);
         }
         assert_eq!(hosts.len(), 2, "they are spread");
-        let shown = inspect(&cell, "/networks/web").await;
-        let shown = shown["Containers"].as_object().unwrap().keys().cloned();
-        assert_eq!(shown.collect::<BTreeSet<_>>(), ids);
+        let inspected = inspect(&cell, "/networks/web").await;
+        let inspected = inspected["Containers"].as_object().unwrap().keys().cloned();
+        assert_eq!(inspected.collect::<BTreeSet<_>>(), ids);
     });
 }
 
 #[test]
-fn a_port_that_another_has_is_refused_in_the_engine_s_words() {
+fn published_port_conflict_uses_docker_error_text() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
-        let more = json!({"HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": "8080"}]}}});
-        cell.created("one", &["sleep"], more.clone()).await;
-        cell.created("two", &["sleep"], more).await;
+        let extra = json!({"HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": "8080"}]}}});
+        cell.created("one", &["sleep"], extra.clone()).await;
+        cell.created("two", &["sleep"], extra).await;
         assert_eq!(cell.post("/containers/one/start").await.status, 204);
         let refused = cell.post("/containers/two/start").await;
         let text = "driver failed programming external connectivity on endpoint two: Bind for ";
@@ -304,12 +310,12 @@ fn a_port_that_another_has_is_refused_in_the_engine_s_words() {
 }
 
 #[test]
-fn what_a_network_cannot_be_is_told_in_the_engine_s_words() {
+fn invalid_network_requests_use_docker_error_texts() {
     with_networks(1, |cell| async move {
-        make_network(&cell, "web", "10.5.0.0/24").await;
+        create_network(&cell, "web", "10.5.0.0/24").await;
         let create = |body: Value| {
             let cell = &cell;
-            async move { told(&cell.send("/networks/create", body).await) }
+            async move { status_and_message(&cell.send("/networks/create", body).await) }
         };
         let taken = "network with name web already exists".to_owned();
         assert_eq!(create(json!({"Name": "web"})).await, (409, taken));
@@ -318,7 +324,7 @@ fn what_a_network_cannot_be_is_told_in_the_engine_s_words() {
             assert_eq!(create(json!({"Name": name})).await, (403, text));
             let removed = http::delete(cell.docker, &format!("/v1.50/networks/{name}")).await;
             let text = format!("{name} is a pre-defined network and cannot be removed");
-            assert_eq!(told(&removed), (403, text));
+            assert_eq!(status_and_message(&removed), (403, text));
         }
         let (status, text) =
             create(json!({"Name": "b", "IPAM": {"Config": [{"Subnet": "10.5.0.0/25"}]}})).await;
@@ -333,69 +339,70 @@ fn what_a_network_cannot_be_is_told_in_the_engine_s_words() {
         assert_eq!(create(json!({"Name": "b", "Driver": "weave"})).await.0, 404);
         assert_eq!(create(json!({"Name": "b", "Driver": "macvlan"})).await.0, 400);
         let missing = http::delete(cell.docker, "/v1.50/networks/nope").await;
-        assert_eq!(told(&missing), (404, "network nope not found".to_owned()));
+        assert_eq!(status_and_message(&missing), (404, "network nope not found".to_owned()));
     });
 }
 
 #[test]
-fn what_a_container_cannot_have_on_a_network_is_told_in_the_engine_s_words() {
+fn invalid_endpoint_settings_use_docker_error_texts() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
-        make_network(&cell, "drawn", "").await;
-        make_network(&cell, "planned", "10.5.0.0/24").await;
+        create_network(&cell, "drawn", "").await;
+        create_network(&cell, "planned", "10.5.0.0/24").await;
         cell.created("alone", &["sleep"], json!({"HostConfig": {"NetworkMode": "none"}})).await;
-        let on = |network: &str, endpoint: Value| {
+        let create_on = |network: &str, endpoint: Value| {
             let body = json!({
                 "Image": "busybox", "Cmd": ["sleep"], "HostConfig": {"NetworkMode": network},
                 "NetworkingConfig": {"EndpointsConfig": {network: endpoint}},
             });
             let cell = &cell;
-            async move { told(&cell.create("", body).await) }
+            async move { status_and_message(&cell.create("", body).await) }
         };
         let address = |address: &str| json!({"IPAMConfig": {"IPv4Address": address}});
         let text = "user specified IP address is supported on user defined networks only";
-        assert_eq!(on("bridge", address("172.17.0.9")).await, (400, text.to_owned()));
+        assert_eq!(create_on("bridge", address("172.17.0.9")).await, (400, text.to_owned()));
         let text = "user specified IP address is supported only when connecting to networks with user \
                     configured subnets";
-        assert_eq!(on("drawn", address("172.18.0.9")).await, (400, text.to_owned()));
+        assert_eq!(create_on("drawn", address("172.18.0.9")).await, (400, text.to_owned()));
         let text = "network-scoped alias is supported only for containers in user defined networks";
-        assert_eq!(on("bridge", json!({"Aliases": ["a"]})).await, (400, text.to_owned()));
+        assert_eq!(create_on("bridge", json!({"Aliases": ["a"]})).await, (400, text.to_owned()));
         // The status is 400 because a 404 would make the client pull the image.
-        assert_eq!(on("nope", json!({})).await, (400, "network nope not found".to_owned()));
-        assert_eq!(on("planned", address("10.5.0.9")).await.0, 201);
+        assert_eq!(create_on("nope", json!({})).await, (400, "network nope not found".to_owned()));
+        assert_eq!(create_on("planned", address("10.5.0.9")).await.0, 201);
         let private = cell.send("/networks/drawn/connect", json!({"Container": "alone"})).await;
         let text = "container cannot be connected to multiple networks with one of the networks in \
                     private (none) mode";
-        assert_eq!(told(&private), (403, text.to_owned()));
+        assert_eq!(status_and_message(&private), (403, text.to_owned()));
     });
 }
 
 #[test]
-fn ports_that_lead_nowhere_yet_are_a_warning() {
+fn published_ports_on_internal_network_produce_warning() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
-        let made = cell.send("/networks/create", json!({"Name": "vault", "Internal": true})).await;
-        assert_eq!(made.status, 201, "{made:?}");
+        let created =
+            cell.send("/networks/create", json!({"Name": "vault", "Internal": true})).await;
+        assert_eq!(created.status, 201, "{created:?}");
         let text = "published ports are served only once the container is on a network that is not \
              internal";
         for (network, is_warned) in [("vault", true), ("bridge", false)] {
             let ports = json!({"80/tcp": [{"HostPort": "8080"}]});
             let host = json!({"NetworkMode": network, "PortBindings": ports});
             let body = json!({"Image": "busybox", "Cmd": ["sleep"], "HostConfig": host});
-            let made = cell.create("", body).await;
-            assert_eq!(made.status, 201, "{made:?}");
-            let warnings = made.json()["Warnings"].as_array().unwrap().clone();
+            let created = cell.create("", body).await;
+            assert_eq!(created.status, 201, "{created:?}");
+            let warnings = created.json()["Warnings"].as_array().unwrap().clone();
             assert_eq!(warnings.contains(&json!(text)), is_warned, "{warnings:?}");
         }
     });
 }
 
 #[test]
-fn a_prune_takes_those_that_nobody_names() {
+fn prune_removes_only_networks_without_containers() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
-        make_network(&cell, "idle", "").await;
-        make_network(&cell, "held", "").await;
+        create_network(&cell, "idle", "").await;
+        create_network(&cell, "held", "").await;
         cell.created("web", &["sleep"], json!({"HostConfig": {"NetworkMode": "held"}})).await;
         let pruned = cell.post("/networks/prune").await;
         assert_eq!(pruned.json(), json!({"NetworksDeleted": ["idle"]}));
@@ -405,12 +412,12 @@ fn a_prune_takes_those_that_nobody_names() {
 }
 
 #[test]
-fn while_a_host_knows_no_networks_all_is_as_before_there_were_any() {
+fn networks_are_unavailable_until_all_hosts_support_them() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let made = cell.send("/networks/create", json!({"Name": "web"})).await;
-        assert_eq!(made.status, 501, "{made:?}");
-        assert!(made.message().ends_with("; some hosts run an older release"), "{made:?}");
+        let created = cell.send("/networks/create", json!({"Name": "web"})).await;
+        assert_eq!(created.status, 501, "{created:?}");
+        assert!(created.message().ends_with("; some hosts run an older release"), "{created:?}");
         let body = json!({"Image": "busybox", "HostConfig": {"NetworkMode": "web"}});
         let refused = cell.create("", body).await;
         assert_eq!(refused.status, 501, "{refused:?}");
@@ -428,6 +435,6 @@ fn while_a_host_knows_no_networks_all_is_as_before_there_were_any() {
         assert_eq!(cell.send("/networks/create", json!({"Name": "web"})).await.status, 201);
         let connected = cell.send("/networks/web/connect", json!({"Container": "old"})).await;
         let text = "container old was created before this cell supported networks; create it again";
-        assert_eq!(told(&connected), (409, text.to_owned()));
+        assert_eq!(status_and_message(&connected), (409, text.to_owned()));
     });
 }

@@ -11,9 +11,9 @@ async fn orphaned_volume(cell: &Cell) -> String {
     cell.set_store(DEFAULT_STORE, place).await;
     // Removal without `v=1` keeps the volumes, even for a container with `AutoRemove`.
     cell.created("first", &["true"], json!({"HostConfig": {"AutoRemove": true}})).await;
-    let shown = cell.get("/containers/first/json").await.json();
+    let inspected = cell.get("/containers/first/json").await.json();
     assert_eq!(http::delete(cell.docker, "/v1.50/containers/first").await.status, 204);
-    shown["Mounts"][0]["Name"].as_str().unwrap().to_owned()
+    inspected["Mounts"][0]["Name"].as_str().unwrap().to_owned()
 }
 
 async fn volume_names(cell: &Cell) -> Vec<String> {
@@ -23,7 +23,7 @@ async fn volume_names(cell: &Cell) -> Vec<String> {
 }
 
 #[test]
-fn an_anonymous_volume_that_is_mounted_by_name_outlives_its_container() {
+fn anonymous_volume_mounted_by_name_outlives_container() {
     with_cell(1, |cell| async move {
         let name = orphaned_volume(&cell).await;
         let by_bind = json!({"Binds": [format!("{name}:/old:ro")]});
@@ -48,7 +48,7 @@ fn an_anonymous_volume_that_is_mounted_by_name_outlives_its_container() {
 }
 
 #[test]
-fn a_prune_until_1970_removes_nothing_and_one_until_nothing_is_refused() {
+fn prune_until_zero_removes_nothing_and_empty_until_is_refused() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         assert_eq!(cell.send("/networks/create", json!({"Name": "idle"})).await.status, 201);

@@ -10,7 +10,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 #[test]
-fn run_in_the_client_s_order_hears_every_byte_and_the_exit_code() {
+fn docker_run_sequence_receives_all_output_and_exit_code() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         for (command, want, code) in [
@@ -25,7 +25,7 @@ fn run_in_the_client_s_order_hears_every_byte_and_the_exit_code() {
             assert!(attached.head.contains("application/vnd.docker.multiplexed-stream"));
             let path = format!("/v1.50/containers/{id}/wait?condition=removed");
             // The response headers of the wait request arrive before the container starts.
-            let mut wait = http::Open::send(cell.docker, "POST", &path, &[], "").await;
+            let mut wait = http::OpenResponse::send(cell.docker, "POST", &path, &[], "").await;
             assert_eq!(wait.status, 200);
             assert_eq!(cell.post(&format!("/containers/{id}/start")).await.status, 204);
             let output = attached.body().await.unwrap();
@@ -39,11 +39,11 @@ fn run_in_the_client_s_order_hears_every_byte_and_the_exit_code() {
 }
 
 #[test]
-fn stdin_reaches_the_process_and_so_does_its_end() {
+fn stdin_data_and_eof_reach_the_process() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let more = json!({"OpenStdin": true, "StdinOnce": true, "AttachStdin": true});
-        let id = cell.created("cat1", &["cat"], more).await;
+        let extra = json!({"OpenStdin": true, "StdinOnce": true, "AttachStdin": true});
+        let id = cell.created("cat1", &["cat"], extra).await;
         let query = "stdin=1&stderr=1&stdout=1&stream=1";
         let mut attached = http::attach(cell.docker, &id, query).await;
         let stream = attached.stream.get_mut();
@@ -60,35 +60,35 @@ fn stdin_reaches_the_process_and_so_does_its_end() {
 }
 
 #[test]
-fn attach_and_logs_follow_a_run_from_host_to_host() {
+fn attach_and_logs_follow_run_across_migrations() {
     with_cell(2, |cell| async move {
         cell.load_busybox().await;
         let id =
             cell.created("cat1", &["cat"], json!({"OpenStdin": true, "StdinOnce": true})).await;
         cell.post(&format!("/containers/{id}/start")).await;
         for (node, other) in cell.nodes.iter().zip(cell.nodes.iter().rev()) {
-            *node.played.moves_to.lock().unwrap() = Some(other.host);
+            *node.fake.moves_to.lock().unwrap() = Some(other.host);
         }
-        let said: String = (0..60_000).map(|number| format!("{number}\n")).collect();
+        let input: String = (0..60_000).map(|number| format!("{number}\n")).collect();
         let mut attached = http::attach(cell.docker, &id, "stdin=1&stdout=1&stream=1").await;
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         let (mut output, mut stdin) = tokio::io::split(&mut attached.stream);
-        let say = async {
-            stdin.write_all(said.as_bytes()).await?;
+        let write_input = async {
+            stdin.write_all(input.as_bytes()).await?;
             stdin.shutdown().await
         };
-        let hear = tokio::io::AsyncReadExt::read_to_end(&mut output, &mut heard);
-        tokio::try_join!(say, hear).unwrap();
-        assert!(http::frames(&heard) == [said, String::new(), String::new()]);
+        let read_output = tokio::io::AsyncReadExt::read_to_end(&mut output, &mut received);
+        tokio::try_join!(write_input, read_output).unwrap();
+        assert!(http::frames(&received) == [input, String::new(), String::new()]);
 
         let logs = cell.get("/containers/cat1/logs?stdout=1&follow=1").await;
-        assert_eq!(http::frames(&logs.body)[0].as_bytes(), crate::cell::restless::LOG);
-        assert_eq!(logs.body.len(), 2 * 8 + crate::cell::restless::LOG.len(), "a frame a line");
+        assert_eq!(http::frames(&logs.body)[0].as_bytes(), crate::cell::migrating::LOG);
+        assert_eq!(logs.body.len(), 2 * 8 + crate::cell::migrating::LOG.len(), "a frame a line");
     });
 }
 
 #[test]
-fn logs_select_streams_times_and_tails() {
+fn logs_support_stream_selection_timestamps_since_and_tail() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("logs1", &["both"], json!({})).await;
@@ -120,12 +120,12 @@ fn logs_select_streams_times_and_tails() {
 }
 
 #[test]
-fn a_terminal_has_no_frames_and_gets_its_sizes() {
+fn tty_output_is_unframed_and_resizes_reach_process() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let more =
+        let extra =
             json!({"Tty": true, "OpenStdin": true, "HostConfig": {"ConsoleSize": [33, 101]}});
-        let id = cell.created("tty1", &["terminal"], more).await;
+        let id = cell.created("tty1", &["terminal"], extra).await;
         let mut attached = http::attach(cell.docker, &id, "stdin=1&stdout=1&stream=1").await;
         assert!(attached.head.contains("application/vnd.docker.raw-stream"), "{}", attached.head);
         cell.post(&format!("/containers/{id}/start")).await;
@@ -137,14 +137,14 @@ fn a_terminal_has_no_frames_and_gets_its_sizes() {
 }
 
 #[test]
-fn an_attach_whose_node_dies_ends_with_an_error() {
+fn attach_ends_with_error_when_node_dies() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("cut1", &["say-and-sleep"], json!({})).await;
         let mut attached = http::attach(cell.docker, &id, "stdout=1&stream=1").await;
         let path = format!("/v1.50/containers/{id}/logs?stdout=1&follow=1");
         cell.post(&format!("/containers/{id}/start")).await;
-        let mut logs = http::Open::send(cell.docker, "GET", &path, &[], "").await;
+        let mut logs = http::OpenResponse::send(cell.docker, "GET", &path, &[], "").await;
         assert_eq!(http::frames(&logs.chunk().await.unwrap().unwrap())[0], "up\n");
         cell.nodes[0].kill();
         let output = attached.body().await.unwrap();
@@ -157,12 +157,12 @@ fn an_attach_whose_node_dies_ends_with_an_error() {
 }
 
 #[test]
-fn an_attach_without_upgrade_is_raw_bytes_until_the_end() {
+fn attach_without_upgrade_streams_unchunked_until_exit() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("raw1", &["both"], json!({})).await;
         let path = format!("/v1.50/containers/{id}/attach?stdout=1&stream=1");
-        let mut open = http::Open::send(cell.docker, "POST", &path, &[], "").await;
+        let mut open = http::OpenResponse::send(cell.docker, "POST", &path, &[], "").await;
         assert_eq!(open.status, 200);
         assert!(!open.head.to_lowercase().contains("transfer-encoding"), "{}", open.head);
         cell.post(&format!("/containers/{id}/start")).await;
@@ -171,7 +171,7 @@ fn an_attach_without_upgrade_is_raw_bytes_until_the_end() {
 }
 
 #[test]
-fn attach_with_logs_replays_what_was_written() {
+fn attach_with_logs_replays_earlier_output() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("replay1", &["say-and-sleep"], json!({})).await;
@@ -187,22 +187,23 @@ fn attach_with_logs_replays_what_was_written() {
 
 /// Opens a stream without an HTTP upgrade, as `dockerode` does by default. That client repeats the
 /// query in the body.
-async fn plainly(docker: std::net::SocketAddr, path: &str) -> http::Open {
-    let open = http::Open::send(docker, "POST", path, &[], r#"{"stdin":true}"#).await;
+async fn open_without_upgrade(docker: std::net::SocketAddr, path: &str) -> http::OpenResponse {
+    let open = http::OpenResponse::send(docker, "POST", path, &[], r#"{"stdin":true}"#).await;
     assert_eq!(open.status, 200, "{}", open.head);
     assert!(open.head.contains("application/vnd.docker.raw-stream"), "{}", open.head);
     open
 }
 
 #[test]
-fn stdin_needs_no_upgrade() {
+fn stdin_works_without_http_upgrade() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let more = json!({"OpenStdin": true, "StdinOnce": true});
-        let id = cell.created("plain1", &["cat"], more).await;
+        let extra = json!({"OpenStdin": true, "StdinOnce": true});
+        let id = cell.created("plain1", &["cat"], extra).await;
         let query = "stdin=1&stdout=1&stream=1";
         let mut attached =
-            plainly(cell.docker, &format!("/v1.50/containers/{id}/attach?{query}")).await;
+            open_without_upgrade(cell.docker, &format!("/v1.50/containers/{id}/attach?{query}"))
+                .await;
         cell.post(&format!("/containers/{id}/start")).await;
         let stream = attached.stream.get_mut();
         stream.write_all(b"said").await.unwrap();
@@ -214,7 +215,7 @@ fn stdin_needs_no_upgrade() {
         let body = json!({"Cmd": ["cat"], "AttachStdin": true, "AttachStdout": true}).to_string();
         let exec = http::post(cell.docker, "/v1.50/containers/up1/exec", &body).await.json();
         let path = format!("/v1.50/exec/{}/start", exec["Id"].as_str().unwrap());
-        let mut started = plainly(cell.docker, &path).await;
+        let mut started = open_without_upgrade(cell.docker, &path).await;
         let stream = started.stream.get_mut();
         stream.write_all(b"and done").await.unwrap();
         stream.shutdown().await.unwrap();
@@ -223,7 +224,7 @@ fn stdin_needs_no_upgrade() {
 }
 
 #[test]
-fn a_client_whose_stdin_ends_leaves_a_process_that_keeps_its_own() {
+fn client_eof_without_stdin_once_leaves_process_running() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let id = cell.created("keeps1", &["cat"], json!({"OpenStdin": true})).await;
@@ -231,29 +232,29 @@ fn a_client_whose_stdin_ends_leaves_a_process_that_keeps_its_own() {
         let mut attached = http::attach(cell.docker, &id, "stdin=1&stdout=1&stream=1").await;
         attached.stream.get_mut().shutdown().await.unwrap();
         attached.body().await.unwrap();
-        let shown = cell.get("/containers/keeps1/json").await.json();
-        assert_eq!(shown["State"]["Status"], "running");
+        let inspected = cell.get("/containers/keeps1/json").await.json();
+        assert_eq!(inspected["State"]["Status"], "running");
     });
 }
 
 #[test]
-fn the_keys_that_its_client_chose_detach_it() {
+fn custom_detach_keys_detach_client() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let more = json!({"Tty": true, "OpenStdin": true});
-        let id = cell.created("keys1", &["terminal"], more).await;
+        let extra = json!({"Tty": true, "OpenStdin": true});
+        let id = cell.created("keys1", &["terminal"], extra).await;
         cell.post(&format!("/containers/{id}/start")).await;
         let query = "stdin=1&stdout=1&stream=1&detachKeys=ctrl-a%2Ca";
         let mut attached = http::attach(cell.docker, &id, query).await;
         attached.stream.get_mut().write_all(b"\x01a").await.unwrap();
         attached.body().await.unwrap();
-        let shown = cell.get("/containers/keys1/json").await.json();
-        assert_eq!(shown["State"]["Status"], "running");
+        let inspected = cell.get("/containers/keys1/json").await.json();
+        assert_eq!(inspected["State"]["Status"], "running");
     });
 }
 
 #[test]
-fn a_paused_container_takes_nobody() {
+fn attach_to_paused_container_is_refused() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         cell.created("halted1", &["sleep"], json!({})).await;
@@ -266,7 +267,7 @@ fn a_paused_container_takes_nobody() {
 }
 
 #[test]
-fn a_container_shows_the_execs_in_it_and_takes_none_while_it_is_paused() {
+fn inspect_lists_running_execs_and_pause_refuses_exec() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         cell.created("busy1", &["sleep"], json!({})).await;
@@ -277,11 +278,12 @@ fn a_container_shows_the_execs_in_it_and_takes_none_while_it_is_paused() {
             exec.json()["Id"].as_str().unwrap().to_owned()
         };
         let [first, second] = [created().await, created().await];
-        let shown = async || cell.get("/containers/busy1/json").await.json()["ExecIDs"].take();
-        assert_eq!(shown().await, json!(null));
-        let _attached = plainly(cell.docker, &format!("/v1.50/exec/{first}/start")).await;
+        let exec_ids = async || cell.get("/containers/busy1/json").await.json()["ExecIDs"].take();
+        assert_eq!(exec_ids().await, json!(null));
+        let _attached =
+            open_without_upgrade(cell.docker, &format!("/v1.50/exec/{first}/start")).await;
         // The exec appears in `ExecIDs` only once it is running.
-        while shown().await != json!([first]) {
+        while exec_ids().await != json!([first]) {
             tokio::task::yield_now().await;
         }
         assert_eq!(cell.post("/containers/busy1/pause").await.status, 204);
@@ -299,7 +301,7 @@ fn exec_starts_even_if_the_guest_takes_longer_than_the_node_response_timeout() {
         cell.post("/containers/slow1/start").await;
         // Other requests to a node time out after 20 s.
         let delay = std::time::Duration::from_secs(21);
-        *cell.nodes[0].played.execs.start_delay.lock().unwrap() = delay;
+        *cell.nodes[0].fake.execs.start_delay.lock().unwrap() = delay;
         let exec = cell.send("/containers/slow1/exec", json!({"Cmd": ["true"]})).await.json();
         let path = format!("/exec/{}/start", exec["Id"].as_str().unwrap());
         let started = cell.send(&path, json!({"Detach": true})).await;
@@ -308,9 +310,9 @@ fn exec_starts_even_if_the_guest_takes_longer_than_the_node_response_timeout() {
 }
 
 #[test]
-fn who_leaves_before_there_is_a_run_is_let_go() {
+fn attach_is_released_when_client_disconnects_before_start() {
     /// Waits until `count` clients are attached.
-    async fn attached(cell: &Cell, count: usize) {
+    async fn wait_for_attached(cell: &Cell, count: usize) {
         let line = format!("\nberth_api_hijacked_connections {count}\n");
         while !http::get(cell.api, "/metrics").await.text().contains(&line) {
             tokio::task::yield_now().await;
@@ -320,46 +322,46 @@ fn who_leaves_before_there_is_a_run_is_let_go() {
         cell.load_busybox().await;
         let id = cell.created("never1", &["sleep"], json!({})).await;
         let path = format!("/v1.50/containers/{id}/attach?stdout=1&stream=1");
-        let open = http::Open::send(cell.docker, "POST", &path, &[], "").await;
-        attached(&cell, 1).await;
+        let open = http::OpenResponse::send(cell.docker, "POST", &path, &[], "").await;
+        wait_for_attached(&cell, 1).await;
         drop(open);
-        attached(&cell, 0).await;
+        wait_for_attached(&cell, 0).await;
         // The Docker CLI half-closes the connection immediately if it has no stdin.
         let mut open = http::attach(cell.docker, &id, "stdout=1&stream=1").await;
         let client = open.stream.get_mut();
         client.shutdown().await.unwrap();
-        attached(&cell, 1).await;
+        wait_for_attached(&cell, 1).await;
         client.set_zero_linger().unwrap();
         drop(open);
-        attached(&cell, 0).await;
+        wait_for_attached(&cell, 0).await;
         // Unread stdin data does not keep the connection open after a reset.
         let id = cell.created("never2", &["cat"], json!({"OpenStdin": true})).await;
         let mut open = http::attach(cell.docker, &id, "stdin=1&stdout=1&stream=1").await;
         let client = open.stream.get_mut();
         client.write_all(&[b'x'; 1024]).await.unwrap();
-        attached(&cell, 1).await;
+        wait_for_attached(&cell, 1).await;
         client.set_zero_linger().unwrap();
         drop(open);
-        attached(&cell, 0).await;
+        wait_for_attached(&cell, 0).await;
     });
 }
 
 #[test]
-fn a_quiet_client_is_soon_asked_whether_it_is_there() {
+fn idle_connection_gets_tcp_keepalive_within_ten_seconds() {
     with_cell(0, |cell| async move {
         let client = TcpStream::connect(cell.docker).await.unwrap();
         let ends = [cell.docker, client.local_addr().unwrap()];
-        let [ours, theirs] = ends.map(|end| format!(":{:04X}", end.port()));
+        let [server_port, client_port] = ends.map(|end| format!(":{:04X}", end.port()));
         // In /proc/net/tcp, timer type 02 is the keepalive timer, and its remaining time is in
         // hundredths of a second.
-        let is_soon = |line: &str| {
+        let has_keepalive_due = |line: &str| {
             let columns: Vec<&str> = line.split_whitespace().collect();
             let left = columns[5].strip_prefix("02:").map(|left| u64::from_str_radix(left, 16));
-            columns[1].ends_with(&ours)
-                && columns[2].ends_with(&theirs)
+            columns[1].ends_with(&server_port)
+                && columns[2].ends_with(&client_port)
                 && left.is_some_and(|left| left.unwrap() <= 1000)
         };
-        while !std::fs::read_to_string("/proc/net/tcp").unwrap().lines().any(is_soon) {
+        while !std::fs::read_to_string("/proc/net/tcp").unwrap().lines().any(has_keepalive_due) {
             tokio::task::yield_now().await;
         }
     });
@@ -374,11 +376,11 @@ async fn websocket(cell: &Cell, path: &str) -> WebSocketStream<TcpStream> {
 }
 
 #[test]
-fn a_websocket_carries_the_raw_stream() {
+fn websocket_attach_carries_raw_stream() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        let more = json!({"OpenStdin": true, "StdinOnce": true});
-        let id = cell.created("socket1", &["cat"], more).await;
+        let extra = json!({"OpenStdin": true, "StdinOnce": true});
+        let id = cell.created("socket1", &["cat"], extra).await;
         let path = format!("/v1.50/containers/{id}/attach/ws?stdin=1&stdout=1&stream=1");
         let plain = http::get(cell.docker, &path).await;
         assert_eq!(plain.status, 400, "{plain:?}");
@@ -392,7 +394,7 @@ fn a_websocket_carries_the_raw_stream() {
 }
 
 #[test]
-fn a_websocket_that_is_cut_does_not_end_as_if_all_were_told() {
+fn interrupted_websocket_ends_with_error_not_close() {
     with_cell(1, |mut cell| async move {
         cell.load_busybox().await;
         let id = cell.created("socket2", &["say-and-sleep"], json!({})).await;
@@ -406,14 +408,14 @@ fn a_websocket_that_is_cut_does_not_end_as_if_all_were_told() {
 }
 
 #[test]
-fn one_that_does_not_run_has_its_numbers_too() {
+fn stats_stream_reports_zeros_until_container_starts() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         cell.created("idle1", &["sleep"], json!({})).await;
-        let odd = cell.get("/containers/idle1/stats?one-shot=1").await;
-        assert_eq!(odd.message(), "cannot have stream=true and one-shot=true");
+        let invalid = cell.get("/containers/idle1/stats?one-shot=1").await;
+        assert_eq!(invalid.message(), "cannot have stream=true and one-shot=true");
         let path = "/v1.50/containers/idle1/stats";
-        let mut stats = http::Open::send(cell.docker, "GET", path, &[], "").await;
+        let mut stats = http::OpenResponse::send(cell.docker, "GET", path, &[], "").await;
         let first = stats.chunk().await.unwrap().unwrap();
         let first: serde_json::Value = serde_json::from_slice(&first).unwrap();
         assert_eq!(first["cpu_stats"]["cpu_usage"]["total_usage"], 0);

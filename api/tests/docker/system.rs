@@ -5,7 +5,7 @@ use crate::cell::{http, with_cell};
 use serde_json::json;
 
 #[test]
-fn a_ping_says_what_clients_look_for() {
+fn ping_returns_headers_that_clients_expect() {
     with_cell(0, |cell| async move {
         let answer = http::get(cell.docker, "/_ping").await;
         assert_eq!((answer.status, answer.text().as_str()), (200, "OK"));
@@ -27,7 +27,7 @@ fn a_ping_says_what_clients_look_for() {
 }
 
 #[test]
-fn what_is_not_served_says_so_by_name() {
+fn unsupported_versions_and_routes_get_specific_errors() {
     with_cell(0, |cell| async move {
         let get = |path: &'static str| http::get(cell.docker, path);
         let answer = get("/v1.99/info").await;
@@ -52,39 +52,39 @@ fn what_is_not_served_says_so_by_name() {
 }
 
 #[test]
-fn events_tell_a_life_and_end_with_the_endpoint() {
+fn events_report_container_lifecycle_and_abort_on_shutdown() {
     with_cell(1, |mut cell| async move {
         cell.load_busybox().await;
         let filters = "%7B%22type%22%3A%7B%22container%22%3Atrue%7D%7D";
         let path = format!("/v1.50/events?filters={filters}");
-        let mut events = http::Open::send(cell.docker, "GET", &path, &[], "").await;
+        let mut events = http::OpenResponse::send(cell.docker, "GET", &path, &[], "").await;
         assert_eq!(events.status, 200);
         let id = cell.created("told", &["say-and-sleep"], json!({})).await;
         cell.post(&format!("/containers/{id}/start")).await;
         cell.post(&format!("/containers/{id}/kill")).await;
         http::delete(cell.docker, &format!("/v1.50/containers/{id}")).await;
-        let mut told = Vec::new();
-        while told.last().is_none_or(|last| last != "destroy") {
+        let mut actions = Vec::new();
+        while actions.last().is_none_or(|last| last != "destroy") {
             let chunk = events.chunk().await.unwrap().unwrap();
             let event: serde_json::Value = serde_json::from_slice(&chunk).unwrap();
             assert_eq!(event["Actor"]["Attributes"]["name"], "told");
-            told.push(event["Action"].as_str().unwrap().to_owned());
+            actions.push(event["Action"].as_str().unwrap().to_owned());
         }
-        assert_eq!(told, ["create", "start", "kill", "die", "destroy"]);
+        assert_eq!(actions, ["create", "start", "kill", "die", "destroy"]);
         cell.stop_serving().await;
         assert!(events.body().await.is_err(), "cut off, and not ended");
     });
 }
 
 #[test]
-fn info_and_version_tell_what_there_is() {
+fn info_and_version_report_capacity_and_versions() {
     with_cell(2, |cell| async move {
         let info = cell.get("/info").await.json();
         assert_eq!((&info["NCPU"], &info["OSType"]), (&json!(8), &json!("linux")));
         assert_eq!(info["Swarm"]["LocalNodeState"], "inactive");
         let version = cell.get("/version").await.json();
-        for told in [&info, &version] {
-            assert_eq!(told["KernelVersion"], "6.1", "{told}");
+        for response in [&info, &version] {
+            assert_eq!(response["KernelVersion"], "6.1", "{response}");
         }
         assert_eq!(
             (&version["ApiVersion"], &version["MinAPIVersion"]),
@@ -98,7 +98,7 @@ fn info_and_version_tell_what_there_is() {
 }
 
 #[test]
-fn beyond_loopback_a_client_needs_a_certificate_of_the_cell() {
+fn non_loopback_listener_requires_tls_client_certificate() {
     use berth_api::{Listener, ServeError, docker};
     use berth_wire::tls::Role;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -119,7 +119,7 @@ fn beyond_loopback_a_client_needs_a_certificate_of_the_cell() {
         let plain = serve("0.0.0.0:0", false).await;
         assert!(matches!(plain, Err(ServeError::PlainBeyondLoopback(_))), "{plain:?}");
         let serving = serve("127.0.0.1:0", true).await.unwrap();
-        let ask = async |role| {
+        let ping_as = async |role| {
             let tls = cell.identity(role, "someone");
             let tcp = tokio::net::TcpStream::connect(serving.address()).await?;
             let connector =
@@ -132,8 +132,8 @@ fn beyond_loopback_a_client_needs_a_certificate_of_the_cell() {
             stream.read_to_string(&mut answer).await?;
             Ok::<_, std::io::Error>(answer)
         };
-        assert!(ask(Role::Client).await.unwrap().starts_with("HTTP/1.1 200 OK"));
-        assert!(ask(Role::Node).await.is_err(), "a node's certificate is no client's");
+        assert!(ping_as(Role::Client).await.unwrap().starts_with("HTTP/1.1 200 OK"));
+        assert!(ping_as(Role::Node).await.is_err(), "a node's certificate is no client's");
         let bare = http_without_tls(serving.address()).await;
         assert!(!bare.contains("200 OK"), "{bare}");
         serving.shutdown().await;
@@ -152,7 +152,7 @@ async fn http_without_tls(address: std::net::SocketAddr) -> String {
 }
 
 #[test]
-fn who_was_not_let_in_keeps_no_connection() {
+fn unauthenticated_request_closes_connection() {
     with_cell(0, |cell| async move {
         for (path, status) in [("/nowhere", 404), ("/_ping", 401)] {
             let headers = [("origin", "http://evil.example")];
@@ -164,7 +164,7 @@ fn who_was_not_let_in_keeps_no_connection() {
 }
 
 #[test]
-fn a_client_that_has_closed_its_sending_side_is_answered() {
+fn half_closed_client_still_gets_response() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     with_cell(0, |cell| async move {
         let mut stream = tokio::net::TcpStream::connect(cell.docker).await.unwrap();
@@ -177,27 +177,27 @@ fn a_client_that_has_closed_its_sending_side_is_answered() {
 }
 
 #[test]
-fn a_query_may_hold_quotes_that_are_not_encoded() {
+fn query_may_contain_unencoded_quotes() {
     with_cell(0, |cell| async move {
         let list = r#"/v1.50/containers/json?filters={"status":["running"]}"#;
         let create = ("POST", "/v1.50/containers/create", r#"{"Image":"absent"}"#, 404);
-        let mut open = http::Open::send(cell.docker, "GET", list, &[], "").await;
+        let mut open = http::OpenResponse::send(cell.docker, "GET", list, &[], "").await;
         assert_eq!((open.status, open.body().await.unwrap().as_slice()), (200, &b"[]\n"[..]));
         // Unencoded quotes also work in later requests on the same connection.
         for (method, path, body, status) in [create, ("GET", list, "", 200)] {
             let headers = [("content-type", "application/json")];
-            open = http::Open::send_on(open.stream, method, path, &headers, body).await;
+            open = http::OpenResponse::send_on(open.stream, method, path, &headers, body).await;
             let answer = open.body().await.unwrap();
             assert_eq!(open.status, status, "{}", String::from_utf8_lossy(&answer));
         }
-        let wrong = r#"/v1.50/containers/json?filters={"frob":["x"]}"#;
-        let refused = http::get(cell.docker, wrong).await;
+        let invalid = r#"/v1.50/containers/json?filters={"frob":["x"]}"#;
+        let refused = http::get(cell.docker, invalid).await;
         assert!(refused.message().starts_with("invalid filter 'frob'"), "{refused:?}");
     });
 }
 
 #[test]
-fn events_up_to_a_past_time_are_all_sent() {
+fn events_until_past_time_are_sent_completely() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let tag = |number| format!("/images/busybox/tag?repo=many&tag={number}");
@@ -207,12 +207,12 @@ fn events_up_to_a_past_time_are_all_sent() {
         }
         let tags = |fleet: &berth_scheduler::Fleet| {
             fleet
-                .happenings()
+                .all_docker_events()
                 .filter(|it| it.told.deed == berth_model::DockerAction::Tagged)
                 .count()
         };
         let fleet = cell.scheduler.watch().wait_for(|it| tags(it) == 600).await.unwrap().clone();
-        let last = fleet.happenings().last().unwrap().at.0;
+        let last = fleet.all_docker_events().last().unwrap().at.0;
         let path = format!("/events?since=0&until={}.{:03}999999", last / 1000, last % 1000);
         assert_eq!(cell.get(&path).await.text().matches(r#""Action":"tag""#).count(), 600);
     });

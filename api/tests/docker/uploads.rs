@@ -5,7 +5,7 @@ use crate::cell::{http, with_cell};
 use serde_json::json;
 
 #[test]
-fn a_refused_upload_can_be_sent_to_its_end() {
+fn refused_upload_can_be_sent_completely() {
     with_cell(0, |cell| async move {
         // The body is larger than the socket buffers.
         let body = "x".repeat(16 << 20);
@@ -24,16 +24,16 @@ fn a_refused_upload_can_be_sent_to_its_end() {
 }
 
 #[test]
-fn a_large_environment_is_kept_whole_or_refused_with_the_limit() {
+fn large_environment_is_stored_completely_or_refused_with_limit() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let variables = |count| -> Vec<String> {
             (0..count).map(|number| format!("V{number}={}", "x".repeat(100_000))).collect()
         };
         let id = cell.created("large", &["sleep"], json!({"Env": variables(7)})).await;
-        let shown = cell.get(&format!("/containers/{id}/json")).await.json();
-        let shown = shown["Config"]["Env"].as_array().unwrap();
-        assert!(variables(7).into_iter().all(|variable| shown.contains(&json!(variable))));
+        let inspected = cell.get(&format!("/containers/{id}/json")).await.json();
+        let inspected = inspected["Config"]["Env"].as_array().unwrap();
+        assert!(variables(7).into_iter().all(|variable| inspected.contains(&json!(variable))));
 
         let labels = json!({"Image": "busybox", "Labels": {"large": "x".repeat(400_000)}});
         for body in [json!({"Image": "busybox", "Env": variables(8)}), labels] {

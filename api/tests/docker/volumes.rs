@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 
 const ANONYMOUS: &str = "com.docker.volume.anonymous";
 
-fn on(datastore: DatastoreId) -> StorePlace {
+fn store_on(datastore: DatastoreId) -> StorePlace {
     StorePlace::Datastore { datastore, folder: "default".to_owned() }
 }
 
-async fn make(cell: &Cell, body: Value) -> http::Answer {
+async fn create_volume(cell: &Cell, body: Value) -> http::Response {
     http::post(cell.docker, "/v1.50/volumes/create", &body.to_string()).await
 }
 
@@ -34,8 +34,8 @@ async fn listed(cell: &Cell, filters: Value) -> Vec<String> {
 /// Maps each of the container's volume mount paths to the volume's name and whether the mount is
 /// writable.
 async fn mounted(cell: &Cell, container: &str) -> BTreeMap<String, (String, bool)> {
-    let shown = cell.get(&format!("/containers/{container}/json")).await.json();
-    let mounts = shown["Mounts"].as_array().unwrap().iter();
+    let inspected = cell.get(&format!("/containers/{container}/json")).await.json();
+    let mounts = inspected["Mounts"].as_array().unwrap().iter();
     let mounts = mounts.filter(|mount| mount["Type"] == "volume").map(|mount| {
         let text = |member: &str| mount[member].as_str().unwrap().to_owned();
         (text("Destination"), (text("Name"), mount["RW"].as_bool().unwrap()))
@@ -44,39 +44,40 @@ async fn mounted(cell: &Cell, container: &str) -> BTreeMap<String, (String, bool
 }
 
 /// Whether exactly `count` volumes exist and no volume is still being removed.
-fn is_left(fleet: &Fleet, count: usize) -> bool {
+fn has_volume_count(fleet: &Fleet, count: usize) -> bool {
     let is_removed = |volume: &Volume| volume.state == VolumeState::Removing;
     fleet.volumes().count() == count && !fleet.volumes().any(is_removed)
 }
 
 #[test]
-fn a_volume_is_made_once_and_shown_as_it_was_asked_for() {
+fn volume_create_is_idempotent_and_inspect_matches_request() {
     with_cell(1, |cell| async move {
-        cell.set_store(DEFAULT_STORE, on(node::SHARED)).await;
+        cell.set_store(DEFAULT_STORE, store_on(node::SHARED)).await;
         let body =
             json!({"Name": "data", "Labels": {"app": "db"}, "DriverOpts": {"capacity": "32"}});
-        let made = make(&cell, body.clone()).await;
-        assert_eq!(made.status, 201, "{made:?}");
-        let made = made.json();
-        assert_eq!((&made["Driver"], &made["Scope"]), (&json!("local"), &json!("global")));
-        assert_eq!(made["Options"], json!({"capacity": "32"}));
-        let place = made["Mountpoint"].as_str().unwrap();
+        let created = create_volume(&cell, body.clone()).await;
+        assert_eq!(created.status, 201, "{created:?}");
+        let created = created.json();
+        assert_eq!((&created["Driver"], &created["Scope"]), (&json!("local"), &json!("global")));
+        assert_eq!(created["Options"], json!({"capacity": "32"}));
+        let place = created["Mountpoint"].as_str().unwrap();
         assert!(place.starts_with("shared:volumes/default/volume-"), "{place}");
         for same in [body, json!({"Name": "data", "Driver": "berth"})] {
-            let again = make(&cell, same).await;
-            assert_eq!((again.status, again.json()), (201, made.clone()));
+            let again = create_volume(&cell, same).await;
+            assert_eq!((again.status, again.json()), (201, created.clone()));
         }
-        let other = make(&cell, json!({"Name": "data", "DriverOpts": {"Capacity": "64"}})).await;
+        let other =
+            create_volume(&cell, json!({"Name": "data", "DriverOpts": {"Capacity": "64"}})).await;
         let text = "volume data already exists with different options; leave them out to use it, \
              or grow it with the label berth.capacity";
         assert_eq!((other.status, other.message().as_str()), (409, text));
 
-        assert_eq!(cell.get("/volumes/data").await.json(), made);
-        assert_eq!(cell.get("/volumes").await.json()["Volumes"], json!([made]));
-        assert_eq!(made.get("Status"), None);
+        assert_eq!(cell.get("/volumes/data").await.json(), created);
+        assert_eq!(cell.get("/volumes").await.json()["Volumes"], json!([created]));
+        assert_eq!(created.get("Status"), None);
         assert_eq!(cell.get("/info").await.json()["Plugins"]["Volume"], json!(["local"]));
 
-        let nameless = make(&cell, json!({})).await.json();
+        let nameless = create_volume(&cell, json!({})).await.json();
         let name = nameless["Name"].as_str().unwrap().to_owned();
         assert_eq!((name.len(), &nameless["Labels"][ANONYMOUS]), (64, &json!("")));
         let all = listed(&cell, json!({"dangling": ["true"], "driver": ["local"]})).await;
@@ -99,19 +100,20 @@ fn a_volume_is_made_once_and_shown_as_it_was_asked_for() {
         assert_eq!(remove("?force=1").await.status, 204);
         let until = cell.scheduler.watch().borrow().time().0 / 1000 + 1;
         let filters = encoded(&json!({"volume": ["data"]}));
-        let told = cell.get(&format!("/events?until={until}&filters={filters}")).await.text();
-        let actions = told.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        let events = cell.get(&format!("/events?until={until}&filters={filters}")).await.text();
+        let actions = events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         let actions: Vec<Value> = actions.map(|mut line| line["Action"].take()).collect();
         assert_eq!(actions, ["create", "destroy"]);
     });
 }
 
 #[test]
-fn filters_and_prune_go_by_the_labels_that_a_volume_was_given_last() {
+fn filters_and_prune_use_updated_volume_labels() {
     with_cell(1, |cell| async move {
-        cell.set_store(DEFAULT_STORE, on(node::SHARED)).await;
-        make(&cell, json!({"Name": "data", "Labels": {"app": "db"}})).await;
-        let nameless = make(&cell, json!({})).await.json()["Name"].as_str().unwrap().to_owned();
+        cell.set_store(DEFAULT_STORE, store_on(node::SHARED)).await;
+        create_volume(&cell, json!({"Name": "data", "Labels": {"app": "db"}})).await;
+        let nameless =
+            create_volume(&cell, json!({})).await.json()["Name"].as_str().unwrap().to_owned();
         let patch = async |volume: &str, change: Value| {
             let path = format!("/v1/volumes/{volume}");
             let json = [("content-type", "application/json")];
@@ -139,7 +141,7 @@ fn filters_and_prune_go_by_the_labels_that_a_volume_was_given_last() {
 }
 
 #[test]
-fn whether_an_nfs_server_answers_is_shown() {
+fn volume_inspect_reports_nfs_server_reachability() {
     with_cell(1, |cell| async move {
         let gone = [192, 0, 2, 6].into();
         for (name, server, state) in
@@ -147,19 +149,20 @@ fn whether_an_nfs_server_answers_is_shown() {
         {
             let export = NfsExport { server, path: "/srv".to_owned(), uid: 0, gid: 0, minor: 2 };
             cell.set_store(name, StorePlace::Nfs(export)).await;
-            make(&cell, json!({"Name": name, "DriverOpts": {"VolumeStore": name}})).await;
-            let shown = cell.get(&format!("/volumes/{name}")).await.json();
-            assert_eq!(shown["Status"]["berth"]["server"], state);
+            create_volume(&cell, json!({"Name": name, "DriverOpts": {"VolumeStore": name}})).await;
+            let inspected = cell.get(&format!("/volumes/{name}")).await.json();
+            assert_eq!(inspected["Status"]["berth"]["server"], state);
         }
     });
 }
 
 #[test]
-fn what_cannot_be_is_refused_by_name() {
+fn invalid_volume_requests_get_specific_errors() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let volume = async |options: Value, status: u16, text: &str| {
-            let refused = make(&cell, json!({"Name": "data", "DriverOpts": options})).await;
+            let refused =
+                create_volume(&cell, json!({"Name": "data", "DriverOpts": options})).await;
             assert_eq!((refused.status, refused.message().as_str()), (status, text));
         };
         let container = async |host: Value, text: &str| {
@@ -180,7 +183,7 @@ fn what_cannot_be_is_refused_by_name() {
         // delta disk.
         cell.created("old", &["sleep"], json!({})).await;
 
-        cell.set_store(DEFAULT_STORE, on(node::SHARED)).await;
+        cell.set_store(DEFAULT_STORE, store_on(node::SHARED)).await;
         let server = "192.0.2.5".parse().unwrap();
         let export = NfsExport { server, path: "/srv".to_owned(), uid: 0, gid: 0, minor: 2 };
         cell.set_store("nfs", StorePlace::Nfs(export)).await;
@@ -197,7 +200,7 @@ fn what_cannot_be_is_refused_by_name() {
             "volume store nfs is on NFS, where volumes have no Capacity; leave it out",
         )
         .await;
-        let plugin = make(&cell, json!({"Driver": "x"})).await;
+        let plugin = create_volume(&cell, json!({"Driver": "x"})).await;
         assert_eq!((plugin.status, plugin.message().as_str()), (404, "plugin \"x\" not found"));
         // The status is 400 because a 404 would make the client pull the image.
         container(json!({"VolumeDriver": "x"}), "plugin \"x\" not found").await;
@@ -223,8 +226,10 @@ fn what_cannot_be_is_refused_by_name() {
         container(json!({"Binds": many}), text).await;
         assert_eq!(listed(&cell, json!({})).await, [""; 0]);
 
-        let made = make(&cell, json!({"Name": "web", "DriverOpts": {"VolumeStore": "nfs"}})).await;
-        assert_eq!(made.json()["Mountpoint"], "192.0.2.5:/srv/default/web");
+        let created =
+            create_volume(&cell, json!({"Name": "web", "DriverOpts": {"VolumeStore": "nfs"}}))
+                .await;
+        assert_eq!(created.json()["Mountpoint"], "192.0.2.5:/srv/default/web");
         container(
             json!({"Binds": ["web:/a"], "NetworkMode": "none"}),
             "volume web is on NFS, which the container accesses over its network; connect the \
@@ -235,35 +240,35 @@ fn what_cannot_be_is_refused_by_name() {
 }
 
 #[test]
-fn a_driver_counts_where_a_volume_would_be_made_with_it() {
+fn unknown_volume_driver_is_accepted_if_no_volume_is_created() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let host = json!({"VolumeDriver": "x", "Tmpfs": {"/data": ""}});
         cell.created("memory", &["sleep"], json!({"HostConfig": host})).await;
-        let shown = cell.get("/containers/memory/json").await.json();
-        assert_eq!(shown["HostConfig"]["VolumeDriver"], "x");
+        let inspected = cell.get("/containers/memory/json").await.json();
+        assert_eq!(inspected["HostConfig"]["VolumeDriver"], "x");
     });
 }
 
 #[test]
-fn a_container_has_what_its_client_names_before_what_others_declare() {
+fn explicit_mounts_override_inherited_and_declared_volumes() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        cell.set_store(DEFAULT_STORE, on(node::SHARED)).await;
+        cell.set_store(DEFAULT_STORE, store_on(node::SHARED)).await;
         let logs = json!({"Type": "volume", "Source": "logs", "Target": "/logs",
             "VolumeOptions": {"Labels": {"app": "web"}}});
-        let more = json!({"Volumes": {"/own": {}, "/logs": {}}, "HostConfig": {
+        let extra = json!({"Volumes": {"/own": {}, "/logs": {}}, "HostConfig": {
             "Binds": ["data:/var/lib/:ro"], "Mounts": [logs], "Tmpfs": {"/tmp": ""}}});
-        cell.created("web", &["sleep"], more).await;
+        cell.created("web", &["sleep"], extra).await;
         let web = mounted(&cell, "web").await;
         let paths: Vec<&str> = web.keys().map(String::as_str).collect();
         assert_eq!(paths, ["/data", "/logs", "/own", "/var/lib"]);
         assert_eq!(web["/var/lib"], ("data".to_owned(), false));
         assert_eq!(web["/logs"], ("logs".to_owned(), true));
         assert_eq!((web["/data"].0.len(), web["/own"].0.len()), (64, 64));
-        let shown = cell.get("/containers/web/json").await.json();
-        assert_eq!(shown["Config"]["Volumes"], json!({"/data": {}, "/logs": {}, "/own": {}}));
-        assert_eq!(shown["HostConfig"]["Binds"], json!(["data:/var/lib/:ro"]));
+        let inspected = cell.get("/containers/web/json").await.json();
+        assert_eq!(inspected["Config"]["Volumes"], json!({"/data": {}, "/logs": {}, "/own": {}}));
+        assert_eq!(inspected["HostConfig"]["Binds"], json!(["data:/var/lib/:ro"]));
         assert_eq!(listed(&cell, json!({"label": ["app=web"]})).await, ["logs"]);
 
         let host = json!({"Binds": ["mine:/logs"], "VolumesFrom": ["web:ro"]});
@@ -288,10 +293,10 @@ fn a_container_has_what_its_client_names_before_what_others_declare() {
 }
 
 #[test]
-fn one_container_at_a_time_writes_a_volume_and_readers_share_it() {
+fn volume_allows_one_writer_or_many_readers() {
     with_cell(2, |cell| async move {
         cell.load_busybox().await;
-        cell.set_store(DEFAULT_STORE, on(node::SHARED)).await;
+        cell.set_store(DEFAULT_STORE, store_on(node::SHARED)).await;
         for (name, bind, once) in [
             ("one", "data:/a", false),
             ("two", "data:/a", false),
@@ -343,13 +348,13 @@ fn one_container_at_a_time_writes_a_volume_and_readers_share_it() {
 }
 
 #[test]
-fn a_container_s_own_volumes_go_with_it_and_their_disks_after_them() {
+fn anonymous_volumes_and_their_disks_are_deleted_with_container() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
-        cell.set_store(DEFAULT_STORE, on(node::SHARED)).await;
-        let more = |once: bool| json!({"HostConfig": {"Binds": ["kept:/a"], "AutoRemove": once}});
+        cell.set_store(DEFAULT_STORE, store_on(node::SHARED)).await;
+        let extra = |once: bool| json!({"HostConfig": {"Binds": ["kept:/a"], "AutoRemove": once}});
         for (name, once) in [("once", true), ("stays", false), ("all", false)] {
-            cell.created(name, &["exit", "0"], more(once)).await;
+            cell.created(name, &["exit", "0"], extra(once)).await;
             assert_eq!(cell.post(&format!("/containers/{name}/start")).await.status, 204);
             cell.post(&format!("/containers/{name}/wait?condition=not-running")).await;
         }
@@ -362,8 +367,8 @@ fn a_container_s_own_volumes_go_with_it_and_their_disks_after_them() {
         assert_eq!(pruned["SpaceReclaimed"], 2 << 20);
         assert_eq!(listed(&cell, json!({})).await, ["kept"]);
         let mut fleets = cell.scheduler.watch();
-        fleets.wait_for(|fleet| is_left(fleet, 1)).await.unwrap();
-        let deleted = cell.nodes[0].played.deleted.lock().unwrap().len();
+        fleets.wait_for(|fleet| has_volume_count(fleet, 1)).await.unwrap();
+        let deleted = cell.nodes[0].fake.deleted.lock().unwrap().len();
         assert_eq!(deleted, 3);
 
         // Inspect omits `UsageData` if the node takes more than a second to answer, so retry.
@@ -373,13 +378,13 @@ fn a_container_s_own_volumes_go_with_it_and_their_disks_after_them() {
         }
         assert_eq!(usage, json!({"Size": 2 << 20, "RefCount": 0}));
         cell.nodes[0].kill();
-        let untold = cell.get("/volumes/kept").await;
-        assert_eq!((untold.status, untold.json().get("UsageData")), (200, None));
+        let without_usage = cell.get("/volumes/kept").await;
+        assert_eq!((without_usage.status, without_usage.json().get("UsageData")), (200, None));
     });
 }
 
 #[test]
-fn a_container_goes_where_its_volumes_lie_or_hears_where_that_is() {
+fn container_is_placed_with_its_volumes_or_error_lists_locations() {
     with_cell(0, |cell| async move {
         let mut nodes = Vec::new();
         for number in 1..=2_u8 {
@@ -390,10 +395,10 @@ fn a_container_goes_where_its_volumes_lie_or_hears_where_that_is() {
             local.class = "local".to_owned();
             facts.datastores.insert(datastore, local);
             nodes.push(cell.join(facts).await);
-            cell.set_store(&format!("l{number}"), on(datastore)).await;
+            cell.set_store(&format!("l{number}"), store_on(datastore)).await;
             let options = json!({"VolumeStore": format!("l{number}")});
             let body = json!({"Name": format!("v{number}"), "DriverOpts": options});
-            assert_eq!(make(&cell, body).await.status, 201);
+            assert_eq!(create_volume(&cell, body).await.status, 201);
         }
         cell.load_busybox().await;
         let both = json!({"Image": "busybox", "HostConfig": {"Binds": ["v1:/a", "v2:/b"]}});
@@ -401,8 +406,9 @@ fn a_container_goes_where_its_volumes_lie_or_hears_where_that_is() {
         let text = refused.message();
         assert_eq!(refused.status, 503, "{refused:?}");
         assert!(text.starts_with("no host can take the container: 0 of 2 hosts fit"), "{text}");
-        let lie = "; its volumes are on: v1 on local-1 (host host-1), v2 on local-2 (host host-2)";
-        assert!(text.ends_with(lie), "{text}");
+        let locations =
+            "; its volumes are on: v1 on local-1 (host host-1), v2 on local-2 (host host-2)";
+        assert!(text.ends_with(locations), "{text}");
 
         // A new volume in a class-based store is placed on the same datastore as the container's
         // other volume.
@@ -416,7 +422,7 @@ fn a_container_goes_where_its_volumes_lie_or_hears_where_that_is() {
         let status = cell.get("/volumes/new").await.json()["Status"]["berth"].take();
         assert_eq!(status["datastore"], "local-2");
         assert_eq!(cell.post("/containers/web/start").await.status, 204);
-        let shown = cell.get("/containers/web/json").await.json();
-        assert_eq!(shown["Config"]["Labels"]["berth.host"], "host-2");
+        let inspected = cell.get("/containers/web/json").await.json();
+        assert_eq!(inspected["Config"]["Labels"]["berth.host"], "host-2");
     });
 }

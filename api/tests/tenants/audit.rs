@@ -2,7 +2,7 @@
 
 use super::{rule, text, token};
 use crate::cell::caller::EMPTY;
-use crate::cell::http::Answer;
+use crate::cell::http::Response;
 use crate::cell::{Cell, with_cell};
 use base64::Engine as _;
 use berth_model::view::AuditEntry;
@@ -25,7 +25,7 @@ fn entries(cell: &Cell, head: &str) -> Vec<AuditEntry> {
 
 /// Polls for the audit entry of a request that streams progress. Such an entry is written only
 /// after the operation ends.
-async fn late_entry(cell: &Cell, answer: &Answer) -> AuditEntry {
+async fn late_entry(cell: &Cell, answer: &Response) -> AuditEntry {
     let mut polls = tokio::time::interval(Duration::from_millis(10));
     loop {
         polls.tick().await;
@@ -36,7 +36,7 @@ async fn late_entry(cell: &Cell, answer: &Answer) -> AuditEntry {
 }
 
 #[test]
-fn each_change_denial_exec_attach_and_copy_has_one_entry() {
+fn each_change_denial_exec_attach_and_copy_has_one_audit_entry() {
     with_cell(1, |cell| async move {
         let red = cell.tenant("red").await;
         let principal = format!("token/{}", red.list("/tokens", "id").await[0]);
@@ -83,7 +83,7 @@ fn each_change_denial_exec_attach_and_copy_has_one_entry() {
 }
 
 #[test]
-fn reads_and_dry_runs_have_no_entry() {
+fn reads_and_dry_runs_are_not_audited() {
     with_cell(1, |cell| async move {
         let red = cell.tenant("red").await;
         for (answer, status) in [
@@ -99,7 +99,7 @@ fn reads_and_dry_runs_have_no_entry() {
 }
 
 #[test]
-fn a_load_that_fails_after_its_status_is_recorded_as_failed() {
+fn image_load_failing_after_status_200_is_audited_as_failed() {
     with_cell(1, |cell| async move {
         let red = cell.tenant("red").await;
         for (archive, result) in [("whole:1", "ok"), ("half", "failed")] {
@@ -111,7 +111,7 @@ fn a_load_that_fails_after_its_status_is_recorded_as_failed() {
 }
 
 #[test]
-fn the_files_hold_no_token_environment_value_or_registry_password() {
+fn audit_log_omits_tokens_environment_values_and_registry_passwords() {
     with_cell(1, |cell| async move {
         let red = cell.tenant("red").await;
         let revoked =
@@ -150,11 +150,11 @@ fn the_files_hold_no_token_environment_value_or_registry_password() {
 }
 
 #[test]
-fn a_tenant_s_admin_reads_only_the_entries_of_its_endpoint() {
+fn tenant_admin_reads_only_own_endpoint_audit_entries() {
     with_cell(1, |cell| async move {
         let admin = cell.admin().await;
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
-        let request_id = |answer: Answer| answer.header("x-request-id").unwrap().to_owned();
+        let request_id = |answer: Response| answer.header("x-request-id").unwrap().to_owned();
         let own = request_id(red.create("web", EMPTY).await);
         let by_admin = request_id(admin.with("berth-endpoint", "red").start("web").await);
         let foreign = request_id(blue.v1("DELETE /endpoints/red", EMPTY).await);

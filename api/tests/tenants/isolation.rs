@@ -3,7 +3,7 @@
 use super::routes::{self, References, Request};
 use super::{placement, rule, text, token};
 use crate::cell::caller::{Caller, EMPTY};
-use crate::cell::http::Answer;
+use crate::cell::http::Response;
 use crate::cell::{Cell, with_networks};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +100,7 @@ impl Owner {
     }
 
     /// Returns the secrets that appear in the response but not in the request.
-    fn leaks(&self, request: &Request, answer: &Answer) -> Vec<&str> {
+    fn leaks(&self, request: &Request, answer: &Response) -> Vec<&str> {
         let (sent, received) = (request.text(), format!("{}{}", answer.head, answer.text()));
         let secrets = self.secrets.iter().map(String::as_str);
         secrets.filter(|secret| received.contains(secret) && !sent.contains(secret)).collect()
@@ -113,9 +113,10 @@ impl Owner {
             None => it,
         };
         self.secrets.iter().fold(text.to_owned(), |text, secret| {
-            let twin: String = secret.chars().map(shift).collect();
-            let twin = if twin == *secret { secret.chars().rev().collect() } else { twin };
-            text.replace(secret, &twin)
+            let substitute: String = secret.chars().map(shift).collect();
+            let substitute =
+                if substitute == *secret { secret.chars().rev().collect() } else { substitute };
+            text.replace(secret, &substitute)
         })
     }
 
@@ -125,14 +126,14 @@ impl Owner {
         &self,
         (cell, caller): (&Cell, &Caller),
         request: &Request,
-        answer: &Answer,
+        answer: &Response,
     ) -> Option<String> {
-        let twin = request.map(|text| self.absent(text));
-        if twin == *request {
+        let control_request = request.map(|text| self.absent(text));
+        if control_request == *request {
             return None;
         }
-        let [real, absent] =
-            [answer, &send(cell, caller, &twin).await].map(|it| self.absent(&comparable(it)));
+        let [real, absent] = [answer, &send(cell, caller, &control_request).await]
+            .map(|it| self.absent(&comparable(it)));
         (real != absent).then(|| format!("{real}\n  but for an absent object: {absent}"))
     }
 
@@ -146,7 +147,7 @@ impl Owner {
         let endpoint = fleet.endpoint_named(OWNER).unwrap();
         let id = endpoint.id;
         let run =
-            cell.nodes[0].played.run(&fleet.container_named(id, "ledger").unwrap().id.to_string());
+            cell.nodes[0].fake.run(&fleet.container_named(id, "ledger").unwrap().id.to_string());
         let mut state = vec![exec, schedules["items"].to_string(), format!("{endpoint:?}")];
         state.push(format!("{:?} {:?}", run.records, run.ended));
         state.extend(fleet.containers_of(id).map(|it| format!("{it:?}")));
@@ -162,7 +163,7 @@ impl Owner {
     }
 }
 
-async fn send(cell: &Cell, caller: &Caller, request: &Request) -> Answer {
+async fn send(cell: &Cell, caller: &Caller, request: &Request) -> Response {
     let address = if request.is_docker { cell.docker } else { cell.api };
     let caller = match request.endpoint.as_str() {
         "" => caller.clone(),
@@ -180,11 +181,11 @@ async fn send(cell: &Cell, caller: &Caller, request: &Request) -> Answer {
     let started = caller.start(&id).await;
     caller.docker(&format!("DELETE /containers/{id}?force=1&v=1"), EMPTY).await.expect(204);
     let body = format!("{}{}", answer.text(), started.text()).replace(&id, "ID");
-    Answer { body: body.into_bytes(), ..started }
+    Response { body: body.into_bytes(), ..started }
 }
 
 /// Returns the status and body, without the members that differ between any two requests.
-fn comparable(answer: &Answer) -> String {
+fn comparable(answer: &Response) -> String {
     let body = match serde_json::from_slice(&answer.body) {
         Ok(Value::Object(mut members)) => {
             members.retain(|name, _| !["request_id", "revision"].contains(&name.as_str()));
@@ -196,7 +197,7 @@ fn comparable(answer: &Answer) -> String {
 }
 
 #[test]
-fn no_route_shows_or_changes_the_objects_of_another_tenant() {
+fn no_route_reveals_or_changes_objects_of_another_tenant() {
     with_networks(1, |cell| async move {
         let mut owner = Owner::create(&cell).await;
         let other = cell.tenant(OTHER).await;

@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use serde_json::{Value, json};
 
 #[test]
-fn a_policy_patch_changes_only_the_fields_that_it_names() {
+fn policy_patch_changes_only_specified_fields() {
     with_cell(1, |cell| async move {
         let (admin, red) = (cell.admin().await, cell.tenant("red").await);
         let mut policy = json!({
@@ -23,13 +23,13 @@ fn a_policy_patch_changes_only_the_fields_that_it_names() {
         admin.set_policy("red", patch).await.expect(200);
         policy.as_object_mut().unwrap().remove("max_images");
         policy["registries"] = json!([]);
-        let shown = red.get("/endpoints/red").await;
-        assert_eq!((&shown["policy"], &shown["image_store"]), (&policy, &json!("shared")));
+        let endpoint = red.get("/endpoints/red").await;
+        assert_eq!((&endpoint["policy"], &endpoint["image_store"]), (&policy, &json!("shared")));
     });
 }
 
 #[test]
-fn an_invalid_policy_is_refused_and_changes_nothing() {
+fn invalid_policy_is_refused_and_changes_nothing() {
     with_cell(0, |cell| async move {
         let admin = cell.admin().await;
         admin.v1("POST /clusters", json!({"name": "west"})).await.expect(201);
@@ -70,7 +70,7 @@ async fn port_error(caller: &Caller, name: &str, port: &str) -> String {
 }
 
 #[test]
-fn a_port_conflict_names_only_the_tenant_s_own_container() {
+fn port_conflict_error_hides_other_tenants_container() {
     with_networks(1, |cell| async move {
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
         let id = red.run("ledger", publishing("8080")).await;
@@ -80,14 +80,14 @@ fn a_port_conflict_names_only_the_tenant_s_own_container() {
         let foreign = port_error(&blue, "second", "8080").await;
         assert!(foreign.contains("another endpoint"), "{foreign}");
         let inspected = blue.docker("GET /containers/second/json", EMPTY).await.text();
-        for shown in [foreign, inspected] {
-            assert!(!shown.contains("ledger") && !shown.contains(&id[..12]), "{shown}");
+        for output in [foreign, inspected] {
+            assert!(!output.contains("ledger") && !output.contains(&id[..12]), "{output}");
         }
     });
 }
 
 #[test]
-fn a_port_range_is_reserved_for_its_endpoint_and_confines_it() {
+fn port_range_is_exclusive_to_endpoint_and_limits_its_ports() {
     with_networks(1, |cell| async move {
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
         cell.admin()
@@ -107,7 +107,7 @@ fn a_port_range_is_reserved_for_its_endpoint_and_confines_it() {
 
 /// The fake node simulates every registry.
 #[test]
-fn a_registry_allow_list_applies_to_its_endpoint_only() {
+fn registry_allow_list_applies_per_endpoint() {
     with_cell(1, |cell| async move {
         let admin = cell.admin().await;
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
@@ -132,7 +132,7 @@ fn a_registry_allow_list_applies_to_its_endpoint_only() {
 }
 
 #[test]
-fn image_and_network_quotas_apply_to_their_endpoint_only() {
+fn image_and_network_quotas_apply_per_endpoint() {
     with_networks(1, |cell| async move {
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
         let policy = json!({"max_images": 1, "max_networks": 1});
@@ -153,7 +153,7 @@ fn image_and_network_quotas_apply_to_their_endpoint_only() {
 }
 
 #[test]
-fn a_flooding_tenant_is_throttled_while_another_is_served() {
+fn flooding_tenant_is_throttled_without_affecting_others() {
     with_cell(1, |cell| async move {
         let admin = cell.admin().await;
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);

@@ -34,7 +34,7 @@ async fn containers(caller: &Caller) -> Vec<String> {
 }
 
 #[test]
-fn the_credential_selects_the_endpoint_and_names_are_per_endpoint() {
+fn credential_selects_endpoint_and_names_are_per_endpoint() {
     with_networks(1, |cell| async move {
         let mut tenants = Vec::new();
         for name in ["red", "blue"] {
@@ -56,7 +56,7 @@ fn the_credential_selects_the_endpoint_and_names_are_per_endpoint() {
 }
 
 #[test]
-fn only_a_credential_of_the_cell_selects_an_endpoint_by_header() {
+fn only_cell_wide_credential_may_select_endpoint_by_header() {
     with_cell(1, |cell| async move {
         let (admin, red) = (cell.admin().await, cell.tenant("red").await);
         let id = red.run("web", EMPTY).await;
@@ -92,7 +92,7 @@ async fn populated(cell: &Cell, name: &str) -> Caller {
 }
 
 #[test]
-fn a_forced_deletion_removes_one_tenant_and_keeps_its_disks_unless_told_otherwise() {
+fn forced_endpoint_deletion_keeps_disks_unless_remove_volumes() {
     with_networks(1, |cell| async move {
         let (admin, bystander) = (cell.admin().await, populated(&cell, "blue").await);
         for (query, deletes_disks) in [("force=true", false), ("force&remove_volumes", true)] {
@@ -113,7 +113,7 @@ fn a_forced_deletion_removes_one_tenant_and_keeps_its_disks_unless_told_otherwis
                 owners.dedup();
                 assert_eq!(owners, ["blue"], "{kind}");
             }
-            let deleted = cell.nodes[0].played.deleted.lock().unwrap().contains_key(&volume);
+            let deleted = cell.nodes[0].fake.deleted.lock().unwrap().contains_key(&volume);
             assert_eq!(deleted, deletes_disks, "{query}");
         }
         assert_eq!(bystander.get("/container-vms/web").await["state"]["phase"], "running");

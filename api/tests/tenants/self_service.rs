@@ -6,7 +6,7 @@ use crate::cell::with_cell;
 use serde_json::json;
 
 #[test]
-fn a_tenant_reads_its_quota_and_usage_in_both_apis() {
+fn tenant_reads_own_quota_and_usage_in_both_apis() {
     with_cell(1, |cell| async move {
         let (admin, red) = (cell.admin().await, cell.tenant("red").await);
         let quota = json!({"cpu_millis": 2000, "memory_bytes": 1 << 30, "container_vms": 1});
@@ -36,7 +36,7 @@ fn a_tenant_reads_its_quota_and_usage_in_both_apis() {
 }
 
 #[test]
-fn a_tenant_lists_and_streams_only_its_own_events() {
+fn tenant_lists_and_streams_only_own_events() {
     with_cell(1, |cell| async move {
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
         let follower = red.with("accept", "text/event-stream");
@@ -59,7 +59,7 @@ fn a_tenant_lists_and_streams_only_its_own_events() {
 }
 
 #[test]
-fn a_tenant_manages_its_rules_and_placements() {
+fn tenant_manages_own_rules_and_placements() {
     with_cell(1, |cell| async move {
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
         for (name, tenant) in [("red", &red), ("blue", &blue)] {
@@ -84,7 +84,7 @@ fn a_tenant_manages_its_rules_and_placements() {
 }
 
 #[test]
-fn a_tenant_s_admin_manages_tokens_of_its_endpoint_only() {
+fn tenant_admin_manages_only_own_endpoint_tokens() {
     with_cell(1, |cell| async move {
         let (admin, red) = (cell.admin().await, cell.tenant("red").await);
         admin.v1("POST /tokens", token("cell", "admin")).await.expect(201);
@@ -108,7 +108,7 @@ fn a_tenant_s_admin_manages_tokens_of_its_endpoint_only() {
 }
 
 #[test]
-fn a_tenant_creates_container_vms_but_cannot_raise_their_priority() {
+fn tenant_creates_container_vms_but_cannot_raise_priority() {
     with_cell(1, |cell| async move {
         let (admin, red) = (cell.admin().await, cell.tenant("red").await);
         let vm = |priority: i32| {
@@ -148,7 +148,7 @@ fn idempotency_keys_of_two_tenants_do_not_collide() {
 }
 
 #[test]
-fn a_rule_that_an_operator_set_for_an_endpoint_binds_its_tenant() {
+fn tenant_cannot_change_rule_set_by_cell_operator() {
     with_cell(1, |cell| async move {
         let (admin, red) = (cell.admin().await, cell.tenant("red").await);
         let mut limit = rule("limit");
@@ -163,7 +163,7 @@ fn a_rule_that_an_operator_set_for_an_endpoint_binds_its_tenant() {
 }
 
 #[test]
-fn a_tenants_token_cannot_create_one_that_outlives_it() {
+fn tenant_token_cannot_create_longer_lived_token() {
     with_cell(1, |cell| async move {
         let lasting = |name, seconds: u64| {
             let mut request = token(name, "admin");

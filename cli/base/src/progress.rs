@@ -76,5 +76,5 @@ impl Drop for Progress {
 
 /// Writes one line to stderr, ignoring write errors.
 pub fn line(text: &str) {
-    let _gone = writeln!(std::io::stderr(), "{}", berth_model::notation::escape_lines(text));
+    let _ignored = writeln!(std::io::stderr(), "{}", berth_model::notation::escape_lines(text));
 }

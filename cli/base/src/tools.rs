@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_kernel_is_named() {
+    fn missing_or_empty_asset_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         let error = require_assets(folder.path()).unwrap_err().to_string();
         assert!(error.contains("vmlinuz is missing"), "{error}");
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_is_found_by_name_and_a_plain_file_is_none() {
+    fn find_locates_installed_programs_only() {
         assert!(find("sh").is_some());
         assert!(find("no-such-program-of-berth").is_none());
     }

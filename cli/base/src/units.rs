@@ -50,11 +50,11 @@ fn positive<T: Default + PartialEq>(count: T) -> Result<T, String> {
 
 fn parse_time<T: TryFrom<u64>>(
     text: &str,
-    bare: Duration,
+    bare_unit: Duration,
     unit: Duration,
     units: &str,
 ) -> Result<T, String> {
-    let time = notation::duration(text, bare)
+    let time = notation::duration(text, bare_unit)
         .ok_or_else(|| format!("`{text}` is not a duration; write it as 30s, 10m, 1h30m or 1d"))?;
     if !time.as_nanos().is_multiple_of(unit.as_nanos()) {
         return Err(format!("`{text}` is not a whole number of {units}"));
@@ -88,8 +88,8 @@ pub fn parse_word<T: DeserializeOwned>(text: &str) -> Result<T, String> {
 
 /// Returns the serialized name of an enum value. Inverse of [`parse_word`].
 pub fn word(value: &impl Serialize) -> String {
-    let written = serde_json::to_value(value).unwrap_or_default();
-    written.as_str().unwrap_or_default().to_owned()
+    let serialized = serde_json::to_value(value).unwrap_or_default();
+    serialized.as_str().unwrap_or_default().to_owned()
 }
 
 /// Formats milliseconds as seconds: `6.10 s`.
@@ -115,10 +115,10 @@ pub fn time(at_ms: u64) -> String {
 }
 
 /// Formats CPU and memory, each as `used / total`.
-pub fn of(used: &ResourcesView, whole: &ResourcesView) -> [String; 2] {
+pub fn of(used: &ResourcesView, total: &ResourcesView) -> [String; 2] {
     [
-        format!("{} / {}", cpus(used.cpu_millis), cpus(whole.cpu_millis)),
-        format!("{} / {}", bytes(used.memory_bytes), bytes(whole.memory_bytes)),
+        format!("{} / {}", cpus(used.cpu_millis), cpus(total.cpu_millis)),
+        format!("{} / {}", bytes(used.memory_bytes), bytes(total.memory_bytes)),
     ]
 }
 
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_docker_reads_them() {
+    fn sizes_are_parsed_like_docker() {
         for (text, bytes) in [
             ("100", 100),
             ("512m", 512 << 20),
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_number_keeps_the_unit_of_its_flag() {
+    fn bare_number_uses_default_unit_of_flag() {
         for (text, minutes) in [("5m", 5), ("1h30m", 90), ("1d", 1440), ("120", 2)] {
             assert_eq!(parse_minutes(text), Ok(minutes), "{text}");
         }
@@ -168,13 +168,13 @@ mod tests {
     }
 
     #[test]
-    fn a_time_reads_as_one() {
+    fn timestamp_is_formatted_as_rfc3339() {
         assert_eq!(time(1_795_507_200_123), "2026-11-24T08:00:00.123Z");
         assert_eq!(time(u64::MAX), u64::MAX.to_string());
     }
 
     #[test]
-    fn cpus_are_exact_to_a_thousandth() {
+    fn cpu_counts_are_exact_to_thousandths() {
         assert_eq!(parse_cpus("2"), Ok(2000));
         assert_eq!(parse_cpus("0.5"), Ok(500));
         assert_eq!(parse_cpus("1.125"), Ok(1125));

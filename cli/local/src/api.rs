@@ -100,8 +100,8 @@ async fn connected_hosts(client: &Client, cell: &CellFile) -> Result<Vec<HostVie
     let missing: Vec<&str> = cell
         .hosts
         .iter()
-        .filter(|wanted| {
-            let id = wanted.id.to_string();
+        .filter(|planned| {
+            let id = planned.id.to_string();
             !hosts.iter().any(|host| host.id == id && host.state == CONNECTED)
         })
         .map(|host| host.name.as_str())
@@ -124,8 +124,9 @@ async fn node_sessions(cell: &CellFile) -> Result<usize, String> {
     let mut sessions = 0;
     // The API listener serves `/metrics`.
     for address in cell.addresses("api") {
-        let answer = http.get(format!("http://{address}/metrics")).send().await.map_err(failed)?;
-        sessions += gauge(&answer.text().await.map_err(failed)?, "berth_scheduler_node_sessions");
+        let response =
+            http.get(format!("http://{address}/metrics")).send().await.map_err(failed)?;
+        sessions += gauge(&response.text().await.map_err(failed)?, "berth_scheduler_node_sessions");
     }
     Ok(sessions)
 }
@@ -138,11 +139,11 @@ fn gauge(text: &str, name: &str) -> usize {
 }
 
 /// Builds a "not ready" error that includes the last warning of each process of this `kind`.
-fn not_ready(cell: &CellFile, kind: Kind, what: &str, reason: &str) -> anyhow::Error {
-    let mut text = format!("the cell is not ready: {what}{reason}");
+fn not_ready(cell: &CellFile, kind: Kind, prefix: &str, reason: &str) -> anyhow::Error {
+    let mut text = format!("the cell is not ready: {prefix}{reason}");
     for process in cell.processes.iter().filter(|process| process.kind == kind) {
-        if let Some(complaint) = last_warning(&log_tail(process)) {
-            text.push_str(&format!("\n{} logged: {complaint}", process.label()));
+        if let Some(warning) = last_warning(&log_tail(process)) {
+            text.push_str(&format!("\n{} logged: {warning}", process.label()));
         }
     }
     anyhow::anyhow!("{text}\nall logs: {}", cell.log_directory().display())
@@ -178,7 +179,7 @@ pub async fn stop_all(cell: &CellFile, progress: &Progress) -> Result<usize, Str
         .filter(|host| host.state == CONNECTED)
         .map(|host| host.name.as_str())
         .collect();
-    let (reachable, out_of_reach): (Vec<&ContainerVmView>, Vec<&ContainerVmView>) =
+    let (reachable, unreachable_vms): (Vec<&ContainerVmView>, Vec<&ContainerVmView>) =
         containers.iter().filter(|container| wants_to_run(&container.state)).partition(
             |container| container.host.as_deref().is_none_or(|host| connected.contains(host)),
         );
@@ -187,10 +188,10 @@ pub async fn stop_all(cell: &CellFile, progress: &Progress) -> Result<usize, Str
         reachable.into_iter().partition(|vm| vm.meta.labels.contains_key(FILE_SERVER_LABEL));
     let stopped = stop_each(&client, &clients, progress).await?
         + stop_each(&client, &servers, progress).await?;
-    if out_of_reach.is_empty() {
+    if unreachable_vms.is_empty() {
         return Ok(stopped);
     }
-    Err(format!("{} are on hosts that are not connected", out_of_reach.len()))
+    Err(format!("{} are on hosts that are not connected", unreachable_vms.len()))
 }
 
 const fn wants_to_run(state: &StateView) -> bool {
@@ -253,14 +254,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gauge_is_read_by_its_whole_name() {
+    fn gauge_is_matched_by_full_name() {
         let text = "# HELP a_b words\n# TYPE a_b gauge\na_bc 7\na_b 3\n";
         assert_eq!(gauge(text, "a_b"), 3);
         assert_eq!(gauge(text, "a"), 0);
     }
 
     #[test]
-    fn the_last_complaint_of_a_log_is_found_in_either_format() {
+    fn last_warning_is_found_in_text_and_json_logs() {
         let text = "t INFO a\nt WARN b\nt ERROR c\nt INFO d";
         assert_eq!(last_warning(text), Some("t ERROR c"));
         let json = "{\"level\":\"WARN\",\"message\":\"b\"}\n{\"level\":\"INFO\"}";

@@ -176,7 +176,7 @@ impl UpArguments {
             );
         }
         ports::Ports::new(self.port_base)?;
-        if let Some((option, value, rule)) = self.registries().wrong() {
+        if let Some((option, value, rule)) = self.registries().first_invalid() {
             bail!("{option}: `{value}` is not valid: {rule}");
         }
         if self.host_cpus == Some(0) {
@@ -202,13 +202,13 @@ impl UpArguments {
 
     /// Rejects options that need network namespaces if `isolation` provides none.
     pub fn fit(&self, isolation: Isolation) -> Result<()> {
-        let wants = [
+        let namespace_options = [
             ("--network-driver kernel", self.network_drivers.contains(&NetworkDriver::Kernel)),
             ("--uplink", !self.uplinks.is_empty()),
             ("--vxlan", self.vxlan.is_some()),
             ("--ports-at-hosts", self.ports_at_hosts),
         ];
-        match wants.iter().find(|(_, wanted)| *wanted) {
+        match namespace_options.iter().find(|(_, is_set)| *is_set) {
             Some((option, _)) if isolation == Isolation::Processes => {
                 bail!("{option} requires network namespaces; run as root, or omit the option")
             }
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_namespaces_is_refused_without() {
+    fn namespace_only_options_are_refused_with_process_isolation() {
         let rows = [
             ("up", true),
             ("up --network-driver switch", true),
@@ -266,11 +266,11 @@ mod tests {
             ("up --vxlan 4789", false),
             ("up --ports-at-hosts", false),
         ];
-        for (line, fits) in rows {
+        for (line, is_accepted) in rows {
             let up = Line::try_parse_from(line.split(' ')).unwrap().up;
             up.validate().unwrap();
             up.fit(Isolation::Namespaces).unwrap();
-            assert_eq!(up.fit(Isolation::Processes).is_ok(), fits, "{line}");
+            assert_eq!(up.fit(Isolation::Processes).is_ok(), is_accepted, "{line}");
         }
     }
 }

@@ -157,7 +157,7 @@ impl CellFile {
     }
 
     /// Returns the listen addresses of `service`, in process order.
-    pub fn addresses<'a>(&'a self, what: &'a str) -> impl Iterator<Item = SocketAddr> + 'a {
-        self.processes.iter().filter_map(move |process| process.addresses.get(what).copied())
+    pub fn addresses<'a>(&'a self, service: &'a str) -> impl Iterator<Item = SocketAddr> + 'a {
+        self.processes.iter().filter_map(move |process| process.addresses.get(service).copied())
     }
 }

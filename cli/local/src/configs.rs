@@ -53,13 +53,13 @@ pub const ENDPOINT: &str = "default";
 const BACKUPS: &str = "backups";
 
 /// Writes the configuration file of each process that is not running.
-pub fn write(state: &Path, cell: &CellFile, choices: &CellSettings) -> Result<()> {
+pub fn write(state: &Path, cell: &CellFile, settings: &CellSettings) -> Result<()> {
     for process in cell.processes.iter().filter(|process| process.running().is_none()) {
         let text = match process.kind {
-            Kind::Scheduler => toml::to_string(&scheduler(state, cell, process, choices)?),
-            Kind::Node => toml::to_string(&node(state, cell, process, choices)?),
+            Kind::Scheduler => toml::to_string(&scheduler(state, cell, process, settings)?),
+            Kind::Node => toml::to_string(&node(state, cell, process, settings)?),
             Kind::Keeper => toml::to_string(&keeper(cell, process)?),
-            Kind::Switch => toml::to_string(&switch(state, cell, process, choices)?),
+            Kind::Switch => toml::to_string(&switch(state, cell, process, settings)?),
         };
         let text = text.with_context(|| format!("cannot configure {}", process.label()))?;
         replace_file(&process.config, text.as_bytes())?;
@@ -67,21 +67,21 @@ pub fn write(state: &Path, cell: &CellFile, choices: &CellSettings) -> Result<()
     Ok(())
 }
 
-fn address(process: &Process, what: &str) -> Result<SocketAddr> {
+fn address(process: &Process, service: &str) -> Result<SocketAddr> {
     process
         .addresses
-        .get(what)
+        .get(service)
         .copied()
-        .with_context(|| format!("{} has no {what} listener", process.label()))
+        .with_context(|| format!("{} has no {service} listener", process.label()))
 }
 
 /// Maps each replica number, as a string, to the replica's address for `service`.
-fn replicas(cell: &CellFile, what: &str) -> BTreeMap<String, SocketAddr> {
+fn replicas(cell: &CellFile, service: &str) -> BTreeMap<String, SocketAddr> {
     cell.processes
         .iter()
         .filter(|process| process.kind == Kind::Scheduler)
         .filter_map(|process| {
-            Some((process.number.to_string(), process.addresses.get(what).copied()?))
+            Some((process.number.to_string(), process.addresses.get(service).copied()?))
         })
         .collect()
 }
@@ -111,7 +111,7 @@ fn scheduler(
     state: &Path,
     cell: &CellFile,
     process: &Process,
-    choices: &CellSettings,
+    settings: &CellSettings,
 ) -> Result<SchedulerConfig> {
     Ok(SchedulerConfig {
         audit: Default::default(),
@@ -132,7 +132,7 @@ fn scheduler(
         backup: None,
         join: Some(JoinSection { authority: state.join("pki") }),
         renewal: None,
-        clusters: choices.clusters.iter().map(|name| cluster(name)).collect(),
+        clusters: settings.clusters.iter().map(|name| cluster(name)).collect(),
     })
 }
 
@@ -152,7 +152,7 @@ fn node(
     state: &Path,
     cell: &CellFile,
     process: &Process,
-    choices: &CellSettings,
+    settings: &CellSettings,
 ) -> Result<NodeConfig> {
     let host = host(cell, process)?;
     let files = certificates::files(state, cell, &process.config);
@@ -161,7 +161,7 @@ fn node(
         host_name: host.name.clone(),
         cluster: host.cluster.clone(),
         domain: Vec::new(),
-        networks: choices.uplinks.iter().map(|uplink| uplink.name.clone()).collect(),
+        networks: settings.uplinks.iter().map(|uplink| uplink.name.clone()).collect(),
         labels: BTreeMap::new(),
         resources: BTreeMap::new(),
         schedulers: replicas(cell, "nodes")
@@ -176,17 +176,17 @@ fn node(
         state_directory: plan::data_directory(state, process),
         datastores: datastores(cell, host),
         backup_stores: vec![backup_store(state)?],
-        assets_directory: choices.assets.clone(),
+        assets_directory: settings.assets.clone(),
         qemu: "qemu-system-x86_64".into(),
         qemu_img: "qemu-img".into(),
         qemu_storage_daemon: "qemu-storage-daemon".into(),
         mkfs: "mkfs.ext4".into(),
-        hypervisor: choices.hypervisor,
-        accelerator: choices.accelerator,
+        hypervisor: settings.hypervisor,
+        accelerator: settings.accelerator,
         deadlines: DeadlineOptions::default(),
         capacity: CapacityOptions {
-            cpu_milli: Some(choices.host_cpu_milli),
-            memory_mib: Some(choices.host_memory_mib),
+            cpu_milli: Some(settings.host_cpu_milli),
+            memory_mib: Some(settings.host_memory_mib),
             numa: Vec::new(),
         },
         // The machine's reserve was already subtracted before its memory was divided among the
@@ -199,20 +199,20 @@ fn node(
             Isolation::Processes => GuestEgress::LoopbackProtected,
         },
         closed: Vec::new(),
-        network_driver: network_driver(&choices.network_drivers, host.number),
+        network_driver: network_driver(&settings.network_drivers, host.number),
         cgroup_parent: "/".into(),
-        allow_unconfined: choices.allow_unconfined,
+        allow_unconfined: settings.allow_unconfined,
         api: Vec::new(),
         // All hosts run on this machine and share its memory, so they share one copy of each
         // template.
         clones: CloneOptions {
             enabled: true,
-            idle: CloneOptions::default().idle.min(choices.spares),
-            most: choices.spares,
+            idle: CloneOptions::default().idle.min(settings.spares),
+            most: settings.spares,
             templates_directory: Some(state.join("templates")),
         },
         limits: Limits::default(),
-        registries: choices.registries.clone(),
+        registries: settings.registries.clone(),
         // The user of a local cell also owns the machine, so containers may log to its syslog.
         syslog: SyslogOptions { servers: vec!["unix:///dev/log".to_owned()] },
     })
@@ -220,8 +220,8 @@ fn node(
 
 /// Picks the driver of `host` round-robin. Host numbers start at 1.
 fn network_driver(drivers: &[NetworkDriver], host: u16) -> NetworkDriver {
-    let turn = usize::from(host.saturating_sub(1));
-    drivers.iter().cycle().nth(turn).copied().unwrap_or_default()
+    let index = usize::from(host.saturating_sub(1));
+    drivers.iter().cycle().nth(index).copied().unwrap_or_default()
 }
 
 /// Returns the backup store that all hosts share, inside the state directory.
@@ -248,7 +248,7 @@ fn switch(
     state: &Path,
     cell: &CellFile,
     process: &Process,
-    choices: &CellSettings,
+    settings: &CellSettings,
 ) -> Result<SwitchConfig> {
     let host = host(cell, process)?;
     let node = cell
@@ -262,13 +262,13 @@ fn switch(
         // The tunnel uses the node's stream port number, over UDP.
         tunnel: Some(address(node, "stream")?),
         // Publish ports in the machine's root namespace, where local users expect them.
-        publish_namespace: (cell.subnet.is_some() && !choices.ports_at_hosts)
+        publish_namespace: (cell.subnet.is_some() && !settings.ports_at_hosts)
             .then(|| network::machine_namespace_path(&cell.name)),
         // Containers must not publish the SSH port or the cell's ports, on which the schedulers
         // listen.
         own_ports: Ports::new(cell.port_base)?.all().chain([SSH_PORT]).collect(),
-        vxlan: choices.vxlan,
-        uplinks: choices.uplinks.iter().map(uplink).collect(),
+        vxlan: settings.vxlan,
+        uplinks: settings.uplinks.iter().map(uplink).collect(),
     })
 }
 
@@ -278,12 +278,12 @@ fn uplink(uplink: &Uplink) -> (String, UplinkOptions) {
 }
 
 /// Creates every directory that the cell's processes need.
-pub fn make_directories(state: &Path, cell: &CellFile) -> Result<()> {
+pub fn create_directories(state: &Path, cell: &CellFile) -> Result<()> {
     let fixed = ["certificates", "config", "pid", "log", BACKUPS].map(|name| state.join(name));
-    let own = cell.processes.iter().map(|process| plan::data_directory(state, process));
+    let data = cell.processes.iter().map(|process| plan::data_directory(state, process));
     let run = cell.hosts.iter().map(|host| host.run.clone());
     let datastores = cell.datastores.iter().map(|datastore| datastore.path.clone());
-    for folder in fixed.into_iter().chain(own).chain(run).chain(datastores) {
+    for folder in fixed.into_iter().chain(data).chain(run).chain(datastores) {
         std::fs::create_dir_all(&folder)
             .with_context(|| format!("cannot create {}", folder.display()))?;
     }
@@ -295,11 +295,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drivers_are_dealt_to_hosts_in_turn() {
+    fn drivers_are_assigned_to_hosts_round_robin() {
         use NetworkDriver::{Kernel, Switch};
-        let dealt = |drivers: &[_]| [1, 2, 3].map(|host| network_driver(drivers, host));
-        assert_eq!(dealt(&[Kernel, Switch]), [Kernel, Switch, Kernel]);
-        assert_eq!(dealt(&[Kernel]), [Kernel; 3]);
-        assert_eq!(dealt(&[]), [Switch; 3]);
+        let assigned = |drivers: &[_]| [1, 2, 3].map(|host| network_driver(drivers, host));
+        assert_eq!(assigned(&[Kernel, Switch]), [Kernel, Switch, Kernel]);
+        assert_eq!(assigned(&[Kernel]), [Kernel; 3]);
+        assert_eq!(assigned(&[]), [Switch; 3]);
     }
 }

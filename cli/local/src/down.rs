@@ -60,10 +60,10 @@ pub async fn take_down(
     }
 
     progress.begin("processes");
-    let of = |kinds: &[Kind]| -> Vec<&Process> {
+    let of_kinds = |kinds: &[Kind]| -> Vec<&Process> {
         cell.processes.iter().filter(|process| kinds.contains(&process.kind)).collect()
     };
-    let mut forced = members::stop(&of(&[Kind::Node]), GRACE).await?;
+    let mut forced = members::stop(&of_kinds(&[Kind::Node]), GRACE).await?;
     let runs: Vec<_> = cell.hosts.iter().map(|host| host.run.clone()).collect();
     let warnings = tokio::select! {
         flushed = berth_node::vm::flush_and_power_off(&runs) => {
@@ -72,7 +72,7 @@ pub async fn take_down(
         _ = signals.next() => vec!["interrupted; container VMs may lose writes".to_owned()],
     };
     for kinds in [&[Kind::Keeper, Kind::Switch][..], &[Kind::Scheduler]] {
-        forced.extend(members::stop(&of(kinds), GRACE).await?);
+        forced.extend(members::stop(&of_kinds(kinds), GRACE).await?);
     }
     progress.done(match forced.is_empty() {
         true => "all stopped".to_owned(),

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_reach_only_the_named_ports_of_the_machine() {
+    fn hosts_reach_only_listed_machine_ports_and_dns() {
         let subnet = super::super::subnet::choose("b", &[]).unwrap();
         let rules = rules("b", subnet, &[7131, 7132], &["192.0.2.53".parse().unwrap()]);
         assert!(rules.contains("tcp dport { 7131, 7132 } accept"), "{rules}");

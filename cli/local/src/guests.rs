@@ -12,18 +12,18 @@ use std::time::Duration;
 
 /// Kills all remaining hypervisors of the cell with SIGKILL, and returns their number.
 pub async fn power_off(cell: &CellFile) -> Result<usize> {
-    let left = running(cell)?;
-    for mark in &left {
-        mark.signal(Signal::KILL)?;
+    let remaining = running(cell)?;
+    for process in &remaining {
+        process.signal(Signal::KILL)?;
     }
-    for mark in &left {
+    for process in &remaining {
         anyhow::ensure!(
-            ended_within(mark, Duration::from_secs(10)).await?,
+            ended_within(process, Duration::from_secs(10)).await?,
             "cannot kill the hypervisor with pid {}",
-            mark.pid
+            process.pid
         );
     }
-    Ok(left.len())
+    Ok(remaining.len())
 }
 
 /// Finds the cell's hypervisors: `qemu-*` processes that refer to one of its run directories.
@@ -40,8 +40,8 @@ fn running(cell: &CellFile) -> Result<Vec<ProcessIdentity>> {
             .hosts
             .iter()
             .any(|host| is_hypervisor_in(&host.run, &command_line, &working_directory));
-        if ours && let Some(mark) = ProcessIdentity::of(pid)? {
-            found.push(mark);
+        if ours && let Some(process) = ProcessIdentity::of(pid)? {
+            found.push(process);
         }
     }
     Ok(found)
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_hypervisors_of_this_host_are_found() {
+    fn only_hypervisors_in_host_run_directory_match() {
         let check = |line: &str, cwd: &str| {
             let line = line.replace(' ', "\0");
             is_hypervisor_in(Path::new("/s/run/h1"), line.as_bytes(), Path::new(cwd))

@@ -78,20 +78,20 @@ impl Identity {
     ///
     /// A later `up` may add hosts. It cannot change the replicas or remove hosts, because the Raft
     /// log records them.
-    pub fn load_or_create(state: &Path, wanted: &CellShape) -> Result<Identity> {
-        wanted.validate()?;
+    pub fn load_or_create(state: &Path, shape: &CellShape) -> Result<Identity> {
+        shape.validate()?;
         let path = path(state);
         let mut identity = match std::fs::read(&path) {
             Ok(bytes) => parse(&bytes).with_context(|| {
                 format!("{} is damaged; restore it or choose another --state", path.display())
             })?,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => create(wanted),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => create(shape),
             Err(error) => {
                 return Err(error).with_context(|| format!("cannot read {}", path.display()));
             }
         };
-        identity.require_fits(wanted)?;
-        identity.add_hosts(wanted.hosts);
+        identity.require_compatible(shape)?;
+        identity.add_hosts(shape.hosts);
         Ok(identity)
     }
 
@@ -99,22 +99,22 @@ impl Identity {
         replace_file(&path(state), serde_json::to_string_pretty(self)?.as_bytes())
     }
 
-    fn require_fits(&self, wanted: &CellShape) -> Result<()> {
-        if self.replicas != wanted.replicas {
+    fn require_compatible(&self, shape: &CellShape) -> Result<()> {
+        if self.replicas != shape.replicas {
             bail!(
                 "the cell in this state directory has {} replicas; use --replicas {0} or another \
                  --state",
                 self.replicas
             );
         }
-        if self.hosts.len() > usize::from(wanted.hosts) {
+        if self.hosts.len() > usize::from(shape.hosts) {
             bail!(
                 "the cell in this state directory has {} hosts; use --hosts {0} or more, or \
                  another --state",
                 self.hosts.len()
             );
         }
-        if wanted.clusters != self.clusters {
+        if shape.clusters != self.clusters {
             bail!(
                 "the cell in this state directory has the clusters {}; use the same clusters or \
                  another --state",
@@ -147,12 +147,12 @@ fn parse(bytes: &[u8]) -> Result<Identity> {
     Ok(identity)
 }
 
-fn create(wanted: &CellShape) -> Identity {
+fn create(shape: &CellShape) -> Identity {
     Identity {
         format: FORMAT,
         cell: CellId::random(&mut rand::rng()),
-        replicas: wanted.replicas,
-        clusters: wanted.clusters.clone(),
+        replicas: shape.replicas,
+        clusters: shape.clusters.clone(),
         hosts: Vec::new(),
     }
 }
@@ -161,54 +161,53 @@ fn create(wanted: &CellShape) -> Identity {
 mod tests {
     use super::*;
 
-    fn wanted(replicas: u16, hosts: u16, clusters: &[&str]) -> CellShape {
+    fn shape(replicas: u16, hosts: u16, clusters: &[&str]) -> CellShape {
         let clusters = clusters.iter().map(|&name| name.to_owned()).collect();
         CellShape { replicas, hosts, clusters }
     }
 
     #[test]
-    fn a_cell_comes_back_as_itself_and_grows_by_hosts() {
+    fn identity_survives_restart_and_accepts_more_hosts() {
         let state = tempfile::tempdir().unwrap();
-        let first = Identity::load_or_create(state.path(), &wanted(3, 2, &["default"])).unwrap();
+        let first = Identity::load_or_create(state.path(), &shape(3, 2, &["default"])).unwrap();
         first.save(state.path()).unwrap();
-        let again = Identity::load_or_create(state.path(), &wanted(3, 2, &["default"])).unwrap();
+        let again = Identity::load_or_create(state.path(), &shape(3, 2, &["default"])).unwrap();
         assert_eq!(first, again);
-        let grown = Identity::load_or_create(state.path(), &wanted(3, 4, &["default"])).unwrap();
+        let grown = Identity::load_or_create(state.path(), &shape(3, 4, &["default"])).unwrap();
         assert_eq!(grown.hosts[..2], first.hosts[..]);
         assert_eq!(grown.hosts.len(), 4);
     }
 
     #[test]
-    fn a_cell_of_another_shape_is_refused() {
+    fn changed_replicas_clusters_or_fewer_hosts_are_refused() {
         let state = tempfile::tempdir().unwrap();
-        let first = Identity::load_or_create(state.path(), &wanted(3, 3, &["default"])).unwrap();
+        let first = Identity::load_or_create(state.path(), &shape(3, 3, &["default"])).unwrap();
         first.save(state.path()).unwrap();
-        for other in [wanted(1, 3, &["default"]), wanted(3, 2, &["default"]), wanted(3, 3, &["a"])]
-        {
+        for other in [shape(1, 3, &["default"]), shape(3, 2, &["default"]), shape(3, 3, &["a"])] {
             Identity::load_or_create(state.path(), &other).unwrap_err();
         }
     }
 
     #[test]
-    fn hosts_are_dealt_to_the_clusters_in_turn() {
+    fn hosts_are_assigned_to_clusters_round_robin() {
         let state = tempfile::tempdir().unwrap();
-        let identity = Identity::load_or_create(state.path(), &wanted(1, 3, &["a", "b"])).unwrap();
+        let identity = Identity::load_or_create(state.path(), &shape(1, 3, &["a", "b"])).unwrap();
         let clusters: Vec<&str> = identity.hosts.iter().map(|host| host.cluster.as_str()).collect();
         assert_eq!(clusters, ["a", "b", "a"]);
     }
 
     #[test]
-    fn sizes_that_cannot_work_are_refused() {
+    fn invalid_cell_shapes_are_refused() {
         let state = tempfile::tempdir().unwrap();
         for bad in [
-            wanted(2, 3, &["a"]),
-            wanted(0, 3, &["a"]),
-            wanted(3, 0, &["a"]),
-            wanted(3, 10, &["a"]),
-            wanted(3, 1, &["a", "b"]),
-            wanted(3, 3, &["a", "a"]),
-            wanted(3, 3, &["A b"]),
-            wanted(3, 3, &[]),
+            shape(2, 3, &["a"]),
+            shape(0, 3, &["a"]),
+            shape(3, 0, &["a"]),
+            shape(3, 10, &["a"]),
+            shape(3, 1, &["a", "b"]),
+            shape(3, 3, &["a", "a"]),
+            shape(3, 3, &["A b"]),
+            shape(3, 3, &[]),
         ] {
             Identity::load_or_create(state.path(), &bad).unwrap_err();
         }

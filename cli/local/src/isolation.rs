@@ -36,8 +36,8 @@ impl Isolation {
 
 /// Chooses the isolation. If `Auto` falls back to processes, also returns why namespaces are
 /// unavailable.
-pub fn decide(wish: IsolationChoice) -> Result<(Isolation, Option<String>)> {
-    match wish {
+pub fn decide(choice: IsolationChoice) -> Result<(Isolation, Option<String>)> {
+    match choice {
         IsolationChoice::Processes => Ok((Isolation::Processes, None)),
         IsolationChoice::Namespaces => match network::available() {
             Ok(()) => Ok((Isolation::Namespaces, None)),

@@ -45,12 +45,12 @@ pub fn launch(process: &Process, log_format: LogFormat) -> Result<(Child, Proces
         Some(namespace) => spawn_inside(&mut command, namespace)
             .with_context(|| format!("cannot start {label} in namespace {namespace}"))?,
     };
-    let Some(mark) = ProcessIdentity::of(child.id())? else {
+    let Some(identity) = ProcessIdentity::of(child.id())? else {
         let status = child.wait().with_context(|| format!("cannot wait for {label}"))?;
         anyhow::bail!("{label} exited immediately with {status}; see {}", process.log.display());
     };
-    mark.write(&process.pid_file)?;
-    Ok((child, mark))
+    identity.write(&process.pid_file)?;
+    Ok((child, identity))
 }
 
 /// Builds a command that bind-mounts `resolv_conf` over `/etc/resolv.conf` and then execs `program`

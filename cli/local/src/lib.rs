@@ -70,16 +70,16 @@ pub async fn up(
     arguments.validate()?;
     let mut signals = Signals::listen()?;
     let mut progress = Progress::new();
-    let (state, made) = state::open(arguments.state.clone())?;
+    let (state, is_new_directory) = state::open(arguments.state.clone())?;
     let lock = StateLock::take_or_fail(&state)?;
     let prepared = prepare(&arguments, &state, &mut progress, log_format, prepare_assets);
-    if prepared.is_err() && made {
+    if prepared.is_err() && is_new_directory {
         state::discard_unused(&state);
     }
     let mut run = prepared?;
     let started = tokio::select! {
         started = start(&mut run, &arguments, &mut progress) => started,
-        call = signals.next() => match call {
+        request = signals.next() => match request {
             SignalRequest::TakeDown => Err(anyhow::anyhow!("interrupted")),
             SignalRequest::LetGo => Err(anyhow::anyhow!("interrupted by `berth down`")),
         },
@@ -94,8 +94,8 @@ pub async fn up(
         return detach(&state).await;
     }
     line("\nTo stop the container VMs and the cell, press Ctrl-C or run `berth down`.");
-    let call = supervise(&mut run, &mut signals).await;
-    match call {
+    let request = supervise(&mut run, &mut signals).await;
+    match request {
         SignalRequest::TakeDown => {
             down::take_down(&state, &run.cell, &mut progress, &mut signals).await
         }
@@ -118,7 +118,7 @@ struct CellStartup {
     /// Number of already running processes that were adopted.
     adopted: usize,
     /// True if the cell's network existed before this start.
-    network_was_there: bool,
+    network_existed: bool,
 }
 
 /// Runs the startup steps that change nothing outside the state directory.
@@ -139,37 +139,37 @@ fn prepare(
     progress.done(if simulated { "hypervisor is simulated" } else { "all found" });
 
     progress.begin("cell");
-    let before = CellFile::read(state)?;
-    let wanted = CellShape {
+    let previous = CellFile::read(state)?;
+    let shape = CellShape {
         replicas: arguments.replicas,
         hosts: arguments.hosts,
         clusters: arguments.clusters(),
     };
-    let identity = Identity::load_or_create(state, &wanted)?;
+    let identity = Identity::load_or_create(state, &shape)?;
     let (isolation, reason) = isolation::decide(arguments.isolation)?;
     arguments.fit(isolation)?;
-    let network_was_there = network::exists(&arguments.name);
+    let network_existed = network::exists(&arguments.name);
     // The lock is held from choosing a subnet until the subnet is configured.
     let machine = match isolation {
         Isolation::Namespaces => Some(network::lock_machine()?),
         Isolation::Processes => None,
     };
     let resolver = resolver::detect();
-    let basis = plan::PlanInputs {
+    let inputs = plan::PlanInputs {
         identity: &identity,
         name: &arguments.name,
         state,
         ports: ports::Ports::new(arguments.port_base)?,
         port_base: arguments.port_base,
         subnet: match isolation {
-            Isolation::Namespaces => Some(subnet(arguments, before.as_ref(), network_was_there)?),
+            Isolation::Namespaces => Some(subnet(arguments, previous.as_ref(), network_existed)?),
             Isolation::Processes => None,
         },
         resolver: &resolver,
     };
-    let mut cell = basis.plan();
+    let mut cell = inputs.plan();
     require_short_paths(&cell)?;
-    require_same(before.as_ref(), &cell)?;
+    require_same(previous.as_ref(), &cell)?;
     let mut members = Members::new(log_format);
     let adopted = members.adopt(&mut cell)?;
     require_free_ports(&cell)?;
@@ -192,20 +192,21 @@ fn prepare(
         machine,
         members,
         adopted,
-        network_was_there,
+        network_existed,
     })
 }
 
 /// Returns the cell's previous subnet if its network still exists, or else a free subnet.
 fn subnet(
     arguments: &UpArguments,
-    before: Option<&CellFile>,
-    network_is_there: bool,
+    previous: Option<&CellFile>,
+    network_exists: bool,
 ) -> Result<subnet::Subnet> {
-    let ours = before.filter(|cell| cell.name == arguments.name).and_then(|cell| cell.subnet);
-    match ours {
-        Some(subnet) if network_is_there => Ok(subnet),
-        None if network_is_there => bail!(
+    let previous_subnet =
+        previous.filter(|cell| cell.name == arguments.name).and_then(|cell| cell.subnet);
+    match previous_subnet {
+        Some(subnet) if network_exists => Ok(subnet),
+        None if network_exists => bail!(
             "bridge {} exists and belongs to another cell with this name; choose another --name",
             network::bridge(&arguments.name)
         ),
@@ -232,26 +233,26 @@ fn require_short_paths(cell: &CellFile) -> Result<()> {
 
 /// Checks that a running cell has the requested options, because adopted processes keep their
 /// configuration.
-fn require_same(before: Option<&CellFile>, wanted: &CellFile) -> Result<()> {
-    let Some(before) = before else { return Ok(()) };
-    if before.processes.iter().all(|process| process.running().is_none())
-        && before.name == wanted.name
+fn require_same(previous: Option<&CellFile>, planned: &CellFile) -> Result<()> {
+    let Some(previous) = previous else { return Ok(()) };
+    if previous.processes.iter().all(|process| process.running().is_none())
+        && previous.name == planned.name
     {
         return Ok(());
     }
     let differs = [
-        ("--name", before.name != wanted.name),
-        ("--port-base", before.port_base != wanted.port_base),
-        ("--isolation", before.isolation != wanted.isolation),
+        ("--name", previous.name != planned.name),
+        ("--port-base", previous.port_base != planned.port_base),
+        ("--isolation", previous.isolation != planned.isolation),
     ];
     match differs.iter().find(|(_, differs)| *differs) {
         None => Ok(()),
         Some((option, _)) => bail!(
             "a cell is running from this state directory with a different {option} ({}, ports from \
              {}, {}); stop it with `berth down`, or use the same value",
-            before.name,
-            before.port_base,
-            before.isolation.name()
+            previous.name,
+            previous.port_base,
+            previous.isolation.name()
         ),
     }
 }
@@ -263,7 +264,7 @@ fn require_free_ports(cell: &CellFile) -> Result<()> {
         .processes
         .iter()
         .filter(|process| process.namespace.is_none() && process.running().is_none());
-    let mut wanted: Vec<std::net::SocketAddr> = on_machine
+    let mut addresses: Vec<std::net::SocketAddr> = on_machine
         .flat_map(|process| process.addresses.values().copied())
         .map(|address| match cell.isolation {
             Isolation::Processes => address,
@@ -271,14 +272,14 @@ fn require_free_ports(cell: &CellFile) -> Result<()> {
             Isolation::Namespaces => (std::net::Ipv4Addr::LOCALHOST, address.port()).into(),
         })
         .collect();
-    wanted.sort_unstable();
-    wanted.dedup();
+    addresses.sort_unstable();
+    addresses.dedup();
     let advice = format!(
         "stop that program, or choose another --port-base (the cell uses {} and up, {} ports)",
         cell.port_base,
         ports::SPAN
     );
-    ports::require_free(&wanted, &advice)
+    ports::require_free(&addresses, &advice)
 }
 
 /// Creates the network, starts the processes and waits until they are ready.
@@ -290,13 +291,13 @@ async fn start(
     let state = run.state.clone();
     run.identity.save(&state)?;
     run.cell.write(&state)?;
-    configs::make_directories(&state, &run.cell)?;
+    configs::create_directories(&state, &run.cell)?;
 
     progress.begin("certificates");
     let authority = certificates::authority(&state, &run.cell.cell.to_string())?;
     certificates::issue(&state, &authority, &run.cell)?;
     let share = machine::share(arguments.hosts, arguments.host_cpus, arguments.host_memory_mib)?;
-    let choices = configs::CellSettings {
+    let settings = configs::CellSettings {
         clusters: arguments.clusters(),
         assets: run.assets.clone(),
         hypervisor: arguments.hypervisor.into(),
@@ -311,7 +312,7 @@ async fn start(
         ports_at_hosts: arguments.ports_at_hosts,
         allow_unconfined: arguments.allow_unconfined,
     };
-    configs::write(&state, &run.cell, &choices)?;
+    configs::write(&state, &run.cell, &settings)?;
     run.resolver.write(&state)?;
     progress.done("mutual TLS between all processes");
 
@@ -372,7 +373,7 @@ async fn undo(mut run: CellStartup, progress: &mut Progress) {
     if let Err(error) = members::stop(&started, Duration::from_secs(10)).await {
         failures.push(format!("{error:#}"));
     }
-    if run.adopted == 0 && !run.network_was_there {
+    if run.adopted == 0 && !run.network_existed {
         failures.extend(guests::power_off(&run.cell).await.err().map(|e| format!("{e:#}")));
         failures.extend(down::remove_network(&run.cell).err().map(|e| format!("{e:#}")));
         if failures.is_empty() {
@@ -400,7 +401,7 @@ async fn supervise(run: &mut CellStartup, signals: &mut Signals) -> SignalReques
     };
     tokio::select! {
         () = members.keep_alive(cell, report) => SignalRequest::TakeDown,
-        call = signals.next() => call,
+        request = signals.next() => request,
     }
 }
 
@@ -421,14 +422,14 @@ async fn detach(state: &Path) -> Result<()> {
         .stderr(log)
         .spawn()
         .context("cannot start the supervisor")?;
-    let mark = process_id::ProcessIdentity::of(child.id())?
+    let supervisor = process_id::ProcessIdentity::of(child.id())?
         .context("the supervisor exited immediately")?;
-    StateLock::handed_to(state, &mark, Duration::from_secs(30))
+    StateLock::handed_to(state, &supervisor, Duration::from_secs(30))
         .await
         .context("the background supervisor did not take over")?;
     line(&format!(
         "\nberth runs in the background (pid {}, log {}); stop it with `berth down --state {}`",
-        mark.pid,
+        supervisor.pid,
         path.display(),
         state.display()
     ));

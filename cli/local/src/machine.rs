@@ -38,7 +38,7 @@ pub fn share(hosts: u16, cpus: Option<u32>, memory_mib: Option<u64>) -> Result<H
     let field = |name| mib(&meminfo, name).with_context(|| format!("/proc/meminfo has no {name}"));
     let memory_mib = match memory_mib {
         Some(memory_mib) => memory_mib,
-        None => part(field("MemTotal")?, hosts)?,
+        None => memory_per_host(field("MemTotal")?, hosts)?,
     };
     let free = field("MemAvailable")?;
     let note = (free < memory_mib * u64::from(hosts))
@@ -46,9 +46,9 @@ pub fn share(hosts: u16, cpus: Option<u32>, memory_mib: Option<u64>) -> Result<H
     Ok(HostShare { cpu_milli: cpus * 1000, memory_mib, note })
 }
 
-fn part(total_mib: u64, hosts: u16) -> Result<u64> {
-    let kept_back = MACHINE_MIB_MIN.max(total_mib / 8);
-    let each = total_mib.saturating_sub(kept_back) / u64::from(hosts.max(1));
+fn memory_per_host(total_mib: u64, hosts: u16) -> Result<u64> {
+    let reserved = MACHINE_MIB_MIN.max(total_mib / 8);
+    let each = total_mib.saturating_sub(reserved) / u64::from(hosts.max(1));
     if each < HOST_MIB_MIN {
         bail!(
             "{total_mib} MiB of memory is not enough for {hosts} hosts; use fewer --hosts, or set \
@@ -68,18 +68,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_dealt_out_and_time_is_shared() {
+    fn memory_is_divided_among_hosts_and_overrides_apply() {
         let meminfo = "MemTotal:       16384000 kB\nMemAvailable:   10240000 kB\n";
         assert_eq!(mib(meminfo, "MemTotal"), Some(16_000));
         assert_eq!(mib(meminfo, "MemAvailable"), Some(10_000));
         assert_eq!(mib(meminfo, "Mem"), None);
-        assert_eq!(part(16_000, 3).unwrap(), 14_000 / 3);
+        assert_eq!(memory_per_host(16_000, 3).unwrap(), 14_000 / 3);
         let share = share(3, Some(2), Some(512)).unwrap();
         assert_eq!((share.cpu_milli, share.memory_mib), (2000, 512));
     }
 
     #[test]
-    fn a_machine_that_is_too_small_is_told_so() {
-        assert!(part(1500, 3).unwrap_err().to_string().contains("--host-memory-mib"));
+    fn insufficient_memory_error_suggests_override_flag() {
+        assert!(memory_per_host(1500, 3).unwrap_err().to_string().contains("--host-memory-mib"));
     }
 }

@@ -25,7 +25,7 @@ type Position = usize;
 
 #[derive(Debug)]
 enum Event {
-    Ended { position: Position, how: String },
+    Ended { position: Position, exit_status: String },
     RestartDue { position: Position },
 }
 
@@ -55,9 +55,9 @@ impl Members {
     /// Adopts the processes that are already running, and returns their number.
     pub fn adopt(&mut self, cell: &mut CellFile) -> Result<usize> {
         for position in 0..cell.processes.len() {
-            if let Some(mark) = cell.processes[position].running() {
-                cell.processes[position].pid = Some(mark.pid);
-                self.add(position, mark, None)?;
+            if let Some(identity) = cell.processes[position].running() {
+                cell.processes[position].pid = Some(identity.pid);
+                self.add(position, identity, None)?;
             }
         }
         Ok(self.members.len())
@@ -76,15 +76,15 @@ impl Members {
     }
 
     fn start(&mut self, cell: &mut CellFile, position: Position) -> Result<()> {
-        let (child, mark) = launch(&cell.processes[position], self.log_format)?;
-        cell.processes[position].pid = Some(mark.pid);
-        self.add(position, mark, Some(child))
+        let (child, identity) = launch(&cell.processes[position], self.log_format)?;
+        cell.processes[position].pid = Some(identity.pid);
+        self.add(position, identity, Some(child))
     }
 
     fn add(
         &mut self,
         position: Position,
-        mark: ProcessIdentity,
+        identity: ProcessIdentity,
         child: Option<Child>,
     ) -> Result<()> {
         let backoff = self.members.get(&position).map_or(BACKOFF_FIRST, |member| member.backoff);
@@ -92,16 +92,16 @@ impl Members {
         self.members.insert(position, member);
         let sender = self.sender.clone();
         watch(move || {
-            if let Err(error) = mark.wait(None) {
+            if let Err(error) = identity.wait(None) {
                 tracing::warn!("{error:#}");
             }
-            let how = match child.map(|mut child| child.wait()) {
+            let exit_status = match child.map(|mut child| child.wait()) {
                 Some(Ok(status)) => status.to_string(),
                 Some(Err(error)) => format!("unknown status ({error})"),
                 None => "unknown status (started by an earlier `berth up`)".to_owned(),
             };
             // The receiver is dropped once the supervisor starts to shut the cell down.
-            let _gone = sender.send(Event::Ended { position, how });
+            let _ignored = sender.send(Event::Ended { position, exit_status });
         })
     }
 
@@ -109,13 +109,13 @@ impl Members {
     pub async fn first_loss(&mut self, cell: &CellFile) -> anyhow::Error {
         loop {
             match self.events.recv().await {
-                Some(Event::Ended { position, how }) => {
+                Some(Event::Ended { position, exit_status }) => {
                     if let Some(member) = self.members.get_mut(&position) {
                         member.alive = false;
                     }
                     let process = &cell.processes[position];
                     return anyhow::anyhow!(
-                        "{} exited with {how}; last lines of {}:\n{}",
+                        "{} exited with {exit_status}; last lines of {}:\n{}",
                         process.label(),
                         process.log.display(),
                         log_tail(process)
@@ -140,11 +140,11 @@ impl Members {
                 Event::RestartDue { position } if cell.processes[position].is_killed() => {
                     self.restart_after(position, BACKOFF_FIRST);
                 }
-                Event::Ended { position, how } => {
-                    let backoff = self.lost(position);
+                Event::Ended { position, exit_status } => {
+                    let backoff = self.record_exit(position);
                     let label = cell.processes[position].label();
                     let text = format!(
-                        "{label} exited with {how}; restarting it in {} s",
+                        "{label} exited with {exit_status}; restarting it in {} s",
                         backoff.as_secs_f32()
                     );
                     report(cell, &text);
@@ -156,8 +156,8 @@ impl Members {
                         report(cell, &format!("{label} was restarted"));
                     }
                     Err(error) => {
-                        let how = format!("{error:#}");
-                        let _open = self.sender.send(Event::Ended { position, how });
+                        let exit_status = format!("{error:#}");
+                        let _ignored = self.sender.send(Event::Ended { position, exit_status });
                     }
                 },
             }
@@ -168,12 +168,12 @@ impl Members {
         let sender = self.sender.clone();
         actix_rt::spawn(async move {
             tokio::time::sleep(delay).await;
-            let _gone = sender.send(Event::RestartDue { position });
+            let _ignored = sender.send(Event::RestartDue { position });
         });
     }
 
     /// Records the exit of a process, and returns the delay before its restart.
-    fn lost(&mut self, position: Position) -> Duration {
+    fn record_exit(&mut self, position: Position) -> Duration {
         let Some(member) = self.members.get_mut(&position) else { return BACKOFF_FIRST };
         member.alive = false;
         if clock::now().duration_since(member.since) >= HEALTHY_AFTER {
@@ -196,17 +196,17 @@ pub async fn stop(processes: &[&Process], grace: Duration) -> Result<Vec<String>
     let mut forced = Vec::new();
     let running: Vec<(&Process, ProcessIdentity)> =
         processes.iter().filter_map(|process| Some((*process, process.running()?))).collect();
-    for (_, mark) in &running {
-        mark.signal(Signal::TERM)?;
+    for (_, identity) in &running {
+        identity.signal(Signal::TERM)?;
     }
     let deadline = clock::now() + grace;
-    for (process, mark) in &running {
+    for (process, identity) in &running {
         let left = deadline.saturating_duration_since(clock::now());
-        if !ended_within(mark, left).await? {
+        if !ended_within(identity, left).await? {
             forced.push(process.label());
-            mark.signal(Signal::KILL)?;
-            if !ended_within(mark, Duration::from_secs(10)).await? {
-                bail!("cannot kill {} (pid {})", process.label(), mark.pid);
+            identity.signal(Signal::KILL)?;
+            if !ended_within(identity, Duration::from_secs(10)).await? {
+                bail!("cannot kill {} (pid {})", process.label(), identity.pid);
             }
         }
     }
@@ -220,11 +220,11 @@ pub async fn stop(processes: &[&Process], grace: Duration) -> Result<Vec<String>
 }
 
 /// Waits for a process to exit, whether or not it is a child. Returns false on timeout.
-pub async fn ended_within(mark: &ProcessIdentity, limit: Duration) -> Result<bool> {
+pub async fn ended_within(identity: &ProcessIdentity, limit: Duration) -> Result<bool> {
     let (sender, receiver) = oneshot::channel();
-    let mark = mark.clone();
+    let identity = identity.clone();
     watch(move || {
-        let _nobody_waits_any_more = sender.send(mark.wait(Some(limit)));
+        let _ignored = sender.send(identity.wait(Some(limit)));
     })?;
     receiver.await.context("the thread that watches a process panicked")?
 }

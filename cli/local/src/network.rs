@@ -136,7 +136,7 @@ impl Network {
             namespace(&self.name, self.hosts),
         )];
         match self.open_to_the_outside(listeners, resolver) {
-            Ok(made) => notes.extend(made),
+            Ok(firewall_notes) => notes.extend(firewall_notes),
             Err(error) => notes.push(format!(
                 "no firewall rules ({error:#}): guests have no outside access, but can reach \
                  services on this machine's addresses; install nftables to fix both"

@@ -84,10 +84,10 @@ impl PlanInputs<'_> {
 
     fn host_process(&self, kind: Kind, host: &HostIdentity) -> Process {
         let address = self.address(host);
-        let own = self.subnet.is_some();
+        let own_namespace = self.subnet.is_some();
         let addresses = match kind {
             Kind::Node => vec![
-                ("stream", address, self.ports.stream(host.number, own)),
+                ("stream", address, self.ports.stream(host.number, own_namespace)),
                 ("metrics", address, self.ports.metrics(host.number)),
             ],
             Kind::Scheduler | Kind::Keeper | Kind::Switch => Vec::new(),
@@ -109,7 +109,7 @@ impl PlanInputs<'_> {
         };
         let addresses: BTreeMap<String, SocketAddr> = addresses
             .iter()
-            .map(|(what, ip, port)| ((*what).to_owned(), SocketAddr::new(*ip, *port)))
+            .map(|(service, ip, port)| ((*service).to_owned(), SocketAddr::new(*ip, *port)))
             .collect();
         Process {
             kind,

@@ -64,13 +64,13 @@ impl Ports {
 }
 
 /// Fails if any of `addresses` is in use. The error names the listening process if it can be found.
-pub fn require_free(addresses: &[SocketAddr], free_range: &str) -> Result<()> {
+pub fn require_free(addresses: &[SocketAddr], advice: &str) -> Result<()> {
     for address in addresses {
         if let Err(error) = std::net::TcpListener::bind(address) {
             if error.kind() == std::io::ErrorKind::AddrInUse {
                 let holder = listening_process(address.port())
                     .map_or_else(String::new, |holder| format!(" by {holder}"));
-                bail!("port {} is in use{holder}; {free_range}", address.port());
+                bail!("port {} is in use{holder}; {advice}", address.port());
             }
             bail!("cannot listen on {address}: {error}");
         }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_listeners_of_one_machine_share_a_port() {
+    fn listener_ports_are_unique_and_within_span() {
         let ports = Ports::new(7100).unwrap();
         let mut taken = BTreeSet::new();
         for member in 1..=MEMBERS_MAX {
@@ -150,13 +150,13 @@ mod tests {
     }
 
     #[test]
-    fn a_base_whose_span_leaves_the_ports_is_refused() {
+    fn out_of_range_port_base_is_refused() {
         assert!(Ports::new(65_500).is_err());
         assert!(Ports::new(80).is_err());
     }
 
     #[test]
-    fn a_taken_port_is_refused_by_name_of_its_holder() {
+    fn port_in_use_error_names_listening_process() {
         let holder = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = holder.local_addr().unwrap();
         let error = require_free(&[address], "choose another --port-base").unwrap_err().to_string();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sockets_that_listen_count_as_holders() {
+    fn only_listening_sockets_are_matched() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
             \x20  0: 0100007F:1BBD 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1\n\
             \x20  1: 0100007F:1BBD 0100007F:8000 01 00000000:00000000 00:00000000 00000000     0        0 4712 1\n";

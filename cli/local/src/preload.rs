@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_response_gives_names_or_its_error() {
+    fn load_response_yields_image_names_or_error() {
         let loaded = "{\"stream\":\"Loaded image: busybox:latest\\n\"}\r\n";
         assert_eq!(loaded_images(&loaded.repeat(2)).unwrap(), ["busybox:latest"; 2]);
         for (response, error) in [

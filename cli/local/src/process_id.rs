@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_recognised_and_another_with_its_pid_is_not() {
+    fn identity_does_not_match_reused_pid_or_other_boot() {
         let own = ProcessIdentity::of(std::process::id()).unwrap().unwrap();
         assert!(own.is_alive());
         let earlier = ProcessIdentity { start_ticks: own.start_ticks - 1, ..own.clone() };
@@ -128,21 +128,21 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_ended_is_not_alive_even_as_a_zombie() {
+    fn zombie_and_reaped_processes_are_not_alive() {
         let mut child = std::process::Command::new("sleep").arg("100").spawn().unwrap();
-        let mark = ProcessIdentity::of(child.id()).unwrap().unwrap();
-        assert!(mark.is_alive());
-        assert!(!mark.wait(Some(Duration::ZERO)).unwrap());
+        let identity = ProcessIdentity::of(child.id()).unwrap().unwrap();
+        assert!(identity.is_alive());
+        assert!(!identity.wait(Some(Duration::ZERO)).unwrap());
         child.kill().unwrap();
-        assert!(mark.wait(None).unwrap());
-        assert!(!mark.is_alive(), "it is a zombie now");
+        assert!(identity.wait(None).unwrap());
+        assert!(!identity.is_alive(), "it is a zombie now");
         child.wait().unwrap();
-        assert!(!mark.is_alive());
-        assert!(!mark.signal(rustix::process::Signal::TERM).unwrap());
+        assert!(!identity.is_alive());
+        assert!(!identity.signal(rustix::process::Signal::TERM).unwrap());
     }
 
     #[test]
-    fn a_name_with_brackets_does_not_shift_the_fields() {
+    fn parentheses_in_command_name_do_not_shift_stat_fields() {
         let fields: Vec<String> = (4..=22).map(|number| number.to_string()).collect();
         let line = format!("12 (a) b (c)) S {}", fields.join(" "));
         assert_eq!(start_ticks(&line), Some(22));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_survives_its_file() {
+    fn identity_round_trips_through_pid_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("pid.json");
         let own = ProcessIdentity::of(std::process::id()).unwrap().unwrap();

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resolver_on_loopback_is_passed_over_for_those_that_it_asks() {
+    fn loopback_resolver_is_replaced_by_upstream_servers() {
         let stub = "# made by hand\nnameserver 127.0.0.53\nsearch x\n";
         let both = "nameserver 127.0.0.53\nnameserver 192.0.2.53\n";
         let upstream = "nameserver 192.0.2.1\nnameserver 2001:db8::1\n";
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_written_only_where_one_is_needed() {
+    fn resolv_conf_is_written_only_when_needed() {
         let state = tempfile::tempdir().unwrap();
         std::fs::create_dir(state.path().join("config")).unwrap();
         let instead = Resolver::Instead(servers(&["192.0.2.1"]));

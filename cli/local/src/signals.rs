@@ -17,7 +17,7 @@ pub enum SignalRequest {
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
-    let_go: Signal,
+    hand_over: Signal,
     _hangup: Signal,
 }
 
@@ -27,7 +27,7 @@ impl Signals {
         Ok(Signals {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
-            let_go: listen(SignalKind::user_defined1())?,
+            hand_over: listen(SignalKind::user_defined1())?,
             _hangup: listen(SignalKind::hangup())?,
         })
     }
@@ -37,7 +37,7 @@ impl Signals {
         tokio::select! {
             _ = self.interrupt.recv() => SignalRequest::TakeDown,
             _ = self.terminate.recv() => SignalRequest::TakeDown,
-            _ = self.let_go.recv() => SignalRequest::LetGo,
+            _ = self.hand_over.recv() => SignalRequest::LetGo,
         }
     }
 }

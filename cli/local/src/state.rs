@@ -30,22 +30,22 @@ pub fn open(directory: Option<PathBuf>) -> Result<(PathBuf, bool)> {
         Some(directory) => directory,
         None => default_directory()?,
     };
-    let made = !directory.exists();
-    if made {
+    let is_new = !directory.exists();
+    if is_new {
         std::fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    let whole = directory.canonicalize();
-    Ok((whole.with_context(|| format!("cannot find {}", directory.display()))?, made))
+    let canonical = directory.canonicalize();
+    Ok((canonical.with_context(|| format!("cannot find {}", directory.display()))?, is_new))
 }
 
 /// Removes a state directory that contains only the lock file. Any other content keeps the
 /// directory in place.
 pub fn discard_unused(state: &Path) {
-    let _stays = std::fs::remove_file(state.join(LOCK)).and_then(|()| std::fs::remove_dir(state));
+    let _ignored = std::fs::remove_file(state.join(LOCK)).and_then(|()| std::fs::remove_dir(state));
 }
 
 /// Exclusive lock that `berth up` or `berth down` holds on a state directory. The kernel releases
@@ -94,7 +94,8 @@ impl StateLock {
         match Self::take(state)? {
             Ok(lock) => Ok(lock),
             Err(holder) => {
-                let holder = holder.map_or_else(String::new, |mark| format!(" (pid {})", mark.pid));
+                let holder =
+                    holder.map_or_else(String::new, |identity| format!(" (pid {})", identity.pid));
                 bail!(
                     "another `berth up` or `berth down`{holder} is using {}; stop it with `berth \
                      down --state {0}`, or choose another --state, --name and --port-base",
@@ -106,13 +107,13 @@ impl StateLock {
 
     /// Takes the lock for `berth down`: signals the supervisor to release it, and waits.
     pub async fn take_over(state: &Path, limit: Duration) -> Result<StateLock> {
-        let mut told: Option<ProcessIdentity> = None;
+        let mut signalled: Option<ProcessIdentity> = None;
         let taken = berth_cli_base::clock::wait_until(limit, || {
             let outcome = match Self::take(state) {
                 Ok(Ok(lock)) => Ok(Ok(lock)),
                 Ok(Err(holder)) => match &holder {
-                    Some(holder) if told.as_ref() != Some(holder) => {
-                        told = Some(holder.clone());
+                    Some(holder) if signalled.as_ref() != Some(holder) => {
+                        signalled = Some(holder.clone());
                         holder.signal(Signal::USR1).map(|_| Err(holder.pid.to_string()))
                     }
                     Some(holder) => Ok(Err(holder.pid.to_string())),

@@ -34,7 +34,7 @@ impl Subnet {
         Ipv4Addr::new(10, 83, self.third, last)
     }
 
-    fn contains(self, network: Network) -> bool {
+    fn overlaps(self, network: Network) -> bool {
         let first = u32::from(Ipv4Addr::new(10, 83, self.third, 0));
         let shorter = network.prefix.min(24);
         let mask = if shorter == 0 { 0 } else { u32::MAX << (32 - shorter) };
@@ -64,7 +64,7 @@ pub fn choose(name: &str, taken: &[Network]) -> Option<Subnet> {
     (0..254)
         .map(|step| (start.wrapping_add(step) % 254 + 1) as u8)
         .map(Subnet::at)
-        .find(|subnet| !taken.iter().any(|network| subnet.contains(*network)))
+        .find(|subnet| !taken.iter().any(|network| subnet.overlaps(*network)))
 }
 
 /// Parses the networks from `ip -json -4 route show table all`, except routes through the device
@@ -98,14 +98,14 @@ mod tests {
     }
 
     #[test]
-    fn a_name_always_gets_the_same_subnet() {
+    fn subnet_choice_is_stable_per_name() {
         let first = choose("berth", &[]).unwrap();
         assert_eq!(choose("berth", &[]), Some(first));
         assert_ne!(choose("other", &[]), Some(first));
     }
 
     #[test]
-    fn a_subnet_that_the_machine_reaches_is_passed_over() {
+    fn subnet_overlapping_existing_route_is_skipped() {
         let first = choose("berth", &[]).unwrap();
         let narrow = network(&format!("{}/32", first.host(3)));
         let second = choose("berth", &[narrow]).unwrap();
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_route_and_our_own_bridge_take_nothing() {
+    fn default_route_and_own_bridge_are_not_counted_as_taken() {
         let routes = r#"[
             {"dst":"default","gateway":"192.0.2.1","dev":"eth0"},
             {"dst":"192.0.2.0/24","dev":"eth0"},
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_and_bridge_have_addresses_of_their_own() {
+    fn hosts_and_bridge_get_distinct_addresses() {
         let subnet = Subnet::at(7);
         assert_eq!(subnet.to_string(), "10.83.7.0/24");
         assert_eq!(subnet.bridge().to_string(), "10.83.7.1");

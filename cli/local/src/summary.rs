@@ -7,7 +7,7 @@ use std::path::Path;
 
 pub fn print(state: &Path, cell: &CellFile, adopted: usize, has_images: bool) {
     // A closed stdout must not stop the cell.
-    let _gone = std::io::stdout().write_all(text(state, cell, adopted, has_images).as_bytes());
+    let _ignored = std::io::stdout().write_all(text(state, cell, adopted, has_images).as_bytes());
 }
 
 fn text(state: &Path, cell: &CellFile, adopted: usize, has_images: bool) -> String {
@@ -60,8 +60,8 @@ fn program() -> String {
 }
 
 /// Formats a count with its noun: `1 host`, `3 hosts`.
-pub fn count(number: usize, what: &str) -> String {
-    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+pub fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_shown_can_be_typed() {
+    fn printed_program_name_is_executable() {
         assert!(tools::find(&program()).is_some(), "{}", program());
     }
 }

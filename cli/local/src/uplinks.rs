@@ -78,14 +78,14 @@ fn machine_end(name: &str, letter: char, host: u16) -> String {
 fn join(name: &str, host: u16, letter: char, uplink: &str) -> Result<()> {
     /// Disables ARP replies and IPv6 on the bridge. The host has no address there and must not
     /// answer for its other addresses.
-    const SILENCE: &str = "cd /proc/sys/net && echo 8 > ipv4/conf/$0/arp_ignore && \
+    const DISABLE_ARP_AND_IPV6: &str = "cd /proc/sys/net && echo 8 > ipv4/conf/$0/arp_ignore && \
                            if [ -d ipv6 ]; then echo 1 > ipv6/conf/$0/disable_ipv6; fi";
     let namespace = namespace(name, host);
     let inside = |arguments: &[&str]| run("ip", &[&["-n", &namespace], arguments].concat());
     if inside(&["link", "show", uplink]).is_err() {
         inside(&["link", "add", uplink, "type", "bridge"])?;
     }
-    run("ip", &["netns", "exec", &namespace, "sh", "-c", SILENCE, uplink])?;
+    run("ip", &["netns", "exec", &namespace, "sh", "-c", DISABLE_ARP_AND_IPV6, uplink])?;
     let (end, port) = (machine_end(name, letter, host), format!("up-{letter}"));
     if !has_link(&end) {
         let pair = ["link", "add", &end, "type", "veth", "peer", "name", &port];
@@ -102,23 +102,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_has_a_name_and_a_bridge() {
+    fn uplink_argument_parses_name_and_bridge() {
         let lan = read("lan=br-lan").unwrap();
         assert_eq!((lan.name.as_str(), lan.bridge.as_str()), ("lan", "br-lan"));
-        for wrong in ["", "lan", "lan=", "=br", "lan=br/1", "lan=a-bridge-with-a-long-name"] {
-            assert!(read(wrong).unwrap_err().contains("lan=br-lan"), "{wrong}");
+        for invalid in ["", "lan", "lan=", "=br", "lan=br/1", "lan=a-bridge-with-a-long-name"] {
+            assert!(read(invalid).unwrap_err().contains("lan=br-lan"), "{invalid}");
         }
     }
 
     #[test]
-    fn no_two_networks_share_a_name_or_a_bridge() {
+    fn duplicate_reserved_or_excess_uplinks_are_refused() {
         let check = |words: &str| {
             let uplinks: Vec<Uplink> = words.split(' ').map(|word| read(word).unwrap()).collect();
             super::check(&uplinks).is_ok()
         };
         assert!(check("a=x b=y"));
-        for wrong in ["a=x a=y", "a=x b=x", "a=eth0", "a=1 b=2 c=3 d=4 e=5"] {
-            assert!(!check(wrong), "{wrong}");
+        for invalid in ["a=x a=y", "a=x b=x", "a=eth0", "a=1 b=2 c=3 d=4 e=5"] {
+            assert!(!check(invalid), "{invalid}");
         }
     }
 }

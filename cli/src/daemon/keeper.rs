@@ -5,9 +5,9 @@ use anyhow::{Context, Result};
 use berth_cli_base::config::{self, KeeperConfig};
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let mut end = ShutdownSignal::listen()?;
+    let mut shutdown = ShutdownSignal::listen()?;
     let config: KeeperConfig = config::load(&arguments.config, &arguments.set)?;
-    berth_node::keeper::run(config, async move { end.received().await })
+    berth_node::keeper::run(config, async move { shutdown.received().await })
         .await
         .context("the keeper failed")
 }

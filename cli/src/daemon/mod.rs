@@ -33,7 +33,7 @@ pub fn run<F: Future<Output = Result<()>>>(
     log_format: LogFormat,
 ) -> Result<()> {
     if arguments.own_session {
-        make_session()?;
+        create_session()?;
     }
     // Silence noisy dependencies: actix logs each worker thread, and boringtun each attempt to
     // reach a host.
@@ -42,7 +42,7 @@ pub fn run<F: Future<Output = Result<()>>>(
 }
 
 /// Calls `setsid`, unless this process already has its own session.
-pub fn make_session() -> Result<()> {
+pub fn create_session() -> Result<()> {
     match rustix::process::setsid() {
         Ok(_) | Err(rustix::io::Errno::PERM) => Ok(()),
         Err(error) => Err(error).context("cannot create a session"),

@@ -75,25 +75,26 @@ async fn request_certificate(
     urls: &[String],
     signing_request: String,
 ) -> Result<String> {
-    let own = tls.identity();
-    let role = if own.role == Role::Node { CertifiedRole::Node } else { CertifiedRole::Scheduler };
-    let request = CertificateRequest { role, id: own.id.clone(), signing_request };
-    let mut first = None;
+    let identity = tls.identity();
+    let role =
+        if identity.role == Role::Node { CertifiedRole::Node } else { CertifiedRole::Scheduler };
+    let request = CertificateRequest { role, id: identity.id.clone(), signing_request };
+    let mut first_error = None;
     for url in urls {
         let client = Client::new(std::slice::from_ref(url), Some(tls))?;
         match client.issue_certificate(&request).await.context(url.clone()) {
             Ok(issued) => return Ok(issued.certificate),
-            Err(error) => first = first.or(Some(error)),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(first.unwrap_or_else(|| anyhow!("no scheduler with `join.authority` is known")))
+    Err(first_error.unwrap_or_else(|| anyhow!("no scheduler with `join.authority` is known")))
 }
 
 /// Returns the `/v1` URLs of the configured schedulers, followed by the other schedulers that the
 /// node knows.
 pub fn schedulers_of_node(config: &NodeConfig) -> Vec<String> {
-    let heard = berth_node::session::SCHEDULERS.load(&config.state_directory).ok().flatten();
-    let known = heard.map_or_else(|| config.schedulers.clone(), |heard| heard.addresses);
+    let stored = berth_node::session::SCHEDULERS.load(&config.state_directory).ok().flatten();
+    let known = stored.map_or_else(|| config.schedulers.clone(), |stored| stored.addresses);
     let port = config.api.first().and_then(|url| reqwest::Url::parse(url).ok()?.port());
     urls(&config.api, known.values().map(SocketAddr::ip), port.unwrap_or(API_PORT))
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let mut end = ShutdownSignal::listen()?;
+    let mut shutdown = ShutdownSignal::listen()?;
     raise_open_files();
     let config: SchedulerConfig = config::load(&arguments.config, &arguments.set)?;
     let tls = Tls::load(&config.tls.files()).context("cannot load the certificate")?;
@@ -40,10 +40,10 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let log = AuditLog::open(&audit, config.replica)
         .with_context(|| format!("cannot open the audit log in {}", audit.directory.display()))?;
     let shared = Arc::new(SharedState::with_audit(log));
-    let (own, group) = (config.clone(), scheduler.clone());
+    let (issuer_config, group) = (config.clone(), scheduler.clone());
     let issuer = async move || {
         let peers = group.group().await.members.addresses;
-        renewal::issuer_of_scheduler(&own, peers.values().map(std::net::SocketAddr::ip))
+        renewal::issuer_of_scheduler(&issuer_config, peers.values().map(std::net::SocketAddr::ip))
     };
     actix_rt::spawn(renewal::keep_renewed(tls.clone(), config.tls.files(), issuer));
     let api = berth_api::v1::serve_with(
@@ -81,7 +81,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     );
 
     let stopped = tokio::select! {
-        () = end.received() => None,
+        () = shutdown.received() => None,
         reason = scheduler.stopped() => Some(reason),
     };
     tracing::info!("scheduler shutting down");

@@ -11,15 +11,16 @@ use std::path::Path;
 /// Checks the host's CPU vulnerabilities and SMT. `sysfs` is normally `/sys/devices/system/cpu`.
 pub fn of_host(sysfs: &Path) -> [DoctorFinding; 2] {
     let entries = fs::read_dir(sysfs.join("vulnerabilities")).into_iter().flatten().flatten();
-    let open = entries.filter(|entry| {
+    let unmitigated = entries.filter(|entry| {
         fs::read_to_string(entry.path()).is_ok_and(|it| it.to_lowercase().contains("vulnerable"))
     });
-    let open: BTreeSet<String> = open.map(|it| it.file_name().display().to_string()).collect();
-    let flaws = match open.is_empty() {
+    let unmitigated: BTreeSet<String> =
+        unmitigated.map(|it| it.file_name().display().to_string()).collect();
+    let flaws = match unmitigated.is_empty() {
         true => ok("cpu flaws", "the kernel reports none without a mitigation"),
         false => warning(
             "cpu flaws",
-            format!("not fully mitigated: {}", Vec::from_iter(open).join(", ")),
+            format!("not fully mitigated: {}", Vec::from_iter(unmitigated).join(", ")),
             "update the microcode and the kernel, and do not boot with mitigations=off",
         ),
     };
@@ -51,9 +52,9 @@ fn compare(model: &str, offered: &BTreeSet<String>, cluster: &str) -> DoctorFind
     let level = CpuLevel::named(name).or((name == CpuLevel::V2.model()).then_some(CpuLevel::V2));
     // QEMU's other CPU models define their own protections.
     let Some(level) = level else { return ok(CHECK, model) };
-    let is_given = |flag: &&String| flags.split(",+").any(|it| split_flags(it).0 == *flag);
+    let is_enabled = |flag: &&String| flags.split(",+").any(|it| split_flags(it).0 == *flag);
     let missing: Vec<&str> =
-        offered.iter().filter(|it| !is_given(it)).map(String::as_str).collect();
+        offered.iter().filter(|it| !is_enabled(it)).map(String::as_str).collect();
     if missing.is_empty() {
         return ok(CHECK, format!("{name}, with all protections of this host"));
     }
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_protections_that_guests_miss_are_named() {
+    fn protections_missing_from_guest_cpu_are_listed() {
         let offered = ["pcid", "smap", "smep"].map(str::to_owned).into();
         let found = |model| compare(model, &offered, "east");
         assert!(found("x86-64-v3,+pcid,-aes").found.contains("lacked smap, smep,"));
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn open_vulnerabilities_and_smt_are_reported() {
+    fn unmitigated_vulnerabilities_and_smt_are_reported() {
         let sysfs = tempfile::tempdir().unwrap();
         assert_eq!(of_host(sysfs.path()).map(|it| it.level), [Level::Ok; 2]);
         for (file, text) in [

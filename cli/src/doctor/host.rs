@@ -33,7 +33,7 @@ fn agreement(node: &NodeConfig, machine: &Machine) -> DoctorFinding {
         let fix = "create both files; `berth config example` prints examples";
         return failure(CHECK, "a host needs a valid keeper.toml and switch.toml", fix);
     };
-    let places = |all: &[berth_node_datastore::DatastoreOptions]| {
+    let locations = |all: &[berth_node_datastore::DatastoreOptions]| {
         all.iter()
             .map(|it| (it.name.clone(), it.path.clone()))
             .collect::<std::collections::BTreeSet<_>>()
@@ -41,7 +41,7 @@ fn agreement(node: &NodeConfig, machine: &Machine) -> DoctorFinding {
     let differences = [
         ("host_id in keeper.toml", keeper.host_id != node.host_id),
         ("run_directory in keeper.toml", keeper.run_directory != node.run_directory),
-        ("datastores in keeper.toml", places(&keeper.datastores) != places(&node.datastores)),
+        ("datastores in keeper.toml", locations(&keeper.datastores) != locations(&node.datastores)),
         ("run_directory in switch.toml", switch.run_directory != node.run_directory),
     ];
     match differences.into_iter().find(|(_, differs)| *differs) {
@@ -54,11 +54,14 @@ fn agreement(node: &NodeConfig, machine: &Machine) -> DoctorFinding {
 
 async fn programs(node: &NodeConfig) -> DoctorFinding {
     const CHECK: &str = "qemu";
-    let own = [&node.qemu, &node.qemu_img, &node.qemu_storage_daemon, &node.mkfs];
-    let own = own.map(|program| program.to_string_lossy());
-    let mut wanted = tools::PROGRAMS;
-    wanted.iter_mut().zip(&own).for_each(|((program, _), own)| *program = own);
-    if let Some((programs, command)) = tools::missing(&wanted) {
+    let configured = [&node.qemu, &node.qemu_img, &node.qemu_storage_daemon, &node.mkfs];
+    let configured = configured.map(|program| program.to_string_lossy());
+    let mut required = tools::PROGRAMS;
+    required
+        .iter_mut()
+        .zip(&configured)
+        .for_each(|((program, _), configured)| *program = configured);
+    if let Some((programs, command)) = tools::missing(&required) {
         return failure(CHECK, format!("missing: {programs}"), command);
     }
     match qemu::version(&node.qemu).await {
@@ -164,33 +167,33 @@ fn assets(directory: &Path) -> DoctorFinding {
 
 fn watchdog(keeper: &KeeperConfig) -> DoctorFinding {
     const CHECK: &str = "watchdog";
-    let another = "use a driver such as ipmi_watchdog, with its default parameters";
+    let driver_advice = "use a driver such as ipmi_watchdog, with its default parameters";
     let Some(device) = &keeper.watchdog else {
         let fix = "for failover between hosts, set `watchdog` in keeper.toml (--watchdog)";
         return warning(CHECK, "none is configured, so fences are weak", fix);
     };
     // Read the watchdog's attributes without opening the device, which would arm it.
-    let (shown, identity) = (device.display(), watchdog::attribute(device, "identity"));
+    let (path, identity) = (device.display(), watchdog::attribute(device, "identity"));
     if !device.exists() {
         failure(
             CHECK,
-            format!("{shown} does not exist"),
+            format!("{path} does not exist"),
             "load its driver, and add the driver to /etc/modules-load.d",
         )
     } else if watchdog::attribute(device, "nowayout") == "1" {
-        failure(CHECK, format!("{shown} cannot be disarmed"), "load its driver with nowayout=0")
+        failure(CHECK, format!("{path} cannot be disarmed"), "load its driver with nowayout=0")
     } else if let Some(weakness) = watchdog::weakness(&identity) {
-        warning(CHECK, format!("{weakness}, so fences are weak"), another)
+        warning(CHECK, format!("{weakness}, so fences are weak"), driver_advice)
     } else {
-        ok(CHECK, format!("{shown} {identity}"))
+        ok(CHECK, format!("{path} {identity}"))
     }
 }
 
 pub fn clock() -> DoctorFinding {
-    let mut ask = Command::new("timedatectl");
-    let answer = ask.args(["show", "--property=NTPSynchronized", "--value"]).output();
+    let mut command = Command::new("timedatectl");
+    let output = command.args(["show", "--property=NTPSynchronized", "--value"]).output();
     let fix = "install chrony or systemd-timesyncd";
-    match answer.ok().as_ref().map(|answer| answer.stdout.trim_ascii()) {
+    match output.ok().as_ref().map(|output| output.stdout.trim_ascii()) {
         Some(b"yes") => ok("clock", "synchronised"),
         Some(b"no") => {
             warning("clock", "not synchronised; certificates and tokens depend on it", fix)
@@ -207,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn qemu_7_2_is_the_oldest_that_will_do() {
+    fn qemu_older_than_7_2_fails_check() {
         let levels = ["6.2.0", "7.1.9", "7.2.0", "10.0.2", "x"].map(|it| qemu_version(it).level);
         assert_eq!(levels, [Level::Failure, Level::Failure, Level::Ok, Level::Ok, Level::Failure]);
     }

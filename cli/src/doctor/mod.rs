@@ -115,7 +115,7 @@ pub async fn run(Arguments { output: format, layout }: Arguments) -> Result<()> 
     }
     if stage == Stage::Planned {
         let plan = Plan::new(layout, Options::default())?;
-        machine = plan.parse(&plan.some_host()?)?;
+        machine = plan.parse(&plan.placeholder_host()?)?;
     }
     findings.extend(examine(&machine, stage).await);
     match format {

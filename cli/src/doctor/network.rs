@@ -29,8 +29,8 @@ pub fn check(machine: &Machine, stage: Stage) -> Vec<DoctorFinding> {
         findings.push(ok("ports", format!("all {} are {state}", listeners.len())));
     }
     if let Some(node) = machine.node.as_ref().filter(|_| stage == Stage::Installed) {
-        let answers = |at: &&SocketAddr| TcpStream::connect_timeout(at, CONNECT_TIMEOUT).is_ok();
-        findings.push(match node.schedulers.values().find(answers) {
+        let responds = |at: &&SocketAddr| TcpStream::connect_timeout(at, CONNECT_TIMEOUT).is_ok();
+        findings.push(match node.schedulers.values().find(responds) {
             Some(address) => ok("schedulers", format!("{address} responds")),
             None => failure(
                 "schedulers",
@@ -78,11 +78,12 @@ fn port(role: Role, address: SocketAddr, stage: Stage) -> Option<DoctorFinding> 
 }
 
 fn mtu(interface: &str, mtu: u32, is_ipv6: bool) -> DoctorFinding {
-    let fits = mtu.saturating_sub(if is_ipv6 { 120 } else { 100 });
-    if fits >= NETWORK_MTU {
+    let inner_mtu = mtu.saturating_sub(if is_ipv6 { 120 } else { 100 });
+    if inner_mtu >= NETWORK_MTU {
         return ok("mtu", format!("{interface} has MTU {mtu}"));
     }
-    let fix = format!("raise it, or create networks with -o com.docker.network.driver.mtu={fits}");
+    let fix =
+        format!("raise it, or create networks with -o com.docker.network.driver.mtu={inner_mtu}");
     warning(
         "mtu",
         format!("{interface} has MTU {mtu}, so full frames between hosts are fragmented"),
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_must_be_free_before_the_start_and_served_after_it() {
+    fn port_must_be_free_before_install_and_bound_after() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (taken, free) = (listener.local_addr().unwrap(), "127.0.0.1:0".parse().unwrap());
         let fails = |stage| [taken, free].map(|address| port(Role::Node, address, stage).is_some());
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_mtu_is_told_with_the_one_for_networks() {
+    fn small_mtu_warning_suggests_matching_network_mtu() {
         assert_eq!(mtu("eth0", 1500, false).fix, "");
         assert!(mtu("eth0", 1450, false).fix.ends_with("mtu=1350"));
         assert!(mtu("eth0", 1500, true).fix.ends_with("mtu=1380"));

@@ -15,12 +15,13 @@ const CHECK: &str = "datastore";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Checks the node's datastores, except `not_yet_created`, which need not exist yet.
-pub fn check(node: &NodeConfig, to_be_made: Option<&Path>) -> Vec<DoctorFinding> {
+pub fn check(node: &NodeConfig, not_yet_created: Option<&Path>) -> Vec<DoctorFinding> {
     let mut findings = Vec::new();
-    for datastore in node.datastores.iter().filter(|it| Some(it.path.as_path()) != to_be_made) {
-        let ((tell, answer), own) = (std::sync::mpsc::channel(), datastore.clone());
-        std::thread::spawn(move || tell.send(examine(&own)));
-        findings.extend(answer.recv_timeout(TIMEOUT).unwrap_or_else(|_| {
+    for datastore in node.datastores.iter().filter(|it| Some(it.path.as_path()) != not_yet_created)
+    {
+        let ((sender, receiver), options) = (std::sync::mpsc::channel(), datastore.clone());
+        std::thread::spawn(move || sender.send(examine(&options)));
+        findings.extend(receiver.recv_timeout(TIMEOUT).unwrap_or_else(|_| {
             let found = format!("{}: {} is unresponsive", datastore.name, datastore.path.display());
             vec![failure(CHECK, found, "check its server and the network")]
         }));
@@ -60,7 +61,7 @@ fn examine(DatastoreOptions { name, path, .. }: &DatastoreOptions) -> Vec<Doctor
 /// Tests file locks on this host only. Running nodes continuously test locks between hosts.
 fn try_locks(directory: &Path) -> io::Result<()> {
     let path = directory.join(format!(".probe-{:016x}", rand::random::<u64>()));
-    let tried = (|| {
+    let result = (|| {
         let files = [File::create_new(&path)?, File::options().write(true).open(&path)?];
         locks::lock_byte(&files[0], 0)?;
         match locks::lock_byte(&files[1], 0) {
@@ -68,7 +69,7 @@ fn try_locks(directory: &Path) -> io::Result<()> {
             Err(_) => Ok(()),
         }
     })();
-    tried.and(fs::remove_file(path))
+    result.and(fs::remove_file(path))
 }
 
 fn mount_options(name: &str, mount: &Mount) -> Vec<DoctorFinding> {
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nfs_options_that_lose_data_fail_and_those_that_cost_warn() {
+    fn unsafe_nfs_options_fail_and_suboptimal_options_warn() {
         let levels = |options: &str| {
             let mounts = mounts::parse(&format!("1 1 0:9 / /mnt rw - nfs4 filer:/x rw,{options}"));
             mount_options("shared", &mounts[0]).iter().map(|it| it.level).collect::<Vec<_>>()
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_tried_and_left_empty_and_a_missing_one_fails() {
+    fn datastore_probe_leaves_no_files_and_unusable_paths_fail() {
         let directory = tempfile::tempdir().unwrap();
         let level = |path: &Path| {
             examine(&DatastoreOptions { path: path.to_owned(), ..Default::default() })[0].level

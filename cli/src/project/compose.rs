@@ -15,7 +15,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
 /// The options of `docker compose` itself that take a value.
-const OPTIONS: [&str; 10] = [
+const OPTIONS_WITH_VALUE: [&str; 10] = [
     "-f",
     "--file",
     "-p",
@@ -28,7 +28,7 @@ const OPTIONS: [&str; 10] = [
     "--parallel",
 ];
 /// The commands that create or start containers.
-const STARTING: [&str; 7] = ["up", "create", "run", "start", "restart", "scale", "watch"];
+const START_COMMANDS: [&str; 7] = ["up", "create", "run", "start", "restart", "scale", "watch"];
 const DEFAULT_FILES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 
@@ -52,9 +52,11 @@ pub struct Arguments {
 
 pub fn run(Arguments { push_outside, arguments }: Arguments) -> Result<()> {
     let (options, command) = split(&arguments);
-    let only_shows = arguments.iter().any(|it| it == "--dry-run")
+    let is_dry_run_or_help = arguments.iter().any(|it| it == "--dry-run")
         || command.get(1).is_some_and(|it| it == "--help");
-    if command.first().is_some_and(|it| STARTING.contains(&it.as_str())) && !only_shows {
+    if command.first().is_some_and(|it| START_COMMANDS.contains(&it.as_str()))
+        && !is_dry_run_or_help
+    {
         push_project(options, command, push_outside)?;
     }
     let error = std::process::Command::new("docker").arg("compose").args(arguments).exec();
@@ -107,24 +109,26 @@ fn push_project(options: &[String], command: &[String], push_outside: bool) -> R
     if !roots.is_empty() || !empty.is_empty() {
         let writable = writable(&project).map(|path| local::absolute(Path::new(&path)));
         let writable = writable.collect::<Result<_>>()?;
-        let kept = push::push(&roots, &push::Mode::Implicit { directories: empty, writable })?;
-        if !kept.is_empty() {
-            progress::line(&format!("warning: {}", files::not_overwritten(&kept)));
+        let conflicts = push::push(&roots, &push::Mode::Implicit { directories: empty, writable })?;
+        if !conflicts.is_empty() {
+            progress::line(&format!("warning: {}", files::not_overwritten(&conflicts)));
         }
     }
     Ok(())
 }
 
 fn confirm(path: &str) -> Result<bool> {
-    let shown = escape_line(path);
+    let escaped_path = escape_line(path);
     if !std::io::stdin().is_terminal() {
         progress::line(&format!(
-            "warning: {shown} is outside the project and is not uploaded; use `berth compose \
+            "warning: {escaped_path} is outside the project and is not uploaded; use `berth compose \
              --push-outside` or `berth files push`"
         ));
         return Ok(false);
     }
-    progress::line(&format!("{shown} is outside the project. Upload it to the endpoint? [y/N]"));
+    progress::line(&format!(
+        "{escaped_path} is outside the project. Upload it to the endpoint? [y/N]"
+    ));
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
@@ -134,7 +138,7 @@ fn confirm(path: &str) -> Result<bool> {
 fn split(arguments: &[String]) -> (&[String], &[String]) {
     let mut at = 0;
     while let Some(option) = arguments.get(at).filter(|it| it.starts_with('-')) {
-        at += if OPTIONS.contains(&option.as_str()) { 2 } else { 1 };
+        at += if OPTIONS_WITH_VALUE.contains(&option.as_str()) { 2 } else { 1 };
     }
     arguments.split_at(at.min(arguments.len()))
 }
@@ -206,7 +210,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_command_follows_the_options_and_their_values() {
+    fn split_finds_subcommand_after_options_and_values() {
         let words = "-f up --dry-run --file=b.yaml -fc.yaml -p run up -f web".split(' ');
         let words: Vec<String> = words.map(str::to_owned).collect();
         let (options, command) = split(&words);
@@ -219,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_files_that_services_use_are_sources() {
+    fn sources_include_only_files_used_by_services() {
         let project = json!({
             "services": {"web": {
                 "volumes": [

@@ -77,7 +77,7 @@ pub fn request(
     let request = request.body(body).context("invalid header in the Docker configuration")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let body = runtime.block_on(send(request))?;
-    Ok(io::BufReader::new(Download { body, piece: Bytes::new(), runtime }))
+    Ok(io::BufReader::new(Download { body, chunk: Bytes::new(), runtime }))
 }
 
 async fn send(request: Request<BoxBody<Bytes, io::Error>>) -> Result<Incoming> {
@@ -95,8 +95,8 @@ async fn send(request: Request<BoxBody<Bytes, io::Error>>) -> Result<Incoming> {
         Ok(response) => response,
         Err(error) if error.is_user() => return Err(error).context("cannot upload the files"),
         Err(error) => {
-            let said = String::from_utf8_lossy(&exit.await??.stderr).trim().to_owned();
-            let reason = if said.is_empty() { anyhow!(error) } else { anyhow!(said) };
+            let stderr = String::from_utf8_lossy(&exit.await??.stderr).trim().to_owned();
+            let reason = if stderr.is_empty() { anyhow!(error) } else { anyhow!(stderr) };
             return Err(reason.context("cannot reach the Docker endpoint"));
         }
     };
@@ -144,19 +144,19 @@ impl Write for Upload {
 
 struct Download {
     body: Incoming,
-    piece: Bytes,
+    chunk: Bytes,
     runtime: Runtime,
 }
 
 impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
+        while self.chunk.is_empty() {
             let Some(frame) = self.runtime.block_on(self.body.frame()) else { return Ok(0) };
-            let cut = |_| io::Error::other(format!("{INTERRUPTED}; try again"));
-            self.piece = frame.map_err(cut)?.into_data().unwrap_or_default();
+            let interrupted_error = |_| io::Error::other(format!("{INTERRUPTED}; try again"));
+            self.chunk = frame.map_err(interrupted_error)?.into_data().unwrap_or_default();
         }
-        let length = buffer.len().min(self.piece.len());
-        buffer[..length].copy_from_slice(&self.piece.split_to(length));
+        let length = buffer.len().min(self.chunk.len());
+        buffer[..length].copy_from_slice(&self.chunk.split_to(length));
         Ok(length)
     }
 }

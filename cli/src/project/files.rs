@@ -13,7 +13,7 @@ pub const ROUTE: &str = "/berth/files";
 /// Maximum number of paths per request, because the paths are sent in the URL.
 const PATHS_PER_REQUEST: usize = 16;
 /// Maximum number of paths listed in a message.
-const NAMED_MAX: usize = 10;
+const LISTED_PATHS_MAX: usize = 10;
 
 /// Upload, list, download and remove the sources of bind mounts.
 ///
@@ -73,18 +73,18 @@ pub enum Verb {
 pub fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::Push { paths, force } => {
-            let kept = push::push(&absolute(&paths)?, &push::Mode::Explicit { force })?;
-            if kept.is_empty() { Ok(()) } else { bail!(not_overwritten(&kept)) }
+            let conflicts = push::push(&absolute(&paths)?, &push::Mode::Explicit { force })?;
+            if conflicts.is_empty() { Ok(()) } else { bail!(not_overwritten(&conflicts)) }
         }
         Verb::Ls { paths, output } => list(&absolute(&paths)?, output),
         Verb::Pull { paths, to, force } => {
             let paths = absolute(&paths)?;
-            let kept = repeat_if_interrupted(|| pull::pull(&paths, to.as_deref(), force))?;
-            if !kept.is_empty() {
+            let conflicts = repeat_if_interrupted(|| pull::pull(&paths, to.as_deref(), force))?;
+            if !conflicts.is_empty() {
                 bail!(
                     "these have local changes or lie behind a local link, and were kept; use --to or \
                      --force:{}",
-                    some(&kept)
+                    format_path_list(&conflicts)
                 );
             }
             Ok(())
@@ -104,7 +104,7 @@ pub fn not_overwritten(paths: &[String]) -> String {
     format!(
         "containers have changed these, so they were not overwritten; save them with `berth files \
          pull --to DIRECTORY`, or overwrite them with `berth files push --force`:{}",
-        some(paths)
+        format_path_list(paths)
     )
 }
 
@@ -120,9 +120,10 @@ pub fn repeat_if_interrupted<T>(mut transfer: impl FnMut() -> Result<T>) -> Resu
     }
 }
 
-pub fn some(paths: &[String]) -> String {
-    let named = paths.iter().take(NAMED_MAX).map(|path| berth_model::notation::escape_line(path));
-    let more = paths.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
+pub fn format_path_list(paths: &[String]) -> String {
+    let named =
+        paths.iter().take(LISTED_PATHS_MAX).map(|path| berth_model::notation::escape_line(path));
+    let more = paths.len().checked_sub(LISTED_PATHS_MAX).filter(|more| *more > 0);
     let lines = named.map(|path| format!("\n  {path}"));
     lines.chain(more.map(|more| format!("\n  and {more} more"))).collect()
 }
@@ -138,8 +139,8 @@ pub fn query<'a>(paths: impl IntoIterator<Item = &'a String>) -> Vec<(&'static s
 /// Lists the endpoint's files at and below `paths`, or the pushed roots if `paths` is empty.
 pub fn stored(paths: &BTreeSet<String>, pushed_only: bool) -> Result<BTreeMap<String, StoredFile>> {
     let (paths, mut files) = (query(paths), BTreeMap::new());
-    for some in paths.chunks(PATHS_PER_REQUEST).chain(paths.is_empty().then_some(&[][..])) {
-        let query = [some, &[("pushed", if pushed_only { "1" } else { "0" })]].concat();
+    for chunk in paths.chunks(PATHS_PER_REQUEST).chain(paths.is_empty().then_some(&[][..])) {
+        let query = [chunk, &[("pushed", if pushed_only { "1" } else { "0" })]].concat();
         let lines = docker::request(Method::GET, (ROUTE, &query), None)?;
         for file in serde_json::Deserializer::from_reader(lines).into_iter::<StoredFile>() {
             let file = file.context("cannot list the pushed files")?;

@@ -18,8 +18,8 @@ pub struct LocalFile {
 /// Normalizes `path` as Docker clients do: absolute, without `..`, and with symlinks unresolved.
 pub fn absolute(path: &Path) -> Result<String> {
     let mut clean = PathBuf::from("/");
-    let whole = if path.is_absolute() { path.to_owned() } else { working_directory()?.join(path) };
-    for part in whole.components() {
+    let joined = if path.is_absolute() { path.to_owned() } else { working_directory()?.join(path) };
+    for part in joined.components() {
         match part {
             Component::Normal(name) => clean.push(name),
             Component::ParentDir => drop(clean.pop()),
@@ -53,19 +53,19 @@ pub fn outermost(paths: &BTreeSet<String>) -> BTreeSet<String> {
 /// a root.
 pub fn scan(roots: &BTreeSet<String>) -> Result<BTreeMap<String, LocalFile>> {
     let mut found = BTreeMap::new();
-    let mut waiting: Vec<_> = roots.iter().map(|it| (it.clone(), origin(Path::new(it)))).collect();
-    while let Some((path, origin)) = waiting.pop() {
+    let mut pending: Vec<_> = roots.iter().map(|it| (it.clone(), origin(Path::new(it)))).collect();
+    while let Some((path, origin)) = pending.pop() {
         let is_root = roots.contains(&path);
         let metadata = if is_root { fs::metadata(&path) } else { fs::symlink_metadata(&path) };
         let unreadable = || format!("cannot read {path}");
         let metadata = metadata.with_context(unreadable)?;
         if metadata.is_dir() {
             for entry in fs::read_dir(&path).with_context(unreadable)? {
-                waiting.push((text(&entry.with_context(unreadable)?.path())?, origin.clone()));
+                pending.push((text(&entry.with_context(unreadable)?.path())?, origin.clone()));
             }
         }
         ensure!(
-            found.len() + waiting.len() < FILES_MAX,
+            found.len() + pending.len() < FILES_MAX,
             "more than {FILES_MAX} files cannot be pushed; name fewer paths, or use a volume"
         );
         let version = version(Path::new(&path), &metadata).with_context(unreadable)?;
@@ -104,8 +104,9 @@ pub fn origin(path: &Path) -> String {
     else {
         return String::new();
     };
-    let born = found.created().ok().and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok());
-    let text = format!("{} {}", found.ino(), born.unwrap_or_default().as_nanos());
+    let created_at =
+        found.created().ok().and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok());
+    let text = format!("{} {}", found.ino(), created_at.unwrap_or_default().as_nanos());
     hex::encode(&Sha256::digest(text)[..8])
 }
 
@@ -132,7 +133,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn only_a_root_is_followed_and_sockets_are_skipped() {
+    fn scan_follows_only_root_symlinks_and_skips_sockets() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
         fs::create_dir(at("real")).unwrap();
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_normalized_and_nested_ones_are_dropped() {
+    fn paths_are_normalized_and_nested_paths_dropped() {
         assert_eq!(absolute(Path::new("/a/./b/../c/")).unwrap(), "/a/c");
         let paths = ["/a", "/a/b", "/ab"].map(str::to_owned).into();
         assert_eq!(outermost(&paths), ["/a", "/ab"].map(str::to_owned).into());

@@ -41,7 +41,7 @@ pub fn plan(
 ) -> (PushPlan, Differences) {
     let Request { roots, directories, force, .. } = request;
     let mut plan = PushPlan { force: *force, removes_pulled: true, ..PushPlan::default() };
-    let mut left = Differences::default();
+    let mut differences = Differences::default();
     for (path, file) in local {
         let (stored, mut version) = (remote.get(path), file.version.clone());
         if let Some((stored, last)) = stored.and_then(|it| Some((it, it.pushed.as_ref()?))) {
@@ -56,13 +56,13 @@ pub fn plan(
             let is_forced =
                 *force && !(is_current && access == (stored.mode, stored.uid, stored.gid));
             if is_edited && request.protects(path) {
-                left.withheld.push(path.clone());
+                differences.withheld.push(path.clone());
                 continue;
             } else if !is_edited && !is_forced {
                 if !is_current {
-                    left.changed.push(path.clone());
+                    differences.changed.push(path.clone());
                 } else if access != (last.mode, last.uid, last.gid) {
-                    left.foreign.push(path.clone());
+                    differences.foreign.push(path.clone());
                 }
                 continue;
             }
@@ -78,7 +78,7 @@ pub fn plan(
             plan.removed.insert(path.clone());
         } else if stored.state != FileState::Deleted && stored.kind != FileKind::Other {
             if !Path::new(path).ancestors().any(|outer| extra.contains(outer)) {
-                left.extra.push(path.clone());
+                differences.extra.push(path.clone());
             }
             extra.insert(Path::new(path));
         }
@@ -102,7 +102,7 @@ pub fn plan(
         );
         plan.roots.insert(path.clone());
     }
-    (plan, left)
+    (plan, differences)
 }
 
 impl Request {
@@ -171,39 +171,39 @@ mod tests {
             origins: [origin.to_owned()].into(),
             ..request
         };
-        let (plan, left) = plan(&request, &local.into(), &remote.into());
+        let (plan, differences) = plan(&request, &local.into(), &remote.into());
         let sent: Vec<_> = plan.files.into_keys().collect();
-        (sent.join(" "), Vec::from_iter(plan.removed).join(" "), left)
+        (sent.join(" "), Vec::from_iter(plan.removed).join(" "), differences)
     }
 
     #[test]
-    fn only_local_edits_are_sent_and_the_other_differences_are_reported() {
-        let (sent, removed, left) = check(Request::default(), "a", 1);
+    fn only_local_edits_are_sent_and_other_differences_reported() {
+        let (sent, removed, differences) = check(Request::default(), "a", 1);
         assert_eq!([sent, removed], ["/logs /p/edited /p/new", "/p/gone /p/pulled"]);
-        assert_eq!(left.changed, ["/p/deleted", "/p/written"]);
-        assert_eq!(left.extra, ["/data/seed", "/p/table"]);
+        assert_eq!(differences.changed, ["/p/deleted", "/p/written"]);
+        assert_eq!(differences.extra, ["/data/seed", "/p/table"]);
     }
 
     #[test]
-    fn force_adds_what_containers_changed() {
+    fn force_overwrites_changes_by_containers() {
         let (sent, ..) = check(Request { force: true, ..Request::default() }, "a", 1);
         assert_eq!(sent, "/logs /p/deleted /p/edited /p/new /p/written");
     }
 
     #[test]
-    fn another_checkout_changes_no_owner_and_removes_no_pulled_file() {
-        let (sent, removed, left) = check(Request::default(), "b", 2);
+    fn push_from_another_checkout_keeps_owners_and_pulled_files() {
+        let (sent, removed, differences) = check(Request::default(), "b", 2);
         assert_eq!([sent, removed], ["/logs /p/edited /p/new", "/p/gone"]);
-        assert_eq!(left.foreign, ["/p/same"]);
+        assert_eq!(differences.foreign, ["/p/same"]);
         assert!(check(Request::default(), "a", 2).0.contains("/p/same"), "chown is an edit");
     }
 
     #[test]
-    fn below_a_protected_path_files_are_only_added() {
+    fn push_only_adds_files_below_protected_path() {
         let request = Request { protected: ["/p".to_owned()].into(), ..Request::default() };
-        let (sent, removed, left) = check(request, "a", 1);
+        let (sent, removed, differences) = check(request, "a", 1);
         assert_eq!([sent, removed], ["/logs /p/new", ""]);
-        assert_eq!(left.withheld, ["/p/edited"]);
-        assert_eq!(left.extra, ["/data/seed", "/p/gone", "/p/pulled", "/p/table"]);
+        assert_eq!(differences.withheld, ["/p/edited"]);
+        assert_eq!(differences.extra, ["/data/seed", "/p/gone", "/p/pulled", "/p/table"]);
     }
 }

@@ -33,7 +33,7 @@ struct Pull {
     pulled: BTreeMap<String, FileVersion>,
     /// Paths in `pulled` whose local content already matched before the pull.
     unchanged: BTreeSet<String>,
-    kept: Vec<String>,
+    conflicts: Vec<String>,
 }
 
 /// Downloads each path to the same local path, or into the directory `to`. Returns the local paths
@@ -71,7 +71,7 @@ pub fn pull(paths: &BTreeSet<String>, to: Option<&Path>, force: bool) -> Result<
     progress::line(&format!("pulled {}", super::files::count(count)));
     match missing.first() {
         Some(path) => bail!("{} has not been pushed; see `berth files ls`", path.display()),
-        None => Ok(pull.kept),
+        None => Ok(pull.conflicts),
     }
 }
 
@@ -80,14 +80,14 @@ impl Pull {
     /// directory.
     fn record(&mut self, paths: &BTreeSet<String>) -> Result<()> {
         let origins: Vec<_> = paths.iter().map(|it| (it, local::origin(Path::new(it)))).collect();
-        let here = local::origins(paths, &BTreeMap::new());
+        let local_origins = local::origins(paths, &BTreeMap::new());
         let mut pulled = BTreeMap::new();
         for (path, mut version) in std::mem::take(&mut self.pulled) {
             let origin = origins.iter().find(|(top, _)| is_within(&path, top));
             version.origin = origin.map(|(_, origin)| origin.clone()).unwrap_or_default();
             let stored = self.pushed.get(&path).filter(|_| self.unchanged.contains(&path));
             if let Some((stored, last)) = stored.and_then(|it| Some((it, it.pushed.as_ref()?))) {
-                let is_here = here.contains(&last.origin);
+                let is_here = local_origins.contains(&last.origin);
                 if last.has_content_of(&version) && (is_here || stored.state == FileState::Pushed) {
                     continue;
                 }
@@ -119,7 +119,7 @@ impl Pull {
                 Some(file) => self
                     .write(&mut entry, &path, &file)
                     .with_context(|| format!("cannot write {}", file.display()))?,
-                None => self.kept.push(path.display().to_string()),
+                None => self.conflicts.push(path.display().to_string()),
             }
         }
         // Read to the end to detect a download that was interrupted between two entries.
@@ -158,7 +158,7 @@ impl Pull {
                     return Ok(());
                 }
                 Some(_) if !self.force => {
-                    self.kept.push(file.display().to_string());
+                    self.conflicts.push(file.display().to_string());
                     return Ok(());
                 }
                 Some(_) => fs::remove_file(file)?,
@@ -189,7 +189,7 @@ impl Pull {
                 let Some(first) = self.locate(&first)?.filter(|_| is_pulled) else {
                     // The hard link's target was not overwritten, so its local content differs and
                     // cannot be copied.
-                    self.kept.push(file.display().to_string());
+                    self.conflicts.push(file.display().to_string());
                     return Ok(());
                 };
                 io::copy(&mut fs::File::open(first)?, &mut out)?;
@@ -203,15 +203,15 @@ impl Pull {
         let version = local::version(&new, &fs::symlink_metadata(&new)?)?;
         if let Some(old) = old {
             let (old, is_directory) = (local::version(file, &old)?, old.is_dir());
-            let is_like = |other: &FileVersion| old.has_content_of(other);
-            if is_like(&version) {
+            let has_same_content = |other: &FileVersion| old.has_content_of(other);
+            if has_same_content(&version) {
                 self.pulled.insert(name.clone(), old);
                 self.unchanged.insert(name);
                 return Ok(());
             }
             let pushed = self.pushed.get(&name).and_then(|stored| stored.pushed.as_ref());
-            if is_directory || !self.force && !pushed.is_some_and(is_like) {
-                self.kept.push(file.display().to_string());
+            if is_directory || !self.force && !pushed.is_some_and(has_same_content) {
+                self.conflicts.push(file.display().to_string());
                 return Ok(());
             }
         }
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_from_an_earlier_pull_is_not_followed() {
+    fn symlink_from_earlier_pull_is_not_followed() {
         for (named, force) in [("out", false), ("out", true), ("out/sub", false), ("out/sub", true)]
         {
             let (top, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -277,16 +277,16 @@ mod tests {
             let mut pull = Pull { targets: targets.into(), force, ..Pull::default() };
             pull.unpack(&archive(&[(&format!("p/{named}/file"), "x")])[..]).unwrap();
             assert_eq!(outside.path().read_dir().unwrap().count(), 0, "{named}");
-            assert_eq!(pull.kept.len(), 1);
+            assert_eq!(pull.conflicts.len(), 1);
         }
     }
 
     #[test]
-    fn nothing_is_written_outside_the_named_path() {
+    fn pull_writes_nothing_outside_requested_path() {
         let top = tempfile::tempdir().unwrap();
         let mut pull = pull_into(&top.path().join("p"));
         pull.unpack(&archive(&[("p/up", "->.."), ("p/up/x", "x"), ("p/suid", "")])[..]).unwrap();
-        assert_eq!(pull.kept, ["/p/up/x"]);
+        assert_eq!(pull.conflicts, ["/p/up/x"]);
         for name in ["p/../x", "x"] {
             assert!(pull.unpack(&archive(&[(name, "x")])[..]).is_err(), "{name}");
         }
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_edit_is_kept_unless_forced() {
+    fn pull_keeps_local_edit_unless_forced() {
         let top = tempfile::tempdir().unwrap();
         let mut pull = pull_into(top.path());
         for name in ["edited", "untouched"] {

@@ -1,7 +1,7 @@
 //! Uploads local edits, and reports the remaining differences from the endpoint's files.
 
 use super::docker;
-use super::files::{ROUTE, count, repeat_if_interrupted, some, stored};
+use super::files::{ROUTE, count, format_path_list, repeat_if_interrupted, stored};
 use super::local;
 use super::plan::{self, Differences, Request};
 use anyhow::{Context, Result, ensure};
@@ -46,17 +46,21 @@ pub fn push(roots: &BTreeSet<String>, mode: &Mode) -> Result<Vec<String>> {
             let written = mounts.iter().filter(|(_, writes)| *writes).map(|(source, _)| source);
             request.protected = written.chain(writable).flat_map(aliases).collect();
         }
-        let (mut plan, mut left) = plan::plan(&request, &local, &remote);
+        let (mut plan, mut differences) = plan::plan(&request, &local, &remote);
         plan.mounted = Some(mounts.iter().flat_map(|(source, _)| aliases(source)).collect());
         let bytes = plan.bytes;
         // Send even an empty plan: the request also completes pending updates of containers' copies
         // of pushed files.
         let report = send(plan)?;
         for path in &report.withheld {
-            let list = if local.contains_key(path) { &mut left.withheld } else { &mut left.extra };
+            let list = if local.contains_key(path) {
+                &mut differences.withheld
+            } else {
+                &mut differences.extra
+            };
             list.push(path.clone());
         }
-        describe(&report, bytes, &left);
+        print_report(&report, bytes, &differences);
         Ok(report.kept)
     })
 }
@@ -71,39 +75,39 @@ fn bind_mounts() -> Result<BTreeSet<(String, bool)>> {
     Ok(binds.filter_map(|it| Some((it["Source"].as_str()?.to_owned(), it["RW"] == true))).collect())
 }
 
-fn describe(report: &PushReport, bytes: u64, left: &Differences) {
+fn print_report(report: &PushReport, bytes: u64, differences: &Differences) {
     let PushReport { written, removed, kept, warnings, .. } = report;
     progress::line(&if written + removed > 0 {
         format!("pushed {} ({}), removed {removed}", count(*written), units::bytes(bytes))
-    } else if kept.is_empty() && warnings.is_empty() && *left == Differences::default() {
+    } else if kept.is_empty() && warnings.is_empty() && *differences == Differences::default() {
         "the pushed files are up to date".to_owned()
     } else {
         "no file was changed".to_owned()
     });
     for (paths, text) in [
         (
-            &left.withheld,
+            &differences.withheld,
             "warning: your changes to these were not pushed, because they are in a writable mount; \
              run `berth files push`, or mount them read-only",
         ),
         (
-            &left.extra,
+            &differences.extra,
             "warning: the endpoint has data that the local directory lacks; download it with `berth \
              files pull`, or delete it with `berth files rm`",
         ),
         (
-            &left.changed,
+            &differences.changed,
             "containers have changed or deleted these; download them with `berth files pull`, or \
              restore yours with `berth files push --force`",
         ),
         (
-            &left.foreign,
+            &differences.foreign,
             "these keep the owners and modes of another checkout; apply yours with `berth files \
              push --force`",
         ),
     ] {
         if !paths.is_empty() {
-            progress::line(&format!("{text}:{}", some(paths)));
+            progress::line(&format!("{text}:{}", format_path_list(paths)));
         }
     }
     warnings.iter().for_each(|warning| progress::line(&format!("warning: {warning}")));

@@ -36,13 +36,13 @@ pub struct Arguments {
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
-    arguments.layout.require_rights()?;
+    arguments.layout.require_privileges()?;
     let source = match (&arguments.kernel_package[..], arguments.update) {
         ([], true) => Source::Newest,
         ([], false) => Source::Present,
         (files, _) => Source::Packages(files),
     };
-    arguments.layout.make_directories()?;
+    arguments.layout.create_directories()?;
     let installed = install(&arguments.layout.state(DIRECTORY), source)?;
     let after = match installed.has_changed {
         true => "run `systemctl restart berth-node` to use it",
@@ -62,8 +62,8 @@ pub(super) fn for_host(layout: &Layout) -> Result<()> {
     let root = layout.state(DIRECTORY);
     let source = if install::is_pinned(&root) { Source::Present } else { Source::Newest };
     let installed = install(&root, source).or_else(|error| {
-        let places = [packaged()?, directory(layout)];
-        ensure!(places.iter().any(|place| Kernel::in_assets(place).is_some()), error);
+        let directories = [packaged()?, directory(layout)];
+        ensure!(directories.iter().any(|place| Kernel::in_assets(place).is_some()), error);
         progress::line(&format!("{error:#}; using the existing kernel"));
         install(&root, Source::Present)
     })?;

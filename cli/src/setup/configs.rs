@@ -87,8 +87,8 @@ impl Plan {
             None => interfaces::main_address(),
         };
         ensure!(!ip.is_unspecified(), "--advertise: other machines cannot connect to {ip}");
-        let own = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let short = || own.split('.').next().unwrap_or_default().to_owned();
+        let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let short = || hostname.split('.').next().unwrap_or_default().to_owned();
         Ok(Plan { layout, name: options.name.clone().unwrap_or_else(short), options, ip })
     }
 
@@ -197,7 +197,7 @@ impl Plan {
 
     /// Generates a host configuration with a placeholder cell and host id, for validation before
     /// the real values are known.
-    pub fn some_host(&self) -> Result<Files> {
+    pub fn placeholder_host(&self) -> Result<Files> {
         let cell = Cell {
             cluster: self.options.cluster.clone().unwrap_or_else(|| DEFAULT.to_owned()),
             schedulers: [("1".to_owned(), self.at(NODES).to_string())].into(),
@@ -253,12 +253,12 @@ fn text(role: Role, file: &Value) -> Result<(Role, String)> {
 fn set(file: &mut Value, setting: &str) -> Result<()> {
     let (key, text) = setting.split_once('=').context("expected KEY=VALUE")?;
     let value = toml::from_str::<Value>(&format!("value = {text}"));
-    let mut place = file;
+    let mut target = file;
     for name in key.split('.') {
-        ensure!(place.is_object() || place.is_null(), "`{name}` is not in a table");
-        place = &mut place[name];
+        ensure!(target.is_object() || target.is_null(), "`{name}` is not in a table");
+        target = &mut target[name];
     }
-    *place = value.map_or_else(|_| text.into(), |table| table["value"].clone());
+    *target = value.map_or_else(|_| text.into(), |table| table["value"].clone());
     Ok(())
 }
 
@@ -274,9 +274,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_valid_and_nothing_listens_beyond_loopback_without_tls() {
+    fn generated_config_is_valid_and_public_listeners_use_tls() {
         let plan = plan(&[]);
-        let files = [plan.scheduler(1, DEFAULT, None).unwrap(), plan.some_host().unwrap()].concat();
+        let files =
+            [plan.scheduler(1, DEFAULT, None).unwrap(), plan.placeholder_host().unwrap()].concat();
         let machine = plan.parse(&files).unwrap();
         let (scheduler, node) = (machine.scheduler.unwrap(), machine.node.unwrap());
         assert_eq!((scheduler.api.tls, scheduler.docker.tls), (Some(true), Some(true)));
@@ -286,16 +287,16 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_toml_or_text_and_a_wrong_one_is_refused() {
+    fn set_accepts_toml_or_string_and_rejects_invalid_settings() {
         let node = |set: &[&str]| {
             let plan = plan(set);
-            anyhow::Ok(plan.parse(&plan.some_host()?)?.node.unwrap())
+            anyhow::Ok(plan.parse(&plan.placeholder_host()?)?.node.unwrap())
         };
         let set = node(&["clones.idle=1", "labels.rack=r\"1", "domain=['zone=a']"]).unwrap();
         assert_eq!((set.clones.idle, set.labels["rack"].as_str()), (1, "r\"1"));
         assert_eq!(set.domain, ["zone=a"]);
-        for wrong in ["clones.idel=1", "cluster.x=1", "clones"] {
-            assert!(node(&[wrong]).is_err(), "{wrong}");
+        for invalid in ["clones.idel=1", "cluster.x=1", "clones"] {
+            assert!(node(&[invalid]).is_err(), "{invalid}");
         }
     }
 }

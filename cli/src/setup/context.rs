@@ -120,10 +120,10 @@ impl DockerContext {
 }
 
 pub fn run(Verb::Create(create): Verb) -> Result<()> {
-    create.layout.require_rights()?;
+    create.layout.require_privileges()?;
     if let Some(file) = &create.file {
-        let holder = create.user.as_deref().unwrap_or(&create.name);
-        let archive = issue(&create, holder)?.archive()?;
+        let subject = create.user.as_deref().unwrap_or(&create.name);
+        let archive = issue(&create, subject)?.archive()?;
         write_private(file, &archive)
             .with_context(|| format!("cannot write {}", file.display()))?;
         let (name, file) = (&create.name, file.display());
@@ -135,7 +135,7 @@ pub fn run(Verb::Create(create): Verb) -> Result<()> {
     let user = User::find(create.user.as_deref())?;
     let context = issue(&create, &user.name)?;
     let is_current = user
-        .act(|| store(&context, &user))
+        .run_as(|| store(&context, &user))
         .with_context(|| format!("cannot write in {}", user.home.display()))?;
     progress::line(&match is_current {
         true => format!("{} is the current Docker context of {}", context.name, user.name),
@@ -149,8 +149,8 @@ pub fn run(Verb::Create(create): Verb) -> Result<()> {
 
 /// Sets up the context for the user who runs `berth init`, and for the user who invoked sudo.
 pub(super) fn for_operator(layout: &Layout) {
-    let behind_sudo = std::env::var("SUDO_USER").ok().filter(|user| user != "root");
-    for user in [None].into_iter().chain(behind_sudo.map(Some)) {
+    let sudo_user = std::env::var("SUDO_USER").ok().filter(|user| user != "root");
+    for user in [None].into_iter().chain(sudo_user.map(Some)) {
         let (name, layout) = (DEFAULT_NAME.to_owned(), layout.clone());
         let create = Create { name, user, admin: true, file: None, days: ISSUED_DAYS, layout };
         if let Err(error) = run(Verb::Create(create)) {
@@ -168,11 +168,11 @@ pub(super) fn reachable(listen: SocketAddr) -> SocketAddr {
     }
 }
 
-fn issue(create: &Create, holder: &str) -> Result<DockerContext> {
-    let elsewhere = "this machine does not have the cell's certificate authority; run this where `berth init` \
+fn issue(create: &Create, subject: &str) -> Result<DockerContext> {
+    let no_ca_message = "this machine does not have the cell's certificate authority; run this where `berth init` \
          ran";
     let file = create.layout.config(Role::Scheduler);
-    ensure!(file.exists(), elsewhere);
+    ensure!(file.exists(), no_ca_message);
     let scheduler: SchedulerConfig = config::load(&file, &[])?;
     let has_tls = scheduler.docker.listener().listener("docker").is_ok_and(|listener| listener.tls);
     ensure!(
@@ -180,10 +180,10 @@ fn issue(create: &Create, holder: &str) -> Result<DockerContext> {
         "the Docker endpoint has no TLS; set DOCKER_HOST=tcp://{}",
         scheduler.docker.listen
     );
-    let authority =
-        Authority::load(&scheduler.join.context(elsewhere)?.authority)?.issuing_for(create.days);
+    let authority = Authority::load(&scheduler.join.context(no_ca_message)?.authority)?
+        .issuing_for(create.days);
     let identity = match create.admin {
-        true => Identity::new(authority.cell(), tls::Role::Client, holder),
+        true => Identity::new(authority.cell(), tls::Role::Client, subject),
         false => Identity::new(authority.cell(), tls::Role::Endpoint, &scheduler.docker.endpoint),
     };
     let (certificate, key) = authority.issue(&identity, &[])?;
@@ -264,7 +264,7 @@ impl User {
         // environment.
         let is_own = |path: &PathBuf| {
             let owner = path.ancestors().find_map(|place| fs::metadata(place).ok());
-            owner.is_some_and(|about| about.uid() == uid.as_raw())
+            owner.is_some_and(|metadata| metadata.uid() == uid.as_raw())
         };
         let own = |variable| {
             std::env::var_os(variable).filter(|_| name.is_none()).map(PathBuf::from).filter(is_own)
@@ -275,7 +275,7 @@ impl User {
     }
 
     /// Runs `work` on a thread with this user's uid and gid.
-    fn act<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    fn run_as<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let act = || {
             if self.uid != geteuid() {
                 set_thread_groups(&[])?;
@@ -284,8 +284,8 @@ impl User {
             }
             work()
         };
-        let acted = std::thread::scope(|scope| scope.spawn(act).join());
-        acted.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let result = std::thread::scope(|scope| scope.spawn(act).join());
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_is_its_users_and_leaves_their_settings_alone() {
+    fn stored_context_is_owned_by_user_and_preserves_settings() {
         let home = tempfile::tempdir().unwrap();
         let (home, docker) = (home.path().to_owned(), home.path().join(".docker"));
         let uid = if geteuid().is_root() { Uid::from_raw(65_534) } else { geteuid() };
@@ -308,13 +308,14 @@ mod tests {
             tls: tls.into(),
             api: None,
         };
-        let (file, theirs) = (user.docker.join("config.json"), br#"{"currentContext":"desktop"}"#);
-        let is_current = user.act(|| {
-            write_private(&file, theirs)?;
+        let (file, existing_settings) =
+            (user.docker.join("config.json"), br#"{"currentContext":"desktop"}"#);
+        let is_current = user.run_as(|| {
+            write_private(&file, existing_settings)?;
             store(&context, &user)
         });
         assert!(!is_current.unwrap() && !user.home.join(Profile::FILE).exists());
-        assert_eq!(fs::read(file).unwrap(), theirs);
+        assert_eq!(fs::read(file).unwrap(), existing_settings);
         let tls = fs::read_dir(user.docker.join("contexts/tls")).unwrap().next().unwrap().unwrap();
         let key = fs::metadata(tls.path().join("docker/key.pem")).unwrap();
         assert_eq!((key.uid(), key.mode() & 0o777), (uid.as_raw(), 0o600));

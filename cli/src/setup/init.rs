@@ -4,7 +4,7 @@
 //! exists, `berth init` only starts the services, so an interrupted run can be repeated.
 
 use super::configs::{API, Cell, DEFAULT, Files, NODES, Options, Plan};
-use super::{Layout, START_TIMEOUT, assets, check_first, context, systemd};
+use super::{Layout, START_TIMEOUT, assets, context, run_preflight_checks, systemd};
 use crate::verbs::auth::token::JOIN_SECONDS;
 use crate::verbs::output;
 use anyhow::{Context, Result, anyhow, ensure};
@@ -49,7 +49,7 @@ pub struct Arguments {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let layout = &arguments.layout;
-    layout.require_rights()?;
+    layout.require_privileges()?;
     if !arguments.no_start {
         systemd::require()?;
     }
@@ -73,7 +73,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         return print_commands(layout, &roles);
     }
     systemd::start(layout, &roles)?;
-    let client = admin(&scheduler)?;
+    let client = admin_client(&scheduler)?;
     wait("the scheduler", Role::Scheduler, async || Ok(client.cell().await.map(drop)?)).await?;
     if roles.contains(&Role::Node) {
         let node: NodeConfig = config::load(&layout.config(Role::Node), &[])?;
@@ -111,17 +111,23 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
             Authority::create(&CellId::random(&mut rand::rng()).to_string(), &layout.authority())?
         }
     };
-    let (ip, own) = (plan.ip.to_string(), rustix::system::uname());
+    let (ip, uname) = (plan.ip.to_string(), rustix::system::uname());
     let mut names = vec![ip.as_str(), plan.options.advertise.as_deref().unwrap_or(&ip)];
-    names.extend(own.nodename().to_str().ok().filter(|name| name.is_ascii() && !name.is_empty()));
+    names.extend(uname.nodename().to_str().ok().filter(|name| name.is_ascii() && !name.is_empty()));
     names.dedup();
-    let mut holders = vec![(tls::Role::Scheduler, "1".to_owned())];
-    holders.extend((!arguments.no_host).then(|| (tls::Role::Node, id.to_string())));
-    for (role, id) in holders {
+    let mut subjects = vec![(tls::Role::Scheduler, "1".to_owned())];
+    subjects.extend((!arguments.no_host).then(|| (tls::Role::Node, id.to_string())));
+    for (role, id) in subjects {
         let (certificate, key) =
             authority.issue(&Identity::new(authority.cell(), role, &id), &names)?;
         let stem = format!("{role}-{id}");
-        pki::keep(&layout.etc(), &stem, authority.certificate_pem(), &certificate, &key)?;
+        pki::store_credentials(
+            &layout.etc(),
+            &stem,
+            authority.certificate_pem(),
+            &certificate,
+            &key,
+        )?;
     }
     plan.write(&files)?;
     progress::line(&format!(
@@ -139,8 +145,8 @@ async fn create_cell(arguments: &Arguments) -> Result<()> {
 /// guest assets.
 pub(super) async fn prepare(plan: &Plan, files: &Files, ignore_checks: bool) -> Result<()> {
     let machine = plan.parse(files)?;
-    check_first(&machine, ignore_checks).await?;
-    plan.layout.make_directories()?;
+    run_preflight_checks(&machine, ignore_checks).await?;
+    plan.layout.create_directories()?;
     let needs_assets = machine.node.is_some_and(|node| {
         node.hypervisor == HypervisorKind::Qemu
             && node.assets_directory == assets::directory(&plan.layout)
@@ -158,7 +164,7 @@ pub(super) fn print_commands(layout: &Layout, roles: &[Role]) -> Result<()> {
 }
 
 /// Creates an admin client with a one-day certificate, whose files are deleted once loaded.
-fn admin(scheduler: &SchedulerConfig) -> Result<Client> {
+fn admin_client(scheduler: &SchedulerConfig) -> Result<Client> {
     let directory = &scheduler.join.as_ref().context("this scheduler has no CA")?.authority;
     let authority = Authority::load(directory)?.issuing_for(1);
     let identity = Identity::new(authority.cell(), tls::Role::Client, "berth-init");
@@ -172,15 +178,15 @@ fn admin(scheduler: &SchedulerConfig) -> Result<Client> {
 }
 
 pub(super) async fn wait(
-    what: &str,
+    service_name: &str,
     role: Role,
     is_ready: impl AsyncFn() -> Result<()>,
 ) -> Result<()> {
-    progress::line(&format!("waiting for {what}"));
-    let ask = || async { is_ready().await.map_err(|error| format!("{error:#}")) };
-    clock::wait_until(START_TIMEOUT, ask).await.map_err(|reason| {
+    progress::line(&format!("waiting for {service_name}"));
+    let check_ready = || async { is_ready().await.map_err(|error| format!("{error:#}")) };
+    clock::wait_until(START_TIMEOUT, check_ready).await.map_err(|reason| {
         anyhow!(
-            "{what} is not ready: {reason}; see `journalctl -u berth-{role}` and `berth doctor`"
+            "{service_name} is not ready: {reason}; see `journalctl -u berth-{role}` and `berth doctor`"
         )
     })
 }

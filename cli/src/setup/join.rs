@@ -81,16 +81,17 @@ fn with_port(at: &str) -> String {
 
 async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()> {
     let (layout, api) = (&arguments.layout, format!("https://{at}"));
-    layout.require_rights()?;
-    let own = layout.config(if arguments.scheduler { Role::Scheduler } else { Role::Node });
+    layout.require_privileges()?;
+    let config_file = layout.config(if arguments.scheduler { Role::Scheduler } else { Role::Node });
     // The token may be single-use, so save the join response until the services are running.
-    let answer = layout.etc().join(format!("joined-{}.json", token.credential.id()));
-    let earlier = std::fs::read(&answer).ok().and_then(|it| serde_json::from_slice(&it).ok());
+    let response_file = layout.etc().join(format!("joined-{}.json", token.credential.id()));
+    let saved_response =
+        std::fs::read(&response_file).ok().and_then(|it| serde_json::from_slice(&it).ok());
     ensure!(
-        earlier.is_some() || !own.exists(),
+        saved_response.is_some() || !config_file.exists(),
         "{} exists, so this machine has already joined; start it with `systemctl start \
          berth.target`, or replace a lost certificate with `berth join --address`",
-        own.display()
+        config_file.display()
     );
     if !arguments.no_start {
         systemd::require()?;
@@ -105,15 +106,15 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
     let planned = if arguments.scheduler {
         plan.scheduler(2, DEFAULT, Some(&api))?
     } else {
-        plan.some_host()?
+        plan.placeholder_host()?
     };
     init::prepare(&plan, &planned, arguments.ignore_checks).await?;
 
-    let joined: JoinedView = match earlier {
+    let joined: JoinedView = match saved_response {
         Some(joined) => joined,
         None => request_certificate(&client, token, &layout.etc()).await?.2,
     };
-    replace_file(&answer, &serde_json::to_vec(&joined)?)?;
+    replace_file(&response_file, &serde_json::to_vec(&joined)?)?;
     let identity: Identity = joined.identity.parse()?;
     let files = plan.tls_files(&format!("{}-{}", identity.role, identity.id));
     let is_scheduler = identity.role == tls::Role::Scheduler;
@@ -153,7 +154,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
         progress::line(
             "a cell should have three or five schedulers; `berth replica list` shows them",
         );
-        std::fs::remove_file(answer)?;
+        std::fs::remove_file(response_file)?;
         return output::line(&format!("this machine is scheduler {}", replica.id));
     }
     init::wait("the node", Role::Node, async || {
@@ -161,7 +162,7 @@ async fn set_up(arguments: &Arguments, at: &str, token: &JoinToken) -> Result<()
         client.host_drain(&identity.id).await.map(drop).ok().context("it has not registered yet")
     })
     .await?;
-    std::fs::remove_file(answer)?;
+    std::fs::remove_file(response_file)?;
     output::line(&format!("this machine is host {}", plan.name))
 }
 
@@ -191,7 +192,7 @@ async fn add_replica(client: &Client, replica: &ReplicaRequest) -> Result<()> {
 /// digest in the token.
 async fn pinned_client(address: &str, token: &JoinToken) -> Result<Client> {
     let servers = [format!("https://{address}")];
-    let any_authority = Trust::anybody().context("cannot set up TLS")?;
+    let any_authority = Trust::accept_any_server().context("cannot set up TLS")?;
     let unverified = Client::with(&servers, Security::Authority(&any_authority))?;
     let pem = unverified.authority().await.context("cannot fetch the cell's CA certificate")?;
     let trust = Trust::pinned(pem.as_bytes(), Pin(token.authority))
@@ -211,7 +212,8 @@ async fn request_certificate(
     let joined = client.join(&request).await.context("this machine could not join the cell")?;
     let identity: Identity = joined.identity.parse().context("invalid identity issued")?;
     let stem = format!("{}-{}", identity.role, identity.id);
-    let files = pki::keep(directory, &stem, &joined.authorities, &joined.certificate, &key)?;
+    let files =
+        pki::store_credentials(directory, &stem, &joined.authorities, &joined.certificate, &key)?;
     Ok((identity, files, joined))
 }
 
@@ -220,10 +222,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_port_of_a_scheduler_may_be_left_out() {
-        let given = ["s1", "s1:9", "192.0.2.1", "::1", "[::1]:9"];
+    fn scheduler_address_defaults_to_api_port() {
+        let addresses = ["s1", "s1:9", "192.0.2.1", "::1", "[::1]:9"];
         assert_eq!(
-            given.map(with_port),
+            addresses.map(with_port),
             ["s1:7101", "s1:9", "192.0.2.1:7101", "[::1]:7101", "[::1]:9"]
         );
     }

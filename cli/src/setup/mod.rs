@@ -61,7 +61,7 @@ impl Layout {
     }
 
     /// Fails if this user lacks the privileges for the setup. Called before anything is created.
-    fn require_rights(&self) -> Result<()> {
+    fn require_privileges(&self) -> Result<()> {
         let is_root = rustix::process::geteuid().is_root();
         ensure!(is_root || self.root != Path::new("/"), "this needs root; run it with sudo");
         Ok(())
@@ -69,7 +69,7 @@ impl Layout {
 
     /// Creates the configuration and state directories with mode 0700, because they hold keys and
     /// disks.
-    fn make_directories(&self) -> Result<()> {
+    fn create_directories(&self) -> Result<()> {
         for directory in [self.etc(), self.state("")] {
             let make = || {
                 std::fs::create_dir_all(directory.parent().unwrap_or(&directory))?;
@@ -86,7 +86,7 @@ fn parse_root(text: &str) -> std::io::Result<PathBuf> {
 }
 
 /// Runs the `berth doctor` checks on the planned configuration.
-async fn check_first(planned: &doctor::Machine, ignore: bool) -> Result<()> {
+async fn run_preflight_checks(planned: &doctor::Machine, ignore: bool) -> Result<()> {
     let findings = doctor::examine(planned, doctor::Stage::Planned).await;
     doctor::warn(&findings);
     ensure!(

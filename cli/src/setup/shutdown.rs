@@ -29,9 +29,10 @@ pub async fn run(config: &Path, flush: bool) -> Result<()> {
     let client = Client::new(&schedulers_of_node(&node), Some(&Tls::load(&node.tls.files())?))?;
     let (id, reboot) = (node.host_id.to_string(), is_reboot(&systemd::systemctl(&["list-jobs"])?));
     let request = ShutdownRequest { reboot, policy: None };
-    let begun = client.shut_down_host(&id, &request, &WriteOptions::NONE).await;
-    let begun = begun.context("cannot notify the cell; container VMs here will be powered off")?;
-    drain::require_empty(&drain::await_empty(&client, begun, TIMEOUT_SECONDS).await?)?;
+    let drain_status = client.shut_down_host(&id, &request, &WriteOptions::NONE).await;
+    let drain_status =
+        drain_status.context("cannot notify the cell; container VMs here will be powered off")?;
+    drain::require_empty(&drain::await_empty(&client, drain_status, TIMEOUT_SECONDS).await?)?;
     progress::line(&format!("{} is empty", node.host_name));
     Ok(())
 }

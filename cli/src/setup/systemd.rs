@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_gets_the_paths_of_this_installation_or_is_refused() {
+    fn adapt_rewrites_unit_paths_and_rejects_special_characters() {
         let (_, node) = UNITS.into_iter().find(|(name, _)| *name == "berth-node.service").unwrap();
         let unit = adapt(node, Path::new("/opt/bin/berth"), Path::new("/srv")).unwrap();
         assert!(unit.contains("ExecStart=/opt/bin/berth node --config /srv/etc/berth/node.toml\n"));
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_package_and_berth_init_have_the_same_units_and_vms_are_in_the_delegated_group() {
+    fn embedded_units_match_package_and_delegate_vm_cgroup() {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/systemd");
         assert_eq!(std::fs::read_dir(directory).unwrap().count(), UNITS.len());
         let group = format!("GROUP=/sys/fs/cgroup{}\n", super::super::configs::CGROUP);

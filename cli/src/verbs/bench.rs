@@ -61,9 +61,9 @@ pub enum Case {
 }
 
 /// Upper limit for count arguments, such as the number of hosts or container VMs.
-const LARGEST: i64 = 10_000_000;
+const COUNT_MAX: i64 = 10_000_000;
 const AT_LEAST_ONE: fn() -> clap::builder::RangedI64ValueParser<u32> =
-    || value_parser!(u32).range(1..=LARGEST);
+    || value_parser!(u32).range(1..=COUNT_MAX);
 
 #[derive(Debug, clap::Args)]
 pub struct Size {
@@ -260,11 +260,11 @@ pub struct StorageArguments {
 
 /// Parses a host size written as `VCPU,GIB`.
 fn host(text: &str) -> Result<Resources, String> {
-    let wrong = || format!("`{text}` is not a host size; write CPUs and GiB, as in 40,112");
-    let (cpus, gib) = text.split_once(',').ok_or_else(wrong)?;
+    let invalid = || format!("`{text}` is not a host size; write CPUs and GiB, as in 40,112");
+    let (cpus, gib) = text.split_once(',').ok_or_else(invalid)?;
     match (cpus.trim().parse(), gib.trim().parse()) {
         (Ok(cpus @ 1..=65_536), Ok(gib @ 1..=1_048_576)) => Ok(host_size(cpus, gib)),
-        _ => Err(wrong()),
+        _ => Err(invalid()),
     }
 }
 
@@ -374,17 +374,17 @@ async fn run_place(arguments: PlaceArguments) -> Result<()> {
     let options =
         place::Options { hosts, vms, replicas, batch, in_flight, planners, http, cells, seed };
     let directory = directory.unwrap_or_else(std::env::temp_dir);
-    let sheet = place::run(options, &program()?, &directory).await?;
-    show(&sheet, json)
+    let report = place::run(options, &program()?, &directory).await?;
+    show(&report, json)
 }
 
 pub fn program() -> Result<PathBuf> {
     std::env::current_exe().context("cannot find the berth executable")
 }
 
-fn show(sheet: &BenchReport, json: bool) -> Result<()> {
-    output::text(&if json { sheet.json()? } else { sheet.text() })?;
-    let failed = sheet.failed();
+fn show(report: &BenchReport, json: bool) -> Result<()> {
+    output::text(&if json { report.json()? } else { report.text() })?;
+    let failed = report.failed();
     ensure!(failed == 0, "{failed} check(s) failed; the results are invalid");
     Ok(())
 }
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_case_that_is_not_built_is_refused() {
+    fn known_benchmarks_parse_and_unknown_benchmark_is_rejected() {
         for case in ["plan", "rules", "failover", "drs", "place"] {
             parse(&format!("{case} --hosts 1 --vms 2 --seed 3 --json")).unwrap();
         }
@@ -418,15 +418,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_host_has_is_two_numbers() {
+    fn host_size_must_be_two_positive_integers() {
         assert_eq!(host("40,112"), Ok(host_size(40, 112)));
-        for wrong in ["", "40", "40,", "0,1", "1,0", "a,b", "1,2,3", "-1,4", "1e9,4"] {
-            assert!(host(wrong).is_err(), "{wrong}");
+        for invalid in ["", "40", "40,", "0,1", "1,0", "a,b", "1,2,3", "-1,4", "1e9,4"] {
+            assert!(host(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn growth_is_of_the_churn_alone() {
+    fn growth_flag_conflicts_with_only_flag() {
         parse("plan --growth --strategy pack").unwrap();
         assert!(parse("plan --growth --only churn").is_err());
         assert!(parse("plan --trace google:x").is_err());

@@ -66,13 +66,13 @@ impl Connection {
         if !self.api.is_empty() {
             return self.connect();
         }
-        let (profile, own) = (Profile::load()?, self.clone());
-        let (certificate, key) = match own.certificate.is_some() || own.key.is_some() {
-            true => (own.certificate.clone(), own.key.clone()),
+        let (profile, flags) = (Profile::load()?, self.clone());
+        let (certificate, key) = match flags.certificate.is_some() || flags.key.is_some() {
+            true => (flags.certificate.clone(), flags.key.clone()),
             false => (profile.certificate, profile.key),
         };
-        let ca = own.ca.clone().or(profile.ca);
-        Connection { api: profile.api, ca, certificate, key, ..own }.connect()
+        let ca = flags.ca.clone().or(profile.ca);
+        Connection { api: profile.api, ca, certificate, key, ..flags }.connect()
     }
 
     /// Returns the token from `--token` or `--token-file`.
@@ -99,6 +99,6 @@ impl Connection {
             (_, _, _) => bail!("--certificate and --key must be used together, and require --ca"),
         };
         let Some(token) = self.credential()? else { return Ok(client) };
-        Ok(client.showing(&token)?)
+        Ok(client.with_token(&token)?)
     }
 }

@@ -26,25 +26,25 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments) -> Result<()> {
     let Arguments { datastore, to, connection } = arguments;
     let (client, format) = (connection.client()?, connection.output);
-    let answer =
+    let response =
         client.drain_datastore(&datastore, &DrainRequest { to }, &WriteOptions::NONE).await;
-    let begun =
-        with_host_reasons(answer).with_context(|| format!("`{datastore}` was not drained"))?;
+    let initial =
+        with_host_reasons(response).with_context(|| format!("`{datastore}` was not drained"))?;
     tokio::select! {
-        () = moved(&client, &begun.volumes, format) => {}
+        () = wait_for_moves(&client, &initial.volumes, format) => {}
         interrupted = tokio::signal::ctrl_c() => {
             interrupted.context("cannot listen for signals")?;
             bail!("interrupted; the moves continue, and `berth volume cancel` cancels one");
         }
     }
-    let left = with_host_reasons(client.datastore_drain(&datastore).await)
+    let remaining = with_host_reasons(client.datastore_drain(&datastore).await)
         .with_context(|| format!("cannot list the remaining contents of `{datastore}`"))?;
-    let left = with_reasons(left, &begun.volumes);
-    let is_empty = left == DrainView::default();
+    let remaining = with_reasons(remaining, &initial.volumes);
+    let is_empty = remaining == DrainView::default();
     match format {
-        Format::Json | Format::Yaml => output::structured(format, &left)?,
+        Format::Json | Format::Yaml => output::structured(format, &remaining)?,
         Format::Table if is_empty => output::line(&format!("{datastore} is empty"))?,
-        Format::Table => output::table(&["kind", "name", "reason"], rows(&left))?,
+        Format::Table => output::table(&["kind", "name", "reason"], rows(&remaining))?,
     }
     if !is_empty {
         bail!("{datastore} is not empty; resolve the reasons above and drain it again");
@@ -53,35 +53,35 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 }
 
 /// Waits in turn for each volume that is being moved.
-async fn moved(client: &Client, volumes: &[DrainedVolumeView], format: Format) {
+async fn wait_for_moves(client: &Client, volumes: &[DrainedVolumeView], format: Format) {
     for volume in volumes.iter().filter(|volume| volume.to.is_some()) {
         let name = &volume.volume;
-        let tell = |percent: u8| match format {
+        let print_progress = |percent: u8| match format {
             Format::Table => output::line(&format!("{name}: {percent} %")),
             Format::Json | Format::Yaml => Ok(()),
         };
         if let Ok(view) = jobs::fetch_volume(client, name).await {
             // Ignore a failed move here: the final drain status reports the reason.
-            let _ended = jobs::wait(client, view, tell).await;
+            let _ended = jobs::wait(client, view, print_progress).await;
         }
     }
 }
 
 /// Copies the refusal reasons of the initial drain response into the final status. The API reports
 /// a refusal only when a move is requested.
-fn with_reasons(mut left: DrainView, begun: &[DrainedVolumeView]) -> DrainView {
-    for volume in left.volumes.iter_mut().filter(|volume| volume.to.is_none()) {
-        let before = begun.iter().find(|before| before.volume == volume.volume);
+fn with_reasons(mut remaining: DrainView, initial: &[DrainedVolumeView]) -> DrainView {
+    for volume in remaining.volumes.iter_mut().filter(|volume| volume.to.is_none()) {
+        let before = initial.iter().find(|before| before.volume == volume.volume);
         let refused = before.and_then(|before| before.stays.clone());
         volume.stays = refused.or(volume.stays.take());
     }
-    left
+    remaining
 }
 
-fn rows(left: &DrainView) -> Vec<Vec<String>> {
+fn rows(remaining: &DrainView) -> Vec<Vec<String>> {
     let row =
         |kind: &str, name: &String, why: &str| vec![kind.to_owned(), name.clone(), why.to_owned()];
-    let volumes = left.volumes.iter().map(|volume| {
+    let volumes = remaining.volumes.iter().map(|volume| {
         let why = match (&volume.to, &volume.stays) {
             (Some(to), _) => format!("it is moving to {to}"),
             (None, Some(reason)) => reason.clone(),
@@ -89,10 +89,11 @@ fn rows(left: &DrainView) -> Vec<Vec<String>> {
         };
         row("volume", &volume.volume, &why)
     });
-    let vms = left.container_vms.iter();
+    let vms = remaining.container_vms.iter();
     let vms = vms.map(|name| row("container VM", name, "a drain does not move its delta disk"));
-    let images = left.images.iter().map(|name| row("image", name, "no other datastore has it"));
-    let unknown = left.unknown.iter();
+    let images =
+        remaining.images.iter().map(|name| row("image", name, "no other datastore has it"));
+    let unknown = remaining.unknown.iter();
     let unknown = unknown.map(|path| row("files", path, "the files belong to no known volume"));
     volumes.chain(vms).chain(images).chain(unknown).collect()
 }
@@ -107,9 +108,9 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_left_is_told_with_its_reason() {
-        let begun = [volume("a", Some("ssd-2"), None), volume("b", None, Some("it is busy"))];
-        let left = DrainView {
+    fn remaining_objects_are_listed_with_reasons() {
+        let initial = [volume("a", Some("ssd-2"), None), volume("b", None, Some("it is busy"))];
+        let remaining = DrainView {
             volumes: vec![
                 volume("a", None, Some("the disk is full")),
                 volume("b", None, None),
@@ -119,9 +120,9 @@ mod tests {
             images: vec!["busybox:latest".to_owned()],
             unknown: vec!["volumes/main/volume-1".to_owned()],
         };
-        let rows = rows(&with_reasons(left, &begun));
-        let told: Vec<&str> = rows.iter().map(|row| row[2].as_str()).collect();
-        assert_eq!(told[..3], ["the disk is full", "it is busy", "it is new; drain again"]);
+        let rows = rows(&with_reasons(remaining, &initial));
+        let reasons: Vec<&str> = rows.iter().map(|row| row[2].as_str()).collect();
+        assert_eq!(reasons[..3], ["the disk is full", "it is busy", "it is new; drain again"]);
         let kinds: Vec<&str> = rows[3..].iter().map(|row| row[0].as_str()).collect();
         assert_eq!(kinds, ["container VM", "image", "files"]);
     }

@@ -141,14 +141,14 @@ const OPTIONS: WriteOptions = WriteOptions::NONE;
 
 pub async fn run(verb: Verb) -> Result<()> {
     match verb {
-        Verb::Set(asked) => {
-            let (name, client) = (&asked.name, asked.connection.client()?);
-            let request = asked.request();
-            let answer =
-                client.set_container_network(&asked.endpoint, name, &request, &OPTIONS).await;
-            let view = with_host_reasons(answer)
+        Verb::Set(arguments) => {
+            let (name, client) = (&arguments.name, arguments.connection.client()?);
+            let request = arguments.request();
+            let response =
+                client.set_container_network(&arguments.endpoint, name, &request, &OPTIONS).await;
+            let view = with_host_reasons(response)
                 .with_context(|| format!("network `{name}` was not created"))?;
-            get::print(&get::CONTAINER_NETWORKS, &view, asked.connection.output)
+            get::print(&get::CONTAINER_NETWORKS, &view, arguments.connection.output)
         }
         Verb::List { endpoint, connection } => {
             let client = connection.client()?;
@@ -179,14 +179,14 @@ mod tests {
     }
 
     fn set(flags: &str) -> Option<ContainerNetworkRequest> {
-        let place = "network set lan --endpoint team --uplink lan --gateway 10.7.0.1";
-        let words = place.split_whitespace().chain(flags.split_whitespace());
-        let Verb::Set(asked) = Line::try_parse_from(words).ok()?.verb else { return None };
-        Some(asked.request())
+        let base_command = "network set lan --endpoint team --uplink lan --gateway 10.7.0.1";
+        let words = base_command.split_whitespace().chain(flags.split_whitespace());
+        let Verb::Set(arguments) = Line::try_parse_from(words).ok()?.verb else { return None };
+        Some(arguments.request())
     }
 
     #[test]
-    fn what_is_said_is_asked_for() {
+    fn set_flags_are_copied_into_request() {
         let flags = "--subnet 10.7.0.0/24 --dns 10.7.0.53 --dns 10.7.0.54 --trust open";
         let request = set(flags).unwrap();
         assert_eq!((request.subnet.as_str(), request.trust), ("10.7.0.0/24", Some(Trust::Open)));
@@ -194,12 +194,13 @@ mod tests {
         let range = set("--subnet 10.7.0.0/24 --range 10.7.0.128/25").unwrap().range;
         assert_eq!(range.as_deref(), Some("10.7.0.128/25"));
         assert!(set("--subnet 10.7.0.0/24 --dhcp").unwrap().dhcp);
-        let kept = set("--subnet 10.7.0.0/24 --keep-addresses all").unwrap().keep_addresses;
-        assert_eq!(kept, Some(KeptAddresses::All));
+        let keep_addresses =
+            set("--subnet 10.7.0.0/24 --keep-addresses all").unwrap().keep_addresses;
+        assert_eq!(keep_addresses, Some(KeptAddresses::All));
     }
 
     #[test]
-    fn what_cannot_be_is_refused_before_it_is_sent() {
+    fn invalid_or_conflicting_flags_are_rejected_at_parse_time() {
         for flags in [
             "",
             "--subnet 10.7.0.1/24",

@@ -67,13 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_has_no_lines_and_no_blanks_at_the_end() {
+    fn table_has_no_borders_or_trailing_spaces() {
         let rows = vec![vec!["h1".to_owned(), "connected".to_owned()]];
         assert_eq!(render_table(&["name", "state"], rows), "NAME  STATE\nh1    connected\n");
     }
 
     #[test]
-    fn a_cell_is_one_line_without_control_characters() {
+    fn table_cells_escape_newlines_and_control_characters() {
         let rows = vec![vec!["a\nb\x1b[2J".to_owned()]];
         assert_eq!(render_table(&["name"], rows), "NAME\na\\nb\\u001b[2J\n");
     }

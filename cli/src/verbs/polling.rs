@@ -20,10 +20,10 @@ pub async fn retry_unavailable<T>(
     let has_time = || deadline.is_none_or(|deadline| clock::now() < deadline);
     for _ in 0..RETRIES_MAX {
         match request().await {
-            Err(error) if error.is_of_the_server() && has_time() => {
+            Err(error) if error.is_server_unavailable() && has_time() => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            answer => return answer,
+            result => return result,
         }
     }
     request().await
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_an_outage_is_retried_and_only_up_to_the_limit() {
+    async fn only_unavailability_is_retried_up_to_limit_or_deadline() {
         let outage = || ClientError::Silent("http://127.0.0.1:1".to_owned());
         assert_eq!(after_failures(3, outage, None).await, (true, 4));
         assert_eq!(after_failures(u32::MAX, outage, None).await, (false, RETRIES_MAX + 1));

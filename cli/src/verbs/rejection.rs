@@ -5,8 +5,8 @@ use berth_client::ClientError;
 
 /// Converts a client error, appending each host's rejection reason if the error is a placement
 /// refusal.
-pub fn with_host_reasons<T>(answer: Result<T, ClientError>) -> Result<T> {
-    answer.map_err(|error| {
+pub fn with_host_reasons<T>(result: Result<T, ClientError>) -> Result<T> {
+    result.map_err(|error| {
         let explanation = error.problem().and_then(|problem| problem.explanation.clone());
         match explanation {
             None => anyhow::Error::from(error),

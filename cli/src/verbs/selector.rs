@@ -90,8 +90,8 @@ fn term(text: &str) -> Option<TermView> {
 }
 
 fn label(name: &str) -> Option<String> {
-    let is_odd = |c: char| c.is_whitespace() || "=!<>~()\"".contains(c);
-    (!name.is_empty() && !name.contains(is_odd)).then(|| name.to_owned())
+    let is_reserved = |c: char| c.is_whitespace() || "=!<>~()\"".contains(c);
+    (!name.is_empty() && !name.contains(is_reserved)).then(|| name.to_owned())
 }
 
 /// Parses a label value. Rejects text that is probably an unsupported selector syntax, such as
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_term_reads_as_it_is_written() {
+    fn selector_terms_round_trip() {
         for text in
             ["app=web", "app=web,api", "app!=web", "app", "!app", "app=", "key=a=b", "a=b c"]
         {
@@ -133,8 +133,8 @@ mod tests {
     }
 
     #[test]
-    fn kubectl_s_forms_are_read_as_kubectl_reads_them() {
-        for (text, meant) in [
+    fn kubectl_selector_syntax_is_accepted() {
+        for (text, expected) in [
             ("app==web", "app=web"),
             (" app = web ", "app=web"),
             ("app=web, api", "app=web,api"),
@@ -145,14 +145,14 @@ mod tests {
             ("app,tier", "app tier"),
             (r#"app="web""#, "app=web"),
         ] {
-            assert_eq!(check(text), meant, "{text}");
+            assert_eq!(check(text), expected, "{text}");
         }
         let quoted = TermView::In { label: "a".to_owned(), values: vec!["b, c=d".to_owned()] };
         assert_eq!(parse(r#"a="b, c=d""#).unwrap().0, [quoted]);
     }
 
     #[test]
-    fn other_syntaxes_are_refused() {
+    fn unsupported_selector_syntax_is_rejected() {
         for text in [
             "",
             "!",

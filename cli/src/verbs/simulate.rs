@@ -86,16 +86,16 @@ pub async fn run(case: Case) -> Result<()> {
 
 async fn fleet(FleetArguments { hosts, vms, clusters }: FleetArguments) -> Result<()> {
     let options = FleetOptions { hosts, vms, clusters };
-    let mut shown = Ok(());
-    let ready = |api| shown = output::line(&format!("export BERTH_API=http://{api}"));
+    let mut print_result = Ok(());
+    let ready = |api| print_result = output::line(&format!("export BERTH_API=http://{api}"));
     place::run_fleet(options, &super::bench::program()?, &std::env::temp_dir(), ready).await?;
-    shown
+    print_result
 }
 
 fn scenarios(HaArguments { scenarios: path, json }: HaArguments) -> Result<()> {
-    let unread = || format!("cannot read scenarios from {}", path.display());
-    let scenarios =
-        ha::read(&std::fs::read_to_string(&path).with_context(unread)?).with_context(unread)?;
+    let read_error = || format!("cannot read scenarios from {}", path.display());
+    let scenarios = ha::read(&std::fs::read_to_string(&path).with_context(read_error)?)
+        .with_context(read_error)?;
     let mut reports = Vec::new();
     for report in scenarios.iter().map(ha::run) {
         output::line(&serde_json::to_string(&report)?)?;
@@ -125,7 +125,7 @@ fn simulate_cells(CellArguments { seed, seeds, steps, trace_log }: CellArguments
         return Ok(());
     }
     let (mut failed, mut done, mut written) = (Vec::new(), 0, Ok(()));
-    let took = simulation::run_many(seed..seed.saturating_add(seeds), steps, |report| {
+    let elapsed = simulation::run_many(seed..seed.saturating_add(seeds), steps, |report| {
         done += report.steps;
         if report.verdict == SimulationVerdict::Fail {
             failed.push(report.seed);
@@ -134,8 +134,11 @@ fn simulate_cells(CellArguments { seed, seeds, steps, trace_log }: CellArguments
         written.is_ok()
     })?;
     written?;
-    let an_hour = done as f64 / took.as_secs_f64().max(1e-3) * 3600.0;
-    progress::line(&format!("{seeds} seeds, {done} steps, {:.1} million an hour", an_hour / 1e6));
+    let steps_per_hour = done as f64 / elapsed.as_secs_f64().max(1e-3) * 3600.0;
+    progress::line(&format!(
+        "{seeds} seeds, {done} steps, {:.1} million an hour",
+        steps_per_hour / 1e6
+    ));
     if let Some(first) = failed.first() {
         let count = failed.len();
         anyhow::bail!(
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_is_of_one_seed() {
+    fn trace_log_requires_single_seed() {
         let parse = |line: &str| Line::try_parse_from(line.split(' '));
         assert!(parse("simulate cell --seed 5 --seeds 9 --steps 100").is_ok());
         assert!(parse("simulate cell --seed 5 --trace-log x").is_ok());
@@ -170,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn scenarios_need_their_file() {
+    fn ha_simulation_requires_scenarios_file() {
         let parse = |line: &str| Line::try_parse_from(line.split(' '));
         assert!(parse("simulate ha --scenarios x.json --json").is_ok());
         assert!(parse("simulate ha").is_err());

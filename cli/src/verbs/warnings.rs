@@ -110,13 +110,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_name_is_shown_with_the_known_ones() {
+    fn unknown_name_warning_lists_known_names() {
         let warnings = unknown("cluster", ["west", "wset"], ["west", "east"].into_iter());
         assert_eq!(warnings, ["there is no cluster `wset`; the cell has east, west"]);
     }
 
     #[test]
-    fn a_quota_that_lacks_its_unit_is_warned_of() {
+    fn quota_without_unit_produces_warning() {
         assert!(tiny_quota("quota", Some(2048)).unwrap().contains("2 KiB"));
         for bytes in [None, Some(0), Some(2 << 30)] {
             assert_eq!(tiny_quota("quota", bytes), None);

@@ -40,13 +40,13 @@ fn assemble_with(
     if !elf::is_static_program(agent) {
         bail!("the guest agent is not statically linked, so a guest cannot start it");
     }
-    let about = json!({
+    let manifest = json!({
         "kernel_release": kernel.release,
         "kernel_sha256": hex::encode(Sha256::digest(&image)),
         "agent_sha256": hex::encode(Sha256::digest(agent)),
     });
-    let about = format!("{about:#}\n");
-    let key = Sha256::digest(format!("{LAYOUT}\n{about}{boot:?}{nfs:?}"));
+    let manifest = format!("{manifest:#}\n");
+    let key = Sha256::digest(format!("{LAYOUT}\n{manifest}{boot:?}{nfs:?}"));
     let entry = Path::new("assets").join(hex::encode(&key[..8]));
     if cache.path(&entry).is_dir() {
         return Ok(cache.path(&entry));
@@ -60,7 +60,7 @@ fn assemble_with(
         let files = [
             ("vmlinuz", image.as_slice()),
             ("initramfs.img", &initramfs),
-            ("assets.json", about.as_bytes()),
+            ("assets.json", manifest.as_bytes()),
         ];
         for (name, bytes) in files {
             let file = folder.join(name);

@@ -103,11 +103,12 @@ fn sweep(folder: &Path) -> Result<()> {
 }
 
 fn root(
-    own: Option<std::ffi::OsString>,
+    berth_cache: Option<std::ffi::OsString>,
     xdg: Option<std::ffi::OsString>,
     home: Option<std::ffi::OsString>,
 ) -> Option<PathBuf> {
-    own.map(PathBuf::from)
+    berth_cache
+        .map(PathBuf::from)
         .or_else(|| xdg.map(|xdg| Path::new(&xdg).join("berth")))
         .or_else(|| home.map(|home| Path::new(&home).join(".cache/berth")))
 }
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_own_variable_wins_over_the_desktop_convention_and_that_over_home() {
+    fn cache_root_prefers_berth_cache_then_xdg_then_home() {
         let set = |value: &str| Some(value.into());
         assert_eq!(root(set("/a"), set("/b"), set("/c")), Some("/a".into()));
         assert_eq!(root(None, set("/b"), set("/c")), Some("/b/berth".into()));
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_failed_to_fill_leaves_nothing_behind() {
+    fn failed_fill_leaves_no_partial_entry() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::at(folder.path().to_owned()).unwrap();
         let outcome = cache.publish("images/one", |partial| {
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_faster_of_two_runs_wins_and_both_succeed() {
+    fn concurrent_publishes_both_succeed_with_one_entry() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::at(folder.path().to_owned()).unwrap();
         let fill = |partial: &Path| Ok(fs::write(partial.join("file"), "whole")?);
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_run_left_is_swept() {
+    fn partial_entry_of_dead_process_is_removed() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::at(folder.path().to_owned()).unwrap();
         fs::create_dir_all(cache.path("assets/.partial-999999999-one")).unwrap();

@@ -4,7 +4,7 @@
 //! Any input is safe: a truncated file, or one with invalid offsets, has no such section.
 
 const MAGIC: &[u8] = b"\x7fELF\x02\x01";
-const SEGMENT_INTERPRETER: u32 = 3;
+const PT_INTERP: u32 = 3;
 
 /// Returns the contents of the first section with this name.
 pub fn section<'a>(file: &'a [u8], name: &str) -> Option<&'a [u8]> {
@@ -23,7 +23,7 @@ pub fn is_static_program(file: &[u8]) -> bool {
     segments.count > 0
         && (0..segments.count).all(|index| {
             let kind = segments.entry(file, index).and_then(|header| u32_at(header, 0));
-            kind.is_some_and(|kind| kind != SEGMENT_INTERPRETER)
+            kind.is_some_and(|kind| kind != PT_INTERP)
         })
 }
 
@@ -101,14 +101,14 @@ pub mod tests {
     }
 
     #[test]
-    fn a_section_is_found_by_its_name() {
+    fn section_is_found_by_name() {
         let file = file_with_section(".modinfo", b"name=overlay\0");
         assert_eq!(section(&file, ".modinfo"), Some(&b"name=overlay\0"[..]));
         assert_eq!(section(&file, ".text"), None);
     }
 
     #[test]
-    fn a_file_that_is_cut_anywhere_has_no_section_and_breaks_nothing() {
+    fn truncated_file_has_no_section_and_does_not_panic() {
         let file = file_with_section(".modinfo", b"name=overlay\0");
         for length in 0..file.len() {
             assert_eq!(section(&file[..length], ".modinfo"), None);
@@ -116,7 +116,7 @@ pub mod tests {
     }
 
     #[test]
-    fn this_test_is_not_a_static_program_and_text_is_no_program() {
+    fn dynamic_binary_and_script_are_not_static_programs() {
         let program = std::fs::read("/proc/self/exe").unwrap();
         assert!(!is_static_program(&program));
         assert!(!is_static_program(b"#!/bin/sh\n"));

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_is_init_and_modules_follow_in_load_order() {
+    fn archive_has_agent_as_init_and_modules_in_load_order() {
         let entries = check(&["virtio_ring", "virtio_blk"]);
         let find = |name: &str| entries.iter().find(|entry| entry.0 == name).unwrap();
         assert_eq!(find("init"), &("init".into(), 0o100755, "agent".into()));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn without_modules_the_order_is_empty() {
+    fn order_file_is_empty_without_boot_modules() {
         let entries = check(&[]);
         assert_eq!(entries.last().unwrap(), &("modules/order".into(), 0o100644, String::new()));
     }

@@ -89,7 +89,7 @@ pub fn install(
         if has_changed {
             before.as_deref().map_or(Ok(()), |before| keep_modules(before, &directory))?;
             let next = cache.path("next");
-            let _not_there = fs::remove_file(&next);
+            let _may_be_absent = fs::remove_file(&next);
             // Update the modification time, which `prune` sorts by, because this may be an old
             // directory that is reused.
             File::open(&directory)?.set_modified(fs::metadata(cache.path("lock"))?.modified()?)?;
@@ -116,7 +116,7 @@ fn version(release: &str) -> Vec<u64> {
 }
 
 fn unpack(directory: &Path, files: &[PathBuf]) -> Result<Kernel> {
-    let _not_there = fs::remove_dir_all(directory);
+    let _may_be_absent = fs::remove_dir_all(directory);
     fs::create_dir_all(directory)
         .with_context(|| format!("cannot create {}", directory.display()))?;
     for file in files {
@@ -167,8 +167,8 @@ mod tests {
         fs::write(modules.join("modules.builtin"), names.join(".ko\n") + ".ko").unwrap();
         fs::write(modules.join("tun.ko"), release).unwrap();
         fs::write(assets.join("vmlinuz"), release).unwrap();
-        let about = serde_json::json!({ "kernel_release": release });
-        fs::write(assets.join("assets.json"), about.to_string()).unwrap();
+        let manifest = serde_json::json!({ "kernel_release": release });
+        fs::write(assets.join("assets.json"), manifest.to_string()).unwrap();
         assets
     }
 
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn assets_follow_the_agent_and_the_newest_kernel_and_keep_older_modules() {
+    fn install_tracks_agent_and_newest_kernel_and_keeps_old_modules() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().join("guest");
         let check = |release: &str, mark: u8| {

@@ -32,7 +32,7 @@ pub struct Kernel {
 pub fn prepare(cache: &Cache, apt: &Apt, refresh: bool) -> Result<Kernel> {
     let folder = Path::new("packages").join(META_PACKAGE);
     let unpacked = match cache.newest(&folder).filter(|_| !refresh) {
-        Some(there) => there,
+        Some(cached) => cached,
         None => fetch(cache, &folder, apt, &newest_package(apt)?)?,
     };
     Kernel::in_package(&unpacked)
@@ -58,9 +58,9 @@ impl Kernel {
     /// Returns the kernel in a directory created by [`crate::assemble`], or `None` if `assets` is
     /// not such a directory.
     pub fn in_assets(assets: &Path) -> Option<Kernel> {
-        let about = fs::read(assets.join("assets.json")).ok()?;
-        let about: serde_json::Value = serde_json::from_slice(&about).ok()?;
-        let release = about["kernel_release"].as_str()?.to_owned();
+        let manifest = fs::read(assets.join("assets.json")).ok()?;
+        let manifest: serde_json::Value = serde_json::from_slice(&manifest).ok()?;
+        let release = manifest["kernel_release"].as_str()?.to_owned();
         let (image, modules) = (assets.join("vmlinuz"), assets.join("modules").join(&release));
         modules.join(BUILTIN).is_file().then_some(Kernel { release, image, modules })
     }
@@ -115,20 +115,20 @@ mod tests {
     }
 
     #[test]
-    fn the_release_is_read_from_the_name_of_the_image() {
+    fn kernel_release_is_read_from_image_name() {
         let kernel = package(LEGACY_TRACKING).unwrap();
         assert_eq!(kernel.release, "6.12.1-cloud-amd64");
         assert!(kernel.modules.ends_with("usr/lib/modules/6.12.1-cloud-amd64"));
     }
 
     #[test]
-    fn a_kernel_without_legacy_client_tracking_is_refused() {
+    fn kernel_without_legacy_client_tracking_is_rejected() {
         let error = package(b"nfsdcld").err().unwrap().to_string();
         assert!(error.contains("6.12.1") && error.contains("LEGACY_CLIENT_TRACKING"), "{error}");
     }
 
     #[test]
-    fn a_package_without_a_kernel_says_what_to_do() {
+    fn package_without_kernel_gives_actionable_error() {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("boot")).unwrap();
         let error = Kernel::in_package(folder.path()).err().unwrap().to_string();

@@ -38,7 +38,7 @@ pub struct ModuleTree {
 struct ModuleInfo {
     depends: Vec<String>,
     /// Soft dependencies (`softdep pre:`), which are loaded first if they exist.
-    wants_before: Vec<String>,
+    soft_depends: Vec<String>,
     aliases: Vec<String>,
 }
 
@@ -99,13 +99,13 @@ impl ModuleTree {
             all.insert(name.as_str(), module_info(&bytes).unwrap_or_default());
         }
         let mut lines = Vec::new();
-        for (name, about) in &all {
+        for (name, info) in &all {
             let mut order = Vec::new();
             dependencies(&all, name, &mut BTreeSet::new(), &mut order);
             order.rotate_right(1);
             lines.push(format!("module {}\n", order.join(" ")));
             // Aliases with a colon identify hardware, which a guest does not have.
-            let aliases = about.aliases.iter().filter(|alias| !alias.contains([':', ' ']));
+            let aliases = info.aliases.iter().filter(|alias| !alias.contains([':', ' ']));
             lines.extend(aliases.map(|it| format!("alias {} {name}\n", it.replace('-', "_"))));
         }
         Ok(lines.concat())
@@ -127,14 +127,14 @@ impl ModuleTree {
             )
         })?;
         let bytes = uncompressed(file)?;
-        let about = module_info(&bytes)
+        let info = module_info(&bytes)
             .with_context(|| format!("{} is not a kernel module", file.display()))?;
-        for before in &about.wants_before {
-            if let Some(before) = self.resolve(before)? {
-                self.visit(&before, seen, order)?;
+        for soft_dependency in &info.soft_depends {
+            if let Some(soft_dependency) = self.resolve(soft_dependency)? {
+                self.visit(&soft_dependency, seen, order)?;
             }
         }
-        for needed in &about.depends {
+        for needed in &info.depends {
             let needed = self
                 .resolve(needed)?
                 .with_context(|| format!("module {name} depends on {needed}, which is missing"))?;
@@ -171,9 +171,9 @@ fn dependencies<'a>(
     seen: &mut BTreeSet<&'a str>,
     order: &mut Vec<&'a str>,
 ) {
-    let Some((name, about)) = all.get_key_value(name.replace('-', "_").as_str()) else { return };
+    let Some((name, info)) = all.get_key_value(name.replace('-', "_").as_str()) else { return };
     if seen.insert(name) {
-        for needed in about.wants_before.iter().chain(&about.depends) {
+        for needed in info.soft_depends.iter().chain(&info.depends) {
             dependencies(all, needed, seen, order);
         }
         order.push(name);
@@ -225,24 +225,24 @@ fn uncompressed(file: &Path) -> Result<Vec<u8>> {
 }
 
 fn module_info(module: &[u8]) -> Option<ModuleInfo> {
-    let mut about = ModuleInfo::default();
+    let mut info = ModuleInfo::default();
     for field in elf::section(module, ".modinfo")?.split(|byte| *byte == 0) {
         let Some((key, value)) = std::str::from_utf8(field).ok().and_then(|it| it.split_once('='))
         else {
             continue;
         };
         match key {
-            "depends" => about.depends.extend(list(value, ',')),
-            "softdep" => about.wants_before.extend(before(value)),
-            "alias" => about.aliases.push(value.to_owned()),
+            "depends" => info.depends.extend(list(value, ',')),
+            "softdep" => info.soft_depends.extend(pre_softdeps(value)),
+            "alias" => info.aliases.push(value.to_owned()),
             _ => {}
         }
     }
-    Some(about)
+    Some(info)
 }
 
 /// Parses the `pre:` list of a `softdep` value. For example, `pre: a b post: c` gives `a` and `b`.
-fn before(value: &str) -> Vec<String> {
+fn pre_softdeps(value: &str) -> Vec<String> {
     let words = value.split_whitespace().skip_while(|word| *word != "pre:").skip(1);
     words.take_while(|word| !word.ends_with(':')).map(str::to_owned).collect()
 }
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn each_module_comes_after_what_it_needs_and_only_once() {
+    fn modules_load_once_and_after_their_dependencies() {
         let files = [
             ("kernel/blk.ko", "depends=ring,core name=blk"),
             ("kernel/net.ko", "depends=ring,failover"),
@@ -290,20 +290,20 @@ mod tests {
     }
 
     #[test]
-    fn dashes_and_underscores_are_one_name() {
+    fn dashes_and_underscores_are_equivalent_in_names() {
         let files = [("virtio-rng.ko", "depends=virtio_ring"), ("virtio-ring.ko", "depends=")];
         assert_eq!(check(&files, "", "virtio_rng").unwrap(), "virtio_ring virtio_rng");
     }
 
     #[test]
-    fn what_is_built_in_is_left_out() {
+    fn built_in_modules_are_omitted() {
         let files = [("overlay.ko", "depends=crc32c_generic")];
         let builtin = "kernel/fs/ext4/ext4.ko\nkernel/crypto/crc32c-generic.ko\n";
         assert_eq!(check(&files, builtin, "ext4\noverlay").unwrap(), "overlay");
     }
 
     #[test]
-    fn a_soft_dependency_is_found_by_alias_and_may_be_absent() {
+    fn soft_dependency_resolves_by_alias_and_may_be_absent() {
         let files = [
             ("fs.ko", "depends= softdep=pre:~crc32c~gone~post:~late"),
             ("crc.ko", "alias=crc32c depends="),
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_module_is_an_error_that_names_it() {
+    fn unknown_module_error_names_module() {
         assert_eq!(
             check(&[], "", "# a comment\n\nnothing # here").unwrap_err().to_string(),
             "this kernel has no module nothing"
@@ -321,13 +321,13 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_dependency_is_an_error_that_names_both() {
+    fn missing_dependency_error_names_both_modules() {
         let error = check(&[("fs.ko", "depends=gone")], "", "fs").unwrap_err().to_string();
         assert_eq!(error, "module fs depends on gone, which is missing");
     }
 
     #[test]
-    fn the_export_has_every_file_and_an_index_without_hardware_aliases() {
+    fn export_writes_all_modules_and_omits_hardware_aliases() {
         let files = [
             ("net/nf-nat.ko", "depends=track,built_in alias=nft-chain-2-nat alias=pci:v1*"),
             ("net/track.ko", "depends=crc"),

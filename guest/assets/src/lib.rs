@@ -19,10 +19,14 @@ pub use assemble::assemble;
 use std::io::IsTerminal as _;
 
 /// Prints a progress line to stderr, highlighted to stand out from the output of child processes.
-pub fn say(text: &str) {
+pub fn print_progress(text: &str) {
     if std::io::stderr().is_terminal() {
         eprintln!("\x1b[1m== {text}\x1b[0m");
     } else {
         eprintln!("== {text}");
     }
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::print_progress as say;

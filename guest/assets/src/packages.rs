@@ -16,8 +16,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 
 use crate::cache::{self, Cache};
+use crate::print_progress;
 use crate::process::{capture, command, find, succeed};
-use crate::say;
 
 /// The QEMU program. Its package must be installed first and separately; see [`Apt::ensure`].
 pub const QEMU: &str = "qemu-system-x86_64";
@@ -40,7 +40,7 @@ pub struct Apt {
 enum InstallPrivilege {
     Root,
     Sudo,
-    Nobody,
+    Unavailable,
 }
 
 impl Apt {
@@ -58,15 +58,15 @@ impl Apt {
         if missing.is_empty() {
             return Ok(());
         }
-        say("required programs are missing:");
+        print_progress("required programs are missing:");
         for tool in &missing {
             eprintln!("   {:20} {} (package {})", tool.program, tool.why, tool.package);
         }
         if !self.may_install
             || find("apt-get").is_none()
-            || install_privilege() == InstallPrivilege::Nobody
+            || install_privilege() == InstallPrivilege::Unavailable
         {
-            bail!("{}", what_to_install(&missing));
+            bail!("{}", install_hint(&missing));
         }
         let (first, _): (Vec<Tool>, Vec<Tool>) =
             missing.iter().partition(|tool| tool.program == QEMU);
@@ -77,9 +77,12 @@ impl Apt {
         if !rest.is_empty() {
             self.install(&rest)?;
         }
-        let still = missing_of(tools);
-        if !still.is_empty() {
-            bail!("programs are still missing after the installation; {}", what_to_install(&still));
+        let still_missing = missing_of(tools);
+        if !still_missing.is_empty() {
+            bail!(
+                "programs are still missing after the installation; {}",
+                install_hint(&still_missing)
+            );
         }
         Ok(())
     }
@@ -89,7 +92,7 @@ impl Apt {
     pub fn unpacked(&self, cache: &Cache, package: &str, refresh: bool) -> Result<PathBuf> {
         let folder = Path::new("packages").join(package);
         match cache.newest(&folder).filter(|_| !refresh) {
-            Some(there) => Ok(there),
+            Some(path) => Ok(path),
             None => self.fetch(cache, &folder, package),
         }
     }
@@ -97,8 +100,8 @@ impl Apt {
     /// Returns the path of a program without installing it: from the search path if it is there, or
     /// else from `package` unpacked into the cache.
     pub fn borrow(&self, cache: &Cache, program: &str, package: &str) -> Result<PathBuf> {
-        if let Some(there) = find(program) {
-            return Ok(there);
+        if let Some(path) = find(program) {
+            return Ok(path);
         }
         let file = self.unpacked(cache, package, false)?.join("usr/bin").join(program);
         file.exists()
@@ -125,7 +128,9 @@ impl Apt {
         package: &str,
         more: &[String],
     ) -> Result<PathBuf> {
-        say(&format!("fetching the package {package} (unpacked into the cache, not installed)"));
+        print_progress(&format!(
+            "fetching the package {package} (unpacked into the cache, not installed)"
+        ));
         let download = cache.path(folder.join(cache::partial("download")));
         let outcome = self.download(&download, package).and_then(|file| {
             let entry = folder.join(version_of(&file)?);
@@ -151,7 +156,7 @@ impl Apt {
             self.refresh_lists()?;
         }
         attempt().or_else(|error| {
-            say(&format!("{error:#}; retrying"));
+            print_progress(&format!("{error:#}; retrying"));
             self.refresh_lists()?;
             attempt()
         })
@@ -182,7 +187,7 @@ impl Apt {
 
     fn install(&self, tools: &[Tool]) -> Result<()> {
         let packages = packages_of(tools);
-        say(&format!("installing {}", packages.join(" ")));
+        print_progress(&format!("installing {}", packages.join(" ")));
         self.with_fresh_lists(|| {
             let mut apt = privileged(&["DEBIAN_FRONTEND=noninteractive", "apt-get"]);
             apt.args(["-q", "-y", "--no-install-recommends", "-o", "DPkg::Lock::Timeout=300"]);
@@ -198,14 +203,16 @@ impl Apt {
         if self.lists_are_fresh.replace(true) {
             return Ok(());
         }
-        if !self.may_install || install_privilege() == InstallPrivilege::Nobody {
-            say("the package lists may be out of date; refresh them with `sudo apt-get update`");
+        if !self.may_install || install_privilege() == InstallPrivilege::Unavailable {
+            print_progress(
+                "the package lists may be out of date; refresh them with `sudo apt-get update`",
+            );
             return Ok(());
         }
-        say("refreshing the package lists");
+        print_progress("refreshing the package lists");
         let mut apt = privileged(&["apt-get", "-q", "update"]);
         if let Err(error) = succeed(apt.stdout(Stdio::from(std::io::stderr()))) {
-            say(&format!("{error:#}; continuing with the existing lists"));
+            print_progress(&format!("{error:#}; continuing with the existing lists"));
         }
         Ok(())
     }
@@ -213,8 +220,8 @@ impl Apt {
 
 /// Resolves a metapackage to its dependency whose name starts with `prefix`.
 pub fn dependency_of(meta: &str, prefix: &str) -> Result<String> {
-    let answer = capture(command("apt-cache").args(["depends", "--important", meta]))?;
-    find_dependency(&answer, prefix)
+    let output = capture(command("apt-cache").args(["depends", "--important", meta]))?;
+    find_dependency(&output, prefix)
         .with_context(|| format!("package {meta} is unknown or has no dependency named {prefix}…"))
 }
 
@@ -234,14 +241,14 @@ fn install_privilege() -> InstallPrivilege {
         return InstallPrivilege::Root;
     }
     if find("sudo").is_none() {
-        return InstallPrivilege::Nobody;
+        return InstallPrivilege::Unavailable;
     }
     // On a terminal, sudo can prompt for a password. Otherwise it must work without a password.
     let silent = || command("sudo").args(["-n", "true"]).stderr(Stdio::null()).status();
     if std::io::stdin().is_terminal() || silent().is_ok_and(|status| status.success()) {
         InstallPrivilege::Sudo
     } else {
-        InstallPrivilege::Nobody
+        InstallPrivilege::Unavailable
     }
 }
 
@@ -270,7 +277,7 @@ fn packages_of(tools: &[Tool]) -> Vec<&'static str> {
     packages
 }
 
-fn what_to_install(missing: &[Tool]) -> String {
+fn install_hint(missing: &[Tool]) -> String {
     let programs: Vec<&str> = missing.iter().map(|tool| tool.program).collect();
     format!(
         "missing: {}; on Debian, as root: apt-get install --no-install-recommends {}",
@@ -302,8 +309,8 @@ fn version_of(file: &Path) -> Result<String> {
     }
 }
 
-fn find_dependency(answer: &str, prefix: &str) -> Option<String> {
-    answer.lines().find_map(|line| {
+fn find_dependency(output: &str, prefix: &str) -> Option<String> {
+    output.lines().find_map(|line| {
         let (kind, package) = line.trim_start().trim_start_matches('|').split_once(": ")?;
         (kind == "Depends" && package.starts_with(prefix)).then(|| package.trim().to_owned())
     })
@@ -316,41 +323,41 @@ mod tests {
     const QEMU_SYSTEM: Tool = Tool { program: QEMU, package: "qemu-system-x86", why: "" };
 
     #[test]
-    fn the_concrete_kernel_is_read_from_the_dependencies() {
-        let answer = "linux-image-cloud-amd64\n  Depends: linux-image-6.1.0-56-cloud-amd64\n";
-        let found = find_dependency(answer, "linux-image-");
+    fn kernel_package_is_read_from_metapackage_dependencies() {
+        let output = "linux-image-cloud-amd64\n  Depends: linux-image-6.1.0-56-cloud-amd64\n";
+        let found = find_dependency(output, "linux-image-");
         assert_eq!(found.as_deref(), Some("linux-image-6.1.0-56-cloud-amd64"));
     }
 
     #[test]
-    fn of_alternatives_the_first_is_taken() {
-        let answer = "meta\n |Depends: linux-image-a\n  Depends: linux-image-b\n";
-        assert_eq!(find_dependency(answer, "linux-image-").as_deref(), Some("linux-image-a"));
+    fn first_alternative_dependency_is_chosen() {
+        let output = "meta\n |Depends: linux-image-a\n  Depends: linux-image-b\n";
+        assert_eq!(find_dependency(output, "linux-image-").as_deref(), Some("linux-image-a"));
     }
 
     #[test]
-    fn another_kind_of_relation_is_no_dependency() {
-        let answer = "meta\n  Depends: <linux-image>\n  Suggests: linux-image-a\n";
-        assert_eq!(find_dependency(answer, "linux-image-"), None);
+    fn suggested_and_virtual_packages_are_not_dependencies() {
+        let output = "meta\n  Depends: <linux-image>\n  Suggests: linux-image-a\n";
+        assert_eq!(find_dependency(output, "linux-image-"), None);
     }
 
     #[test]
-    fn what_is_missing_is_said_as_a_line_to_type() {
+    fn missing_tools_message_includes_install_command() {
         let other = Tool { program: "qemu-img", package: "qemu-utils", why: "" };
-        let text = what_to_install(&[other, QEMU_SYSTEM, other]);
+        let text = install_hint(&[other, QEMU_SYSTEM, other]);
         assert!(text.ends_with("--no-install-recommends qemu-system-x86 qemu-utils"), "{text}");
         assert!(text.starts_with("missing: qemu-img, qemu-system-x86_64"), "{text}");
     }
 
     #[test]
-    fn without_leave_to_install_a_missing_tool_is_an_error() {
+    fn missing_tool_is_error_when_installing_is_disallowed() {
         let tool = Tool { program: "no-such-program-anywhere", package: "none", why: "a test" };
         let error = Apt::new(false).ensure(&[tool]).unwrap_err().to_string();
         assert!(error.contains("missing: no-such-program-anywhere"), "{error}");
     }
 
     #[test]
-    fn a_package_file_tells_its_version() {
+    fn version_is_parsed_from_deb_file_name() {
         let version = version_of(Path::new("/x/qemu_1%3a7.2+dfsg-7_amd64.deb")).unwrap();
         assert_eq!(version, "qemu_1%3a7.2+dfsg-7_amd64");
         assert!(version_of(Path::new("/x/other.deb")).is_err());

@@ -83,13 +83,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_program_is_not_found() {
+    fn find_returns_none_for_missing_program() {
         assert_eq!(find("no-such-program-on-any-machine"), None);
         assert!(find("sh").is_some());
     }
 
     #[test]
-    fn a_failure_names_the_whole_command() {
+    fn failure_message_includes_full_command_line() {
         let error = succeed(command("sh").args(["-c", "exit 3"])).unwrap_err().to_string();
         assert!(error.contains("`sh -c exit 3`") && error.contains("exit status: 3"), "{error}");
     }

@@ -1,5 +1,8 @@
 //! The basic cases. Each boots its own guest.
-#![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "each case matches only the message that it needs"
+)]
 
 use crate::machine::{Machine, Parts, bytes_of, text_of};
 use crate::{Outcome, now};
@@ -87,7 +90,7 @@ pub fn set_up(machine: &mut Machine, spec: &GuestSpec) -> Outcome<()> {
     machine.send(&HostToGuest::Setup(Box::new(spec.clone())))
 }
 
-#[expect(clippy::disallowed_methods, reason = "a node gives its guests the time")]
+#[expect(clippy::disallowed_methods, reason = "a node sends the wall-clock time to its guests")]
 fn wall_ns() -> Outcome<u64> {
     Ok(u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos())?)
 }
@@ -145,15 +148,15 @@ fn exit_code(parts: &Parts) -> Outcome<String> {
         GuestToHost::Ready { kernel, uptime_ns, .. } => Some((kernel.clone(), *uptime_ns)),
         _ => None,
     })?;
-    let is_ready = machine.booted.elapsed();
+    let ready_after = machine.booted.elapsed();
     let ready_cpu = machine.cpu_seconds()?;
     set_up(&mut machine, &shell("echo first; exit 7"))?;
     started(&mut machine)?;
-    let is_started = machine.booted.elapsed();
+    let started_after = machine.booted.elapsed();
     machine.log_until("output", |log| !log.is_empty())?;
-    let has_output = machine.booted.elapsed();
+    let output_after = machine.booted.elapsed();
     let exit = exited(&mut machine)?;
-    let is_over = machine.booted.elapsed();
+    let exited_after = machine.booted.elapsed();
     check("cause", exit.cause, ExitCause::Code(7))?;
     let log = machine.log()?;
     check("log length", exit.log_bytes + LOG_RESERVE >= machine.log_length()?, true)?;
@@ -169,11 +172,11 @@ fn exit_code(parts: &Parts) -> Outcome<String> {
         "{}: ready {:.2} s (guest uptime {:.2}, {ready_cpu:.2} s of CPU), started {:.2}, \
          first output {:.2}, exited {:.2}, off {:.2} later",
         kernel.0,
-        is_ready.as_secs_f64(),
+        ready_after.as_secs_f64(),
         kernel.1 as f64 / 1e9,
-        is_started.as_secs_f64(),
-        has_output.as_secs_f64(),
-        is_over.as_secs_f64(),
+        started_after.as_secs_f64(),
+        output_after.as_secs_f64(),
+        exited_after.as_secs_f64(),
         ended.took.as_secs_f64()
     ))
 }
@@ -332,8 +335,8 @@ fn terminal(parts: &Parts) -> Outcome<String> {
     };
     machine.log_until("40 100", has("40 100\r\n/dev/pts/0\r\nxterm\r\n"))?;
     machine.log_until("err", has("err"))?;
-    let whole = machine.log()?.iter().any(|record| record.payload == b"err\r\n");
-    check("a line is one piece", whole, true)?;
+    let is_one_record = machine.log()?.iter().any(|record| record.payload == b"err\r\n");
+    check("a line is one piece", is_one_record, true)?;
     machine.send(&HostToGuest::StdinData { bytes: b"hello\n".to_vec() })?;
     machine.log_until("got hello", has("got hello"))?;
     machine.send(&HostToGuest::Resize { rows: 50, columns: 120 })?;
@@ -401,9 +404,9 @@ fn much_output(parts: &Parts) -> Outcome<String> {
     let script = "seq 1 750000; echo end >&2";
     let mut machine = boot(parts, "much_output", &shell(script))?;
     started(&mut machine)?;
-    let (begun, before) = (now(), machine.cpu_seconds()?);
+    let (started_at, before) = (now(), machine.cpu_seconds()?);
     let exit = exited(&mut machine)?;
-    let (took, cpu) = (begun.elapsed(), machine.cpu_seconds()? - before);
+    let (took, cpu) = (started_at.elapsed(), machine.cpu_seconds()? - before);
     let log = machine.log()?;
     machine.power_off()?;
     let out = bytes_of(&log, Stream::Stdout);

@@ -1,6 +1,9 @@
 //! Cases for container options and agent features: confinement, init, health checks, execs and
 //! offline inspection.
-#![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "each case matches only the message that it needs"
+)]
 
 use crate::cases::{Case, boot, check, exited, run, shell, spec, start_failed, started};
 use crate::machine::{Parts, text_of};
@@ -99,7 +102,7 @@ fn health(parts: &Parts) -> Outcome<String> {
 /// the pause.
 fn halted_check(parts: &Parts) -> Outcome<String> {
     let mut spec = spec(&["sleep", "1000"]);
-    let patience = Duration::from_secs(5);
+    let timeout = Duration::from_secs(5);
     spec.health = Some(HealthCheck {
         command: ["sh", "-c", "echo begun > /proc/1/fd/1; sleep 1"].map(str::to_string).to_vec(),
         interval_ms: 200,
@@ -114,9 +117,9 @@ fn halted_check(parts: &Parts) -> Outcome<String> {
     machine.expect("a pause", |message| {
         matches!(message, GuestToHost::Frozen { frozen: true }).then_some(())
     })?;
-    let over = now() + patience + patience / 5;
-    while now() < over {
-        machine.turn()?;
+    let resume_at = now() + timeout + timeout / 5;
+    while now() < resume_at {
+        machine.poll()?;
     }
     machine.send(&HostToGuest::Freeze { frozen: false })?;
     let health = machine.expect("health", |message| match message {
@@ -137,16 +140,16 @@ fn many_beside(parts: &Parts) -> Outcome<String> {
     let stdio = Stdio::Pipes { stdin: true };
     let process = ProcessSpec { arguments: vec!["cat".to_string()], stdio, ..spec.process };
     for exec in 0..COUNT {
-        let say = ToExec::Start(Box::new(process.clone()));
-        machine.send(&HostToGuest::Exec { exec, say })?;
-        let begun = machine.expect("an answer", |message| match message {
+        let request = ToExec::Start(Box::new(process.clone()));
+        machine.send(&HostToGuest::Exec { exec, say: request })?;
+        let result = machine.expect("an answer", |message| match message {
             GuestToHost::Exec { said: FromExec::Started { .. }, .. } => Some(Ok(())),
             GuestToHost::Exec { said: FromExec::StartFailed(failure), .. } => {
                 Some(Err(failure.text.clone()))
             }
             _ => None,
         })?;
-        check(&format!("number {exec}"), begun, Ok(()))?;
+        check(&format!("number {exec}"), result, Ok(()))?;
     }
     machine.power_off()?;
     Ok(String::new())
@@ -157,8 +160,8 @@ fn offline_inspection(parts: &Parts) -> Outcome<String> {
     spec.visit = true;
     let mut machine = boot(parts, "visit", &spec)?;
     started(&mut machine)?;
-    let say = ToExec::Errand(GuestOperation::Look { path: "/etc/hosts".to_string() });
-    machine.send(&HostToGuest::Exec { exec: 1, say })?;
+    let request = ToExec::Errand(GuestOperation::Look { path: "/etc/hosts".to_string() });
+    machine.send(&HostToGuest::Exec { exec: 1, say: request })?;
     let bytes = machine.expect("an answer", |message| match message {
         GuestToHost::Exec { exec: 1, said: FromExec::Output { bytes, .. } } => Some(bytes.clone()),
         _ => None,

@@ -19,8 +19,8 @@ pub fn blank(disk: &Path, size: Bytes) -> Outcome<()> {
 
 /// Creates a base disk with the busybox from the unpacked `package`, and a blank delta disk.
 pub fn make(work: &Path, package: &Path) -> Outcome<(PathBuf, PathBuf)> {
-    let places = ["bin/busybox", "usr/bin/busybox"].map(|place| package.join(place));
-    let busybox = places.iter().find(|place| place.is_file());
+    let candidates = ["bin/busybox", "usr/bin/busybox"].map(|path| package.join(path));
+    let busybox = candidates.iter().find(|path| path.is_file());
     let busybox = busybox.ok_or_else(|| format!("no busybox in {}", package.display()))?;
     let (root, base) = (work.join("root"), work.join("base.squashfs"));
     if root.exists() {

@@ -1,5 +1,8 @@
 //! Cases in which the node disconnects, reconnects or restarts.
-#![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "each case matches only the message that it needs"
+)]
 
 use crate::Outcome;
 use crate::cases::{Case, boot, check, exited, ready, shell, started};
@@ -24,7 +27,7 @@ fn reconnects(parts: &Parts) -> Outcome<String> {
     let data: Vec<u8> =
         (0..2_000_000u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let mut credit = STDIN_WINDOW as usize;
-    let (mut sent, mut cuts, mut stats) = (0, 0, 0);
+    let (mut sent, mut disconnects, mut stats) = (0, 0, 0);
     while sent < data.len() {
         let end = data.len().min(credit).min(sent + STDIN_DATA_MAX);
         if end > sent {
@@ -32,12 +35,12 @@ fn reconnects(parts: &Parts) -> Outcome<String> {
             sent = end;
             machine.send(&HostToGuest::SampleStats)?;
             stats += 1;
-            if cuts < sent / 100_000 {
-                cuts += 1;
+            if disconnects < sent / 100_000 {
+                disconnects += 1;
                 machine.connect()?;
             }
         } else {
-            match machine.hear()? {
+            match machine.receive()? {
                 Some(GuestToHost::StdinCredit { upto }) => credit = upto as usize,
                 Some(GuestToHost::Stats(_)) => stats -= 1,
                 _ => {}
@@ -59,7 +62,7 @@ fn reconnects(parts: &Parts) -> Outcome<String> {
     check("bytes", bytes_of(&log, Stream::Stdout) == data, true)?;
     check("answers still due", stats, 0)?;
     check("stderr", text_of(&log, Stream::Stderr).as_str(), "over\n")?;
-    Ok(format!("{cuts} cuts"))
+    Ok(format!("{disconnects} cuts"))
 }
 
 fn node_restart(parts: &Parts) -> Outcome<String> {
@@ -70,9 +73,9 @@ fn node_restart(parts: &Parts) -> Outcome<String> {
     machine.send(&HostToGuest::StdinData { bytes: b"hel".to_vec() })?;
     machine.log_until("20000", |log| text_of(log, Stream::Stdout).ends_with("20000\n"))?;
     machine.restart_node()?;
-    let standing = ready(&mut machine)?;
-    let GuestStatus::Running { stdin_received, stdin_upto, .. } = standing else {
-        return Err(format!("standing {standing:?}").into());
+    let status = ready(&mut machine)?;
+    let GuestStatus::Running { stdin_received, stdin_upto, .. } = status else {
+        return Err(format!("standing {status:?}").into());
     };
     check("stdin received", stdin_received, 3)?;
     check("stdin credit", stdin_upto >= STDIN_WINDOW, true)?;
@@ -81,9 +84,9 @@ fn node_restart(parts: &Parts) -> Outcome<String> {
     machine
         .log_until("got", |log| log.last().is_some_and(|record| record.stream == Stream::Exit))?;
     machine.restart_node()?;
-    let standing = ready(&mut machine)?;
-    let GuestStatus::Exited(exit) = standing else {
-        return Err(format!("standing {standing:?}").into());
+    let status = ready(&mut machine)?;
+    let GuestStatus::Exited(exit) = status else {
+        return Err(format!("standing {status:?}").into());
     };
     check("cause", exit.cause, ExitCause::Code(4))?;
     check(

@@ -36,7 +36,7 @@ pub struct Machine {
     socket: Option<UnixStream>,
     endpoint: Endpoint,
     nonce: u64,
-    heard: VecDeque<GuestToHost>,
+    received: VecDeque<GuestToHost>,
 }
 
 impl Machine {
@@ -92,7 +92,7 @@ impl Machine {
             socket: None,
             endpoint: Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX),
             nonce: 1,
-            heard: VecDeque::new(),
+            received: VecDeque::new(),
         };
         machine.connect()?;
         Ok(machine)
@@ -184,7 +184,7 @@ impl Machine {
     /// Simulates a node that is killed and restarted: discards all protocol state and reconnects.
     pub fn restart_node(&mut self) -> Outcome<()> {
         self.endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
-        self.heard.clear();
+        self.received.clear();
         self.connect()
     }
 
@@ -195,7 +195,7 @@ impl Machine {
             if now() > deadline {
                 return Err("the guest does not take messages".into());
             }
-            self.turn()?;
+            self.poll()?;
         }
         self.flush()
     }
@@ -217,7 +217,7 @@ impl Machine {
     }
 
     /// Runs one round of I/O: flushes pending output and reads the socket once.
-    pub fn turn(&mut self) -> Outcome<()> {
+    pub fn poll(&mut self) -> Outcome<()> {
         self.flush()?;
         let Some(socket) = &mut self.socket else { return Err("not connected".into()) };
         let mut buffer = [0; 16 << 10];
@@ -230,28 +230,28 @@ impl Machine {
             Err(error) => return Err(error.into()),
         }
         while let Some(message) = self.endpoint.pop() {
-            self.heard.push_back(codec::decode(&message, TO_HOST_MESSAGE_MAX)?);
+            self.received.push_back(codec::decode(&message, TO_HOST_MESSAGE_MAX)?);
         }
         self.flush()
     }
 
-    pub fn hear(&mut self) -> Outcome<Option<GuestToHost>> {
-        if self.heard.is_empty() {
-            self.turn()?;
+    pub fn receive(&mut self) -> Outcome<Option<GuestToHost>> {
+        if self.received.is_empty() {
+            self.poll()?;
         }
-        Ok(self.heard.pop_front())
+        Ok(self.received.pop_front())
     }
 
     /// Waits for the first message for which `select` returns `Some`. Earlier messages are dropped.
     pub fn expect<T>(
         &mut self,
         what: &str,
-        mut wanted: impl FnMut(&GuestToHost) -> Option<T>,
+        mut select: impl FnMut(&GuestToHost) -> Option<T>,
     ) -> Outcome<T> {
         let deadline = now() + GUEST_TIMEOUT;
         while now() < deadline {
-            let Some(message) = self.hear()? else { continue };
-            if let Some(found) = wanted(&message) {
+            let Some(message) = self.receive()? else { continue };
+            if let Some(found) = select(&message) {
                 return Ok(found);
             }
             if matches!(message, GuestToHost::StartFailed(_) | GuestToHost::SetupFailed { .. }) {
@@ -265,12 +265,12 @@ impl Machine {
     pub fn log_until(
         &mut self,
         what: &str,
-        wanted: impl Fn(&[Record]) -> bool,
+        condition: impl Fn(&[Record]) -> bool,
     ) -> Outcome<Vec<Record>> {
         let deadline = now() + GUEST_TIMEOUT;
         loop {
             let records = self.log()?;
-            if wanted(&records) {
+            if condition(&records) {
                 return Ok(records);
             }
             if now() > deadline {
@@ -280,7 +280,7 @@ impl Machine {
                 )
                 .into());
             }
-            self.turn()?;
+            self.poll()?;
         }
     }
 
@@ -305,19 +305,19 @@ impl Machine {
     }
 
     pub fn wait_off(&mut self) -> Outcome<StoppedVm> {
-        let asked = now();
+        let started_at = now();
         while self.qemu.try_wait()?.is_none() {
-            if now() > asked + GUEST_TIMEOUT {
+            if now() > started_at + GUEST_TIMEOUT {
                 return Err(
                     format!("QEMU does not end; console: {}", self.read("console.log")?).into()
                 );
             }
             // A closed connection means that QEMU is exiting.
-            if self.turn().is_err() {
+            if self.poll().is_err() {
                 self.qemu.wait()?;
             }
         }
-        Ok(StoppedVm { directory: self.directory.clone(), took: asked.elapsed() })
+        Ok(StoppedVm { directory: self.directory.clone(), took: started_at.elapsed() })
     }
 
     fn read(&self, file: &str) -> Outcome<String> {
@@ -345,7 +345,7 @@ impl StoppedVm {
 
     /// Reads `file` from the delta disk. Also returns whether the file system is clean.
     pub fn delta(&self, file: &str) -> Outcome<(String, bool)> {
-        look_into(&self.directory.join("delta.qcow2"), file)
+        read_from_disk(&self.directory.join("delta.qcow2"), file)
     }
 
     /// Boots the same container again, with the same delta disk.
@@ -357,7 +357,7 @@ impl StoppedVm {
 }
 
 /// Reads `file` from a disk that is not in use. Also returns whether the file system is clean.
-pub fn look_into(disk: &Path, file: &str) -> Outcome<(String, bool)> {
+pub fn read_from_disk(disk: &Path, file: &str) -> Outcome<(String, bool)> {
     let raw = disk.with_extension("raw");
     run(Command::new("qemu-img").args(["convert", "-O", "raw"]).arg(disk).arg(&raw))?;
     let text = Command::new("debugfs").args(["-R", &format!("cat {file}")]).arg(&raw).output()?;

@@ -1,5 +1,8 @@
 //! Cases for the guest's use of its VM, including VMs with missing devices.
-#![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "each case matches only the message that it needs"
+)]
 
 use crate::cases::{
     Case, boot, check, exited, ready, run, set_up, shell, spec, started, user_network,
@@ -111,8 +114,8 @@ fn network(parts: &Parts) -> Outcome<String> {
     ] {
         check(&format!("{expected} in {out} {err}"), out.contains(expected), true)?;
     }
-    let heard = server.join().map_err(|_| "the server panicked")??;
-    check("heard", heard.as_str(), "hello\n")?;
+    let received = server.join().map_err(|_| "the server panicked")??;
+    check("heard", received.as_str(), "hello\n")?;
     Ok(String::new())
 }
 
@@ -127,13 +130,13 @@ fn nics(parts: &Parts) -> Outcome<String> {
          cat /etc/resolv.conf; echo $line; done",
     );
     spec.process.stdio = Stdio::Pipes { stdin: true };
-    let nic = |slot: u8, is_way_out: bool| {
+    let nic = |slot: u8, has_default_route: bool| {
         let at = |host| Ipv4Addr::new(172, 18 + slot, 0, host);
         let mac = [0x52, 0x54, 0, 0, 0, 0x50 + slot];
-        let gateway = is_way_out.then(|| at(1));
+        let gateway = has_default_route.then(|| at(1));
         // Only the first network has IPv6.
         let at6 = |host| Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0xac12, host);
-        let gateway6 = (slot == 0 && is_way_out).then(|| at6(1));
+        let gateway6 = (slot == 0 && has_default_route).then(|| at6(1));
         GuestNic {
             slot,
             mac,
@@ -187,8 +190,8 @@ fn nics(parts: &Parts) -> Outcome<String> {
         machine.send(&HostToGuest::StdinData { bytes: format!("{name}\n").into_bytes() })?;
         expected.push_str(text);
         machine.log_until(name, |log| text_of(log, Stream::Stdout).contains(name))?;
-        let said = text_of(&machine.log()?, Stream::Stdout);
-        check("what it has", said.as_str(), expected.as_str())?;
+        let stdout = text_of(&machine.log()?, Stream::Stdout);
+        check("what it has", stdout.as_str(), expected.as_str())?;
     }
     machine.send(&HostToGuest::StdinEof)?;
     exited(&mut machine)?;
@@ -220,9 +223,9 @@ fn lease(parts: &Parts) -> Outcome<String> {
         // Sleep past the end of the lease.
         set_up(&mut machine, &shell("sleep 8; ip -4 addr show eth0 | grep -c 'inet '"))?;
         exited(&mut machine)?;
-        let said = text_of(&machine.log()?, Stream::Stdout);
+        let stdout = text_of(&machine.log()?, Stream::Stdout);
         machine.power_off()?;
-        check(&format!("addresses of 10.0.2.{server}"), said.as_str(), addresses)?;
+        check(&format!("addresses of 10.0.2.{server}"), stdout.as_str(), addresses)?;
     }
     Ok(String::new())
 }
@@ -299,13 +302,13 @@ fn idle_cost(parts: &Parts) -> Outcome<String> {
     started(&mut machine)?;
     let settled = now() + Duration::from_secs(2);
     while now() < settled {
-        machine.turn()?;
+        machine.poll()?;
     }
-    let (begun, before) = (now(), machine.cpu_seconds()?);
-    while begun.elapsed() < Duration::from_secs(10) {
-        machine.turn()?;
+    let (started_at, before) = (now(), machine.cpu_seconds()?);
+    while started_at.elapsed() < Duration::from_secs(10) {
+        machine.poll()?;
     }
-    let share = (machine.cpu_seconds()? - before) / begun.elapsed().as_secs_f64();
+    let share = (machine.cpu_seconds()? - before) / started_at.elapsed().as_secs_f64();
     let private = machine.private_mib()?;
     machine.power_off()?;
     Ok(format!("{:.2} % of a CPU, {private} MiB private, 128 MiB guest", share * 100.0))

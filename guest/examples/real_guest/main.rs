@@ -5,7 +5,7 @@
 //! disks and logs, and the cases to run (all by default). It needs `BERTH_ASSETS` (kernel and
 //! initramfs), QEMU, squashfs-tools and e2fsprogs. It prints one line per case, and exits with 1 if
 //! any case failed.
-#![expect(clippy::print_stdout, reason = "a program for people")]
+#![expect(clippy::print_stdout, reason = "a command-line tool that prints its results")]
 
 mod cases;
 mod container_options;
@@ -25,7 +25,7 @@ pub type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
 fn main() -> Outcome<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [agent, busybox, work, wanted @ ..] = &arguments[..] else {
+    let [agent, busybox, work, selected @ ..] = &arguments[..] else {
         return Err("usage: real_guest AGENT BUSYBOX WORK [CASE...]".into());
     };
     let assets = std::env::var_os("BERTH_ASSETS").map(PathBuf::from);
@@ -42,12 +42,14 @@ fn main() -> Outcome<()> {
     let cases =
         [cases::CASES, links::CASES, machines::CASES, container_options::CASES, volumes::CASES];
     for (name, case) in cases.into_iter().flatten() {
-        if !wanted.is_empty() && !wanted.iter().any(|one| one == name) {
+        if !selected.is_empty() && !selected.iter().any(|one| one == name) {
             continue;
         }
-        let begun = now();
+        let started_at = now();
         match case(&parts) {
-            Ok(note) => println!("ok    {name} ({:.2} s) {note}", begun.elapsed().as_secs_f64()),
+            Ok(note) => {
+                println!("ok    {name} ({:.2} s) {note}", started_at.elapsed().as_secs_f64())
+            }
             Err(error) => {
                 failed += 1;
                 println!("FAIL  {name}: {error}");
@@ -60,7 +62,7 @@ fn main() -> Outcome<()> {
     Ok(())
 }
 
-#[expect(clippy::disallowed_methods, reason = "measures, and waits with a deadline")]
+#[expect(clippy::disallowed_methods, reason = "measures durations and enforces deadlines")]
 pub fn now() -> Instant {
     Instant::now()
 }
@@ -73,11 +75,11 @@ pub fn tsc_khz() -> u64 {
     *KHZ.get_or_init(|| {
         // SAFETY: every x86-64 processor supports RDTSC.
         let count = || unsafe { std::arch::x86_64::_rdtsc() };
-        let (begun, first) = (now(), count());
-        while begun.elapsed() < Duration::from_millis(50) {
+        let (started_at, first) = (now(), count());
+        while started_at.elapsed() < Duration::from_millis(50) {
             std::hint::spin_loop();
         }
-        let (ticks, took) = (count() - first, begun.elapsed());
+        let (ticks, took) = (count() - first, started_at.elapsed());
         (u128::from(ticks) * 1_000_000 / took.as_nanos()) as u64
     })
 }

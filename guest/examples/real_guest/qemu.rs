@@ -33,10 +33,10 @@ pub fn command(
 ) -> Outcome<Command> {
     let at = |file: &str| directory.join(file).display().to_string();
     let mut qemu = Command::new("qemu-system-x86_64");
-    let set = |name: &str, default: &str| env::var(name).unwrap_or_else(|_| default.to_string());
+    let env_or = |name: &str, default: &str| env::var(name).unwrap_or_else(|_| default.to_string());
     qemu.arg("-machine")
-        .arg(set("REAL_GUEST_MACHINE", "q35,sata=off,smbus=off,vmport=off,i8042=off,smm=off"));
-    qemu.arg("-cpu").arg(set("REAL_GUEST_CPU", "qemu64"));
+        .arg(env_or("REAL_GUEST_MACHINE", "q35,sata=off,smbus=off,vmport=off,i8042=off,smm=off"));
+    qemu.arg("-cpu").arg(env_or("REAL_GUEST_CPU", "qemu64"));
     qemu.args(["-accel", "tcg", "-smp", "1", "-m", &memory_mib.to_string()]);
     qemu.args(["-nodefaults", "-nographic", "-no-reboot"]);
     let mut pair = |flag: &str, value: String| {
@@ -47,8 +47,8 @@ pub fn command(
     pair("-qmp", format!("unix:{},server=on,wait=off", at("qmp")));
     for port in 0..4 {
         let (chassis, slot) = (port + 1, port + 2);
-        let place = format!("bus=pcie.0,addr={slot:x},chassis={chassis},slot={chassis}");
-        pair("-device", format!("pcie-root-port,id=rp{port},{place}"));
+        let address = format!("bus=pcie.0,addr={slot:x},chassis={chassis},slot={chassis}");
+        pair("-device", format!("pcie-root-port,id=rp{port},{address}"));
     }
     pair("-device", "virtio-serial-pci,id=serial,bus=pcie.0,addr=1e,max_ports=4".to_string());
     pair("-chardev", format!("socket,id=agent,path={},server=on,wait=off", at("agent")));
@@ -76,12 +76,12 @@ pub fn command(
         let file = format!("file.driver=file,file.filename={}", disk.path.display());
         let content = format!("node-name=volume-{number},read-only={read_only},discard=unmap");
         pair("-blockdev", format!("driver=qcow2,{content},{file}"));
-        let place = format!("bus=rp3,addr=0.{number},multifunction=on");
+        let address = format!("bus=rp3,addr=0.{number},multifunction=on");
         let device = format!("drive=volume-{number},serial={}", disk.serial);
-        pair("-device", format!("virtio-blk-pci,{place},{device}"));
+        pair("-device", format!("virtio-blk-pci,{address},{device}"));
     }
     qemu.arg("-kernel").arg(&parts.kernel).arg("-initrd").arg(&parts.initramfs);
-    qemu.arg("-append").arg(set("REAL_GUEST_APPEND", &kernel_command_line()));
+    qemu.arg("-append").arg(env_or("REAL_GUEST_APPEND", &kernel_command_line()));
     qemu.args(env::var("REAL_GUEST_QEMU").unwrap_or_default().split_whitespace());
     qemu.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(at("qemu.err"))?);
     Ok(qemu)

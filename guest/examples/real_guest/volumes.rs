@@ -1,8 +1,11 @@
 //! Cases for volumes.
-#![expect(clippy::wildcard_enum_match_arm, reason = "a case looks for the message that it needs")]
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "each case matches only the message that it needs"
+)]
 
 use crate::cases::{Case, check, exited, ready, set_up, shell, started};
-use crate::machine::{Machine, Parts, StoppedVm, look_into, run, text_of};
+use crate::machine::{Machine, Parts, StoppedVm, read_from_disk, run, text_of};
 use crate::qemu::VolumeDisk;
 use crate::{Outcome, disks};
 use berth_model::container::exec::{FromExec, ToExec};
@@ -34,7 +37,7 @@ struct BlankVolume {
     disk: PathBuf,
 }
 
-fn make(parts: &Parts, number: u8) -> Outcome<BlankVolume> {
+fn create_volume(parts: &Parts, number: u8) -> Outcome<BlankVolume> {
     let disk = parts.work.join(format!("volume-{number}.qcow2"));
     disks::blank(&disk, SIZE)?;
     let meta = Meta {
@@ -82,7 +85,7 @@ impl BlankVolume {
     }
 }
 
-fn with(mounts: Vec<VolumeMount>, script: &str) -> GuestSpec {
+fn spec_with_mounts(mounts: Vec<VolumeMount>, script: &str) -> GuestSpec {
     let volumes = mounts.into_iter().map(|mount| Mount::Volume(mount).text()).collect();
     GuestSpec { volumes, ..shell(script) }
 }
@@ -98,18 +101,19 @@ fn finish(mut machine: Machine, spec: &GuestSpec) -> Outcome<(String, String, St
 }
 
 fn volume_outlives_container(parts: &Parts) -> Outcome<String> {
-    let (data, etc) = (make(parts, 1)?, make(parts, 2)?);
+    let (data, etc) = (create_volume(parts, 1)?, create_volume(parts, 2)?);
     let disks = [data.disk(true), etc.disk(true)];
     let mounts = || vec![data.at("/data"), etc.at("/etc")];
     let boot = || Machine::boot_with_volumes(parts, "volume_outlives", &disks);
     let script = "ls -A /data; cat /etc/plain /etc/hostname; ls -A /etc | tr '\\n' ' '; \
                   echo one > /data/one; echo two > /etc/two";
-    let (out, err, _) = finish(boot()?, &with(mounts(), script))?;
+    let (out, err, _) = finish(boot()?, &spec_with_mounts(mounts(), script))?;
     let etc_has = "group hostname hosts lost+found mtab passwd plain resolv.conf ";
     check("first", format!("{out}{err}"), format!("lost+found\nnot a program\nbox\n{etc_has}"))?;
-    let clean = look_into(&data.disk, "/one")?;
+    let clean = read_from_disk(&data.disk, "/one")?;
     check("disk of an ended container", clean, ("one\n".to_string(), true))?;
-    let (out, err, _) = finish(boot()?, &with(mounts(), "cat /data/one /etc/two /etc/hostname"))?;
+    let (out, err, _) =
+        finish(boot()?, &spec_with_mounts(mounts(), "cat /data/one /etc/two /etc/hostname"))?;
     check("second", format!("{out}{err}").as_str(), "one\ntwo\nbox\n")?;
     Ok(String::new())
 }
@@ -117,11 +121,11 @@ fn volume_outlives_container(parts: &Parts) -> Outcome<String> {
 /// As in Docker, a volume that a container has emptied is not refilled from the image when that
 /// container restarts.
 fn volume_is_filled_once(parts: &Parts) -> Outcome<String> {
-    let home = make(parts, 1)?;
+    let home = create_volume(parts, 1)?;
     let disks = [home.disk(true)];
     let boot = || Machine::boot_with_volumes(parts, "volume_filled", &disks);
-    let list = with(vec![home.at("/home")], "ls -A /home");
-    let spec = with(vec![home.at("/home")], "ls -A /home; rmdir /home/app");
+    let list = spec_with_mounts(vec![home.at("/home")], "ls -A /home");
+    let spec = spec_with_mounts(vec![home.at("/home")], "ls -A /home; rmdir /home/app");
     let (out, _, ended) = finish(boot()?, &spec)?;
     check("first start", out.as_str(), "app\nlost+found\n")?;
     let (out, _, _) = finish(ended.boot_again(parts, &disks)?, &list)?;
@@ -132,13 +136,14 @@ fn volume_is_filled_once(parts: &Parts) -> Outcome<String> {
 }
 
 fn volume_read_only(parts: &Parts) -> Outcome<String> {
-    let data = make(parts, 1)?;
+    let data = create_volume(parts, 1)?;
     let read_only = |path| VolumeMount { read_only: true, ..data.at(path) };
     let boot = |writes| Machine::boot_with_volumes(parts, "volume_read", &[data.disk(writes)]);
-    let spec = with(vec![data.at("/one"), read_only("/two")], "echo x > /one/x; touch /two/x");
+    let spec =
+        spec_with_mounts(vec![data.at("/one"), read_only("/two")], "echo x > /one/x; touch /two/x");
     let (_, err, _) = finish(boot(true)?, &spec)?;
     check(&err, err.contains("Read-only file system"), true)?;
-    let read = with(vec![read_only("/data")], "cat /data/x; touch /data/y");
+    let read = spec_with_mounts(vec![read_only("/data")], "cat /data/x; touch /data/y");
     let (out, err, _) = finish(boot(false)?, &read)?;
     check(&err, (out.as_str(), err.contains("Read-only file system")), ("x\n", true))?;
 
@@ -147,27 +152,31 @@ fn volume_read_only(parts: &Parts) -> Outcome<String> {
     let mut machine = boot(true)?;
     ready(&mut machine)?;
     let script = "echo y > /data/y; sync; echo up; sleep 1000";
-    set_up(&mut machine, &with(vec![data.at("/data")], script))?;
+    set_up(&mut machine, &spec_with_mounts(vec![data.at("/data")], script))?;
     machine.log_until("up", |log| !log.is_empty())?;
     drop(machine);
     let (out, ..) = finish(boot(false)?, &read)?;
     check("what was there before", out.as_str(), "x\n")?;
-    let (out, ..) = finish(boot(true)?, &with(vec![data.at("/data")], "cat /data/x /data/y"))?;
+    let (out, ..) =
+        finish(boot(true)?, &spec_with_mounts(vec![data.at("/data")], "cat /data/x /data/y"))?;
     check("after the repair", out.as_str(), "x\ny\n")?;
     Ok(String::new())
 }
 
 fn volume_below_volume(parts: &Parts) -> Outcome<String> {
-    let (outer, inner) = (make(parts, 1)?, make(parts, 2)?);
+    let (outer, inner) = (create_volume(parts, 1)?, create_volume(parts, 2)?);
     let disks = [outer.disk(true), inner.disk(true)];
     let mut machine = Machine::boot_with_volumes(parts, "volume_below", &disks)?;
     ready(&mut machine)?;
     let script = "touch /data/outer /data/sub/inner; echo up; sleep 1000";
-    set_up(&mut machine, &with(vec![inner.at("/data/sub"), outer.at("/data")], script))?;
+    set_up(
+        &mut machine,
+        &spec_with_mounts(vec![inner.at("/data/sub"), outer.at("/data")], script),
+    )?;
     started(&mut machine)?;
     machine.log_until("up", |log| !log.is_empty())?;
-    let say = ToExec::Errand(GuestOperation::Pack { path: "/data".to_string() });
-    machine.send(&HostToGuest::Exec { exec: 1, say })?;
+    let request = ToExec::Errand(GuestOperation::Pack { path: "/data".to_string() });
+    machine.send(&HostToGuest::Exec { exec: 1, say: request })?;
     let mut archive = Vec::new();
     let cause = machine.expect("an archive", |message| match message {
         GuestToHost::Exec { exec: 1, said: FromExec::Output { bytes, .. } } => {
@@ -187,14 +196,14 @@ fn volume_below_volume(parts: &Parts) -> Outcome<String> {
 }
 
 fn volume_grows(parts: &Parts) -> Outcome<String> {
-    let data = make(parts, 1)?;
+    let data = create_volume(parts, 1)?;
     run(Command::new("qemu-img").arg("resize").arg(&data.disk).arg("128M"))?;
     let mut machine = Machine::boot_with_volumes(parts, "volume_grows", &[data.disk(true)])?;
     ready(&mut machine)?;
     let script = "size() { df -k /data | tail -1 | awk '{ print int($2 / 1000) }'; }; \
                   [ $(size) -gt 100 ] && echo at the start; \
                   until [ $(size) -gt 200 ]; do sleep 0.1; done; echo while it runs";
-    set_up(&mut machine, &with(vec![data.at("/data")], script))?;
+    set_up(&mut machine, &spec_with_mounts(vec![data.at("/data")], script))?;
     machine.log_until("its size", |log| !log.is_empty())?;
     let size = Bytes::mib(256);
     machine.resize_volume(size)?;
@@ -203,52 +212,52 @@ fn volume_grows(parts: &Parts) -> Outcome<String> {
     let out = text_of(&machine.log()?, Stream::Stdout);
     machine.power_off()?;
     check("grown", out.as_str(), "at the start\nwhile it runs\n")?;
-    check("disk is clean", look_into(&data.disk, "/")?.1, true)?;
+    check("disk is clean", read_from_disk(&data.disk, "/")?.1, true)?;
     Ok(String::new())
 }
 
 fn volume_freezes(parts: &Parts) -> Outcome<String> {
-    let data = make(parts, 1)?;
+    let data = create_volume(parts, 1)?;
     let mut machine = Machine::boot_with_volumes(parts, "volume_freezes", &[data.disk(true)])?;
     ready(&mut machine)?;
     let script = "echo up; while read line; do echo $line > /data/line; echo $line; done";
-    let mut spec = with(vec![data.at("/data")], script);
+    let mut spec = spec_with_mounts(vec![data.at("/data")], script);
     spec.process.stdio = Stdio::Pipes { stdin: true };
     set_up(&mut machine, &spec)?;
     started(&mut machine)?;
     machine.log_until("up", |log| !log.is_empty())?;
     let volume = data.volume.id;
-    let order = |machine: &mut Machine, seconds| {
+    let freeze = |machine: &mut Machine, seconds| {
         machine.send(&HostToGuest::FreezeVolume { volume, seconds })
     };
-    let told = |machine: &mut Machine| {
-        machine.expect("how the volume is", |message| match message {
+    let frozen_state = |machine: &mut Machine| {
+        machine.expect("the volume's freeze state", |message| match message {
             GuestToHost::VolumeFrozen { frozen, .. } => Some(*frozen),
             _ => None,
         })
     };
-    let say = |machine: &mut Machine, line: &str| {
+    let write_stdin = |machine: &mut Machine, line: &str| {
         machine.send(&HostToGuest::StdinData { bytes: line.into() })
     };
 
-    order(&mut machine, 600)?;
-    check("frozen", told(&mut machine)?, true)?;
-    say(&mut machine, "one\n")?;
-    order(&mut machine, 600)?;
-    check("still frozen", told(&mut machine)?, true)?;
+    freeze(&mut machine, 600)?;
+    check("frozen", frozen_state(&mut machine)?, true)?;
+    write_stdin(&mut machine, "one\n")?;
+    freeze(&mut machine, 600)?;
+    check("still frozen", frozen_state(&mut machine)?, true)?;
     check("written meanwhile", text_of(&machine.log()?, Stream::Stdout).as_str(), "up\n")?;
-    order(&mut machine, 0)?;
-    check("told to go on", told(&mut machine)?, false)?;
+    freeze(&mut machine, 0)?;
+    check("told to go on", frozen_state(&mut machine)?, false)?;
     machine.log_until("one", |log| text_of(log, Stream::Stdout) == "up\none\n")?;
 
-    order(&mut machine, 1)?;
-    check("frozen again", told(&mut machine)?, true)?;
-    check("its time is over", told(&mut machine)?, false)?;
+    freeze(&mut machine, 1)?;
+    check("frozen again", frozen_state(&mut machine)?, true)?;
+    check("its time is over", frozen_state(&mut machine)?, false)?;
 
-    order(&mut machine, 600)?;
-    check("frozen at the end", told(&mut machine)?, true)?;
-    say(&mut machine, "two\n")?;
+    freeze(&mut machine, 600)?;
+    check("frozen at the end", frozen_state(&mut machine)?, true)?;
+    write_stdin(&mut machine, "two\n")?;
     machine.power_off()?;
-    check("disk is clean", look_into(&data.disk, "/line")?.1, true)?;
+    check("disk is clean", read_from_disk(&data.disk, "/line")?.1, true)?;
     Ok(String::new())
 }

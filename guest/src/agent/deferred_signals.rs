@@ -13,7 +13,7 @@ use crate::clock;
 /// deferred.
 const STARTUP_WINDOW: u64 = 30 * SECOND;
 /// Interval between checks of whether a deferred signal can be delivered.
-const PAUSE: u64 = SECOND / 20;
+const POLL_INTERVAL: u64 = SECOND / 20;
 /// SIGKILL, SIGCONT and SIGSTOP need no handler.
 const ALWAYS_DELIVERED: [u8; 3] = [9, 18, 19];
 /// Mask bit of signal 32, which is reserved for the C library. Only the library blocks it, together
@@ -26,19 +26,19 @@ const LIBC_SIGNAL: u64 = 1 << 31;
 pub(super) struct DeferredSignals {
     signals: Vec<u8>,
     /// Time of the next check, as guest uptime in nanoseconds.
-    next_look: u64,
-    young_until: u64,
+    next_check: u64,
+    startup_ends_at: u64,
 }
 
 impl DeferredSignals {
     pub fn deadline(&self) -> Option<u64> {
-        (!self.signals.is_empty()).then_some(self.next_look)
+        (!self.signals.is_empty()).then_some(self.next_check)
     }
 
     /// Starts the startup window. Called once the main process has executed its program.
-    pub fn program_began(&mut self, now: u64) {
-        self.young_until = now + STARTUP_WINDOW;
-        self.next_look = now;
+    pub fn program_started(&mut self, now: u64) {
+        self.startup_ends_at = now + STARTUP_WINDOW;
+        self.next_check = now;
     }
 
     /// Queues `signal`. As in the kernel, duplicates of a pending signal are merged.
@@ -46,14 +46,14 @@ impl DeferredSignals {
         if !self.signals.contains(&signal) {
             self.signals.push(signal);
         }
-        self.next_look = 0;
+        self.next_check = 0;
     }
 
     /// Removes and returns the signals that are deliverable under `mask`, which has one bit per
     /// signal.
-    fn take(&mut self, heard: u64) -> Vec<u8> {
+    fn take(&mut self, mask: u64) -> Vec<u8> {
         let signals = std::mem::take(&mut self.signals).into_iter();
-        let (taken, waiting) = signals.partition(|signal| is_deliverable(*signal, heard));
+        let (taken, waiting) = signals.partition(|signal| is_deliverable(*signal, mask));
         self.signals = waiting;
         taken
     }
@@ -66,42 +66,42 @@ impl Agent {
         if number == SIGKILL && matches!(self.phase, Phase::Running { .. }) {
             self.stuck_at = Some(clock::uptime_ns() + STUCK_AFTER);
         }
-        self.unheard.add(number);
-        self.pass_signals();
+        self.deferred_signals.add(number);
+        self.deliver_signals();
     }
 
     /// Sends the deferred signals that have become deliverable.
-    pub(super) fn pass_signals(&mut self) {
+    pub(super) fn deliver_signals(&mut self) {
         let now = clock::uptime_ns();
         let (container, started) = match &self.phase {
             Phase::Starting { container, .. } => (container, false),
             Phase::Running { container, .. } => (container, true),
             Phase::Idle | Phase::Ending { .. } | Phase::Closed { .. } => {
-                self.unheard.signals.clear();
+                self.deferred_signals.signals.clear();
                 return;
             }
         };
-        if self.unheard.deadline().is_none_or(|next| now < next) {
+        if self.deferred_signals.deadline().is_none_or(|next| now < next) {
             return;
         }
-        self.unheard.next_look = now + PAUSE;
-        let heard = if !started {
+        self.deferred_signals.next_check = now + POLL_INTERVAL;
+        let mask = if !started {
             0
-        } else if now < self.unheard.young_until {
+        } else if now < self.deferred_signals.startup_ends_at {
             deliverable_to(container.pid)
         } else {
             u64::MAX
         };
-        for signal in self.unheard.take(heard) {
+        for signal in self.deferred_signals.take(mask) {
             log_failure(container.kill(signal));
         }
     }
 }
 
 /// Invalid signal numbers count as deliverable, so that the kernel rejects them.
-fn is_deliverable(signal: u8, heard: u64) -> bool {
+fn is_deliverable(signal: u8, mask: u64) -> bool {
     let bit = u32::from(signal).checked_sub(1).and_then(|place| 1_u64.checked_shl(place));
-    ALWAYS_DELIVERED.contains(&signal) || bit.is_none_or(|bit| heard & bit != 0)
+    ALWAYS_DELIVERED.contains(&signal) || bit.is_none_or(|bit| mask & bit != 0)
 }
 
 /// Returns the mask of signals that are deliverable to `pid`. If its status is unreadable, all
@@ -117,12 +117,12 @@ fn masks(status: &str) -> u64 {
     let of_line = |line: &str| {
         let (name, mask) = line.split_once(':')?;
         let mask = u64::from_str_radix(mask.trim(), 16).ok()?;
-        let told = match name {
+        let counts = match name {
             "SigBlk" => mask & LIBC_SIGNAL == 0,
             "SigIgn" | "SigCgt" => true,
             _ => false,
         };
-        told.then_some(mask)
+        counts.then_some(mask)
     };
     status.lines().filter_map(of_line).fold(0, |all, mask| all | mask)
 }
@@ -132,26 +132,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_waits_until_there_is_a_handler() {
-        let mut unheard = DeferredSignals::default();
+    fn signal_is_deferred_until_handler_is_installed() {
+        let mut deferred = DeferredSignals::default();
         for signal in [15, 1, 15, 9] {
-            unheard.add(signal);
+            deferred.add(signal);
         }
-        assert_eq!(unheard.take(0), [9], "nobody can help hearing that");
-        assert_eq!(unheard.take(1 << 14), [15]);
-        assert!(unheard.deadline().is_some(), "one waits");
-        assert_eq!(unheard.take(u64::MAX), [1]);
-        assert_eq!(unheard.deadline(), None);
+        assert_eq!(deferred.take(0), [9], "nobody can help hearing that");
+        assert_eq!(deferred.take(1 << 14), [15]);
+        assert!(deferred.deadline().is_some(), "one waits");
+        assert_eq!(deferred.take(u64::MAX), [1]);
+        assert_eq!(deferred.deadline(), None);
     }
 
     #[test]
-    fn numbers_that_no_signal_has_do_not_wait() {
+    fn invalid_signal_numbers_are_not_deferred() {
         assert!(is_deliverable(0, 0) && is_deliverable(65, 0));
         assert!(!is_deliverable(64, 0) && is_deliverable(64, 1 << 63));
     }
 
     #[test]
-    fn what_a_process_hears_stands_in_its_status() {
+    fn deliverable_mask_is_parsed_from_proc_status() {
         let status = "Name:\ttop\nSigPnd:\t0000000000000100\nSigBlk:\t0000000000010000\n\
                       SigIgn:\t0000000000000004\nSigCgt:\t0000000000004000\nCapInh:\tffffffffffffffff\n";
         assert_eq!(masks(status), 0x14004);

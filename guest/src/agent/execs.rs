@@ -9,7 +9,7 @@ use super::{Agent, Phase, SECOND, log_failure};
 use crate::clock;
 use crate::container::{PIPE, Process, StartResult};
 use crate::error::AgentError;
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::source::{End, Poller};
 use crate::stdin::Stdin;
 use berth_model::container::exec::{FromExec, OUTPUT_WINDOW, ToExec, output_cost};
@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 /// Maximum number of concurrent execs.
 const EXECS_MAX: usize = 1000;
 /// Maximum output bytes per message. With its header, such a message fits in one channel frame.
-const PIECE: usize = 32_000;
+const CHUNK_MAX: usize = 32_000;
 /// Part of the channel's window that exec output leaves free for other messages.
 const RESERVE: usize = 64 << 10;
 /// How long to wait for output after the exec's process has exited, if other processes keep its
@@ -38,7 +38,7 @@ pub(super) struct ExecProcess {
     sent: u64,
     upto: u64,
     /// The client has detached, so output is discarded.
-    left: bool,
+    detached: bool,
     /// The node was sent `Started`.
     started: bool,
     exit: Option<Exit>,
@@ -47,28 +47,29 @@ pub(super) struct ExecProcess {
 struct Exit {
     cause: ExitCause,
     /// Deadline for waiting for further output.
-    by: u64,
+    deadline: u64,
     /// Number of bytes that may still be read after the exit.
-    rest: u64,
+    remaining: u64,
 }
 
 impl Agent {
-    pub(super) fn apply_exec_message(&mut self, exec: u32, say: ToExec) {
-        let started = match say {
+    pub(super) fn apply_exec_message(&mut self, exec: u32, message: ToExec) {
+        let started = match message {
             ToExec::Start(process) => {
-                self.interfaces.admit(&process);
+                self.interfaces.before_process_start(&process);
                 self.start_exec(exec, |container, poller| {
-                    container.start_beside(exec, &process, poller)
+                    container.start_exec(exec, &process, poller)
                 })
             }
-            ToExec::Errand(errand) => self
-                .start_exec(exec, |container, poller| container.start_errand(exec, errand, poller)),
-            say @ (ToExec::Stdin(_)
+            ToExec::Errand(operation) => self.start_exec(exec, |container, poller| {
+                container.start_operation(exec, operation, poller)
+            }),
+            message @ (ToExec::Stdin(_)
             | ToExec::Eof
             | ToExec::Resize { .. }
             | ToExec::OutputCredit { .. }
             | ToExec::Leave) => {
-                self.forward_to_exec(exec, say);
+                self.forward_to_exec(exec, message);
                 Ok(())
             }
         };
@@ -77,16 +78,16 @@ impl Agent {
         }
     }
 
-    fn forward_to_exec(&mut self, exec: u32, say: ToExec) {
+    fn forward_to_exec(&mut self, exec: u32, message: ToExec) {
         // The exec may already have exited without the node knowing yet.
-        let Some(beside) = self.beside.get_mut(&exec) else { return };
-        match say {
+        let Some(entry) = self.execs.get_mut(&exec) else { return };
+        match message {
             ToExec::Start(_) | ToExec::Errand(_) => {}
-            ToExec::Stdin(bytes) => beside.stdin.push(bytes),
-            ToExec::Eof => beside.stdin.end(),
-            ToExec::Resize { rows, columns } => beside.process.resize(rows, columns),
-            ToExec::OutputCredit { upto } => beside.upto = beside.upto.max(upto),
-            ToExec::Leave => beside.leave(),
+            ToExec::Stdin(bytes) => entry.stdin.push(bytes),
+            ToExec::Eof => entry.stdin.end(),
+            ToExec::Resize { rows, columns } => entry.process.resize(rows, columns),
+            ToExec::OutputCredit { upto } => entry.upto = entry.upto.max(upto),
+            ToExec::Leave => entry.detach(),
         }
     }
 
@@ -99,59 +100,59 @@ impl Agent {
         let Phase::Running { container, .. } = &self.phase else {
             return Err(refused("the container is not running"));
         };
-        if self.beside.len() >= EXECS_MAX || self.beside.contains_key(&exec) || exec == CHECK {
+        if self.execs.len() >= EXECS_MAX || self.execs.contains_key(&exec) || exec == CHECK {
             return Err(refused("too many exec processes are running in the container"));
         }
         let process = start(container, &self.poller)?;
-        let beside = ExecProcess {
+        let entry = ExecProcess {
             process,
             stdin: Stdin::new(),
             sent: 0,
             upto: OUTPUT_WINDOW,
-            left: false,
+            detached: false,
             started: false,
             exit: None,
         };
-        self.beside.insert(exec, beside);
+        self.execs.insert(exec, entry);
         Ok(())
     }
 
     /// Detaches all execs, because the node that started them has restarted.
     pub(super) fn detach_execs(&mut self) {
-        self.beside.values_mut().for_each(ExecProcess::leave);
+        self.execs.values_mut().for_each(ExecProcess::detach);
     }
 
     pub(super) fn exec_exited(&mut self, pid: i32, cause: ExitCause) {
         if self.checks.as_mut().is_some_and(|checks| checks.ended(pid, cause)) {
             return;
         }
-        let by = clock::uptime_ns() + OUTPUT_TIMEOUT;
-        for beside in self.beside.values_mut() {
+        let deadline = clock::uptime_ns() + OUTPUT_TIMEOUT;
+        for entry in self.execs.values_mut() {
             // Skip execs that have already exited: they stay here until their output is drained,
             // and their PID may have been reused.
-            if beside.exit.is_none() && i64::from(beside.process.pid) == i64::from(pid) {
-                beside.exit = Some(Exit { cause, by, rest: PIPE_REMAINDER_MAX });
+            if entry.exit.is_none() && i64::from(entry.process.pid) == i64::from(pid) {
+                entry.exit = Some(Exit { cause, deadline, remaining: PIPE_REMAINDER_MAX });
                 for end in [End::Status, End::Stdout, End::Stderr] {
-                    beside.process.woken(end);
+                    entry.process.woken(end);
                 }
             }
         }
     }
 
     pub(super) fn pump_execs(&mut self) -> bool {
-        let mut moved = false;
-        let mut all = std::mem::take(&mut self.beside);
-        let hurry = !matches!(self.phase, Phase::Running { .. });
-        retain_in_turn(&mut all, self.turn, |exec, beside| {
-            match beside.receive_start(&self.poller) {
+        let mut progressed = false;
+        let mut all = std::mem::take(&mut self.execs);
+        let container_exiting = !matches!(self.phase, Phase::Running { .. });
+        retain_round_robin(&mut all, self.next_exec, |exec, entry| {
+            match entry.receive_start(&self.poller) {
                 None => {}
-                Some(Ok(said)) => {
-                    moved = true;
-                    beside.started = true;
-                    self.send_to_node(GuestToHost::Exec { exec, said });
+                Some(Ok(message)) => {
+                    progressed = true;
+                    entry.started = true;
+                    self.send_to_node(GuestToHost::Exec { exec, said: message });
                 }
                 Some(Err(failure)) => {
-                    moved = true;
+                    progressed = true;
                     self.send_to_node(GuestToHost::Exec {
                         exec,
                         said: FromExec::StartFailed(failure),
@@ -160,70 +161,70 @@ impl Agent {
                 }
             }
             // The node drops output that comes before `Started`, such as the message of a failed execve.
-            let carried = beside.started && self.pump_exec_output(exec, beside);
-            moved |= carried | beside.pump_stdin();
-            if let Some(upto) = beside.stdin.credit_to_tell() {
+            let sent_output = entry.started && self.pump_exec_output(exec, entry);
+            progressed |= sent_output | entry.pump_stdin();
+            if let Some(upto) = entry.stdin.credit_to_report() {
                 self.send_to_node(GuestToHost::Exec { exec, said: FromExec::StdinCredit { upto } });
             }
-            match beside.over(carried, hurry) {
+            match entry.final_exit_cause(sent_output, container_exiting) {
                 None => true,
                 Some(cause) => {
-                    moved = true;
+                    progressed = true;
                     self.send_to_node(GuestToHost::Exec { exec, said: FromExec::Exited(cause) });
                     false
                 }
             }
         });
-        self.beside = all;
-        moved
+        self.execs = all;
+        progressed
     }
 
-    fn pump_exec_output(&mut self, exec: u32, beside: &mut ExecProcess) -> bool {
-        let mut moved = false;
+    fn pump_exec_output(&mut self, exec: u32, entry: &mut ExecProcess) -> bool {
+        let mut progressed = false;
         for stream in [OutputStream::Stdout, OutputStream::Stderr] {
-            let room = if beside.left {
+            let room = if entry.detached {
                 self.buffer.len()
             } else {
                 self.fill_channel();
                 // Queued messages are sent before new output.
                 let window = if self.unsent.is_empty() { self.endpoint.room() } else { 0 };
-                let credit = output_within(beside.upto.saturating_sub(beside.sent));
+                let credit = output_within(entry.upto.saturating_sub(entry.sent));
                 credit.min(window.saturating_sub(RESERVE)).min(self.buffer.len())
             };
-            let Some(count) = beside.read(stream, &mut self.buffer[..room]) else { continue };
-            moved = true;
-            if !beside.left {
-                self.turn = exec.saturating_add(1);
-                for piece in self.buffer[..count].chunks(PIECE) {
-                    beside.sent += output_cost(piece.len());
-                    let said = FromExec::Output { stream, bytes: piece.to_vec() };
-                    self.unsent.push_back(GuestToHost::Exec { exec, said });
+            let Some(count) = entry.read(stream, &mut self.buffer[..room]) else { continue };
+            progressed = true;
+            if !entry.detached {
+                self.next_exec = exec.saturating_add(1);
+                for chunk in self.buffer[..count].chunks(CHUNK_MAX) {
+                    entry.sent += output_cost(chunk.len());
+                    let message = FromExec::Output { stream, bytes: chunk.to_vec() };
+                    self.unsent.push_back(GuestToHost::Exec { exec, said: message });
                 }
             }
         }
-        moved
+        progressed
     }
 
     /// Returns the earliest deadline of any exec: the end of the wait for output after an exit, or
     /// for the rest of a partial line.
     pub(super) fn exec_deadline(&self) -> Option<u64> {
         let now = clock::uptime_ns();
-        let exits = self.beside.values().filter_map(|beside| beside.exit.as_ref());
-        let exits = exits.map(|exit| exit.by).filter(|by| *by > now);
-        exits.chain(self.beside.values().filter_map(|beside| beside.process.deadline())).min()
+        let exits = self.execs.values().filter_map(|entry| entry.exit.as_ref());
+        let exits = exits.map(|exit| exit.deadline).filter(|deadline| *deadline > now);
+        exits.chain(self.execs.values().filter_map(|entry| entry.process.deadline())).min()
     }
 }
 
 /// The bytes of output that `credit` pays for.
 fn output_within(credit: u64) -> usize {
-    let (whole, rest) = (credit / output_cost(PIECE), credit % output_cost(PIECE));
-    usize::try_from(whole * PIECE as u64 + rest.saturating_sub(output_cost(0)))
+    let (full_chunks, rest) = (credit / output_cost(CHUNK_MAX), credit % output_cost(CHUNK_MAX));
+    usize::try_from(full_chunks * CHUNK_MAX as u64 + rest.saturating_sub(output_cost(0)))
         .unwrap_or(usize::MAX)
 }
 
 /// Like `BTreeMap::retain`, but visits the keys in order from `first` and then wraps around to the
 /// lowest key.
-fn retain_in_turn<T>(
+fn retain_round_robin<T>(
     all: &mut BTreeMap<u32, T>,
     first: u32,
     mut keep: impl FnMut(u32, &mut T) -> bool,
@@ -237,22 +238,22 @@ impl ExecProcess {
         self.process.woken(end);
     }
 
-    fn leave(&mut self) {
-        self.left = true;
+    fn detach(&mut self) {
+        self.detached = true;
         self.stdin.end();
     }
 
     /// Polls for the child's start result.
     fn receive_start(&mut self, poller: &Poller) -> Option<Result<FromExec, StartFailure>> {
-        match self.process.news(poller) {
+        match self.process.poll_start(poller) {
             Ok(None) => None,
             Ok(Some(StartResult::Ready)) => {
                 Some(Ok(FromExec::Started { pid: self.process.pid_inside() }))
             }
             Ok(Some(StartResult::Failed(failure))) => Some(Err(failure)),
-            Err(trouble) => {
+            Err(error) => {
                 log_failure(self.process.kill(super::SIGKILL));
-                Some(Err(trouble.into()))
+                Some(Err(error.into()))
             }
         }
     }
@@ -271,7 +272,7 @@ impl ExecProcess {
             }
             Ok(Some(count)) => {
                 if let Some(exit) = &mut self.exit {
-                    exit.rest = exit.rest.saturating_sub(count as u64);
+                    exit.remaining = exit.remaining.saturating_sub(count as u64);
                 }
                 Some(count)
             }
@@ -285,7 +286,7 @@ impl ExecProcess {
                 None
             }
             Err(error) => {
-                say(&format!("read output: {error}"));
+                log_to_console(&format!("read output: {error}"));
                 *source = None;
                 None
             }
@@ -303,13 +304,13 @@ impl ExecProcess {
             self.process.stdin = None;
             return true;
         }
-        let mut moved = false;
+        let mut progressed = false;
         // Fill the pipe, because the reader may be scheduled between two iterations of the event
         // loop.
         while !self.stdin.front().is_empty() {
             match pipe.write_vectored(&self.stdin.pieces()) {
                 Ok(None) => break,
-                Ok(Some(count)) => self.stdin.took(count),
+                Ok(Some(count)) => self.stdin.consume(count),
                 // The process has closed its stdin.
                 Err(_) => {
                     self.process.stdin = None;
@@ -317,21 +318,22 @@ impl ExecProcess {
                     return true;
                 }
             }
-            moved = true;
+            progressed = true;
         }
-        moved
+        progressed
     }
 
     /// Returns the exit cause once no more output is expected. `container_exiting` ends the wait as
     /// soon as the output is idle.
-    fn over(&self, carried: bool, hurry: bool) -> Option<ExitCause> {
+    fn final_exit_cause(&self, sent_output: bool, container_exiting: bool) -> Option<ExitCause> {
         let exit = self.exit.as_ref()?;
-        let late = clock::uptime_ns() >= exit.by;
-        let dry = self.process.nothing_to_read();
+        let late = clock::uptime_ns() >= exit.deadline;
+        let drained = self.process.nothing_to_read();
         // A buffered partial line is flushed shortly, so it counts as pending output.
-        let quiet = !carried && self.process.deadline().is_none();
-        let over =
-            self.process.output_ended() || (late && (dry || exit.rest == 0)) || (hurry && quiet);
+        let quiet = !sent_output && self.process.deadline().is_none();
+        let over = self.process.output_ended()
+            || (late && (drained || exit.remaining == 0))
+            || (container_exiting && quiet);
         over.then_some(exit.cause)
     }
 }
@@ -341,9 +343,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_in_pieces_uses_its_credit_and_no_more() {
-        let cost =
-            |length| vec![(); length].chunks(PIECE).map(|it| output_cost(it.len())).sum::<u64>();
+    fn chunked_output_fills_credit_without_exceeding_it() {
+        let cost = |length| {
+            vec![(); length].chunks(CHUNK_MAX).map(|it| output_cost(it.len())).sum::<u64>()
+        };
         for credit in (0..=OUTPUT_WINDOW).step_by(7) {
             let length = output_within(credit);
             assert!(cost(length) <= credit && cost(length + 1) > credit, "{credit}");
@@ -351,12 +354,12 @@ mod tests {
     }
 
     #[test]
-    fn all_have_their_turn_where_there_is_room_for_one() {
+    fn round_robin_is_fair_with_room_for_one_message() {
         let mut all: BTreeMap<u32, u32> = [(3, 0), (5, 0), (900, 0)].into();
         let mut turn = 0;
         for _ in 0..6 {
             let mut room = true;
-            retain_in_turn(&mut all, turn, |number, carried| {
+            retain_round_robin(&mut all, turn, |number, carried| {
                 if std::mem::take(&mut room) {
                     *carried += 1;
                     turn = number + 1;
@@ -368,16 +371,16 @@ mod tests {
     }
 
     #[test]
-    fn each_is_asked_once_whoever_begins() {
+    fn round_robin_visits_each_key_once_from_any_start() {
         for first in [0, 2, 3, 9] {
             let mut all: BTreeMap<u32, ()> = [(1, ()), (2, ()), (3, ())].into();
-            let mut asked = Vec::new();
-            retain_in_turn(&mut all, first, |number, ()| {
-                asked.push(number);
+            let mut visited = Vec::new();
+            retain_round_robin(&mut all, first, |number, ()| {
+                visited.push(number);
                 number != 2
             });
-            asked.sort_unstable();
-            assert_eq!((asked.as_slice(), all.len()), (&[1, 2, 3][..], 2), "from {first}");
+            visited.sort_unstable();
+            assert_eq!((visited.as_slice(), all.len()), (&[1, 2, 3][..], 2), "from {first}");
         }
     }
 }

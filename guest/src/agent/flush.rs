@@ -10,7 +10,7 @@
 
 use super::SECOND;
 use crate::container::NfsMount;
-use crate::error::{AgentError, ErrorContext as _, plain};
+use crate::error::{AgentError, ErrorContext as _, os_error_text};
 use crate::{clock, power, syscalls};
 use berth_model::guest::{ExitCause, FLUSH_SECONDS};
 use rustix::fd::{AsRawFd as _, RawFd};
@@ -68,7 +68,7 @@ impl Flush {
         match cause {
             ExitCause::Code(0) => {}
             ExitCause::Code(errno) => {
-                self.fail(&plain(&io::Error::from_raw_os_error(errno.into())));
+                self.fail(&os_error_text(&io::Error::from_raw_os_error(errno.into())));
             }
             ExitCause::Signal(signal) => self.fail(&format!("interrupted by signal {signal}")),
         }
@@ -94,8 +94,8 @@ impl Flush {
     /// Closing the last descriptor unmounts, so the child closes its copies after the agent has.
     fn unmount(&mut self) -> Result<(), AgentError> {
         let (released, release) = rustix::pipe::pipe().during(|| "create a pipe")?;
-        let kept = [self.descriptors(), vec![released.as_raw_fd()]].concat();
-        let pid = spawn(&kept, || rustix::io::read(&released, &mut [0]).is_err().into())?;
+        let keep_open = [self.descriptors(), vec![released.as_raw_fd()]].concat();
+        let pid = spawn(&keep_open, || rustix::io::read(&released, &mut [0]).is_err().into())?;
         self.mounts.clear();
         drop(release);
         self.child = Some((pid, clock::uptime_ns() + UNMOUNT_TIMEOUT));
@@ -109,10 +109,10 @@ impl Flush {
 
 /// Runs `work` in a child that closes all descriptors except `keep_open`. The result of `work` is
 /// the child's exit code.
-pub(super) fn spawn(kept: &[RawFd], work: impl FnOnce() -> i32) -> Result<u32, AgentError> {
+pub(super) fn spawn(keep_open: &[RawFd], work: impl FnOnce() -> i32) -> Result<u32, AgentError> {
     let pid = syscalls::fork().during(|| "fork to flush writes")?;
     if pid == 0 {
-        syscalls::exit_now(syscalls::close_all_but(kept).map_or(libc::EBADF, |()| work()));
+        syscalls::exit_now(syscalls::close_all_but(keep_open).map_or(libc::EBADF, |()| work()));
     }
     Ok(pid)
 }

@@ -19,7 +19,7 @@ pub(super) const CHECK: u32 = u32::MAX;
 pub(super) struct Checks {
     process: ProcessSpec,
     timeout: Duration,
-    watch: HealthMonitor,
+    monitor: HealthMonitor,
     /// Start time of the next check, as guest uptime in nanoseconds.
     next: u64,
     halted: bool,
@@ -28,11 +28,11 @@ pub(super) struct Checks {
 
 struct Running {
     process: Process,
-    began: u64,
-    began_ns: u64,
+    started_at: u64,
+    started_ns: u64,
     /// Time at which the check times out, as guest uptime in nanoseconds.
-    by: u64,
-    late: bool,
+    deadline: u64,
+    timed_out: bool,
     output: Vec<u8>,
     exit: Option<ExitCause>,
 }
@@ -49,9 +49,9 @@ impl Checks {
         };
         let now = clock::uptime_ns();
         let timeout = Duration::from_millis(check.timeout_ms);
-        let watch = HealthMonitor::new(check, now);
-        let next = watch.next(now);
-        Some(Checks { process, timeout, watch, next, halted: false, running: None })
+        let monitor = HealthMonitor::new(check, now);
+        let next = monitor.next(now);
+        Some(Checks { process, timeout, monitor, next, halted: false, running: None })
     }
 
     pub fn woken(&mut self, end: End) {
@@ -63,7 +63,7 @@ impl Checks {
     /// Returns the timeout of the running check, or else the start time of the next check. Returns
     /// `None` while the container is frozen.
     pub fn deadline(&self) -> Option<u64> {
-        let next = self.running.as_ref().map_or(self.next, |running| running.by);
+        let next = self.running.as_ref().map_or(self.next, |running| running.deadline);
         (!self.halted).then_some(next)
     }
 
@@ -76,7 +76,7 @@ impl Checks {
         if let Some(running) = self.running.take().filter(|running| running.exit.is_none()) {
             log_failure(running.process.kill_with_group());
         }
-        self.next = self.watch.next(clock::uptime_ns());
+        self.next = self.monitor.next(clock::uptime_ns());
     }
 
     /// Records the exit of `pid`. Returns whether it was the check's process.
@@ -93,27 +93,38 @@ impl Checks {
     }
 
     fn report(&self) -> GuestToHost {
-        GuestToHost::Health(Box::new(self.watch.report().clone()))
+        GuestToHost::Health(Box::new(self.monitor.report().clone()))
     }
 
-    fn note(&mut self, began: u64, result: CheckResult) {
-        self.watch.note(result, began);
-        self.next = self.watch.next(clock::uptime_ns());
+    fn record(&mut self, started_at: u64, result: CheckResult) {
+        self.monitor.record(result, started_at);
+        self.next = self.monitor.next(clock::uptime_ns());
     }
 
     fn begin(&mut self, main: &Process, poller: &Poller) {
-        let (began, began_ns) = (clock::uptime_ns(), clock::wall_ns());
-        match main.start_beside(CHECK, &self.process, poller) {
+        let (started_at, started_ns) = (clock::uptime_ns(), clock::wall_ns());
+        match main.start_exec(CHECK, &self.process, poller) {
             Ok(process) => {
-                let by = self.watch.patience(began);
+                let deadline = self.monitor.check_deadline(started_at);
                 let (output, exit) = (Vec::new(), None);
-                self.running =
-                    Some(Running { process, began, began_ns, by, late: false, output, exit });
+                self.running = Some(Running {
+                    process,
+                    started_at,
+                    started_ns,
+                    deadline,
+                    timed_out: false,
+                    output,
+                    exit,
+                });
             }
-            Err(trouble) => {
-                let result =
-                    CheckResult { began_ns, ended_ns: began_ns, code: -1, output: trouble.text() };
-                self.note(began, result);
+            Err(error) => {
+                let result = CheckResult {
+                    began_ns: started_ns,
+                    ended_ns: started_ns,
+                    code: -1,
+                    output: error.text(),
+                };
+                self.record(started_at, result);
             }
         }
     }
@@ -122,13 +133,13 @@ impl Checks {
 impl Running {
     /// Reads the check's output. Once the check has finished, returns its exit code and any start
     /// error.
-    fn carry(&mut self, poller: &Poller, buffer: &mut [u8]) -> Option<(i32, Option<String>)> {
-        match self.process.news(poller) {
+    fn poll(&mut self, poller: &Poller, buffer: &mut [u8]) -> Option<(i32, Option<String>)> {
+        match self.process.poll_start(poller) {
             Ok(None | Some(StartResult::Ready)) => {}
             Ok(Some(StartResult::Failed(failure))) => return Some((-1, Some(failure.text))),
-            Err(trouble) => {
+            Err(error) => {
                 log_failure(self.process.kill(SIGKILL));
-                return Some((-1, Some(trouble.text())));
+                return Some((-1, Some(error.text())));
             }
         }
         for source in [&mut self.process.stdout, &mut self.process.stderr] {
@@ -169,28 +180,32 @@ impl Agent {
             checks.begin(container, &self.poller);
             return true;
         };
-        if now >= running.by && !running.late {
-            running.late = true;
-            running.by = u64::MAX;
+        if now >= running.deadline && !running.timed_out {
+            running.timed_out = true;
+            running.deadline = u64::MAX;
             log_failure(running.process.kill_with_group());
         }
-        let Some((code, failure)) = running.carry(&self.poller, &mut self.buffer) else {
+        let Some((code, failure)) = running.poll(&self.poller, &mut self.buffer) else {
             return false;
         };
-        let (began, began_ns, late) = (running.began, running.began_ns, running.late);
-        let said = String::from_utf8_lossy(&running.output).into_owned();
+        let (started_at, started_ns, timed_out) =
+            (running.started_at, running.started_ns, running.timed_out);
+        let captured = String::from_utf8_lossy(&running.output).into_owned();
         checks.running = None;
-        let (code, output) = match (late, failure) {
-            (true, _) if said.is_empty() => {
+        let (code, output) = match (timed_out, failure) {
+            (true, _) if captured.is_empty() => {
                 (-1, format!("Health check exceeded timeout ({:?})", checks.timeout))
             }
             (true, _) => {
-                (-1, format!("Health check exceeded timeout ({:?}): {said}", checks.timeout))
+                (-1, format!("Health check exceeded timeout ({:?}): {captured}", checks.timeout))
             }
             (false, Some(failure)) => (code, failure),
-            (false, None) => (code, said),
+            (false, None) => (code, captured),
         };
-        checks.note(began, CheckResult { began_ns, ended_ns: clock::wall_ns(), code, output });
+        checks.record(
+            started_at,
+            CheckResult { began_ns: started_ns, ended_ns: clock::wall_ns(), code, output },
+        );
         let report = checks.report();
         self.send_to_node(report);
         true
@@ -213,7 +228,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn a_check_that_a_halt_catches_is_forgotten_and_leaves_no_child() {
+    fn freeze_discards_running_check_and_kills_its_children() {
         let mut child = Command::new("sh")
             .args(["-c", "(sleep 30; echo left) & echo; wait"])
             .process_group(0)
@@ -246,15 +261,15 @@ mod tests {
                 oom_score_adjustment: 0,
             },
             timeout: Duration::from_millis(check.timeout_ms),
-            watch: HealthMonitor::new(check, 0),
+            monitor: HealthMonitor::new(check, 0),
             next: 0,
             halted: false,
             running: Some(Running {
                 process,
-                began: 0,
-                began_ns: 0,
-                by: 1,
-                late: false,
+                started_at: 0,
+                started_ns: 0,
+                deadline: 1,
+                timed_out: false,
                 output: Vec::new(),
                 exit: None,
             }),

@@ -8,7 +8,7 @@ use crate::error::{AgentError, ErrorContext as _};
 use crate::host_files::HostFiles;
 use crate::modules;
 use crate::output::Output;
-use crate::power::{self, say};
+use crate::power::{self, log_to_console};
 use crate::root::Root;
 use crate::source::{End, MAIN, Source, Token};
 use crate::stall::StallWatch;
@@ -30,15 +30,15 @@ impl Agent {
             | Phase::Running { .. }
             | Phase::Ending { .. }
             | Phase::Closed { .. } => {
-                say("ignoring a second setup: this guest already has a container");
+                log_to_console("ignoring a second setup: this guest already has a container");
                 return Ok(());
             }
         }
         self.output = Output::new(spec.log_credit);
-        let log = if self.rehearsing { Ok(()) } else { self.open_log() };
+        let log = if self.warming_up { Ok(()) } else { self.open_log() };
         let mut root = match log.and_then(|()| Root::mount(spec, &mut self.uevents)) {
             Ok(root) => root,
-            Err(trouble) => return self.setup_failed(&trouble, None),
+            Err(error) => return self.setup_failed(&error, None),
         };
         match self.prepare_sandbox(spec, &mut root.volumes) {
             Ok(container) => {
@@ -46,7 +46,7 @@ impl Agent {
                 self.phase = Phase::Starting { container: Box::new(container), root };
                 Ok(())
             }
-            Err(trouble) => self.setup_failed(&trouble, Some(root)),
+            Err(error) => self.setup_failed(&error, Some(root)),
         }
     }
 
@@ -64,35 +64,36 @@ impl Agent {
     ) -> Result<Process, AgentError> {
         volumes.mount(spec, &mut self.uevents)?;
         // A warm-up run keeps the NFS modules: the real container may need them.
-        if !self.rehearsing {
+        if !self.warming_up {
             modules::discard(modules::NFS)?;
         }
-        let told = self.nics.take();
-        let are_told = told.is_some();
-        let nics = told.map(|nics| *nics).or_else(|| spec.network.as_ref().map(network::only));
+        let configured = self.nics.take();
+        let node_set_nics = configured.is_some();
+        let nics =
+            configured.map(|nics| *nics).or_else(|| spec.network.as_ref().map(network::single_nic));
         self.host_files = Some(HostFiles::write(spec, nics.as_ref())?);
         cgroup::make(spec)?;
         let group = cgroup::events()?;
-        self.poller.add_notice(Token::Group, &group)?;
+        self.poller.add_notification(Token::Group, &group)?;
         self.group = Some(group);
         if spec.limits.memory.is_some() {
             match StallWatch::set(&self.poller) {
                 Ok(stalls) => self.stalls = Some(stalls),
                 // Not fatal: the kernel's OOM killer still enforces the limit.
-                Err(trouble) => say(&trouble.text()),
+                Err(error) => log_to_console(&error.text()),
             }
         }
-        self.interfaces.admit(&spec.process);
+        self.interfaces.before_process_start(&spec.process);
         if let Some(nics) = &nics {
-            self.interfaces.follow(&nics.nics, &mut self.uevents)?;
+            self.interfaces.reconcile(&nics.nics, &mut self.uevents)?;
         }
         for link in storage_links(&spec.volumes).into_values() {
             self.interfaces.add_storage(link)?;
         }
-        if are_told {
+        if node_set_nics {
             self.send_to_node(GuestToHost::NicsSet { slots: self.interfaces.slots() });
         }
-        if self.rehearsing {
+        if self.warming_up {
             super::warm_up::provide_program()?;
         } else {
             modprobe::install()?;
@@ -100,10 +101,10 @@ impl Agent {
         Process::start(spec, &self.poller)
     }
 
-    fn setup_failed(&mut self, trouble: &AgentError, root: Option<Root>) -> Result<(), AgentError> {
-        let text = trouble.text();
-        say(&format!("setup failed: {text}"));
-        root.map_or(Ok(()), Root::unmount).unwrap_or_else(|trouble| say(&trouble.text()));
+    fn setup_failed(&mut self, error: &AgentError, root: Option<Root>) -> Result<(), AgentError> {
+        let text = error.text();
+        log_to_console(&format!("setup failed: {text}"));
+        root.map_or(Ok(()), Root::unmount).unwrap_or_else(|error| log_to_console(&error.text()));
         self.close(GuestStatus::SetupFailed { text: text.clone() });
         self.send_to_node(GuestToHost::SetupFailed { text });
         Ok(())
@@ -111,8 +112,8 @@ impl Agent {
 
     pub(super) fn poll_container(&mut self) -> Result<bool, AgentError> {
         let Phase::Starting { container, .. } = &mut self.phase else { return Ok(false) };
-        let Some(news) = container.news(&self.poller)? else { return Ok(false) };
-        match news {
+        let Some(result) = container.poll_start(&self.poller)? else { return Ok(false) };
+        match result {
             StartResult::Ready => self.started(),
             StartResult::Failed(failure) => self.start_failed(failure),
         }
@@ -124,7 +125,7 @@ impl Agent {
             Phase::Starting { container, root } => {
                 let (pid, time_ns) = (container.pid, clock::wall_ns());
                 self.phase = Phase::Running { container, root };
-                self.unheard.program_began(clock::uptime_ns());
+                self.deferred_signals.program_started(clock::uptime_ns());
                 self.send_to_node(GuestToHost::Started { pid, time_ns });
             }
             other @ (Phase::Idle
@@ -137,7 +138,7 @@ impl Agent {
     fn start_failed(&mut self, failure: StartFailure) {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Starting { root, .. } => {
-                log_failure(self.leave(root));
+                log_failure(self.thaw_and_unmount(root));
                 self.close(GuestStatus::StartFailed(failure.clone()));
                 self.send_to_node(GuestToHost::StartFailed(failure));
             }
@@ -149,13 +150,13 @@ impl Agent {
     }
 
     /// Thaws any frozen volumes and unmounts all file systems.
-    fn leave(&mut self, root: Root) -> Result<(), AgentError> {
+    fn thaw_and_unmount(&mut self, root: Root) -> Result<(), AgentError> {
         self.frozen.thaw_all();
         root.unmount()
     }
 
-    fn close(&mut self, standing: GuestStatus) {
-        self.phase = Phase::Closed { standing, since: clock::uptime_ns() };
+    fn close(&mut self, status: GuestStatus) {
+        self.phase = Phase::Closed { status, since: clock::uptime_ns() };
     }
 
     /// Reaps exited children.
@@ -183,9 +184,9 @@ impl Agent {
     }
 
     fn child_ended(&mut self, pid: i32, cause: ExitCause) -> Result<(), AgentError> {
-        let ours =
+        let is_main =
             self.container().is_some_and(|container| i64::from(container.pid) == i64::from(pid));
-        if !ours {
+        if !is_main {
             self.flush.child_ended(pid, cause);
             self.freezer_ended(pid, cause);
             self.exec_exited(pid, cause);
@@ -228,7 +229,7 @@ impl Agent {
 
     pub(super) fn report_flush_error(&mut self) {
         let Some(text) = self.flush.error.clone() else { return };
-        say(&text);
+        log_to_console(&text);
         if self.endpoint.protocol() >= Some(FLUSH_SINCE) {
             self.send_to_node(GuestToHost::FlushFailed { text });
         }
@@ -236,10 +237,10 @@ impl Agent {
 
     /// Completes the container's exit once its output is logged and its NFS mounts are flushed:
     /// writes the exit record, flushes the disks, and reports the exit to the node.
-    pub(super) fn close_when_over(&mut self) -> Result<bool, AgentError> {
+    pub(super) fn finish_exit(&mut self) -> Result<bool, AgentError> {
         let give_up = self.overdue();
         // Execs die with the main process, and their exits are reported first.
-        if !self.beside.is_empty() && !give_up && matches!(self.phase, Phase::Ending { .. }) {
+        if !self.execs.is_empty() && !give_up && matches!(self.phase, Phase::Ending { .. }) {
             return Ok(false);
         }
         let Phase::Ending { container, exit, recorded, .. } = &mut self.phase else {
@@ -269,10 +270,10 @@ impl Agent {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Ending { root, .. } => {
                 log_failure(root.record_exit(&status));
-                if let Err(error) = self.leave(root) {
+                if let Err(error) = self.thaw_and_unmount(root) {
                     self.flush.error.get_or_insert(error.text());
                 }
-                if self.rehearsing {
+                if self.warming_up {
                     self.finish_warm_up();
                     return Ok(true);
                 }

@@ -14,12 +14,12 @@
 mod deferred_signals;
 mod execs;
 mod flush;
-mod frozen;
 mod health;
 mod lifecycle;
 mod module_relay;
 mod node;
 mod streams;
+mod volume_freeze;
 mod warm_up;
 
 use crate::boot::Machine;
@@ -30,7 +30,7 @@ use crate::error::AgentError;
 use crate::host_files::HostFiles;
 use crate::network::Interfaces;
 use crate::output::Output;
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::root::Root;
 use crate::source::{MAIN, Poller, Source, Token};
 use crate::stall::StallWatch;
@@ -43,10 +43,10 @@ use berth_wire::channel::Endpoint;
 use deferred_signals::DeferredSignals;
 use execs::ExecProcess;
 use flush::Flush;
-use frozen::Frozen;
 use health::{CHECK, Checks};
 use rustix::fd::OwnedFd;
 use std::collections::{BTreeMap, VecDeque};
+use volume_freeze::Frozen;
 
 const SECOND: u64 = 1_000_000_000;
 /// How long a power-off waits for the process to exit and for its output to be written.
@@ -66,22 +66,22 @@ pub struct Agent {
     log: Option<Source>,
     uevents: Uevents,
     endpoint: Endpoint,
-    hosts_greeted: u64,
+    handshakes: u64,
     /// Messages that did not fit in the channel's window. The queue stays short: most messages are
     /// responses to the node, and of each other kind only the newest is kept.
     unsent: VecDeque<GuestToHost>,
     wall: WallClock,
     phase: Phase,
     /// The running process is a warm-up, not a container.
-    rehearsing: bool,
+    warming_up: bool,
     output: Output,
     stdin: Stdin,
-    unheard: DeferredSignals,
+    deferred_signals: DeferredSignals,
     /// Exec processes, by the ID that the node allocated.
-    beside: BTreeMap<u32, ExecProcess>,
+    execs: BTreeMap<u32, ExecProcess>,
     /// Round-robin cursor: the next pass over the execs starts at this ID, or at the next higher ID
     /// in use.
-    turn: u32,
+    next_exec: u32,
     /// Health check state. Set while a container with a health check runs.
     checks: Option<Checks>,
     interfaces: Interfaces,
@@ -126,7 +126,7 @@ enum Phase {
     },
     /// No process is running and no file system is mounted.
     Closed {
-        standing: GuestStatus,
+        status: GuestStatus,
         since: u64,
     },
 }
@@ -150,16 +150,16 @@ pub fn run(machine: Machine) -> Result<&'static str, AgentError> {
         poller,
         uevents: machine.uevents,
         endpoint: Endpoint::guest(PROTOCOL_MIN..=PROTOCOL_MAX),
-        hosts_greeted: 0,
+        handshakes: 0,
         unsent: VecDeque::new(),
         wall: WallClock::default(),
         phase: Phase::Idle,
-        rehearsing: false,
+        warming_up: false,
         output: Output::new(0),
         stdin: Stdin::new(),
-        unheard: DeferredSignals::default(),
-        beside: BTreeMap::new(),
-        turn: 0,
+        deferred_signals: DeferredSignals::default(),
+        execs: BTreeMap::new(),
+        next_exec: 0,
         checks: None,
         interfaces: Interfaces::default(),
         nics: None,
@@ -180,13 +180,13 @@ pub fn run(machine: Machine) -> Result<&'static str, AgentError> {
     };
     loop {
         while agent.step()? {}
-        if let Some(why) = agent.finished() {
-            return Ok(why);
+        if let Some(reason) = agent.finished() {
+            return Ok(reason);
         }
         if let Some(log) = &agent.log {
             log.rearm(&agent.poller, Token::Log)?;
         }
-        let timeout = agent.deadline().map(|by| by.saturating_sub(clock::uptime_ns()));
+        let timeout = agent.deadline().map(|deadline| deadline.saturating_sub(clock::uptime_ns()));
         for token in agent.poller.wait(timeout)? {
             agent.woken(token);
         }
@@ -221,8 +221,8 @@ impl Agent {
                 }
             }
             Token::Process(Some(exec), end) => {
-                if let Some(beside) = self.beside.get_mut(&exec) {
-                    beside.woken(end);
+                if let Some(process) = self.execs.get_mut(&exec) {
+                    process.woken(end);
                 }
             }
         }
@@ -230,23 +230,23 @@ impl Agent {
 
     /// Advances every component that is ready. Returns whether there was any progress.
     fn step(&mut self) -> Result<bool, AgentError> {
-        let mut moved = self.receive_from_node()?;
-        moved |= self.poll_container()?;
-        moved |= self.reap()?;
-        moved |= self.relay_module_request();
-        self.pass_signals();
-        moved |= self.pump_output();
-        moved |= self.pump_stdin();
-        moved |= self.pump_execs();
-        moved |= self.check_health();
-        moved |= self.end_halt();
-        moved |= self.thaw_in_time();
-        moved |= self.interfaces.renew();
+        let mut progressed = self.receive_from_node()?;
+        progressed |= self.poll_container()?;
+        progressed |= self.reap()?;
+        progressed |= self.relay_module_request();
+        self.deliver_signals();
+        progressed |= self.pump_output();
+        progressed |= self.pump_stdin();
+        progressed |= self.pump_execs();
+        progressed |= self.check_health();
+        progressed |= self.end_halt();
+        progressed |= self.thaw_expired();
+        progressed |= self.interfaces.renew();
         self.flush_if_stuck();
-        moved |= self.flush.expire();
-        moved |= self.close_when_over()?;
-        moved |= self.flush_to_node();
-        Ok(moved)
+        progressed |= self.flush.expire();
+        progressed |= self.finish_exit()?;
+        progressed |= self.flush_to_node();
+        Ok(progressed)
     }
 
     fn container(&mut self) -> Option<&mut Process> {
@@ -268,12 +268,12 @@ impl Agent {
             Phase::Idle => None,
         };
         let check = self.checks.as_ref().and_then(Checks::deadline);
-        let beside = self.exec_deadline();
-        let signal = self.unheard.deadline();
+        let exec = self.exec_deadline();
+        let signal = self.deferred_signals.deadline();
         let (halt, freeze) = (self.halted_until, self.frozen.deadline());
         let lease = self.interfaces.deadline();
         let power_off = self.flush.deadline().or(self.power_off_by);
-        [power_off, self.stuck_at, container, beside, check, signal, halt, freeze, lease]
+        [power_off, self.stuck_at, container, exec, check, signal, halt, freeze, lease]
             .into_iter()
             .flatten()
             .min()
@@ -296,11 +296,11 @@ impl Agent {
         if self.overdue() && self.flush.is_finished() {
             return Some("requested by the node; the shutdown timeout expired");
         }
-        let told = self.power_off_by.is_some();
-        let heard = self.unsent.is_empty() && self.endpoint.all_taken();
+        let requested = self.power_off_by.is_some();
+        let delivered = self.unsent.is_empty() && self.endpoint.all_taken();
         match &self.phase {
-            Phase::Idle => told.then_some(REQUESTED),
-            Phase::Closed { .. } if told && heard => Some(REQUESTED),
+            Phase::Idle => requested.then_some(REQUESTED),
+            Phase::Closed { .. } if requested && delivered => Some(REQUESTED),
             Phase::Closed { since, .. } => {
                 let lingered = self.linger_until(*since).is_some_and(|it| clock::uptime_ns() >= it);
                 lingered.then_some("no node acknowledged the container's exit")
@@ -312,7 +312,7 @@ impl Agent {
 
 /// Logs a non-fatal error to the console, such as a node request that the kernel refused.
 fn log_failure(outcome: Result<(), AgentError>) {
-    if let Err(trouble) = outcome {
-        say(&trouble.text());
+    if let Err(error) = outcome {
+        log_to_console(&error.text());
     }
 }

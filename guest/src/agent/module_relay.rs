@@ -13,9 +13,9 @@ use std::os::unix::net::UnixDatagram;
 const REQUEST_MAX: usize = 1024;
 
 pub(super) fn listen(poller: &Poller) -> Result<Source, AgentError> {
-    let doing = || format!("bind {}", modprobe::RELAY);
-    let socket = UnixDatagram::bind(modprobe::RELAY).during(doing)?;
-    socket.set_nonblocking(true).during(doing)?;
+    let context = || format!("bind {}", modprobe::RELAY);
+    let socket = UnixDatagram::bind(modprobe::RELAY).during(context)?;
+    socket.set_nonblocking(true).during(context)?;
     Source::register(poller, Token::Modules, socket.into())
 }
 
@@ -28,14 +28,14 @@ impl Agent {
         };
         if self.endpoint.protocol().is_some_and(|protocol| protocol < DEVICES_SINCE) {
             self.relay_module_chunk(&ModuleChunk { request, size: 0, bytes: Vec::new() });
-        } else if self.endpoint.in_step() && self.unsent.is_empty() {
+        } else if self.endpoint.is_in_sync() && self.unsent.is_empty() {
             self.send_to_node(GuestToHost::ReadModule(Box::new(request)));
         }
         true
     }
 
     pub(super) fn relay_module_chunk(&self, chunk: &ModuleChunk) {
-        let _it_may_have_given_up = SocketAddrUnix::new(modprobe::socket_of(chunk.request.pid))
+        let _requester_may_be_gone = SocketAddrUnix::new(modprobe::socket_of(chunk.request.pid))
             .and_then(|to| sendto(&self.modules, &codec::encode(chunk), SendFlags::DONTWAIT, &to));
     }
 }

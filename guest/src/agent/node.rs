@@ -2,7 +2,7 @@
 
 use super::{Agent, POWER_OFF_TIMEOUT, Phase, SECOND, SIGKILL, log_failure};
 use crate::error::{AgentError, ErrorContext as _};
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::{cgroup, clock};
 use berth_model::guest::{FLUSH_SECONDS, GuestNics, GuestStatus, GuestToHost, HostToGuest};
 use berth_wire::channel::{Full, TO_GUEST_MESSAGE_MAX};
@@ -11,21 +11,21 @@ use std::collections::VecDeque;
 
 impl Agent {
     pub(super) fn receive_from_node(&mut self) -> Result<bool, AgentError> {
-        let mut moved = false;
+        let mut progressed = false;
         match self.port.fill(&mut self.buffer) {
             Ok(None) => {}
             // The host side is disconnected. An epoll event signals when it reconnects.
             Ok(Some(0)) => self.port.readable = false,
             Ok(Some(count)) => {
-                moved = true;
+                progressed = true;
                 if let Err(error) = self.endpoint.receive(&self.buffer[..count]) {
-                    say(&format!("agent port: {error}"));
+                    log_to_console(&format!("agent port: {error}"));
                 }
             }
             Err(error) => return Err(error).during(|| "read the agent port"),
         }
-        if self.endpoint.hosts_met() != self.hosts_greeted && self.endpoint.in_step() {
-            self.hosts_greeted = self.endpoint.hosts_met();
+        if self.endpoint.hosts_met() != self.handshakes && self.endpoint.is_in_sync() {
+            self.handshakes = self.endpoint.hosts_met();
             self.detach_execs();
             let ready = GuestToHost::Ready {
                 kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
@@ -38,13 +38,13 @@ impl Agent {
             self.send_health();
         }
         while let Some(message) = self.endpoint.pop() {
-            moved = true;
+            progressed = true;
             match codec::decode(&message, TO_GUEST_MESSAGE_MAX) {
                 Ok(message) => self.apply_message(message)?,
-                Err(error) => say(&format!("invalid message from the node: {error}")),
+                Err(error) => log_to_console(&format!("invalid message from the node: {error}")),
             }
         }
-        Ok(moved)
+        Ok(progressed)
     }
 
     fn apply_message(&mut self, message: HostToGuest) -> Result<(), AgentError> {
@@ -54,9 +54,9 @@ impl Agent {
             HostToGuest::Clock { unix_ns } => {
                 // While the guest is idle, no process can observe a jump, so step the clock.
                 let idle = matches!(self.phase, Phase::Idle);
-                let kept =
+                let result =
                     if idle { clock::set_wall_ns(unix_ns) } else { self.wall.follow(unix_ns) };
-                log_failure(kept);
+                log_failure(result);
             }
             HostToGuest::Entropy { bytes } => log_failure(clock::add_entropy(&bytes)),
             HostToGuest::StdinData { bytes } => self.stdin.push(bytes),
@@ -87,7 +87,9 @@ impl Agent {
                     self.halt(seconds);
                 }
             }
-            HostToGuest::Exec { exec, say } => self.apply_exec_message(exec, say),
+            HostToGuest::Exec { exec, say: exec_message } => {
+                self.apply_exec_message(exec, exec_message)
+            }
             HostToGuest::Limit(limits) => {
                 if matches!(self.phase, Phase::Starting { .. } | Phase::Running { .. }) {
                     log_failure(cgroup::limit(&limits));
@@ -114,7 +116,7 @@ impl Agent {
     fn begin_power_off(&mut self) {
         // Thaw volumes first: a process that is blocked writing to a frozen volume cannot be
         // killed.
-        self.frozen.hurry();
+        self.frozen.expire_all();
         // An exiting process flushes its open NFS files, which needs the longer timeout.
         let writes_nfs = self.container().is_some_and(|it| !it.nfs_mounts.is_empty());
         let timeout = if writes_nfs { FLUSH_SECONDS * SECOND } else { POWER_OFF_TIMEOUT };
@@ -127,9 +129,9 @@ impl Agent {
         match self.phase {
             Phase::Idle => self.nics = Some(nics),
             Phase::Starting { .. } | Phase::Running { .. } => {
-                log_failure(self.interfaces.follow(&nics.nics, &mut self.uevents));
+                log_failure(self.interfaces.reconcile(&nics.nics, &mut self.uevents));
                 if let Some(files) = &mut self.host_files {
-                    log_failure(files.follow(&nics));
+                    log_failure(files.update(&nics));
                 }
                 self.send_to_node(GuestToHost::NicsSet { slots: self.interfaces.slots() });
             }
@@ -148,12 +150,12 @@ impl Agent {
 
     /// Ends a halt whose timeout has expired. Returns whether it did.
     pub(super) fn end_halt(&mut self) -> bool {
-        let over = self.halted_until.is_some_and(|until| clock::uptime_ns() >= until);
-        if over {
-            say("the temporary freeze timed out; resuming the container");
+        let expired = self.halted_until.is_some_and(|until| clock::uptime_ns() >= until);
+        if expired {
+            log_to_console("the temporary freeze timed out; resuming the container");
             self.halt(0);
         }
-        over
+        expired
     }
 
     fn freeze(&mut self) {
@@ -179,36 +181,36 @@ impl Agent {
     }
 
     pub(super) fn flush_to_node(&mut self) -> bool {
-        if let Some(upto) = self.stdin.credit_to_tell() {
+        if let Some(upto) = self.stdin.credit_to_report() {
             self.send_to_node(GuestToHost::StdinCredit { upto });
         }
         self.fill_channel();
-        let mut moved = false;
+        let mut progressed = false;
         // The port accepts one frame per write.
         while let outgoing @ [_, ..] = self.endpoint.outgoing() {
             match self.port.write(outgoing) {
                 Ok(None) => break,
                 Ok(Some(count)) => {
                     self.endpoint.written(count);
-                    moved = true;
+                    progressed = true;
                 }
                 Err(error) => {
-                    say(&format!("write to the agent port: {error}"));
+                    log_to_console(&format!("write to the agent port: {error}"));
                     self.port.writable = false;
                 }
             }
         }
-        moved
+        progressed
     }
 
     /// Moves queued messages into the channel while its window has room.
     pub(super) fn fill_channel(&mut self) {
         while let Some(message) = self.unsent.front() {
-            match self.endpoint.send_whole(codec::encode(message)) {
+            match self.endpoint.send_owned(codec::encode(message)) {
                 Ok(()) => drop(self.unsent.pop_front()),
                 Err(Full::Window) => break,
                 Err(full @ Full::TooLong { .. }) => {
-                    say(&format!("dropping a message to the node: {full}"));
+                    log_to_console(&format!("dropping a message to the node: {full}"));
                     self.unsent.pop_front();
                 }
             }
@@ -226,7 +228,7 @@ impl Agent {
                 stdin_upto: self.stdin.upto(),
             },
             Phase::Ending { .. } => GuestStatus::Ending,
-            Phase::Closed { standing, .. } => standing.clone(),
+            Phase::Closed { status: standing, .. } => standing.clone(),
         }
     }
 }
@@ -246,7 +248,7 @@ mod tests {
     use berth_model::HealthReport;
 
     #[test]
-    fn of_reports_that_nobody_takes_the_newest_waits() {
+    fn only_newest_unsent_health_report_is_kept() {
         let report = |failing| {
             GuestToHost::Health(Box::new(HealthReport { failing, ..HealthReport::default() }))
         };

@@ -2,14 +2,14 @@
 
 use super::{Agent, Phase};
 use crate::clock;
-use crate::power::say;
+use crate::power::log_to_console;
 use berth_model::stream::OutputStream;
 use berth_wire::record::Stream;
 use rustix::io::Errno;
 
 impl Agent {
     pub(super) fn pump_output(&mut self) -> bool {
-        let mut moved = false;
+        let mut progressed = false;
         let (container, ending) = match &mut self.phase {
             Phase::Starting { container, .. } | Phase::Running { container, .. } => {
                 (container, false)
@@ -18,7 +18,7 @@ impl Agent {
             Phase::Idle | Phase::Closed { .. } => return self.write_log(),
         };
         let terminal = container.has_terminal();
-        for (stream, written) in
+        for (stream, log_stream) in
             [(OutputStream::Stdout, Stream::Stdout), (OutputStream::Stderr, Stream::Stderr)]
         {
             let room = self.output.room();
@@ -29,28 +29,28 @@ impl Agent {
                 Ok(None) => {}
                 Ok(Some(0)) => *source = None,
                 Ok(Some(count)) => {
-                    self.output.accept(written, clock::wall_ns(), &self.buffer[..count]);
+                    self.output.accept(log_stream, clock::wall_ns(), &self.buffer[..count]);
                     // A short read means that the pipe is empty, and new data will raise an event.
                     // EOF is different: its event may be the one just consumed. Once the process
                     // has exited, keep reading until EOF or EAGAIN.
                     open.readable = count == room || terminal || ending;
-                    moved = true;
+                    progressed = true;
                 }
                 // No process has the terminal open. It may be reopened while the process is
                 // running.
                 Err(Errno::IO) if !ending => open.readable = false,
                 Err(Errno::IO) => *source = None,
                 Err(error) => {
-                    say(&format!("read output: {error}"));
+                    log_to_console(&format!("read output: {error}"));
                     *source = None;
                 }
             }
         }
-        moved | self.write_log()
+        progressed | self.write_log()
     }
 
     fn write_log(&mut self) -> bool {
-        if self.rehearsing {
+        if self.warming_up {
             self.output.written(self.output.waiting().len());
             return false;
         }
@@ -64,7 +64,7 @@ impl Agent {
                 true
             }
             Err(error) => {
-                say(&format!("write to the log port: {error}"));
+                log_to_console(&format!("write to the log port: {error}"));
                 log.writable = false;
                 false
             }
@@ -94,7 +94,7 @@ impl Agent {
         match pipe.write(self.stdin.front()) {
             Ok(None) => false,
             Ok(Some(count)) => {
-                self.stdin.took(count);
+                self.stdin.consume(count);
                 true
             }
             // The process has closed its stdin.
@@ -103,7 +103,7 @@ impl Agent {
                 true
             }
             Err(error) => {
-                say(&format!("write stdin: {error}"));
+                log_to_console(&format!("write stdin: {error}"));
                 self.stdin.discard();
                 false
             }

@@ -11,7 +11,7 @@ use super::{Agent, Phase, log_failure};
 use crate::cgroup;
 use crate::error::{AgentError, ErrorContext as _};
 use crate::output::Output;
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::root::UPPER;
 use crate::stdin::Stdin;
 use berth_model::guest::{GuestSpec, GuestToHost};
@@ -22,16 +22,16 @@ const OWN_FILE: &str = "/init";
 impl Agent {
     pub(super) fn start_warm_up(&mut self, spec: &GuestSpec) -> Result<(), AgentError> {
         if !matches!(self.phase, Phase::Idle) {
-            say("ignoring a warm-up: this guest already has a container");
+            log_to_console("ignoring a warm-up: this guest already has a container");
             return Ok(());
         }
-        self.rehearsing = true;
+        self.warming_up = true;
         self.set_up(spec)
     }
 
     /// Returns the agent to the idle state. The warm-up's disks must already be unmounted.
     pub(super) fn finish_warm_up(&mut self) {
-        self.rehearsing = false;
+        self.warming_up = false;
         self.phase = Phase::Idle;
         self.output = Output::new(0);
         self.stdin = Stdin::new();

@@ -101,7 +101,7 @@ pub fn send_ready(socket: &OwnedFd) -> Result<(), AgentError> {
 /// closes.
 pub fn send_failed(socket: &OwnedFd, failure: &StartFailure) {
     let mut bytes = vec![FAILED, failure.code];
-    let most = failure.text.len().min(4000);
-    bytes.extend_from_slice(&failure.text.as_bytes()[..most]);
-    let _told_by_the_end_instead = send(socket, &bytes, SendFlags::empty());
+    let length = failure.text.len().min(4000);
+    bytes.extend_from_slice(&failure.text.as_bytes()[..length]);
+    let _best_effort = send(socket, &bytes, SendFlags::empty());
 }

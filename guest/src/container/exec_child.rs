@@ -13,27 +13,27 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior, umask};
 
 /// Executes the program in the namespaces of `main`. On failure, reports the error to the agent and
 /// exits.
-pub fn run(process: &ProcessSpec, main: &OwnedFd, given: ChildFds) -> ! {
-    init::launch(prepare(process, main, &given), given, false)
+pub fn run(process: &ProcessSpec, main: &OwnedFd, fds: ChildFds) -> ! {
+    init::launch(prepare(process, main, &fds), fds, false)
 }
 
 fn prepare(
     process: &ProcessSpec,
     main: &OwnedFd,
-    given: &ChildFds,
+    fds: &ChildFds,
 ) -> Result<init::Program, StartFailure> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .during(|| "make the process non-dumpable")?;
-    let mut kept = vec![main.as_raw_fd(), given.verdicts.as_raw_fd()];
-    kept.extend(given.stdio.iter().flatten().map(|end| end.as_raw_fd()));
-    syscalls::close_all_but(&kept).during(|| "close the agent's descriptors")?;
+    let mut keep_open = vec![main.as_raw_fd(), fds.reports.as_raw_fd()];
+    keep_open.extend(fds.stdio.iter().flatten().map(|end| end.as_raw_fd()));
+    syscalls::close_all_but(&keep_open).during(|| "close the agent's descriptors")?;
     cgroup::join()?;
     syscalls::enter_namespaces(main).during(|| "enter the container's namespaces")?;
     umask(rustix::fs::Mode::from_raw_mode(0o022));
     rustix::process::setsid().during(|| "start a session")?;
     let account = account::look_up(&process.user, &process.groups)
         .map_err(|text| StartFailure { code: 126, text })?;
-    init::connect_stdio(process, given, &account, false)?;
+    init::connect_stdio(process, fds, &account, false)?;
     let directory = match process.working_directory.as_str() {
         "" => "/",
         directory => directory,
@@ -42,7 +42,7 @@ fn prepare(
         code: if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 },
         text: format!(
             "chdir to cwd ({directory:?}) set in config.json failed: {}",
-            crate::error::plain(&error)
+            crate::error::os_error_text(&error)
         ),
     })?;
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();

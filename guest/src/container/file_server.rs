@@ -32,16 +32,16 @@ const INSECURE_PORT: u32 = 0x2;
 const NO_SUBTREE_CHECK: u32 = 0x400;
 const FSID: u32 = 0x2000;
 
-pub fn run(spec: &GuestSpec, volume: VolumeId, link: StorageLink, given: ChildFds) -> ! {
+pub fn run(spec: &GuestSpec, volume: VolumeId, link: StorageLink, fds: ChildFds) -> ! {
     let started = start(spec, volume, link).and_then(|signals| {
-        child_report::send_ready(&given.verdicts)?;
+        child_report::send_ready(&fds.reports)?;
         Ok(signals)
     });
     let signals = started.unwrap_or_else(|error| {
-        child_report::send_failed(&given.verdicts, &error.into());
+        child_report::send_failed(&fds.reports, &error.into());
         syscalls::exit_now(1)
     });
-    drop(given.verdicts);
+    drop(fds.reports);
     while syscalls::next_signal(&signals).is_ok_and(|signal| signal != libc::SIGTERM) {}
     syscalls::exit_now(control("threads", "0").is_err().into())
 }

@@ -26,40 +26,40 @@ pub(super) struct Program {
 }
 
 /// Executes the container's program. On failure, reports the error to the agent and exits.
-pub fn run(spec: &GuestSpec, given: ChildFds) -> ! {
+pub fn run(spec: &GuestSpec, fds: ChildFds) -> ! {
     if let Some((volume, link)) =
         storage_links(&spec.volumes).into_iter().find(|(_, link)| !link.is_client())
     {
-        file_server::run(spec, volume, link, given);
+        file_server::run(spec, volume, link, fds);
     }
     if spec.visit {
-        hold_namespaces(spec, given);
+        hold_namespaces(spec, fds);
     }
     if spec.confinement.init {
         reaper::set_process_name(&spec.process.arguments);
     }
-    launch(prepare(spec, &given), given, spec.confinement.init)
+    launch(prepare(spec, &fds), fds, spec.confinement.init)
 }
 
 /// Keeps the container's files and namespaces available for guest operations, and is otherwise
 /// idle.
-fn hold_namespaces(spec: &GuestSpec, given: ChildFds) -> ! {
+fn hold_namespaces(spec: &GuestSpec, fds: ChildFds) -> ! {
     let ready = set_up_namespaces(spec).and_then(|nfs_mounts| {
         let signals = syscalls::block_signals().during(|| "block signals")?;
-        child_report::send_nfs_mounts(&given.verdicts, &nfs_mounts)?;
-        child_report::send_ready(&given.verdicts)?;
+        child_report::send_nfs_mounts(&fds.reports, &nfs_mounts)?;
+        child_report::send_ready(&fds.reports)?;
         Ok(signals)
     });
     match ready {
         Ok(signals) => {
-            drop(given.verdicts);
+            drop(fds.reports);
             // Only SIGKILL ends this process.
             loop {
-                let _nobody_is_there_to_be_told = syscalls::next_signal(&signals);
+                let _ignored = syscalls::next_signal(&signals);
             }
         }
-        Err(trouble) => {
-            child_report::send_failed(&given.verdicts, &trouble.into());
+        Err(error) => {
+            child_report::send_failed(&fds.reports, &error.into());
             syscalls::exit_now(1);
         }
     }
@@ -67,36 +67,36 @@ fn hold_namespaces(spec: &GuestSpec, given: ChildFds) -> ! {
 
 /// Reports the result of the setup to the agent and, on success, executes the program. With
 /// `with_init`, the program runs as a child of this process, which becomes its init.
-pub(super) fn launch(prepared: Result<Program, StartFailure>, given: ChildFds, guarded: bool) -> ! {
+pub(super) fn launch(prepared: Result<Program, StartFailure>, fds: ChildFds, with_init: bool) -> ! {
     let program = match prepared {
         Ok(program) => program,
         Err(failure) => {
-            child_report::send_failed(&given.verdicts, &failure);
+            child_report::send_failed(&fds.reports, &failure);
             syscalls::exit_now(1);
         }
     };
     let path = CString::new(program.path.as_bytes()).unwrap_or_default();
-    if child_report::send_ready(&given.verdicts).is_err() {
+    if child_report::send_ready(&fds.reports).is_err() {
         syscalls::exit_now(1);
     }
     // Keep the report socket open until exec, or until this process exits.
-    let _verdicts = if guarded {
-        reaper::run(given.stdio.is_none(), given.verdicts)
+    let _reports = if with_init {
+        reaper::run(fds.stdio.is_none(), fds.reports)
             .unwrap_or_else(|_| syscalls::exit_now(EXEC_FAILED))
     } else {
-        given.verdicts
+        fds.reports
     };
     syscalls::reset_signals();
     let error = syscalls::execute(&path, &program.arguments, &program.environment);
     // The container counts as started, so, as in Docker, the error goes to its own stderr.
     let text = program::exec_failure(&program.path, &error);
-    let _nobody_may_listen = rustix::io::write(rustix::stdio::stderr(), text.as_bytes());
+    let _best_effort = rustix::io::write(rustix::stdio::stderr(), text.as_bytes());
     syscalls::exit_now(EXEC_FAILED)
 }
 
 impl From<AgentError> for StartFailure {
-    fn from(trouble: AgentError) -> StartFailure {
-        StartFailure { code: 128, text: trouble.text() }
+    fn from(error: AgentError) -> StartFailure {
+        StartFailure { code: 128, text: error.text() }
     }
 }
 
@@ -114,7 +114,7 @@ fn set_up_namespaces(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     Ok(nfs_mounts)
 }
 
-fn prepare(spec: &GuestSpec, given: &ChildFds) -> Result<Program, StartFailure> {
+fn prepare(spec: &GuestSpec, fds: &ChildFds) -> Result<Program, StartFailure> {
     let may_filter = |admin| spec.process.capabilities.contains(admin);
     if Capabilities::named("NET_ADMIN").is_some_and(may_filter) {
         // The kernel loads netfilter modules on demand, except for the modules that
@@ -125,19 +125,19 @@ fn prepare(spec: &GuestSpec, given: &ChildFds) -> Result<Program, StartFailure> 
     let nfs_mounts = set_up_namespaces(spec)?;
     let account = account::look_up(&spec.process.user, &spec.process.groups)
         .map_err(|text| StartFailure { code: 128, text })?;
-    connect_stdio(&spec.process, given, &account, true)?;
+    connect_stdio(&spec.process, fds, &account, true)?;
     let directory = match spec.process.working_directory.as_str() {
         "" => "/",
         directory => directory,
     };
     mounts::make_directory(directory)?;
-    mounts::set_kernel(spec)?;
+    mounts::apply_sysctls(spec)?;
     mounts::protect(spec)?;
     std::env::set_current_dir(directory).during(|| format!("chdir to cwd ({directory:?})"))?;
     let program = become_program(&spec.process, &account, &spec.hostname)?;
     // Send the mounts last, so that after a failed start this process unmounts them. An unmount
     // could block the agent.
-    child_report::send_nfs_mounts(&given.verdicts, &nfs_mounts)?;
+    child_report::send_nfs_mounts(&fds.reports, &nfs_mounts)?;
     Ok(program)
 }
 
@@ -172,17 +172,15 @@ pub(super) fn become_program(
 /// terminal also becomes the container's /dev/console.
 pub(super) fn connect_stdio(
     process: &ProcessSpec,
-    given: &ChildFds,
+    fds: &ChildFds,
     account: &Account,
     console: bool,
 ) -> Result<(), AgentError> {
     let terminal = match process.stdio {
         Stdio::Pipes { .. } => None,
-        Stdio::Terminal { rows, columns, .. } => {
-            Some(terminal::make(given, rows, columns, console)?)
-        }
+        Stdio::Terminal { rows, columns, .. } => Some(terminal::make(fds, rows, columns, console)?),
     };
-    let ends: [&OwnedFd; 3] = match (&terminal, &given.stdio) {
+    let ends: [&OwnedFd; 3] = match (&terminal, &fds.stdio) {
         (Some(terminal), _) => [terminal; 3],
         (None, Some(ends)) => ends.each_ref(),
         (None, None) => return Err(AgentError::new("the process has no stdio")),
@@ -223,7 +221,7 @@ fn limit(process: &ProcessSpec) -> Result<(), AgentError> {
     }
     for Ulimit { resource, soft, hard } in &process.ulimits {
         let limit = Rlimit { current: *soft, maximum: *hard };
-        setrlimit(limited(*resource), limit).during(|| {
+        setrlimit(rlimit_resource(*resource), limit).during(|| {
             let named = UlimitResource::ALL.into_iter().find(|(_, known)| known == resource);
             format!("set the ulimit {}", named.map_or("", |(name, _)| name))
         })?;
@@ -232,7 +230,7 @@ fn limit(process: &ProcessSpec) -> Result<(), AgentError> {
         .during(|| "set the OOM score")
 }
 
-fn limited(resource: UlimitResource) -> Resource {
+fn rlimit_resource(resource: UlimitResource) -> Resource {
     match resource {
         UlimitResource::AddressSpace => Resource::As,
         UlimitResource::Core => Resource::Core,

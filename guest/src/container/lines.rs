@@ -18,9 +18,9 @@ const LINE_MAX: usize = 4096;
 /// The buffered part of an incomplete line.
 #[derive(Default)]
 pub struct LineBuffer {
-    begun: Vec<u8>,
+    partial: Vec<u8>,
     /// Time at which `partial` is returned even if incomplete, on the same clock as `now`.
-    by: u64,
+    flush_at: u64,
     /// A reader is waiting for the rest of the line.
     awaited: bool,
 }
@@ -35,22 +35,22 @@ impl LineBuffer {
         mut read: impl FnMut(&mut [u8]) -> Result<Option<usize>, Errno>,
     ) -> Result<Option<usize>, Errno> {
         self.awaited = false;
-        let mut length = self.begun.len().min(buffer.len());
-        buffer[..length].copy_from_slice(&self.begun[..length]);
+        let mut length = self.partial.len().min(buffer.len());
+        buffer[..length].copy_from_slice(&self.partial[..length]);
         while length < buffer.len() {
             let more = read(&mut buffer[length..]);
             match more {
                 Ok(Some(count @ 1..)) => {
                     if length == 0 {
-                        self.by = now + FLUSH_TIMEOUT;
+                        self.flush_at = now + FLUSH_TIMEOUT;
                     }
                     length += count;
                     if buffer[length - 1] == b'\n' || length >= LINE_MAX {
                         break;
                     }
                 }
-                Ok(None) if length > 0 && now < self.by => {
-                    self.begun = buffer[..length].to_vec();
+                Ok(None) if length > 0 && now < self.flush_at => {
+                    self.partial = buffer[..length].to_vec();
                     self.awaited = true;
                     return Ok(None);
                 }
@@ -59,13 +59,13 @@ impl LineBuffer {
                 nothing @ (Ok(Some(_) | None) | Err(_)) => return nothing,
             }
         }
-        self.begun.drain(..length.min(self.begun.len()));
+        self.partial.drain(..length.min(self.partial.len()));
         Ok((length > 0).then_some(length))
     }
 
     /// Returns the time at which to read again to flush an incomplete line, even without new data.
     pub fn deadline(&self) -> Option<u64> {
-        self.awaited.then_some(self.by)
+        self.awaited.then_some(self.flush_at)
     }
 }
 
@@ -74,29 +74,29 @@ mod tests {
     use super::*;
     use std::collections::VecDeque;
 
-    type Answer = Result<Option<&'static str>, Errno>;
+    type ReadResult = Result<Option<&'static str>, Errno>;
 
     struct Case {
         lines: LineBuffer,
-        answers: VecDeque<Answer>,
+        results: VecDeque<ReadResult>,
     }
 
     impl Case {
-        fn new(answers: &[Answer]) -> Case {
-            Case { lines: LineBuffer::default(), answers: answers.iter().copied().collect() }
+        fn new(results: &[ReadResult]) -> Case {
+            Case { lines: LineBuffer::default(), results: results.iter().copied().collect() }
         }
 
         /// Reads with a buffer of `room` bytes. Once the scripted results are used up, the source
         /// has no data.
         fn read(&mut self, now: u64, room: usize) -> Result<Option<String>, Errno> {
             let mut buffer = vec![0; room];
-            let answers = &mut self.answers;
-            let read = |part: &mut [u8]| match answers.pop_front().unwrap_or(Ok(None)) {
+            let results = &mut self.results;
+            let read = |part: &mut [u8]| match results.pop_front().unwrap_or(Ok(None)) {
                 Ok(Some(text)) => {
                     let count = text.len().min(part.len());
                     part[..count].copy_from_slice(&text.as_bytes()[..count]);
                     if count < text.len() {
-                        answers.push_front(Ok(Some(&text[count..])));
+                        results.push_front(Ok(Some(&text[count..])));
                     }
                     Ok(Some(count))
                 }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn text_and_end_of_a_line_are_one_piece() {
+    fn line_text_and_ending_are_returned_together() {
         let mut case = Case::new(&[Ok(Some("hello")), Ok(None), Ok(Some("\r\n")), Ok(Some("x\n"))]);
         assert_eq!(case.read(0, 100), Ok(None));
         assert_eq!(case.lines.deadline(), Some(FLUSH_TIMEOUT));
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_waits_no_longer_than_said() {
+    fn prompt_is_flushed_at_timeout() {
         let mut case = Case::new(&[Ok(Some("$ "))]);
         assert_eq!(case.read(7, 100), Ok(None));
         assert_eq!(case.read(FLUSH_TIMEOUT, 100), Ok(None));
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_begun_comes_before_the_end() {
+    fn partial_line_is_returned_before_read_error() {
         let mut case = Case::new(&[Ok(Some("bye")), Ok(None), Err(Errno::IO), Err(Errno::IO)]);
         assert_eq!(case.read(0, 100), Ok(None));
         assert_eq!(case.read(0, 100), Ok(Some("bye".to_owned())));

@@ -48,7 +48,7 @@ pub const PIPE: usize = 256 << 10;
 
 /// The descriptors that the child receives in addition to the spec.
 pub struct ChildFds {
-    pub verdicts: OwnedFd,
+    pub reports: OwnedFd,
     /// stdin, stdout and stderr. `None` with a terminal, which the child allocates itself.
     pub stdio: Option<[OwnedFd; 3]>,
 }
@@ -63,7 +63,7 @@ pub struct Process {
     /// The PID in the agent's PID namespace.
     pub pid: u32,
     number: ProcessNumber,
-    verdicts: Option<Source>,
+    reports: Option<Source>,
     /// The PID in the container's namespace. Set once the child has reported that it is about to
     /// exec.
     ready: Option<u32>,
@@ -91,39 +91,39 @@ pub enum StartResult {
 impl Process {
     /// Starts the container's main process.
     pub fn start(spec: &GuestSpec, poller: &Poller) -> Result<Process, AgentError> {
-        let (ours, given) = connect(spec.process.stdio)?;
+        let (agent_fds, child_fds) = connect(spec.process.stdio)?;
         let pid = syscalls::fork_into_namespaces().during(|| "fork the container's process")?;
         if pid == 0 {
-            init::run(spec, given);
+            init::run(spec, child_fds);
         }
-        drop(given);
+        drop(child_fds);
         let copies = copies::of(spec).map(|copy| copy.source).collect();
-        Ok(Process { copies, ..Process::new(pid, MAIN, spec.process.stdio, ours, poller)? })
+        Ok(Process { copies, ..Process::new(pid, MAIN, spec.process.stdio, agent_fds, poller)? })
     }
 
     /// Starts an exec process in this process's namespaces.
-    pub fn start_beside(
+    pub fn start_exec(
         &self,
         number: u32,
         process: &ProcessSpec,
         poller: &Poller,
     ) -> Result<Process, AgentError> {
-        self.fork_exec_child(number, process.stdio, poller, |main, given| {
-            exec_child::run(process, main, given)
+        self.fork_exec_child(number, process.stdio, poller, |main, child_fds| {
+            exec_child::run(process, main, child_fds)
         })
     }
 
     /// Starts a child that performs a guest operation with the agent's own code, without executing
     /// a program.
-    pub fn start_errand(
+    pub fn start_operation(
         &self,
         number: u32,
         operation: GuestOperation,
         poller: &Poller,
     ) -> Result<Process, AgentError> {
         let stdio = Stdio::Pipes { stdin: true };
-        self.fork_exec_child(number, stdio, poller, |main, given| {
-            operation::run(operation, main, &self.copies, given)
+        self.fork_exec_child(number, stdio, poller, |main, child_fds| {
+            operation::run(operation, main, &self.copies, child_fds)
         })
     }
 
@@ -137,25 +137,25 @@ impl Process {
         let main = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         let main = main.ok_or_else(|| AgentError::new("the container has no process"))?;
         let main = pidfd_open(main, PidfdFlags::empty()).during(|| "find the container")?;
-        let (ours, given) = connect(stdio)?;
-        for pipe in ours.stdio[..2].iter().flatten() {
+        let (agent_fds, child_fds) = connect(stdio)?;
+        for pipe in agent_fds.stdio[..2].iter().flatten() {
             // Best effort: a smaller pipe works too.
             let _ = fcntl_setpipe_size(pipe, PIPE);
         }
         let pid = syscalls::fork_for_exec(&main).during(|| "fork into the container")?;
         if pid == 0 {
-            child(&main, given);
+            child(&main, child_fds);
             syscalls::exit_now(1);
         }
-        drop(given);
-        Process::new(pid, Some(number), stdio, ours, poller)
+        drop(child_fds);
+        Process::new(pid, Some(number), stdio, agent_fds, poller)
     }
 
     fn new(
         pid: u32,
         number: ProcessNumber,
         stdio: Stdio,
-        ours: AgentFds,
+        agent_fds: AgentFds,
         poller: &Poller,
     ) -> Result<Process, AgentError> {
         let register = |end, fd: Option<OwnedFd>| {
@@ -165,11 +165,11 @@ impl Process {
             Stdio::Pipes { stdin } => (false, stdin),
             Stdio::Terminal { stdin, .. } => (true, stdin),
         };
-        let [stdin, stdout, stderr] = ours.stdio;
+        let [stdin, stdout, stderr] = agent_fds.stdio;
         Ok(Process {
             pid,
             number,
-            verdicts: register(End::Status, Some(ours.verdicts))?,
+            reports: register(End::Status, Some(agent_fds.reports))?,
             ready: None,
             stdin: register(End::Stdin, stdin)?,
             stdout: register(End::Stdout, stdout)?,
@@ -183,12 +183,12 @@ impl Process {
     }
 
     /// Processes the child's pending reports. Returns the start result once it is known.
-    pub fn news(&mut self, poller: &Poller) -> Result<Option<StartResult>, AgentError> {
-        while let Some(verdicts) = &mut self.verdicts {
-            let Some(verdict) = child_report::receive(verdicts)? else { return Ok(None) };
-            match verdict {
+    pub fn poll_start(&mut self, poller: &Poller) -> Result<Option<StartResult>, AgentError> {
+        while let Some(reports) = &mut self.reports {
+            let Some(report) = child_report::receive(reports)? else { return Ok(None) };
+            match report {
                 ChildReport::Terminal(master) => {
-                    not_blocking(&master)?;
+                    set_nonblocking(&master)?;
                     if self.wants_stdin {
                         let second = rustix::io::fcntl_dupfd_cloexec(&master, 3)
                             .during(|| "duplicate the terminal")?;
@@ -198,21 +198,21 @@ impl Process {
                 }
                 ChildReport::NfsMount(mount) => self.nfs_mounts.push(mount),
                 ChildReport::Ready => {
-                    let first = self.number == MAIN;
-                    self.ready = Some(if first { 1 } else { number_inside(self.pid) });
+                    let is_main = self.number == MAIN;
+                    self.ready = Some(if is_main { 1 } else { namespace_pid(self.pid) });
                 }
                 ChildReport::Failed(failure) => {
-                    self.verdicts = None;
+                    self.reports = None;
                     return Ok(Some(StartResult::Failed(failure)));
                 }
                 // As in Docker, a process counts as started only once its program has been
                 // executed.
                 ChildReport::End if self.ready.is_some() => {
-                    self.verdicts = None;
+                    self.reports = None;
                     return Ok(Some(StartResult::Ready));
                 }
                 ChildReport::End => {
-                    self.verdicts = None;
+                    self.reports = None;
                     let text = "the container's process died during setup".to_string();
                     return Ok(Some(StartResult::Failed(StartFailure { code: 128, text })));
                 }
@@ -227,7 +227,7 @@ impl Process {
 
     pub fn woken(&mut self, end: End) {
         let source = match end {
-            End::Status => &mut self.verdicts,
+            End::Status => &mut self.reports,
             End::Stdout => &mut self.stdout,
             End::Stderr => &mut self.stderr,
             End::Stdin => &mut self.stdin,
@@ -250,7 +250,7 @@ impl Process {
 
     /// Whether stdin is open, or will be once the terminal arrives.
     pub fn takes_stdin(&self) -> bool {
-        self.stdin.is_some() || (self.wants_stdin && self.terminal && self.verdicts.is_some())
+        self.stdin.is_some() || (self.wants_stdin && self.terminal && self.reports.is_some())
     }
 
     /// Returns the source of an output stream, which is `None` after EOF.
@@ -329,7 +329,7 @@ impl Process {
     }
 }
 
-fn number_inside(pid: u32) -> u32 {
+fn namespace_pid(pid: u32) -> u32 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
     let inside = numbers.and_then(|numbers| numbers.split_whitespace().next_back());
@@ -338,7 +338,7 @@ fn number_inside(pid: u32) -> u32 {
 
 /// The agent's ends of the descriptors that connect it to a process.
 struct AgentFds {
-    verdicts: OwnedFd,
+    reports: OwnedFd,
     stdio: [Option<OwnedFd>; 3],
 }
 
@@ -346,10 +346,10 @@ struct AgentFds {
 /// child's ends.
 fn connect(stdio: Stdio) -> Result<(AgentFds, ChildFds), AgentError> {
     let flags = SocketFlags::CLOEXEC;
-    let (verdicts, childs_verdicts) =
+    let (reports, child_reports) =
         socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
             .during(|| "create a socket to the container's process")?;
-    not_blocking(&verdicts)?;
+    set_nonblocking(&reports)?;
     let (ours, childs) = match stdio {
         Stdio::Terminal { .. } => ([None, None, None], None),
         Stdio::Pipes { stdin } => {
@@ -357,7 +357,7 @@ fn connect(stdio: Stdio) -> Result<(AgentFds, ChildFds), AgentError> {
             (ours, Some(childs))
         }
     };
-    Ok((AgentFds { verdicts, stdio: ours }, ChildFds { verdicts: childs_verdicts, stdio: childs }))
+    Ok((AgentFds { reports, stdio: ours }, ChildFds { reports: child_reports, stdio: childs }))
 }
 
 /// Creates the three stdio pipes. Returns the agent's non-blocking ends and the child's ends.
@@ -365,11 +365,11 @@ fn pipes(stdin: bool) -> Result<([Option<OwnedFd>; 3], [OwnedFd; 3]), AgentError
     let make = || pipe_with(PipeFlags::CLOEXEC).during(|| "create a pipe");
     let (stdout, childs_stdout) = make()?;
     let (stderr, childs_stderr) = make()?;
-    not_blocking(&stdout)?;
-    not_blocking(&stderr)?;
+    set_nonblocking(&stdout)?;
+    set_nonblocking(&stderr)?;
     let (stdin, childs_stdin) = if stdin {
         let (childs_stdin, stdin) = make()?;
-        not_blocking(&stdin)?;
+        set_nonblocking(&stdin)?;
         (Some(stdin), childs_stdin)
     } else {
         let null = File::open("/dev/null").during(|| "open /dev/null")?;
@@ -378,6 +378,6 @@ fn pipes(stdin: bool) -> Result<([Option<OwnedFd>; 3], [OwnedFd; 3]), AgentError
     Ok(([stdin, Some(stdout), Some(stderr)], [childs_stdin, childs_stdout, childs_stderr]))
 }
 
-fn not_blocking(fd: &OwnedFd) -> Result<(), AgentError> {
+fn set_nonblocking(fd: &OwnedFd) -> Result<(), AgentError> {
     rustix::io::ioctl_fionbio(fd, true).during(|| "make a descriptor non-blocking")
 }

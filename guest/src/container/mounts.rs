@@ -9,7 +9,7 @@ use super::NfsMount;
 use super::copies::{self, DetachedCopy};
 use super::volumes::{DetachedVolume, Volumes};
 use crate::error::{AgentError, ErrorContext as _};
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::root::{BASE, DELTA, HOST_FILES, ROOT, UPPER};
 use crate::{device_rules, host_files};
 use berth_model::container::confinement::{MASKED_PATHS, READ_ONLY_PATHS};
@@ -65,7 +65,7 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     let mut volumes = Volumes::take(spec)?;
     let copies = copies::take(spec)?;
     let is_privileged = device_rules::is_privileged(spec);
-    let has_own_table = fs::symlink_metadata(format!("{UPPER}{MOUNT_TABLE}")).is_ok();
+    let has_own_mtab = fs::symlink_metadata(format!("{UPPER}{MOUNT_TABLE}")).is_ok();
     std::env::set_current_dir(ROOT).during(|| "enter the container's root")?;
     for target in ["/sys/fs/cgroup", "/sys", "/proc", "/dev", DELTA, BASE] {
         unmount(target, UnmountFlags::DETACH).during(|| format!("unmount {target}"))?;
@@ -74,19 +74,19 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     rustix::process::chroot(".").during(|| "change the root")?;
     std::env::set_current_dir("/").during(|| "enter the new root")?;
 
-    volumes.look_at_image();
+    volumes.open_image_paths();
     kernel_file_systems(spec, is_privileged)?;
     if is_privileged {
         all_devices()?;
     }
     devices()?;
     // Not fatal: a full disk must not prevent a container from starting.
-    docker_files(has_own_table).unwrap_or_else(|trouble| say(&trouble.text()));
-    for (path, place) in outer_first(mount_points(spec, &volumes, &copies)) {
-        match place {
+    docker_files(has_own_mtab).unwrap_or_else(|error| log_to_console(&error.text()));
+    for (path, source) in outer_first(mount_points(spec, &volumes, &copies)) {
+        match source {
             MountSource::Tmpfs(wanted) => mount_tmpfs(wanted)?,
             MountSource::Directory => make_directory(path)?,
-            MountSource::Volume(taken) => taken.mount()?,
+            MountSource::Volume(volume) => volume.mount()?,
             MountSource::Copy(copy) => copy.mount()?,
         }
     }
@@ -132,42 +132,42 @@ fn mount_points<'a>(
 
 /// Sorts mounts by path depth. A mount hides everything below its path, so parents must be mounted
 /// first.
-fn outer_first<T>(mut places: Vec<(&str, T)>) -> Vec<(&str, T)> {
-    places.sort_by_key(|(path, _)| Path::new(path).components().count());
-    places
+fn outer_first<T>(mut mounts: Vec<(&str, T)>) -> Vec<(&str, T)> {
+    mounts.sort_by_key(|(path, _)| Path::new(path).components().count());
+    mounts
 }
 
-fn mount_tmpfs(wanted: &TmpfsMount) -> Result<(), AgentError> {
-    let path = wanted.path.as_str();
-    let there = fs::metadata(path).ok().map(|found| found.mode());
-    let mode = tmpfs_mode(wanted, there);
-    if there.is_none() {
+fn mount_tmpfs(tmpfs: &TmpfsMount) -> Result<(), AgentError> {
+    let path = tmpfs.path.as_str();
+    let existing_mode = fs::metadata(path).ok().map(|found| found.mode());
+    let mode = tmpfs_mode(tmpfs, existing_mode);
+    if existing_mode.is_none() {
         make_directory(path)?;
         // Give the mount point the same mode, because the next start inherits the mode from it.
         chmod(path, Mode::from_raw_mode(mode)).during(|| format!("set the mode of {path}"))?;
     }
-    let (uid, gid) = wanted.owner;
-    let size = wanted.size.map_or("100%".to_owned(), |size| size.0.to_string());
-    let inodes = wanted.inodes.unwrap_or(TMPFS_INODES);
+    let (uid, gid) = tmpfs.owner;
+    let size = tmpfs.size.map_or("100%".to_owned(), |size| size.0.to_string());
+    let inodes = tmpfs.inodes.unwrap_or(TMPFS_INODES);
     let data = format!("mode={mode:o},uid={uid},gid={gid},size={size},nr_inodes={inodes}");
     let mut flags = MountFlags::empty();
-    flags.set(MountFlags::NOSUID, !wanted.suid);
-    flags.set(MountFlags::NODEV, !wanted.devices);
-    flags.set(MountFlags::NOEXEC, !wanted.exec);
-    flags.set(MountFlags::RDONLY, wanted.read_only);
+    flags.set(MountFlags::NOSUID, !tmpfs.suid);
+    flags.set(MountFlags::NODEV, !tmpfs.devices);
+    flags.set(MountFlags::NOEXEC, !tmpfs.exec);
+    flags.set(MountFlags::RDONLY, tmpfs.read_only);
     mount("tmpfs", path, "tmpfs", flags, c_string(data)?.as_c_str())
         .during(|| format!("mount tmpfs {path}"))
 }
 
 /// Returns the mode of a tmpfs. `existing_mode` is the mode of the directory that the tmpfs covers,
 /// if any.
-fn tmpfs_mode(wanted: &TmpfsMount, there: Option<u32>) -> u32 {
-    let as_there = there.filter(|_| wanted.mode == TmpfsMount::MODE_AS_THERE);
-    as_there.unwrap_or(wanted.mode) & 0o7777
+fn tmpfs_mode(tmpfs: &TmpfsMount, existing_mode: Option<u32>) -> u32 {
+    let inherited = existing_mode.filter(|_| tmpfs.mode == TmpfsMount::MODE_AS_THERE);
+    inherited.unwrap_or(tmpfs.mode) & 0o7777
 }
 
 /// Applies the container's sysctls. Call this before /proc/sys becomes read-only.
-pub fn set_kernel(spec: &GuestSpec) -> Result<(), AgentError> {
+pub fn apply_sysctls(spec: &GuestSpec) -> Result<(), AgentError> {
     for (name, value) in &spec.confinement.sysctls {
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
         fs::write(&path, value).during(|| format!("write sysctl key {name}"))?;
@@ -176,8 +176,8 @@ pub fn set_kernel(spec: &GuestSpec) -> Result<(), AgentError> {
 }
 
 /// Returns the requested paths, or Docker's defaults if the spec has none.
-fn paths(asked: &Option<Vec<String>>, own: &[&'static str]) -> Vec<String> {
-    asked.clone().unwrap_or_else(|| own.iter().map(|path| (*path).to_string()).collect())
+fn paths(requested: &Option<Vec<String>>, defaults: &[&'static str]) -> Vec<String> {
+    requested.clone().unwrap_or_else(|| defaults.iter().map(|path| (*path).to_string()).collect())
 }
 
 /// Applies the read-only paths, the masked paths and, last, the read-only root. Call this after all
@@ -321,24 +321,24 @@ fn make_device(device: &Device) -> Result<(), AgentError> {
         DeviceKind::Block => FileType::BlockDevice,
         DeviceKind::Character | DeviceKind::All => FileType::CharacterDevice,
     };
-    let (mode, doing) = (Mode::from_raw_mode(0o666), || format!("create {}", device.path));
-    fs::create_dir_all(parent).during(doing)?;
+    let (mode, context) = (Mode::from_raw_mode(0o666), || format!("create {}", device.path));
+    fs::create_dir_all(parent).during(context)?;
     match mknodat(CWD, path, kind, mode, makedev(major, minor)) {
         Err(Errno::EXIST) => Ok(()),
-        made => made.and_then(|()| chmod(path, mode)).during(doing),
+        result => result.and_then(|()| chmod(path, mode)).during(context),
     }
 }
 
 /// Creates the files that Docker's init layer adds to every image, apart from the host files.
 /// Replaces the image's `/etc/mtab`, unless the container has written or removed that file.
-fn docker_files(has_own_table: bool) -> Result<(), AgentError> {
+fn docker_files(has_own_mtab: bool) -> Result<(), AgentError> {
     const MARKER: &str = "/.dockerenv";
     if fs::symlink_metadata(MARKER).is_err() {
         make_file(MARKER)?;
         chmod(MARKER, Mode::from_raw_mode(0o755)).during(|| format!("create {MARKER}"))?;
     }
     match fs::symlink_metadata(MOUNT_TABLE) {
-        _ if has_own_table => return Ok(()),
+        _ if has_own_mtab => return Ok(()),
         Ok(found) if found.is_file() => {
             fs::remove_file(MOUNT_TABLE).during(|| format!("replace {MOUNT_TABLE}"))?;
         }
@@ -395,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lies_below_a_mount_is_mounted_after_it() {
+    fn nested_mounts_are_sorted_after_their_parents() {
         let paths = ["/data/logs/old", "/data", "/tmp/", "//data//logs", "/srv/x"];
         let sorted = outer_first(paths.map(|path| (path, ())).to_vec());
         let sorted: Vec<&str> = sorted.into_iter().map(|(path, ())| path).collect();
@@ -403,11 +403,11 @@ mod tests {
     }
 
     #[test]
-    fn a_tmpfs_is_as_open_as_what_it_hides_unless_told_otherwise() {
-        let silent = TmpfsMount::new("/root");
-        assert_eq!(tmpfs_mode(&silent, Some(0o40700)), 0o700);
-        assert_eq!(tmpfs_mode(&silent, None), 0o1777);
-        let told = TmpfsMount { mode: 0o1770, ..silent };
-        assert_eq!(tmpfs_mode(&told, Some(0o40700)), 0o1770);
+    fn tmpfs_inherits_covered_directory_mode_by_default() {
+        let default_mode = TmpfsMount::new("/root");
+        assert_eq!(tmpfs_mode(&default_mode, Some(0o40700)), 0o700);
+        assert_eq!(tmpfs_mode(&default_mode, None), 0o1777);
+        let explicit_mode = TmpfsMount { mode: 0o1770, ..default_mode };
+        assert_eq!(tmpfs_mode(&explicit_mode, Some(0o40700)), 0o1770);
     }
 }

@@ -3,7 +3,7 @@
 
 use super::mounts::c_string;
 use crate::error::{AgentError, ErrorContext as _};
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::{clock, network};
 use berth_model::ids::ContainerId;
 use berth_model::shared_volume::{DIRECTORY, StorageLink};
@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Module parameter that, together with the host name, identifies this client to NFS servers. Host
 /// names are chosen by the user and may collide. A server treats two clients with the same identity
 /// as one restarted client, and drops the first client's locks.
-const CLIENT: &str = "/sys/module/nfs/parameters/nfs4_unique_id";
+const UNIQUE_ID_PARAMETER: &str = "/sys/module/nfs/parameters/nfs4_unique_id";
 
 const FILE_SERVER_PROBE: Duration = Duration::from_secs(1);
 const FILE_SERVER_TIMEOUT_NS: u64 = 120_000_000_000;
@@ -33,7 +33,7 @@ const SHARED_OPTIONS: &str = "timeo=50,retrans=2,actimeo=1,lookupcache=positive"
 /// Mounts the export at `home`.
 pub fn mount(export: &NfsExport, home: &Path, container: &ContainerId) -> Result<(), AgentError> {
     let server = export.server;
-    berth_wire::nfs::ask(server, CONNECT_TIMEOUT)
+    berth_wire::nfs::ping(server, CONNECT_TIMEOUT)
         .during(|| format!("NFS server {server} does not respond"))?;
     mount_with(export, home, container, options(export))
 }
@@ -49,7 +49,7 @@ pub fn mount_shared(
     let name = &volume.name;
     network::storage::in_namespace(volume.id, link, || {
         let deadline = clock::uptime_ns() + FILE_SERVER_TIMEOUT_NS;
-        while let Err(error) = berth_wire::nfs::ask(export.server, FILE_SERVER_PROBE) {
+        while let Err(error) = berth_wire::nfs::ping(export.server, FILE_SERVER_PROBE) {
             if clock::uptime_ns() > deadline {
                 let text = format!("the file server of volume {name} does not respond: {error}");
                 return Err(AgentError::new(text));
@@ -70,8 +70,8 @@ fn mount_with(
     options: String,
 ) -> Result<(), AgentError> {
     let server = export.server;
-    if let Err(error) = fs::write(CLIENT, container.short()) {
-        say(&format!("write {CLIENT}: {error}"));
+    if let Err(error) = fs::write(UNIQUE_ID_PARAMETER, container.short()) {
+        log_to_console(&format!("write {UNIQUE_ID_PARAMETER}: {error}"));
     }
     fs::create_dir_all(home).during(|| format!("create {}", home.display()))?;
     let source = format!("{server}:{}", export.path);
@@ -93,13 +93,13 @@ pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), Agen
         if path.is_dir() {
             continue;
         }
-        let made = for_owner(export, || {
+        let result = as_owner_or_root(export, || {
             fs::create_dir(&path)?;
             // Best effort: a server that squashes all users to one UID keeps that UID as the owner.
-            let _the_server_has_the_last_word = chown(&path, Some(export.uid), Some(export.gid));
+            let _best_effort = chown(&path, Some(export.uid), Some(export.gid));
             Ok(())
         });
-        match made {
+        match result {
             // Another container created the directory first.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             outcome => outcome.during(|| format!("create {directory} on {}", export.server))?,
@@ -130,7 +130,7 @@ fn open_lock_file(export: &NfsExport, directory: &Path) -> io::Result<File> {
     let path = directory.with_file_name(format!(".{}.lock", name(directory)));
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
-    for_owner(export, || options.open(&path))
+    as_owner_or_root(export, || options.open(&path))
 }
 
 fn name(directory: &Path) -> std::ffi::os_str::Display<'_> {
@@ -139,13 +139,13 @@ fn name(directory: &Path) -> std::ffi::os_str::Display<'_> {
 
 /// Runs `make` as the export's configured owner, and retries as root if permission is denied. A
 /// server may accept only one of the two users.
-fn for_owner<T>(export: &NfsExport, make: impl Fn() -> io::Result<T>) -> io::Result<T> {
+fn as_owner_or_root<T>(export: &NfsExport, make: impl Fn() -> io::Result<T>) -> io::Result<T> {
     act_as(Uid::from_raw(export.uid), Gid::from_raw(export.gid))?;
-    let made = make();
+    let result = make();
     act_as(Uid::ROOT, Gid::ROOT)?;
-    match made {
+    match result {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => make(),
-        made => made,
+        result => result,
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn the_kernel_is_told_address_and_version() {
+    fn mount_options_include_address_and_version() {
         let server = Ipv4Addr::new(10, 0, 0, 5);
         let export = NfsExport { server, path: "/srv".to_owned(), uid: 0, gid: 0, minor: 2 };
         assert_eq!(options(&export), "addr=10.0.0.5,vers=4.2,noresvport,hard");

@@ -18,44 +18,44 @@ use std::path::{Path, PathBuf};
 
 const COPYING: &str = ".berth-fill";
 const COPIED: &str = ".berth-filled";
-const LOST: &str = "lost+found";
+const LOST_AND_FOUND: &str = "lost+found";
 
 /// Populates `volume` from `image` if the volume is empty. Completes an interrupted run that had
 /// finished copying, even without an `image`.
 pub fn fill(image: Option<&Path>, volume: &Path) -> Result<(), AgentError> {
-    let (begun, whole) = (volume.join(COPYING), volume.join(COPIED));
-    if is_directory(&whole) {
-        return move_up(&whole, volume);
+    let (copying, copied) = (volume.join(COPYING), volume.join(COPIED));
+    if is_directory(&copied) {
+        return move_up(&copied, volume);
     }
-    if is_directory(&begun) {
-        fs::remove_dir_all(&begun).during(|| format!("remove {}", begun.display()))?;
+    if is_directory(&copying) {
+        fs::remove_dir_all(&copying).during(|| format!("remove {}", copying.display()))?;
     }
     let Some(image) = image.filter(|_| is_empty(volume)) else { return Ok(()) };
     if is_empty(image) {
         return copy_metadata(image, volume);
     }
-    copy(image, &begun, &mut BTreeMap::new())?;
+    copy(image, &copying, &mut BTreeMap::new())?;
     File::open(volume)
         .and_then(|volume| syncfs(&volume).map_err(Error::from))
-        .and_then(|()| fs::rename(&begun, &whole))
-        .during(|| format!("write {}", whole.display()))?;
-    move_up(&whole, volume)
+        .and_then(|()| fs::rename(&copying, &copied))
+        .during(|| format!("write {}", copied.display()))?;
+    move_up(&copied, volume)
 }
 
-fn move_up(whole: &Path, volume: &Path) -> Result<(), AgentError> {
-    let moving = || format!("empty {}", whole.display());
-    let entries: Result<Vec<_>, _> = fs::read_dir(whole).during(moving)?.collect();
+fn move_up(copied: &Path, volume: &Path) -> Result<(), AgentError> {
+    let moving = || format!("empty {}", copied.display());
+    let entries: Result<Vec<_>, _> = fs::read_dir(copied).during(moving)?.collect();
     for entry in entries.during(moving)? {
         fs::rename(entry.path(), volume.join(entry.file_name())).during(moving)?;
     }
-    copy_metadata(whole, volume)?;
-    fs::remove_dir(whole).during(moving)
+    copy_metadata(copied, volume)?;
+    fs::remove_dir(copied).during(moving)
 }
 
 /// Copies the metadata of `from`, such as owner and mode, to the volume's root directory.
 fn copy_metadata(from: &Path, volume: &Path) -> Result<(), AgentError> {
-    let found = fs::symlink_metadata(from).during(|| format!("lstat {}", from.display()))?;
-    match Properties::of_file(from, &found).set(volume) {
+    let metadata = fs::symlink_metadata(from).during(|| format!("lstat {}", from.display()))?;
+    match Properties::of_file(from, &metadata).set(volume) {
         // An NFS server may refuse to change the owner or mode.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         outcome => outcome.during(|| format!("set owner and mode of {}", volume.display())),
@@ -67,42 +67,42 @@ fn copy_metadata(from: &Path, volume: &Path) -> Result<(), AgentError> {
 fn copy(
     from: &Path,
     to: &Path,
-    names: &mut BTreeMap<(u64, u64), PathBuf>,
+    hard_links: &mut BTreeMap<(u64, u64), PathBuf>,
 ) -> Result<(), AgentError> {
     let writing = || format!("write {}", to.display());
-    let found = fs::symlink_metadata(from).during(|| format!("lstat {}", from.display()))?;
-    let kind = found.file_type();
+    let metadata = fs::symlink_metadata(from).during(|| format!("lstat {}", from.display()))?;
+    let kind = metadata.file_type();
     if kind.is_socket() {
         return Ok(());
     }
-    if !kind.is_dir() && found.nlink() > 1 {
-        if let Some(first) = names.get(&(found.dev(), found.ino())) {
+    if !kind.is_dir() && metadata.nlink() > 1 {
+        if let Some(first) = hard_links.get(&(metadata.dev(), metadata.ino())) {
             return fs::hard_link(first, to).during(writing);
         }
-        names.insert((found.dev(), found.ino()), to.to_path_buf());
+        hard_links.insert((metadata.dev(), metadata.ino()), to.to_path_buf());
     }
     if kind.is_dir() {
         fs::create_dir(to).during(writing)?;
         for entry in fs::read_dir(from).during(|| format!("read {}", from.display()))? {
             let name = entry.during(|| format!("read {}", from.display()))?.file_name();
-            copy(&from.join(&name), &to.join(&name), names)?;
+            copy(&from.join(&name), &to.join(&name), hard_links)?;
         }
     } else if kind.is_symlink() {
         fs::read_link(from).and_then(|target| symlink(target, to)).during(writing)?;
     } else if kind.is_file() {
         fs::copy(from, to).during(writing)?;
     } else {
-        let (kind, mode) = (FileType::from_raw_mode(found.mode()), Mode::RUSR | Mode::WUSR);
-        mknodat(CWD, to, kind, mode, found.rdev()).during(writing)?;
+        let (kind, mode) = (FileType::from_raw_mode(metadata.mode()), Mode::RUSR | Mode::WUSR);
+        mknodat(CWD, to, kind, mode, metadata.rdev()).during(writing)?;
     }
-    Properties::of_file(from, &found).set(to).during(writing)
+    Properties::of_file(from, &metadata).set(to).during(writing)
 }
 
 /// Whether `directory` is empty, ignoring the `lost+found` of volumes that earlier releases
 /// formatted. An unreadable directory counts as non-empty.
 fn is_empty(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| {
-        entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST))
+        entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == LOST_AND_FOUND))
     })
 }
 
@@ -118,7 +118,7 @@ mod tests {
 
     /// Creates an image directory and an empty volume. Returns their parent, the image and the
     /// volume.
-    fn places(name: &str) -> (PathBuf, PathBuf, PathBuf) {
+    fn set_up_directories(name: &str) -> (PathBuf, PathBuf, PathBuf) {
         let top = std::env::temp_dir().join(format!("berth-fill-{name}-{}", std::process::id()));
         let (image, volume) = (top.join("image"), top.join("volume"));
         fs::create_dir_all(image.join("sub")).unwrap();
@@ -137,7 +137,7 @@ mod tests {
         let mut waiting = vec![top.to_path_buf()];
         while let Some(path) = waiting.pop() {
             let found = fs::symlink_metadata(&path).unwrap();
-            let held = if found.is_dir() {
+            let content = if found.is_dir() {
                 waiting.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
                 String::new()
             } else if found.is_symlink() {
@@ -146,14 +146,14 @@ mod tests {
                 format!("{} {}", fs::read_to_string(&path).unwrap(), found.nlink())
             };
             let below = path.strip_prefix(top).unwrap().display();
-            lines.push(format!("{below} {:o} {held}", found.mode()));
+            lines.push(format!("{below} {:o} {content}", found.mode()));
         }
         lines.sort();
         lines
     }
 
     #[test]
-    fn a_filling_that_was_cut_off_anywhere_ends_as_one_that_was_not() {
+    fn interrupted_population_completes_on_next_start() {
         let steps: [fn(&Path, &Path); 6] = [
             |_, _| {},
             // The copy is partial.
@@ -178,9 +178,9 @@ mod tests {
                 }
             },
         ];
-        for (step, cut_off) in steps.into_iter().enumerate() {
-            let (top, image, volume) = places(&step.to_string());
-            cut_off(&image, &volume);
+        for (step, interrupt) in steps.into_iter().enumerate() {
+            let (top, image, volume) = set_up_directories(&step.to_string());
+            interrupt(&image, &volume);
             let filled = fill(Some(&image), &volume);
             let (found, expected) = (tree(&volume), tree(&image));
             fs::remove_dir_all(&top).unwrap();
@@ -190,8 +190,8 @@ mod tests {
     }
 
     #[test]
-    fn what_a_volume_has_stays_as_it_is() {
-        let (top, image, volume) = places("kept");
+    fn non_empty_volume_is_left_unchanged() {
+        let (top, image, volume) = set_up_directories("kept");
         fs::write(volume.join("own"), "").unwrap();
         let before = tree(&volume);
         let filled = fill(Some(&image), &volume);
@@ -202,27 +202,27 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_has_only_what_its_file_system_brings_is_empty() {
-        let (top, image, volume) = places("lost");
-        fs::create_dir(volume.join(LOST)).unwrap();
+    fn volume_with_only_lost_and_found_counts_as_empty() {
+        let (top, image, volume) = set_up_directories("lost");
+        fs::create_dir(volume.join(LOST_AND_FOUND)).unwrap();
         let filled = fill(Some(&image), &volume);
-        let found = ["file", "sub", LOST].map(|name| volume.join(name).exists());
+        let found = ["file", "sub", LOST_AND_FOUND].map(|name| volume.join(name).exists());
         fs::remove_dir_all(&top).unwrap();
         filled.unwrap();
         assert_eq!(found, [true; 3]);
     }
 
     #[test]
-    fn of_an_empty_directory_a_volume_takes_the_mode() {
-        let (top, image, volume) = places("mode");
+    fn volume_takes_mode_of_empty_image_directory() {
+        let (top, image, volume) = set_up_directories("mode");
         let filled = fill(Some(&image.join("sub/none")), &volume);
         fs::create_dir(image.join("empty")).unwrap();
         fs::set_permissions(image.join("empty"), fs::Permissions::from_mode(0o700)).unwrap();
-        let given = fill(Some(&image.join("empty")), &volume);
+        let from_empty = fill(Some(&image.join("empty")), &volume);
         let mode = fs::metadata(&volume).unwrap().mode() & 0o7777;
         fs::remove_dir_all(&top).unwrap();
         assert!(filled.is_err(), "there is nothing of that name");
-        given.unwrap();
+        from_empty.unwrap();
         assert_eq!(mode, 0o700);
     }
 }

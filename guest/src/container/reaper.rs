@@ -1,7 +1,7 @@
 //! `--init`: agent code stays PID 1 of the container. It forwards signals to the program, reaps
 //! orphaned processes, and exits with the program's status.
 
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::syscalls;
 use rustix::fd::OwnedFd;
 use rustix::process::{WaitOptions, getpid, setpgid, wait};
@@ -19,14 +19,14 @@ pub fn set_process_name(program: &[String]) {
     let line: String = words.flat_map(|word| [word, "\0"]).collect();
     // Leaked, because the kernel refers to this memory for the lifetime of the process.
     if let Err(error) = syscalls::set_command_line(String::leak(line).as_bytes()) {
-        say(&format!("set the name of the container's init process: {error}"));
+        log_to_console(&format!("set the name of the container's init process: {error}"));
     }
 }
 
 /// Forks. Returns `reports` in the child, which then executes the program. The parent becomes init
 /// and never returns. With `terminal`, the child's process group becomes the foreground group and
 /// receives keyboard signals.
-pub fn run(terminal: bool, verdicts: OwnedFd) -> std::io::Result<OwnedFd> {
+pub fn run(terminal: bool, reports: OwnedFd) -> std::io::Result<OwnedFd> {
     let signals = syscalls::block_signals()?;
     let program = syscalls::fork()?;
     if program == 0 {
@@ -34,10 +34,10 @@ pub fn run(terminal: bool, verdicts: OwnedFd) -> std::io::Result<OwnedFd> {
         if terminal {
             tcsetpgrp(rustix::stdio::stdin(), getpid())?;
         }
-        return Ok(verdicts);
+        return Ok(reports);
     }
     // Close this copy, so that the child's exec closes the socket.
-    drop(verdicts);
+    drop(reports);
     loop {
         match syscalls::next_signal(&signals) {
             Ok(SIGCHLD) => {

@@ -9,12 +9,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 
 /// Allocates a terminal, sends its master to the agent and returns its slave. With `console`, the
 /// slave is also bound to /dev/console, as Docker does for the main process.
-pub fn make(
-    given: &ChildFds,
-    rows: u16,
-    columns: u16,
-    console: bool,
-) -> Result<OwnedFd, AgentError> {
+pub fn make(fds: &ChildFds, rows: u16, columns: u16, console: bool) -> Result<OwnedFd, AgentError> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let master = open("/dev/pts/ptmx", flags, Mode::empty()).during(|| "open /dev/pts/ptmx")?;
     let slave = syscalls::open_terminal_slave(&master).during(|| "open the terminal")?;
@@ -23,7 +18,7 @@ pub fn make(
         let number = syscalls::terminal_number(&master).during(|| "get the terminal's number")?;
         super::mounts::bind_file(&format!("/dev/pts/{number}"), "/dev/console")?;
     }
-    child_report::send_terminal(&given.verdicts, master.as_fd())?;
+    child_report::send_terminal(&fds.reports, master.as_fd())?;
     Ok(slave)
 }
 
@@ -35,6 +30,6 @@ pub fn resize(terminal: &impl AsFd, rows: u16, columns: u16) {
     }
     let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
     if let Err(error) = tcsetwinsize(terminal, size) {
-        crate::power::say(&format!("resize the terminal to {rows} rows: {error}"));
+        crate::power::log_to_console(&format!("resize the terminal to {rows} rows: {error}"));
     }
 }

@@ -52,11 +52,11 @@ impl Volumes {
     /// Clones a detached mount of each volume, from the agent's disk mounts or from NFS servers.
     /// The original mounts are then removed from this namespace.
     pub fn take(spec: &GuestSpec) -> Result<Volumes, AgentError> {
-        let wanted = mounts(spec)?;
-        if wanted.is_empty() {
+        let requested = mounts(spec)?;
+        if requested.is_empty() {
             return Ok(Volumes::default());
         }
-        let volumes = mounted(&wanted);
+        let volumes = mounted(&requested);
         let (mut locks, links) = (Vec::new(), storage_links(&spec.volumes));
         let mut nfs_mounts = Vec::new();
         // Lock in volume ID order, so that two containers cannot deadlock.
@@ -76,7 +76,7 @@ impl Volumes {
             }
         }
         let mut mounts = Vec::new();
-        for (mount, volume) in &wanted {
+        for (mount, volume) in &requested {
             let files = detach(volume, &mount.subpath)?;
             mounts.push(DetachedVolume { mount: mount.clone(), files, image: None });
         }
@@ -96,13 +96,13 @@ impl Volumes {
 
     /// Opens the image's directory at each mount path. Call this in the new root, before any mount
     /// covers those directories.
-    pub fn look_at_image(&mut self) {
+    pub fn open_image_paths(&mut self) {
         if self.delta.is_none() {
             return;
         }
-        for taken in self.mounts.iter_mut().filter(|taken| taken.mount.copy) {
+        for volume in self.mounts.iter_mut().filter(|volume| volume.mount.copy) {
             let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-            taken.image = open(&taken.mount.path, flags, Mode::empty()).ok();
+            volume.image = open(&volume.mount.path, flags, Mode::empty()).ok();
         }
     }
 
@@ -146,8 +146,8 @@ impl DetachedVolume {
         let image = image.map(|image| format!("/proc/self/fd/{}/.", image.as_raw_fd()));
         // The mount path may be a symlink in the image.
         let volume = Path::new(path).canonicalize().during(|| format!("find {path}"))?;
-        populate::fill(image.as_deref().map(Path::new), &volume).map_err(|trouble| {
-            let text = trouble.text();
+        populate::fill(image.as_deref().map(Path::new), &volume).map_err(|error| {
+            let text = error.text();
             AgentError::new(format!("populate the volume at {path} from the image: {text}"))
         })
     }

@@ -4,7 +4,7 @@
 //! only if the switch raises the peer's maximum segment size, and the switch then splits the
 //! segments. Other protocols, and the size that this guest advertises, keep the interface's MTU.
 
-use super::{mask, write_if_there};
+use super::{mask, write_sysctl};
 use crate::syscalls::interfaces::{attribute, netlink, request};
 use berth_model::guest::GuestNic;
 use std::io::{ErrorKind, Result};
@@ -40,8 +40,8 @@ pub fn detect(device: &str) {
 /// happens after a migration to a host with an earlier release.
 pub fn enable_fallback() {
     if LACKS_OFFLOAD.load(Relaxed) {
-        write_if_there("/proc/sys/net/ipv4/tcp_mtu_probing", "1");
-        write_if_there("/proc/sys/net/ipv4/tcp_mtu_probe_floor", "1024");
+        write_sysctl("/proc/sys/net/ipv4/tcp_mtu_probing", "1");
+        write_sysctl("/proc/sys/net/ipv4/tcp_mtu_probe_floor", "1024");
     }
 }
 
@@ -52,7 +52,7 @@ impl LargeSegments {
             && let Err(error) =
                 nics.into_iter().try_for_each(|(name, nic)| self.try_add(&name, &nic))
         {
-            crate::power::say(&format!("enable large TCP segments: {error}"));
+            crate::power::log_to_console(&format!("enable large TCP segments: {error}"));
             self.clear();
         }
     }
@@ -88,9 +88,9 @@ impl LargeSegments {
         if !self.0.is_empty()
             && let Ok(netlink) = netlink()
         {
-            let _gone = request(&netlink, libc::RTM_DELRULE, 0, &rule());
+            let _best_effort = request(&netlink, libc::RTM_DELRULE, 0, &rule());
             for route in self.0.drain(..) {
-                let _gone = request(&netlink, libc::RTM_DELROUTE, 0, &route);
+                let _best_effort = request(&netlink, libc::RTM_DELROUTE, 0, &route);
             }
         }
     }

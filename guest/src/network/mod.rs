@@ -12,7 +12,7 @@ use crate::clock;
 use crate::devices::{self, Uevents};
 use crate::dhcp::{Renewal, RenewalOutcome};
 use crate::error::{AgentError, ErrorContext as _};
-use crate::power::say;
+use crate::power::log_to_console;
 use crate::syscalls::interfaces::{self as calls, InterfaceRequest};
 use berth_model::guest::{
     Capabilities, GuestNetwork, GuestNic, GuestNics, ProcessSpec, UNASSIGNED_MAC,
@@ -44,12 +44,12 @@ pub struct Interfaces {
     /// Whether a VLAN was ever added.
     has_vlans: bool,
     /// Whether the container may change the routes.
-    is_administered: bool,
+    has_net_admin: bool,
     large_segments: LargeSegments,
 }
 
 /// Brings the loopback interface up.
-pub fn begin() -> Result<(), AgentError> {
+pub fn init() -> Result<(), AgentError> {
     set(&socket()?, "lo", libc::SIOCSIFFLAGS as c_ulong, "up", |request| request.number(UP))?;
     set_docker_sysctls();
     Ok(())
@@ -57,7 +57,7 @@ pub fn begin() -> Result<(), AgentError> {
 
 /// Converts the spec's network to a single-NIC configuration. Used if the node has not sent
 /// `SetNics`.
-pub fn only(network: &GuestNetwork) -> GuestNics {
+pub fn single_nic(network: &GuestNetwork) -> GuestNics {
     let &GuestNetwork { mac, address, prefix, gateway, mtu, .. } = network;
     let mtu = u16::try_from(mtu).unwrap_or(0);
     GuestNics {
@@ -86,9 +86,9 @@ impl Interfaces {
 
     /// Call this before a process starts. If the process may change routes, disables large
     /// segments, whose copy of the routes could become stale.
-    pub fn admit(&mut self, process: &ProcessSpec) {
+    pub fn before_process_start(&mut self, process: &ProcessSpec) {
         if Capabilities::named("NET_ADMIN").is_some_and(|it| process.capabilities.contains(it)) {
-            self.is_administered = true;
+            self.has_net_admin = true;
             self.large_segments.clear();
         }
     }
@@ -98,7 +98,11 @@ impl Interfaces {
     }
 
     /// Reconciles the interfaces with `wanted`. Unchanged NICs are not disturbed.
-    pub fn follow(&mut self, wanted: &[GuestNic], uevents: &mut Uevents) -> Result<(), AgentError> {
+    pub fn reconcile(
+        &mut self,
+        wanted: &[GuestNic],
+        uevents: &mut Uevents,
+    ) -> Result<(), AgentError> {
         let socket = socket()?;
         let device = match &self.device {
             Some(device) => device.clone(),
@@ -113,10 +117,10 @@ impl Interfaces {
             }
             self.nics.iter_mut().for_each(|nic| *nic = without_route(nic));
         }
-        let stays = |nic: &GuestNic| wanted.iter().any(|other| is_same(nic, other));
-        for gone in self.nics.extract_if(.., |nic| !stays(nic)) {
-            if let Err(trouble) = remove(&socket, &device, gone.slot) {
-                say(&trouble.text());
+        let is_wanted = |nic: &GuestNic| wanted.iter().any(|other| is_same(nic, other));
+        for removed in self.nics.extract_if(.., |nic| !is_wanted(nic)) {
+            if let Err(error) = remove(&socket, &device, removed.slot) {
+                log_to_console(&error.text());
             }
         }
         let mtu = device_mtu(wanted);
@@ -134,13 +138,13 @@ impl Interfaces {
         }
         self.nics = wanted.to_vec();
         // Skip external networks, which have a larger MTU.
-        if !self.is_administered && wanted.iter().all(|nic| (1..=MTU).contains(&nic.mtu)) {
+        if !self.has_net_admin && wanted.iter().all(|nic| (1..=MTU).contains(&nic.mtu)) {
             let named = |nic: &GuestNic| {
                 (name(&device, nic.slot), GuestNic { mtu: nic.mtu.min(mtu), ..*nic })
             };
             self.large_segments.add(wanted.iter().map(named));
         }
-        self.follow_leases(&device);
+        self.reconcile_leases(&device);
         self.has_vlans |= wanted.iter().any(|nic| nic.slot != 0);
         self.bypass_vlan_filter(&socket, &device)
     }
@@ -157,12 +161,12 @@ impl Interfaces {
         })
     }
 
-    fn follow_leases(&mut self, device: &str) {
+    fn reconcile_leases(&mut self, device: &str) {
         let nics = &self.nics;
-        let stays = |slot: u8, renewal: &Renewal| {
-            nics.iter().any(|nic| nic.slot == slot && renewal.is_of(nic))
+        let is_wanted = |slot: u8, renewal: &Renewal| {
+            nics.iter().any(|nic| nic.slot == slot && renewal.matches(nic))
         };
-        self.renewals.retain(|slot, renewal| stays(*slot, renewal));
+        self.renewals.retain(|slot, renewal| is_wanted(*slot, renewal));
         for nic in nics {
             if !self.renewals.contains_key(&nic.slot)
                 && let Some(renewal) =
@@ -186,16 +190,16 @@ impl Interfaces {
         let mut has_renewed = false;
         for (slot, renewal) in self.renewals.iter_mut().filter(|(_, renewal)| is_due(renewal)) {
             has_renewed = true;
-            let outcome = renewal.go_on(now).and_then(|fate| match fate {
+            let outcome = renewal.advance(now).and_then(|status| match status {
                 RenewalOutcome::Held => Ok(()),
-                RenewalOutcome::Over => {
+                RenewalOutcome::Lost => {
                     let interface = name(self.device.as_deref().unwrap_or_default(), *slot);
-                    say(&format!("the DHCP lease of {interface} was lost"));
-                    take_address(&socket()?, &interface)
+                    log_to_console(&format!("the DHCP lease of {interface} was lost"));
+                    remove_address(&socket()?, &interface)
                 }
             });
-            if let Err(trouble) = outcome {
-                say(&trouble.text());
+            if let Err(error) = outcome {
+                log_to_console(&error.text());
             }
         }
         has_renewed
@@ -221,7 +225,7 @@ fn find(
     let macs: Vec<[u8; 6]> = own.into_iter().chain([UNASSIGNED_MAC]).collect();
     let device = devices::interface(&macs, uevents)?;
     large_segments::detect(&device);
-    without_ipv6(&device);
+    disable_ipv6(&device);
     set(socket, &device, libc::SIOCSIFFLAGS as c_ulong, "up", |request| request.number(UP))?;
     Ok(device)
 }
@@ -284,10 +288,10 @@ fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), AgentError>
     }
     let name = name(device, nic.slot);
     calls::add_vlan(socket, device, nic.slot).during(|| format!("create interface {name}"))?;
-    let made = format!("vlan{}", nic.slot);
-    let added =
-        set(socket, &made, SIOCSIFNAME, "name", |request| request.name(&name)).and_then(|()| {
-            without_ipv6(&name);
+    let vlan_name = format!("vlan{}", nic.slot);
+    let added = set(socket, &vlan_name, SIOCSIFNAME, "name", |request| request.name(&name))
+        .and_then(|()| {
+            disable_ipv6(&name);
             if nic.mtu != 0 {
                 set_mtu(socket, &name, nic.mtu)?;
             }
@@ -295,7 +299,7 @@ fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), AgentError>
         });
     if added.is_err() {
         // The VLAN exists under only one of the two names. Remove it, so that a retry starts clean.
-        let _ = [made, name].map(|name| calls::remove_vlan(socket, &name));
+        let _ = [vlan_name, name].map(|name| calls::remove_vlan(socket, &name));
     }
     added
 }
@@ -311,13 +315,13 @@ fn configure(socket: &OwnedFd, interface: &str, nic: &GuestNic) -> Result<(), Ag
     set(socket, interface, call, "up", |request| request.number(UP))?;
     let number = number(socket, interface)?;
     if let Some(address) = nic.address6 {
-        with_ipv6(interface);
+        enable_ipv6(interface);
         calls::add_address6(&socket6()?, number, address)
             .during(|| format!("set IPv6 address of interface {interface}"))?;
     }
     // Not fatal: a failure affects only the switches and neighbours on an external network.
     if let Err(error) = calls::send_frame(number, &announcement(nic)) {
-        say(&format!("announce {}: {error}", nic.address));
+        log_to_console(&format!("announce {}: {error}", nic.address));
     }
     Ok(())
 }
@@ -327,19 +331,19 @@ fn configure(socket: &OwnedFd, interface: &str, nic: &GuestNic) -> Result<(), Ag
 /// minutes.
 fn announcement(nic: &GuestNic) -> Vec<u8> {
     let first = Ipv4Addr::from_bits((nic.address & mask(nic.prefix)).to_bits() | 1);
-    let asked = ArpRepr::EthernetIpv4 {
+    let request = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Request,
         source_hardware_addr: EthernetAddress(nic.mac),
         source_protocol_addr: nic.address,
         target_hardware_addr: EthernetAddress([0; 6]),
         target_protocol_addr: nic.gateway.unwrap_or(first),
     };
-    let mut bytes = vec![0; ETHERNET_HEADER_LEN + asked.buffer_len()];
+    let mut bytes = vec![0; ETHERNET_HEADER_LEN + request.buffer_len()];
     let mut frame = EthernetFrame::new_unchecked(bytes.as_mut_slice());
     frame.set_src_addr(EthernetAddress(nic.mac));
     frame.set_dst_addr(EthernetAddress::BROADCAST);
     frame.set_ethertype(EthernetProtocol::Arp);
-    asked.emit(&mut ArpPacket::new_unchecked(frame.payload_mut()));
+    request.emit(&mut ArpPacket::new_unchecked(frame.payload_mut()));
     bytes
 }
 
@@ -347,14 +351,14 @@ fn announcement(nic: &GuestNic) -> Vec<u8> {
 /// its addresses.
 fn remove(socket: &OwnedFd, device: &str, slot: u8) -> Result<(), AgentError> {
     if slot == 0 {
-        without_ipv6(device);
-        return take_address(socket, device);
+        disable_ipv6(device);
+        return remove_address(socket, device);
     }
     let name = name(device, slot);
     calls::remove_vlan(socket, &name).during(|| format!("remove interface {name}"))
 }
 
-fn take_address(socket: &OwnedFd, interface: &str) -> Result<(), AgentError> {
+fn remove_address(socket: &OwnedFd, interface: &str) -> Result<(), AgentError> {
     let (call, none) = (libc::SIOCSIFADDR as c_ulong, Ipv4Addr::UNSPECIFIED);
     set(socket, interface, call, "no address", |request| request.address(none))
 }
@@ -394,30 +398,30 @@ fn set(
 
 /// Docker lets any user of a container bind low ports and send echo requests.
 fn set_docker_sysctls() {
-    write_if_there("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
-    write_if_there("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
+    write_sysctl("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
+    write_sysctl("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
 }
 
 /// Disables IPv6 on the interface and removes its IPv6 addresses. As in Docker, an interface
 /// without an assigned address does not autoconfigure from router advertisements.
-fn without_ipv6(interface: &str) {
-    write_if_there(&format!("/proc/sys/net/ipv6/conf/{interface}/disable_ipv6"), "1");
+fn disable_ipv6(interface: &str) {
+    write_sysctl(&format!("/proc/sys/net/ipv6/conf/{interface}/disable_ipv6"), "1");
 }
 
 /// Enables IPv6 with only the assigned address, and ignores router advertisements. The address is
 /// unique, so duplicate address detection is skipped.
-fn with_ipv6(interface: &str) {
+fn enable_ipv6(interface: &str) {
     for (setting, value) in
         [("accept_ra", "0"), ("autoconf", "0"), ("accept_dad", "0"), ("disable_ipv6", "0")]
     {
-        write_if_there(&format!("/proc/sys/net/ipv6/conf/{interface}/{setting}"), value);
+        write_sysctl(&format!("/proc/sys/net/ipv6/conf/{interface}/{setting}"), value);
     }
 }
 
 /// Writes a sysctl. A failure is only logged, because the kernel may lack the setting.
-fn write_if_there(path: &str, value: &str) {
+fn write_sysctl(path: &str, value: &str) {
     if let Err(error) = fs::write(path, value) {
-        say(&format!("write {value} to {path}: {error}"));
+        log_to_console(&format!("write {value} to {path}: {error}"));
     }
 }
 
@@ -432,7 +436,7 @@ mod tests {
     use berth_model::guest::GuestLease;
 
     #[test]
-    fn masks_follow_prefixes() {
+    fn netmask_matches_prefix_length() {
         assert_eq!(mask(24), Ipv4Addr::new(255, 255, 255, 0));
         assert_eq!(mask(0), Ipv4Addr::UNSPECIFIED);
         assert_eq!(mask(32), Ipv4Addr::BROADCAST);
@@ -446,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn no_frame_is_larger_than_the_first_network_carries() {
+    fn device_mtu_follows_first_nic_or_else_largest() {
         for (nics, expected) in [
             (vec![], 0),
             (vec![nic(1, 1500), nic(0, 1400)], 1400),
@@ -458,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewed_lease_and_another_way_out_leave_a_nic_as_it_is() {
+    fn lease_and_gateway_changes_do_not_recreate_nic() {
         let (one, gateway) = (nic(0, 1500), Some(Ipv4Addr::new(10, 7, 0, 1)));
         let lease = Some(GuestLease { server: Ipv4Addr::new(10, 7, 0, 1), seconds: 600 });
         assert!(is_same(&one, &GuestNic { gateway, lease, ..one }));
@@ -473,11 +477,11 @@ mod tests {
     }
 
     #[test]
-    fn a_nic_is_announced_by_a_question_to_all() {
-        let question = announcement(&nic(1, 1500));
-        assert_eq!(question[..12], [[0xff; 6], nic(1, 0).mac].concat());
-        assert_eq!(question[12..14], [8, 6]);
-        assert_eq!(question[28..32], [10, 7, 0, 11]);
-        assert_eq!(question[38..42], [10, 7, 0, 1]);
+    fn nic_is_announced_by_broadcast_arp_request() {
+        let frame = announcement(&nic(1, 1500));
+        assert_eq!(frame[..12], [[0xff; 6], nic(1, 0).mac].concat());
+        assert_eq!(frame[12..14], [8, 6]);
+        assert_eq!(frame[28..32], [10, 7, 0, 11]);
+        assert_eq!(frame[38..42], [10, 7, 0, 1]);
     }
 }

@@ -4,7 +4,7 @@
 //! to. The container therefore does not see the NIC, and cannot affect it with routes or firewall
 //! rules.
 
-use super::{Interfaces, LargeSegments, configure as configure_nic, set_mtu, socket, without_ipv6};
+use super::{Interfaces, LargeSegments, configure as configure_nic, disable_ipv6, set_mtu, socket};
 use crate::error::{AgentError, ErrorContext as _};
 use crate::syscalls::interfaces as calls;
 use berth_model::guest::GuestNic;
@@ -44,7 +44,7 @@ pub fn configure(volume: VolumeId, link: StorageLink) -> Result<(), AgentError> 
         gateway6: None,
         lease: None,
     };
-    without_ipv6(&name(link));
+    disable_ipv6(&name(link));
     configure_nic(&socket()?, &name(link), &nic)?;
     LargeSegments::default().add([(name(link), nic)]);
     Ok(())
@@ -57,7 +57,7 @@ pub fn in_namespace(
     mount: impl FnOnce() -> Result<(), AgentError>,
 ) -> Result<(), AgentError> {
     let moving = || "move a storage NIC to its own network namespace";
-    let (usual, netlink) =
+    let (original, netlink) =
         (File::open(NAMESPACE).during(moving)?, calls::netlink().during(moving)?);
     calls::unshare_network().during(moving)?;
     let own = File::open(NAMESPACE).during(moving)?;
@@ -65,7 +65,7 @@ pub fn in_namespace(
     super::large_segments::enable_fallback();
     configure(volume, link)?;
     mount()?;
-    move_into_link_name_space(usual.as_fd(), Some(LinkNameSpaceType::Network))
+    move_into_link_name_space(original.as_fd(), Some(LinkNameSpaceType::Network))
         .during(|| "return to the container's network namespace")
 }
 

@@ -30,27 +30,27 @@ pub fn list() -> Result<Vec<FileChange>, AgentError> {
 
 fn compare(upper: &Path, base: &Path) -> Result<Vec<FileChange>, AgentError> {
     let mut changes = Vec::new();
-    let mut waiting = vec![PathBuf::new()];
-    while let Some(directory) = waiting.pop() {
+    let mut pending = vec![PathBuf::new()];
+    while let Some(directory) = pending.pop() {
         let path = upper.join(&directory);
         let entries = fs::read_dir(&path).during(|| format!("read {}", path.display()))?;
         for entry in entries.flatten() {
-            let below = directory.join(entry.file_name());
-            if RUNTIME_PATHS.iter().any(|known| below == Path::new(known)) {
+            let relative = directory.join(entry.file_name());
+            if RUNTIME_PATHS.iter().any(|known| relative == Path::new(known)) {
                 continue;
             }
             let found = entry.metadata().during(|| format!("lstat {}", entry.path().display()))?;
             // An overlayfs whiteout marks a file that was removed from the image.
             let whiteout = found.file_type().is_char_device() && found.rdev() == 0;
-            let known = fs::symlink_metadata(base.join(&below)).is_ok();
+            let known = fs::symlink_metadata(base.join(&relative)).is_ok();
             let kind = match (whiteout, known) {
                 (true, _) => ChangeKind::Deleted,
                 (false, true) => ChangeKind::Modified,
                 (false, false) => ChangeKind::Added,
             };
-            changes.push(FileChange { path: format!("/{}", below.display()), kind });
+            changes.push(FileChange { path: format!("/{}", relative.display()), kind });
             if found.is_dir() {
-                waiting.push(below);
+                pending.push(relative);
             }
         }
     }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_told_apart_and_our_own_files_are_none() {
+    fn changes_are_classified_and_runtime_files_ignored() {
         let top = std::env::temp_dir().join(format!("berth-changes-{}", std::process::id()));
         let (upper, base) = (top.join("upper"), top.join("base"));
         for directory in
@@ -85,11 +85,11 @@ mod tests {
         }
         let changes = compare(&upper, &base);
         fs::remove_dir_all(&top).unwrap();
-        let shown: Vec<String> = changes
+        let lines: Vec<String> = changes
             .unwrap()
             .iter()
             .map(|change| format!("{:?} {}", change.kind, change.path))
             .collect();
-        assert_eq!(shown, ["Modified /var", "Added /var/new", "Modified /var/old"]);
+        assert_eq!(lines, ["Modified /var", "Added /var/new", "Modified /var/old"]);
     }
 }

@@ -62,7 +62,7 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     #[test]
-    fn a_server_that_starts_later_gets_all_input_and_its_end() {
+    fn late_starting_server_receives_all_input_and_eof() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
         let client = std::thread::spawn({

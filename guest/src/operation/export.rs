@@ -20,12 +20,12 @@ pub enum ExportScope {
     Changes,
 }
 
-pub fn pack(root: &Path, what: ExportScope, out: impl Write) -> Result<(), AgentError> {
+pub fn pack(root: &Path, scope: ExportScope, out: impl Write) -> Result<(), AgentError> {
     let mut packer = Packer::new(out).with_attributes();
-    let mut waiting = Vec::new();
-    inside(root, b"", &mut waiting)?;
-    while let Some((path, name)) = waiting.pop() {
-        if what == ExportScope::Changes
+    let mut stack = Vec::new();
+    push_children(root, b"", &mut stack)?;
+    while let Some((path, name)) = stack.pop() {
+        if scope == ExportScope::Changes
             && RUNTIME_PATHS.iter().any(|known| known.as_bytes() == name)
         {
             continue;
@@ -36,21 +36,24 @@ pub fn pack(root: &Path, what: ExportScope, out: impl Write) -> Result<(), Agent
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error).during(|| format!("lstat {}", path.display())),
         };
-        let doing = || format!("read {}", path.display());
-        if what == ExportScope::Changes && found.file_type().is_char_device() && found.rdev() == 0 {
-            let (above, last) = match name.iter().rposition(|byte| *byte == b'/') {
+        let context = || format!("read {}", path.display());
+        if scope == ExportScope::Changes && found.file_type().is_char_device() && found.rdev() == 0
+        {
+            let (parent, last) = match name.iter().rposition(|byte| *byte == b'/') {
                 Some(at) => name.split_at(at + 1),
                 None => (&b""[..], name.as_slice()),
             };
-            packer.mark(&[above, b".wh.", last].concat()).during(doing)?;
+            packer.add_empty_file(&[parent, b".wh.", last].concat()).during(context)?;
             continue;
         }
-        packer.add(&path, &name, &found).during(doing)?;
+        packer.add(&path, &name, &found).during(context)?;
         if found.is_dir() {
-            if what == ExportScope::Changes && is_opaque(&path) {
-                packer.mark(&[name.as_slice(), b"/.wh..wh..opq"].concat()).during(doing)?;
+            if scope == ExportScope::Changes && is_opaque(&path) {
+                packer
+                    .add_empty_file(&[name.as_slice(), b"/.wh..wh..opq"].concat())
+                    .during(context)?;
             }
-            inside(&path, &name, &mut waiting)?;
+            push_children(&path, &name, &mut stack)?;
         }
     }
     packer.finish()
@@ -58,21 +61,21 @@ pub fn pack(root: &Path, what: ExportScope, out: impl Write) -> Result<(), Agent
 
 /// Pushes the directory's entries onto the stack in reverse order, so that they are popped sorted
 /// by name.
-fn inside(
+fn push_children(
     directory: &Path,
     name: &[u8],
-    waiting: &mut Vec<(PathBuf, Vec<u8>)>,
+    stack: &mut Vec<(PathBuf, Vec<u8>)>,
 ) -> Result<(), AgentError> {
     let entries = fs::read_dir(directory).during(|| format!("read {}", directory.display()))?;
     let mut names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
     names.sort_unstable_by(|one, other| other.cmp(one));
     for child in names {
-        let mut under = name.to_vec();
-        if !under.is_empty() {
-            under.push(b'/');
+        let mut child_name = name.to_vec();
+        if !child_name.is_empty() {
+            child_name.push(b'/');
         }
-        under.extend_from_slice(child.as_bytes());
-        waiting.push((directory.join(&child), under));
+        child_name.extend_from_slice(child.as_bytes());
+        stack.push((directory.join(&child), child_name));
     }
     Ok(())
 }
@@ -90,14 +93,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_is_packed_by_its_path_from_the_root() {
+    fn entries_are_named_relative_to_root() {
         let top = std::env::temp_dir().join(format!("berth-whole-{}", std::process::id()));
         fs::create_dir_all(top.join("etc")).unwrap();
         fs::write(top.join("etc/hosts"), "ours").unwrap();
         fs::write(top.join("etc/passwd"), "root").unwrap();
-        let names = |what| {
+        let names = |scope| {
             let mut bytes = Vec::new();
-            pack(&top, what, &mut bytes).unwrap();
+            pack(&top, scope, &mut bytes).unwrap();
             let mut archive = tar::Archive::new(bytes.as_slice());
             let entries = archive.entries().unwrap();
             entries

@@ -4,7 +4,7 @@
 //! Guarantees: no entry is written where a mount will hide it. An entry for a shared volume is
 //! collected for the API to forward. An entry for a read-only mount or a tmpfs is refused.
 
-use super::unpack::{UnpackOptions, below, unpack_except};
+use super::unpack::{UnpackOptions, join_within, unpack_except};
 use crate::error::{AgentError, ErrorContext as _};
 use berth_model::container::guest_operation::{FORWARDED_MAX, OfflineAccess, OfflineMount};
 use berth_tar::{TarEntry, TarKind, TarWriter};
@@ -26,19 +26,20 @@ struct Mounts(Vec<(PathBuf, OfflineAccess)>);
 pub fn unpack(
     input: impl Read,
     into: &Path,
-    rules: &UnpackOptions,
-    given: &[OfflineMount],
+    options: &UnpackOptions,
+    offline_mounts: &[OfflineMount],
 ) -> Result<Vec<u8>, AgentError> {
-    let mounts = Mounts::resolve(given);
-    let mut archives: Vec<_> = given.iter().map(|_| None).collect();
+    let mounts = Mounts::resolve(offline_mounts);
+    let mut archives: Vec<_> = offline_mounts.iter().map(|_| None).collect();
     let mut total = 0_u64;
-    let locate = |name: &[u8]| mounts.absent(&below(into, Path::new(OsStr::from_bytes(name)))?);
-    unpack_except(input, into, rules, |entry, data| {
+    let locate =
+        |name: &[u8]| mounts.absent(&join_within(into, Path::new(OsStr::from_bytes(name)))?);
+    unpack_except(input, into, options, |entry, data| {
         let Some((mount, rest)) = locate(&entry.path) else { return Ok(false) };
         let (point, access) = &mounts.0[mount];
-        let refuse = |why: &str| {
+        let refuse = |reason: &str| {
             let (name, point) = (String::from_utf8_lossy(&entry.path), point.display());
-            Err(AgentError::new(format!("cannot copy {name} to the mount at {point}: {why}")))
+            Err(AgentError::new(format!("cannot copy {name} to the mount at {point}: {reason}")))
         };
         match access {
             _ if rest.is_empty() && entry.kind == TarKind::Directory => return Ok(true),
@@ -52,7 +53,9 @@ pub fn unpack(
             }
             OfflineAccess::Forwarded { .. } | OfflineAccess::Direct => {}
         }
-        total = total.saturating_add(entry.size).saturating_add(ENTRY_BYTES + entry.words() as u64);
+        total = total
+            .saturating_add(entry.size)
+            .saturating_add(ENTRY_BYTES + entry.metadata_size() as u64);
         if total > FORWARDED_MAX as u64 {
             let limit = FORWARDED_MAX >> 20;
             return refuse(&format!(
@@ -66,14 +69,14 @@ pub fn unpack(
                 Some(_) | None => return refuse("invalid cross-device link"),
             }
         }
-        if let Some((uid, gid)) = rules.owner {
+        if let Some((uid, gid)) = options.owner {
             (entry.uid, entry.gid) = (uid.into(), gid.into());
         }
         let archive = archives[mount].get_or_insert_with(|| TarWriter::new(Vec::new()));
         archive.append(&entry, data, entry.size).during(|| "read the archive").map(|()| true)
     })?;
     let mut reply = Vec::new();
-    for (mount, archive) in given.iter().zip(archives) {
+    for (mount, archive) in offline_mounts.iter().zip(archives) {
         if matches!(mount.access, OfflineAccess::Forwarded { .. }) {
             let bytes =
                 archive.map(TarWriter::finish).transpose().during(|| "finish an archive")?;
@@ -92,11 +95,11 @@ fn would_populate(directory: &Path) -> bool {
 }
 
 impl Mounts {
-    fn resolve(given: &[OfflineMount]) -> Mounts {
+    fn resolve(offline_mounts: &[OfflineMount]) -> Mounts {
         let follow = |mount: &OfflineMount| {
             (Mounts(Vec::new()).follow(Path::new(&mount.path)), mount.access)
         };
-        Mounts(given.iter().map(follow).collect())
+        Mounts(offline_mounts.iter().map(follow).collect())
     }
 
     /// Resolves symlinks in the part of `path` that exists and is not hidden by an absent mount.
@@ -114,8 +117,9 @@ impl Mounts {
     /// Returns the index of the innermost mount that contains `path`, if that mount is absent from
     /// the inspection.
     fn covering(&self, path: &Path) -> Option<usize> {
-        let around = self.0.iter().enumerate().filter(|(_, (point, _))| path.starts_with(point));
-        let (mount, (_, access)) = around.max_by_key(|(_, (point, _))| point.as_os_str().len())?;
+        let enclosing = self.0.iter().enumerate().filter(|(_, (point, _))| path.starts_with(point));
+        let (mount, (_, access)) =
+            enclosing.max_by_key(|(_, (point, _))| point.as_os_str().len())?;
         (*access != OfflineAccess::Direct).then_some(mount)
     }
 
@@ -158,8 +162,8 @@ mod tests {
         let data = std::io::repeat(b'x').take(size);
         archive.append(&berth_tar::entry(name, TarKind::File), data, size).unwrap();
         let own = top.metadata().map(|it| (it.uid(), it.gid())).ok();
-        let rules = UnpackOptions { keep_kinds: false, owner: own };
-        let reply = match unpack(&archive.finish().unwrap()[..], &top, &rules, &mounts) {
+        let options = UnpackOptions { keep_kinds: false, owner: own };
+        let reply = match unpack(&archive.finish().unwrap()[..], &top, &options, &mounts) {
             Ok(reply) => reply,
             Err(error) => return error.text().rsplit(": ").next().unwrap().to_owned(),
         };
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_goes_to_the_mount_that_covers_it_or_is_refused() {
+    fn entry_is_written_forwarded_or_refused_by_covering_mount() {
         for (name, size, expected) in [
             ("etc/app.ini", 1, "written"),
             ("run/app/a/b", 1, "forwarded as a/b"),

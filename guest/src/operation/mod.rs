@@ -16,7 +16,7 @@ mod pack;
 mod processes;
 mod unpack;
 
-use crate::error::{AgentError, ErrorContext as _, plain};
+use crate::error::{AgentError, ErrorContext as _, os_error_text};
 use crate::{container::ChildFds, container::child_report, syscalls};
 use berth_model::container::guest_operation::{GuestOperation, PathInfo};
 use berth_model::guest::StartFailure;
@@ -34,28 +34,28 @@ const MISSING: u8 = 127;
 const FAILED: u8 = 126;
 
 /// Performs the operation and exits. `copies` are the pushed paths that the container has mounted.
-pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], given: ChildFds) -> ! {
-    let prepared = connect(main, &given).map_err(StartFailure::from).and_then(|()| {
+pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], fds: ChildFds) -> ! {
+    let prepared = connect(main, &fds).map_err(StartFailure::from).and_then(|()| {
         syscalls::reset_signals();
         prepare(operation, main, copies.to_vec())
     });
     let work = match prepared {
         Ok(work) => work,
         Err(failure) => {
-            child_report::send_failed(&given.verdicts, &failure);
+            child_report::send_failed(&fds.reports, &failure);
             syscalls::exit_now(1);
         }
     };
-    if child_report::send_ready(&given.verdicts).is_err() {
+    if child_report::send_ready(&fds.reports).is_err() {
         syscalls::exit_now(1);
     }
     // An operation never calls exec, so close the socket explicitly to signal the start.
-    drop(given.verdicts);
+    drop(fds.reports);
     let code = match work() {
         Ok(()) => 0,
-        Err(trouble) => {
+        Err(error) => {
             // Best effort: the reader may have disconnected.
-            let _ = std::io::stderr().write_all(trouble.text().as_bytes());
+            let _ = std::io::stderr().write_all(error.text().as_bytes());
             1
         }
     };
@@ -64,8 +64,8 @@ pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], given: 
 
 type Work = Box<dyn FnOnce() -> Result<(), AgentError>>;
 
-fn connect(main: &OwnedFd, given: &ChildFds) -> Result<(), AgentError> {
-    let ends = given.stdio.as_ref().ok_or_else(|| {
+fn connect(main: &OwnedFd, fds: &ChildFds) -> Result<(), AgentError> {
+    let ends = fds.stdio.as_ref().ok_or_else(|| {
         AgentError::new(
             "a guest operation cannot have a \
          terminal",
@@ -74,8 +74,8 @@ fn connect(main: &OwnedFd, given: &ChildFds) -> Result<(), AgentError> {
     rustix::stdio::dup2_stdin(&ends[0]).during(|| "connect stdin")?;
     rustix::stdio::dup2_stdout(&ends[1]).during(|| "connect stdout")?;
     rustix::stdio::dup2_stderr(&ends[2]).during(|| "connect stderr")?;
-    let kept = [main.as_raw_fd(), given.verdicts.as_raw_fd()];
-    syscalls::close_all_but(&kept).during(|| "close the agent's descriptors")
+    let keep_open = [main.as_raw_fd(), fds.reports.as_raw_fd()];
+    syscalls::close_all_but(&keep_open).during(|| "close the agent's descriptors")
 }
 
 /// Runs the steps that can fail before any output is written, and returns the remaining work.
@@ -104,8 +104,8 @@ fn prepare(
             enter()?;
             let path = absolute(&path);
             stat_path(&path)?;
-            let name = last_part(&path).into_bytes();
-            Ok(Box::new(move || pack::pack(&path, name, whole(rustix::stdio::stdout())?)))
+            let name = last_component(&path).into_bytes();
+            Ok(Box::new(move || pack::pack(&path, name, unbuffered(rustix::stdio::stdout())?)))
         }
         GuestOperation::Connect { path } => {
             enter()?;
@@ -113,28 +113,29 @@ fn prepare(
             Ok(Box::new(move || {
                 connect::relay(
                     socket,
-                    whole(rustix::stdio::stdin())?,
-                    whole(rustix::stdio::stdout())?,
+                    unbuffered(rustix::stdio::stdin())?,
+                    unbuffered(rustix::stdio::stdout())?,
                 )
             }))
         }
         // These operations also run outside the container's namespaces.
         GuestOperation::Files(operation) => Ok(Box::new(move || {
-            let (input, out) = (whole(rustix::stdio::stdin())?, whole(rustix::stdio::stdout())?);
+            let (input, out) =
+                (unbuffered(rustix::stdio::stdin())?, unbuffered(rustix::stdio::stdout())?);
             files::run(operation, &copies, input, out)
         })),
-        GuestOperation::Export => pack_whole(crate::root::ROOT, export::ExportScope::All),
-        GuestOperation::PackChanges => pack_whole(crate::root::UPPER, export::ExportScope::Changes),
+        GuestOperation::Export => pack_tree(crate::root::ROOT, export::ExportScope::All),
+        GuestOperation::PackChanges => pack_tree(crate::root::UPPER, export::ExportScope::Changes),
         GuestOperation::Unpack { path, keep_kinds, owner } => {
             enter()?;
             let (path, rules) = prepare_unpack(&path, keep_kinds, owner)?;
-            Ok(Box::new(move || unpack::unpack(whole(rustix::stdio::stdin())?, &path, &rules)))
+            Ok(Box::new(move || unpack::unpack(unbuffered(rustix::stdio::stdin())?, &path, &rules)))
         }
         GuestOperation::UnpackOffline { path, keep_kinds, owner, mounts } => {
             enter()?;
             let (path, rules) = prepare_unpack(&path, keep_kinds, owner)?;
             Ok(Box::new(move || {
-                let input = whole(rustix::stdio::stdin())?;
+                let input = unbuffered(rustix::stdio::stdin())?;
                 write(&forward::unpack(input, &path, &rules, &mounts)?)
             }))
         }
@@ -147,7 +148,7 @@ fn prepare_unpack(
     owner: Option<String>,
 ) -> Result<(PathBuf, unpack::UnpackOptions), StartFailure> {
     let path = absolute(path);
-    if !std::fs::metadata(&path).map_err(|error| refused(&path, &error))?.is_dir() {
+    if !std::fs::metadata(&path).map_err(|error| lstat_failure(&path, &error))?.is_dir() {
         let text = "extraction point is not a directory".to_string();
         return Err(StartFailure { code: FAILED, text });
     }
@@ -157,12 +158,12 @@ fn prepare_unpack(
     Ok((path, unpack::UnpackOptions { keep_kinds, owner }))
 }
 
-fn pack_whole(root: &'static str, what: export::ExportScope) -> Result<Work, StartFailure> {
-    Ok(Box::new(move || export::pack(Path::new(root), what, whole(rustix::stdio::stdout())?)))
+fn pack_tree(root: &'static str, scope: export::ExportScope) -> Result<Work, StartFailure> {
+    Ok(Box::new(move || export::pack(Path::new(root), scope, unbuffered(rustix::stdio::stdout())?)))
 }
 
 /// Duplicates a stdio descriptor as a `File`, to bypass the standard library's line buffering.
-fn whole(end: BorrowedFd<'_>) -> Result<File, AgentError> {
+fn unbuffered(end: BorrowedFd<'_>) -> Result<File, AgentError> {
     end.try_clone_to_owned().map(File::from).during(|| "duplicate stdio")
 }
 
@@ -177,17 +178,17 @@ fn absolute(path: &str) -> PathBuf {
     PathBuf::from(format!("/{}", path.trim_start_matches('/')))
 }
 
-fn refused(path: &Path, error: &Error) -> StartFailure {
+fn lstat_failure(path: &Path, error: &Error) -> StartFailure {
     let missing = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory);
     let code = if missing { MISSING } else { FAILED };
-    StartFailure { code, text: format!("lstat {}: {}", path.display(), plain(error)) }
+    StartFailure { code, text: format!("lstat {}: {}", path.display(), os_error_text(error)) }
 }
 
 fn stat_path(path: &Path) -> Result<PathInfo, StartFailure> {
-    let found = std::fs::symlink_metadata(path).map_err(|error| refused(path, &error))?;
-    let link_target = if found.is_symlink() { follow(path) } else { String::new() };
+    let found = std::fs::symlink_metadata(path).map_err(|error| lstat_failure(path, &error))?;
+    let link_target = if found.is_symlink() { resolve_link(path) } else { String::new() };
     Ok(PathInfo {
-        name: last_part(path),
+        name: last_component(path),
         size: found.size(),
         mode: found.mode(),
         modified: (found.mtime(), u32::try_from(found.mtime_nsec()).unwrap_or(0)),
@@ -196,7 +197,7 @@ fn stat_path(path: &Path) -> Result<PathInfo, StartFailure> {
 }
 
 /// Resolves a symlink. For a dangling link, returns the path that its target would have.
-fn follow(link: &Path) -> String {
+fn resolve_link(link: &Path) -> String {
     let end = std::fs::canonicalize(link).or_else(|_| {
         let next = std::fs::read_link(link)?;
         Ok::<_, Error>(link.parent().unwrap_or(Path::new("/")).join(next))
@@ -206,7 +207,7 @@ fn follow(link: &Path) -> String {
 
 /// Returns Docker's name for the top entry of an archive: the last path component, `/` for the
 /// root, or `.` for a path that ends in a dot.
-fn last_part(path: &Path) -> String {
+fn last_component(path: &Path) -> String {
     let text = path.to_string_lossy();
     match text.trim_end_matches('/').rsplit('/').next() {
         None | Some("") => "/".to_string(),
@@ -219,11 +220,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_begins_with_the_last_part_of_its_path() {
+    fn archive_root_is_named_after_last_path_component() {
         for (path, expected) in
             [("/", "/"), ("a/b/", "b"), ("/a/.", "."), ("//etc/passwd", "passwd")]
         {
-            assert_eq!(last_part(&absolute(path)), expected, "{path}");
+            assert_eq!(last_component(&absolute(path)), expected, "{path}");
         }
     }
 }

@@ -13,7 +13,7 @@ use tar::{Builder, EntryType, Header, HeaderMode};
 
 /// Maximum length of a name or link target in a tar header. Longer values go in a preceding GNU
 /// long-name entry.
-const SHORT: usize = 99;
+const HEADER_NAME_MAX: usize = 99;
 
 /// Archives `path` under `name`. With an empty `name`, only the directory's contents are archived.
 /// Mounts below `path` other than volumes are archived as empty directories, because they do not
@@ -23,11 +23,11 @@ pub fn pack(path: &Path, name: Vec<u8>, out: impl Write) -> Result<(), AgentErro
 }
 
 /// Like [`pack`], for several paths on one file system. The paths are archived in reverse order.
-pub fn pack_all(mut waiting: Vec<(PathBuf, Vec<u8>)>, out: impl Write) -> Result<(), AgentError> {
+pub fn pack_all(mut stack: Vec<(PathBuf, Vec<u8>)>, out: impl Write) -> Result<(), AgentError> {
     let mut packer = Packer::new(out);
     // Walk depth first in name order, with each directory before its contents.
     let mut device = None;
-    while let Some((path, name)) = waiting.pop() {
+    while let Some((path, name)) = stack.pop() {
         let found = match fs::symlink_metadata(&path) {
             Ok(found) => found,
             // The file was deleted during the walk.
@@ -36,23 +36,23 @@ pub fn pack_all(mut waiting: Vec<(PathBuf, Vec<u8>)>, out: impl Write) -> Result
         };
         // Descend only into volumes and the file system of the first directory. With a trailing
         // slash, that directory may be the target of a symlink.
-        let is_here = found.is_dir()
+        let descend = found.is_dir()
             && (found.dev() == *device.get_or_insert(found.dev()) || is_volume(&path));
-        let inside = is_here.then(|| fs::read_dir(&path));
+        let entries = descend.then(|| fs::read_dir(&path));
         if !name.is_empty() {
             packer.add(&path, &name, &found).during(|| format!("read {}", path.display()))?;
         }
-        if let Some(inside) = inside {
-            let inside = inside.during(|| format!("read {}", path.display()))?;
-            let mut names: Vec<_> = inside.flatten().map(|entry| entry.file_name()).collect();
+        if let Some(entries) = entries {
+            let entries = entries.during(|| format!("read {}", path.display()))?;
+            let mut names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
             names.sort_unstable_by(|one, other| other.cmp(one));
             for child in names {
-                let mut under = name.clone();
-                if !under.is_empty() && !under.ends_with(b"/") {
-                    under.push(b'/');
+                let mut child_name = name.clone();
+                if !child_name.is_empty() && !child_name.ends_with(b"/") {
+                    child_name.push(b'/');
                 }
-                under.extend_from_slice(child.as_bytes());
-                waiting.push((path.join(&child), under));
+                child_name.extend_from_slice(child.as_bytes());
+                stack.push((path.join(&child), child_name));
             }
         }
     }
@@ -91,7 +91,7 @@ impl<W: Write> Packer<W> {
     }
 
     /// Appends an empty file called `name`.
-    pub fn mark(&mut self, name: &[u8]) -> io::Result<()> {
+    pub fn add_empty_file(&mut self, name: &[u8]) -> io::Result<()> {
         let mut header = Header::new_gnu();
         header.set_mode(0o600);
         header.set_size(0);
@@ -104,8 +104,8 @@ impl<W: Write> Packer<W> {
             return Ok(());
         }
         if self.attributes {
-            let held = attributes(path);
-            let records = held.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
+            let xattrs = attributes(path);
+            let records = xattrs.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
             self.builder.append_pax_extensions(records)?;
         }
         let mut header = Header::new_gnu();
@@ -157,18 +157,18 @@ impl<W: Write> Packer<W> {
         mut data: impl Read,
     ) -> io::Result<()> {
         for (text, kind) in [(target, EntryType::GNULongLink), (name, EntryType::GNULongName)] {
-            if text.len() > SHORT {
-                let mut before = Header::new_gnu();
-                before.set_entry_type(kind);
-                before.set_size(text.len() as u64 + 1);
-                before.as_old_mut().name[..13].copy_from_slice(b"././@LongLink");
-                before.set_cksum();
-                self.builder.append(&before, text.chain(&[0][..]))?;
+            if text.len() > HEADER_NAME_MAX {
+                let mut long_header = Header::new_gnu();
+                long_header.set_entry_type(kind);
+                long_header.set_size(text.len() as u64 + 1);
+                long_header.as_old_mut().name[..13].copy_from_slice(b"././@LongLink");
+                long_header.set_cksum();
+                self.builder.append(&long_header, text.chain(&[0][..]))?;
             }
         }
         let old = header.as_old_mut();
         for (text, field) in [(name, &mut old.name), (target, &mut old.linkname)] {
-            let length = text.len().min(SHORT);
+            let length = text.len().min(HEADER_NAME_MAX);
             field.fill(0);
             field[..length].copy_from_slice(&text[..length]);
         }
@@ -187,7 +187,7 @@ pub(super) fn attributes(path: &Path) -> Vec<(String, Vec<u8>)> {
     let mut names = vec![0; 16 << 10];
     let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
     let names = String::from_utf8_lossy(&names[..length]).into_owned();
-    let kept = names.split('\0').filter(|name| {
+    let selected = names.split('\0').filter(|name| {
         name.starts_with("user.") && !name.starts_with("user.overlay.")
             || *name == "security.capability"
     });
@@ -197,7 +197,7 @@ pub(super) fn attributes(path: &Path) -> Vec<(String, Vec<u8>)> {
         value.truncate(length);
         Some((format!("SCHILY.xattr.{name}"), value))
     };
-    kept.filter_map(read).collect()
+    selected.filter_map(read).collect()
 }
 
 #[cfg(test)]
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_holds_links_long_names_and_what_is_asked_for() {
+    fn archive_preserves_links_and_long_names() {
         let directory = std::env::temp_dir().join(format!("berth-pack-{}", std::process::id()));
         let top = directory.join("top");
         let long = "n".repeat(150);

@@ -16,7 +16,7 @@ use std::fs;
 const COMMAND_MAX: usize = 4096;
 /// How long to wait for a process to finish its exec. After that, an empty command line is reported
 /// as such.
-const LOADING: u64 = 1_000_000_000;
+const EXEC_TIMEOUT: u64 = 1_000_000_000;
 /// Interval between reads of the command line of a process that is in the middle of an exec.
 const RETRY_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 1_000_000 };
 
@@ -57,10 +57,10 @@ fn read_process(pid: u32, uptime: u64) -> Option<ProcessInfo> {
 /// Reads a process's command line. It is empty during an exec, and the kernel does not signal when
 /// the exec completes, so this function polls. Only the process's exit can be waited for.
 fn command_line(pid: u32) -> Option<Vec<u8>> {
-    let by = crate::clock::uptime_ns() + LOADING;
+    let deadline = crate::clock::uptime_ns() + EXEC_TIMEOUT;
     loop {
         let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        if !line.is_empty() || crate::clock::uptime_ns() >= by {
+        if !line.is_empty() || crate::clock::uptime_ns() >= deadline {
             return Some(line);
         }
         let process = pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::empty());
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_kernel_is_read() {
+    fn proc_stat_line_is_parsed() {
         let stat = "87 (a) b) S 12 87 87 34816 90 4194304 100 0 0 0 150 50 0 0 20 5 1 0 300 \
                     4096000 25 18446744073709551615 0 0";
         let process = parse(stat, 10_000_000_000).unwrap();

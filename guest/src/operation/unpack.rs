@@ -17,7 +17,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
 
 /// Maximum number of bytes per write to a file.
-const PIECE: usize = 256 << 10;
+const WRITE_CHUNK: usize = 256 << 10;
 
 /// Options for extracting an archive.
 pub struct UnpackOptions {
@@ -26,15 +26,15 @@ pub struct UnpackOptions {
     pub owner: Option<(u32, u32)>,
 }
 
-pub fn unpack(input: impl Read, into: &Path, rules: &UnpackOptions) -> Result<(), AgentError> {
-    unpack_except(input, into, rules, |_, _| Ok(false))
+pub fn unpack(input: impl Read, into: &Path, options: &UnpackOptions) -> Result<(), AgentError> {
+    unpack_except(input, into, options, |_, _| Ok(false))
 }
 
 /// Skips each entry for which `divert` returns true.
 pub fn unpack_except(
     input: impl Read,
     into: &Path,
-    rules: &UnpackOptions,
+    options: &UnpackOptions,
     mut divert: impl FnMut(&TarEntry, &mut dyn Read) -> Result<bool, AgentError>,
 ) -> Result<(), AgentError> {
     let mut archive = TarStream::new(BufReader::with_capacity(64 << 10, input));
@@ -43,9 +43,9 @@ pub fn unpack_except(
         let name = Path::new(OsStr::from_bytes(name));
         // A symlink in the path may lead outside the directory. Check before anything is written or
         // removed.
-        let stays =
-            |path: &PathBuf| path == into || leads_into(&top, path.parent().unwrap_or(into));
-        below(into, name).filter(stays).ok_or_else(|| {
+        let is_inside =
+            |path: &PathBuf| path == into || resolves_inside(&top, path.parent().unwrap_or(into));
+        join_within(into, name).filter(is_inside).ok_or_else(|| {
             AgentError::new(format!("{} is outside of {}", name.display(), into.display()))
         })
     };
@@ -62,9 +62,9 @@ pub fn unpack_except(
             continue;
         }
         let is_directory = entry.kind == TarKind::Directory;
-        if let Ok(there) = fs::symlink_metadata(&target) {
-            if there.is_dir() != is_directory {
-                remove_existing(&target, there.is_dir(), rules)?;
+        if let Ok(existing) = fs::symlink_metadata(&target) {
+            if existing.is_dir() != is_directory {
+                remove_existing(&target, existing.is_dir(), options)?;
             } else if !is_directory {
                 fs::remove_file(&target).during(|| format!("replace {}", target.display()))?;
             }
@@ -77,7 +77,7 @@ pub fn unpack_except(
             continue;
         }
         create(&target, &entry, &mut archive).during(writing)?;
-        let properties = Properties::of(entry, rules);
+        let properties = Properties::of(entry, options);
         properties.set(&target).during(writing)?;
         if is_directory {
             directories.push((target, properties));
@@ -111,13 +111,13 @@ fn create(target: &Path, entry: &TarEntry, data: impl Read) -> io::Result<()> {
 }
 
 fn write_file(mut file: &File, size: u64, data: impl Read) -> io::Result<()> {
-    let piece = usize::try_from(size).unwrap_or(PIECE).min(PIECE);
+    let piece = usize::try_from(size).unwrap_or(WRITE_CHUNK).min(WRITE_CHUNK);
     let (mut data, mut length) = (BufReader::with_capacity(piece, data), 0);
     while let bytes @ [_, ..] = data.fill_buf()? {
         let count = bytes.len();
         // Extend the file first: ext4 journals the inode for every page write that extends the
         // file.
-        if count >= PIECE / 4 {
+        if count >= WRITE_CHUNK / 4 {
             file.set_len(length + count as u64)?;
         }
         file.write_all(bytes).inspect_err(|_| drop(file.set_len(length)))?;
@@ -131,8 +131,8 @@ fn write_file(mut file: &File, size: u64, data: impl Read) -> io::Result<()> {
 fn set_times(directories: &[(PathBuf, Properties)], top: &Path) -> Result<(), AgentError> {
     for (directory, properties) in directories {
         // A later entry may have replaced the directory.
-        let there = fs::symlink_metadata(directory).is_ok_and(|found| found.is_dir());
-        if there && leads_into(top, directory) {
+        let still_directory = fs::symlink_metadata(directory).is_ok_and(|found| found.is_dir());
+        if still_directory && resolves_inside(top, directory) {
             properties
                 .set_time(directory)
                 .during(|| format!("set the time of {}", directory.display()))?;
@@ -144,30 +144,30 @@ fn set_times(directories: &[(PathBuf, Properties)], top: &Path) -> Result<(), Ag
 fn remove_existing(
     target: &Path,
     is_directory: bool,
-    rules: &UnpackOptions,
+    options: &UnpackOptions,
 ) -> Result<(), AgentError> {
-    let shown = target.display();
-    match (rules.keep_kinds, is_directory) {
+    let path = target.display();
+    match (options.keep_kinds, is_directory) {
         (true, true) => Err(AgentError::new(format!(
-            "cannot overwrite directory \"{shown}\" with non-directory"
+            "cannot overwrite directory \"{path}\" with non-directory"
         ))),
         (true, false) => Err(AgentError::new(format!(
-            "cannot overwrite non-directory \"{shown}\" with directory"
+            "cannot overwrite non-directory \"{path}\" with directory"
         ))),
-        (false, true) => fs::remove_dir_all(target).during(|| format!("replace {shown}")),
-        (false, false) => fs::remove_file(target).during(|| format!("replace {shown}")),
+        (false, true) => fs::remove_dir_all(target).during(|| format!("replace {path}")),
+        (false, false) => fs::remove_file(target).during(|| format!("replace {path}")),
     }
 }
 
 /// Whether the longest existing prefix of `path` resolves inside `top`. The remaining components
 /// will then be created inside `top` too.
-fn leads_into(top: &Path, path: &Path) -> bool {
-    let there = path.ancestors().find(|part| fs::symlink_metadata(part).is_ok());
-    there.and_then(|part| part.canonicalize().ok()).is_some_and(|part| part.starts_with(top))
+fn resolves_inside(top: &Path, path: &Path) -> bool {
+    let existing = path.ancestors().find(|part| fs::symlink_metadata(part).is_ok());
+    existing.and_then(|part| part.canonicalize().ok()).is_some_and(|part| part.starts_with(top))
 }
 
 /// Joins `name` to `into`, resolving `..` lexically. Returns `None` if the name escapes `into`.
-pub fn below(into: &Path, name: &Path) -> Option<PathBuf> {
+pub fn join_within(into: &Path, name: &Path) -> Option<PathBuf> {
     let mut target = into.to_path_buf();
     for part in name.components() {
         match part {
@@ -213,15 +213,15 @@ mod tests {
 
     fn check(name: &[u8], kind: tar::EntryType, target: &str) -> Result<bool, String> {
         let top = directory(&format!("unpack-{}", hex(name)));
-        let rules =
+        let options =
             UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
         let bytes = archive(name, kind, target);
-        let done = unpack(bytes.as_slice(), &top.join("in"), &rules);
+        let result = unpack(bytes.as_slice(), &top.join("in"), &options);
         let escaped = top.join("file").exists() || top.join("up").exists();
         fs::remove_dir_all(&top).unwrap();
-        done.map(|()| escaped).map_err(|trouble| {
+        result.map(|()| escaped).map_err(|error| {
             assert!(!escaped);
-            trouble.text()
+            error.text()
         })
     }
 
@@ -234,16 +234,16 @@ mod tests {
     }
 
     #[test]
-    fn nothing_behind_a_link_makes_way() {
+    fn files_outside_target_are_not_removed_through_symlink() {
         let top = directory("unpack-way");
         fs::create_dir(top.join("up")).unwrap();
         std::os::unix::fs::symlink("..", top.join("in/link")).unwrap();
         let bytes = archive(b"link/up", tar::EntryType::Regular, "");
-        let rules = UnpackOptions { keep_kinds: false, owner: None };
-        let done = unpack(bytes.as_slice(), &top.join("in"), &rules);
-        let stands = top.join("up").is_dir();
+        let options = UnpackOptions { keep_kinds: false, owner: None };
+        let result = unpack(bytes.as_slice(), &top.join("in"), &options);
+        let survived = top.join("up").is_dir();
         fs::remove_dir_all(&top).unwrap();
-        assert!(stands && done.unwrap_err().text().contains("outside of"));
+        assert!(survived && result.unwrap_err().text().contains("outside of"));
     }
 
     /// Builds an archive of one file whose header claims `size` bytes.
@@ -257,25 +257,25 @@ mod tests {
     }
 
     #[test]
-    fn a_long_file_takes_the_place_of_a_link_and_is_whole_or_an_error() {
+    fn large_file_replaces_symlink_and_truncated_file_fails() {
         let top = directory("unpack-long");
         fs::write(top.join("kept"), "kept").unwrap();
         std::os::unix::fs::symlink("../kept", top.join("in/long")).unwrap();
-        let rules =
+        let options =
             UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
-        let text: Vec<u8> = (0..2 * PIECE + 512).map(|number| (number / 7) as u8).collect();
+        let text: Vec<u8> = (0..2 * WRITE_CHUNK + 512).map(|number| (number / 7) as u8).collect();
         let bytes = file("long", text.len(), &text);
-        let done = unpack(bytes.as_slice(), &top.join("in"), &rules);
+        let result = unpack(bytes.as_slice(), &top.join("in"), &options);
         let found = [fs::read(top.join("in/long")).unwrap(), fs::read(top.join("kept")).unwrap()];
-        let cut = file("new/cut", text.len(), &text[..PIECE]);
-        let refused = unpack(cut.as_slice(), &top.join("in"), &rules);
+        let cut = file("new/cut", text.len(), &text[..WRITE_CHUNK]);
+        let refused = unpack(cut.as_slice(), &top.join("in"), &options);
         fs::remove_dir_all(&top).unwrap();
-        assert!(done.is_ok() && found == [text, b"kept".to_vec()]);
+        assert!(result.is_ok() && found == [text, b"kept".to_vec()]);
         assert!(refused.is_err());
     }
 
     #[test]
-    fn a_second_name_takes_the_place_of_what_is_there() {
+    fn hard_link_replaces_existing_file() {
         let top = directory("unpack-name");
         fs::write(top.join("in/one"), "kept").unwrap();
         fs::write(top.join("in/link"), "old").unwrap();
@@ -285,12 +285,12 @@ mod tests {
         let mut builder = tar::Builder::new(Vec::new());
         builder.append_link(&mut header, "link", "one").unwrap();
         let bytes = builder.into_inner().unwrap();
-        let rules =
+        let options =
             UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
-        let done = unpack(bytes.as_slice(), &top.join("in"), &rules);
+        let result = unpack(bytes.as_slice(), &top.join("in"), &options);
         let text = fs::read_to_string(top.join("in/link"));
         fs::remove_dir_all(&top).unwrap();
-        assert_eq!((done.is_ok(), text.unwrap().as_str()), (true, "kept"));
+        assert_eq!((result.is_ok(), text.unwrap().as_str()), (true, "kept"));
     }
 
     /// Builds an archive of empty entries from (name, type, link target, mtime in seconds) tuples.
@@ -309,9 +309,9 @@ mod tests {
     }
 
     #[test]
-    fn files_come_with_their_kind_times_and_attributes() {
+    fn file_types_times_and_xattrs_are_preserved() {
         let top = directory("unpack-kinds");
-        let rules =
+        let options =
             UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
         let mut builder = entries(&[
             ("dir/", tar::EntryType::Directory, "", 1_000),
@@ -326,7 +326,7 @@ mod tests {
         let bytes = builder.into_inner().unwrap();
         // The second pass must replace each existing entry.
         for _ in 0..2 {
-            unpack(bytes.as_slice(), &top.join("in"), &rules).unwrap();
+            unpack(bytes.as_slice(), &top.join("in"), &options).unwrap();
         }
         let of = |name: &str| {
             let found = fs::symlink_metadata(top.join("in").join(name)).unwrap();
@@ -341,8 +341,7 @@ mod tests {
         };
         fs::write(top.join("other"), "").unwrap();
         let flags = rustix::fs::XattrFlags::empty();
-        let _where_they_are_kept =
-            rustix::fs::lsetxattr(top.join("other"), "user.note", b"kept", flags);
+        let _best_effort = rustix::fs::lsetxattr(top.join("other"), "user.note", b"kept", flags);
         let notes = [note("in/dir/file"), note("other")];
         fs::remove_dir_all(&top).unwrap();
         let pipe = (true, 0o751, 2_000);
@@ -351,34 +350,34 @@ mod tests {
     }
 
     #[test]
-    fn no_time_is_set_behind_a_link() {
+    fn directory_times_are_not_set_through_symlink() {
         let top = directory("unpack-times");
         fs::create_dir(top.join("inner")).unwrap();
         let before = fs::metadata(top.join("inner")).unwrap().modified().unwrap();
-        let rules =
+        let options =
             UnpackOptions { keep_kinds: false, owner: Some(fs::metadata(&top).map(own).unwrap()) };
         let builder = entries(&[
             ("dir/", tar::EntryType::Directory, "", 1_000),
             ("dir/inner/", tar::EntryType::Directory, "", 1_000),
             ("dir", tar::EntryType::Symlink, "..", 1_000),
         ]);
-        let done = unpack(builder.into_inner().unwrap().as_slice(), &top.join("in"), &rules);
+        let result = unpack(builder.into_inner().unwrap().as_slice(), &top.join("in"), &options);
         let after = fs::metadata(top.join("in/dir/inner")).unwrap().modified().unwrap();
         fs::remove_dir_all(&top).unwrap();
-        assert_eq!((done.is_ok(), after), (true, before));
+        assert_eq!((result.is_ok(), after), (true, before));
     }
 
     #[test]
-    fn nothing_escapes_by_names_or_links() {
+    fn dot_dot_names_and_symlinks_cannot_escape() {
         assert_eq!(check(b"link", tar::EntryType::Directory, ""), Ok(false));
         assert!(check(b"../up", tar::EntryType::Regular, "").unwrap_err().contains("outside of"));
         assert!(check(b"link", tar::EntryType::Symlink, "..").is_err());
     }
 
     #[test]
-    fn headers_and_names_that_docker_accepts_are_read() {
+    fn unusual_archives_accepted_by_docker_are_extracted() {
         let top = directory("unpack-variants");
-        let rules =
+        let options =
             UnpackOptions { keep_kinds: true, owner: Some(fs::metadata(&top).map(own).unwrap()) };
         // The first archive has no padding or end marker. The second has a hard link to itself,
         // which must leave the file unchanged.
@@ -389,9 +388,10 @@ mod tests {
         header.set_cksum();
         let own_name = entries(&[("file", tar::EntryType::Link, "file", 0)]).into_inner().unwrap();
         let archives = [[header.as_bytes(), &b"text"[..]].concat(), own_name];
-        let done = archives.map(|bytes| unpack(bytes.as_slice(), &top.join("in"), &rules).is_ok());
+        let result =
+            archives.map(|bytes| unpack(bytes.as_slice(), &top.join("in"), &options).is_ok());
         let text = fs::read_to_string(top.join("in/file"));
         fs::remove_dir_all(&top).unwrap();
-        assert_eq!((done, text.unwrap().as_str()), ([true; 2], "text"));
+        assert_eq!((result, text.unwrap().as_str()), ([true; 2], "text"));
     }
 }

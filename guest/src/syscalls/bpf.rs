@@ -41,7 +41,7 @@ pub fn attach_device_filter(cgroup: &impl AsFd, program: &[u64]) -> Result<()> {
     const ALLOW_MULTI: u32 = 2;
     let loaded = load(TYPE_CGROUP_DEVICE, 0, program)?;
     let attributes =
-        [pair(number(cgroup), number(&loaded)), pair(ATTACH_CGROUP_DEVICE, ALLOW_MULTI)];
+        [pair(fd_number(cgroup), fd_number(&loaded)), pair(ATTACH_CGROUP_DEVICE, ALLOW_MULTI)];
     // SAFETY: the attributes hold no pointer.
     unsafe { call(PROGRAM_ATTACH, &attributes) }.map(drop)
 }
@@ -52,7 +52,7 @@ pub fn attach_socket_lookup(namespace: &impl AsFd, program: &[u64]) -> Result<Ow
     const TYPE_SK_LOOKUP: u32 = 30;
     const ATTACH_SK_LOOKUP: u32 = 36;
     let loaded = load(TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP, program)?;
-    let attributes = [pair(number(&loaded), number(namespace)), pair(ATTACH_SK_LOOKUP, 0)];
+    let attributes = [pair(fd_number(&loaded), fd_number(namespace)), pair(ATTACH_SK_LOOKUP, 0)];
     // SAFETY: the attributes hold no pointer, and the command returns a new descriptor.
     unsafe { call(LINK_CREATE, &attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
@@ -66,8 +66,9 @@ pub fn socket_map(sockets: &[(u8, &dyn AsFd)]) -> Result<OwnedFd> {
     // SAFETY: the attributes hold no pointer, and the command returns a new descriptor.
     let map = unsafe { OwnedFd::from_raw_fd(call(MAP_CREATE, &attributes)?) };
     for (key, socket) in sockets {
-        let (key, value) = (u32::from(*key), u64::from(number(socket)));
-        let attributes = [number(&map).into(), &raw const key as u64, &raw const value as u64, 0];
+        let (key, value) = (u32::from(*key), u64::from(fd_number(socket)));
+        let attributes =
+            [fd_number(&map).into(), &raw const key as u64, &raw const value as u64, 0];
         // SAFETY: key and value have the sizes that the map was created with, and outlive the call.
         unsafe { call(MAP_UPDATE, &attributes) }?;
     }
@@ -75,7 +76,7 @@ pub fn socket_map(sockets: &[(u8, &dyn AsFd)]) -> Result<OwnedFd> {
 }
 
 /// Returns a descriptor as the `u32` that BPF attributes and instructions use.
-pub fn number(fd: &impl AsFd) -> u32 {
+pub fn fd_number(fd: &impl AsFd) -> u32 {
     fd.as_fd().as_raw_fd().cast_unsigned()
 }
 

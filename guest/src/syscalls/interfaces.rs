@@ -85,15 +85,20 @@ fn change_vlan(socket: &impl AsFd, command: c_int, interface: &str, value: c_int
     const SIOCSIFVLAN: c_ulong = 0x8983;
     /// `struct vlan_ioctl_args`.
     #[repr(C)]
-    struct Change {
+    struct VlanIoctlArgs {
         command: c_int,
         interface: [u8; 24],
         value: c_int,
         rest: [u8; 20],
         priority: i16,
     }
-    const { assert!(size_of::<Change>() == 56 && std::mem::offset_of!(Change, value) == 28) };
-    let mut change = Change { command, interface: [0; 24], value, rest: [0; 20], priority: 0 };
+    const {
+        assert!(
+            size_of::<VlanIoctlArgs>() == 56 && std::mem::offset_of!(VlanIoctlArgs, value) == 28
+        )
+    };
+    let mut change =
+        VlanIoctlArgs { command, interface: [0; 24], value, rest: [0; 20], priority: 0 };
     let length = interface.len().min(15);
     change.interface[..length].copy_from_slice(&interface.as_bytes()[..length]);
     // SAFETY: the kernel reads a whole `struct vlan_ioctl_args`, and writes back no more than that.
@@ -266,15 +271,15 @@ pub fn send_frame(interface: u32, frame: &[u8]) -> Result<()> {
     let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
     /// `struct sockaddr_ll`, with only the fields that are needed here.
     #[repr(C)]
-    struct Out {
+    struct SockaddrLl {
         family: u16,
         protocol: u16,
         interface: u32,
         rest: [u8; 12],
     }
     const LENGTH: u32 = 20;
-    const { assert!(size_of::<Out>() == LENGTH as usize) };
-    let out = Out { family: libc::AF_PACKET as u16, protocol: 0, interface, rest: [0; 12] };
+    const { assert!(size_of::<SockaddrLl>() == LENGTH as usize) };
+    let out = SockaddrLl { family: libc::AF_PACKET as u16, protocol: 0, interface, rest: [0; 12] };
     let (socket, start) = (socket.as_raw_fd(), frame.as_ptr().cast());
     // SAFETY: the kernel reads the frame and the address, whose lengths are given.
     let sent = unsafe {

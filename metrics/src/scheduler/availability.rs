@@ -12,7 +12,7 @@ const STEPS: [&str; 4] = ["judge_host", "fence_host", "confirm_fence", "declare_
 pub struct AvailabilityMetrics {
     pub stalls: IntCounter,
     pub fence_commands_failed: IntCounter,
-    found: IntGaugeVec,
+    hosts_by_diagnosis: IntGaugeVec,
     steps: IntCounterVec,
     brakes: IntGauge,
     recovering: IntGauge,
@@ -33,7 +33,7 @@ impl AvailabilityMetrics {
                 "Fence commands that failed to power off their host. The log has the reason. Alert \
                  when it rises.",
             )?,
-            found: gauges(
+            hosts_by_diagnosis: gauges(
                 registry,
                 "berth_scheduler_silent_hosts",
                 "Hosts that are unresponsive or have lost a datastore. `finding` is the diagnosis: \
@@ -68,7 +68,7 @@ impl AvailabilityMetrics {
     }
 
     pub fn hosts_found(&self, finding: &str, count: usize) {
-        self.found.with_label_values(&[finding]).set(whole(count));
+        self.hosts_by_diagnosis.with_label_values(&[finding]).set(saturating_i64(count));
     }
 
     /// Counts a recorded incident step. `step` is the name of its command.
@@ -76,12 +76,20 @@ impl AvailabilityMetrics {
         self.steps.with_label_values(&[step]).inc();
     }
 
-    pub fn stands(&self, brakes: usize, recovering: usize) {
-        self.brakes.set(whole(brakes));
-        self.recovering.set(whole(recovering));
+    pub fn set_brakes_and_recovering(&self, brakes: usize, recovering: usize) {
+        self.brakes.set(saturating_i64(brakes));
+        self.recovering.set(saturating_i64(recovering));
     }
 }
 
-fn whole(count: usize) -> i64 {
+fn saturating_i64(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
+}
+
+// Released names.
+#[doc(hidden)]
+impl AvailabilityMetrics {
+    pub fn stands(&self, brakes: usize, recovering: usize) {
+        self.set_brakes_and_recovering(brakes, recovering)
+    }
 }

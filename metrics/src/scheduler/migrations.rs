@@ -88,12 +88,14 @@ impl MigrationMetrics {
         Ok(metrics)
     }
 
-    pub fn proposed(&self, cause: &str, taken: bool) {
-        self.proposals.with_label_values(&[cause, if taken { "taken" } else { "refused" }]).inc();
+    pub fn proposed(&self, cause: &str, is_accepted: bool) {
+        self.proposals
+            .with_label_values(&[cause, if is_accepted { "taken" } else { "refused" }])
+            .inc();
     }
 
-    pub fn ended(&self, manner: &str, cause: &str, outcome: &str) {
-        self.ended.with_label_values(&[manner, cause, outcome]).inc();
+    pub fn ended(&self, mode: &str, cause: &str, outcome: &str) {
+        self.ended.with_label_values(&[mode, cause, outcome]).inc();
     }
 
     /// Records the duration, downtime and bytes sent of a successful live migration.

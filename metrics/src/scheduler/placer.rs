@@ -30,8 +30,8 @@ impl PlacerMetrics {
         if decisions > 0 {
             self.decisions.inc_by(decisions);
         }
-        let PlacementOutcomes { held, told, refused } = outcomes;
-        for (counter, count) in self.outcomes.iter().zip([held, told, refused]) {
+        let PlacementOutcomes { held, told: dry_run, refused } = outcomes;
+        for (counter, count) in self.outcomes.iter().zip([held, dry_run, refused]) {
             if count > 0 {
                 counter.inc_by(count);
             }

@@ -90,9 +90,9 @@ pub struct Token {
 
 impl Token {
     /// Whether `presented` matches the token's ID and secret, and the token has not expired.
-    pub fn admits(&self, shown: &Credential, now: Timestamp) -> bool {
-        let in_time = self.expires_at.is_none_or(|end| now < end);
-        self.id == shown.id && self.digest.is_of(&shown.secret) && in_time
+    pub fn admits(&self, presented: &Credential, now: Timestamp) -> bool {
+        let unexpired = self.expires_at.is_none_or(|end| now < end);
+        self.id == presented.id && self.digest.matches(&presented.secret) && unexpired
     }
 }
 
@@ -109,7 +109,7 @@ impl Digest {
         Self(<Sha256 as sha2::Digest>::digest(secret).into())
     }
 
-    fn is_of(&self, secret: &[u8; 32]) -> bool {
+    fn matches(&self, secret: &[u8; 32]) -> bool {
         self.0.ct_eq(&Self::of(secret).0).into()
     }
 }
@@ -193,8 +193,8 @@ impl JoinToken {
     /// Returns the token's text, including the secret.
     pub fn reveal(&self) -> String {
         let credential = self.credential.reveal();
-        let shown = credential.trim_start_matches(PREFIX);
-        format!("{JOIN_PREFIX}{}-{shown}", hex::encode(self.authority))
+        let id_and_secret = credential.trim_start_matches(PREFIX);
+        format!("{JOIN_PREFIX}{}-{id_and_secret}", hex::encode(self.authority))
     }
 }
 
@@ -212,10 +212,10 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, NoJoinToken> {
         let parts = text.strip_prefix(JOIN_PREFIX).and_then(|rest| rest.split_once('-'));
-        let (digest, shown) = parts.ok_or(NoJoinToken)?;
+        let (digest, id_and_secret) = parts.ok_or(NoJoinToken)?;
         let mut authority = [0; 32];
         hex::decode_to_slice(digest, &mut authority).map_err(|_| NoJoinToken)?;
-        let credential = format!("{PREFIX}{shown}").parse().map_err(|_| NoJoinToken)?;
+        let credential = format!("{PREFIX}{id_and_secret}").parse().map_err(|_| NoJoinToken)?;
         Ok(Self { authority, credential })
     }
 }
@@ -243,48 +243,48 @@ mod tests {
     }
 
     #[test]
-    fn a_token_admits_its_own_secret_until_its_time_is_over() {
+    fn token_accepts_only_matching_credential_until_expiry() {
         let (own, other) =
             (Credential::random(&mut rand::rng()), Credential::random(&mut rand::rng()));
-        let held = token(&own, Some(Timestamp(10)));
-        assert!(held.admits(&own, Timestamp(9)));
-        assert!(!held.admits(&own, Timestamp(10)));
-        assert!(!held.admits(&other, Timestamp(9)));
+        let stored = token(&own, Some(Timestamp(10)));
+        assert!(stored.admits(&own, Timestamp(9)));
+        assert!(!stored.admits(&own, Timestamp(10)));
+        assert!(!stored.admits(&other, Timestamp(9)));
         let wrong_secret = Credential { id: own.id, secret: other.secret };
-        assert!(!held.admits(&wrong_secret, Timestamp(9)));
+        assert!(!stored.admits(&wrong_secret, Timestamp(9)));
         assert!(token(&own, None).admits(&own, Timestamp(u64::MAX)));
     }
 
     #[test]
-    fn a_credential_survives_its_text_and_shows_its_secret_nowhere_else() {
-        let made = Credential::random(&mut rand::rng());
-        let text = made.reveal();
+    fn credential_round_trips_as_text_without_leaking_secret() {
+        let original = Credential::random(&mut rand::rng());
+        let text = original.reveal();
         let read: Credential = text.parse().unwrap();
-        assert_eq!((read.id, read.secret), (made.id, made.secret));
+        assert_eq!((read.id, read.secret), (original.id, original.secret));
         let secret = text.rsplit('-').next().unwrap();
-        assert!(!format!("{made:?} {:?}", made.digest()).contains(secret));
-        for wrong in ["", "berth-", &text[1..], &text[..text.len() - 1], &format!("{text}0")] {
-            let error = wrong.parse::<Credential>().unwrap_err().to_string();
+        assert!(!format!("{original:?} {:?}", original.digest()).contains(secret));
+        for invalid in ["", "berth-", &text[1..], &text[..text.len() - 1], &format!("{text}0")] {
+            let error = invalid.parse::<Credential>().unwrap_err().to_string();
             assert!(!error.contains(secret), "{error}");
         }
     }
 
     #[test]
-    fn a_join_token_survives_its_text() {
+    fn join_token_round_trips_as_text() {
         let credential = Credential::random(&mut rand::rng());
-        let made = JoinToken { authority: [7; 32], credential };
-        let text = made.reveal();
+        let original = JoinToken { authority: [7; 32], credential };
+        let text = original.reveal();
         assert!(text.starts_with("BERTH-1-0707"), "{text}");
         let read: JoinToken = text.parse().unwrap();
-        assert_eq!(read.authority, made.authority);
-        assert_eq!(read.credential.reveal(), made.credential.reveal());
-        for wrong in [&text[1..], "BERTH-1-", &made.credential.reveal()] {
-            assert!(wrong.parse::<JoinToken>().is_err(), "{wrong}");
+        assert_eq!(read.authority, original.authority);
+        assert_eq!(read.credential.reveal(), original.credential.reveal());
+        for invalid in [&text[1..], "BERTH-1-", &original.credential.reveal()] {
+            assert!(invalid.parse::<JoinToken>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn each_role_may_what_those_before_it_may() {
+    fn roles_are_ordered_by_privilege() {
         assert!(Access::ALL.is_sorted());
         assert_eq!(Access::ALL.map(Access::name), ["viewer", "operator", "admin"]);
     }

@@ -100,21 +100,21 @@ impl HaPolicy {
                     "use exactly-one or off, because the container has a volume or its own address";
                 return Err(invalid(LABEL, value, rule));
             }
-            (Some("at-least-one" | "off") | None, usual) => usual,
+            (Some("at-least-one" | "off") | None, default) => default,
             (Some(value), _) => {
                 return Err(invalid(LABEL, value, "exactly-one, at-least-one or off"));
             }
         };
-        let mut care = HaPolicy::with_defaults(promise);
-        care.fails_over = spec.labels.get(LABEL).is_none_or(|value| value != "off");
+        let mut policy = HaPolicy::with_defaults(promise);
+        policy.fails_over = spec.labels.get(LABEL).is_none_or(|value| value != "off");
         let from = (Bound::Excluded(LABEL), Bound::Unbounded);
         let labels = spec.labels.range::<str, _>(from);
         for (label, value) in labels.take_while(|(label, _)| label.starts_with(LABEL)) {
             if let Some(name) = label[LABEL.len()..].strip_prefix('.') {
-                care.apply_label(name, value).map_err(|rule| invalid(label, value, rule))?;
+                policy.apply_label(name, value).map_err(|rule| invalid(label, value, rule))?;
             }
         }
-        Ok(care)
+        Ok(policy)
     }
 
     /// Whether `berth.ha.after` has a delay in a form other than plain seconds, such as `30s`.
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dependencies_are_names_with_what_makes_them_ready() {
+    fn dependencies_parse_names_and_readiness_conditions() {
         let read = dependencies("db:healthy, cache,queue:30s").unwrap();
         let read: Vec<_> = read.iter().map(|one| (one.name.as_str(), one.readiness)).collect();
         let started = |seconds| Readiness::Started { seconds };
@@ -229,10 +229,10 @@ mod tests {
             [("db", Readiness::Healthy), ("cache", started(0)), ("queue", started(30))]
         );
         assert_eq!(dependencies("a:1m30s,b:90"), dependencies("a:90s,b:90s"));
-        for wrong in
+        for invalid_text in
             ["", "db:", ":healthy", "db:301s", "db:6m", "db:1.5s", "db:-1s", "db:soon", "a,,b"]
         {
-            assert_eq!(dependencies(wrong), None, "{wrong}");
+            assert_eq!(dependencies(invalid_text), None, "{invalid_text}");
         }
     }
 }

@@ -242,7 +242,7 @@ impl Evidence {
     /// Whether the observed lease status supports the diagnosis `finding`.
     pub fn supports(&self, finding: Finding) -> bool {
         use super::witness::{HostConnectivity, LeaseStatus};
-        let renewed = |says| self.lease == LeaseStatus::Renewed(says);
+        let renewed = |connectivity| self.lease == LeaseStatus::Renewed(connectivity);
         match finding {
             Finding::Suspect => true,
             Finding::AgentDown => renewed(HostConnectivity::AgentDown),

@@ -29,7 +29,7 @@ pub struct Locks {
 
 impl Locks {
     /// Reads the test results for `datastore` from a host's labels.
-    pub fn told(labels: &BTreeMap<String, String>, datastore: &str) -> Locks {
+    pub fn from_labels(labels: &BTreeMap<String, String>, datastore: &str) -> Locks {
         let label = |prefix| labels.get(&format!("{prefix}{datastore}"));
         Locks {
             hold: label(HOLD_LABEL).map(|word| word == hold_name(true)),
@@ -37,7 +37,7 @@ impl Locks {
         }
     }
 
-    pub fn tell(self, labels: &mut BTreeMap<String, String>, datastore: &str) {
+    pub fn write_labels(self, labels: &mut BTreeMap<String, String>, datastore: &str) {
         if let Some(word) = self.name() {
             labels.insert(format!("{HOLD_LABEL}{datastore}"), word.to_owned());
         }
@@ -66,4 +66,16 @@ impl Locks {
 
 const fn hold_name(hold: bool) -> &'static str {
     if hold { "hold" } else { "broken" }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Locks {
+    pub fn tell(self, labels: &mut BTreeMap<String, String>, datastore: &str) {
+        self.write_labels(labels, datastore)
+    }
+
+    pub fn told(labels: &BTreeMap<String, String>, datastore: &str) -> Locks {
+        Self::from_labels(labels, datastore)
+    }
 }

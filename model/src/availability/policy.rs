@@ -179,10 +179,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timer_out_of_bounds_is_named_with_its_bounds() {
+    fn out_of_range_value_error_names_field_and_bounds() {
         assert_eq!(AvailabilityPolicy::DEFAULT.validate(), Ok(()));
         let long = AvailabilityPolicy { lease_seconds: 90, ..AvailabilityPolicy::DEFAULT };
-        let refused = long.validate().unwrap_err().to_string();
-        assert_eq!(refused, "`60` is not a valid unheard time in seconds: 90 to 86400");
+        let error = long.validate().unwrap_err().to_string();
+        assert_eq!(error, "`60` is not a valid unheard time in seconds: 90 to 86400");
     }
 }

@@ -122,9 +122,13 @@ impl Cluster {
             return BTreeSet::new();
         }
         let (offered, lacking) = (host.cpu_protections(), listed(&host.labels, CPU_LACKS_LABEL));
-        let asked = self.policy.cpu_model.split(',').filter_map(|flag| flag.strip_prefix('+'));
-        let asked = asked.filter(|flag| lacking.contains(flag.replace('_', "-").as_str()));
-        self.cpu_protections().into_iter().filter(|it| !offered.contains(it)).chain(asked).collect()
+        let requested = self.policy.cpu_model.split(',').filter_map(|flag| flag.strip_prefix('+'));
+        let requested = requested.filter(|flag| lacking.contains(flag.replace('_', "-").as_str()));
+        self.cpu_protections()
+            .into_iter()
+            .filter(|it| !offered.contains(it))
+            .chain(requested)
+            .collect()
     }
 
     /// Returns the cluster's protections and model flags, such as `,+pcid,-aes`, omitting the flags

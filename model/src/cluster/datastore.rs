@@ -65,7 +65,7 @@ impl DatastoreFault {
 
     /// Parses a fault name. An unknown name, as a later release may send, means `Unusable`.
     pub fn named(name: &str) -> DatastoreFault {
-        let known = Self::ALL.into_iter().find(|trouble| trouble.name() == name);
+        let known = Self::ALL.into_iter().find(|fault| fault.name() == name);
         known.unwrap_or(DatastoreFault::Unusable)
     }
 }

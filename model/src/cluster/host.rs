@@ -145,10 +145,10 @@ impl HostFacts {
     }
 
     /// Returns the datastore faults that the node reports, with each datastore's name.
-    pub fn datastore_troubles(&self) -> impl Iterator<Item = (&str, DatastoreFault)> {
+    pub fn datastore_faults(&self) -> impl Iterator<Item = (&str, DatastoreFault)> {
         let from = (Bound::Included(DATASTORE_LABEL), Bound::Unbounded);
-        self.labels.range::<str, _>(from).map_while(|(label, trouble)| {
-            Some((label.strip_prefix(DATASTORE_LABEL)?, DatastoreFault::named(trouble)))
+        self.labels.range::<str, _>(from).map_while(|(label, fault)| {
+            Some((label.strip_prefix(DATASTORE_LABEL)?, DatastoreFault::named(fault)))
         })
     }
 
@@ -156,8 +156,8 @@ impl HostFacts {
     pub fn finds_slow(&self, datastore: DatastoreId) -> bool {
         let named =
             |name: &str| self.datastores.get(&datastore).is_some_and(|facts| facts.name == name);
-        let mut troubles = self.datastore_troubles();
-        troubles.any(|(name, trouble)| trouble == DatastoreFault::Slow && named(name))
+        let mut faults = self.datastore_faults();
+        faults.any(|(name, fault)| fault == DatastoreFault::Slow && named(name))
     }
 }
 
@@ -183,4 +183,12 @@ pub struct DatastoreFacts {
     /// An operator-defined name for the kind of storage, such as `ssd` or `archive`. May be empty.
     pub class: String,
     pub labels: BTreeMap<String, String>,
+}
+
+// Released names.
+#[doc(hidden)]
+impl HostFacts {
+    pub fn datastore_troubles(&self) -> impl Iterator<Item = (&str, DatastoreFault)> {
+        self.datastore_faults()
+    }
 }

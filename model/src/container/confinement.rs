@@ -87,8 +87,8 @@ impl Confinement {
     }
 
     /// The inverse of [`Self::boxed`].
-    pub fn of(kept: &Option<Box<Confinement>>) -> &Confinement {
-        kept.as_deref().unwrap_or(&DEFAULT)
+    pub fn of(stored: &Option<Box<Confinement>>) -> &Confinement {
+        stored.as_deref().unwrap_or(&DEFAULT)
     }
 
     /// Estimates the encoded size of the variable-length fields, including their length prefixes.
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_is_not_kept_and_comes_back() {
+    fn default_is_stored_as_none_and_round_trips() {
         assert_eq!(Confinement::default().boxed(), None);
         assert_eq!(Confinement::of(&None), &Confinement::default());
         let own = Confinement { read_only_root: true, ..Confinement::default() };

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exec_leads_to_its_container() {
+    fn exec_id_contains_container_id_prefix() {
         let container = ContainerId::from_bytes([0xab; 32]);
         let mut source = rand::rng();
         let exec = ExecId::within(container, &mut source);

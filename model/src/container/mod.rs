@@ -58,12 +58,14 @@ pub const COLD_BOOT: &str = "cold";
 /// Returns a warning for each `berth.*` label that has no effect on a container. The labels under
 /// `berth.ha` are validated when the container is created.
 pub fn label_warnings(labels: &BTreeMap<String, String>) -> Vec<String> {
-    const READ: [&str; 3] = ["boot", "cluster", "ha"];
+    const RECOGNIZED: [&str; 3] = ["boot", "cluster", "ha"];
     // `docker inspect` adds these labels, and a client that re-creates a container copies them all.
-    const SHOWN: [&str; 3] = ["host", "datastore", "delta-replaced"];
+    const ADDED_BY_INSPECT: [&str; 3] = ["host", "datastore", "delta-replaced"];
     let is_copied = labels.contains_key("berth.host") && labels.contains_key("berth.datastore");
     let is_known = |name: &str| {
-        READ.contains(&name) || name.starts_with("ha.") || is_copied && SHOWN.contains(&name)
+        RECOGNIZED.contains(&name)
+            || name.starts_with("ha.")
+            || is_copied && ADDED_BY_INSPECT.contains(&name)
     };
     let is_unknown = |label: &&String| {
         label.to_ascii_lowercase().starts_with("berth.")

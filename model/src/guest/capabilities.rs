@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_capabilities_are_dockers_fourteen() {
+    fn default_set_matches_docker_fourteen_capabilities() {
         let names: Vec<&str> = CAPABILITY_NAMES
             .iter()
             .copied()
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_capability_is_found_by_any_spelling() {
+    fn capability_lookup_ignores_case_and_prefix() {
         let chown = Capabilities::named("cap_chown").unwrap();
         assert_eq!(Capabilities::named("CHOWN"), Some(chown));
         assert_eq!(Capabilities::named("FLY"), None);

@@ -323,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_counts_128_more() {
+    fn signal_exit_code_is_128_plus_signal() {
         let status = |cause| ExitStatus { cause, oom_killed: false, time_ns: 0, log_bytes: 0 };
         assert_eq!(status(ExitCause::Code(7)).code(), 7);
         assert_eq!(status(ExitCause::Signal(9)).code(), 137);

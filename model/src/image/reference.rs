@@ -28,13 +28,13 @@ pub fn parse(text: &str) -> Option<ImageName> {
         Some((named, digest)) => (named, Some(digest.parse().ok()?)),
         None => (text, None),
     };
-    let (whole, tag) = match named.rsplit_once(':') {
-        Some((whole, tag)) if !tag.contains('/') => (whole, Some(tag)),
+    let (full_name, tag) = match named.rsplit_once(':') {
+        Some((full_name, tag)) if !tag.contains('/') => (full_name, Some(tag)),
         Some(_) | None => (named, None),
     };
-    let (registry, path) = match whole.split_once('/') {
+    let (registry, path) = match full_name.split_once('/') {
         Some((first, path)) if is_registry(first) => (first, path),
-        Some(_) | None => (HUB, whole),
+        Some(_) | None => (HUB, full_name),
     };
     if !is_host(registry) || !is_path(path) || !tag.is_none_or(is_tag) {
         return None;
@@ -48,7 +48,7 @@ pub fn parse(text: &str) -> Option<ImageName> {
         }
         short
     } else {
-        whole
+        full_name
     };
     Some(ImageName { name: name.to_owned(), tag: tag.map(str::to_owned), digest })
 }
@@ -65,8 +65,8 @@ pub fn repository(name: &str) -> Repository {
 
 /// Whether the first component of a name is a registry host, and not part of the path.
 fn is_registry(part: &str) -> bool {
-    let loud = part.bytes().any(|byte| byte.is_ascii_uppercase());
-    part == "localhost" || part.contains(['.', ':']) || loud
+    let has_uppercase = part.bytes().any(|byte| byte.is_ascii_uppercase());
+    part == "localhost" || part.contains(['.', ':']) || has_uppercase
 }
 
 /// Whether `text` is `host`, `host:port` or `[address]:port`.
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_as_the_engine_shows_them() {
+    fn references_are_normalized_like_docker_engine() {
         assert_eq!(check("busybox"), "busybox");
         assert_eq!(check("docker.io/library/busybox:1"), "busybox 1");
         assert_eq!(check("index.docker.io/team/app"), "team/app");
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_engine_refuses_is_no_name() {
+    fn references_refused_by_docker_engine_fail_to_parse() {
         for text in [
             "",
             ":",
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_says_where_its_images_are() {
+    fn name_resolves_to_registry_and_path() {
         let check = |name: &str| {
             let found = repository(name);
             format!("{} {}", found.registry, found.path)

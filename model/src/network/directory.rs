@@ -107,19 +107,22 @@ impl Directory {
             *self = Directory::default();
         }
         let networks = networks.into_iter().map(|(id, network)| (id, network.map(|it| *it)));
-        follow(&mut self.networks, networks);
-        follow(&mut self.neighbours, neighbours);
-        follow(&mut self.ports, ports);
-        follow(&mut self.hosts, hosts);
-        follow(&mut self.addresses, addresses);
+        apply_changes(&mut self.networks, networks);
+        apply_changes(&mut self.neighbours, neighbours);
+        apply_changes(&mut self.ports, ports);
+        apply_changes(&mut self.hosts, hosts);
+        apply_changes(&mut self.addresses, addresses);
     }
 }
 
-fn follow<K: Ord, V>(known: &mut BTreeMap<K, V>, news: impl IntoIterator<Item = (K, Option<V>)>) {
-    for (key, value) in news {
+fn apply_changes<K: Ord, V>(
+    map: &mut BTreeMap<K, V>,
+    changes: impl IntoIterator<Item = (K, Option<V>)>,
+) {
+    for (key, value) in changes {
         match value {
-            Some(value) => known.insert(key, value),
-            None => known.remove(&key),
+            Some(value) => map.insert(key, value),
+            None => map.remove(&key),
         };
     }
 }
@@ -160,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_of_a_switch_survives_its_text() {
+    fn switch_address_round_trips_as_text() {
         for address in ["10.0.0.5:7950", "[fd00::5]:7950"] {
             let text = format!("{address}/{}", "0a".repeat(32));
             let read: SwitchAddress = text.parse().unwrap();
@@ -172,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_told_bit_by_bit_is_the_whole() {
+    fn incremental_updates_match_full_update() {
         let at = SwitchAddress { address: ([10, 0, 0, 5], 7950).into(), key: [1; 32] };
         let neighbour = |id: u8| Neighbour {
             container: ContainerId::from_bytes([id; 32]),
@@ -182,7 +185,7 @@ mod tests {
         };
         let (gone, stays) = (network(1, "a", false), network(2, "b", true));
         let before = Network { internal: false, ..stays.clone() };
-        let told = |network: &Network| (network.id, Some(Box::new(network.clone())));
+        let entry = |network: &Network| (network.id, Some(Box::new(network.clone())));
         let (left, there) = ((gone.id, gone.gateway), (stays.id, stays.gateway));
         let host = |n: u8| HostId::from_bytes([n; 16]);
         let addresses = |n: u8| {
@@ -203,7 +206,7 @@ mod tests {
         let mut directory = Directory::default();
         directory.update(DirectoryUpdate {
             whole: false,
-            networks: vec![told(&gone), told(&before)],
+            networks: vec![entry(&gone), entry(&before)],
             neighbours: vec![(left, Some(neighbour(2))), (there, Some(neighbour(3)))],
             ports: vec![(port, Some(target))],
             hosts: [1, 2].map(|n| (host(n), Some(at))).into(),
@@ -212,7 +215,7 @@ mod tests {
         let mut other = directory.clone();
         directory.update(DirectoryUpdate {
             whole: false,
-            networks: vec![(gone.id, None), told(&stays)],
+            networks: vec![(gone.id, None), entry(&stays)],
             neighbours: vec![(left, None), (there, Some(neighbour(4)))],
             ports: vec![(port, None)],
             hosts: vec![(host(1), None)],
@@ -220,7 +223,7 @@ mod tests {
         });
         other.update(DirectoryUpdate {
             whole: true,
-            networks: vec![told(&stays)],
+            networks: vec![entry(&stays)],
             neighbours: vec![(there, Some(neighbour(4)))],
             ports: Vec::new(),
             hosts: vec![(host(2), Some(at))],

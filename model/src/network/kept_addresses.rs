@@ -42,7 +42,7 @@ impl Network {
     /// Returns the network's policy. The fleet rejects networks with an invalid option value, so
     /// the default applies only if the option is absent.
     pub fn kept_addresses(&self) -> KeptAddresses {
-        let said = self.options.get(KeptAddresses::OPTION);
-        said.and_then(|name| KeptAddresses::named(name)).unwrap_or_default()
+        let value = self.options.get(KeptAddresses::OPTION);
+        value.and_then(|name| KeptAddresses::named(name)).unwrap_or_default()
     }
 }

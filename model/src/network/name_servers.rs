@@ -25,11 +25,11 @@ pub struct NameServers {
 impl NameServers {
     /// Splits the `configured` servers for a container on `networks`. berth's own gateways are
     /// omitted, because they are always queried.
-    pub fn divide(named: &[IpAddr], networks: &[&Network]) -> NameServers {
+    pub fn divide(configured: &[IpAddr], networks: &[&Network]) -> NameServers {
         let is_ours = |server: IpAddr| {
             server == IpAddr::V4(EMBEDDED) || networks.iter().any(|it| is_gateway(it, server))
         };
-        let mut by_gateway: Vec<IpAddr> = named.to_vec();
+        let mut by_gateway: Vec<IpAddr> = configured.to_vec();
         by_gateway.retain(|server| !is_ours(*server));
         let first = by_gateway.iter().position(|server| {
             server.is_loopback() || networks.iter().any(|network| is_on(network, *server))
@@ -44,7 +44,7 @@ impl NameServers {
 fn is_gateway(network: &Network, address: IpAddr) -> bool {
     let address = match address {
         IpAddr::V4(address) => Some(address),
-        IpAddr::V6(address) => network.subnet6.and_then(|subnet| subnet.whose(address)),
+        IpAddr::V6(address) => network.subnet6.and_then(|subnet| subnet.embedded_ipv4(address)),
     };
     network.outer.is_none() && address == Some(network.gateway)
 }

@@ -69,18 +69,18 @@ impl FromStr for Subnet {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Subnet, ParseError> {
-        let wrong = |expected: &str| ParseError::new("a subnet", expected, text);
+        let invalid = |expected: &str| ParseError::new("a subnet", expected, text);
         let read = || {
             let (address, prefix) = text.split_once('/')?;
             Some(Subnet { address: address.parse().ok()?, prefix: prefix.parse().ok()? })
         };
-        let subnet = read().ok_or_else(|| wrong("an IPv4 one such as 172.18.0.0/16"))?;
+        let subnet = read().ok_or_else(|| invalid("an IPv4 one such as 172.18.0.0/16"))?;
         if !(8..=30).contains(&subnet.prefix) {
-            return Err(wrong("a prefix from 8 to 30"));
+            return Err(invalid("a prefix from 8 to 30"));
         }
-        let cut = Subnet { address: subnet.address & subnet.mask(), ..subnet };
-        if cut != subnet {
-            return Err(wrong(&cut.to_string()));
+        let masked = Subnet { address: subnet.address & subnet.mask(), ..subnet };
+        if masked != subnet {
+            return Err(invalid(&masked.to_string()));
         }
         Ok(subnet)
     }
@@ -97,7 +97,7 @@ impl Subnet6 {
     }
 
     /// Returns the IPv4 address embedded in `address`, if it is a member address of this subnet.
-    pub fn whose(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
+    pub fn embedded_ipv4(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
         let last = u32::try_from(address.to_bits() & u128::from(u32::MAX)).ok()?;
         Some(Ipv4Addr::from_bits(last)).filter(|found| self.of(*found) == address)
     }
@@ -113,21 +113,29 @@ impl FromStr for Subnet6 {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Subnet6, ParseError> {
-        let wrong = |expected: &str| ParseError::new("a subnet", expected, text);
+        let invalid = |expected: &str| ParseError::new("a subnet", expected, text);
         let read = || {
             let (address, prefix) = text.split_once('/')?;
             Some(Subnet6 { address: address.parse().ok()?, prefix: prefix.parse().ok()? })
         };
-        let subnet = read().ok_or_else(|| wrong("an IPv6 one such as fd00:1::/64"))?;
+        let subnet = read().ok_or_else(|| invalid("an IPv6 one such as fd00:1::/64"))?;
         if !(48..=96).contains(&subnet.prefix) {
-            return Err(wrong("a prefix from 48 to 96"));
+            return Err(invalid("a prefix from 48 to 96"));
         }
         let address = subnet.address.to_bits() & !(u128::MAX >> subnet.prefix);
-        let cut = Subnet6 { address: Ipv6Addr::from_bits(address), ..subnet };
-        if cut != subnet {
-            return Err(wrong(&cut.to_string()));
+        let masked = Subnet6 { address: Ipv6Addr::from_bits(address), ..subnet };
+        if masked != subnet {
+            return Err(invalid(&masked.to_string()));
         }
         Ok(subnet)
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Subnet6 {
+    pub fn whose(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {
+        self.embedded_ipv4(address)
     }
 }
 
@@ -136,11 +144,11 @@ mod tests {
     use super::*;
 
     fn subnet(text: &str) -> Subnet {
-        text.parse().expect("a subnet")
+        text.parse().expect("the subnet is valid")
     }
 
     #[test]
-    fn a_subnet_ends_where_its_prefix_says() {
+    fn subnet_bounds_follow_prefix_length() {
         let small = subnet("10.1.2.4/30");
         assert_eq!(small.mask(), Ipv4Addr::new(255, 255, 255, 252));
         let hosts: Vec<Ipv4Addr> = small.addresses().map(Ipv4Addr::from_bits).collect();
@@ -152,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn subnets_overlap_if_one_is_in_the_other() {
+    fn subnets_overlap_if_either_contains_the_other() {
         let large = subnet("172.16.0.0/12");
         for (other, shared) in
             [("172.16.0.0/16", true), ("172.31.255.252/30", true), ("172.32.0.0/16", false)]
@@ -163,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_subnet_says_what_one_is() {
+    fn subnet_parse_error_describes_expected_form() {
         for (text, expected) in [
             ("172.18.0.0", "an IPv4 one such as 172.18.0.0/16"),
             ("fd00::/64", "an IPv4 one such as 172.18.0.0/16"),
@@ -171,28 +179,28 @@ mod tests {
             ("0.0.0.0/7", "a prefix from 8 to 30"),
             ("172.18.0.1/16", "172.18.0.0/16"),
         ] {
-            let refused = text.parse::<Subnet>().unwrap_err().to_string();
-            assert_eq!(refused, format!("`{text}` is not a subnet: expected {expected}"));
+            let error = text.parse::<Subnet>().unwrap_err().to_string();
+            assert_eq!(error, format!("`{text}` is not a subnet: expected {expected}"));
         }
         assert_eq!(subnet("172.18.0.0/16").to_string(), "172.18.0.0/16");
     }
 
     #[test]
-    fn an_ipv6_address_tells_the_ipv4_address_beside_it() {
+    fn ipv6_address_embeds_ipv4_address() {
         let subnet: Subnet6 = "fd00:1::/64".parse().unwrap();
         assert_eq!(subnet.to_string(), "fd00:1::/64");
         let (own, other) = (Ipv4Addr::new(172, 18, 0, 2), "fd00:2::ac12:2".parse().unwrap());
         let address = subnet.of(own);
         assert_eq!(address.to_string(), "fd00:1::ac12:2");
-        assert_eq!((subnet.whose(address), subnet.whose(other)), (Some(own), None));
+        assert_eq!((subnet.embedded_ipv4(address), subnet.embedded_ipv4(other)), (Some(own), None));
         for (text, expected) in [
             ("172.18.0.0/16", "an IPv6 one such as fd00:1::/64"),
             ("fd00::/40", "a prefix from 48 to 96"),
             ("fd00::/112", "a prefix from 48 to 96"),
             ("fd00:1::1/64", "fd00:1::/64"),
         ] {
-            let refused = text.parse::<Subnet6>().unwrap_err().to_string();
-            assert_eq!(refused, format!("`{text}` is not a subnet: expected {expected}"));
+            let error = text.parse::<Subnet6>().unwrap_err().to_string();
+            assert_eq!(error, format!("`{text}` is not a subnet: expected {expected}"));
         }
     }
 }

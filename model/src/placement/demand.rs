@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_holds_the_limit_and_the_guest() {
+    fn memory_class_includes_guest_overhead() {
         assert_eq!(memory_class(Bytes::mib(64)), Bytes::mib(128));
         assert_eq!(memory_class(Bytes::mib(128)), Bytes::mib(256));
         assert_eq!(memory_class(Bytes::mib(512)), Bytes::gib(1));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_host_can_have_is_not_a_small_class() {
+    fn huge_memory_limit_does_not_overflow_to_small_class() {
         assert_eq!(memory_class(Bytes(u64::MAX)), Bytes(u64::MAX));
         assert_eq!(memory_class(Bytes(i64::MAX as u64)), Bytes((1 << 63) + (1 << 57) + (1 << 30)));
     }

@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_follows_a_relaxation_to_the_letter_has_followed_it() {
+    fn displayed_relaxation_amounts_are_rounded_up() {
         let cut = Bytes::mib(6553);
         assert_eq!(Relaxation::LessMemory(cut).to_string(), "6.4 GiB less memory");
         assert_eq!(Relaxation::LessDisk(cut).to_string(), "6.4 GiB less disk");
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_needed_never_reads_as_what_is_free() {
+    fn needed_amount_displays_as_larger_than_free_amount() {
         let refusal =
             PlacementRefusal::MemoryShort { needed: Bytes::mib(6553), free: Bytes::mib(6552) };
         assert_eq!(refusal.to_string(), "6.4 GiB of memory needed, 6.3 GiB free");
@@ -373,7 +373,7 @@ mod tests {
             used: Bytes::gib(1).0,
             needed: Bytes::mib(1536).0,
         };
-        let told = "the endpoint's quota is 2 GiB of memory: 1 GiB in use, 1.5 GiB requested";
-        assert_eq!(refusal.to_string(), told);
+        let expected = "the endpoint's quota is 2 GiB of memory: 1 GiB in use, 1.5 GiB requested";
+        assert_eq!(refusal.to_string(), expected);
     }
 }

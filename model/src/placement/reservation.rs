@@ -51,7 +51,7 @@ impl PlacementSpec {
     /// Completes the demand and labels of a container VM that is created on a reservation of this
     /// spec. The VM's own values take precedence. The caller fills in CPU, memory, disk and
     /// priority, because a `Demand` cannot leave them unset.
-    pub fn pass_on(&self, demand: &mut Demand, labels: &mut BTreeMap<String, String>) {
+    pub fn apply_defaults_to(&self, demand: &mut Demand, labels: &mut BTreeMap<String, String>) {
         fn fill<T: Clone>(own: &mut BTreeMap<String, T>, reserved: &BTreeMap<String, T>) {
             for (name, value) in reserved {
                 own.entry(name.clone()).or_insert_with(|| value.clone());

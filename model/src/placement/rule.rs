@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_selector_wants_every_term() {
+    fn selector_requires_all_terms_to_match() {
         let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
         let set = |value: &str| BTreeSet::from([value.to_owned()]);
         let web = Term::In("app".to_owned(), set("web"));

@@ -197,8 +197,8 @@ pub(crate) mod bytes {
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-        struct Whole;
-        impl Visitor<'_> for Whole {
+        struct BytesVisitor;
+        impl Visitor<'_> for BytesVisitor {
             type Value = Vec<u8>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("bytes")
@@ -210,6 +210,6 @@ pub(crate) mod bytes {
                 Ok(bytes)
             }
         }
-        deserializer.deserialize_byte_buf(Whole)
+        deserializer.deserialize_byte_buf(BytesVisitor)
     }
 }

@@ -187,11 +187,11 @@ pub fn resources(_: &mut SchemaGenerator) -> Schema {
 }
 
 /// Schema of a list of `min` to `max` object names.
-fn names(least: u32, most: u32) -> Schema {
+fn names(min: u32, max: u32) -> Schema {
     json_schema!({
         "type": "array",
-        "minItems": least,
-        "maxItems": most,
+        "minItems": min,
+        "maxItems": max,
         "items": {"type": "string", "pattern": NAME, "maxLength": NAME_MAX},
     })
 }

@@ -222,13 +222,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_misspelt_wish_is_an_error() {
-        let wrong = serde_json::from_str::<ContainerVmRequest>(r#"{"image":"a","memory":1}"#);
-        assert!(wrong.unwrap_err().to_string().contains("unknown field `memory`"));
+    fn unknown_request_field_is_an_error() {
+        let result = serde_json::from_str::<ContainerVmRequest>(r#"{"image":"a","memory":1}"#);
+        assert!(result.unwrap_err().to_string().contains("unknown field `memory`"));
     }
 
     #[test]
-    fn a_state_names_its_phase() {
+    fn state_serializes_with_phase_tag() {
         let state = StateView::Exited {
             exit_code: 3,
             oom_killed: false,

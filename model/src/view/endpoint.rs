@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn null_takes_a_limit_away_and_silence_keeps_it() {
+    fn null_removes_limit_and_omitted_field_keeps_limit() {
         let patch: QuotaPatch = serde_json::from_str(r#"{"cpu_millis":null}"#).unwrap();
         assert_eq!((patch.cpu_millis, patch.memory_bytes), (Some(None), None));
         assert_eq!(serde_json::to_string(&patch).unwrap(), r#"{"cpu_millis":null}"#);

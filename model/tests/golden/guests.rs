@@ -92,7 +92,7 @@ fn module() -> ModuleRequest {
 }
 
 #[test]
-fn what_a_guest_hears() {
+fn host_to_guest_encoding_is_stable() {
     let messages = [
         HostToGuest::Setup(Box::new(guest())),
         HostToGuest::Clock { unix_ns: 1 },
@@ -151,7 +151,7 @@ fn failure() -> StartFailure {
 }
 
 #[test]
-fn what_a_guest_says() {
+fn guest_to_host_encoding_is_stable() {
     let result = CheckResult { began_ns: 1, ended_ns: 2, code: 3, output: "o".to_owned() };
     let health = HealthReport { health: Health::Unhealthy, failing: 4, log: vec![result] };
     let messages = [
@@ -199,8 +199,8 @@ fn what_a_guest_says() {
 }
 
 #[test]
-fn how_a_guest_stands() {
-    let standings = [
+fn guest_status_encoding_is_stable() {
+    let statuses = [
         GuestStatus::Idle,
         GuestStatus::Starting,
         GuestStatus::Running { pid: 1, stdin_received: 2, stdin_upto: 3 },
@@ -210,7 +210,7 @@ fn how_a_guest_stands() {
         GuestStatus::SetupFailed { text: "t".to_owned() },
     ];
     check(
-        &standings,
+        &statuses,
         &expect![[r#"
         Idle 00
         Starting 01
@@ -224,8 +224,8 @@ fn how_a_guest_stands() {
 }
 
 #[test]
-fn processes_beside_the_main_one() {
-    let asked = [
+fn exec_message_encoding_is_stable() {
+    let requests = [
         ToExec::Start(Box::new(process())),
         ToExec::Errand(GuestOperation::Processes),
         ToExec::Stdin(vec![1]),
@@ -235,7 +235,7 @@ fn processes_beside_the_main_one() {
         ToExec::Leave,
     ];
     check(
-        &asked,
+        &requests,
         &expect![[r#"
         Start 00010273680103413d62022f77036170700500010105776865656c010003
         Errand 0100
@@ -246,7 +246,7 @@ fn processes_beside_the_main_one() {
         Leave 06
     "#]],
     );
-    let said = [
+    let responses = [
         FromExec::Started { pid: 1 },
         FromExec::StartFailed(failure()),
         FromExec::Output { stream: OutputStream::Stderr, bytes: vec![2] },
@@ -254,7 +254,7 @@ fn processes_beside_the_main_one() {
         FromExec::Exited(ExitCause::Code(4)),
     ];
     check(
-        &said,
+        &responses,
         &expect![[r#"
         Started 0001
         StartFailed 017f0174

@@ -9,7 +9,7 @@ use berth_model::migration::MigrationCost;
 use expect_test::expect;
 
 #[test]
-fn what_source_and_target_say() {
+fn handover_message_encoding_is_stable() {
     let shape = VmShape {
         vcpus: 1,
         memory: Bytes(2),
@@ -19,7 +19,7 @@ fn what_source_and_target_say() {
         image_datastore: DATASTORE,
     };
     let cost = MigrationCost { total_ms: 1, downtime_ms: 2, sent: Bytes(3) };
-    let conversation = ExecChannelState {
+    let exec_channel = ExecChannelState {
         number: 1,
         exec: None,
         pid: Some(2),
@@ -38,7 +38,7 @@ fn what_source_and_target_say() {
         stdin_upto: 6,
         stdin_rest: vec![7],
         stdin_ends: false,
-        beside: vec![conversation],
+        beside: vec![exec_channel],
     };
     let exec = MovedExec {
         exec: berth_model::ExecId::from_bytes([0xee; 32]),
@@ -50,7 +50,7 @@ fn what_source_and_target_say() {
         leg: 2,
         has_client: true,
     };
-    let said = [
+    let messages = [
         Handover::Offer(Box::new(HandoverOffer { shape, started_at: Timestamp(4), log_credit: 5 })),
         Handover::Ready,
         Handover::State(vec![1, 2]),
@@ -73,7 +73,7 @@ fn what_source_and_target_say() {
         })),
     ];
     check(
-        &said,
+        &messages,
         &expect![[r#"
             Offer 0001020163030110d0d0d0d0d0d0d0d0d0d0d0d0d0d0d0d00405
             Ready 01

@@ -4,10 +4,10 @@
 //! A new variant goes last and gets its bytes here (`UPDATE_EXPECT=1` writes them). Changing the
 //! bytes of a released variant requires a new protocol version.
 
+mod enums;
 mod guests;
 mod handover;
 mod networks;
-mod parts;
 mod sessions;
 mod streams;
 mod volumes;
@@ -39,18 +39,18 @@ where
     let mut lines = String::new();
     for variant in variants {
         let bytes = codec::encode(variant);
-        assert_eq!(codec::decode::<T>(&bytes, 1 << 20).expect("what was encoded"), *variant);
-        let shown = format!("{variant:?}");
-        let name = shown.split(|c: char| !c.is_alphanumeric()).next().expect("a name");
-        writeln!(lines, "{name} {}", hex::encode(bytes)).expect("room for a line");
+        assert_eq!(codec::decode::<T>(&bytes, 1 << 20).expect("encoded variant decodes"), *variant);
+        let debug_text = format!("{variant:?}");
+        let name = debug_text.split(|c: char| !c.is_alphanumeric()).next().expect("a name");
+        writeln!(lines, "{name} {}", hex::encode(bytes)).expect("writing to a String succeeds");
     }
     expected.assert_eq(&lines);
     // The decode error for an out-of-range variant index contains the enum's variant count, which
     // exposes variants missing from the list.
-    let refused = codec::decode::<T>(&[250], 1).expect_err("no enum is so large");
-    let said = refused.source().expect("a cause").to_string();
+    let error = codec::decode::<T>(&[250], 1).expect_err("no enum has a variant 250");
+    let message = error.source().expect("a cause").to_string();
     let count = format!("0 <= i < {}", variants.len());
-    assert!(said.contains(&count), "a variant has no bytes here: {said}");
+    assert!(message.contains(&count), "a variant has no bytes here: {message}");
 }
 
 fn process() -> ProcessSpec {

@@ -102,7 +102,7 @@ pub fn update() -> DirectoryUpdate {
 }
 
 #[test]
-fn how_ports_are_served() {
+fn port_protocol_encoding_is_stable() {
     check(
         &[Protocol::Tcp, Protocol::Udp],
         &expect![[r#"
@@ -113,7 +113,7 @@ fn how_ports_are_served() {
 }
 
 #[test]
-fn whom_links_lead_to() {
+fn link_target_encoding_is_stable() {
     check(
         &[LinkTarget::Container(CONTAINER), LinkTarget::Named("db".to_owned())],
         &expect![[r#"
@@ -124,7 +124,7 @@ fn whom_links_lead_to() {
 }
 
 #[test]
-fn who_may_speak_with_whom() {
+fn trust_level_encoding_is_stable() {
     check(
         &Trust::ALL,
         &expect![[r#"

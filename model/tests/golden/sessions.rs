@@ -57,7 +57,7 @@ fn facts() -> HostFacts {
 }
 
 #[test]
-fn what_a_node_says() {
+fn node_to_scheduler_encoding_is_stable() {
     let messages = [
         FromNode::Register { facts: Box::new(facts()), held: Some(Generation(7)) },
         FromNode::Heartbeat { sequence: 1 },
@@ -90,7 +90,7 @@ fn what_a_node_says() {
 }
 
 #[test]
-fn what_a_scheduler_says() {
+fn scheduler_to_node_encoding_is_stable() {
     let (cell, incarnation) = (CellId::from_bytes([0xce; 16]), Incarnation(1));
     let update = AssignmentUpdate {
         generation: Generation(2),
@@ -145,7 +145,7 @@ fn what_a_scheduler_says() {
 }
 
 #[test]
-fn what_a_node_should_do() {
+fn desired_vm_state_encoding_is_stable() {
     let run = || Box::new(order());
     let stop = StopOrder { signal: 15, grace_seconds: Some(10) };
     let migration = Box::new(MigrationOrder {
@@ -184,7 +184,7 @@ fn what_a_node_should_do() {
 }
 
 #[test]
-fn what_a_node_observed() {
+fn reported_fact_encoding_is_stable() {
     let (container, epoch, finished_at) = (CONTAINER, Epoch(1), Timestamp(2));
     let exit = Exit { code: 3, oom_killed: true, error: "e".to_owned() };
     let found = FoundVm {

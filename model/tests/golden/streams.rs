@@ -46,7 +46,7 @@ pub(super) fn spec() -> ExecSpec {
 }
 
 #[test]
-fn what_is_asked_for() {
+fn stream_request_encoding_is_stable() {
     let (container, datastore, endpoint, epoch) = (CONTAINER, DATASTORE, ENDPOINT, Epoch(1));
     let pull = PullOrder {
         datastore,
@@ -69,7 +69,7 @@ fn what_is_asked_for() {
         document: "{}".to_owned(),
         references: vec!["a:1".to_owned()],
     };
-    let bring = ImageTransferOrder {
+    let transfer = ImageTransferOrder {
         image: IMAGE,
         endpoint,
         from: datastore,
@@ -122,7 +122,7 @@ fn what_is_asked_for() {
             credentials: credentials(),
         },
         StreamRequest::CollectImages { datastore, needed: vec![IMAGE] },
-        StreamRequest::BringImage(Box::new(bring)),
+        StreamRequest::BringImage(Box::new(transfer)),
         StreamRequest::HaltedErrand { container, epoch, errand: GuestOperation::Changes },
         StreamRequest::SearchRegistry(search),
         StreamRequest::Volumes {
@@ -177,17 +177,17 @@ fn what_is_asked_for() {
 }
 
 #[test]
-fn what_is_asked_of_volumes() {
+fn volume_stream_request_encoding_is_stable() {
     let [disk, _] = volumes::places();
     let volume = Box::new(volumes::volume(disk));
-    let asked = [
+    let requests = [
         VolumeStreamRequest::Sizes(vec![VOLUME]),
         VolumeStreamRequest::Remove { volume: VOLUME, epoch: Epoch(1) },
         VolumeStreamRequest::Find,
         VolumeStreamRequest::Work { volume, holder: Some((CONTAINER, Epoch(3))) },
     ];
     check(
-        &asked,
+        &requests,
         &expect![[r#"
             Sizes 00011070707070707070707070707070707070
             Remove 01107070707070707070707070707070707001
@@ -198,8 +198,8 @@ fn what_is_asked_of_volumes() {
 }
 
 #[test]
-fn what_is_asked_of_an_exec() {
-    let asked = [
+fn exec_request_and_status_encodings_are_stable() {
+    let requests = [
         ExecRequest::Create { epoch: Epoch(1), spec: Box::new(spec()) },
         ExecRequest::Start { attach: true, size: Some((24, 80)) },
         ExecRequest::Inspect,
@@ -207,7 +207,7 @@ fn what_is_asked_of_an_exec() {
         ExecRequest::Follow { attach: true, leg: 2 },
     ];
     check(
-        &asked,
+        &requests,
         &expect![[r#"
         Create 0001010273680103413d62022f77036170700500010105776865656c01000301000100066374726c2d70
         Start 0101011850
@@ -216,14 +216,14 @@ fn what_is_asked_of_an_exec() {
         Follow 040102
     "#]],
     );
-    let standings = [
+    let statuses = [
         ExecStatus::Created,
         ExecStatus::Starting,
         ExecStatus::Running { pid: 1 },
         ExecStatus::Ended { code: 2, pid: Some(1) },
     ];
     check(
-        &standings,
+        &statuses,
         &expect![[r#"
         Created 00
         Starting 01
@@ -234,7 +234,7 @@ fn what_is_asked_of_an_exec() {
 }
 
 #[test]
-fn what_a_node_hears() {
+fn stream_message_to_node_encoding_is_stable() {
     let health = StreamRequest::Health { container: CONTAINER, epoch: Epoch(1) };
     let messages = [ToNode::Request(health), ToNode::Data(vec![1, 2]), ToNode::Eof];
     check(
@@ -248,7 +248,7 @@ fn what_a_node_hears() {
 }
 
 #[test]
-fn what_a_node_answers() {
+fn stream_message_from_node_encoding_is_stable() {
     let loaded = LoadedImage {
         id: IMAGE,
         references: vec!["a:1".to_owned()],
@@ -340,7 +340,7 @@ fn what_a_node_answers() {
 }
 
 #[test]
-fn what_a_node_refuses() {
+fn stream_refusal_encoding_is_stable() {
     let refusals = [
         StreamRefusal::NotHere(CONTAINER),
         StreamRefusal::OtherEpoch(CONTAINER),
@@ -369,7 +369,7 @@ fn what_a_node_refuses() {
 }
 
 #[test]
-fn how_layers_travel() {
+fn layer_progress_encoding_is_stable() {
     let (current, total) = (Bytes(1), Bytes(2));
     let steps = [
         LayerStep::Wanted,

@@ -58,7 +58,7 @@ pub fn volume(place: VolumePlace) -> Volume {
 }
 
 #[test]
-fn what_lies_on_a_datastore() {
+fn volume_record_encoding_is_stable() {
     check(
         &places(),
         &expect![[r#"
@@ -79,7 +79,7 @@ fn what_lies_on_a_datastore() {
 }
 
 #[test]
-fn what_is_done_to_a_volume_and_what_is_said_of_it() {
+fn volume_job_and_report_encodings_are_stable() {
     let states = [
         JobState::Going { permille: 9 },
         JobState::Cancelled,
@@ -126,7 +126,7 @@ fn what_is_done_to_a_volume_and_what_is_said_of_it() {
 }
 
 #[test]
-fn what_a_guest_mounts() {
+fn volume_mount_json_for_guests_is_stable() {
     let texts = places().map(|place| {
         let mount = VolumeMount {
             volume: VOLUME,

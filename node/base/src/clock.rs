@@ -15,10 +15,7 @@ pub fn since_boot_ms() -> u64 {
 }
 
 /// The wall-clock time of this host.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "facts carry the host's clock, and it is read here alone"
-)]
+#[expect(clippy::disallowed_methods, reason = "the only place where the node reads the wall clock")]
 pub fn now() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[actix_rt::test]
-    async fn a_living_socket_is_not_taken_and_a_dead_one_is() {
+    async fn bind_replaces_stale_socket_but_not_live_socket() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("s.sock");
         let first = bind(&path).await.unwrap();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[actix_rt::test]
-    async fn messages_cross_after_the_hello() {
+    async fn messages_are_delivered_after_handshake() {
         let (left, right) = UnixStream::pair().unwrap();
         let ours = hello();
         let (left, right) =
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[actix_rt::test]
-    async fn versions_that_do_not_meet_are_refused() {
+    async fn incompatible_protocol_versions_are_rejected() {
         let (left, right) = UnixStream::pair().unwrap();
         let newer = Hello { protocol_min: 2, protocol_max: 3, ..hello() };
         let ours = hello();
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_starts_first_makes_the_run_directory() {
+    async fn bind_creates_missing_run_directory() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("berth/node/keeper.sock");
         let _listener = bind(&path).await.unwrap();

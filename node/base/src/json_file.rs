@@ -32,35 +32,35 @@ impl JsonFormat {
     /// Replaces the file atomically. If `durable` is set, syncs it to disk before returning.
     pub fn write<T: Serialize>(self, path: &Path, content: &T, durable: bool) -> io::Result<()> {
         let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
-        let making = path.with_file_name(format!(".{name}.{}", crate::randomness::word()));
+        let temp_path = path.with_file_name(format!(".{name}.{}", crate::randomness::word()));
         let written = (|| {
-            let mut file = File::create(&making)?;
+            let mut file = File::create(&temp_path)?;
             file.write_all(&self.text(content)?)?;
             if durable {
                 file.sync_all()?;
             }
-            fs::rename(&making, path)?;
+            fs::rename(&temp_path, path)?;
             if durable && let Some(directory) = path.parent() {
                 crate::files::sync_directory(directory)?;
             }
             Ok(())
         })();
         if written.is_err() {
-            let _ = fs::remove_file(&making);
+            let _ = fs::remove_file(&temp_path);
         }
         written
     }
 
     pub fn parse<T: DeserializeOwned>(self, bytes: &[u8]) -> io::Result<T> {
-        let kept: Versioned<T> = serde_json::from_slice(bytes)?;
-        let (found, known) = (kept.format, self.0);
+        let versioned: Versioned<T> = serde_json::from_slice(bytes)?;
+        let (found, known) = (versioned.format, self.0);
         if found != known {
             return Err(io::Error::other(format!(
                 "unsupported format {found}, this build reads {known}; run the release that wrote \
                  the file"
             )));
         }
-        Ok(kept.content)
+        Ok(versioned.content)
     }
 
     pub fn text<T: Serialize>(self, content: &T) -> io::Result<Vec<u8>> {
@@ -74,7 +74,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn a_file_of_another_format_is_an_error_and_one_that_is_missing_is_none() {
+    fn read_rejects_other_format_and_returns_none_if_missing() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("kept.json");
         let read = |format: u16| JsonFormat(format).read::<BTreeMap<String, u64>>(&path);

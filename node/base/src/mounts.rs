@@ -28,8 +28,8 @@ pub fn here() -> io::Result<Vec<Mount>> {
 pub fn holding<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     // `max_by_key` returns the last maximum, which is correct: a later mount hides an earlier mount
     // at the same point.
-    let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
-    above.max_by_key(|mount| mount.point.as_os_str().len())
+    let ancestors = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+    ancestors.max_by_key(|mount| mount.point.as_os_str().len())
 }
 
 pub fn parse(mountinfo: &str) -> Vec<Mount> {
@@ -48,16 +48,16 @@ pub fn parse(mountinfo: &str) -> Vec<Mount> {
 fn unescaped(text: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
-    while let Some((first, behind)) = rest.split_first() {
-        let digits = behind.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
+    while let Some((first, tail)) = rest.split_first() {
+        let digits = tail.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
         match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
             Some(byte) if *first == b'\\' => {
                 bytes.push(byte);
-                rest = &behind[3..];
+                rest = &tail[3..];
             }
             Some(_) | None => {
                 bytes.push(*first);
-                rest = behind;
+                rest = tail;
             }
         }
     }
@@ -69,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_held_by_the_deepest_and_latest_mount_above_it() {
+    fn path_resolves_to_deepest_and_latest_mount() {
         let mounts = parse(
             "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
              2 1 0:3 / /mnt/a\\040b rw shared:2 - autofs systemd-1 rw,fd=5\n\
              3 2 0:4 / /mnt/a\\040b rw,noatime - nfs4 filer:/x rw,vers=4.2,hard\n",
         );
-        let holder = |path: &str| holding(&mounts, Path::new(path)).unwrap();
-        assert_eq!([&holder("/mnt/a b/c").kind, &holder("/mnt/a bc").kind], ["nfs4", "ext4"]);
-        assert!(holder("/mnt/a b").has("hard") && holder("/mnt/a b").has("noatime"));
+        let mount_of = |path: &str| holding(&mounts, Path::new(path)).unwrap();
+        assert_eq!([&mount_of("/mnt/a b/c").kind, &mount_of("/mnt/a bc").kind], ["nfs4", "ext4"]);
+        assert!(mount_of("/mnt/a b").has("hard") && mount_of("/mnt/a b").has("noatime"));
     }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 /// Returns the directory of the NIC sockets. For a NIC with the id `word`, the VM binds `<word>.vm`
 /// and the switch binds `<word>.switch`.
-pub fn cables(run_directory: &Path) -> PathBuf {
+pub fn nic_socket_directory(run_directory: &Path) -> PathBuf {
     run_directory.join("jail/nics")
 }
 
@@ -13,3 +13,7 @@ pub fn cables(run_directory: &Path) -> PathBuf {
 pub fn tap_name(word: &str) -> String {
     format!("b0{}", word.get(..12).unwrap_or(word))
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::nic_socket_directory as cables;

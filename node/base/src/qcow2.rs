@@ -15,7 +15,7 @@ use std::path::Path;
 /// The qcow2 magic number and version 3, the only version that berth creates.
 const MAGIC: [u8; 8] = *b"QFI\xfb\0\0\0\x03";
 /// The "external data file" bit of the incompatible features.
-const DATA_ELSEWHERE: u64 = 1 << 2;
+const INCOMPAT_DATA_FILE: u64 = 1 << 2;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Header {
@@ -35,7 +35,7 @@ pub fn header(disk: &Path) -> io::Result<Header> {
     if field(0)? != MAGIC {
         return Err(io::Error::other("not a qcow2 file"));
     }
-    if u64::from_be_bytes(field(72)?) & DATA_ELSEWHERE != 0 {
+    if u64::from_be_bytes(field(72)?) & INCOMPAT_DATA_FILE != 0 {
         return Err(io::Error::other(
             "the disk refers to an external data file; it may have been tampered with",
         ));
@@ -54,26 +54,29 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn a_disk_that_names_another_file_for_its_data_is_refused() {
+    fn header_is_parsed_and_external_data_file_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
-        let made = |name: &str, words: &[&str]| {
+        let create_and_read = |name: &str, words: &[&str]| {
             let disk = directory.path().join(name);
-            let mut make = Command::new("qemu-img");
-            make.args(["create", "-q", "-f", "qcow2"]).args(words).arg(&disk).arg("64M");
-            assert!(make.status().unwrap().success());
+            let mut create = Command::new("qemu-img");
+            create.args(["create", "-q", "-f", "qcow2"]).args(words).arg(&disk).arg("64M");
+            assert!(create.status().unwrap().success());
             header(&disk)
         };
         let (size, has_snapshots) = (Bytes::mib(64), false);
-        let alone = Header { size, stands_alone: true, has_snapshots };
-        assert_eq!(made("alone", &[]).unwrap(), alone);
-        let below = ["-u", "-F", "qcow2", "-b", "alone"];
-        assert_eq!(made("above", &below).unwrap(), Header { stands_alone: false, ..alone });
-        let mut take = Command::new("qemu-img");
-        take.args(["snapshot", "-c", "first"]).arg(directory.path().join("alone"));
-        assert!(take.status().unwrap().success());
+        let standalone = Header { size, stands_alone: true, has_snapshots };
+        assert_eq!(create_and_read("alone", &[]).unwrap(), standalone);
+        let backing_options = ["-u", "-F", "qcow2", "-b", "alone"];
+        assert_eq!(
+            create_and_read("above", &backing_options).unwrap(),
+            Header { stands_alone: false, ..standalone }
+        );
+        let mut snapshot = Command::new("qemu-img");
+        snapshot.args(["snapshot", "-c", "first"]).arg(directory.path().join("alone"));
+        assert!(snapshot.status().unwrap().success());
         assert!(header(&directory.path().join("alone")).unwrap().has_snapshots);
-        let elsewhere = format!("data_file={}", directory.path().join("data").display());
-        let text = made("hollow", &["-o", &elsewhere]).unwrap_err().to_string();
+        let data_file_option = format!("data_file={}", directory.path().join("data").display());
+        let text = create_and_read("hollow", &["-o", &data_file_option]).unwrap_err().to_string();
         assert!(text.contains("an external data file"), "{text}");
     }
 }

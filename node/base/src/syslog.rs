@@ -24,15 +24,15 @@ pub struct NearServer(pub String);
 
 impl SyslogOptions {
     /// Returns the first malformed entry of `servers`.
-    pub fn wrong(&self) -> Option<&str> {
-        let makes_sense = |server: &str| match server.split_once("://") {
+    pub fn first_malformed_server(&self) -> Option<&str> {
+        let is_valid = |server: &str| match server.split_once("://") {
             Some(("udp" | "tcp", address)) => address
                 .rsplit_once(':')
                 .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()),
             Some(("unix", path)) => path.starts_with('/'),
             Some(_) | None => false,
         };
-        self.servers.iter().map(String::as_str).find(|server| !makes_sense(server))
+        self.servers.iter().map(String::as_str).find(|server| !is_valid(server))
     }
 
     pub fn names(&self, server: &SyslogServer) -> bool {
@@ -42,13 +42,13 @@ impl SyslogOptions {
     /// Rejects an unlisted server whose address is literally local or link-local. Other host names
     /// are checked when they are resolved for a connection.
     pub fn check(&self, server: &SyslogServer) -> Result<(), NearServer> {
-        let near = match server {
+        let is_local = match server {
             SyslogServer::Unix(_) => true,
             SyslogServer::Udp(address) | SyslogServer::Tcp(address) => is_host_or_link_local(
                 address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host),
             ),
         };
-        if near && !self.names(server) { Err(NearServer(url(server))) } else { Ok(()) }
+        if is_local && !self.names(server) { Err(NearServer(url(server))) } else { Ok(()) }
     }
 }
 
@@ -58,5 +58,13 @@ pub fn url(server: &SyslogServer) -> String {
         SyslogServer::Udp(address) => format!("udp://{address}"),
         SyslogServer::Tcp(address) => format!("tcp://{address}"),
         SyslogServer::Unix(path) => format!("unix://{path}"),
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl SyslogOptions {
+    pub fn wrong(&self) -> Option<&str> {
+        self.first_malformed_server()
     }
 }

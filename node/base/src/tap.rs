@@ -14,17 +14,17 @@ use tokio::io::unix::AsyncFd;
 const DEVICE: &str = "/dev/net/tun";
 /// The `TUNSETIFF` ioctl. Its opcode declares an integer argument, but it reads and writes an
 /// [`Ifreq`].
-const SET_INTERFACE: Opcode = opcode::write::<i32>(b'T', 202);
+const TUNSETIFF: Opcode = opcode::write::<i32>(b'T', 202);
 /// The ioctl that sets a tap's offload flags.
-const SET_OFFLOADS: Opcode = opcode::write::<u32>(b'T', 208);
+const TUNSETOFFLOAD: Opcode = opcode::write::<u32>(b'T', 208);
 /// `IFF_TAP | IFF_NO_PI`: Ethernet frames without a packet information prefix.
-const FRAMES: u16 = 0x1002;
+const TAP_FLAGS: u16 = 0x1002;
 /// Prefixes each frame with a `virtio_net_hdr`.
-const HEADS: u16 = 0x4000;
+const IFF_VNET_HDR: u16 = 0x4000;
 
 /// The kernel's `struct ifreq`.
 #[repr(C)]
-struct TapRequest {
+struct Ifreq {
     name: [u8; 16],
     flags: u16,
     rest: [u8; 22],
@@ -32,18 +32,18 @@ struct TapRequest {
 
 /// Creates a tap, or opens an existing tap that is not in use. If `vnet_hdr` is set, each frame is
 /// preceded by a `virtio_net_hdr`, as QEMU expects.
-pub fn open(name: &str, heads: bool) -> io::Result<OwnedFd> {
-    let flags = if heads { FRAMES | HEADS } else { FRAMES };
-    let mut request = TapRequest { name: [0; 16], flags, rest: [0; 22] };
+pub fn open(name: &str, vnet_hdr: bool) -> io::Result<OwnedFd> {
+    let flags = if vnet_hdr { TAP_FLAGS | IFF_VNET_HDR } else { TAP_FLAGS };
+    let mut request = Ifreq { name: [0; 16], flags, rest: [0; 22] };
     // The last byte is reserved for the terminating NUL.
-    let room = request.name[..15].get_mut(..name.len()).ok_or(io::ErrorKind::InvalidInput)?;
-    room.copy_from_slice(name.as_bytes());
+    let name_field = request.name[..15].get_mut(..name.len()).ok_or(io::ErrorKind::InvalidInput)?;
+    name_field.copy_from_slice(name.as_bytes());
     let mut options = File::options();
     let file = options.read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE)?;
     // SAFETY: the kernel reads and writes a whole `struct ifreq`, and `Ifreq` has that layout.
-    #[expect(unsafe_code, reason = "a file becomes a tap by an ioctl alone")]
+    #[expect(unsafe_code, reason = "only an ioctl can attach a file to a tap")]
     unsafe {
-        ioctl(&file, Updater::<SET_INTERFACE, TapRequest>::new(&mut request))?;
+        ioctl(&file, Updater::<TUNSETIFF, Ifreq>::new(&mut request))?;
     }
     Ok(file.into())
 }
@@ -65,7 +65,7 @@ pub fn existing(names: impl IntoIterator<Item = String>) -> io::Result<Vec<Strin
 }
 
 /// Returns whether any of the named network interfaces exists. Needs no privileges.
-pub fn is_any_there(names: impl IntoIterator<Item = String>) -> bool {
+pub fn any_exists(names: impl IntoIterator<Item = String>) -> bool {
     existing(names).is_ok_and(|found| !found.is_empty())
 }
 
@@ -86,14 +86,14 @@ impl Trunk {
         // SAFETY: the argument of this ioctl is a bit mask, not a pointer.
         #[expect(unsafe_code, reason = "only an ioctl enables offloads")]
         unsafe {
-            ioctl(&tap, IntegerSetter::<SET_OFFLOADS>::new_usize(OFFLOADS as usize))?;
+            ioctl(&tap, IntegerSetter::<TUNSETOFFLOAD>::new_usize(OFFLOADS as usize))?;
         }
         Ok(Trunk(register(tap)?))
     }
 
     /// Reads the next frame and returns its length. Cancellation-safe.
-    pub async fn read(&self, room: &mut [u8]) -> io::Result<usize> {
-        self.0.async_io(Interest::READABLE, |tap| Ok(rustix::io::read(tap, &mut *room)?)).await
+    pub async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.async_io(Interest::READABLE, |tap| Ok(rustix::io::read(tap, &mut *buffer)?)).await
     }
 
     /// Writes one frame without blocking.
@@ -103,12 +103,16 @@ impl Trunk {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+pub use self::any_exists as is_any_there;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_interfaces_that_exist_are_listed() {
+    fn only_existing_interfaces_are_listed() {
         let names = ["l", "lo", "face", "no-such-tap"].map(str::to_owned);
         assert_eq!(existing(names).unwrap(), ["lo"]);
     }

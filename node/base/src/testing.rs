@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::net::TcpSocket;
 
 /// The environment variable that marks a test process in its own network namespace.
-const ALONE: &str = "BERTH_TEST_ALONE";
+const OWN_NETNS_VARIABLE: &str = "BERTH_TEST_ALONE";
 
 /// Returns `true` if the test is in its own network namespace. Otherwise runs the test in a new one
 /// and returns `false`. `module` is the test's `module_path!()`.
@@ -16,20 +16,21 @@ const ALONE: &str = "BERTH_TEST_ALONE";
 /// # Panics
 /// If the test fails in the new namespace.
 pub fn is_alone(module: &str, test: &str) -> bool {
-    if std::env::var_os(ALONE).is_some() {
+    if std::env::var_os(OWN_NETNS_VARIABLE).is_some() {
         return true;
     }
     let (_, module) = module.split_once("::").unwrap();
     let mut command = Command::new("unshare");
-    command.arg("--net").env(ALONE, "1");
+    command.arg("--net").env(OWN_NETNS_VARIABLE, "1");
     if !rustix::process::geteuid().is_root() {
         command.arg("--map-root-user");
     }
     command.arg(std::env::current_exe().unwrap());
     let output = command.args(["--exact", &format!("{module}::{test}")]).output();
     let output = output.expect("`unshare` is on PATH");
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success() && said.contains("1 passed"), "{said}");
+    let test_output =
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success() && test_output.contains("1 passed"), "{test_output}");
     false
 }
 

@@ -141,7 +141,7 @@ mod tests {
 
     /// Creates a sysfs tree with two NUMA nodes of two dual-thread cores each, and a third node
     /// that has only memory.
-    fn machine() -> tempfile::TempDir {
+    fn fake_sysfs() -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
@@ -163,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn cores_threads_and_nodes_are_read() {
-        let root = machine();
+    fn topology_reports_cores_threads_and_numa_nodes() {
+        let root = fake_sysfs();
         let topology = Topology::read(root.path(), |_| true).unwrap();
         assert_eq!((topology.cores, topology.threads), (4, 8));
         let ids: Vec<u16> = topology.nodes.iter().map(|node| node.id).collect();
@@ -176,21 +176,21 @@ mod tests {
     }
 
     #[test]
-    fn a_processor_that_this_process_may_not_use_belongs_to_no_node() {
-        let root = machine();
+    fn cpus_outside_affinity_mask_are_excluded_from_nodes() {
+        let root = fake_sysfs();
         let topology = Topology::read(root.path(), |processor| processor < 2).unwrap();
         assert_eq!(topology.nodes[0].processors, [0, 1]);
         assert!(!topology.nodes[1].can_bind());
     }
 
     #[test]
-    fn a_machine_without_that_directory_has_none() {
+    fn missing_sysfs_directory_yields_empty_topology() {
         let root = tempfile::tempdir().unwrap();
         assert_eq!(Topology::read(root.path(), |_| true).unwrap(), Topology::default());
     }
 
     #[test]
-    fn this_machine_has_a_topology_that_fits_it() {
+    fn real_host_topology_is_consistent() {
         let topology = Topology::here().unwrap();
         assert!(topology.cores <= topology.threads);
         for node in &topology.nodes {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_read_as_the_kernel_writes_them() {
+    fn kernel_cpu_list_syntax_is_parsed() {
         assert_eq!(numbers("0-3,8,10-11").unwrap(), [0, 1, 2, 3, 8, 10, 11]);
         assert_eq!(numbers("").unwrap(), [0_usize; 0]);
         assert_eq!(numbers_below("0-9999999999", 3).unwrap(), [0, 1, 2]);

@@ -32,7 +32,7 @@ const FORMAT: Format = Format(0x4e02);
 const VERSION: u16 = 2;
 const SECTOR: usize = 512;
 /// Number of read attempts, because a read may overlap a write and fail the checksum.
-const TRIES: usize = 3;
+const READ_ATTEMPTS: usize = 3;
 
 /// The contents of a lease file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ pub fn withdraw(path: &Path) -> io::Result<()> {
 /// Reads a lease from the datastore, bypassing caches. Returns `None` if there is no valid lease.
 pub fn read(path: &Path) -> io::Result<Option<LeaseRecord>> {
     let mut block = Block([0; 4096]);
-    for _ in 0..TRIES {
+    for _ in 0..READ_ATTEMPTS {
         match read_uncached(path, &mut block) {
             Ok(0) => break,
             Ok(length) => {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_lease_is_read_until_it_is_withdrawn() {
+    fn largest_lease_round_trips_and_withdrawn_lease_is_absent() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
         withdraw(&path).unwrap();
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_in_the_middle_of_a_write_is_not_read() {
+    fn torn_lease_reads_as_absent() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
         write(&path, &lease()).unwrap();
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_version_two_never_change_and_version_one_is_no_lease() {
+    fn version_2_encoding_is_stable_and_version_1_reads_as_absent() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease");
         write(&path, &lease()).unwrap();
@@ -199,13 +199,13 @@ mod parsers {
     use berth_fuzz::Fuzz;
 
     #[test]
-    fn leases_with_a_sum_that_fits() {
+    fn leases_with_valid_checksum() {
         let fuzz = Fuzz::new([codec::encode(&lease())]);
         fuzz.run(|payload| parse(&sector(VERSION, payload)).ok_or("no lease"));
     }
 
     #[test]
-    fn files_of_leases() {
+    fn arbitrary_lease_files() {
         let fuzz = Fuzz::new([sector(VERSION, &codec::encode(&lease()))]);
         fuzz.run(|sector| parse(sector).ok_or("no lease"));
     }

@@ -34,7 +34,7 @@ use berth_model::{
     Bytes, ContainerId, DatastoreFault, DatastoreId, HostId, ImageId, LayerId, VolumeId,
 };
 use berth_node_base::files::{is_full, sync_directory};
-use marker::{FORMAT, make_marker, read_marker};
+use marker::{FORMAT, create_marker, read_marker};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs;
@@ -136,7 +136,7 @@ pub enum DatastoreError {
 
 impl DatastoreError {
     /// Maps the error to the fault that the node reports to the scheduler.
-    fn io_error(&self) -> DatastoreFault {
+    fn to_fault(&self) -> DatastoreFault {
         match self {
             DatastoreError::Missing { .. }
             | DatastoreError::Unmarked { .. }
@@ -170,7 +170,7 @@ impl Datastore {
         }
         let marker = match read_marker(options)? {
             Some(marker) => marker,
-            None => make_marker(options)?,
+            None => create_marker(options)?,
         };
         if marker.name != name {
             return Err(DatastoreError::OtherName { name, path, found: marker.name });
@@ -178,8 +178,8 @@ impl Datastore {
         let (class, labels) = (options.class.clone(), options.labels.clone());
         let datastore = Datastore { id: marker.id, name, path, class, labels };
         for directory in DIRECTORIES {
-            let made = fs::create_dir_all(datastore.path.join(directory));
-            made.map_err(|source| io_error(options, "create directories in", source))?;
+            let created = fs::create_dir_all(datastore.path.join(directory));
+            created.map_err(|source| io_error(options, "create directories in", source))?;
         }
         Ok(datastore)
     }
@@ -283,13 +283,14 @@ impl Datastore {
 
     /// Atomically moves a directory into the trash, so that it is never seen half deleted. Returns
     /// the new path for the caller to delete, or `None` if the directory did not exist.
-    pub fn throw_away(&self, directory: &Path) -> io::Result<Option<PathBuf>> {
+    pub fn move_to_trash(&self, directory: &Path) -> io::Result<Option<PathBuf>> {
         let name = directory.file_name().unwrap_or_default().to_string_lossy();
-        let grave = self.trash().join(format!("{name}-{}", berth_node_base::randomness::word()));
-        match fs::rename(directory, &grave) {
+        let trash_path =
+            self.trash().join(format!("{name}-{}", berth_node_base::randomness::word()));
+        match fs::rename(directory, &trash_path) {
             Ok(()) => {
                 directory.parent().map_or(Ok(()), sync_directory)?;
-                Ok(Some(grave))
+                Ok(Some(trash_path))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // The directory is already gone. If the trash is missing too, the datastore is
@@ -326,6 +327,14 @@ fn io_error(options: &DatastoreOptions, what: &'static str, source: io::Error) -
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl Datastore {
+    pub fn throw_away(&self, directory: &Path) -> io::Result<Option<PathBuf>> {
+        self.move_to_trash(directory)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -341,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_marked_once_and_is_the_same_datastore_ever_after() {
+    fn repeated_registration_returns_same_datastore() {
         let directory = tempfile::tempdir().unwrap();
         let first = Datastore::register(&options(directory.path())).unwrap();
         let second = Datastore::register(&options(directory.path())).unwrap();
@@ -349,12 +358,12 @@ mod tests {
         let facts = first.probe().unwrap();
         assert!(facts.capacity.0 > 0);
         assert_eq!((facts.class.as_str(), facts.labels["tier"].as_str()), ("ssd", "fast"));
-        let left: Vec<_> = fs::read_dir(first.spool()).unwrap().collect();
-        assert!(left.is_empty(), "{left:?}");
+        let leftover_files: Vec<_> = fs::read_dir(first.spool()).unwrap().collect();
+        assert!(leftover_files.is_empty(), "{leftover_files:?}");
     }
 
     #[test]
-    fn free_space_is_told_by_the_gibibyte_and_what_is_left_of_the_last_one_more_finely() {
+    fn free_space_rounds_to_gib_or_to_64_mib_when_low() {
         assert_eq!(rounded((5 << 30) - 1), Bytes::gib(4));
         assert_eq!(rounded(1 << 30), Bytes::gib(1));
         assert_eq!(rounded((1 << 30) - 1), Bytes::mib(960));
@@ -362,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_come_at_once_agree_on_one_id() {
+    fn concurrent_registrations_agree_on_datastore_id() {
         let directory = tempfile::tempdir().unwrap();
         let ids: Vec<_> = std::thread::scope(|scope| {
             let register = || Datastore::register(&options(directory.path())).unwrap().id;
@@ -373,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_datastore_is_named() {
+    fn invalid_datastore_directories_yield_specific_errors() {
         let directory = tempfile::tempdir().unwrap();
         let missing = Datastore::register(&options(&directory.path().join("gone"))).unwrap_err();
         assert!(matches!(missing, DatastoreError::Missing { .. }), "{missing}");
@@ -390,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_only_directory_is_said_to_be_so() {
+    fn read_only_directory_is_reported_as_read_only() {
         // Not even root can create files in /proc.
         let refused = io_error(
             &options(Path::new("/proc")),

@@ -43,17 +43,17 @@ fn parse(options: &DatastoreOptions, marker: &[u8]) -> Result<Marker, DatastoreE
 
 /// Creates the marker, or returns the marker of a host that won the race. Hard-linking a complete
 /// file into place is atomic and fails if the marker exists, even on NFS.
-pub(super) fn make_marker(options: &DatastoreOptions) -> Result<Marker, DatastoreError> {
+pub(super) fn create_marker(options: &DatastoreOptions) -> Result<Marker, DatastoreError> {
     let ours = Marker {
         format: FORMAT,
         id: DatastoreId::random(&mut rand::rng()),
         name: options.name.clone(),
     };
     let draft = options.path.join(format!(".{MARKER}.{}", berth_node_base::randomness::word()));
-    let made = write_durably(&draft, &serde_json::to_vec_pretty(&ours).unwrap_or_default())
+    let created = write_durably(&draft, &serde_json::to_vec_pretty(&ours).unwrap_or_default())
         .and_then(|()| fs::hard_link(&draft, options.path.join(MARKER)));
     let removed = fs::remove_file(&draft);
-    match made {
+    match created {
         Ok(()) => {
             removed
                 .and_then(|()| sync_directory(&options.path))

@@ -21,19 +21,23 @@ pub(super) fn register(
     let record = records.join(&options.name);
     // Read the marker before the mount table, because the access may trigger an automount.
     let is_unmarked = matches!(Datastore::find(options), Err(DatastoreError::Unmarked { .. }));
-    let (mounts, before) = (mounts::here().unwrap_or_default(), recorded(&record));
+    let (mounts, recorded_mount) = (mounts::here().unwrap_or_default(), recorded(&record));
     let path = options.path.canonicalize().unwrap_or_else(|_| options.path.clone());
-    let now = mounts::holding(&mounts, &path).map(|mount| &mount.point);
-    let is_gone =
-        |before: &Path| path.starts_with(before) && now.is_some_and(|now| !now.starts_with(before));
-    if is_unmarked && before.as_deref().is_some_and(is_gone) {
+    let current_mount = mounts::holding(&mounts, &path).map(|mount| &mount.point);
+    let is_gone = |recorded_mount: &Path| {
+        path.starts_with(recorded_mount)
+            && current_mount.is_some_and(|current_mount| !current_mount.starts_with(recorded_mount))
+    };
+    if is_unmarked && recorded_mount.as_deref().is_some_and(is_gone) {
         return Err(DatastoreError::NotMounted { name: options.name.clone(), path, record });
     }
     let datastore = Datastore::register(options)?;
-    if let Some(now) = now.filter(|now| Some(*now) != before.as_ref()) {
+    if let Some(current_mount) =
+        current_mount.filter(|current_mount| Some(*current_mount) != recorded_mount.as_ref())
+    {
         let partial = records.join(format!(".{}", options.name));
         let written = fs::create_dir_all(records)
-            .and_then(|()| fs::write(&partial, now.as_os_str().as_bytes()))
+            .and_then(|()| fs::write(&partial, current_mount.as_os_str().as_bytes()))
             .and_then(|()| fs::File::open(&partial)?.sync_data())
             .and_then(|()| fs::rename(&partial, &record));
         if let Err(error) = written {
@@ -53,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bare_mount_point_is_not_made_a_datastore() {
+    fn unmounted_mount_point_is_not_initialized_as_datastore() {
         let (state, bare) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (name, path) = ("shared".to_owned(), bare.path().canonicalize().unwrap());
         let record = state.path().join(&name);

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 /// A probe that takes at least this long counts as slow.
 const SLOW: Duration = Duration::from_secs(5);
 /// Number of consecutive surveys needed to change a datastore's status to slow, or back to normal.
-const SURVEYS: u32 = 3;
+const SURVEYS_TO_SWITCH: u32 = 3;
 /// A datastore whose probe has been pending for this long counts as unreachable.
 const GONE: Duration = Duration::from_secs(60);
 
@@ -70,10 +70,15 @@ impl Registrar {
         Registrar::of(datastores, Some(&state_directory.join("mounts")))
     }
 
-    fn of(configured: &[DatastoreOptions], links: Option<&Path>) -> (Registrar, ReachedReader) {
+    fn of(
+        configured: &[DatastoreOptions],
+        records_directory: Option<&Path>,
+    ) -> (Registrar, ReachedReader) {
         let (publisher, reader) = watch::channel(Arc::default());
-        let datastores =
-            configured.iter().map(|options| WatchedDatastore::new(options, links)).collect();
+        let datastores = configured
+            .iter()
+            .map(|options| WatchedDatastore::new(options, records_directory))
+            .collect();
         (Registrar { datastores, publisher }, reader)
     }
 
@@ -90,22 +95,22 @@ impl Registrar {
         let mut reached = Reached::new();
         for watched in &mut self.datastores {
             let took = watched.probe(&reached);
-            let trouble = watched.current_problem(took, has_lapsed(&watched.options.name));
+            let fault = watched.current_problem(took, has_lapsed(&watched.options.name));
             let mut space = None;
             if let Some((datastore, facts)) = watched.reached() {
                 reached.insert(datastore.id, datastore.clone());
-                if trouble != Some(DatastoreFault::Gone) {
+                if fault != Some(DatastoreFault::Gone) {
                     space = Some((facts.capacity.0, facts.free.0));
                     survey.facts.insert(datastore.id, facts.clone());
                 }
             }
             let datastore = watched.options.name.clone();
-            survey.looks.push(DatastoreCheck { datastore, took, space, trouble });
+            survey.looks.push(DatastoreCheck { datastore, took, space, trouble: fault });
         }
-        self.publisher.send_if_modified(|held| {
-            let differs = **held != reached;
+        self.publisher.send_if_modified(|current| {
+            let differs = **current != reached;
             if differs {
-                *held = Arc::new(reached);
+                *current = Arc::new(reached);
             }
             differs
         });
@@ -120,19 +125,19 @@ type ProbeResult = (Arc<Datastore>, DatastoreFacts);
 struct WatchedDatastore {
     options: DatastoreOptions,
     /// Directory of the mount point records. See [`mount_point`].
-    links: Option<PathBuf>,
+    records_directory: Option<PathBuf>,
     /// Result of the last successful probe.
     found: Option<ProbeResult>,
     /// The last probe's failure, if the datastore is unreachable.
-    refused: Option<ProbeFailure>,
-    pace: SlownessTracker,
+    failure: Option<ProbeFailure>,
+    slowness: SlownessTracker,
     /// The probe that is still running, if any.
-    begun: Option<PendingProbe>,
+    pending: Option<PendingProbe>,
 }
 
 /// The error of the last failed probe.
 struct ProbeFailure {
-    trouble: DatastoreFault,
+    fault: DatastoreFault,
     /// The logged error message, used to suppress repeats.
     text: String,
 }
@@ -141,34 +146,34 @@ struct ProbeFailure {
 struct PendingProbe {
     since: Instant,
     /// Receives the probe's duration and result.
-    answer: mpsc::Receiver<(Duration, Result<ProbeResult, DatastoreError>)>,
+    receiver: mpsc::Receiver<(Duration, Result<ProbeResult, DatastoreError>)>,
 }
 
 impl WatchedDatastore {
-    fn new(options: &DatastoreOptions, links: Option<&Path>) -> WatchedDatastore {
-        let (options, links) = (options.clone(), links.map(Path::to_owned));
+    fn new(options: &DatastoreOptions, records_directory: Option<&Path>) -> WatchedDatastore {
+        let (options, records_directory) = (options.clone(), records_directory.map(Path::to_owned));
         WatchedDatastore {
             options,
-            links,
+            records_directory,
             found: None,
-            refused: None,
-            pace: SlownessTracker::default(),
-            begun: None,
+            failure: None,
+            slowness: SlownessTracker::default(),
+            pending: None,
         }
     }
 
     fn reached(&self) -> Option<&ProbeResult> {
-        self.found.as_ref().filter(|_| self.refused.is_none())
+        self.found.as_ref().filter(|_| self.failure.is_none())
     }
 
     /// Returns the datastore's current fault, if any. `took` is the duration of the latest probe.
     fn current_problem(&self, took: Duration, has_lapsed: bool) -> Option<DatastoreFault> {
-        let patience = if has_lapsed { SLOW } else { GONE };
-        match &self.refused {
-            Some(refused) => Some(refused.trouble),
+        let timeout = if has_lapsed { SLOW } else { GONE };
+        match &self.failure {
+            Some(failure) => Some(failure.fault),
             None if self.found.is_none() => Some(DatastoreFault::Gone),
-            None if self.begun.is_some() && took >= patience => Some(DatastoreFault::Gone),
-            None => self.pace.slow.then_some(DatastoreFault::Slow),
+            None if self.pending.is_some() && took >= timeout => Some(DatastoreFault::Gone),
+            None => self.slowness.slow.then_some(DatastoreFault::Slow),
         }
     }
 
@@ -176,41 +181,42 @@ impl WatchedDatastore {
     /// Returns the probe's duration so far. The datastore keeps its last result while a probe is
     /// pending.
     fn probe(&mut self, reached: &Reached) -> Duration {
-        let (begun, patience) = match self.begun.take() {
-            Some(begun) => (begun, Duration::ZERO),
-            None => (self.begin(), SLOW),
+        let (pending, timeout) = match self.pending.take() {
+            Some(pending) => (pending, Duration::ZERO),
+            None => (self.start_probe(), SLOW),
         };
-        let took = match begun.answer.recv_timeout(patience) {
+        let took = match pending.receiver.recv_timeout(timeout) {
             Ok((took, outcome)) => {
                 self.receive_result(outcome, reached);
                 took
             }
             Err(RecvTimeoutError::Timeout) => {
-                let took = begun.since.elapsed();
-                self.begun = Some(begun);
+                let took = pending.since.elapsed();
+                self.pending = Some(pending);
                 took
             }
             // The probe thread could not be spawned. The next survey tries again.
-            Err(RecvTimeoutError::Disconnected) => begun.since.elapsed(),
+            Err(RecvTimeoutError::Disconnected) => pending.since.elapsed(),
         };
         self.classify(took);
         took
     }
 
-    fn begin(&self) -> PendingProbe {
-        let (tell, answer) = mpsc::channel();
+    fn start_probe(&self) -> PendingProbe {
+        let (sender, receiver) = mpsc::channel();
         let registered = self.found.as_ref().map(|(datastore, _)| datastore.clone());
-        let (options, links, since) = (self.options.clone(), self.links.clone(), Instant::now());
-        let look = move || {
-            let outcome = find(registered, &options, links.as_deref());
+        let (options, records_directory, since) =
+            (self.options.clone(), self.records_directory.clone(), Instant::now());
+        let run_probe = move || {
+            let outcome = register_and_probe(registered, &options, records_directory.as_deref());
             // The receiver is dropped only when the node shuts down.
-            let _ = tell.send((since.elapsed(), outcome));
+            let _ = sender.send((since.elapsed(), outcome));
         };
-        if let Err(error) = std::thread::Builder::new().name("datastore".into()).spawn(look) {
+        if let Err(error) = std::thread::Builder::new().name("datastore".into()).spawn(run_probe) {
             tracing::warn!(datastore = self.options.name, %error,
                 "cannot start a thread to probe the datastore");
         }
-        PendingProbe { since, answer }
+        PendingProbe { since, receiver }
     }
 
     fn receive_result(&mut self, outcome: Result<ProbeResult, DatastoreError>, reached: &Reached) {
@@ -224,28 +230,28 @@ impl WatchedDatastore {
         });
         match outcome {
             Ok(found) => {
-                if self.refused.take().is_some() {
+                if self.failure.take().is_some() {
                     tracing::info!(datastore = name, "datastore is reachable again");
                 }
                 self.found = Some(found);
             }
             // Log each new error once, not every ten seconds.
             Err(error) => {
-                let (trouble, text) = (error.io_error(), error.to_string());
-                if self.refused.as_ref().is_none_or(|refused| refused.text != text) {
+                let (fault, text) = (error.to_fault(), error.to_string());
+                if self.failure.as_ref().is_none_or(|failure| failure.text != text) {
                     tracing::error!(datastore = name, error = text, "datastore is unreachable");
-                    self.refused = Some(ProbeFailure { trouble, text });
+                    self.failure = Some(ProbeFailure { fault, text });
                 }
             }
         }
     }
 
     fn classify(&mut self, took: Duration) {
-        if !self.pace.turned(took) {
+        if !self.slowness.record_probe(took) {
             return;
         }
         let (datastore, seconds) = (&self.options.name, took.as_secs_f64());
-        if self.pace.slow {
+        if self.slowness.slow {
             tracing::warn!(datastore, seconds, "datastore is slow; new placements avoid it");
         } else {
             tracing::info!(datastore, seconds, "datastore latency is normal again");
@@ -254,14 +260,16 @@ impl WatchedDatastore {
 }
 
 /// Registers the datastore if necessary, then probes it with a write.
-fn find(
+fn register_and_probe(
     registered: Option<Arc<Datastore>>,
     options: &DatastoreOptions,
-    links: Option<&Path>,
+    records_directory: Option<&Path>,
 ) -> Result<ProbeResult, DatastoreError> {
-    let datastore = match (registered, links) {
+    let datastore = match (registered, records_directory) {
         (Some(datastore), _) => datastore,
-        (None, Some(links)) => Arc::new(mount_point::register(options, links)?),
+        (None, Some(records_directory)) => {
+            Arc::new(mount_point::register(options, records_directory)?)
+        }
         (None, None) => Arc::new(Datastore::register(options)?),
     };
     let facts = datastore.probe()?;
@@ -273,18 +281,19 @@ fn find(
 struct SlownessTracker {
     slow: bool,
     /// Number of consecutive surveys that contradicted `slow`.
-    against: u32,
+    contrary_surveys: u32,
 }
 
 impl SlownessTracker {
     /// Records a probe's duration. Returns whether the status changed between slow and normal.
-    fn turned(&mut self, took: Duration) -> bool {
-        self.against = if (took >= SLOW) == self.slow { 0 } else { self.against + 1 };
-        let turned = self.against == SURVEYS;
-        if turned {
-            *self = SlownessTracker { slow: !self.slow, against: 0 };
+    fn record_probe(&mut self, took: Duration) -> bool {
+        self.contrary_surveys =
+            if (took >= SLOW) == self.slow { 0 } else { self.contrary_surveys + 1 };
+        let has_changed = self.contrary_surveys == SURVEYS_TO_SWITCH;
+        if has_changed {
+            *self = SlownessTracker { slow: !self.slow, contrary_surveys: 0 };
         }
-        turned
+        has_changed
     }
 }
 
@@ -305,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unmounted_datastore_is_missed_and_found_again() {
+    fn unmounted_datastore_is_reported_gone_until_remounted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("mount");
         fs::create_dir(&path).unwrap();
@@ -317,10 +326,11 @@ mod tests {
         fs::create_dir(&path).unwrap();
         let survey = registrar.survey();
         assert!(survey.facts.is_empty());
-        let [DatastoreCheck { datastore, space: None, trouble, .. }] = &survey.looks[..] else {
+        let [DatastoreCheck { datastore, space: None, trouble: fault, .. }] = &survey.looks[..]
+        else {
             panic!("{:?}", survey.looks);
         };
-        assert_eq!((datastore.as_str(), *trouble), ("local-1", Some(DatastoreFault::Gone)));
+        assert_eq!((datastore.as_str(), *fault), ("local-1", Some(DatastoreFault::Gone)));
         assert!(reader.borrow().is_empty());
         fs::remove_dir(&path).unwrap();
         fs::rename(&aside, &path).unwrap();
@@ -334,32 +344,32 @@ mod tests {
         registrar: &mut Registrar,
         since: Duration,
     ) -> mpsc::Sender<(Duration, Result<ProbeResult, DatastoreError>)> {
-        let (hangs, answer) = mpsc::channel();
-        registrar.datastores[0].begun =
-            Some(PendingProbe { since: Instant::now() - since, answer });
-        hangs
+        let (hung_probe, receiver) = mpsc::channel();
+        registrar.datastores[0].pending =
+            Some(PendingProbe { since: Instant::now() - since, receiver });
+        hung_probe
     }
 
     #[test]
-    fn a_datastore_that_hangs_is_called_slow_until_it_is_fast_again_and_holds_up_nobody() {
+    fn hung_datastore_is_reported_slow_without_blocking_surveys() {
         let directory = tempfile::tempdir().unwrap();
         let (mut registrar, reader) = registrar(directory.path());
         assert_eq!(registrar.survey().looks[0].trouble, None);
-        let hangs = hang(&mut registrar, SLOW);
-        let mut look = || {
+        let hung_probe = hang(&mut registrar, SLOW);
+        let mut next_fault = || {
             let survey = registrar.survey();
             assert_eq!(survey.facts.len(), 1, "what lies there can start");
             survey.looks[0].trouble
         };
         let slow = Some(DatastoreFault::Slow);
-        assert_eq!([(); 3].map(|()| look()), [None, None, slow]);
-        drop(hangs);
-        assert_eq!([(); 4].map(|()| look()), [slow, slow, slow, None]);
+        assert_eq!([(); 3].map(|()| next_fault()), [None, None, slow]);
+        drop(hung_probe);
+        assert_eq!([(); 4].map(|()| next_fault()), [slow, slow, slow, None]);
         assert_eq!(reader.borrow().len(), 1);
     }
 
     #[test]
-    fn a_datastore_whose_lease_has_lapsed_is_gone_if_it_hangs_as_well() {
+    fn hung_datastore_with_lapsed_lease_is_reported_gone() {
         let directory = tempfile::tempdir().unwrap();
         let (mut registrar, _reader) = registrar(directory.path());
         assert_eq!(registrar.survey_with(|_| true).facts.len(), 1);
@@ -368,16 +378,16 @@ mod tests {
     }
 
     #[test]
-    fn a_datastore_without_an_answer_for_long_is_gone_until_it_answers() {
+    fn long_unresponsive_datastore_is_gone_until_it_responds() {
         let directory = tempfile::tempdir().unwrap();
         let (mut registrar, reader) = registrar(directory.path());
         registrar.survey();
-        let hangs = hang(&mut registrar, GONE);
+        let hung_probe = hang(&mut registrar, GONE);
         let survey = registrar.survey();
         assert!(survey.facts.is_empty());
         assert_eq!(survey.looks[0].trouble, Some(DatastoreFault::Gone));
         assert_eq!(reader.borrow().len(), 1, "what runs there is served");
-        drop(hangs);
+        drop(hung_probe);
         registrar.survey();
         assert_eq!(registrar.survey().facts.len(), 1);
     }

@@ -54,7 +54,7 @@ pub trait OpenDisk: Send + Sync {
     async fn mirror(
         &self,
         target: &Path,
-        tell: &(dyn Fn(Bytes, Bytes) + Send + Sync),
+        on_progress: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError>;
 
     /// Pauses the guest, if there is one, so that the mirror can complete. On success, both disks
@@ -88,17 +88,17 @@ pub trait DiskExport: Send {
 
 /// Returns the byte range of a chunk in a disk of `size`. The range is empty beyond the end of the
 /// disk.
-pub(super) fn place(piece: u64, size: Bytes) -> Range<u64> {
+pub(super) fn chunk_range(piece: u64, size: Bytes) -> Range<u64> {
     let start = piece.saturating_mul(PIECE).min(size.0);
     start..start.saturating_add(PIECE).min(size.0)
 }
 
 /// Returns the indexes of all chunks of a disk of `size`.
-pub(super) fn pieces(size: Bytes) -> Range<u64> {
+pub(super) fn all_chunks(size: Bytes) -> Range<u64> {
     0..size.0.div_ceil(PIECE)
 }
 
 /// Returns `bytes`, or `None` if they are all zero.
-pub(super) fn content(bytes: Vec<u8>) -> Option<Vec<u8>> {
+pub(super) fn non_zero(bytes: Vec<u8>) -> Option<Vec<u8>> {
     bytes.iter().any(|byte| *byte != 0).then_some(bytes)
 }

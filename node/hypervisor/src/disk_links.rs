@@ -22,8 +22,8 @@ pub fn mirror_begins(run_directory: &Path, serial: &str, target: &Path) -> io::R
 /// the keeper continues to treat both disks as in use.
 pub fn mirror_ends(run_directory: &Path, serial: &str, with_copy: bool) {
     let (copy, disk) = links(run_directory, serial);
-    let said = if with_copy { fs::rename(&copy, disk) } else { fs::remove_file(&copy) };
-    if let Err(error) = found(said) {
+    let result = if with_copy { fs::rename(&copy, disk) } else { fs::remove_file(&copy) };
+    if let Err(error) = found(result) {
         tracing::warn!(link = %copy.display(), %error,
             "cannot record a volume's location for the keeper");
     }

@@ -220,9 +220,10 @@ pub struct ProcessEnd {
 
 /// Waits until a VM's exit is published on `ended`.
 async fn until_ended(mut ended: tokio::sync::watch::Receiver<Option<ProcessEnd>>) -> ProcessEnd {
-    let known = ended.wait_for(Option::is_some).await.ok().map(|known| known.clone());
-    match known {
-        Some(known) => known.unwrap_or_default(),
+    let process_end =
+        ended.wait_for(Option::is_some).await.ok().map(|process_end| process_end.clone());
+    match process_end {
+        Some(process_end) => process_end.unwrap_or_default(),
         // The runtime is shutting down and will drop the caller too.
         None => std::future::pending().await,
     }

@@ -51,26 +51,26 @@ impl Archive {
         mut from: impl Read + Send,
         limit: u64,
         disk: &BaseDiskBuilder,
-        watcher: &LoadObserver,
+        observer: &LoadObserver,
     ) -> Result<Archive, LoadError> {
         let mut start = Vec::new();
-        let begun = from.by_ref().take(4).read_to_end(&mut start);
-        begun.map_err(|error| LoadError::Archive(TarError::Io(error)))?;
-        let packing = CompressionFormat::of(&start);
-        let packed = packing != CompressionFormat::Plain;
-        let source = packing.unpack(io::Cursor::new(start).chain(from));
-        let mut bounded = Bounded { source, left: limit, over: false, damage: None };
-        let read = Archive::members(&mut bounded, limit, disk, watcher);
-        if packed || read.is_ok() {
+        let prefix_read = from.by_ref().take(4).read_to_end(&mut start);
+        prefix_read.map_err(|error| LoadError::Archive(TarError::Io(error)))?;
+        let compression = CompressionFormat::of(&start);
+        let is_compressed = compression != CompressionFormat::Plain;
+        let source = compression.unpack(io::Cursor::new(start).chain(from));
+        let mut bounded = Bounded { source, left: limit, limit_exceeded: false, read_error: None };
+        let read = Archive::members(&mut bounded, limit, disk, observer);
+        if is_compressed || read.is_ok() {
             // Read to the end, so that the decompressor verifies its checksum. Errors are reported
             // below.
             let _ = io::copy(&mut bounded, &mut io::sink());
         }
-        match bounded.damage {
-            _ if bounded.over => Err(LoadError::TooLarge { limit }),
-            Some(source) if packed => {
-                let (what, packing) = ("the archive".to_owned(), packing.name());
-                Err(LoadError::Packed { what, packing, source })
+        match bounded.read_error {
+            _ if bounded.limit_exceeded => Err(LoadError::TooLarge { limit }),
+            Some(source) if is_compressed => {
+                let (what, compression) = ("the archive".to_owned(), compression.name());
+                Err(LoadError::Packed { what, packing: compression, source })
             }
             Some(source) => Err(LoadError::Archive(TarError::Io(source))),
             None => read,
@@ -81,17 +81,17 @@ impl Archive {
         from: impl Read + Send,
         limit: u64,
         disk: &BaseDiskBuilder,
-        watcher: &LoadObserver,
+        observer: &LoadObserver,
     ) -> Result<Archive, LoadError> {
         let mut spool = Spool::create(&disk.datastore)?;
         let mut stream = TarStream::new(from);
         let (mut members, mut layers) = (BTreeMap::new(), Vec::new());
         while let Some(entry) = stream.next_entry().map_err(LoadError::Archive)? {
-            watcher.go_on()?;
+            observer.check_cancelled()?;
             let path = String::from_utf8_lossy(&entry.path).into_owned();
             let refused = |source| LoadError::Tree { layer: path.clone(), source };
-            disk.hold(&entry).map_err(refused)?;
-            let name = normal("", &path);
+            disk.count_entry(&entry).map_err(refused)?;
+            let name = normalize_path("", &path);
             let member = match entry.kind {
                 TarKind::File => {
                     let mut start = Vec::new();
@@ -103,8 +103,8 @@ impl Archive {
                         let short = name.rsplit('/').next().unwrap_or(&name);
                         let short = short.chars().take(12).collect();
                         let label = LayerLabel { name: path, short };
-                        let taken = layers::take(content, None, label, limit, disk, watcher);
-                        layers.push(taken.map(Arc::new));
+                        let result = layers::take(content, None, label, limit, disk, observer);
+                        layers.push(result.map(Arc::new));
                         Member::Layer(layers.len() - 1)
                     } else {
                         match spool.keep(content) {
@@ -117,12 +117,12 @@ impl Archive {
                     }
                 }
                 TarKind::Link(target) => {
-                    Member::Alias(normal("", &String::from_utf8_lossy(&target)))
+                    Member::Alias(normalize_path("", &String::from_utf8_lossy(&target)))
                 }
                 TarKind::Symlink(target) => {
                     let directory = name.rsplit_once('/').map_or("", |(directory, _)| directory);
                     let directory = if target.starts_with(b"/") { "" } else { directory };
-                    Member::Alias(normal(directory, &String::from_utf8_lossy(&target)))
+                    Member::Alias(normalize_path(directory, &String::from_utf8_lossy(&target)))
                 }
                 TarKind::Directory
                 | TarKind::Character { .. }
@@ -141,7 +141,7 @@ impl Archive {
         name: &str,
         limit: u64,
         disk: &BaseDiskBuilder,
-        watcher: &LoadObserver,
+        observer: &LoadObserver,
     ) -> Result<Arc<ReadLayer>, LoadError> {
         let missing = || LoadError::Missing(name.to_owned());
         let number = match self.member(name)? {
@@ -150,8 +150,8 @@ impl Archive {
             Member::Document(section) => {
                 let label =
                     LayerLabel { name: name.to_owned(), short: name.chars().take(12).collect() };
-                let taken = layers::take(section.clone(), None, label, limit, disk, watcher);
-                return taken.map(Arc::new);
+                let result = layers::take(section.clone(), None, label, limit, disk, observer);
+                return result.map(Arc::new);
             }
             Member::Alias(_) => return Err(missing()),
         };
@@ -192,7 +192,7 @@ impl Archive {
 
     /// Returns the member `name`, following aliases.
     pub(super) fn member(&self, name: &str) -> Result<&Member, LoadError> {
-        let mut found = normal("", name);
+        let mut found = normalize_path("", name);
         for _ in 0..DEPTH_MAX {
             match self.members.get(&found) {
                 Some(Member::Alias(target)) => found = target.clone(),
@@ -207,27 +207,27 @@ impl Archive {
 /// Guesses from a member's first bytes and size whether it is a layer. Documents are JSON or short
 /// text. A member mistaken for a document can still be read as a layer, but not the reverse.
 fn may_be_layer(start: &[u8], size: u64) -> bool {
-    let packed = CompressionFormat::of(start) != CompressionFormat::Plain;
+    let is_compressed = CompressionFormat::of(start) != CompressionFormat::Plain;
     let json = start.trim_ascii_start().first().is_none_or(|first| b"{[".contains(first));
-    packed || (size >= BLOCK && !json)
+    is_compressed || (size >= BLOCK && !json)
 }
 
 /// A reader with a size limit that records why it stopped.
 struct Bounded<R> {
     source: R,
     left: u64,
-    over: bool,
-    damage: Option<io::Error>,
+    limit_exceeded: bool,
+    read_error: Option<io::Error>,
 }
 
 impl<R: Read> Read for Bounded<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.over || self.damage.is_some() {
+        if self.limit_exceeded || self.read_error.is_some() {
             return Err(io::Error::other("cannot read the rest of the archive"));
         }
         match self.source.read(buffer) {
             Ok(count) if count as u64 > self.left => {
-                self.over = true;
+                self.limit_exceeded = true;
                 Err(io::ErrorKind::FileTooLarge.into())
             }
             Ok(count) => {
@@ -236,7 +236,7 @@ impl<R: Read> Read for Bounded<R> {
             }
             Err(error) => {
                 let kind = error.kind();
-                self.damage = Some(error);
+                self.read_error = Some(error);
                 Err(kind.into())
             }
         }
@@ -245,7 +245,7 @@ impl<R: Read> Read for Bounded<R> {
 
 /// Normalizes a member's path by resolving `.`, `..` and double slashes. The result never escapes
 /// the archive's root.
-fn normal(directory: &str, name: &str) -> String {
+fn normalize_path(directory: &str, name: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in directory.split('/').chain(name.split('/')) {
         match part {
@@ -264,9 +264,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_found_under_every_spelling_of_their_name() {
-        assert_eq!(normal("", "./a//b"), "a/b");
-        assert_eq!(normal("x", "../y/layer.tar"), "y/layer.tar");
-        assert_eq!(normal("", "../../etc/passwd"), "etc/passwd");
+    fn member_paths_are_normalized() {
+        assert_eq!(normalize_path("", "./a//b"), "a/b");
+        assert_eq!(normalize_path("x", "../y/layer.tar"), "y/layer.tar");
+        assert_eq!(normalize_path("", "../../etc/passwd"), "etc/passwd");
     }
 }

@@ -49,8 +49,9 @@ pub fn find(datastore: &Datastore, image: ImageId) -> Option<BaseDiskRecord> {
     super::collect::keep(&directory);
     let record: BaseDiskRecord =
         serde_json::from_slice(&read_bounded(&directory.join(RECORD)).ok()?).ok()?;
-    let whole = record.format == FORMAT && record.id == image && directory.join(BASE).is_file();
-    whole.then_some(record)
+    let is_complete =
+        record.format == FORMAT && record.id == image && directory.join(BASE).is_file();
+    is_complete.then_some(record)
 }
 
 /// Returns the config document of an image that is on the datastore.
@@ -67,7 +68,7 @@ pub struct BaseDiskBuilder {
     /// Number of entries in all layers. The next field counts the bytes of their paths, link
     /// targets and extended attributes.
     entries: AtomicUsize,
-    words: AtomicUsize,
+    string_bytes: AtomicUsize,
 }
 
 impl BaseDiskBuilder {
@@ -78,8 +79,8 @@ impl BaseDiskBuilder {
             Ok((draft, area))
         };
         let (draft, area) = create().map_err(|error| spool_error(&datastore, error))?;
-        let (entries, words) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Ok(BaseDiskBuilder { datastore, host, draft, area, entries, words })
+        let (entries, string_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        Ok(BaseDiskBuilder { datastore, host, draft, area, entries, string_bytes })
     }
 
     /// Creates a builder that writes its data to `file`.
@@ -94,11 +95,11 @@ impl BaseDiskBuilder {
     }
 
     /// Counts a layer entry against the limits. All entries stay in memory until the disk is built.
-    pub fn hold(&self, entry: &TarEntry) -> Result<(), TreeError> {
-        let words = entry.words();
+    pub fn count_entry(&self, entry: &TarEntry) -> Result<(), TreeError> {
+        let string_bytes = entry.metadata_size();
         let entries = self.entries.fetch_add(1, Ordering::Relaxed);
-        let before = self.words.fetch_add(words, Ordering::Relaxed);
-        let fits = entries < NAMES_MAX && before + words <= BYTES_MAX;
+        let before = self.string_bytes.fetch_add(string_bytes, Ordering::Relaxed);
+        let fits = entries < NAMES_MAX && before + string_bytes <= BYTES_MAX;
         if fits { Ok(()) } else { Err(TreeError::TooMany) }
     }
 
@@ -111,15 +112,15 @@ impl BaseDiskBuilder {
     /// already be stored in it.
     pub fn finish(
         &self,
-        described: &ParsedImageConfig,
+        image_config: &ParsedImageConfig,
         flattened: &Flattened,
     ) -> Result<(), LoadError> {
         let catalog = Catalog::new(&flattened.tree, |source| flattened.extent(source))?;
-        let record = BaseDiskRecord { format: FORMAT, id: described.id, size: flattened.size };
+        let record = BaseDiskRecord { format: FORMAT, id: image_config.id, size: flattened.size };
         let record = serde_json::to_vec_pretty(&record).unwrap_or_default();
         squashfs::finish(&self.area, catalog)
             .and_then(|()| {
-                write_durably(&self.draft.path.join(CONFIG), described.document.as_bytes())
+                write_durably(&self.draft.path.join(CONFIG), image_config.document.as_bytes())
             })
             .and_then(|()| write_durably(&self.draft.path.join(RECORD), &record))
             .map_err(|error| spool_error(&self.datastore, error))
@@ -127,9 +128,9 @@ impl BaseDiskBuilder {
 
     /// Moves the disk to its final location. The image's layers must be published first.
     pub fn publish(&self, image: ImageId) -> io::Result<()> {
-        let place = self.datastore.image(image);
-        let is_whole = || find(&self.datastore, image).is_some();
-        self.draft.publish(&self.datastore, &place, is_whole)?;
-        settle(&self.datastore, &place)
+        let directory = self.datastore.image(image);
+        let is_complete = || find(&self.datastore, image).is_some();
+        self.draft.publish(&self.datastore, &directory, is_complete)?;
+        settle(&self.datastore, &directory)
     }
 }

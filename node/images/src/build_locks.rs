@@ -16,35 +16,35 @@ pub struct BuildLocks {
     images: Mutex<BTreeSet<BuildKey>>,
     ended: Condvar,
     /// Async counterpart of the `ended` condition variable.
-    heard: Notify,
+    ended_async: Notify,
 }
 
 impl BuildLocks {
     /// Blocks until no other build of this image is in progress, and takes its lock.
-    pub fn turn(
+    pub fn lock(
         self: &Arc<Self>,
         image: BuildKey,
-        watcher: &LoadObserver,
+        observer: &LoadObserver,
     ) -> Result<BuildGuard, LoadError> {
         let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
         while !images.insert(image) {
-            watcher.go_on()?;
+            observer.check_cancelled()?;
             // Wake up periodically to check whether the client has disconnected.
             let waited = self.ended.wait_timeout(images, Duration::from_millis(200));
             images = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
-        Ok(BuildGuard { in_work: self.clone(), image })
+        Ok(BuildGuard { locks: self.clone(), image })
     }
 
     /// Async version of [`Self::lock`].
-    pub async fn turn_without_a_thread(self: &Arc<Self>, image: BuildKey) -> BuildGuard {
+    pub async fn lock_async(self: &Arc<Self>, image: BuildKey) -> BuildGuard {
         loop {
-            let ended = self.heard.notified();
+            let ended = self.ended_async.notified();
             tokio::pin!(ended);
             // Register before checking the set, so that no notification is missed.
             ended.as_mut().enable();
             if self.images.lock().unwrap_or_else(PoisonError::into_inner).insert(image) {
-                return BuildGuard { in_work: self.clone(), image };
+                return BuildGuard { locks: self.clone(), image };
             }
             ended.await;
         }
@@ -53,15 +53,15 @@ impl BuildLocks {
 
 /// The exclusive right to build an image, released on drop.
 pub struct BuildGuard {
-    in_work: Arc<BuildLocks>,
+    locks: Arc<BuildLocks>,
     image: BuildKey,
 }
 
 impl Drop for BuildGuard {
     fn drop(&mut self) {
-        let mut images = self.in_work.images.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut images = self.locks.images.lock().unwrap_or_else(PoisonError::into_inner);
         images.remove(&self.image);
-        self.in_work.ended.notify_all();
-        self.in_work.heard.notify_waiters();
+        self.locks.ended.notify_all();
+        self.locks.ended_async.notify_waiters();
     }
 }

@@ -31,15 +31,15 @@ use std::time::{Duration, SystemTime};
 
 /// Marker file in the directory of an unused image or layer. Its mtime is when the entry was first
 /// found unused.
-const MARK: &str = "unneeded";
+const UNUSED_MARKER: &str = "unneeded";
 /// Lock file, held by the host that is collecting.
 const LEASE: &str = "collection";
 /// A marker file beside the lease. It records that an image did not fit.
-const ROOM: &str = "room-wanted";
+const SPACE_REQUEST_MARKER: &str = "room-wanted";
 /// Free-space percentage below which a datastore is nearly full. Collection then continues until
 /// [`TARGET_FREE_PERCENT`] is free.
-const LOW: u64 = 10;
-const ENOUGH: u64 = 15;
+const LOW_FREE_PERCENT: u64 = 10;
+const TARGET_FREE_PERCENT: u64 = 15;
 /// Grace period on a nearly full datastore. It is not zero, because a caller that has just received
 /// an image may still record it.
 const SHORT_GRACE: Duration = Duration::from_secs(120);
@@ -58,31 +58,31 @@ pub struct Collected {
 pub fn keep(directory: &Path) {
     // Ignore errors: most entries have no marker, and the collector checks again before it deletes
     // an entry.
-    let _ = fs::remove_file(directory.join(MARK));
+    let _ = fs::remove_file(directory.join(UNUSED_MARKER));
 }
 
 /// Runs `work`, and protects the images and layers in `directories` from collection until it
 /// finishes.
 pub async fn keeping<T>(directories: Vec<PathBuf>, work: impl Future<Output = T>) -> T {
     let directories = Arc::new(directories);
-    let mut again = tokio::time::interval(KEEP_PERIOD);
+    let mut interval = tokio::time::interval(KEEP_PERIOD);
     tokio::pin!(work);
     loop {
         tokio::select! {
             done = &mut work => return done,
-            _ = again.tick() => {
+            _ = interval.tick() => {
                 let directories = directories.clone();
-                let kept = move || directories.iter().for_each(|directory| keep(directory));
-                tokio::task::spawn_blocking(kept);
+                let unmark = move || directories.iter().for_each(|directory| keep(directory));
+                tokio::task::spawn_blocking(unmark);
             }
         }
     }
 }
 
 /// Requests that the next collection, on any host, frees as much space as possible.
-pub fn want_room(datastore: &Datastore) {
+pub fn request_space(datastore: &Datastore) {
     // If even this file does not fit, the collector detects the full datastore by itself.
-    let _ = File::create(datastore.path.join("leases").join(ROOM));
+    let _ = File::create(datastore.path.join("leases").join(SPACE_REQUEST_MARKER));
 }
 
 /// Deletes unused images and layers. Blocking. Does nothing while another host is collecting.
@@ -91,11 +91,11 @@ pub fn collect(
     needed: &BTreeSet<ImageId>,
     grace: Duration,
 ) -> Result<Collected, LoadError> {
-    let room = || {
+    let read_space = || {
         let space = rustix::fs::statvfs(&datastore.path).ok()?;
         Some((space.f_bavail, space.f_blocks))
     };
-    collect_by(datastore, needed, grace, &room)
+    collect_by(datastore, needed, grace, &read_space)
 }
 
 /// Like [`collect`]. `space` returns the datastore's free and total block counts.
@@ -103,10 +103,10 @@ fn collect_by(
     datastore: &Datastore,
     needed: &BTreeSet<ImageId>,
     grace: Duration,
-    room: &dyn Fn() -> Option<(u64, u64)>,
+    space: &dyn Fn() -> Option<(u64, u64)>,
 ) -> Result<Collected, LoadError> {
     let failed = |error| spool_error(datastore, error);
-    let Some(lease) = CollectorLease::take(datastore, grace, room).map_err(failed)? else {
+    let Some(lease) = CollectorLease::take(datastore, grace, space).map_err(failed)? else {
         return Ok(Collected::default());
     };
     let name = &datastore.name;
@@ -120,10 +120,10 @@ fn collect_by(
         Err(error) => tracing::warn!(datastore = name, %error,
             "cannot delete the staging directories of lost hosts"),
     }
-    let Unneeded { images, mut standing, layers } = survey(datastore, needed)?;
+    let Unneeded { images, mut reference_counts, layers } = survey(datastore, needed)?;
     let mut collected = Collected::default();
     let mut discard_layer = |id: LayerId, since: SystemTime| {
-        if lease.is_over(since)
+        if lease.grace_has_expired(since)
             && let Some(bytes) = discard(datastore, &datastore.layer(id)).map_err(failed)?
         {
             collected.layers += 1;
@@ -131,31 +131,32 @@ fn collect_by(
         }
         Ok::<(), LoadError>(())
     };
-    let alone = layers.iter().filter(|(id, _)| !standing.contains_key(id));
-    let mut alone: Vec<(SystemTime, LayerId)> = alone.map(|(id, since)| (*since, *id)).collect();
-    alone.sort_unstable();
-    for (since, id) in alone {
+    let unreferenced = layers.iter().filter(|(id, _)| !reference_counts.contains_key(id));
+    let mut unreferenced: Vec<(SystemTime, LayerId)> =
+        unreferenced.map(|(id, since)| (*since, *id)).collect();
+    unreferenced.sort_unstable();
+    for (since, id) in unreferenced {
         discard_layer(id, since)?;
     }
-    let (mut gone, mut freed) = (0, 0);
-    for (since, id, below) in images {
-        if !lease.is_over(since) {
+    let (mut deleted_images, mut freed) = (0, 0);
+    for (since, id, image_layers) in images {
+        if !lease.grace_has_expired(since) {
             continue;
         }
         let Some(bytes) = discard(datastore, &datastore.image(id)).map_err(failed)? else {
             continue;
         };
-        gone += 1;
+        deleted_images += 1;
         freed += bytes;
-        for layer in below {
-            let left = standing.entry(layer).or_default();
+        for layer in image_layers {
+            let left = reference_counts.entry(layer).or_default();
             *left = left.saturating_sub(1);
             if let (0, Some(since)) = (*left, layers.get(&layer)) {
                 discard_layer(layer, *since)?;
             }
         }
     }
-    collected.images = gone;
+    collected.images = deleted_images;
     collected.bytes += freed;
     Ok(collected)
 }
@@ -165,43 +166,43 @@ struct Unneeded {
     /// Unused images with their layers, oldest first.
     images: Vec<(SystemTime, ImageId, BTreeSet<LayerId>)>,
     /// Number of unused images that reference each layer.
-    standing: BTreeMap<LayerId, usize>,
+    reference_counts: BTreeMap<LayerId, usize>,
     layers: BTreeMap<LayerId, SystemTime>,
 }
 
 /// Marks unused images and layers, and unmarks the needed ones.
 fn survey(datastore: &Datastore, needed: &BTreeSet<ImageId>) -> Result<Unneeded, LoadError> {
     let failed = |error| spool_error(datastore, error);
-    let mut kept = BTreeSet::new();
+    let mut needed_layers = BTreeSet::new();
     let mut images = Vec::new();
-    let mut standing: BTreeMap<LayerId, usize> = BTreeMap::new();
-    for id in listed::<ImageId>(datastore, "images").map_err(failed)? {
+    let mut reference_counts: BTreeMap<LayerId, usize> = BTreeMap::new();
+    for id in list_ids::<ImageId>(datastore, "images").map_err(failed)? {
         if needed.contains(&id) {
             keep(&datastore.image(id));
-            kept.extend(layers_of(datastore, id)?);
+            needed_layers.extend(layers_of(datastore, id)?);
             continue;
         }
         let since = mark(&datastore.image(id)).map_err(failed)?;
         // An image with an unreadable config is unusable.
-        let below: BTreeSet<LayerId> =
+        let image_layers: BTreeSet<LayerId> =
             layers_of(datastore, id).unwrap_or_default().into_iter().collect();
-        below.iter().for_each(|layer| *standing.entry(*layer).or_default() += 1);
-        images.push((since, id, below));
+        image_layers.iter().for_each(|layer| *reference_counts.entry(*layer).or_default() += 1);
+        images.push((since, id, image_layers));
     }
     images.sort_unstable();
     let mut layers = BTreeMap::new();
-    for id in listed::<LayerId>(datastore, "layers").map_err(failed)? {
-        if kept.contains(&id) {
+    for id in list_ids::<LayerId>(datastore, "layers").map_err(failed)? {
+        if needed_layers.contains(&id) {
             keep(&datastore.layer(id));
         } else {
             layers.insert(id, mark(&datastore.layer(id)).map_err(failed)?);
         }
     }
-    Ok(Unneeded { images, standing, layers })
+    Ok(Unneeded { images, reference_counts, layers })
 }
 
 /// Lists the ids in one of the datastore's directories.
-fn listed<T: FromStr>(datastore: &Datastore, directory: &str) -> io::Result<Vec<T>> {
+fn list_ids<T: FromStr>(datastore: &Datastore, directory: &str) -> io::Result<Vec<T>> {
     let mut ids = Vec::new();
     for entry in fs::read_dir(datastore.path.join(directory))? {
         ids.extend(entry?.file_name().to_str().and_then(|name| name.parse().ok()));
@@ -220,7 +221,7 @@ fn layers_of(datastore: &Datastore, id: ImageId) -> Result<Vec<LayerId>, LoadErr
 
 /// Marks an entry as unused, and returns the time at which it was first marked.
 fn mark(directory: &Path) -> io::Result<SystemTime> {
-    let path = directory.join(MARK);
+    let path = directory.join(UNUSED_MARKER);
     match File::create_new(&path) {
         Ok(file) => file.metadata()?.modified(),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -233,36 +234,37 @@ fn mark(directory: &Path) -> io::Result<SystemTime> {
 }
 
 /// Returns the number of bytes freed, or `None` if the entry is needed again.
-fn discard(datastore: &Datastore, place: &Path) -> io::Result<Option<u64>> {
-    let grave = datastore.trash().join(format!("unneeded-{}", berth_node_base::randomness::word()));
-    match fs::rename(place, &grave) {
+fn discard(datastore: &Datastore, directory: &Path) -> io::Result<Option<u64>> {
+    let trash_path =
+        datastore.trash().join(format!("unneeded-{}", berth_node_base::randomness::word()));
+    match fs::rename(directory, &trash_path) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             // Only the parent directory exists.
-            remove_if_empty(place);
+            remove_if_empty(directory);
             return Ok(None);
         }
         Err(error) => return Err(error),
     }
-    if !grave.join(MARK).exists() {
+    if !trash_path.join(UNUSED_MARKER).exists() {
         // The entry is in use again, so move it back. If it has been recreated meanwhile, the new
         // copy is equivalent.
-        if fs::rename(&grave, place).is_ok() {
+        if fs::rename(&trash_path, directory).is_ok() {
             return Ok(None);
         }
     }
-    let bytes = bytes_in(&grave)?;
-    fs::remove_dir_all(&grave)?;
-    remove_if_empty(place);
+    let bytes = bytes_in(&trash_path)?;
+    fs::remove_dir_all(&trash_path)?;
+    remove_if_empty(directory);
     Ok(Some(bytes))
 }
 
 /// Removes an image's parent directory if no other format of the image remains.
-fn remove_if_empty(place: &Path) {
-    let above: Option<PathBuf> = place.parent().map(Path::to_owned);
-    if let Some(above) = above.filter(|above| !above.ends_with("layers")) {
+fn remove_if_empty(directory: &Path) {
+    let parent: Option<PathBuf> = directory.parent().map(Path::to_owned);
+    if let Some(parent) = parent.filter(|parent| !parent.ends_with("layers")) {
         // This fails, as intended, if the directory holds another format.
-        let _ = fs::remove_dir(above);
+        let _ = fs::remove_dir(parent);
     }
 }
 
@@ -281,18 +283,18 @@ struct CollectorLease<'a> {
     /// Current time by the datastore's clock.
     now: SystemTime,
     grace: Duration,
-    room: &'a dyn Fn() -> Option<(u64, u64)>,
+    space: &'a dyn Fn() -> Option<(u64, u64)>,
     /// Whether the datastore was short of space at the last check.
-    pressed: Cell<bool>,
+    under_pressure: Cell<bool>,
     /// Whether as much space as possible was requested.
-    wanted: bool,
+    space_requested: bool,
 }
 
 impl<'a> CollectorLease<'a> {
     fn take(
         datastore: &Datastore,
         grace: Duration,
-        room: &'a dyn Fn() -> Option<(u64, u64)>,
+        space: &'a dyn Fn() -> Option<(u64, u64)>,
     ) -> io::Result<Option<CollectorLease<'a>>> {
         let path = datastore.path.join("leases").join(LEASE);
         let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
@@ -305,36 +307,37 @@ impl<'a> CollectorLease<'a> {
         file.write_all(b"held\n")?;
         file.sync_all()?;
         let now = file.metadata()?.modified()?;
-        let wanted = fs::remove_file(datastore.path.join("leases").join(ROOM)).is_ok();
+        let space_requested =
+            fs::remove_file(datastore.path.join("leases").join(SPACE_REQUEST_MARKER)).is_ok();
         Ok(Some(CollectorLease {
             _file: file,
             now,
             grace,
-            room,
-            pressed: Cell::new(false),
-            wanted,
+            space,
+            under_pressure: Cell::new(false),
+            space_requested,
         }))
     }
 
-    fn is_over(&self, since: SystemTime) -> bool {
+    fn grace_has_expired(&self, since: SystemTime) -> bool {
         let age = self.now.duration_since(since).unwrap_or_default();
-        age >= self.grace || age >= SHORT_GRACE && (self.wanted || self.is_pressed())
+        age >= self.grace || age >= SHORT_GRACE && (self.space_requested || self.check_pressure())
     }
 
     /// Whether the datastore is short of space. Checked before each deletion. Once true, it stays
     /// true until enough space is free.
-    fn is_pressed(&self) -> bool {
-        let pressed =
-            (self.room)().is_some_and(|(free, all)| presses(free, all, self.pressed.get()));
-        self.pressed.set(pressed);
-        pressed
+    fn check_pressure(&self) -> bool {
+        let under_pressure = (self.space)()
+            .is_some_and(|(free, all)| is_short_of_space(free, all, self.under_pressure.get()));
+        self.under_pressure.set(under_pressure);
+        under_pressure
     }
 }
 
 /// Whether the free space is below the threshold, which is higher while space is already being
 /// freed.
-fn presses(free: u64, all: u64, pressed: bool) -> bool {
-    let bound = if pressed { ENOUGH } else { LOW };
+fn is_short_of_space(free: u64, all: u64, under_pressure: bool) -> bool {
+    let bound = if under_pressure { TARGET_FREE_PERCENT } else { LOW_FREE_PERCENT };
     free.saturating_mul(100) < all.saturating_mul(bound)
 }
 
@@ -345,15 +348,15 @@ mod tests {
     use crate::testing::{docker, file, tar_of};
 
     #[test]
-    fn room_is_made_from_a_tenth_free_until_there_is_enough() {
-        assert!(!presses(11, 100, false));
-        assert!(presses(9, 100, false));
-        assert!(presses(14, 100, true));
-        assert!(!presses(15, 100, true));
+    fn space_pressure_starts_below_10_percent_and_ends_at_15() {
+        assert!(!is_short_of_space(11, 100, false));
+        assert!(is_short_of_space(9, 100, false));
+        assert!(is_short_of_space(14, 100, true));
+        assert!(!is_short_of_space(15, 100, true));
     }
 
     #[actix_rt::test]
-    async fn of_a_full_datastore_goes_what_was_not_needed_for_longest_and_no_more() {
+    async fn full_datastore_deletes_oldest_unused_images_until_enough_is_free() {
         let store = store();
         let datastore = &*store.datastore;
         let mut images = Vec::new();
@@ -365,8 +368,8 @@ mod tests {
         let roomy = || Some((50, 100));
         assert_eq!(collect_by(datastore, &needed, day, &roomy).unwrap(), Collected::default());
         for (image, hours) in images.iter().zip([2, 1]) {
-            for place in [datastore.image(image.id), datastore.layer(image.layers[0].id)] {
-                let mark = File::options().write(true).open(place.join(MARK)).unwrap();
+            for directory in [datastore.image(image.id), datastore.layer(image.layers[0].id)] {
+                let mark = File::options().write(true).open(directory.join(UNUSED_MARKER)).unwrap();
                 let now = mark.metadata().unwrap().modified().unwrap();
                 mark.set_modified(now - Duration::from_secs(hours * 3600)).unwrap();
             }
@@ -378,20 +381,20 @@ mod tests {
         assert_eq!((collected.images, collected.layers), (1, 1));
         assert!(newest.exists() && images[1..].iter().all(|image| store.base(image.id).exists()));
         // An image did not fit, although the datastore is not nearly full.
-        want_room(datastore);
+        request_space(datastore);
         let collected = collect_by(datastore, &needed, day, &roomy).unwrap();
         assert_eq!((collected.images, collected.layers), (1, 1));
         assert!(!newest.exists() && store.base(images[2].id).exists());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_running_work_uses_is_kept_again_and_again() {
+    async fn running_work_repeatedly_unmarks_its_directories() {
         let directory = tempfile::tempdir().unwrap();
         let place = directory.path().to_owned();
         let work = async {
             for _ in 0..3 {
                 mark(&place).unwrap();
-                while place.join(MARK).exists() {
+                while place.join(UNUSED_MARKER).exists() {
                     tokio::time::sleep(KEEP_PERIOD / 10).await;
                 }
             }

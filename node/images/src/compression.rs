@@ -12,7 +12,7 @@ use std::io::{self, BufRead, BufReader, Read};
 
 const BUFFER: usize = 256 << 10;
 /// Magic number of a zstd skippable frame. The low four bits may vary.
-const SKIPPED: u32 = 0x184d_2a50;
+const ZSTD_SKIPPABLE_MAGIC: u32 = 0x184d_2a50;
 /// Memory limit for the xz decoder, enough for the dictionary of `xz -9` plus overhead.
 const XZ_MEMORY_KIB: u32 = 96 << 10;
 
@@ -38,11 +38,14 @@ pub enum CompressionFormat {
 impl CompressionFormat {
     /// Detects the format from the first bytes of the data.
     pub fn of(start: &[u8]) -> CompressionFormat {
-        if start.first_chunk().is_some_and(|magic| u32::from_le_bytes(*magic) & !0xf == SKIPPED) {
+        if start
+            .first_chunk()
+            .is_some_and(|magic| u32::from_le_bytes(*magic) & !0xf == ZSTD_SKIPPABLE_MAGIC)
+        {
             return CompressionFormat::Zstd;
         }
         let found = MAGICS.iter().find(|(_, magic)| start.starts_with(magic));
-        found.map_or(CompressionFormat::Plain, |(packing, _)| *packing)
+        found.map_or(CompressionFormat::Plain, |(format, _)| *format)
     }
 
     pub const fn name(self) -> &'static str {
@@ -139,7 +142,7 @@ impl<R: BufRead> Read for Zstd<R> {
         loop {
             match std::mem::replace(self, Zstd::Over) {
                 Zstd::Over => return Ok(0),
-                Zstd::Between(source) => *self = begin(source)?,
+                Zstd::Between(source) => *self = next_frame(source)?,
                 Zstd::Within(mut frame) => match frame.read(buffer)? {
                     0 => *self = Zstd::Between(frame.into_inner().into_inner().1),
                     count => {
@@ -153,13 +156,13 @@ impl<R: BufRead> Read for Zstd<R> {
 }
 
 /// Reads the start of the next frame, if any, and returns the new decoder state.
-fn begin<R: BufRead>(mut source: R) -> io::Result<Zstd<R>> {
+fn next_frame<R: BufRead>(mut source: R) -> io::Result<Zstd<R>> {
     if !has_more(&mut source)? {
         return Ok(Zstd::Over);
     }
     let mut start = [0; 4];
     source.read_exact(&mut start)?;
-    if u32::from_le_bytes(start) & !0xf == SKIPPED {
+    if u32::from_le_bytes(start) & !0xf == ZSTD_SKIPPABLE_MAGIC {
         // A skippable frame holds data for other programs.
         let mut length = [0; 4];
         source.read_exact(&mut length)?;
@@ -188,8 +191,8 @@ mod tests {
 
     /// Decompresses with a zero-length read in the middle, as the tar reader does at the end of an
     /// entry.
-    fn unpack(packed: &[u8]) -> io::Result<String> {
-        let mut reader = CompressionFormat::of(packed).unpack(packed);
+    fn unpack(compressed: &[u8]) -> io::Result<String> {
+        let mut reader = CompressionFormat::of(compressed).unpack(compressed);
         let mut first = [0; 3];
         reader.read_exact(&mut first)?;
         assert_eq!(reader.read(&mut [])?, 0);
@@ -199,22 +202,22 @@ mod tests {
     }
 
     #[test]
-    fn what_xz_and_bzip2_pack_is_read_to_its_last_stream() {
-        for packed in [XZ, BZIP2] {
-            let packed = hex::decode(packed).unwrap();
-            assert_eq!(unpack(&packed.repeat(2)).unwrap(), "one twoone two");
-            assert!(unpack(&packed[..packed.len() - 2]).is_err());
+    fn concatenated_xz_and_bzip2_streams_are_decompressed() {
+        for compressed in [XZ, BZIP2] {
+            let compressed = hex::decode(compressed).unwrap();
+            assert_eq!(unpack(&compressed.repeat(2)).unwrap(), "one twoone two");
+            assert!(unpack(&compressed[..compressed.len() - 2]).is_err());
         }
         let greedy = unpack(&hex::decode(GREEDY_XZ).unwrap()).unwrap_err();
         assert_eq!(greedy.kind(), io::ErrorKind::OutOfMemory);
     }
 
     #[test]
-    fn zeros_may_follow_the_last_stream_but_nothing_else() {
+    fn only_zero_padding_may_follow_last_stream() {
         let zstd = compress_to_vec(&b"one two"[..], CompressionLevel::Fastest);
         let gzip = crate::testing::gzip(b"one two");
-        for packed in [gzip, zstd, hex::decode(BZIP2).unwrap(), hex::decode(XZ).unwrap()] {
-            let padded = [&packed[..], &packed, &[0; 1000]].concat();
+        for compressed in [gzip, zstd, hex::decode(BZIP2).unwrap(), hex::decode(XZ).unwrap()] {
+            let padded = [&compressed[..], &compressed, &[0; 1000]].concat();
             assert_eq!(unpack(&padded).unwrap(), "one twoone two");
             assert!(unpack(&[&padded[..], b"not compressed at all"].concat()).is_err());
         }
@@ -223,12 +226,12 @@ mod tests {
     #[test]
     fn zstd_may_begin_with_a_skippable_frame() {
         let frame = compress_to_vec(&b"one two"[..], CompressionLevel::Fastest);
-        let whole = [&SKIPPED.to_le_bytes()[..], &[1, 0, 0, 0, 9], &frame].concat();
+        let whole = [&ZSTD_SKIPPABLE_MAGIC.to_le_bytes()[..], &[1, 0, 0, 0, 9], &frame].concat();
         assert_eq!(unpack(&whole).unwrap(), "one two");
     }
 
     #[test]
-    fn every_frame_is_read_and_what_is_for_others_is_passed_over() {
+    fn zstd_reads_all_frames_and_ignores_skippable_frames() {
         let pack = |text: &str| compress_to_vec(text.as_bytes(), CompressionLevel::Fastest);
         let skipped = [&0x184d_2a53_u32.to_le_bytes()[..], &[3, 0, 0, 0], b"xyz"].concat();
         let whole = [pack("one "), skipped, pack("two")].concat();

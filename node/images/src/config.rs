@@ -63,9 +63,9 @@ pub fn describe(document: Vec<u8>) -> Result<ParsedImageConfig, LoadError> {
         .map_err(|error| refuse(format!("cannot be parsed: {error}")))?;
     // Like Docker, treat an image without a platform as native. A document without `rootfs` is not
     // an image.
-    let stated = |field: Option<String>, ours: &str| {
+    let stated = |field: Option<String>, native: &str| {
         let field = field.filter(|field| !field.is_empty());
-        field.or_else(|| parsed.rootfs.as_ref().map(|_| ours.to_owned())).unwrap_or_default()
+        field.or_else(|| parsed.rootfs.as_ref().map(|_| native.to_owned())).unwrap_or_default()
     };
     let (mut architecture, os) = (stated(parsed.architecture, "amd64"), stated(parsed.os, "linux"));
     if ["x86_64", "x86-64"].contains(&architecture.as_str()) {
@@ -113,8 +113,8 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_a_container_is_read_and_null_means_nothing() {
-        let described = check(serde_json::json!({
+    fn runtime_settings_are_parsed_and_null_means_empty() {
+        let parsed = check(serde_json::json!({
             "architecture": "amd64", "os": "linux", "history": [{}],
             "config": {
                 "Cmd": ["redis-server"], "Entrypoint": null, "Env": ["A=b"], "User": "redis",
@@ -124,36 +124,35 @@ mod tests {
             "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", "ab".repeat(32))] },
         }))
         .unwrap();
-        assert_eq!(described.config.command, ["redis-server"]);
-        assert_eq!(described.config.volumes, ["/data"]);
-        assert_eq!(described.config.exposed_ports, ["6379/tcp"]);
-        assert_eq!(described.layers, [LayerId::from_bytes([0xab; 32])]);
-        let digest = Sha256::digest(described.document.as_bytes());
-        assert_eq!(described.id.as_bytes()[..], digest[..]);
+        assert_eq!(parsed.config.command, ["redis-server"]);
+        assert_eq!(parsed.config.volumes, ["/data"]);
+        assert_eq!(parsed.config.exposed_ports, ["6379/tcp"]);
+        assert_eq!(parsed.layers, [LayerId::from_bytes([0xab; 32])]);
+        let digest = Sha256::digest(parsed.document.as_bytes());
+        assert_eq!(parsed.id.as_bytes()[..], digest[..]);
     }
 
     #[test]
-    fn an_image_has_as_many_layers_as_it_likes() {
+    fn layer_count_is_not_limited() {
         let layers = vec![format!("sha256:{}", "ab".repeat(32)); 5_000];
-        let described = check(serde_json::json!({
+        let parsed = check(serde_json::json!({
             "architecture": "amd64", "os": "linux", "rootfs": { "diff_ids": layers },
         }));
-        assert_eq!(described.map(|described| described.layers.len()), Ok(5_000));
+        assert_eq!(parsed.map(|parsed| parsed.layers.len()), Ok(5_000));
     }
 
     #[test]
-    fn a_platform_that_is_left_out_or_spelled_as_uname_does_is_ours() {
+    fn missing_or_x86_64_architecture_is_treated_as_amd64() {
         for architecture in [None, Some(""), Some("x86_64")] {
-            let described =
-                check(serde_json::json!({ "architecture": architecture, "rootfs": {} }));
-            let config = described.unwrap().config;
+            let parsed = check(serde_json::json!({ "architecture": architecture, "rootfs": {} }));
+            let config = parsed.unwrap().config;
             assert_eq!((&config.os[..], &config.architecture[..]), ("linux", "amd64"));
         }
         assert!(check(serde_json::json!({})).is_err());
     }
 
     #[test]
-    fn another_platform_and_a_bad_digest_are_refused() {
+    fn foreign_platform_and_invalid_digest_are_refused() {
         let arm = check(serde_json::json!({ "architecture": "arm64", "os": "linux" }));
         assert!(arm.err().unwrap().contains("linux/arm64"));
         let bad = check(serde_json::json!({

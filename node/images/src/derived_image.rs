@@ -2,8 +2,8 @@
 //! `docker commit` and `docker import`.
 
 use super::base_disk::BaseDiskBuilder;
-use super::intake::{BlockingTask, Intake};
 use super::layers::{self, LayerLabel, ReadLayer, StoredLayer};
+use super::stream_worker::{BlockingTask, Intake};
 use super::{
     CancelOnDrop, Inner, LoadError, LoadObserver, Loader, TenantImageView, assemble, blocking,
     config, loaded,
@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// An image whose new layer is being received. Dropping it discards the data.
 pub struct DerivedImage {
     inner: Arc<Inner>,
-    shelf: TenantImageView,
+    view: TenantImageView,
     recipe: ImageRecipe,
     disk: Arc<BaseDiskBuilder>,
     /// Task that writes the parent image's layers to the base disk while the new layer arrives.
@@ -27,29 +27,29 @@ pub struct DerivedImage {
 impl Loader {
     pub async fn make(
         &self,
-        shelf: TenantImageView,
+        view: TenantImageView,
         recipe: ImageRecipe,
     ) -> Result<DerivedImage, LoadError> {
-        let (on, host, limit) = (shelf.datastore.clone(), self.inner.host, self.inner.limit);
+        let (datastore, host, limit) = (view.datastore.clone(), self.inner.host, self.inner.limit);
         let ids = config::describe(recipe.document.clone().into_bytes())?.layers;
-        let disk = Arc::new(blocking(move || BaseDiskBuilder::create(on, host)).await?);
+        let disk = Arc::new(blocking(move || BaseDiskBuilder::create(datastore, host)).await?);
         let (below, above) = (disk.clone(), disk.clone());
-        let below = BlockingTask::begin(move |watcher| {
+        let below = BlockingTask::begin(move |observer| {
             let read = |id: &berth_model::LayerId| {
                 let stored = StoredLayer::find(&below.datastore, *id);
                 let stored = stored.ok_or_else(|| LoadError::LayerGone(id.short()))?;
                 let label = LayerLabel { name: id.to_string(), short: id.short() };
-                layers::reread(stored, label, limit, &below, watcher).map(Arc::new)
+                layers::reread(stored, label, limit, &below, observer).map(Arc::new)
             };
             layers::each_once(&ids, read)
         })?;
-        let layer = Intake::begin(move |feed, watcher| {
+        let layer = Intake::begin(move |feed, observer| {
             let label = LayerLabel { name: "the new layer".into(), short: "new layer".into() };
-            layers::take(feed, None, label, limit, &above, watcher)
+            layers::take(feed, None, label, limit, &above, observer)
         })?;
         Ok(DerivedImage {
             inner: self.inner.clone(),
-            shelf,
+            view,
             recipe,
             disk,
             below,
@@ -72,20 +72,20 @@ impl DerivedImage {
     /// Completes the image after the whole layer has been received. Dropping the future cancels the
     /// work.
     pub async fn finish(self) -> Result<LoadedImage, LoadError> {
-        let DerivedImage { inner, shelf, recipe, disk, below, layer, .. } = self;
+        let DerivedImage { inner, view, recipe, disk, below, layer, .. } = self;
         let layer = layer.finish().await?;
         let mut layers = below.finish().await?;
         let _slot = inner.slots.acquire().await.map_err(|_| LoadError::Cancelled)?;
         let cancelled = CancelOnDrop::default();
-        let (flag, in_work) = (cancelled.flag.clone(), inner.in_work.clone());
+        let (flag, build_locks) = (cancelled.flag.clone(), inner.build_locks.clone());
         blocking(move || {
-            let watcher = LoadObserver::unheard(flag);
+            let observer = LoadObserver::without_progress(flag);
             let document = with_layer(&recipe.document, &layer.layer)?;
-            let described = config::describe(document)?;
-            let _turn = in_work.turn((shelf.datastore.id, described.id, None), &watcher)?;
+            let image_config = config::describe(document)?;
+            let _guard = build_locks.lock((view.datastore.id, image_config.id, None), &observer)?;
             layers.push(Arc::new(layer));
-            let layers = assemble(&shelf, &described, layers, &disk, &watcher)?;
-            Ok(loaded(described, recipe.references, layers))
+            let layers = assemble(&view, &image_config, layers, &disk, &observer)?;
+            Ok(loaded(image_config, recipe.references, layers))
         })
         .await
     }

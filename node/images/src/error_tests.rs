@@ -13,14 +13,14 @@ use std::fs::File;
 use std::time::Duration;
 
 #[actix_rt::test]
-async fn what_is_broken_is_named_and_leaves_nothing_behind() {
+async fn invalid_archives_are_reported_and_leave_no_files() {
     let layer = tar_of(&[file("a", b"1")]);
     let whole = docker_members(std::slice::from_ref(&layer), "test:1");
     let (layer_name, config_name) = (format!("{}.tar", sha(&layer)), {
         let config = config_of(std::slice::from_ref(&layer));
         format!("{}.json", sha(&config))
     });
-    let spoil = |change: &dyn Fn(&mut Members)| {
+    let corrupt = |change: &dyn Fn(&mut Members)| {
         let mut members = whole.clone();
         change(&mut members);
         archive_of(&members)
@@ -28,33 +28,34 @@ async fn what_is_broken_is_named_and_leaves_nothing_behind() {
     let layered = |entries: &[(TarEntry, &[u8])]| docker(&[tar_of(entries)]);
     let mut cut = docker(std::slice::from_ref(&layer));
     cut.truncate(700);
-    let mut bent = gzip(&docker(std::slice::from_ref(&layer)));
-    let middle = bent.len() / 2;
-    bent[middle] ^= 0xff;
+    let mut corrupted = gzip(&docker(std::slice::from_ref(&layer)));
+    let middle = corrupted.len() / 2;
+    corrupted[middle] ^= 0xff;
     let mut short = gzip(&docker(std::slice::from_ref(&layer)));
     short.truncate(short.len() - 20);
     let two = tar_of(&[file("b", b"2")]);
     // Twenty images reference the same 4 MiB document.
-    let again = serde_json::json!(vec![serde_json::json!({ "Config": "c" }); 20]).to_string();
-    let again = tar_of(&[file("c", &[b' '; 4 << 20]), file("manifest.json", again.as_bytes())]);
+    let repeated = serde_json::json!(vec![serde_json::json!({ "Config": "c" }); 20]).to_string();
+    let repeated =
+        tar_of(&[file("c", &[b' '; 4 << 20]), file("manifest.json", repeated.as_bytes())]);
     let cases: Vec<(&str, Vec<u8>)> = vec![
         ("not an image archive", b"not a tar at all, only words".repeat(40)),
         ("tar is truncated", cut),
-        ("invalid gzip data", bent),
+        ("invalid gzip data", corrupted),
         ("truncated or invalid", short),
         ("neither manifest.json nor index.json", tar_of(&[file("a", b"1")])),
-        ("missing", spoil(&|m| drop(m.remove(&layer_name)))),
-        ("missing", spoil(&|m| drop(m.remove(&config_name)))),
-        ("does not have the digest", spoil(&|m| drop(m.insert(layer_name.clone(), two.clone())))),
+        ("missing", corrupt(&|m| drop(m.remove(&layer_name)))),
+        ("missing", corrupt(&|m| drop(m.remove(&config_name)))),
+        ("does not have the digest", corrupt(&|m| drop(m.insert(layer_name.clone(), two.clone())))),
         (
             "does not have the digest",
-            spoil(&|m| {
+            corrupt(&|m| {
                 let config = String::from_utf8(m[&config_name].clone()).unwrap();
                 m.insert(config_name.clone(), config.replace("sh", "id").into_bytes());
             }),
         ),
-        ("cannot be parsed", spoil(&|m| drop(m.insert("manifest.json".into(), b"{".to_vec())))),
-        ("`c` is referenced too many times", again),
+        ("cannot be parsed", corrupt(&|m| drop(m.insert("manifest.json".into(), b"{".to_vec())))),
+        ("`c` is referenced too many times", repeated),
         ("escapes the image root", layered(&[file("a/../../etc/passwd", b"x")])),
         ("escapes the image root", layered(&[link("a", "../../etc/passwd")])),
         ("does not exist", layered(&[link("a", "b")])),
@@ -65,12 +66,16 @@ async fn what_is_broken_is_named_and_leaves_nothing_behind() {
     for (expected, archive) in cases {
         let failure = store.load(&archive).await.unwrap_err();
         assert!(failure.contains(expected), "expected `{expected}`: {failure}");
-        assert!(store.left().is_empty(), "{:?} after `{failure}`", store.left());
+        assert!(
+            store.stored_entries().is_empty(),
+            "{:?} after `{failure}`",
+            store.stored_entries()
+        );
     }
 }
 
 #[actix_rt::test]
-async fn an_archive_over_the_limit_is_refused_also_when_it_unpacks_to_more() {
+async fn size_limit_applies_to_archive_and_decompressed_data() {
     let archive = docker(&[tar_of(&[file("zeros", &vec![0; 3 << 20])])]);
     let store = store_with(Limits { archive_mib: 1, ..Limits::default() });
     let packed = gzip(&archive);
@@ -82,60 +87,60 @@ async fn an_archive_over_the_limit_is_refused_also_when_it_unpacks_to_more() {
     let layer = tar_of(&[file("zeros", &vec![0; 3 << 20])]);
     let failure = store.load(&oci(&[layer], true)).await.unwrap_err();
     assert!(failure.contains("limit"), "{failure}");
-    assert!(store.left().is_empty());
+    assert!(store.stored_entries().is_empty());
 }
 
 #[test]
-fn a_datastore_that_fills_up_is_named() {
+fn full_datastore_is_named_in_error() {
     let store = store();
     let host = HostId::from_bytes([1; 16]);
     let disk =
         BaseDiskBuilder::on(store.datastore.clone(), host, std::path::Path::new("/dev/full"))
             .unwrap();
     let archive = docker(&[tar_of(&[file("a", &[9; 3_000_000])])]);
-    let watcher = LoadObserver::unheard(Arc::default());
-    let mut read = Archive::read(&*archive, 1 << 30, &disk, &watcher).unwrap();
+    let observer = LoadObserver::without_progress(Arc::default());
+    let mut read = Archive::read(&*archive, 1 << 30, &disk, &observer).unwrap();
     let name = read.candidates().unwrap().remove(0).layers.remove(0);
-    let failure = read.layer(&name, 1 << 30, &disk, &watcher).err().unwrap().to_string();
+    let failure = read.layer(&name, 1 << 30, &disk, &observer).err().unwrap().to_string();
     assert!(failure.contains("no space left on datastore `local`"), "{failure}");
     drop((read, disk));
-    assert!(store.left().is_empty());
+    assert!(store.stored_entries().is_empty());
 }
 
 #[test]
-fn what_is_held_of_all_layers_of_an_image_is_bounded() {
+fn memory_for_layer_entries_is_bounded() {
     let store = store();
     let disk =
         BaseDiskBuilder::create(store.datastore.clone(), HostId::from_bytes([1; 16])).unwrap();
     let (entry, _) = file(&"x".repeat(1 << 20), b"");
     for _ in 0..tree::BYTES_MAX >> 20 {
-        disk.hold(&entry).unwrap();
+        disk.count_entry(&entry).unwrap();
     }
-    assert_eq!(disk.hold(&entry), Err(tree::TreeError::TooMany));
+    assert_eq!(disk.count_entry(&entry), Err(tree::TreeError::TooMany));
 }
 
 #[test]
-fn layers_are_laid_over_each_other_only_while_somebody_waits() {
+fn flattening_stops_when_load_is_cancelled() {
     let store = store();
     let disk =
         BaseDiskBuilder::create(store.datastore.clone(), HostId::from_bytes([1; 16])).unwrap();
-    let watcher = LoadObserver::unheard(Arc::default());
+    let observer = LoadObserver::without_progress(Arc::default());
     let archive = docker(&[tar_of(&[file("a", b"1")])]);
-    let mut read = Archive::read(&*archive, 1 << 30, &disk, &watcher).unwrap();
+    let mut read = Archive::read(&*archive, 1 << 30, &disk, &observer).unwrap();
     let name = read.candidates().unwrap().remove(0).layers.remove(0);
-    let layer = read.layer(&name, 1 << 30, &disk, &watcher).unwrap();
-    assert!(Flattened::default().lay(layer.clone(), &watcher).is_ok());
-    let left = LoadObserver::unheard(Arc::new(true.into()));
-    assert!(matches!(Flattened::default().lay(layer, &left), Err(LoadError::Cancelled)));
+    let layer = read.layer(&name, 1 << 30, &disk, &observer).unwrap();
+    assert!(Flattened::default().lay(layer.clone(), &observer).is_ok());
+    let cancelled = LoadObserver::without_progress(Arc::new(true.into()));
+    assert!(matches!(Flattened::default().lay(layer, &cancelled), Err(LoadError::Cancelled)));
 }
 
 #[actix_rt::test]
-async fn a_client_that_leaves_stops_the_work() {
+async fn client_disconnect_cancels_load() {
     let archive = docker(&[tar_of(&[file("a", &vec![5; 8 << 20])])]);
     let store = store();
     let (sender, mut progress) = mpsc::channel(1);
     {
-        let load = store.load_with(store.shelf(), &archive, sender);
+        let load = store.load_with(store.view(), &archive, sender);
         futures_util::pin_mut!(load);
         let started = async { progress.recv().await.unwrap() };
         futures_util::pin_mut!(started);
@@ -144,23 +149,23 @@ async fn a_client_that_leaves_stops_the_work() {
     // The channel closes once the work has released all of its resources.
     while progress.recv().await.is_some() {}
     let spool = store.directory.path().join("spool");
-    let finished = store.left().iter().all(|path| !path.starts_with(&spool));
-    assert!(finished, "{:?}", store.left());
+    let finished = store.stored_entries().iter().all(|path| !path.starts_with(&spool));
+    assert!(finished, "{:?}", store.stored_entries());
 }
 
 #[actix_rt::test]
-async fn what_a_killed_node_left_in_the_spool_is_swept() {
+async fn sweep_removes_only_own_hosts_staging_directories() {
     let store = store();
     let (ours, theirs) = (HostId::from_bytes([1; 16]), HostId::from_bytes([2; 16]));
     for host in [ours, theirs] {
         std::fs::create_dir(store.datastore.spool().join(format!("base-{host}-0"))).unwrap();
     }
     assert_eq!(sweep(&store.datastore, ours).unwrap(), 1);
-    assert_eq!(store.left().len(), 1);
+    assert_eq!(store.stored_entries().len(), 1);
 }
 
 #[test]
-fn what_a_lost_host_left_in_the_spool_is_collected_by_others() {
+fn staging_directories_of_lost_hosts_are_collected() {
     let store = store();
     let draft = |byte| {
         let host = HostId::from_bytes([byte; 16]);

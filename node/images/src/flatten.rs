@@ -19,10 +19,10 @@ pub struct Flattened {
 impl Flattened {
     /// Applies a layer on top of the previous layers. Checks for cancellation, because a crafted
     /// image can make this slow.
-    pub fn lay(&mut self, layer: Arc<ReadLayer>, watcher: &LoadObserver) -> Result<(), LoadError> {
+    pub fn lay(&mut self, layer: Arc<ReadLayer>, observer: &LoadObserver) -> Result<(), LoadError> {
         let number = self.layers.len();
         for (ordinal, entry) in layer.entries.iter().enumerate() {
-            watcher.go_on()?;
+            observer.check_cancelled()?;
             let source = InodeSource { layer: number, ordinal: ordinal as u64 };
             let refused = |source| LoadError::Tree { layer: layer.label.name.clone(), source };
             self.tree.lay(entry.clone(), source).map_err(refused)?;

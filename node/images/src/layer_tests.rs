@@ -11,9 +11,9 @@ use std::process::Command;
 #[actix_rt::test]
 async fn two_hundred_layers_become_one_disk() {
     let layer = |n: usize| {
-        let (made, gone) = (format!("made-{n}"), format!(".wh.made-{}", n.wrapping_sub(1)));
+        let (made, whiteout) = (format!("made-{n}"), format!(".wh.made-{}", n.wrapping_sub(1)));
         let text = n.to_string();
-        tar_of(&[file(&made, b""), file(&gone, b""), file("last", text.as_bytes())])
+        tar_of(&[file(&made, b""), file(&whiteout, b""), file("last", text.as_bytes())])
     };
     let layers: Vec<Vec<u8>> = (0..200).map(layer).collect();
     let store = store();
@@ -27,7 +27,7 @@ async fn two_hundred_layers_become_one_disk() {
 
 /// Builds an archive with one image per name. Each image has a shared layer, and its own layer with
 /// a file of that name.
-fn several(names: &[&str]) -> Vec<u8> {
+fn archive_with_images(names: &[&str]) -> Vec<u8> {
     let layer = |name: &str| tar_of(&[file(name, sha(name.as_bytes()).as_bytes())]);
     let mut members = Members::new();
     let mut manifest: Vec<serde_json::Value> = Vec::new();
@@ -42,34 +42,35 @@ fn several(names: &[&str]) -> Vec<u8> {
 }
 
 #[actix_rt::test]
-async fn an_image_is_handed_on_before_the_last_of_its_archive_is_made() {
+async fn first_image_is_sent_before_archive_is_finished() {
     let (store, elsewhere) = (store(), store());
-    let last = elsewhere.load(&several(&["two"])).await.unwrap().id;
-    let making = (store.datastore.id, last, None);
-    let turn = store.loader.inner.in_work.turn_without_a_thread(making).await;
-    let mut incoming = store.loader.begin(store.shelf()).await.unwrap();
-    for piece in several(&["one", "two"]).chunks(100_000) {
+    let last = elsewhere.load(&archive_with_images(&["two"])).await.unwrap().id;
+    let build_key = (store.datastore.id, last, None);
+    let guard = store.loader.inner.build_locks.lock_async(build_key).await;
+    let mut incoming = store.loader.begin(store.view()).await.unwrap();
+    for piece in archive_with_images(&["one", "two"]).chunks(100_000) {
         incoming = incoming.push(piece.to_vec()).await.unwrap();
     }
-    let (unheard, _) = tokio::sync::mpsc::channel(1);
-    let (made, mut images) = tokio::sync::mpsc::unbounded_channel::<LoadedImage>();
-    let taking = async {
+    let (progress, _) = tokio::sync::mpsc::channel(1);
+    let (image_sender, mut images) = tokio::sync::mpsc::unbounded_channel::<LoadedImage>();
+    let receive = async {
         let first =
             tokio::time::timeout(berth_node_base::testing::DEADLINE, images.recv()).await.unwrap();
         assert_eq!(first.unwrap().references, ["one:1"]);
         // The last image cannot be built until this lock is released.
-        drop(turn);
+        drop(guard);
         assert_eq!(images.recv().await.unwrap().references, ["two:1"]);
     };
-    let (finished, ()) = tokio::join!(incoming.finish_each(unheard, made), taking);
+    let (finished, ()) = tokio::join!(incoming.finish_each(progress, image_sender), receive);
     finished.unwrap();
 }
 
 #[actix_rt::test]
-async fn of_two_images_in_one_archive_neither_disk_has_a_byte_of_the_other() {
+async fn images_from_one_archive_do_not_contain_each_others_data() {
     let store = store();
-    let (unheard, _) = tokio::sync::mpsc::channel(1);
-    let outcome = store.load_with(store.shelf(), &several(&["one", "two"]), unheard).await;
+    let (progress, _) = tokio::sync::mpsc::channel(1);
+    let outcome =
+        store.load_with(store.view(), &archive_with_images(&["one", "two"]), progress).await;
     assert!(outcome.failure.is_none(), "{outcome:?}");
     for (image, (own, foreign)) in outcome.loaded.iter().zip([("one", "two"), ("two", "one")]) {
         let disk = std::fs::read(store.base(image.id)).unwrap();
@@ -84,9 +85,9 @@ async fn of_two_images_in_one_archive_neither_disk_has_a_byte_of_the_other() {
 
 /// Builds an OCI layout of one image for several CPU variants, each with a file that names the
 /// variant. The manifests are in a nested index if `nested`, and otherwise in the top-level index.
-fn for_processors(variants: &[&str], nested: bool) -> Vec<u8> {
+fn multi_variant_archive(variants: &[&str], nested: bool) -> Vec<u8> {
     let mut members = Members::new();
-    let mut hold = |blob: Vec<u8>| {
+    let mut add_blob = |blob: Vec<u8>| {
         let (digest, size) = (sha(&blob), blob.len());
         members.insert(format!("blobs/sha256/{digest}"), blob);
         json!({"digest": format!("sha256:{digest}"), "size": size})
@@ -94,14 +95,15 @@ fn for_processors(variants: &[&str], nested: bool) -> Vec<u8> {
     let mut entries = Vec::new();
     for variant in variants {
         let layer = tar_of(&[file("variant", variant.as_bytes())]);
-        let config = hold(config_of(std::slice::from_ref(&layer)));
-        let layer = hold(layer);
-        let mut entry = hold(json!({"config": config, "layers": [layer]}).to_string().into_bytes());
+        let config = add_blob(config_of(std::slice::from_ref(&layer)));
+        let layer = add_blob(layer);
+        let mut entry =
+            add_blob(json!({"config": config, "layers": [layer]}).to_string().into_bytes());
         entry["platform"] = json!({"architecture": "amd64", "os": "linux", "variant": variant});
         entries.push(entry);
     }
     if nested {
-        entries = vec![hold(json!({"manifests": entries}).to_string().into_bytes())];
+        entries = vec![add_blob(json!({"manifests": entries}).to_string().into_bytes())];
     }
     for entry in &mut entries {
         entry["annotations"] = json!({"io.containerd.image.name": "docker.io/library/test:1"});
@@ -112,12 +114,12 @@ fn for_processors(variants: &[&str], nested: bool) -> Vec<u8> {
 }
 
 #[actix_rt::test]
-async fn of_an_image_for_several_processors_the_one_that_every_guest_runs_is_loaded() {
+async fn multi_variant_image_loads_variant_that_all_guests_support() {
     for nested in [true, false] {
         let store = store();
-        let (unheard, _) = tokio::sync::mpsc::channel(1);
-        let archive = for_processors(&["v3", "v2", "v4"], nested);
-        let outcome = store.load_with(store.shelf(), &archive, unheard).await;
+        let (progress, _) = tokio::sync::mpsc::channel(1);
+        let archive = multi_variant_archive(&["v3", "v2", "v4"], nested);
+        let outcome = store.load_with(store.view(), &archive, progress).await;
         let [image] = &outcome.loaded[..] else { panic!("{outcome:?}") };
         assert_eq!(image.references, ["test:1"]);
         assert_eq!(store.cat(image.id, "variant"), b"v2");
@@ -125,7 +127,7 @@ async fn of_an_image_for_several_processors_the_one_that_every_guest_runs_is_loa
 }
 
 #[actix_rt::test]
-async fn archives_and_layers_packed_with_bzip2_are_read() {
+async fn bzip2_archives_and_layers_are_read() {
     let pack = |data: &[u8]| {
         let mut packed = Vec::new();
         let mut encoder = bzip2::read::BzEncoder::new(data, bzip2::Compression::fast());
@@ -139,7 +141,7 @@ async fn archives_and_layers_packed_with_bzip2_are_read() {
 }
 
 #[actix_rt::test]
-async fn layers_packed_with_zstd_are_read() {
+async fn zstd_layers_are_read() {
     let layer = tar_of(&[file("a", &[3; 100_000])]);
     let level = ruzstd::encoding::CompressionLevel::Fastest;
     let pack = |layer: &[u8]| ruzstd::encoding::compress_to_vec(layer, level);
@@ -150,7 +152,7 @@ async fn layers_packed_with_zstd_are_read() {
 
 /// Covers every sparse format that GNU tar writes.
 #[actix_rt::test]
-async fn holes_are_read_as_zeros_however_they_are_written() {
+async fn sparse_file_holes_are_read_as_zeros_in_all_formats() {
     let directory = tempfile::tempdir().unwrap();
     let mut holey = File::create(directory.path().join("holey")).unwrap();
     // More segments than fit in an old GNU sparse header.

@@ -34,12 +34,12 @@ use std::sync::Arc;
 const BLOB: &str = "blob";
 const RECORD: &str = "layer.json";
 /// File that caches the digest and size of a non-gzip layer after gzip compression.
-const PACKED: &str = "packed.json";
+const GZIP_DIGEST_CACHE: &str = "packed.json";
 /// Version of [`LayerRecord`].
 const FORMAT: u16 = 1;
 const BUFFER: usize = 256 << 10;
 /// Number of written bytes after which writeback to disk is started.
-const PIECE: u64 = 4 << 20;
+const WRITEBACK_BYTES: u64 = 4 << 20;
 
 /// Metadata stored beside the blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,8 +70,8 @@ impl StoredLayer {
         let record = read_bounded(&directory.join(RECORD)).ok()?;
         let record: LayerRecord = serde_json::from_slice(&record).ok()?;
         let path = directory.join(BLOB);
-        let whole = record.format == FORMAT && record.id == id && path.is_file();
-        whole.then_some(StoredLayer { record, path })
+        let is_complete = record.format == FORMAT && record.id == id && path.is_file();
+        is_complete.then_some(StoredLayer { record, path })
     }
 
     /// Marks the layer as in use, which cancels a pending garbage collection.
@@ -103,15 +103,16 @@ impl StoredLayer {
         if self.record.packing == CompressionFormat::Gzip {
             return Some((self.record.digest, self.record.blob_size));
         }
-        serde_json::from_slice(&read_bounded(&self.path.with_file_name(PACKED)).ok()?).ok()
+        serde_json::from_slice(&read_bounded(&self.path.with_file_name(GZIP_DIGEST_CACHE)).ok()?)
+            .ok()
     }
 
     /// Returns the gzip-compressed layer for a registry. A gzip blob is returned as received. Any
     /// other blob is compressed deterministically.
     pub fn packed(&self, datastore: &Datastore) -> Result<(SpoolSection, BlobDigest), LoadError> {
-        let trouble = |error| spool_error(datastore, error);
+        let datastore_error = |error| spool_error(datastore, error);
         if self.record.packing == CompressionFormat::Gzip {
-            let file = File::open(&self.path).map_err(trouble)?;
+            let file = File::open(&self.path).map_err(datastore_error)?;
             let section = SpoolSection::of(Arc::new(file), self.record.blob_size);
             return Ok((section, self.record.digest));
         }
@@ -122,11 +123,11 @@ impl StoredLayer {
             gzip::pack(self.open()?, &mut sink, threads)?;
             Ok(sink)
         };
-        let Digesting { sink, hash, count } = pack().map_err(trouble)?;
+        let Digesting { sink, hash, count } = pack().map_err(datastore_error)?;
         let digest = BlobDigest::from_bytes(hash.finalize().into());
         let known = serde_json::to_vec(&(digest, count)).unwrap_or_default();
         // This is only a cache, so a failure is not fatal.
-        if let Err(error) = fs::write(self.path.with_file_name(PACKED), known) {
+        if let Err(error) = fs::write(self.path.with_file_name(GZIP_DIGEST_CACHE), known) {
             tracing::debug!(%error, "cannot cache the compressed digest of a layer");
         }
         Ok((SpoolSection::of(Arc::new(sink), count), digest))
@@ -179,36 +180,35 @@ pub fn take(
     label: LayerLabel,
     limit: u64,
     disk: &BaseDiskBuilder,
-    watcher: &LoadObserver,
+    observer: &LoadObserver,
 ) -> Result<ReadLayer, LoadError> {
-    let trouble = |error| spool_error(&disk.datastore, error);
-    let draft = StagingDirectory::create(&disk.datastore, disk.host).map_err(trouble)?;
+    let datastore_error = |error| spool_error(&disk.datastore, error);
+    let draft = StagingDirectory::create(&disk.datastore, disk.host).map_err(datastore_error)?;
     let path = draft.path.join(BLOB);
-    let file = File::create_new(&path).map_err(trouble)?;
+    let file = File::create_new(&path).map_err(datastore_error)?;
     let mut start = Vec::new();
-    let begun = from.by_ref().take(4).read_to_end(&mut start);
-    begun.map_err(|source| reading(&label, source))?;
+    let prefix_read = from.by_ref().take(4).read_to_end(&mut start);
+    prefix_read.map_err(|source| read_error(&label, source))?;
     let packing = CompressionFormat::of(&start);
     let source = io::Cursor::new(start).chain(from);
     // An uncompressed blob has the same digest as its contents, which are hashed anyway.
     let hash = (packing != CompressionFormat::Plain || expected.is_some()).then(Sha256::new);
-    let mut keeping = TeeReader { source, file, hash, written: 0, told: 0, failure: None };
-    let read = LayerContent::read(packing.unpack(&mut keeping), &label, limit, disk, watcher);
+    let mut tee = TeeReader { source, file, hash, written: 0, writeback_offset: 0, failure: None };
+    let read = LayerContent::read(packing.unpack(&mut tee), &label, limit, disk, observer);
     // Read the rest even after a parse error, because a digest mismatch is the more useful error.
-    let rest = io::copy(&mut keeping, &mut io::sink());
-    if let Some(failure) = keeping.failure {
-        return Err(trouble(failure));
+    let rest = io::copy(&mut tee, &mut io::sink());
+    if let Some(failure) = tee.failure {
+        return Err(datastore_error(failure));
     }
-    let digest = keeping.hash.map(|hash| BlobDigest::from_bytes(hash.finalize().into()));
+    let digest = tee.hash.map(|hash| BlobDigest::from_bytes(hash.finalize().into()));
     if let (Ok(_), Some(expected)) = (&rest, expected.filter(|expected| digest != Some(*expected)))
     {
         return Err(LoadError::Digest { what: label.name, expected: expected.to_string() });
     }
     let LayerContent { id, size, entries, extents } = read?;
-    rest.map_err(|source| reading(&label, source))?;
+    rest.map_err(|source| read_error(&label, source))?;
     let digest = digest.unwrap_or_else(|| BlobDigest::from_bytes(*id.as_bytes()));
-    let record =
-        LayerRecord { format: FORMAT, id, size, digest, blob_size: keeping.written, packing };
+    let record = LayerRecord { format: FORMAT, id, size, digest, blob_size: tee.written, packing };
     let layer = StoredLayer { record, path };
     Ok(ReadLayer { label, layer, entries, extents, draft: Some(Arc::new(draft)) })
 }
@@ -220,10 +220,10 @@ pub fn reread(
     label: LayerLabel,
     limit: u64,
     disk: &BaseDiskBuilder,
-    watcher: &LoadObserver,
+    observer: &LoadObserver,
 ) -> Result<ReadLayer, LoadError> {
-    let source = layer.open().map_err(|source| reading(&label, source))?;
-    let read = LayerContent::read(source, &label, limit, disk, watcher);
+    let source = layer.open().map_err(|source| read_error(&label, source))?;
+    let read = LayerContent::read(source, &label, limit, disk, observer);
     let damaged = match &read {
         Ok(content) => content.id != layer.record.id,
         Err(LoadError::Layer { .. } | LoadError::Tree { .. }) => layer.is_damaged(),
@@ -240,7 +240,7 @@ pub fn reread(
     Ok(ReadLayer { label, layer, entries, extents, draft: None })
 }
 
-fn reading(label: &LayerLabel, source: io::Error) -> LoadError {
+fn read_error(label: &LayerLabel, source: io::Error) -> LoadError {
     LoadError::Io { what: format!("read layer `{}`", label.name), source }
 }
 
@@ -250,13 +250,13 @@ impl ReadLayer {
         &self,
         limit: u64,
         disk: &BaseDiskBuilder,
-        watcher: &LoadObserver,
+        observer: &LoadObserver,
     ) -> Result<ReadLayer, LoadError> {
         // The layer may have been published since it was read.
         let found = StoredLayer::find(&disk.datastore, self.layer.record.id);
         let in_place = found.is_some();
         let layer = found.unwrap_or_else(|| self.layer.clone());
-        let again = reread(layer, self.label.clone(), limit, disk, watcher)?;
+        let again = reread(layer, self.label.clone(), limit, disk, observer)?;
         let draft = if in_place { None } else { self.draft.clone() };
         Ok(ReadLayer { draft, ..again })
     }
@@ -269,8 +269,8 @@ impl ReadLayer {
         write_durably(&draft.path.join(RECORD), &record)?;
         File::open(draft.path.join(BLOB))?.sync_all()?;
         let id = self.layer.record.id;
-        let is_whole = || StoredLayer::find(datastore, id).is_some();
-        draft.publish(datastore, &datastore.layer(id), is_whole)
+        let is_complete = || StoredLayer::find(datastore, id).is_some();
+        draft.publish(datastore, &datastore.layer(id), is_complete)
     }
 }
 
@@ -319,16 +319,16 @@ impl LayerContent {
         label: &LayerLabel,
         limit: u64,
         disk: &BaseDiskBuilder,
-        watcher: &LoadObserver,
+        observer: &LoadObserver,
     ) -> Result<LayerContent, LoadError> {
-        let broken = |source| LoadError::Layer { layer: label.name.clone(), source };
+        let layer_error = |source| LoadError::Layer { layer: label.name.clone(), source };
         let hashing = Hashing { source, hash: Sha256::new(), count: 0, limit };
         let mut stream = TarStream::new(BufReader::with_capacity(BUFFER, hashing));
         let (mut entries, mut extents) = (Vec::new(), Vec::new());
         let mut unpacked_files = 0_u64;
-        while let Some(mut entry) = stream.next_entry().map_err(broken)? {
-            watcher.go_on()?;
-            watcher.progress(&label.short, entry.offset, entry.offset + entry.size);
+        while let Some(mut entry) = stream.next_entry().map_err(layer_error)? {
+            observer.check_cancelled()?;
+            observer.progress(&label.short, entry.offset, entry.offset + entry.size);
             // Count file sizes separately, because the holes of a sparse file take no space in the
             // archive.
             unpacked_files = unpacked_files.saturating_add(entry.size);
@@ -336,10 +336,10 @@ impl LayerContent {
                 return Err(LoadError::TooLarge { limit });
             }
             let refused = |source| LoadError::Tree { layer: label.name.clone(), source };
-            disk.hold(&entry).map_err(refused)?;
+            disk.count_entry(&entry).map_err(refused)?;
             let stored = disk.store(&mut stream, entry.size);
             extents.push(stored.map_err(|error| match error {
-                StoreError::Read(source) => broken(TarError::Io(source)),
+                StoreError::Read(source) => layer_error(TarError::Io(source)),
                 StoreError::Write(source) => spool_error(&disk.datastore, source),
             })?);
             // An image must not set overlayfs's own extended attributes.
@@ -350,7 +350,7 @@ impl LayerContent {
         }
         // The digest covers the whole file, including the end-of-archive blocks and any data after
         // them.
-        let hashing = stream.drain().map_err(broken)?.into_inner();
+        let hashing = stream.drain().map_err(layer_error)?.into_inner();
         let id = LayerId::from_bytes(hashing.hash.finalize().into());
         Ok(LayerContent { id, size: Bytes(hashing.count), entries, extents })
     }
@@ -363,7 +363,7 @@ struct TeeReader<R> {
     hash: Option<Sha256>,
     written: u64,
     /// Offset up to which writeback has been started.
-    told: u64,
+    writeback_offset: u64,
     failure: Option<io::Error>,
 }
 
@@ -376,9 +376,9 @@ impl<R: Read> Read for TeeReader<R> {
         }
         self.hash.iter_mut().for_each(|hash| hash.update(&buffer[..count]));
         self.written += count as u64;
-        if self.written - self.told >= PIECE {
-            start_writing(&self.file, self.told, self.written - self.told);
-            self.told = self.written;
+        if self.written - self.writeback_offset >= WRITEBACK_BYTES {
+            start_writing(&self.file, self.writeback_offset, self.written - self.writeback_offset);
+            self.writeback_offset = self.written;
         }
         Ok(count)
     }

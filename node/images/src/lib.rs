@@ -27,7 +27,6 @@ mod config;
 mod derived_image;
 mod flatten;
 mod gzip;
-mod intake;
 mod layers;
 mod manifests;
 mod pull;
@@ -37,6 +36,7 @@ pub mod registry;
 mod save;
 mod spool;
 mod staging;
+mod stream_worker;
 mod tenant_view;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -60,12 +60,12 @@ use berth_model::{Bytes, DatastoreId, HostId, ImageId};
 use build_locks::{BuildGuard, BuildLocks};
 use config::ParsedImageConfig;
 use flatten::Flattened;
-use intake::Intake;
 use layers::ReadLayer;
 use manifests::ArchiveImage;
 use recent_pulls::RecentPulls;
 use std::io;
 use std::sync::Arc;
+use stream_worker::Intake;
 use tokio::sync::{Semaphore, mpsc};
 use watcher::{CancelOnDrop, LoadObserver};
 
@@ -153,9 +153,9 @@ struct Inner {
     slots: Arc<Semaphore>,
     /// Pulls have separate slots, so that a tenant's archive loads cannot block them.
     pull_slots: Semaphore,
-    in_work: Arc<BuildLocks>,
+    build_locks: Arc<BuildLocks>,
     /// Locks for images that are being copied from other datastores.
-    in_copy: Arc<BuildLocks>,
+    copy_locks: Arc<BuildLocks>,
     registries: Registries,
     recent: RecentPulls,
     metrics: NodeMetrics,
@@ -171,15 +171,24 @@ impl Loader {
         let slots = Arc::new(Semaphore::new(limits.image_loads));
         let pull_slots = Semaphore::new(limits.image_loads);
         let limit = limits.archive_mib << 20;
-        let (in_work, in_copy, recent) = Default::default();
-        let inner =
-            Inner { host, limit, slots, pull_slots, in_work, in_copy, registries, recent, metrics };
+        let (build_locks, copy_locks, recent) = Default::default();
+        let inner = Inner {
+            host,
+            limit,
+            slots,
+            pull_slots,
+            build_locks,
+            copy_locks,
+            registries,
+            recent,
+            metrics,
+        };
         Loader { inner: Arc::new(inner) }
     }
 
     /// Waits for the exclusive right to copy `image` to `datastore`.
-    pub async fn turn_to_bring(&self, datastore: DatastoreId, image: ImageId) -> BuildGuard {
-        self.inner.in_copy.turn_without_a_thread((datastore, image, None)).await
+    pub async fn lock_for_copy(&self, datastore: DatastoreId, image: ImageId) -> BuildGuard {
+        self.inner.copy_locks.lock_async((datastore, image, None)).await
     }
 
     pub fn registries(&self) -> &Registries {
@@ -187,21 +196,21 @@ impl Loader {
     }
 
     /// Starts receiving an archive.
-    pub async fn begin(&self, shelf: TenantImageView) -> Result<IncomingArchive, LoadError> {
-        let (on, host, limit) = (shelf.datastore.clone(), self.inner.host, self.inner.limit);
-        let intake = Intake::begin(move |feed, watcher| {
-            let disk = BaseDiskBuilder::create(on, host)?;
-            let archive = Archive::read(feed, limit, &disk, watcher)?;
+    pub async fn begin(&self, view: TenantImageView) -> Result<IncomingArchive, LoadError> {
+        let (datastore, host, limit) = (view.datastore.clone(), self.inner.host, self.inner.limit);
+        let intake = Intake::begin(move |feed, observer| {
+            let disk = BaseDiskBuilder::create(datastore, host)?;
+            let archive = Archive::read(feed, limit, &disk, observer)?;
             Ok((archive, disk))
         })?;
-        Ok(IncomingArchive { loader: self.clone(), shelf, intake, received: 0 })
+        Ok(IncomingArchive { loader: self.clone(), view, intake, received: 0 })
     }
 }
 
 /// An archive that is parsed while it is received. Dropping it discards the data.
 pub struct IncomingArchive {
     loader: Loader,
-    shelf: TenantImageView,
+    view: TenantImageView,
     intake: Intake<(Archive, BaseDiskBuilder)>,
     received: u64,
 }
@@ -219,8 +228,8 @@ impl IncomingArchive {
 
     /// Like [`Self::finish_each`], but returns all images together.
     pub async fn finish(self, progress: mpsc::Sender<Progress>) -> ArchiveOutcome {
-        let (made, mut images) = mpsc::unbounded_channel();
-        let failure = self.finish_each(progress, made).await.err();
+        let (image_sender, mut images) = mpsc::unbounded_channel();
+        let failure = self.finish_each(progress, image_sender).await.err();
         let mut loaded = Vec::new();
         while let Some(image) = images.recv().await {
             loaded.push(image);
@@ -235,9 +244,9 @@ impl IncomingArchive {
     pub async fn finish_each(
         self,
         progress: mpsc::Sender<Progress>,
-        made: mpsc::UnboundedSender<LoadedImage>,
+        image_sender: mpsc::UnboundedSender<LoadedImage>,
     ) -> Result<(), LoadError> {
-        let IncomingArchive { loader, shelf, intake, .. } = self;
+        let IncomingArchive { loader, view, intake, .. } = self;
         let inner = loader.inner;
         let read = intake.finish().await;
         let (archive, disk) = read.inspect_err(|_| inner.metrics.image_load_ended(false))?;
@@ -246,12 +255,12 @@ impl IncomingArchive {
         let _running = ActiveLoadGuard::new(&inner.metrics);
         let timer = inner.metrics.image_load_seconds.start_timer();
         let cancelled = CancelOnDrop::default();
-        let watcher = LoadObserver::new(progress, cancelled.flag.clone());
+        let observer = LoadObserver::new(progress, cancelled.flag.clone());
         let work = inner.clone();
         let loaded = blocking(move || {
             // Release the slot when the work ends, however slowly the client reads the result.
             let _slot = slot;
-            work.load(&shelf, archive, disk, &watcher, &made)
+            work.load(&view, archive, disk, &observer, &image_sender)
         })
         .await;
         timer.observe_duration();
@@ -279,111 +288,111 @@ impl Drop for ActiveLoadGuard {
 impl Inner {
     fn load(
         &self,
-        shelf: &TenantImageView,
+        view: &TenantImageView,
         mut archive: Archive,
         disk: BaseDiskBuilder,
-        watcher: &LoadObserver,
-        made: &mpsc::UnboundedSender<LoadedImage>,
+        observer: &LoadObserver,
+        image_sender: &mpsc::UnboundedSender<LoadedImage>,
     ) -> Result<(), LoadError> {
         // `disk` holds the data of every layer in the archive, and can become the base disk of only
         // one image.
         let mut disk = Some(disk);
         for candidate in archive.candidates()? {
-            let image = self.make(shelf, candidate, &mut archive, &mut disk, watcher)?;
-            made.send(image).map_err(|_| LoadError::Cancelled)?;
+            let image = self.make(view, candidate, &mut archive, &mut disk, observer)?;
+            image_sender.send(image).map_err(|_| LoadError::Cancelled)?;
         }
         Ok(())
     }
 
     fn make(
         &self,
-        shelf: &TenantImageView,
+        view: &TenantImageView,
         candidate: ArchiveImage,
         archive: &mut Archive,
         disk: &mut Option<BaseDiskBuilder>,
-        watcher: &LoadObserver,
+        observer: &LoadObserver,
     ) -> Result<LoadedImage, LoadError> {
-        let described = config::describe(candidate.document)?;
-        let _turn = self.in_work.turn((shelf.datastore.id, described.id, None), watcher)?;
-        let layers = match shelf.image(&described) {
+        let image_config = config::describe(candidate.document)?;
+        let _guard = self.build_locks.lock((view.datastore.id, image_config.id, None), observer)?;
+        let layers = match view.image(&image_config) {
             Some(layers) => layers,
             None => {
                 let (limit, names) = (self.limit, &candidate.layers);
                 let fresh = disk.is_none();
                 let disk = match disk.take() {
                     Some(disk) => disk,
-                    None => BaseDiskBuilder::create(shelf.datastore.clone(), self.host)?,
+                    None => BaseDiskBuilder::create(view.datastore.clone(), self.host)?,
                 };
                 let layer = |name: &String| {
-                    let layer = archive.layer(name, limit, &disk, watcher)?;
+                    let layer = archive.layer(name, limit, &disk, observer)?;
                     if !fresh {
                         return Ok(layer);
                     }
                     // The layer's data went into an earlier image's base disk, so read the layer
                     // again.
-                    layer.reread(limit, &disk, watcher).map(Arc::new)
+                    layer.reread(limit, &disk, observer).map(Arc::new)
                 };
                 let layers = layers::each_once(names, layer)?;
-                assemble(shelf, &described, layers, &disk, watcher)?
+                assemble(view, &image_config, layers, &disk, observer)?
             }
         };
-        Ok(loaded(described, candidate.references, layers))
+        Ok(loaded(image_config, candidate.references, layers))
     }
 }
 
 /// Publishes an image that is missing or incomplete on the datastore. `layers` are ordered lowest
 /// first, and their data is in `disk`.
 fn assemble(
-    shelf: &TenantImageView,
-    described: &ParsedImageConfig,
+    view: &TenantImageView,
+    image_config: &ParsedImageConfig,
     layers: Vec<Arc<ReadLayer>>,
     disk: &BaseDiskBuilder,
-    watcher: &LoadObserver,
+    observer: &LoadObserver,
 ) -> Result<Vec<ImageLayer>, LoadError> {
-    if layers.len() != described.layers.len() {
+    if layers.len() != image_config.layers.len() {
         return Err(LoadError::LayerCount {
-            image: described.id.short(),
-            described: described.layers.len(),
+            image: image_config.id.short(),
+            described: image_config.layers.len(),
             found: layers.len(),
         });
     }
     let mut flattened = Flattened::default();
-    for (layer, id) in layers.iter().zip(&described.layers) {
+    for (layer, id) in layers.iter().zip(&image_config.layers) {
         let record = &layer.layer.record;
         if record.id != *id {
             let (what, expected) = (layer.label.name.clone(), format!("sha256:{id}"));
             return Err(LoadError::Digest { what, expected });
         }
-        watcher.go_on()?;
-        watcher.progress(&id.short(), record.size.0, record.size.0);
-        flattened.lay(layer.clone(), watcher)?;
+        observer.check_cancelled()?;
+        observer.progress(&id.short(), record.size.0, record.size.0);
+        flattened.lay(layer.clone(), observer)?;
     }
-    let datastore = &*shelf.datastore;
-    let missing = base_disk::find(datastore, described.id).is_none();
+    let datastore = &*view.datastore;
+    let missing = base_disk::find(datastore, image_config.id).is_none();
     if missing {
-        disk.finish(described, &flattened)?;
+        disk.finish(image_config, &flattened)?;
     }
     // Publish the image last, because the layers that it refers to must exist.
     layers::publish(datastore, &layers)
-        .and_then(|()| if missing { disk.publish(described.id) } else { Ok(()) })
+        .and_then(|()| if missing { disk.publish(image_config.id) } else { Ok(()) })
         .map_err(|error| spool::spool_error(datastore, error))?;
     let sizes = layers.iter().map(|layer| &layer.layer.record);
     let layers: Vec<_> =
         sizes.map(|record| ImageLayer { id: record.id, size: record.size }).collect();
-    shelf.admit(&layers)?;
+    view.admit(&layers)?;
     Ok(layers)
 }
 
 fn loaded(
-    described: ParsedImageConfig,
+    image_config: ParsedImageConfig,
     references: Vec<String>,
     layers: Vec<ImageLayer>,
 ) -> LoadedImage {
     LoadedImage {
-        id: described.id,
+        id: image_config.id,
         references,
-        config: described.config,
-        document: described.document,
+        config: image_config.config,
+        document: image_config.document,
         size: Bytes(layers.iter().map(|layer| layer.size.0).sum()),
         layers,
     }
@@ -395,6 +404,14 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| {
         Err(LoadError::Io { what: "finish the load".into(), source: io::Error::other(panic) })
     })
+}
+
+// Released names.
+#[doc(hidden)]
+impl Loader {
+    pub async fn turn_to_bring(&self, datastore: DatastoreId, image: ImageId) -> BuildGuard {
+        self.lock_for_copy(datastore, image).await
+    }
 }
 
 #[cfg(test)]

@@ -41,14 +41,14 @@ impl Archive {
             Err(LoadError::NoImage) if has_index => return self.oci(),
             listed => listed?,
         };
-        let (foreign, mut ours): (Vec<_>, Vec<_>) =
+        let (foreign, mut native): (Vec<_>, Vec<_>) =
             listed.into_iter().partition(ArchiveImage::is_foreign);
         // `manifest.json` lists only the platform of the host that saved the archive.
         if has_index && !foreign.is_empty() {
             match self.oci() {
                 Ok(indexed) => {
                     let indexed = indexed.into_iter().filter(|found| !found.is_foreign());
-                    indexed.for_each(|found| merge(&mut ours, found));
+                    indexed.for_each(|found| merge(&mut native, found));
                 }
                 // The archive has no image for this platform. Rejecting the foreign image gives the
                 // clearest error.
@@ -56,7 +56,7 @@ impl Archive {
                 Err(error) => return Err(error),
             }
         }
-        Ok(with_unserved(ours, foreign))
+        Ok(with_unmatched_foreign(native, foreign))
     }
 
     fn docker(&self) -> Result<Vec<ArchiveImage>, LoadError> {
@@ -91,7 +91,7 @@ impl Archive {
 
     fn oci(&self) -> Result<Vec<ArchiveImage>, LoadError> {
         let index: Index = self.json("index.json")?;
-        let (mut ours, mut foreign) = (Vec::new(), Vec::new());
+        let (mut native, mut foreign) = (Vec::new(), Vec::new());
         let mut named: BTreeSet<String> = BTreeSet::new();
         for descriptor in best_first(index.manifests) {
             let name = descriptor.reference();
@@ -108,10 +108,10 @@ impl Archive {
                 foreign.push(found);
             } else {
                 named.extend(name);
-                merge(&mut ours, found);
+                merge(&mut native, found);
             }
         }
-        let candidates = with_unserved(ours, foreign);
+        let candidates = with_unmatched_foreign(native, foreign);
         if candidates.is_empty() {
             return Err(LoadError::NoImage);
         }
@@ -217,12 +217,16 @@ fn merge(candidates: &mut Vec<ArchiveImage>, mut found: ArchiveImage) {
 
 /// Appends each foreign image that has a name which no native image has. An unnamed foreign image,
 /// such as an attestation, is included only if there are no native images.
-fn with_unserved(mut ours: Vec<ArchiveImage>, mut foreign: Vec<ArchiveImage>) -> Vec<ArchiveImage> {
-    let served: BTreeSet<&String> = ours.iter().flat_map(|one| &one.references).collect();
-    foreign
-        .retain(|one| ours.is_empty() || one.references.iter().any(|name| !served.contains(name)));
-    ours.append(&mut foreign);
-    ours
+fn with_unmatched_foreign(
+    mut native: Vec<ArchiveImage>,
+    mut foreign: Vec<ArchiveImage>,
+) -> Vec<ArchiveImage> {
+    let native_names: BTreeSet<&String> = native.iter().flat_map(|one| &one.references).collect();
+    foreign.retain(|one| {
+        native.is_empty() || one.references.iter().any(|name| !native_names.contains(name))
+    });
+    native.append(&mut foreign);
+    native
 }
 
 /// Returns the descriptors that may match the guests' platform, best match first. The sort is
@@ -283,19 +287,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_are_shown_as_docker_shows_them() {
+    fn references_are_formatted_like_docker() {
         let check = |text| reference(text).unwrap();
         assert_eq!(check("docker.io/library/busybox:1.36"), "busybox:1.36");
         assert_eq!(check("docker.io/me/app"), "me/app:latest");
         assert_eq!(check("registry:5000/app"), "registry:5000/app:latest");
         assert_eq!(check("library/busybox:1"), "busybox:1");
-        for wrong in ["a b", "Foo:1", "a..b:1", "host.example/../x:1"] {
-            assert!(reference(wrong).is_err(), "{wrong}");
+        for invalid in ["a b", "Foo:1", "a..b:1", "host.example/../x:1"] {
+            assert!(reference(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_name_states_a_digest_only_if_it_is_one() {
+    fn digest_is_extracted_only_from_digest_names() {
         let digest = "a".repeat(64);
         assert_eq!(digest_in(&format!("{digest}.json")), Some(digest.as_str()));
         assert_eq!(digest_in("config.json"), None);

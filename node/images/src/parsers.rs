@@ -43,14 +43,14 @@ fn archives() {
 /// Fuzzes the metadata files next to a layer, which any host with access to the datastore can
 /// write.
 #[test]
-fn records_of_layers() {
+fn layer_records() {
     let directory = tempfile::tempdir().unwrap();
     let datastore = datastore(&directory);
     let disk = BaseDiskBuilder::create(datastore.clone(), HOST).unwrap();
     let label = LayerLabel { name: "layer".into(), short: "layer".into() };
-    let (tar, watcher) =
-        (tar_of(&[file("bin/sh", b"shell")]), LoadObserver::unheard(Arc::default()));
-    let layer = layers::take(&tar[..], None, label, LIMIT, &disk, &watcher).unwrap();
+    let (tar, observer) =
+        (tar_of(&[file("bin/sh", b"shell")]), LoadObserver::without_progress(Arc::default()));
+    let layer = layers::take(&tar[..], None, label, LIMIT, &disk, &observer).unwrap();
     let id = layer.layer.record.id;
     layers::publish(&datastore, &[Arc::new(layer)]).unwrap();
     StoredLayer::find(&datastore, id).unwrap().packed(&datastore).unwrap();
@@ -68,16 +68,16 @@ fn records_of_layers() {
 
 /// Performs all steps of a load except publishing.
 fn read(datastore: &Arc<Datastore>, input: &[u8]) -> Result<(), LoadError> {
-    let watcher = LoadObserver::unheard(Arc::default());
+    let observer = LoadObserver::without_progress(Arc::default());
     let disk = BaseDiskBuilder::create(datastore.clone(), HOST)?;
-    let mut archive = Archive::read(input, LIMIT, &disk, &watcher)?;
+    let mut archive = Archive::read(input, LIMIT, &disk, &observer)?;
     for candidate in archive.candidates()? {
-        let described = config::describe(candidate.document)?;
+        let image_config = config::describe(candidate.document)?;
         let mut flattened = Flattened::default();
         for name in &candidate.layers {
-            flattened.lay(archive.layer(name, LIMIT, &disk, &watcher)?, &watcher)?;
+            flattened.lay(archive.layer(name, LIMIT, &disk, &observer)?, &observer)?;
         }
-        disk.finish(&described, &flattened)?;
+        disk.finish(&image_config, &flattened)?;
     }
     Ok(())
 }

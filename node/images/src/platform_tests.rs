@@ -51,7 +51,7 @@ impl Layout {
             self.members.insert(name.to_owned(), document.to_string().into_bytes());
         }
         let (store, (progress, _)) = (store(), tokio::sync::mpsc::channel(1));
-        let outcome = store.load_with(store.shelf(), &archive_of(&self.members), progress).await;
+        let outcome = store.load_with(store.view(), &archive_of(&self.members), progress).await;
         let loaded = outcome.loaded.iter();
         let loaded = loaded
             .map(|image| format!("{} {}", image.references.join(","), image.config.architecture));
@@ -70,7 +70,7 @@ fn path(blob: &[u8]) -> String {
 const BOTH: &[&str] = &["arm64", "amd64"];
 
 #[actix_rt::test]
-async fn the_index_has_the_image_if_the_manifest_names_another_platform() {
+async fn index_is_used_when_manifest_lists_another_platform() {
     let layout = Layout::default().with("both:1", BOTH, BOTH).with("one:1", BOTH, &["amd64"]);
     assert_eq!(layout.load().await, (vec!["one:1 amd64".into(), "both:1 amd64".into()], None));
     let mut layout = Layout::default().with("both:1", BOTH, BOTH);
@@ -79,7 +79,7 @@ async fn the_index_has_the_image_if_the_manifest_names_another_platform() {
 }
 
 #[actix_rt::test]
-async fn an_image_that_was_saved_without_our_platform_is_refused_after_the_others_are_loaded() {
+async fn foreign_image_is_refused_after_native_images_are_loaded() {
     let layout = Layout::default().with("arm:1", BOTH, &["arm64"]).with("both:1", BOTH, BOTH);
     let (loaded, failure) = layout.load().await;
     assert_eq!(loaded, ["both:1 amd64"]);
@@ -90,7 +90,7 @@ async fn an_image_that_was_saved_without_our_platform_is_refused_after_the_other
 }
 
 #[actix_rt::test]
-async fn an_attestation_in_the_index_is_no_image() {
+async fn attestation_in_index_is_ignored() {
     let mut layout = Layout::default().with("both:1", BOTH, BOTH);
     let config = br#"{"os": "unknown", "architecture": "unknown"}"#.to_vec();
     let manifest = json!({"config": describe(&config)}).to_string().into_bytes();

@@ -11,9 +11,9 @@
 //! - An up-to-date image costs one HEAD request.
 
 use super::base_disk::{self, BaseDiskBuilder};
-use super::intake::{BlockingTask, Intake};
 use super::layers::{self, LayerLabel, ReadLayer, StoredLayer};
 use super::recent_pulls::RecentPull;
+use super::stream_worker::{BlockingTask, Intake};
 use super::{
     CancelOnDrop, Inner, LoadError, LoadObserver, Loader, TenantImageView, assemble, blocking,
     collect, config, loaded,
@@ -30,11 +30,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Maximum concurrent layer downloads per image, as in Docker Engine.
-const AT_ONCE: usize = 3;
+const CONCURRENT_DOWNLOADS: usize = 3;
 /// Maximum consecutive download failures without progress.
 const FAILURES_MAX: u32 = 5;
 /// Size of the chunks in which downloaded data is written.
-const PIECE: usize = 1 << 20;
+const CHUNK_SIZE: usize = 1 << 20;
 
 /// Layers, keyed by their blob digest in the manifest.
 type ByBlob = BTreeMap<BlobDigest, Arc<ReadLayer>>;
@@ -70,16 +70,16 @@ pub(super) struct TransferListener(pub mpsc::Sender<TransferEvent>);
 
 impl TransferListener {
     /// Sends an event, waiting if the channel is full. Fails if the client has disconnected.
-    pub async fn tell(&self, told: TransferEvent) -> Result<(), LoadError> {
-        self.0.send(told).await.map_err(|_| LoadError::Cancelled)
+    pub async fn send_event(&self, event: TransferEvent) -> Result<(), LoadError> {
+        self.0.send(event).await.map_err(|_| LoadError::Cancelled)
     }
 
     pub async fn layer(&self, layer: &str, step: LayerStep) -> Result<(), LoadError> {
-        self.tell(TransferEvent::Layer { layer: layer.to_owned(), step }).await
+        self.send_event(TransferEvent::Layer { layer: layer.to_owned(), step }).await
     }
 
     /// Sends a progress event, or drops it if the channel is full. A later event supersedes it.
-    pub fn mention(&self, layer: &str, step: LayerStep) {
+    pub fn try_send_step(&self, layer: &str, step: LayerStep) {
         let _ = self.0.try_send(TransferEvent::Layer { layer: layer.to_owned(), step });
     }
 }
@@ -89,11 +89,11 @@ impl Loader {
     /// already loaded remain.
     pub async fn pull(
         &self,
-        shelf: TenantImageView,
+        view: TenantImageView,
         order: PullOrder,
-        told: mpsc::Sender<TransferEvent>,
+        events: mpsc::Sender<TransferEvent>,
     ) -> Result<(), TransferError> {
-        let listener = TransferListener(told);
+        let listener = TransferListener(events);
         let PullOrder { repository, wanted, credentials, .. } = order;
         let session = self.inner.registries.open(&repository, credentials, SessionPurpose::Pull)?;
         let name = &repository.name;
@@ -104,22 +104,26 @@ impl Loader {
         };
         for wanted in all {
             let (inner, reference) = (&self.inner, format!("{name}{separator}{wanted}"));
-            let key = (shelf.endpoint, reference.clone());
+            let key = (view.endpoint, reference.clone());
             let pulling = TransferEvent::Pulling { tag: wanted.clone() };
-            let (digest, (described, layers)) =
-                match up_to_date(&session, &shelf, &wanted, inner.recent.get(&key)).await? {
-                    Some(found) => listener.tell(pulling).await.map(|()| found)?,
+            let (digest, (image_config, layers)) =
+                match up_to_date(&session, &view, &wanted, inner.recent.get(&key)).await? {
+                    Some(found) => listener.send_event(pulling).await.map(|()| found)?,
                     None => {
                         let found = session.manifest(&wanted).await?;
-                        listener.tell(pulling).await?;
-                        (found.digest, inner.pull(&session, &shelf, &found, &listener).await?)
+                        listener.send_event(pulling).await?;
+                        (found.digest, inner.pull(&session, &view, &found, &listener).await?)
                     }
                 };
-            inner.recent.insert(key, RecentPull { digest, image: described.id });
+            inner.recent.insert(key, RecentPull { digest, image: image_config.id });
             let mut references = vec![reference, format!("{name}@{digest}")];
             references.dedup();
             listener
-                .tell(TransferEvent::Loaded(Box::new(loaded(described, references, layers))))
+                .send_event(TransferEvent::Loaded(Box::new(loaded(
+                    image_config,
+                    references,
+                    layers,
+                ))))
                 .await?;
         }
         Ok(())
@@ -130,7 +134,7 @@ impl Loader {
 /// nothing newer.
 async fn up_to_date(
     session: &RegistrySession,
-    shelf: &TenantImageView,
+    view: &TenantImageView,
     wanted: &str,
     last: Option<RecentPull>,
 ) -> Result<Option<(BlobDigest, StoredImage)>, TransferError> {
@@ -138,36 +142,36 @@ async fn up_to_date(
     if !session.is_unchanged(wanted, digest).await? {
         return Ok(None);
     }
-    let shelf = shelf.clone();
-    let look = move || {
-        let described =
-            config::describe(base_disk::document(&shelf.datastore, image).ok()?).ok()?;
-        let layers = shelf.image(&described).filter(|_| described.id == image)?;
-        Some((digest, (described, layers)))
+    let view = view.clone();
+    let lookup = move || {
+        let image_config =
+            config::describe(base_disk::document(&view.datastore, image).ok()?).ok()?;
+        let layers = view.image(&image_config).filter(|_| image_config.id == image)?;
+        Some((digest, (image_config, layers)))
     };
-    Ok(blocking(move || Ok(look())).await?)
+    Ok(blocking(move || Ok(lookup())).await?)
 }
 
 impl Inner {
     async fn pull(
         self: &Arc<Self>,
         session: &RegistrySession,
-        shelf: &TenantImageView,
+        view: &TenantImageView,
         found: &Manifest,
         listener: &TransferListener,
     ) -> Result<StoredImage, TransferError> {
-        let described = config::describe(session.small_blob(&found.config).await?)?;
+        let image_config = config::describe(session.small_blob(&found.config).await?)?;
         let names: Vec<String> = found.layers.iter().map(|layer| layer.digest.short()).collect();
-        let (held, _turn) = match find(shelf, &described).await? {
+        let (stored_layers, _guard) = match find(view, &image_config).await? {
             Some(layers) => (Some(layers), None),
             None => {
-                let turn = (shelf.datastore.id, described.id, Some(shelf.endpoint));
-                let turn = self.in_work.turn_without_a_thread(turn).await;
+                let lock = (view.datastore.id, image_config.id, Some(view.endpoint));
+                let lock = self.build_locks.lock_async(lock).await;
                 // The previous owner of the lock may have built the image.
-                (find(shelf, &described).await?, Some(turn))
+                (find(view, &image_config).await?, Some(lock))
             }
         };
-        let layers = match held {
+        let layers = match stored_layers {
             Some(layers) => {
                 for name in &names {
                     listener.layer(name, LayerStep::Present).await?;
@@ -175,24 +179,24 @@ impl Inner {
                 layers
             }
             None => {
-                let (on, host, ids) = (shelf.datastore.clone(), self.host, &described.layers);
-                let places = ids.iter().map(|id| on.layer(*id)).collect();
-                let making = async {
+                let (on, host, ids) = (view.datastore.clone(), self.host, &image_config.layers);
+                let directories = ids.iter().map(|id| on.layer(*id)).collect();
+                let build = async {
                     let disk = Arc::new(blocking(move || BaseDiskBuilder::create(on, host)).await?);
                     let FetchedLayers { layers, new } =
-                        self.fetch_all(session, shelf, &disk, ids, &found.layers, listener).await?;
+                        self.fetch_all(session, view, &disk, ids, &found.layers, listener).await?;
                     let layers =
-                        self.assemble_image(shelf, described.clone(), layers, disk).await?;
+                        self.assemble_image(view, image_config.clone(), layers, disk).await?;
                     Ok::<_, TransferError>((layers, new))
                 };
-                let (layers, new) = collect::keeping(places, making).await?;
+                let (layers, new) = collect::keeping(directories, build).await?;
                 for name in &new {
                     listener.layer(name, LayerStep::Pulled).await?;
                 }
                 layers
             }
         };
-        Ok((described, layers))
+        Ok((image_config, layers))
     }
 
     /// Gets all layers of an image: from the datastore if the endpoint already has them, and
@@ -200,7 +204,7 @@ impl Inner {
     async fn fetch_all(
         &self,
         session: &RegistrySession,
-        shelf: &TenantImageView,
+        view: &TenantImageView,
         disk: &Arc<BaseDiskBuilder>,
         ids: &[LayerId],
         layers: &[Descriptor],
@@ -208,34 +212,36 @@ impl Inner {
     ) -> Result<FetchedLayers, TransferError> {
         let (mut stored, mut wanted) = (BTreeMap::new(), Vec::new());
         // An image may list the same layer several times.
-        let mut asked = BTreeSet::new();
-        let (on, ids) = (shelf.clone(), ids.to_vec());
-        let look = move || Ok(ids.iter().map(|id| on.layer(*id)).collect::<Vec<_>>());
-        let mut held = blocking(look).await?.into_iter();
+        let mut requested = BTreeSet::new();
+        let (on, ids) = (view.clone(), ids.to_vec());
+        let lookup = move || Ok(ids.iter().map(|id| on.layer(*id)).collect::<Vec<_>>());
+        let mut stored_layers = blocking(lookup).await?.into_iter();
         for layer in layers {
             let short = layer.digest.short();
             let label = LayerLabel { name: layer.digest.to_string(), short: short.clone() };
-            let known = held.next().flatten();
+            let known = stored_layers.next().flatten();
             let step = if known.is_some() { LayerStep::Present } else { LayerStep::Wanted };
             listener.layer(&short, step).await?;
             if let Some(known) = known {
                 stored.insert(layer.digest, (known, label));
-            } else if asked.insert(layer.digest) {
+            } else if requested.insert(layer.digest) {
                 wanted.push((layer, label));
-                if wanted.len() > AT_ONCE {
+                if wanted.len() > CONCURRENT_DOWNLOADS {
                     listener.layer(&short, LayerStep::Waiting).await?;
                 }
             }
         }
         let new = wanted.iter().map(|(_, label)| label.short.clone()).collect();
-        let again = self.reread(stored, disk)?;
+        let reread_task = self.reread(stored, disk)?;
         let fetched = wanted.into_iter().map(|(layer, label)| async move {
             let fetched = self.fetch(session, disk, layer, label, listener).await?;
             Ok::<_, TransferError>((layer.digest, Arc::new(fetched)))
         });
-        let fetched = futures_util::stream::iter(fetched).buffer_unordered(AT_ONCE).try_collect();
+        let fetched = futures_util::stream::iter(fetched)
+            .buffer_unordered(CONCURRENT_DOWNLOADS)
+            .try_collect();
         let mut all: ByBlob = fetched.await?;
-        all.extend(again.finish().await?);
+        all.extend(reread_task.finish().await?);
         let layers = layers.iter().filter_map(|layer| all.get(&layer.digest).cloned()).collect();
         Ok(FetchedLayers { layers, new })
     }
@@ -248,9 +254,9 @@ impl Inner {
         disk: &Arc<BaseDiskBuilder>,
     ) -> Result<BlockingTask<ByBlob>, LoadError> {
         let (limit, disk) = (self.limit, disk.clone());
-        BlockingTask::begin(move |watcher| {
+        BlockingTask::begin(move |observer| {
             let read = |(digest, (layer, label))| {
-                let layer = layers::reread(layer, label, limit, &disk, watcher)?;
+                let layer = layers::reread(layer, label, limit, &disk, observer)?;
                 Ok((digest, Arc::new(layer)))
             };
             stored.into_iter().map(read).collect()
@@ -270,8 +276,8 @@ impl Inner {
         }
         let short = label.short.clone();
         let (limit, disk, digest) = (self.limit, disk.clone(), wanted.digest);
-        let intake = Intake::begin(move |feed, watcher| {
-            layers::take(feed, Some(digest), label, limit, &disk, watcher)
+        let intake = Intake::begin(move |feed, observer| {
+            layers::take(feed, Some(digest), label, limit, &disk, observer)
         })?;
         let mut download = Download { intake: Some(intake), received: 0 };
         let mut failures = 0;
@@ -280,7 +286,7 @@ impl Inner {
             match download.receive(session, wanted, &short, listener).await {
                 Ok(()) => break,
                 Err(TransferError::Registry(error))
-                    if error.passes() && failures < FAILURES_MAX =>
+                    if error.is_transient() && failures < FAILURES_MAX =>
                 {
                     failures = if download.received > before { 1 } else { failures + 1 };
                     let seconds = error.retry_after().map_or(1 << failures, |wait| wait.as_secs());
@@ -298,25 +304,26 @@ impl Inner {
         listener.layer(&short, LayerStep::Downloaded).await?;
         // The layer was already extracted during the download.
         let all = layer.layer.record.size;
-        listener.mention(&short, LayerStep::Extracting { current: all, total: all });
+        listener.try_send_step(&short, LayerStep::Extracting { current: all, total: all });
         Ok(layer)
     }
 
     /// Builds and publishes the image from its layers. Needs no registry access.
     async fn assemble_image(
         self: &Arc<Self>,
-        shelf: &TenantImageView,
-        described: config::ParsedImageConfig,
+        view: &TenantImageView,
+        image_config: config::ParsedImageConfig,
         layers: Vec<Arc<ReadLayer>>,
         disk: Arc<BaseDiskBuilder>,
     ) -> Result<Vec<ImageLayer>, TransferError> {
         let _slot = self.pull_slots.acquire().await.map_err(|_| LoadError::Cancelled)?;
         let cancelled = CancelOnDrop::default();
-        let (flag, shelf, in_work) = (cancelled.flag.clone(), shelf.clone(), self.in_work.clone());
+        let (flag, view, build_locks) =
+            (cancelled.flag.clone(), view.clone(), self.build_locks.clone());
         let work = move || {
-            let watcher = LoadObserver::unheard(flag);
-            let _turn = in_work.turn((shelf.datastore.id, described.id, None), &watcher)?;
-            assemble(&shelf, &described, layers, &disk, &watcher)
+            let observer = LoadObserver::without_progress(flag);
+            let _guard = build_locks.lock((view.datastore.id, image_config.id, None), &observer)?;
+            assemble(&view, &image_config, layers, &disk, &observer)
         };
         Ok(blocking(work).await?)
     }
@@ -325,11 +332,11 @@ impl Inner {
 /// Returns the image's layers if the endpoint has the image. Runs on a blocking thread, because a
 /// datastore may be slow.
 async fn find(
-    shelf: &TenantImageView,
-    described: &config::ParsedImageConfig,
+    view: &TenantImageView,
+    image_config: &config::ParsedImageConfig,
 ) -> Result<Option<Vec<ImageLayer>>, LoadError> {
-    let (shelf, described) = (shelf.clone(), described.clone());
-    blocking(move || Ok(shelf.image(&described))).await
+    let (view, image_config) = (view.clone(), image_config.clone());
+    blocking(move || Ok(view.image(&image_config))).await
 }
 
 /// All layers of an image, lowest first, and the labels of the downloaded layers.
@@ -353,42 +360,42 @@ impl Download {
         short: &str,
         listener: &TransferListener,
     ) -> Result<(), TransferError> {
-        let held = self.received;
-        if held == wanted.size && held > 0 {
+        let offset = self.received;
+        if offset == wanted.size && offset > 0 {
             return Ok(());
         }
-        let (mut response, start) = session.blob(wanted.digest, held).await?;
+        let (mut response, start) = session.blob(wanted.digest, offset).await?;
         // Number of bytes to skip if the registry ignored the range request and resends the whole
         // blob.
-        let mut known = held - start;
-        let mut piece: Vec<u8> = Vec::with_capacity(PIECE);
+        let mut to_skip = offset - start;
+        let mut chunk: Vec<u8> = Vec::with_capacity(CHUNK_SIZE);
         loop {
-            let came = registry::chunk(&mut response).await;
-            let over = !matches!(came, Ok(Some(_)));
-            if let Ok(Some(bytes)) = &came {
-                let skipped = known.min(bytes.len() as u64);
-                known -= skipped;
-                piece.extend_from_slice(&bytes[usize::try_from(skipped).unwrap_or(bytes.len())..]);
+            let result = registry::chunk(&mut response).await;
+            let finished = !matches!(result, Ok(Some(_)));
+            if let Ok(Some(bytes)) = &result {
+                let skipped = to_skip.min(bytes.len() as u64);
+                to_skip -= skipped;
+                chunk.extend_from_slice(&bytes[usize::try_from(skipped).unwrap_or(bytes.len())..]);
             }
-            if piece.len() >= PIECE || over {
-                self.write(std::mem::take(&mut piece), wanted.size).await?;
+            if chunk.len() >= CHUNK_SIZE || finished {
+                self.write(std::mem::take(&mut chunk), wanted.size).await?;
                 let (current, total) = (Bytes(self.received), Bytes(wanted.size));
-                listener.mention(short, LayerStep::Downloading { current, total });
+                listener.try_send_step(short, LayerStep::Downloading { current, total });
             }
-            if came?.is_none() {
+            if result?.is_none() {
                 return Ok(());
             }
         }
     }
 
-    async fn write(&mut self, piece: Vec<u8>, most: u64) -> Result<(), TransferError> {
+    async fn write(&mut self, chunk: Vec<u8>, size_max: u64) -> Result<(), TransferError> {
         let intake = self.intake.take().ok_or(LoadError::Cancelled)?;
-        self.received += piece.len() as u64;
-        if self.received > most {
+        self.received += chunk.len() as u64;
+        if self.received > size_max {
             let reason = "a layer is larger than the size in its manifest".to_owned();
             return Err(RegistryError::Answer(reason).into());
         }
-        self.intake = Some(intake.push(piece).await?);
+        self.intake = Some(intake.push(chunk).await?);
         Ok(())
     }
 }

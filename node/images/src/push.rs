@@ -18,8 +18,8 @@ use std::io::Read as _;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-const AT_ONCE: usize = 3;
-const PIECE: usize = 256 << 10;
+const CONCURRENT_UPLOADS: usize = 3;
+const CHUNK_SIZE: usize = 256 << 10;
 /// Maximum attempts for one upload.
 const TRIES: u32 = 3;
 const CONFIG: &str = "application/vnd.docker.container.image.v1+json";
@@ -31,9 +31,9 @@ impl Loader {
         &self,
         datastore: Arc<Datastore>,
         order: PushOrder,
-        told: mpsc::Sender<TransferEvent>,
+        events: mpsc::Sender<TransferEvent>,
     ) -> Result<(BlobDigest, Bytes), TransferError> {
-        let (inner, listener) = (&self.inner, TransferListener(told));
+        let (inner, listener) = (&self.inner, TransferListener(events));
         let PushOrder { image, repository, tag, related, credentials, .. } = order;
         let on = datastore.clone();
         let (document, layers) = blocking(move || {
@@ -41,12 +41,12 @@ impl Loader {
                 what: format!("read the config of image {}", image.short()),
                 source,
             })?;
-            let described = config::describe(document)?;
+            let image_config = config::describe(document)?;
             let find = |id: &berth_model::LayerId| {
                 StoredLayer::find(&on, *id).ok_or_else(|| LoadError::LayerGone(id.short()))
             };
-            let layers = described.layers.iter().map(find).collect::<Result<Vec<_>, _>>()?;
-            Ok((described.document.into_bytes(), layers))
+            let layers = image_config.layers.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+            Ok((image_config.document.into_bytes(), layers))
         })
         .await?;
         for layer in &layers {
@@ -54,30 +54,30 @@ impl Loader {
         }
         let purpose = SessionPurpose::Push { related: related.clone() };
         let session = inner.registries.open(&repository, credentials, purpose)?;
-        session.enter().await?;
+        session.check_access().await?;
         let sent = layers.iter().enumerate().map(|(number, layer)| {
             let (session, related, listener) = (&session, related.first(), &listener);
             let datastore = &datastore;
             async move {
-                if number >= AT_ONCE {
-                    listener.mention(&layer.record.id.short(), LayerStep::Waiting);
+                if number >= CONCURRENT_UPLOADS {
+                    listener.try_send_step(&layer.record.id.short(), LayerStep::Waiting);
                 }
                 inner.send(session, datastore, layer, related.map(String::as_str), listener).await
             }
         });
-        let places = layers.iter().map(|layer| datastore.layer(layer.record.id)).collect();
-        let sending = futures_util::stream::iter(sent).buffered(AT_ONCE).try_collect();
-        let sent: Vec<Descriptor> = collect::keeping(places, sending).await?;
+        let directories = layers.iter().map(|layer| datastore.layer(layer.record.id)).collect();
+        let sending = futures_util::stream::iter(sent).buffered(CONCURRENT_UPLOADS).try_collect();
+        let sent: Vec<Descriptor> = collect::keeping(directories, sending).await?;
         let digest = BlobDigest::from_bytes(Sha256::digest(&document).into());
         let size = document.len() as u64;
         if !session.has_blob(digest).await?
             && let UploadStart::Upload(url) = session.begin(digest, None).await?
         {
-            let whole = || {
+            let body = || {
                 let document = bytes::Bytes::from(document.clone());
                 futures_util::stream::iter([Ok::<_, LoadError>(document)])
             };
-            session.upload(&url, digest, size, whole).await?;
+            session.upload(&url, digest, size, body).await?;
         }
         let manifest = PushedManifest::new(Descriptor::new(CONFIG, digest, size), sent);
         session.put_manifest(&tag, &manifest).await?;
@@ -112,8 +112,8 @@ impl Inner {
                 }
             }
         }
-        let (on, packing) = (datastore.clone(), layer.clone());
-        let (section, digest) = blocking(move || packing.packed(&on)).await?;
+        let (on, stored_layer) = (datastore.clone(), layer.clone());
+        let (section, digest) = blocking(move || stored_layer.packed(&on)).await?;
         let size = section.len();
         let descriptor = Descriptor::new(LAYER, digest, size);
         if session.has_blob(digest).await? {
@@ -122,18 +122,18 @@ impl Inner {
         }
         let mut tries = 1;
         loop {
-            let begun = match upload.take() {
+            let upload_start = match upload.take() {
                 Some(url) => UploadStart::Upload(url),
                 None => session.begin(digest, related).await?,
             };
-            let UploadStart::Upload(url) = begun else {
+            let UploadStart::Upload(url) = upload_start else {
                 listener.layer(&short, mounted()).await?;
                 return Ok(descriptor);
             };
-            let pieces = || pieces(section.clone(), short.clone(), listener.clone());
-            match session.upload(&url, digest, size, pieces).await {
+            let chunks = || chunks(section.clone(), short.clone(), listener.clone());
+            match session.upload(&url, digest, size, chunks).await {
                 Ok(()) => break,
-                Err(error) if error.passes() && tries < TRIES => {
+                Err(error) if error.is_transient() && tries < TRIES => {
                     tracing::info!(layer = short, %error, "layer upload failed; retrying");
                     tokio::time::sleep(error.retry_after().unwrap_or_default()).await;
                     tries += 1;
@@ -148,7 +148,7 @@ impl Inner {
 }
 
 /// Streams a file as a request body, reading it on a blocking thread.
-fn pieces(
+fn chunks(
     section: SpoolSection,
     short: String,
     listener: TransferListener,
@@ -157,19 +157,19 @@ fn pieces(
     let read = move |mut section: SpoolSection| {
         let (short, listener) = (short.clone(), listener.clone());
         async move {
-            let piece = blocking(move || {
-                let mut piece = vec![0; PIECE];
+            let chunk = blocking(move || {
+                let mut chunk = vec![0; CHUNK_SIZE];
                 let count = section
-                    .read(&mut piece)
+                    .read(&mut chunk)
                     .map_err(|source| LoadError::Io { what: "read a layer".into(), source })?;
-                piece.truncate(count);
-                Ok((piece, section))
+                chunk.truncate(count);
+                Ok((chunk, section))
             });
-            let (piece, section) = piece.await?;
+            let (chunk, section) = chunk.await?;
             let current = Bytes(total.0 - section.len());
-            listener.mention(&short, LayerStep::Pushing { current, total });
-            let piece = bytes::Bytes::from(piece);
-            Ok::<_, LoadError>((!piece.is_empty()).then_some((piece, section)))
+            listener.try_send_step(&short, LayerStep::Pushing { current, total });
+            let chunk = bytes::Bytes::from(chunk);
+            Ok::<_, LoadError>((!chunk.is_empty()).then_some((chunk, section)))
         }
     };
     futures_util::stream::try_unfold(section, read)

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_that_was_pulled_least_recently_is_forgotten() {
+    fn least_recently_pulled_name_is_evicted() {
         let pulls = RecentPulls::default();
         let key = |number: usize| (EndpointId::SYSTEM, number.to_string());
         let pulled = RecentPull {

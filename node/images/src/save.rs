@@ -17,7 +17,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-const PIECE: usize = 128 << 10;
+const CHUNK_SIZE: usize = 128 << 10;
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -61,7 +61,10 @@ pub struct SavePlan {
 impl SavePlan {
     /// Looks up all configs and layers, so that a missing one is reported before any output is
     /// written. Blocking.
-    pub fn prepare(sources: Vec<SaveSource>, form: LayerEncoding) -> Result<SavePlan, LoadError> {
+    pub fn prepare(
+        sources: Vec<SaveSource>,
+        encoding: LayerEncoding,
+    ) -> Result<SavePlan, LoadError> {
         let mut blobs = BTreeMap::new();
         let (mut index, mut manifest) = (Vec::new(), Vec::new());
         let mut repositories: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
@@ -71,12 +74,12 @@ impl SavePlan {
                     what: format!("read the config of image {}", image.short()),
                     source,
                 })?;
-            let described = config::describe(document)?;
+            let image_config = config::describe(document)?;
             let (mut layers, mut names) = (Vec::new(), Vec::new());
-            for id in &described.layers {
+            for id in &image_config.layers {
                 let layer = StoredLayer::find(&datastore, *id);
                 let layer = layer.ok_or_else(|| LoadError::LayerGone(id.short()))?;
-                let (digest, size) = match form {
+                let (digest, size) = match encoding {
                     LayerEncoding::Unpacked => (tagged(id), layer.record.size.0),
                     LayerEncoding::Stored => {
                         (layer.record.digest.to_string(), layer.record.blob_size)
@@ -84,10 +87,10 @@ impl SavePlan {
                 };
                 let name = digest.trim_start_matches("sha256:").to_owned();
                 layers.push(json!({"mediaType": LAYER, "digest": digest, "size": size}));
-                blobs.insert(name.clone(), Blob::Layer(layer, form));
+                blobs.insert(name.clone(), Blob::Layer(layer, encoding));
                 names.push(format!("blobs/sha256/{name}"));
             }
-            let document = described.document.into_bytes();
+            let document = image_config.document.into_bytes();
             let config = json!({
                 "mediaType": CONFIG, "digest": format!("sha256:{image}"), "size": document.len(),
             });
@@ -100,7 +103,7 @@ impl SavePlan {
             let entry = json!({"mediaType": MANIFEST, "digest": digest, "size": oci.len()});
             blobs.insert(digest.to_string().replace("sha256:", ""), Blob::Document(oci));
             index.extend(index_entries(entry, &tags));
-            if let Some(top) = described.layers.last() {
+            if let Some(top) = image_config.layers.last() {
                 for (name, tag) in tags.iter().filter_map(|full| full.rsplit_once(':')) {
                     let known = repositories.entry(name.to_owned()).or_default();
                     known.insert(tag.to_owned(), top.to_string());
@@ -125,7 +128,7 @@ impl SavePlan {
 
     /// Writes the archive. Blocks while the receiver is not reading.
     pub fn write(self, sink: mpsc::Sender<Vec<u8>>) -> Result<(), LoadError> {
-        let sink = ChunkWriter { sink, held: Vec::with_capacity(PIECE) };
+        let sink = ChunkWriter { sink, buffer: Vec::with_capacity(CHUNK_SIZE) };
         self.write_tar(sink)
             .map_err(|source| LoadError::Io { what: "write the archive".into(), source })
     }
@@ -202,24 +205,24 @@ fn member(path: &str, kind: TarKind) -> TarEntry {
 /// A writer that forwards its data in chunks.
 struct ChunkWriter {
     sink: mpsc::Sender<Vec<u8>>,
-    held: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = bytes.len().min(PIECE - self.held.len());
-        self.held.extend_from_slice(&bytes[..count]);
-        if self.held.len() == PIECE {
+        let count = bytes.len().min(CHUNK_SIZE - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..count]);
+        if self.buffer.len() == CHUNK_SIZE {
             self.flush()?;
         }
         Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.held.is_empty() {
+        if self.buffer.is_empty() {
             return Ok(());
         }
-        let piece = std::mem::replace(&mut self.held, Vec::with_capacity(PIECE));
-        self.sink.blocking_send(piece).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let chunk = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_SIZE));
+        self.sink.blocking_send(chunk).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }

@@ -15,7 +15,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::Arc;
 
-const PIECE: usize = 64 << 10;
+const BUFFER_SIZE: usize = 64 << 10;
 
 pub struct Spool {
     file: Arc<File>,
@@ -32,14 +32,14 @@ impl Spool {
     /// Appends all data from `from`, and returns the section that holds it.
     pub fn keep(&mut self, mut from: impl Read) -> Result<SpoolSection, StoreError> {
         let start = self.length;
-        let mut piece = vec![0; PIECE];
+        let mut buffer = vec![0; BUFFER_SIZE];
         loop {
-            let count = from.read(&mut piece).map_err(StoreError::Read)?;
+            let count = from.read(&mut buffer).map_err(StoreError::Read)?;
             if count == 0 {
                 let file = self.file.clone();
                 return Ok(SpoolSection { file, position: start, end: self.length });
             }
-            (&*self.file).write_all(&piece[..count]).map_err(StoreError::Write)?;
+            (&*self.file).write_all(&buffer[..count]).map_err(StoreError::Write)?;
             self.length += count as u64;
         }
     }
@@ -50,7 +50,7 @@ pub(super) fn spool_error(datastore: &Datastore, error: io::Error) -> LoadError 
     if is_full(&error) {
         // Ask the next collection to free space, even if the datastore is above its free-space
         // threshold.
-        super::collect::want_room(datastore);
+        super::collect::request_space(datastore);
         LoadError::DatastoreFull { datastore: name.clone() }
     } else {
         LoadError::Io { what: format!("write to datastore `{name}`"), source: error }
@@ -87,8 +87,8 @@ impl SpoolSection {
 
 impl Read for SpoolSection {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = usize::try_from(self.len()).unwrap_or(usize::MAX).min(buffer.len());
-        let count = self.file.read_at(&mut buffer[..most], self.position)?;
+        let length = usize::try_from(self.len()).unwrap_or(usize::MAX).min(buffer.len());
+        let count = self.file.read_at(&mut buffer[..length], self.position)?;
         self.position += count as u64;
         Ok(count)
     }

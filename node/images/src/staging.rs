@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 /// A host counts as lost once its lease has not been renewed for this long.
-const LOST: Duration = Duration::from_secs(24 * 3600);
+const LOST_HOST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// A staging directory that is removed on drop.
 pub struct StagingDirectory {
@@ -35,19 +35,19 @@ impl StagingDirectory {
     pub fn publish(
         &self,
         datastore: &Datastore,
-        place: &Path,
-        is_whole: impl Fn() -> bool,
+        destination: &Path,
+        is_complete: impl Fn() -> bool,
     ) -> io::Result<()> {
         sync_directory(&self.path)?;
-        let parent = place.parent().unwrap_or(&datastore.path);
+        let parent = destination.parent().unwrap_or(&datastore.path);
         fs::create_dir_all(parent)?;
-        let renamed = match fs::rename(&self.path, place) {
-            Err(error) if !is_whole() && is_occupied(&error) => {
+        let renamed = match fs::rename(&self.path, destination) {
+            Err(error) if !is_complete() && is_occupied(&error) => {
                 // The destination holds an incomplete copy, left by a release or tool that did not
                 // move directories atomically.
                 let aside = datastore.trash().join(berth_node_base::randomness::word());
-                fs::rename(place, &aside)?;
-                let renamed = fs::rename(&self.path, place);
+                fs::rename(destination, &aside)?;
+                let renamed = fs::rename(&self.path, destination);
                 fs::remove_dir_all(&aside)?;
                 renamed
             }
@@ -55,7 +55,7 @@ impl StagingDirectory {
         };
         match renamed {
             // Another host published the same content first.
-            Err(error) if is_occupied(&error) && is_whole() => {}
+            Err(error) if is_occupied(&error) && is_complete() => {}
             renamed => renamed?,
         }
         Ok(())
@@ -63,8 +63,8 @@ impl StagingDirectory {
 }
 
 /// Syncs the two directories above `destination`, which makes all moves into them durable.
-pub fn settle(datastore: &Datastore, place: &Path) -> io::Result<()> {
-    let parent = place.parent().unwrap_or(&datastore.path);
+pub fn settle(datastore: &Datastore, destination: &Path) -> io::Result<()> {
+    let parent = destination.parent().unwrap_or(&datastore.path);
     sync_directory(parent)?;
     sync_directory(parent.parent().unwrap_or(&datastore.path))
 }
@@ -97,14 +97,14 @@ pub fn sweep(datastore: &Datastore, host: HostId) -> io::Result<usize> {
 /// Deletes the staging directories of lost hosts. `now` is the time by the datastore's clock.
 pub fn sweep_lost(datastore: &Datastore, now: SystemTime) -> io::Result<usize> {
     let mut swept = 0;
-    let is_old = |then| now.duration_since(then).is_ok_and(|since| since >= LOST);
+    let is_old = |then| now.duration_since(then).is_ok_and(|since| since >= LOST_HOST_TIMEOUT);
     for entry in fs::read_dir(datastore.spool())? {
         let entry = entry?;
-        let Some(host) = entry.file_name().to_str().and_then(maker) else { continue };
+        let Some(host) = entry.file_name().to_str().and_then(owner) else { continue };
         // A host without a keeper has no lease, so also check the directory's age: a recent
         // directory may still be in use.
-        if written(&datastore.lease(host))?.is_none_or(is_old)
-            && written(&entry.path())?.is_some_and(is_old)
+        if modified_at(&datastore.lease(host))?.is_none_or(is_old)
+            && modified_at(&entry.path())?.is_some_and(is_old)
         {
             fs::remove_dir_all(entry.path())?;
             swept += 1;
@@ -114,9 +114,9 @@ pub fn sweep_lost(datastore: &Datastore, now: SystemTime) -> io::Result<usize> {
 }
 
 /// Returns the modification time of `path`, or `None` if it does not exist.
-fn written(path: &Path) -> io::Result<Option<SystemTime>> {
+fn modified_at(path: &Path) -> io::Result<Option<SystemTime>> {
     match fs::metadata(path).and_then(|found| found.modified()) {
-        Ok(written) => Ok(Some(written)),
+        Ok(modified_at) => Ok(Some(modified_at)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -127,7 +127,7 @@ fn prefix(host: HostId) -> String {
 }
 
 /// Parses the owning host from the name of a staging directory.
-fn maker(name: &str) -> Option<HostId> {
+fn owner(name: &str) -> Option<HostId> {
     let (host, _) = name.strip_prefix("base-")?.rsplit_once('-')?;
     host.parse().ok()
 }

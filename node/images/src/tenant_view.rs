@@ -26,18 +26,18 @@ pub struct TenantImageView {
 impl TenantImageView {
     /// Returns the layer if it is on the datastore and this endpoint has access to it.
     pub fn layer(&self, id: LayerId) -> Option<StoredLayer> {
-        StoredLayer::find(&self.datastore, id).filter(|_| self.mark(id).exists())
+        StoredLayer::find(&self.datastore, id).filter(|_| self.access_marker(id).exists())
     }
 
     /// Returns the layers of an image, if the base disk exists and this endpoint has access to
     /// every layer.
-    pub fn image(&self, described: &ParsedImageConfig) -> Option<Vec<ImageLayer>> {
-        base_disk::find(&self.datastore, described.id)?;
+    pub fn image(&self, image_config: &ParsedImageConfig) -> Option<Vec<ImageLayer>> {
+        base_disk::find(&self.datastore, image_config.id)?;
         let layer = |id: &LayerId| {
             let found = self.layer(*id)?;
             Some(ImageLayer { id: *id, size: found.record.size })
         };
-        described.layers.iter().map(layer).collect()
+        image_config.layers.iter().map(layer).collect()
     }
 
     /// Whether an image is on the datastore, regardless of which endpoint stored it. If so, adds it
@@ -61,13 +61,13 @@ impl TenantImageView {
     /// published.
     pub fn admit(&self, layers: &[ImageLayer]) -> Result<(), LoadError> {
         for layer in layers {
-            File::create(self.mark(layer.id))
+            File::create(self.access_marker(layer.id))
                 .map_err(|error| spool::spool_error(&self.datastore, error))?;
         }
         Ok(())
     }
 
-    fn mark(&self, id: LayerId) -> PathBuf {
+    fn access_marker(&self, id: LayerId) -> PathBuf {
         self.datastore.layer(id).join(format!("shown-by-{}", self.endpoint))
     }
 }

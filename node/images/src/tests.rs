@@ -29,15 +29,15 @@ pub(super) fn oci_of(layers: &[Vec<u8>], pack: impl Fn(&[u8]) -> Vec<u8>) -> Vec
         "layers": blobs.iter().map(|blob| describe(blob)).collect::<Vec<_>>(),
     });
     let manifest = serde_json::to_vec(&manifest).unwrap();
-    let mut ours = describe(&manifest);
-    ours["annotations"] =
+    let mut native = describe(&manifest);
+    native["annotations"] =
         serde_json::json!({ "io.containerd.image.name": "docker.io/library/test:oci" });
-    ours["platform"] = serde_json::json!({ "architecture": "amd64", "os": "linux" });
+    native["platform"] = serde_json::json!({ "architecture": "amd64", "os": "linux" });
     let foreign = serde_json::json!({
         "digest": format!("sha256:{}", "0".repeat(64)), "size": 3,
         "platform": { "architecture": "arm64", "os": "linux" },
     });
-    let index = serde_json::json!({ "schemaVersion": 2, "manifests": [foreign, ours] });
+    let index = serde_json::json!({ "schemaVersion": 2, "manifests": [foreign, native] });
     let mut members = BTreeMap::from([
         ("oci-layout".to_owned(), b"{\"imageLayoutVersion\":\"1.0.0\"}".to_vec()),
         ("index.json".to_owned(), serde_json::to_vec(&index).unwrap()),
@@ -71,22 +71,22 @@ pub(super) fn store_with(limits: Limits) -> Store {
 }
 
 impl Store {
-    pub fn shelf(&self) -> TenantImageView {
+    pub fn view(&self) -> TenantImageView {
         let endpoint = berth_model::EndpointId::from_bytes([9; 16]);
         TenantImageView { datastore: self.datastore.clone(), endpoint }
     }
 
     pub async fn load(&self, archive: &[u8]) -> Result<LoadedImage, String> {
-        self.load_to(self.shelf(), archive).await
+        self.load_to(self.view(), archive).await
     }
 
     pub async fn load_to(
         &self,
-        shelf: TenantImageView,
+        view: TenantImageView,
         archive: &[u8],
     ) -> Result<LoadedImage, String> {
         let (sender, mut progress) = mpsc::channel(1000);
-        let outcome = self.load_with(shelf, archive, sender).await;
+        let outcome = self.load_with(view, archive, sender).await;
         while let Some(step) = progress.recv().await {
             assert!(step.current <= step.total, "{step:?}");
         }
@@ -98,11 +98,11 @@ impl Store {
 
     pub async fn load_with(
         &self,
-        shelf: TenantImageView,
+        view: TenantImageView,
         archive: &[u8],
         progress: mpsc::Sender<Progress>,
     ) -> ArchiveOutcome {
-        let mut incoming = self.loader.begin(shelf).await.unwrap();
+        let mut incoming = self.loader.begin(view).await.unwrap();
         for piece in archive.chunks(100_000) {
             incoming = match incoming.push(piece.to_vec()).await {
                 Ok(incoming) => incoming,
@@ -143,29 +143,29 @@ impl Store {
     }
 
     /// Lists everything on the datastore except its fixed directories and marker file.
-    pub fn left(&self) -> Vec<PathBuf> {
-        let mut left = Vec::new();
+    pub fn stored_entries(&self) -> Vec<PathBuf> {
+        let mut stored_entries = Vec::new();
         for directory in ["images", "layers", "spool", "trash"] {
             let entries = std::fs::read_dir(self.directory.path().join(directory)).unwrap();
-            left.extend(entries.map(|entry| entry.unwrap().path()));
+            stored_entries.extend(entries.map(|entry| entry.unwrap().path()));
         }
-        left
+        stored_entries
     }
 
     /// Waits until cancelled work has removed all of its files.
-    pub async fn emptied(&self) {
+    pub async fn wait_until_empty(&self) {
         let empty = async {
-            while !self.left().is_empty() {
+            while !self.stored_entries().is_empty() {
                 tokio::task::yield_now().await;
             }
         };
         let emptied = tokio::time::timeout(berth_node_base::testing::DEADLINE, empty).await;
-        assert!(emptied.is_ok(), "{:?}", self.left());
+        assert!(emptied.is_ok(), "{:?}", self.stored_entries());
     }
 }
 
 #[actix_rt::test]
-async fn layers_are_flattened_with_everything_that_a_tar_can_say() {
+async fn flattening_handles_whiteouts_links_devices_and_xattrs() {
     let mut suid = file("bin/su", b"elf");
     suid.0.mode = 0o4755;
     (suid.0.uid, suid.0.gid) = (1000, 70_000);
@@ -242,7 +242,7 @@ async fn layers_are_flattened_with_everything_that_a_tar_can_say() {
 }
 
 #[actix_rt::test]
-async fn an_oci_layout_with_gzip_layers_gives_the_same_disk_as_a_docker_archive() {
+async fn gzip_oci_layout_and_docker_archive_give_same_disk() {
     let layers = [
         tar_of(&[other("etc", DIRECTORY), file("etc/a", b"1")]),
         tar_of(&[file("etc/b", &[7; 300_000])]),
@@ -260,7 +260,7 @@ async fn an_oci_layout_with_gzip_layers_gives_the_same_disk_as_a_docker_archive(
 }
 
 #[actix_rt::test]
-async fn members_that_are_links_to_members_are_found() {
+async fn symlinked_archive_members_are_resolved() {
     let layer = tar_of(&[file("a", b"1")]);
     let mut members = docker_members(std::slice::from_ref(&layer), "test:1");
     let name = format!("{}.tar", sha(&layer));
@@ -275,7 +275,7 @@ async fn members_that_are_links_to_members_are_found() {
 }
 
 #[actix_rt::test]
-async fn the_same_image_again_does_the_work_once() {
+async fn reloading_an_image_reuses_its_base_disk() {
     let archive = docker(&[tar_of(&[file("a", b"1")])]);
     let store = store();
     let first = store.load(&archive).await.unwrap();
@@ -287,18 +287,18 @@ async fn the_same_image_again_does_the_work_once() {
 }
 
 #[actix_rt::test]
-async fn loads_of_one_image_at_once_all_succeed_and_leave_one() {
+async fn concurrent_loads_of_one_image_succeed_and_store_one_copy() {
     let archive = docker(&[tar_of(&[file("a", &[1; 2_000_000])])]);
     let store = store_with(Limits { image_loads: 4, ..Limits::default() });
     let loads = (0..4).map(|_| store.load(&archive));
     let images = futures_util::future::join_all(loads).await;
     assert!(images.iter().all(|image| image.is_ok()), "{images:?}");
     // One image and one layer.
-    assert_eq!(store.left().len(), 2);
+    assert_eq!(store.stored_entries().len(), 2);
 }
 
 #[actix_rt::test]
-async fn an_image_without_layers_is_an_empty_disk() {
+async fn image_without_layers_gives_empty_disk() {
     let store = store();
     let image = store.load(&docker(&[])).await.unwrap();
     assert_eq!(store.names(image.id), [""; 0]);

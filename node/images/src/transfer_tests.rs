@@ -17,68 +17,68 @@ use std::time::Duration;
 impl Store {
     async fn pull(
         &self,
-        played: &Played,
+        registry: &Played,
         tag: &str,
     ) -> Result<(LoadedImage, Vec<TransferEvent>), String> {
-        self.pull_to(self.shelf(), played, tag).await
+        self.pull_to(self.view(), registry, tag).await
     }
 
     async fn pull_to(
         &self,
-        shelf: TenantImageView,
-        played: &Played,
+        view: TenantImageView,
+        registry: &Played,
         tag: &str,
     ) -> Result<(LoadedImage, Vec<TransferEvent>), String> {
         let order = PullOrder {
             datastore: self.datastore.id,
-            endpoint: shelf.endpoint,
-            repository: played.repository("app"),
+            endpoint: view.endpoint,
+            repository: registry.repository("app"),
             wanted: PullSelector::Tag(tag.into()),
             credentials: credentials(),
         };
         let (sender, mut receiver) = mpsc::channel(1000);
-        let pulled = self.loader.pull(shelf, order, sender).await;
-        let mut told = Vec::new();
+        let pulled = self.loader.pull(view, order, sender).await;
+        let mut events = Vec::new();
         while let Some(step) = receiver.recv().await {
-            told.push(step);
+            events.push(step);
         }
         pulled.map_err(|error| berth_node_base::error_chain::with_causes(&error))?;
-        let Some(TransferEvent::Loaded(image)) = told.pop() else { panic!("{told:?}") };
-        Ok((*image, told))
+        let Some(TransferEvent::Loaded(image)) = events.pop() else { panic!("{events:?}") };
+        Ok((*image, events))
     }
 
     async fn push(
         &self,
-        played: &Played,
+        registry: &Played,
         image: ImageId,
         tag: &str,
     ) -> (BlobDigest, Vec<TransferEvent>) {
         let order = PushOrder {
             datastore: self.datastore.id,
             image,
-            repository: played.repository("app"),
+            repository: registry.repository("app"),
             tag: tag.into(),
             related: vec![],
             credentials: credentials(),
         };
         let (sender, mut receiver) = mpsc::channel(1000);
         let pushed = self.loader.push(self.datastore.clone(), order, sender).await.unwrap();
-        let mut told = Vec::new();
+        let mut events = Vec::new();
         while let Some(step) = receiver.recv().await {
-            told.push(step);
+            events.push(step);
         }
-        (pushed.0, told)
+        (pushed.0, events)
     }
 
     async fn save(&self, image: ImageId, tags: &[&str]) -> Vec<u8> {
         self.save_as(LayerEncoding::Unpacked, image, tags).await
     }
 
-    async fn save_as(&self, form: LayerEncoding, image: ImageId, tags: &[&str]) -> Vec<u8> {
+    async fn save_as(&self, encoding: LayerEncoding, image: ImageId, tags: &[&str]) -> Vec<u8> {
         let tags = tags.iter().map(|tag| (*tag).to_owned()).collect();
         let source = SavedFrom { datastore: self.datastore.clone(), image, tags };
         let (sink, mut pieces) = mpsc::channel(4);
-        let writing = blocking(move || SavePlan::prepare(vec![source], form)?.write(sink));
+        let writing = blocking(move || SavePlan::prepare(vec![source], encoding)?.write(sink));
         let reading = async {
             let mut archive = Vec::new();
             while let Some(piece) = pieces.recv().await {
@@ -92,10 +92,10 @@ impl Store {
     }
 }
 
-fn has(told: &[TransferEvent], wanted: &LayerStep) -> usize {
+fn count_steps(events: &[TransferEvent], wanted: &LayerStep) -> usize {
     let is =
         |step: &&TransferEvent| matches!(step, TransferEvent::Layer { step, .. } if step == wanted);
-    told.iter().filter(is).count()
+    events.iter().filter(is).count()
 }
 
 fn layers() -> [Vec<u8>; 2] {
@@ -103,115 +103,120 @@ fn layers() -> [Vec<u8>; 2] {
 }
 
 #[actix_rt::test]
-async fn an_image_goes_to_a_registry_and_comes_back_the_same() {
-    let (played, here, there) = (Played::start(), store(), store());
+async fn image_round_trips_through_registry() {
+    let (registry, here, there) = (Played::start(), store(), store());
     let image = here.load(&docker(&layers())).await.unwrap();
-    let (digest, told) = here.push(&played, image.id, "1").await;
-    assert_eq!(has(&told, &LayerStep::Pushed), 2, "{told:?}");
-    let (again, told) = here.push(&played, image.id, "2").await;
-    assert_eq!((again, has(&told, &LayerStep::Present)), (digest, 2), "{told:?}");
+    let (digest, events) = here.push(&registry, image.id, "1").await;
+    assert_eq!(count_steps(&events, &LayerStep::Pushed), 2, "{events:?}");
+    let (again, events) = here.push(&registry, image.id, "2").await;
+    assert_eq!((again, count_steps(&events, &LayerStep::Present)), (digest, 2), "{events:?}");
 
-    let (pulled, told) = there.pull(&played, "1").await.unwrap();
+    let (pulled, events) = there.pull(&registry, "1").await.unwrap();
     assert_eq!((pulled.id, &pulled.layers), (image.id, &image.layers));
-    let name = format!("{}/app", played.address);
+    let name = format!("{}/app", registry.address);
     assert_eq!(pulled.references, [format!("{name}:1"), format!("{name}@{digest}")]);
-    assert_eq!(has(&told, &LayerStep::Pulled), 2);
+    assert_eq!(count_steps(&events, &LayerStep::Pulled), 2);
     assert_eq!(there.cat(pulled.id, "a"), [7; 300_000]);
     // Pulled layers are pushed as the same compressed bytes.
-    assert_eq!(there.push(&played, image.id, "3").await.0, digest);
-    let blobs = played.count("GET /v2/app/blobs/");
-    let (_, told) = there.pull(&played, "2").await.unwrap();
-    assert_eq!(has(&told, &LayerStep::Present), 2);
+    assert_eq!(there.push(&registry, image.id, "3").await.0, digest);
+    let blobs = registry.count("GET /v2/app/blobs/");
+    let (_, events) = there.pull(&registry, "2").await.unwrap();
+    assert_eq!(count_steps(&events, &LayerStep::Present), 2);
     // Only the config is downloaded again.
-    assert_eq!(played.count("GET /v2/app/blobs/"), blobs + 1);
-    assert!(there.pull(&played, "4").await.unwrap_err().contains("manifest unknown"));
-    played.stop().await;
+    assert_eq!(registry.count("GET /v2/app/blobs/"), blobs + 1);
+    assert!(there.pull(&registry, "4").await.unwrap_err().contains("manifest unknown"));
+    registry.stop().await;
 }
 
 #[actix_rt::test]
-async fn an_image_that_is_up_to_date_costs_one_head_request() {
-    let (played, here, there) = (Played::start(), store(), store());
+async fn up_to_date_image_costs_one_head_request() {
+    let (registry, here, there) = (Played::start(), store(), store());
     let layer = |name| docker(&[tar_of(&[file(name, b"1")])]);
     let image = here.load(&layer("a")).await.unwrap();
-    here.push(&played, image.id, "1").await;
-    let (first, _) = there.pull(&played, "1").await.unwrap();
-    let gets = || played.count("GET /v2/app/manifests/");
-    let before = played.count("");
-    assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
-    assert_eq!((played.count("") - before, played.count("HEAD /v2/app/manifests/1")), (1, 1));
+    here.push(&registry, image.id, "1").await;
+    let (first, _) = there.pull(&registry, "1").await.unwrap();
+    let gets = || registry.count("GET /v2/app/manifests/");
+    let before = registry.count("");
+    assert_eq!(there.pull(&registry, "1").await.unwrap().0, first);
+    assert_eq!((registry.count("") - before, registry.count("HEAD /v2/app/manifests/1")), (1, 1));
 
     let other =
-        TenantImageView { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..there.shelf() };
-    there.pull_to(other, &played, "1").await.unwrap();
+        TenantImageView { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..there.view() };
+    there.pull_to(other, &registry, "1").await.unwrap();
     assert_eq!(gets(), 2, "another endpoint has to fetch it");
     for (status, expected) in [(405, 3), (200, 4)] {
-        played.script("HEAD ", 1, status, None);
-        assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
+        registry.script("HEAD ", 1, status, None);
+        assert_eq!(there.pull(&registry, "1").await.unwrap().0, first);
         assert_eq!(gets(), expected, "HEAD tells no digest");
     }
     collect(&there.datastore, &BTreeSet::new(), Duration::ZERO).unwrap();
-    assert_eq!(there.pull(&played, "1").await.unwrap().0, first);
+    assert_eq!(there.pull(&registry, "1").await.unwrap().0, first);
     assert_eq!(there.cat(first.id, "a"), b"1");
     let newer = here.load(&layer("b")).await.unwrap();
-    here.push(&played, newer.id, "1").await;
-    assert_eq!(there.pull(&played, "1").await.unwrap().0.id, newer.id);
-    played.script("/manifests/", 2, 403, None);
-    assert!(there.pull(&played, "1").await.unwrap_err().contains("403"));
-    played.stop().await;
+    here.push(&registry, newer.id, "1").await;
+    assert_eq!(there.pull(&registry, "1").await.unwrap().0.id, newer.id);
+    registry.script("/manifests/", 2, 403, None);
+    assert!(there.pull(&registry, "1").await.unwrap_err().contains("403"));
+    registry.stop().await;
 }
 
 #[actix_rt::test]
-async fn a_layer_is_requested_again_when_the_registry_says() {
-    let (played, here, there) = (Played::start(), store(), store());
+async fn layer_download_is_retried_after_retry_after() {
+    let (registry, here, there) = (Played::start(), store(), store());
     let image = here.load(&docker(&[tar_of(&[file("a", b"1")])])).await.unwrap();
-    here.push(&played, image.id, "1").await;
+    here.push(&registry, image.id, "1").await;
     let layer = StoredLayer::find(&here.datastore, image.layers[0].id).unwrap();
-    played.script(&layer.known_packed().unwrap().0.to_string(), 2, 429, Some(("retry-after", "0")));
-    let (_, told) = there.pull(&played, "1").await.unwrap();
-    assert_eq!(has(&told, &LayerStep::Retrying { seconds: 0 }), 2, "{told:?}");
-    played.stop().await;
+    registry.script(
+        &layer.known_packed().unwrap().0.to_string(),
+        2,
+        429,
+        Some(("retry-after", "0")),
+    );
+    let (_, events) = there.pull(&registry, "1").await.unwrap();
+    assert_eq!(count_steps(&events, &LayerStep::Retrying { seconds: 0 }), 2, "{events:?}");
+    registry.stop().await;
 }
 
 #[actix_rt::test]
-async fn a_download_that_breaks_off_goes_on_where_it_stood() {
-    let (played, here, there) = (Played::start(), store(), store());
+async fn interrupted_download_resumes() {
+    let (registry, here, there) = (Played::start(), store(), store());
     // Incompressible data, so that half of the blob is a substantial amount.
     let noise: Vec<u8> =
         (0..2_000_000_u64).map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 53) as u8).collect();
     let image = here.load(&docker(&[tar_of(&[file("a", &noise)])])).await.unwrap();
-    here.push(&played, image.id, "1").await;
+    here.push(&registry, image.id, "1").await;
     let largest = {
-        let content = played.content.lock().unwrap();
+        let content = registry.content.lock().unwrap();
         content.objects.iter().max_by_key(|(_, bytes)| bytes.len()).unwrap().0.clone()
     };
     // The blob is also stored under its upload's name.
     let layer = format!("sha256:{}", largest.trim_start_matches("sha256:"));
-    played.content.lock().unwrap().fragile = Some(layer.clone());
-    let (pulled, told) = there.pull(&played, "1").await.unwrap();
+    registry.content.lock().unwrap().fragile = Some(layer.clone());
+    let (pulled, events) = there.pull(&registry, "1").await.unwrap();
     assert_eq!(there.cat(pulled.id, "a"), noise);
-    assert_eq!(has(&told, &LayerStep::Retrying { seconds: 2 }), 1, "{told:?}");
-    played.stop().await;
+    assert_eq!(count_steps(&events, &LayerStep::Retrying { seconds: 2 }), 1, "{events:?}");
+    registry.stop().await;
 }
 
 #[actix_rt::test]
-async fn pulls_of_one_image_at_once_do_the_work_once() {
-    let (played, here, there) = (Played::start(), store(), store());
+async fn concurrent_pulls_of_one_image_download_layers_once() {
+    let (registry, here, there) = (Played::start(), store(), store());
     let image = here.load(&docker(&layers())).await.unwrap();
-    here.push(&played, image.id, "1").await;
-    let pulls = (0..5).map(|_| there.pull(&played, "1"));
+    here.push(&registry, image.id, "1").await;
+    let pulls = (0..5).map(|_| there.pull(&registry, "1"));
     let pulled = futures_util::future::join_all(pulls).await;
     assert!(pulled.iter().all(|one| one.as_ref().is_ok_and(|(found, _)| found.id == image.id)));
     // Five configs and two layers.
-    assert_eq!(played.count("GET /v2/app/blobs/"), 7);
-    played.stop().await;
+    assert_eq!(registry.count("GET /v2/app/blobs/"), 7);
+    registry.stop().await;
 }
 
 #[actix_rt::test]
-async fn a_registry_that_gives_nothing_holds_up_only_those_who_named_it() {
+async fn stalled_registry_does_not_block_other_endpoints() {
     let (stuck, quick, here, there) = (Played::start(), Played::start(), store(), store());
     let image = here.load(&docker(&layers())).await.unwrap();
-    for played in [&stuck, &quick] {
-        here.push(played, image.id, "1").await;
+    for registry in [&stuck, &quick] {
+        here.push(registry, image.id, "1").await;
     }
     let layer = {
         let mut content = stuck.content.lock().unwrap();
@@ -231,7 +236,7 @@ async fn a_registry_that_gives_nothing_holds_up_only_those_who_named_it() {
         futures_util::pin_mut!(waiting, asked);
         futures_util::future::select(&mut waiting, asked).await;
         let other = berth_model::EndpointId::from_bytes([8; 16]);
-        let pull = there.pull_to(TenantImageView { endpoint: other, ..there.shelf() }, &quick, "1");
+        let pull = there.pull_to(TenantImageView { endpoint: other, ..there.view() }, &quick, "1");
         let pulled = tokio::time::timeout(berth_node_base::testing::DEADLINE, pull).await;
         assert_eq!(pulled.unwrap().unwrap().0.id, image.id);
     }
@@ -241,16 +246,16 @@ async fn a_registry_that_gives_nothing_holds_up_only_those_who_named_it() {
 
 /// Pulls to a datastore that blocks, and returns once another task on the same thread observes the
 /// blocked read.
-async fn pull_to_one_that_does_not_answer() {
-    let (played, here, there) = (Played::start(), store(), store());
+async fn pull_to_hung_datastore() {
+    let (registry, here, there) = (Played::start(), store(), store());
     let image = here.load(&docker(&layers())).await.unwrap();
-    here.push(&played, image.id, "1").await;
+    here.push(&registry, image.id, "1").await;
     // Opening a FIFO blocks until it has a writer.
     let record = there.datastore.image(image.id).join("image.json");
     std::fs::create_dir_all(record.parent().unwrap()).unwrap();
     assert!(Command::new("mkfifo").arg(&record).status().unwrap().success());
     {
-        let waiting = there.pull(&played, "1");
+        let waiting = there.pull(&registry, "1");
         let others = async {
             let mut to_write = File::options();
             to_write.write(true).custom_flags(libc::O_NONBLOCK);
@@ -262,39 +267,41 @@ async fn pull_to_one_that_does_not_answer() {
         futures_util::pin_mut!(waiting, others);
         futures_util::future::select(waiting, others).await;
     }
-    played.stop().await;
+    registry.stop().await;
 }
 
 #[test]
-fn a_datastore_that_does_not_answer_holds_up_only_those_who_pull_to_it() {
-    let (done, over) = std::sync::mpsc::channel();
+fn hung_datastore_does_not_block_other_tasks() {
+    let (done, finished) = std::sync::mpsc::channel();
     // Use a separate thread, because a blocked thread cannot report its own timeout.
     std::thread::spawn(move || {
-        actix_rt::System::new().block_on(pull_to_one_that_does_not_answer());
+        actix_rt::System::new().block_on(pull_to_hung_datastore());
         done.send(())
     });
-    over.recv_timeout(berth_node_base::testing::DEADLINE).expect("others have their turn");
+    finished
+        .recv_timeout(berth_node_base::testing::DEADLINE)
+        .expect("the pull does not block the runtime's thread");
 }
 
 #[actix_rt::test]
-async fn a_blob_that_is_not_its_digest_is_refused_and_leaves_nothing() {
-    let (played, here, there) = (Played::start(), store(), store());
+async fn blob_with_wrong_digest_is_refused_and_leaves_no_files() {
+    let (registry, here, there) = (Played::start(), store(), store());
     let image = here.load(&docker(&layers())).await.unwrap();
-    here.push(&played, image.id, "1").await;
-    for (name, bytes) in &mut played.content.lock().unwrap().objects {
+    here.push(&registry, image.id, "1").await;
+    for (name, bytes) in &mut registry.content.lock().unwrap().objects {
         if name.starts_with("sha256:") && bytes.starts_with(&[0x1f, 0x8b]) {
             let last = bytes.len() - 1;
             bytes[last] ^= 1;
         }
     }
-    let refused = there.pull(&played, "1").await.unwrap_err();
+    let refused = there.pull(&registry, "1").await.unwrap_err();
     assert!(refused.contains("does not have the digest"), "{refused}");
-    there.emptied().await;
-    played.stop().await;
+    there.wait_until_empty().await;
+    registry.stop().await;
 }
 
 #[actix_rt::test]
-async fn a_saved_image_loads_with_the_same_id_and_saves_as_the_same_bytes() {
+async fn saved_image_reloads_with_same_id_and_saves_identically() {
     let (here, there) = (store(), store());
     let packed = here.load(&super::tests::oci(&layers(), true)).await.unwrap();
     let archive = here.save(packed.id, &["team/app:2", "app:1"]).await;
@@ -305,15 +312,15 @@ async fn a_saved_image_loads_with_the_same_id_and_saves_as_the_same_bytes() {
     // Simulate a reader of OCI layouts, which ignores `manifest.json`.
     let disk =
         BaseDiskBuilder::create(here.datastore.clone(), HostId::from_bytes([1; 16])).unwrap();
-    let watcher = LoadObserver::unheard(Arc::default());
-    let read = Archive::read(&*archive, 1 << 30, &disk, &watcher).unwrap();
+    let observer = LoadObserver::without_progress(Arc::default());
+    let read = Archive::read(&*archive, 1 << 30, &disk, &observer).unwrap();
     let found = read.without("manifest.json").candidates().unwrap();
     assert_eq!(found.len(), 1);
     assert_eq!(found[0].references, ["team/app:2", "app:1"]);
 }
 
 #[actix_rt::test]
-async fn an_image_that_is_copied_has_its_layers_packed_as_they_came() {
+async fn copied_image_keeps_original_layer_compression() {
     let (here, there) = (store(), store());
     let image = here.load(&super::tests::oci(&layers(), true)).await.unwrap();
     let archive = here.save_as(LayerEncoding::Stored, image.id, &[]).await;
@@ -325,40 +332,40 @@ async fn an_image_that_is_copied_has_its_layers_packed_as_they_came() {
 }
 
 #[actix_rt::test]
-async fn an_image_is_made_of_another_and_one_more_layer() {
+async fn derived_image_adds_one_layer_to_parent() {
     let store = store();
-    let below = store.load(&docker(&layers())).await.unwrap();
-    let document = below.document.replace("\"sh\"", "\"new\"");
+    let parent = store.load(&docker(&layers())).await.unwrap();
+    let document = parent.document.replace("\"sh\"", "\"new\"");
     let recipe = ImageRecipe {
         datastore: store.datastore.id,
-        endpoint: store.shelf().endpoint,
+        endpoint: store.view().endpoint,
         document,
         references: vec!["made:1".into()],
     };
     let layer = gzip(&tar_of(&[file("c", b"3"), file(".wh.b", b"")]));
-    let begun = store.loader.make(store.shelf(), recipe).await.unwrap();
-    let made = begun.push(layer).await.unwrap().finish().await.unwrap();
+    let derived = store.loader.make(store.view(), recipe).await.unwrap();
+    let made = derived.push(layer).await.unwrap().finish().await.unwrap();
     assert_eq!(made.layers.len(), 3);
-    assert_eq!(made.layers[..2], below.layers);
+    assert_eq!(made.layers[..2], parent.layers);
     assert_eq!(made.config.command, ["new"]);
     assert_eq!(store.cat(made.id, "c"), b"3");
     assert!(!store.names(made.id).contains(&"/b".to_owned()));
 }
 
 #[actix_rt::test]
-async fn a_layer_that_was_damaged_comes_again() {
+async fn damaged_layer_is_restored_by_reloading() {
     for archive in [docker(&layers()), super::tests::oci(&layers(), true)] {
         let store = store();
         let image = store.load(&archive).await.unwrap();
         let recipe = ImageRecipe {
             datastore: store.datastore.id,
-            endpoint: store.shelf().endpoint,
+            endpoint: store.view().endpoint,
             document: image.document,
             references: vec![],
         };
         let make = async || {
-            let begun = store.loader.make(store.shelf(), recipe.clone()).await?;
-            begun.push(tar_of(&[file("c", b"3")])).await?.finish().await
+            let derived = store.loader.make(store.view(), recipe.clone()).await?;
+            derived.push(tar_of(&[file("c", b"3")])).await?.finish().await
         };
         let blob = store.datastore.layer(image.layers[0].id).join("blob");
         let mut bytes = std::fs::read(&blob).unwrap();
@@ -373,11 +380,11 @@ async fn a_layer_that_was_damaged_comes_again() {
 }
 
 #[actix_rt::test]
-async fn who_only_names_a_layer_of_another_endpoint_does_not_get_it() {
+async fn digest_alone_gives_no_access_to_another_endpoints_layer() {
     let store = store();
     let image = store.load(&docker(&layers())).await.unwrap();
     let thief =
-        TenantImageView { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..store.shelf() };
+        TenantImageView { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..store.view() };
     // The correct config, but empty layers.
     let hollow = [tar_of(&[]), tar_of(&[])];
     let archive = docker_with(config_of(&layers()), &hollow);
@@ -389,7 +396,7 @@ async fn who_only_names_a_layer_of_another_endpoint_does_not_get_it() {
 }
 
 #[actix_rt::test]
-async fn what_nobody_needs_goes_after_its_grace_and_shared_layers_stay() {
+async fn unused_images_are_collected_after_grace_but_shared_layers_stay() {
     let store = store();
     let [one, two] = layers();
     let first = store.load(&docker(&[one.clone(), two])).await.unwrap();
@@ -407,5 +414,5 @@ async fn what_nobody_needs_goes_after_its_grace_and_shared_layers_stay() {
     assert_eq!(collect(&store.datastore, &both, Duration::ZERO).unwrap(), Collected::default());
     assert_eq!(store.cat(first.id, "b"), b"2");
     collect(&store.datastore, &BTreeSet::new(), Duration::ZERO).unwrap();
-    assert!(store.left().is_empty(), "{:?}", store.left());
+    assert!(store.stored_entries().is_empty(), "{:?}", store.stored_entries());
 }

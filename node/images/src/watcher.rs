@@ -24,32 +24,32 @@ pub struct LoadObserver {
     sender: mpsc::Sender<Progress>,
     cancelled: Arc<AtomicBool>,
     /// The layer and the 4 MiB step of the last progress report.
-    told: RefCell<(String, u64)>,
+    last_report: RefCell<(String, u64)>,
 }
 
 impl LoadObserver {
     pub fn new(sender: mpsc::Sender<Progress>, cancelled: Arc<AtomicBool>) -> LoadObserver {
-        LoadObserver { sender, cancelled, told: RefCell::default() }
+        LoadObserver { sender, cancelled, last_report: RefCell::default() }
     }
 
     /// Creates an observer that discards progress reports.
-    pub fn unheard(cancelled: Arc<AtomicBool>) -> LoadObserver {
+    pub fn without_progress(cancelled: Arc<AtomicBool>) -> LoadObserver {
         LoadObserver::new(mpsc::channel(1).0, cancelled)
     }
 
     /// Fails if the load has been cancelled.
-    pub fn go_on(&self) -> Result<(), LoadError> {
+    pub fn check_cancelled(&self) -> Result<(), LoadError> {
         if self.cancelled.load(Ordering::Relaxed) { Err(LoadError::Cancelled) } else { Ok(()) }
     }
 
     /// Reports progress, at most every 4 MiB and at the end of a layer.
     pub fn progress(&self, layer: &str, current: u64, total: u64) {
-        let mut told = self.told.borrow_mut();
+        let mut last_report = self.last_report.borrow_mut();
         let step = current >> 22;
-        if told.0 == layer && told.1 == step && current < total {
+        if last_report.0 == layer && last_report.1 == step && current < total {
             return;
         }
-        *told = (layer.to_owned(), step);
+        *last_report = (layer.to_owned(), step);
         let (current, total) = (Bytes(current), Bytes(total));
         // Drop the report if the channel is full. A slow client receives a later report instead.
         let _ = self.sender.try_send(Progress { layer: layer.to_owned(), current, total });

@@ -11,13 +11,13 @@ use berth_tar::{TarEntry, TarKind};
 use std::collections::BTreeMap;
 
 /// Maximum entries per directory header. The kernel skips whole headers during a lookup.
-const PART: usize = 64;
+const ENTRIES_PER_HEADER: usize = 64;
 /// Bytes that the kernel counts for `.` and `..` in a directory's size.
-const DOTS: u32 = 3;
+const DOT_ENTRIES_SIZE: u32 = 3;
 /// Difference between an inode's basic type and its extended type.
-const LONG: u16 = 7;
+const EXTENDED_TYPE_OFFSET: u16 = 7;
 /// The extended attribute namespaces that squashfs supports, with their ids.
-const SPACES: [(&[u8], u16); 3] = [(b"user.", 0), (b"trusted.", 1), (b"security.", 2)];
+const XATTR_NAMESPACES: [(&[u8], u16); 3] = [(b"user.", 0), (b"trusted.", 1), (b"security.", 2)];
 
 /// The reason a tree cannot be encoded as a squashfs.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub struct Attributes {
 struct Numbered {
     /// Inode number, starting at 1. Zero if no name refers to the inode.
     number: u32,
-    names: u32,
+    link_count: u32,
     place: Option<TablePosition>,
 }
 
@@ -82,7 +82,7 @@ impl Catalog {
                 count += 1;
                 found.number = count;
             }
-            found.names += 1;
+            found.link_count += 1;
             if !path.is_empty() {
                 let (parent, name) = split(path);
                 children.entry(parent).or_default().push(Child { name, inode });
@@ -120,7 +120,7 @@ impl Catalog {
         &mut self,
         path: &[u8],
         entry: &TarEntry,
-        Numbered { number, names, .. }: Numbered,
+        Numbered { number, link_count: names, .. }: Numbered,
         extent: Option<&Extent>,
     ) -> Result<TablePosition, CatalogError> {
         let attributes = self.attributes.index(&entry.xattrs);
@@ -128,27 +128,27 @@ impl Catalog {
         let device = |major: u32, minor: u32| minor & 0xff | major << 8 | (minor & !0xff) << 12;
         match &entry.kind {
             TarKind::File => {
-                let nothing = Extent::default();
-                let extent = extent.unwrap_or(&nothing);
+                let empty = Extent::default();
+                let extent = extent.unwrap_or(&empty);
                 self.live.push((extent.start, extent.length()));
                 for long in [extent.start, entry.size, extent.holes] {
                     inode.extend(long.to_le_bytes());
                 }
-                words(&mut inode, &[names, NO_INDEX, 0, attributes]);
-                words(&mut inode, &extent.blocks);
+                push_u32s(&mut inode, &[names, NO_INDEX, 0, attributes]);
+                push_u32s(&mut inode, &extent.blocks);
             }
             TarKind::Symlink(target) => {
-                words(&mut inode, &[names, target.len() as u32]);
+                push_u32s(&mut inode, &[names, target.len() as u32]);
                 inode.extend(target);
-                words(&mut inode, &[attributes]);
+                push_u32s(&mut inode, &[attributes]);
             }
             TarKind::Character { major, minor } | TarKind::Block { major, minor } => {
-                words(&mut inode, &[names, device(*major, *minor), attributes]);
+                push_u32s(&mut inode, &[names, device(*major, *minor), attributes]);
             }
             // `Link` and `Directory` cannot occur here: hard links are only names, and directories
             // are encoded separately.
             TarKind::Fifo | TarKind::Link(_) | TarKind::Directory => {
-                words(&mut inode, &[names, attributes]);
+                push_u32s(&mut inode, &[names, attributes]);
             }
         }
         let place = self.inodes.place();
@@ -164,36 +164,37 @@ impl Catalog {
         entry: &TarEntry,
         (number, parent): (u32, u32),
         children: &[Child<'t>],
-        look: impl Fn(usize) -> (Numbered, &'t TarKind),
+        lookup: impl Fn(usize) -> (Numbered, &'t TarKind),
     ) -> Result<TablePosition, CatalogError> {
         let start = self.directories.place();
-        let (mut length, mut below, mut indexed) = (0_u32, 0, start.block);
+        let (mut length, mut subdirectories, mut indexed) = (0_u32, 0, start.block);
         let (mut index, mut entries) = (Vec::new(), 0_u16);
         let mut rest = children;
         while let Some(first) = rest.first() {
-            let base = look(first.inode).0;
+            let base = lookup(first.inode).0;
             let block = base.place.unwrap_or_default().block;
             let delta = |inode: u32| i16::try_from(i64::from(inode) - i64::from(base.number)).ok();
             // All entries under one header must have their inodes in the same block, with numbers
             // within an `i16` of the first.
             let fits = |child: &&Child| {
-                let (other, _) = look(child.inode);
+                let (other, _) = lookup(child.inode);
                 other.place.unwrap_or_default().block == block && delta(other.number).is_some()
             };
-            let (part, later) = rest.split_at(rest.iter().take(PART).take_while(fits).count());
+            let (part, later) =
+                rest.split_at(rest.iter().take(ENTRIES_PER_HEADER).take_while(fits).count());
             rest = later;
             let at = self.directories.place();
             if at.block != indexed && entries < u16::MAX {
                 indexed = at.block;
                 entries += 1;
-                words(&mut index, &[length, at.block, first.name.len() as u32 - 1]);
+                push_u32s(&mut index, &[length, at.block, first.name.len() as u32 - 1]);
                 index.extend(first.name);
             }
             let mut listed = Vec::new();
-            words(&mut listed, &[part.len() as u32 - 1, block, base.number]);
+            push_u32s(&mut listed, &[part.len() as u32 - 1, block, base.number]);
             for child in part {
-                let (other, kind) = look(child.inode);
-                below += u32::from(*kind == TarKind::Directory);
+                let (other, kind) = lookup(child.inode);
+                subdirectories += u32::from(*kind == TarKind::Directory);
                 listed.extend(other.place.unwrap_or_default().offset.to_le_bytes());
                 listed.extend(delta(other.number).unwrap_or_default().to_le_bytes());
                 listed.extend(type_of(kind).to_le_bytes());
@@ -205,10 +206,13 @@ impl Catalog {
         }
         let attributes = self.attributes.index(&entry.xattrs);
         let mut inode = self.head(path, entry, number)?;
-        words(&mut inode, &[2 + below, length + DOTS, start.block, parent]);
+        push_u32s(
+            &mut inode,
+            &[2 + subdirectories, length + DOT_ENTRIES_SIZE, start.block, parent],
+        );
         inode.extend(entries.to_le_bytes());
         inode.extend(start.offset.to_le_bytes());
-        words(&mut inode, &[attributes]);
+        push_u32s(&mut inode, &[attributes]);
         inode.extend(index);
         let place = self.inodes.place();
         self.inodes.write(&inode);
@@ -227,16 +231,16 @@ impl Catalog {
         let is_link = matches!(entry.kind, TarKind::Symlink(_));
         let mode = if is_link { 0o777 } else { entry.mode as u16 };
         let mut head = Vec::with_capacity(64);
-        for half in [type_of(&entry.kind) + LONG, mode, user, group] {
+        for half in [type_of(&entry.kind) + EXTENDED_TYPE_OFFSET, mode, user, group] {
             head.extend(half.to_le_bytes());
         }
-        words(&mut head, &[u32::try_from(entry.mtime).unwrap_or(u32::MAX), number]);
+        push_u32s(&mut head, &[u32::try_from(entry.mtime).unwrap_or(u32::MAX), number]);
         Ok(head)
     }
 
     fn owner(&mut self, path: &[u8], id: u64) -> Result<u16, CatalogError> {
-        let shown = || String::from_utf8_lossy(path).chars().take(200).collect();
-        let id = u32::try_from(id).map_err(|_| CatalogError::Owner { path: shown(), id })?;
+        let display_path = || String::from_utf8_lossy(path).chars().take(200).collect();
+        let id = u32::try_from(id).map_err(|_| CatalogError::Owner { path: display_path(), id })?;
         if let Some(known) = self.known_owners.get(&id) {
             return Ok(*known);
         }
@@ -254,7 +258,7 @@ impl Attributes {
     fn index(&mut self, attributes: &[(Vec<u8>, Vec<u8>)]) -> u32 {
         let (mut set, mut count, mut listed) = (Vec::new(), 0_u32, 0);
         for (name, value) in attributes {
-            let space = SPACES.iter().find_map(|(prefix, space)| {
+            let space = XATTR_NAMESPACES.iter().find_map(|(prefix, space)| {
                 name.strip_prefix(*prefix).map(|short| (short, *space))
             });
             let Some((short, space)) = space.filter(|(short, _)| !short.is_empty()) else {
@@ -263,7 +267,7 @@ impl Attributes {
             set.extend(space.to_le_bytes());
             set.extend((short.len() as u16).to_le_bytes());
             set.extend(short);
-            words(&mut set, &[value.len() as u32]);
+            push_u32s(&mut set, &[value.len() as u32]);
             set.extend(value);
             count += 1;
             listed += name.len() as u32 + 1;
@@ -294,8 +298,8 @@ fn split(path: &[u8]) -> (&[u8], &[u8]) {
     }
 }
 
-fn words(to: &mut Vec<u8>, words: &[u32]) {
-    words.iter().for_each(|word| to.extend(word.to_le_bytes()));
+fn push_u32s(to: &mut Vec<u8>, push_u32s: &[u32]) {
+    push_u32s.iter().for_each(|word| to.extend(word.to_le_bytes()));
 }
 
 /// Returns the basic inode type, as used in directory entries.

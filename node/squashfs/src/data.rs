@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Data block size: the unit in which a file is compressed.
 pub const BLOCK: usize = 128 << 10;
 /// Flag in a block's length that marks the block as uncompressed.
-const RAW: u32 = 1 << 24;
+const UNCOMPRESSED: u32 = 1 << 24;
 /// Amount of compressed data that is buffered before a write.
-const PIECE: usize = 1 << 20;
+const WRITE_SIZE: usize = 1 << 20;
 static ZEROS: [u8; BLOCK] = [0; BLOCK];
 
 pub struct DataArea {
@@ -33,7 +33,7 @@ pub struct Extent {
 impl Extent {
     /// Returns the number of bytes stored on disk.
     pub fn length(&self) -> u64 {
-        self.blocks.iter().map(|block| u64::from(block & !RAW)).sum()
+        self.blocks.iter().map(|block| u64::from(block & !UNCOMPRESSED)).sum()
     }
 }
 
@@ -46,21 +46,21 @@ pub enum StoreError {
 
 impl DataArea {
     pub fn new(file: File) -> DataArea {
-        DataArea { file, end: AtomicU64::new(super::DATA) }
+        DataArea { file, end: AtomicU64::new(super::DATA_START) }
     }
 
     /// Compresses and stores a file of `size` bytes.
     pub fn store(&self, data: &mut impl Read, size: u64) -> Result<Extent, StoreError> {
         let mut extent = Extent::default();
         let mut left = size;
-        let most = usize::try_from(size).unwrap_or(BLOCK).min(BLOCK);
-        let mut block = vec![0; most];
-        let bound = berth_lz4::get_maximum_output_size(most);
-        let mut packed: Vec<u8> = Vec::new();
+        let block_size = usize::try_from(size).unwrap_or(BLOCK).min(BLOCK);
+        let mut block = vec![0; block_size];
+        let bound = berth_lz4::get_maximum_output_size(block_size);
+        let mut compressed: Vec<u8> = Vec::new();
         // Write position and end of the range reserved for a file that needs more than one write.
-        let mut aside: Option<(u64, u64)> = None;
+        let mut reserved: Option<(u64, u64)> = None;
         while left > 0 {
-            let block = &mut block[..most.min(usize::try_from(left).unwrap_or(BLOCK))];
+            let block = &mut block[..block_size.min(usize::try_from(left).unwrap_or(BLOCK))];
             data.read_exact(block).map_err(StoreError::Read)?;
             left -= block.len() as u64;
             if *block == ZEROS[..block.len()] {
@@ -68,34 +68,34 @@ impl DataArea {
                 extent.holes += block.len() as u64;
                 continue;
             }
-            let before = packed.len();
-            packed.resize(before + bound, 0);
-            match berth_lz4::compress_into(block, &mut packed[before..]) {
+            let before = compressed.len();
+            compressed.resize(before + bound, 0);
+            match berth_lz4::compress_into(block, &mut compressed[before..]) {
                 Ok(count) if count < block.len() => {
-                    packed.truncate(before + count);
+                    compressed.truncate(before + count);
                     extent.blocks.push(count as u32);
                 }
                 Ok(_) | Err(_) => {
-                    packed.truncate(before);
-                    packed.extend_from_slice(block);
-                    extent.blocks.push(block.len() as u32 | RAW);
+                    compressed.truncate(before);
+                    compressed.extend_from_slice(block);
+                    extent.blocks.push(block.len() as u32 | UNCOMPRESSED);
                 }
             }
-            if packed.len() >= PIECE && left > 0 {
-                let (start, end) = aside.unwrap_or_else(|| {
+            if compressed.len() >= WRITE_SIZE && left > 0 {
+                let (start, end) = reserved.unwrap_or_else(|| {
                     // Reserve for the worst case, in which the rest is incompressible.
-                    let length = packed.len() as u64 + left;
+                    let length = compressed.len() as u64 + left;
                     let start = self.end.fetch_add(length, Ordering::Relaxed);
                     extent.start = start;
                     (start, start + length)
                 });
-                self.write(&packed, start).map_err(StoreError::Write)?;
-                aside = Some((start + packed.len() as u64, end));
-                packed.clear();
+                self.write(&compressed, start).map_err(StoreError::Write)?;
+                reserved = Some((start + compressed.len() as u64, end));
+                compressed.clear();
             }
         }
-        let length = packed.len() as u64;
-        let start = match aside {
+        let length = compressed.len() as u64;
+        let start = match reserved {
             None => {
                 extent.start = self.end.fetch_add(length, Ordering::Relaxed);
                 extent.start
@@ -108,7 +108,7 @@ impl DataArea {
                 start
             }
         };
-        self.write(&packed, start).map_err(StoreError::Write)?;
+        self.write(&compressed, start).map_err(StoreError::Write)?;
         Ok(extent)
     }
 
@@ -119,7 +119,7 @@ impl DataArea {
 
     pub fn write(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         self.file.write_all_at(bytes, at)?;
-        if bytes.len() >= PIECE {
+        if bytes.len() >= WRITE_SIZE {
             start_writing(&self.file, at, bytes.len() as u64);
         }
         Ok(())
@@ -130,7 +130,7 @@ impl DataArea {
     pub fn erase_gaps(&self, live: &[(u64, u64)]) -> io::Result<()> {
         let mut live = live.to_vec();
         live.sort_unstable();
-        let mut at = super::DATA;
+        let mut at = super::DATA_START;
         for (start, length) in live.into_iter().chain([(self.end(), 0)]) {
             if start > at {
                 self.erase(at, start - at)?;
@@ -173,7 +173,7 @@ pub fn start_writing(file: &File, at: u64, length: u64) {
     let (file, flags) = (file.as_raw_fd(), libc::SYNC_FILE_RANGE_WRITE);
     // SAFETY: the call takes only integers, and the descriptor stays open while `file` is borrowed.
     // The result is ignored, because durability comes from the later sync.
-    #[expect(unsafe_code, reason = "there is no safe way to say it")]
+    #[expect(unsafe_code, reason = "sync_file_range has no safe wrapper")]
     unsafe {
         libc::sync_file_range(file, at, length, flags)
     };

@@ -38,7 +38,7 @@ const NO_INDEX: u32 = u32::MAX;
 const LZ4_OPTIONS: [u8; 10] = [8, 0x80, 1, 0, 0, 0, 0, 0, 0, 0];
 const SUPERBLOCK: usize = 96;
 /// Offset of the data area.
-const DATA: u64 = (SUPERBLOCK + LZ4_OPTIONS.len()) as u64;
+const DATA_START: u64 = (SUPERBLOCK + LZ4_OPTIONS.len()) as u64;
 /// The disk's length is padded to a multiple of this.
 const ALIGNMENT: u64 = 4096;
 
@@ -53,10 +53,11 @@ pub fn finish(area: &DataArea, catalog: Catalog) -> io::Result<()> {
     tables.extend(catalog.inodes.finish().0);
     let directories_at = at(&tables);
     tables.extend(catalog.directories.finish().0);
-    let places: Vec<u8> = catalog.places.iter().flat_map(|place| place.to_le_bytes()).collect();
-    let lookup_at = indexed(&places, &mut tables, start);
+    let inode_references: Vec<u8> =
+        catalog.places.iter().flat_map(|place| place.to_le_bytes()).collect();
+    let lookup_at = append_indexed_table(&inode_references, &mut tables, start);
     let owners: Vec<u8> = catalog.owners.iter().flat_map(|id| id.to_le_bytes()).collect();
-    let owners_at = indexed(&owners, &mut tables, start);
+    let owners_at = append_indexed_table(&owners, &mut tables, start);
     let attributes_at = if catalog.attributes.sets.is_empty() {
         NONE
     } else {
@@ -75,19 +76,19 @@ pub fn finish(area: &DataArea, catalog: Catalog) -> io::Result<()> {
         index_at
     };
     let end = at(&tables);
-    let mut first = Vec::with_capacity(SUPERBLOCK + LZ4_OPTIONS.len());
+    let mut superblock = Vec::with_capacity(SUPERBLOCK + LZ4_OPTIONS.len());
     let block = u32::try_from(data::BLOCK).unwrap_or_default();
     for word in [MAGIC, catalog.places.len() as u32, 0, block, 0] {
-        first.extend(word.to_le_bytes());
+        superblock.extend(word.to_le_bytes());
     }
     for half in [LZ4, block.ilog2() as u16, FLAGS, catalog.owners.len() as u16, 4, 0] {
-        first.extend(half.to_le_bytes());
+        superblock.extend(half.to_le_bytes());
     }
     let long = [catalog.root, end, owners_at, attributes_at, inodes_at, directories_at, NONE];
-    long.into_iter().chain([lookup_at]).for_each(|long| first.extend(long.to_le_bytes()));
-    first.extend(LZ4_OPTIONS);
+    long.into_iter().chain([lookup_at]).for_each(|long| superblock.extend(long.to_le_bytes()));
+    superblock.extend(LZ4_OPTIONS);
     area.write(&tables, start)?;
-    area.write(&first, 0)?;
+    area.write(&superblock, 0)?;
     area.seal(end.next_multiple_of(ALIGNMENT))
 }
 
@@ -95,15 +96,15 @@ pub fn finish(area: &DataArea, catalog: Catalog) -> io::Result<()> {
 pub fn write_bare(path: &Path, directories: &[&str]) -> io::Result<()> {
     let mut tree = Tree::default();
     for (ordinal, name) in (0..).zip(directories) {
-        let made = tree.make_directories(name.as_bytes(), InodeSource { layer: 0, ordinal }, 0);
-        made.map_err(|()| io::ErrorKind::NotADirectory)?;
+        let created = tree.make_directories(name.as_bytes(), InodeSource { layer: 0, ordinal }, 0);
+        created.map_err(|()| io::ErrorKind::NotADirectory)?;
     }
     let catalog = Catalog::new(&tree, |_| None).map_err(io::Error::other)?;
     finish(&DataArea::new(File::create_new(path)?), catalog)
 }
 
 /// Appends a table followed by the index of its blocks, and returns the offset of the index.
-fn indexed(content: &[u8], tables: &mut Vec<u8>, start: u64) -> u64 {
+fn append_indexed_table(content: &[u8], tables: &mut Vec<u8>, start: u64) -> u64 {
     let mut table = Table::default();
     table.write(content);
     let (blocks, starts) = table.finish();

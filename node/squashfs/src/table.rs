@@ -2,12 +2,12 @@
 
 const BLOCK: usize = 8192;
 /// Flag in a block's length that marks the block as uncompressed.
-const RAW: u16 = 0x8000;
+const UNCOMPRESSED: u16 = 0x8000;
 
 #[derive(Default)]
 pub struct Table {
-    packed: Vec<u8>,
-    open: Vec<u8>,
+    compressed: Vec<u8>,
+    current_block: Vec<u8>,
     starts: Vec<u64>,
 }
 
@@ -30,15 +30,18 @@ impl Table {
     /// Returns the position of the next write. The casts are lossless, because the limit on an
     /// image's names keeps a table far below 4 GiB.
     pub fn place(&self) -> TablePosition {
-        TablePosition { block: self.packed.len() as u32, offset: self.open.len() as u16 }
+        TablePosition {
+            block: self.compressed.len() as u32,
+            offset: self.current_block.len() as u16,
+        }
     }
 
     pub fn write(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let (now, later) = bytes.split_at(bytes.len().min(BLOCK - self.open.len()));
-            self.open.extend_from_slice(now);
+            let (now, later) = bytes.split_at(bytes.len().min(BLOCK - self.current_block.len()));
+            self.current_block.extend_from_slice(now);
             bytes = later;
-            if self.open.len() == BLOCK {
+            if self.current_block.len() == BLOCK {
                 self.close_block();
             }
         }
@@ -46,22 +49,22 @@ impl Table {
 
     /// Returns the compressed table and the offset of each of its blocks.
     pub fn finish(mut self) -> (Vec<u8>, Vec<u64>) {
-        if !self.open.is_empty() {
+        if !self.current_block.is_empty() {
             self.close_block();
         }
-        (self.packed, self.starts)
+        (self.compressed, self.starts)
     }
 
     fn close_block(&mut self) {
-        self.starts.push(self.packed.len() as u64);
-        let packed = berth_lz4::compress(&self.open);
-        let (length, bytes) = if packed.len() < self.open.len() {
-            (packed.len() as u16, &packed)
+        self.starts.push(self.compressed.len() as u64);
+        let compressed = berth_lz4::compress(&self.current_block);
+        let (length, bytes) = if compressed.len() < self.current_block.len() {
+            (compressed.len() as u16, &compressed)
         } else {
-            (self.open.len() as u16 | RAW, &self.open)
+            (self.current_block.len() as u16 | UNCOMPRESSED, &self.current_block)
         };
-        self.packed.extend(length.to_le_bytes());
-        self.packed.extend(bytes);
-        self.open.clear();
+        self.compressed.extend(length.to_le_bytes());
+        self.compressed.extend(bytes);
+        self.current_block.clear();
     }
 }

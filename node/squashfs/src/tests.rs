@@ -39,7 +39,7 @@ fn noise(count: usize) -> Vec<u8> {
 }
 
 #[test]
-fn files_of_every_length_come_back_and_holes_take_no_room() {
+fn files_of_all_sizes_round_trip_and_holes_take_no_space() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("disk");
     let mut holey = vec![0; 40 << 20];
@@ -58,7 +58,7 @@ fn files_of_every_length_come_back_and_holes_take_no_room() {
 }
 
 #[test]
-fn a_directory_of_many_names_has_them_all() {
+fn large_directory_lists_all_names() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("disk");
     let name = |number: usize| format!("all/{}-{number}", "x".repeat(number % 200));
@@ -71,7 +71,7 @@ fn a_directory_of_many_names_has_them_all() {
 }
 
 #[test]
-fn data_without_a_name_is_erased() {
+fn data_of_replaced_file_is_erased() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("disk");
     let secret = b"the old password".to_vec();
@@ -86,7 +86,7 @@ fn data_without_a_name_is_erased() {
 }
 
 #[test]
-fn layers_may_store_at_once() {
+fn concurrent_stores_do_not_overlap() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("disk");
     let area = DataArea::new(File::create(&path).unwrap());

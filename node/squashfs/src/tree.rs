@@ -26,7 +26,7 @@ const PATH_MAX: usize = 4095;
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 /// Prefix of aufs metadata entries, which are ignored.
-const FOREIGN_MARK: &[u8] = b".wh..wh.";
+const AUFS_METADATA_PREFIX: &[u8] = b".wh..wh.";
 /// Directory in which aufs stores files that have several hard links.
 const AUFS_LINKS: &[u8] = b".wh..wh.plnk";
 
@@ -80,7 +80,7 @@ pub struct Tree {
     hidden: (usize, BTreeSet<Vec<u8>>),
     /// Number of entries applied so far, and total bytes of their strings. Bounded because an image
     /// may list one layer many times.
-    laid: (usize, usize),
+    applied: (usize, usize),
     /// Inodes of the files in [`AUFS_LINKS`]. They have no path until a hard link refers to them.
     aufs_links: BTreeMap<Vec<u8>, usize>,
 }
@@ -89,7 +89,7 @@ impl Default for Tree {
     fn default() -> Self {
         let (names, inodes, hidden) = (BTreeMap::new(), Vec::new(), (0, BTreeSet::new()));
         let aufs_links = BTreeMap::new();
-        let mut tree = Tree { names, bytes: 0, inodes, hidden, laid: (0, 0), aufs_links };
+        let mut tree = Tree { names, bytes: 0, inodes, hidden, applied: (0, 0), aufs_links };
         tree.insert(Vec::new(), directory(0), InodeSource { layer: 0, ordinal: u64::MAX });
         tree
     }
@@ -99,8 +99,8 @@ impl Tree {
     /// Applies the next entry of a layer. Layers must be applied lowest first, and entries in
     /// archive order.
     pub fn lay(&mut self, entry: TarEntry, source: InodeSource) -> Result<(), TreeError> {
-        self.laid = (self.laid.0 + 1, self.laid.1 + entry.words());
-        if self.laid.0 > NAMES_MAX || self.laid.1 > BYTES_MAX {
+        self.applied = (self.applied.0 + 1, self.applied.1 + entry.metadata_size());
+        if self.applied.0 > NAMES_MAX || self.applied.1 > BYTES_MAX {
             return Err(TreeError::TooMany);
         }
         let parts = parts(&entry.path)?;
@@ -116,19 +116,19 @@ impl Tree {
             self.inodes.push(Inode { entry, source });
             return Ok(());
         }
-        if parents.iter().any(|part| part.starts_with(FOREIGN_MARK)) {
+        if parents.iter().any(|part| part.starts_with(AUFS_METADATA_PREFIX)) {
             return Ok(());
         }
-        let shown = || show(&entry.path);
-        let parent = self.resolve(parents).ok_or_else(|| TreeError::Loop(shown()))?;
+        let display_path = || show(&entry.path);
+        let parent = self.resolve(parents).ok_or_else(|| TreeError::Loop(display_path()))?;
         if parent.len() > PATH_MAX {
-            return Err(TreeError::TooLong(shown()));
+            return Err(TreeError::TooLong(display_path()));
         }
         if *last == OPAQUE {
             self.hide_below(&parent, source.layer);
             return Ok(());
         }
-        if last.starts_with(FOREIGN_MARK) || *last == WHITEOUT {
+        if last.starts_with(AUFS_METADATA_PREFIX) || *last == WHITEOUT {
             return Ok(());
         }
         if let Some(hidden) = last.strip_prefix(WHITEOUT) {
@@ -139,7 +139,7 @@ impl Tree {
             return Err(TreeError::TooMany);
         }
         self.make_directories(&parent, source, entry.mtime)
-            .map_err(|()| TreeError::BelowFile(shown()))?;
+            .map_err(|()| TreeError::BelowFile(display_path()))?;
         let path = join(&parent, last);
         match &entry.kind {
             TarKind::Directory => self.lay_directory(path, entry, source),
@@ -266,13 +266,13 @@ impl Tree {
         mtime: u64,
     ) -> Result<(), ()> {
         let mut missing = Vec::new();
-        let mut above = path;
-        while !above.is_empty() && !self.is_directory(above) {
-            if self.names.get(above).is_some_and(|name| name.layer == source.layer) {
+        let mut ancestor = path;
+        while !ancestor.is_empty() && !self.is_directory(ancestor) {
+            if self.names.get(ancestor).is_some_and(|name| name.layer == source.layer) {
                 return Err(());
             }
-            missing.push(above);
-            above = &above[..above.iter().rposition(|byte| *byte == b'/').unwrap_or(0)];
+            missing.push(ancestor);
+            ancestor = &ancestor[..ancestor.iter().rposition(|byte| *byte == b'/').unwrap_or(0)];
         }
         for path in missing.into_iter().rev() {
             self.insert(path.to_vec(), directory(mtime), source);

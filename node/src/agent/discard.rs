@@ -25,13 +25,13 @@ const OUTPUT_RETENTION: Duration = Duration::from_secs(20);
 /// Moves the container's directory to the trash and deletes everything but its output. Returns the
 /// new path, or `None` if there was no directory.
 pub fn discard(datastore: &Datastore, container: ContainerId) -> io::Result<Option<PathBuf>> {
-    let grave = datastore.throw_away(&datastore.container(container))?;
-    grave.as_deref().map_or(Ok(()), remove_all_but_output)?;
-    Ok(grave)
+    let trash_path = datastore.move_to_trash(&datastore.container(container))?;
+    trash_path.as_deref().map_or(Ok(()), remove_all_but_output)?;
+    Ok(trash_path)
 }
 
-fn remove_all_but_output(grave: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(grave)? {
+fn remove_all_but_output(trash_path: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(trash_path)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             fs::remove_dir_all(entry.path())?;
@@ -64,29 +64,29 @@ impl Agent {
         context: &mut Context<Self>,
     ) {
         let reached: Option<Arc<Datastore>> =
-            self.around.datastores.borrow().get(&datastore).cloned();
+            self.services.datastores.borrow().get(&datastore).cloned();
         let Some(reached) = reached else {
-            self.undiscarded.insert(container, datastore);
+            self.failed_discards.insert(container, datastore);
             let container = container.short();
             tracing::warn!(container, %datastore,
                 "cannot delete the container's files: datastore is unreachable");
             return;
         };
-        let visit = self.visits.get(&container).cloned();
+        let inspection = self.inspections.get(&container).cloned();
         let discarding = async move {
-            if let Some(visit) = visit {
-                visit.close().await;
+            if let Some(inspection) = inspection {
+                inspection.close().await;
             }
             let work = move || discard(&reached, container);
             tokio::task::spawn_blocking(work).await.unwrap_or_else(|p| Err(io::Error::other(p)))
         };
         context.spawn(discarding.into_actor(self).map(
             move |outcome, actor, context| match outcome {
-                Ok(grave) => actor.discarded(container, grave, context),
+                Ok(trash_path) => actor.discarded(container, trash_path, context),
                 Err(error) => {
                     tracing::warn!(container = container.short(), %error,
                         "cannot delete the container's files; will retry");
-                    actor.undiscarded.insert(container, datastore);
+                    actor.failed_discards.insert(container, datastore);
                 }
             },
         ));
@@ -95,42 +95,42 @@ impl Agent {
     fn discarded(
         &mut self,
         container: ContainerId,
-        grave: Option<PathBuf>,
+        trash_path: Option<PathBuf>,
         context: &mut Context<Self>,
     ) {
-        match grave {
-            None => drop(self.places.remove(&container)),
-            Some(grave) => {
-                self.around.metrics.discarded.inc();
-                if let Some((_, directory)) = self.places.get_mut(&container) {
-                    directory.clone_from(&grave);
+        match trash_path {
+            None => drop(self.locations.remove(&container)),
+            Some(trash_path) => {
+                self.services.metrics.discarded.inc();
+                if let Some((_, directory)) = self.locations.get_mut(&container) {
+                    directory.clone_from(&trash_path);
                 }
                 context.run_later(OUTPUT_RETENTION, move |actor, context| {
-                    actor.move_to_trash(container, grave, context);
+                    actor.delete_retained_output(container, trash_path, context);
                 });
             }
         }
         self.local.insert(container, LocalVm::Discarded { told: true });
-        self.ends.remove(&container);
+        self.exit_facts.remove(&container);
         self.changes.send_modify(|count| *count += 1);
         self.unsent.push(Fact::Discarded { container });
         self.settle(context);
     }
 
     /// Deletes the output that was kept for late clients.
-    fn move_to_trash(
+    fn delete_retained_output(
         &mut self,
         container: ContainerId,
-        grave: PathBuf,
+        trash_path: PathBuf,
         context: &mut Context<Self>,
     ) {
-        if self.places.get(&container).is_some_and(|(_, directory)| *directory == grave) {
-            self.places.remove(&container);
+        if self.locations.get(&container).is_some_and(|(_, directory)| *directory == trash_path) {
+            self.locations.remove(&container);
             self.forgotten.retain(|forgotten| *forgotten != container);
             self.changes.send_modify(|count| *count += 1);
         }
-        let burying = tokio::task::spawn_blocking(move || fs::remove_dir_all(grave));
-        context.spawn(burying.into_actor(self).map(move |buried, _, _| match buried {
+        let removal = tokio::task::spawn_blocking(move || fs::remove_dir_all(trash_path));
+        context.spawn(removal.into_actor(self).map(move |result, _, _| match result {
             // Another node may have swept the directory already.
             Ok(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                 let container = container.short();
@@ -157,21 +157,21 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_discarded_once_and_asking_again_is_harmless() {
+    fn discard_keeps_only_output_and_is_idempotent() {
         let directory = tempfile::tempdir().unwrap();
         let datastore = datastore(directory.path());
         fs::create_dir_all(datastore.container(CONTAINER).join("deep")).unwrap();
         fs::write(datastore.container(CONTAINER).join("deep/delta"), b"x").unwrap();
         let log = output::log_path(&datastore.container(CONTAINER), Epoch(1));
         fs::write(log, b"said").unwrap();
-        let grave = discard(&datastore, CONTAINER).unwrap().expect("there was something");
+        let trash_path = discard(&datastore, CONTAINER).unwrap().expect("the directory existed");
         assert_eq!(discard(&datastore, CONTAINER).unwrap(), None);
-        assert_eq!(fs::read(output::log_path(&grave, Epoch(1))).unwrap(), b"said");
-        assert_eq!(fs::read_dir(grave).unwrap().count(), 1, "nothing else is left");
+        assert_eq!(fs::read(output::log_path(&trash_path, Epoch(1))).unwrap(), b"said");
+        assert_eq!(fs::read_dir(trash_path).unwrap().count(), 1, "nothing else is left");
     }
 
     #[test]
-    fn what_a_crash_left_in_the_trash_is_swept() {
+    fn sweep_empties_trash_left_by_crash() {
         let directory = tempfile::tempdir().unwrap();
         let datastore = datastore(directory.path());
         fs::create_dir(datastore.trash().join("left")).unwrap();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_datastore_that_is_gone_is_no_success() {
+    fn discard_fails_if_datastore_is_missing() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("store");
         fs::create_dir(&path).unwrap();

@@ -31,7 +31,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// How long an idle inspection VM waits for the next guest operation.
-const IDLE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum concurrent inspections per host. Their memory is not reserved.
 const INSPECTIONS_MAX: usize = 8;
 /// The memory that guest operations may use in an inspection VM.
@@ -51,7 +51,7 @@ pub struct InspectVm {
 #[derive(Clone)]
 pub struct InspectionGuard {
     pub machine: VmHandle,
-    _inside: Arc<InspectionState>,
+    _user: Arc<InspectionState>,
 }
 
 /// The reason an inspection was refused.
@@ -72,8 +72,8 @@ struct InspectionState(Arc<watch::Sender<Option<usize>>>);
 
 impl Drop for InspectionState {
     fn drop(&mut self) {
-        self.0.send_modify(|inside| {
-            if let Some(count) = inside {
+        self.0.send_modify(|users| {
+            if let Some(count) = users {
                 *count -= 1;
             }
         });
@@ -85,16 +85,16 @@ impl Drop for InspectionState {
 pub(super) struct InspectionVm {
     machine: VmHandle,
     /// Number of users, or `None` once the inspection accepts no new users.
-    inside: Arc<watch::Sender<Option<usize>>>,
+    users: Arc<watch::Sender<Option<usize>>>,
 }
 
 impl InspectionVm {
     fn new(machine: VmHandle) -> InspectionVm {
-        InspectionVm { machine, inside: Arc::new(watch::Sender::new(Some(0))) }
+        InspectionVm { machine, users: Arc::new(watch::Sender::new(Some(0))) }
     }
 
     fn enter(&self) -> Option<InspectionGuard> {
-        let entered = self.inside.send_if_modified(|inside| match inside {
+        let entered = self.users.send_if_modified(|users| match users {
             Some(count) => {
                 *count += 1;
                 true
@@ -102,8 +102,8 @@ impl InspectionVm {
             None => false,
         });
         entered.then(|| {
-            let inside = Arc::new(InspectionState(self.inside.clone()));
-            InspectionGuard { machine: self.machine.clone(), _inside: inside }
+            let users = Arc::new(InspectionState(self.users.clone()));
+            InspectionGuard { machine: self.machine.clone(), _user: users }
         })
     }
 
@@ -112,27 +112,27 @@ impl InspectionVm {
     }
 
     /// Stops accepting users if there are none. Returns whether the inspection is closed.
-    fn shut(&self) -> bool {
-        self.inside.send_if_modified(|inside| {
-            let empty = *inside == Some(0);
+    fn close_if_unused(&self) -> bool {
+        self.users.send_if_modified(|users| {
+            let empty = *users == Some(0);
             if empty {
-                *inside = None;
+                *users = None;
             }
             empty
         });
-        self.inside.borrow().is_none()
+        self.users.borrow().is_none()
     }
 
-    fn is_over(&self) -> bool {
+    fn has_ended(&self) -> bool {
         *self.machine.phase().borrow() == VmPhase::Ended
     }
 
     /// Waits for the current users to finish and for the VM to power off.
     pub async fn close(self) {
-        let mut inside = self.inside.subscribe();
-        while !self.shut() {
+        let mut users = self.users.subscribe();
+        while !self.close_if_unused() {
             // Cannot fail, because `self` owns the sender.
-            let _ = inside.wait_for(|inside| !matches!(inside, Some(1..))).await;
+            let _ = users.wait_for(|users| !matches!(users, Some(1..))).await;
         }
         self.end().await;
     }
@@ -145,12 +145,12 @@ impl InspectionVm {
 
     /// Waits until the inspection has been unused for [`IDLE_TIMEOUT`], and closes it to new users.
     async fn idle(&self) {
-        let mut inside = self.inside.subscribe();
+        let mut users = self.users.subscribe();
         loop {
-            let _ = inside.wait_for(|inside| !matches!(inside, Some(1..))).await;
-            let came = inside.wait_for(|inside| matches!(inside, Some(1..)));
-            let nobody = tokio::time::timeout(IDLE, came).await.is_err();
-            if nobody && self.shut() {
+            let _ = users.wait_for(|users| !matches!(users, Some(1..))).await;
+            let user_arrived = users.wait_for(|users| matches!(users, Some(1..)));
+            let timed_out = tokio::time::timeout(IDLE_TIMEOUT, user_arrived).await.is_err();
+            if timed_out && self.close_if_unused() {
                 return;
             }
         }
@@ -160,45 +160,46 @@ impl InspectionVm {
 impl Agent {
     /// Stops an inspection VM of a previous node process. The VM's users ended with that process.
     pub(super) fn end_orphaned_inspection(&self, settings: VmSettings) {
-        let (facts, mut unheard) = tokio::sync::mpsc::channel(16);
-        let (hypervisor, networks) = (self.around.hypervisor.clone(), self.around.networks.clone());
-        let metrics = self.around.vm_metrics.clone();
+        let (facts, mut ignored_facts) = tokio::sync::mpsc::channel(16);
+        let (hypervisor, networks) =
+            (self.services.hypervisor.clone(), self.services.networks.clone());
+        let metrics = self.services.vm_metrics.clone();
         let open = InspectionVm::new(vm::adopt(settings, hypervisor, networks, facts, metrics));
         actix_rt::spawn(async move {
-            let hear = async { while unheard.recv().await.is_some() {} };
+            let drain_facts = async { while ignored_facts.recv().await.is_some() {} };
             tokio::select! {
                 () = open.end() => {}
-                () = hear => {}
+                () = drain_facts => {}
             }
         });
     }
 
-    fn visit(
+    fn inspect(
         &mut self,
-        visit: InspectVm,
+        request: InspectVm,
         context: &mut Context<Self>,
     ) -> Result<InspectionGuard, InspectionError> {
-        let InspectVm { container, datastore, order } = visit;
-        if let Some(open) = self.visits.get(&container).filter(|open| !open.is_over()) {
+        let InspectVm { container, datastore, order } = request;
+        if let Some(open) = self.inspections.get(&container).filter(|open| !open.has_ended()) {
             return open.enter().ok_or_else(|| open.closing());
         }
         // This includes a run that waits for the last inspection to end before it starts.
         if matches!(self.local.get(&container), Some(LocalVm::Run { .. } | LocalVm::Discarding)) {
             return Err("the container is running or being removed; try again".to_owned().into());
         }
-        let open = || self.visits.values().filter(|open| !open.is_over());
+        let open = || self.inspections.values().filter(|open| !open.has_ended());
         // The inspection with the fewest users is expected to end first.
-        let next = open().min_by_key(|open| *open.inside.borrow());
+        let next = open().min_by_key(|open| *open.users.borrow());
         if let Some(next) = next.filter(|_| open().count() >= INSPECTIONS_MAX) {
             return Err(next.closing());
         }
-        let reached = self.around.datastores.borrow().clone();
+        let reached = self.services.datastores.borrow().clone();
         let reach = |id| {
             let found = reached.get(&id);
             found.ok_or_else(|| format!("this host cannot reach datastore {id}"))
         };
         let (own, image) = (reach(datastore)?, reach(order.image_datastore)?);
-        let run_directory = self.around.run_directory.join(format!("{container}/0"));
+        let run_directory = self.services.run_directory.join(format!("{container}/0"));
         let settings = VmSettings {
             container,
             epoch: Epoch(0),
@@ -210,19 +211,20 @@ impl Agent {
             },
             run_directory,
             volumes: volumes::disks(&reached, &order.spec)?,
-            order: bare(order),
+            order: inspection_order(order),
         };
-        let (facts, mut unheard) = tokio::sync::mpsc::channel(16);
-        let (hypervisor, networks) = (self.around.hypervisor.clone(), self.around.networks.clone());
-        let metrics = self.around.vm_metrics.clone();
+        let (facts, mut ignored_facts) = tokio::sync::mpsc::channel(16);
+        let (hypervisor, networks) =
+            (self.services.hypervisor.clone(), self.services.networks.clone());
+        let metrics = self.services.vm_metrics.clone();
         let machine = vm::start(settings, hypervisor, networks, facts, metrics);
         let open = InspectionVm::new(machine);
-        let visitor = open.enter().ok_or_else(|| open.closing())?;
-        let opened = open.inside.clone();
-        self.visits.insert(container, open.clone());
-        let home = own.container(container);
-        let over = async move {
-            let hear = async { while unheard.recv().await.is_some() {} };
+        let guard = open.enter().ok_or_else(|| open.closing())?;
+        let opened = open.users.clone();
+        self.inspections.insert(container, open.clone());
+        let container_directory = own.container(container);
+        let supervise = async move {
+            let drain_facts = async { while ignored_facts.recv().await.is_some() {} };
             let mut phase = open.machine.phase();
             let wanted = Notify::new();
             let close = async {
@@ -236,29 +238,30 @@ impl Agent {
             };
             tokio::select! {
                 () = close => {}
-                () = hear => {}
-                () = refresh_presence(&home, &wanted) => {}
+                () = drain_facts => {}
+                () = refresh_presence(&container_directory, &wanted) => {}
             }
         };
-        context.spawn(over.into_actor(self).map(move |(), actor, _| {
+        context.spawn(supervise.into_actor(self).map(move |(), actor, _| {
             // A newer inspection may have replaced this entry.
-            let known = actor.visits.get(&container);
-            if known.is_some_and(|known| Arc::ptr_eq(&known.inside, &opened)) {
-                actor.visits.remove(&container);
+            let known = actor.inspections.get(&container);
+            if known.is_some_and(|known| Arc::ptr_eq(&known.users, &opened)) {
+                actor.inspections.remove(&container);
             }
         }));
-        Ok(visitor)
+        Ok(guard)
     }
 }
 
 /// Refreshes the marker that shows other hosts that an inspection is in progress. Notifies `wanted`
 /// when another host needs to run the container.
-async fn refresh_presence(home: &Path, wanted: &Notify) {
-    let begun = home.to_owned();
-    let mut presence = tokio::task::spawn_blocking(move || InspectionMarker::begin(&begun)).await;
+async fn refresh_presence(container_directory: &Path, wanted: &Notify) {
+    let directory = container_directory.to_owned();
+    let mut presence =
+        tokio::task::spawn_blocking(move || InspectionMarker::begin(&directory)).await;
     while let Ok(mut present) = presence {
-        let beaten = tokio::task::spawn_blocking(move || (present.beat(), present)).await;
-        presence = beaten.map(|(is_wanted, present)| {
+        let refreshed = tokio::task::spawn_blocking(move || (present.refresh(), present)).await;
+        presence = refreshed.map(|(is_wanted, present)| {
             if is_wanted {
                 wanted.notify_one();
             }
@@ -273,13 +276,13 @@ async fn refresh_presence(home: &Path, wanted: &Notify) {
 /// Returns an order for a default-sized VM with the container's disks, so that a spare can be used
 /// instead of a cold boot. The network settings are kept, so data on the disks can reach no further
 /// than when the container runs.
-fn bare(order: RunOrder) -> RunOrder {
-    let usual = EndpointDefaults::default();
+fn inspection_order(order: RunOrder) -> RunOrder {
+    let defaults = EndpointDefaults::default();
     let spec = ContainerSpec {
         demand: Demand {
-            cpu: usual.cpu,
+            cpu: defaults.cpu,
             memory: MEMORY,
-            machine_memory: Some(memory_class(usual.memory)),
+            machine_memory: Some(memory_class(defaults.memory)),
             disk: order.spec.demand.disk,
             ..Demand::default()
         },
@@ -297,53 +300,54 @@ impl Handler<Posted<InspectVm>> for Agent {
     type Result = Result<InspectionGuard, InspectionError>;
 
     fn handle(&mut self, posted: Posted<InspectVm>, context: &mut Self::Context) -> Self::Result {
-        self.visit(posted.take(), context)
+        self.inspect(posted.take(), context)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stage::{Machine, Stage, container};
+    use crate::test_host::{Machine, Stage, container};
     use berth_model::container::NetworkMode;
     use berth_model::{Fact, MilliCpus};
     use berth_node_hypervisor::qemu::clones::{NetworkBackend, TemplateKind};
 
     async fn visit(node: &Stage) -> Result<InspectionGuard, InspectionError> {
         let order = node.order("sleep 1000");
-        let visit = InspectVm { container: container(1), datastore: order.image_datastore, order };
-        node.visits().ask(visit).await.unwrap()
+        let request =
+            InspectVm { container: container(1), datastore: order.image_datastore, order };
+        node.visits().ask(request).await.unwrap()
     }
 
     /// Opens an inspection and waits until its VM is running.
     async fn enter(node: &Stage) -> InspectionGuard {
-        let Ok(visitor) = visit(node).await else { panic!("nobody may enter") };
+        let Ok(guard) = visit(node).await else { panic!("nobody may enter") };
         let is_up = |phase: &VmPhase| matches!(phase, VmPhase::Running { .. });
-        drop(visitor.machine.phase().wait_for(is_up).await.unwrap());
-        visitor
+        drop(guard.machine.phase().wait_for(is_up).await.unwrap());
+        guard
     }
 
     #[actix_rt::test]
-    async fn a_start_waits_for_those_who_are_in_and_lets_nobody_in_after_it() {
+    async fn start_waits_for_inspection_users_and_blocks_new_inspections() {
         let machine = Machine::new();
         let mut node = machine.node().await;
-        let visitor = enter(&node).await;
+        let guard = enter(&node).await;
         let run = node.run("sleep 1000");
-        node.obey(true, &[(container(1), 1, run)]).await;
+        node.assign(true, &[(container(1), 1, run)]).await;
         assert!(node.no_fact());
-        drop(visitor);
+        drop(guard);
         assert!(matches!(node.fact().await, Fact::VmStarted { epoch: Epoch(1), .. }));
         assert!(matches!(visit(&node).await, Err(InspectionError::Refused(_))));
     }
 
     /// The inspection runs on one host and the start on another.
     #[actix_rt::test]
-    async fn a_start_on_another_host_has_the_visit_end_once_nobody_is_in() {
+    async fn start_on_another_host_ends_inspection_after_last_user() {
         let (here, there) = Machine::two();
-        let (visited, mut node) = (here.node().await, there.node().await);
-        let visitor = enter(&visited).await;
+        let (inspecting, mut node) = (here.node().await, there.node().await);
+        let guard = enter(&inspecting).await;
         let run = node.run("sleep 1000");
-        node.obey(true, &[(container(1), 1, run)]).await;
+        node.assign(true, &[(container(1), 1, run)]).await;
         let wanted = here.datastore.container(container(1)).join("wanted");
         let asked = async {
             while !wanted.exists() {
@@ -352,17 +356,17 @@ mod tests {
         };
         tokio::time::timeout(berth_node_base::testing::DEADLINE, asked).await.unwrap();
         assert!(node.no_fact());
-        drop(visitor);
+        drop(guard);
         assert!(matches!(node.fact().await, Fact::VmStarted { epoch: Epoch(1), .. }));
         assert!(!wanted.exists());
     }
 
     #[actix_rt::test]
-    async fn a_visit_takes_little_of_a_usual_machine_and_no_other_network() {
+    async fn inspection_uses_default_vm_size_and_keeps_network() {
         let machine = Machine::new();
         let order = machine.node().await.order("true");
         let network = order.spec.network.clone();
-        let spec = bare(order).spec;
+        let spec = inspection_order(order).spec;
         assert_eq!(spec.demand.memory_class(), memory_class(EndpointDefaults::default().memory));
         assert_eq!(spec.limits().memory, Some(MEMORY));
         assert_eq!(spec.network, network);
@@ -370,7 +374,7 @@ mod tests {
 
     /// The node keeps spares of the default kind.
     #[actix_rt::test]
-    async fn whatever_a_container_has_a_visit_takes_a_machine_of_the_usual_kind() {
+    async fn inspection_uses_default_template_kind_for_any_container() {
         let machine = Machine::new();
         let node = machine.node().await;
         let mut order = node.order("true");
@@ -380,18 +384,18 @@ mod tests {
         order.numa = vec![0, 1];
         let cpu_model = order.cpu_model.clone();
         let visit = InspectVm { container: container(1), datastore: order.image_datastore, order };
-        let Ok(visitor) = node.visits().ask(visit).await.unwrap() else { panic!("it is shut") };
+        let Ok(guard) = node.visits().ask(visit).await.unwrap() else { panic!("it is shut") };
         let memory = memory_class(EndpointDefaults::default().memory);
         let usual = TemplateKind { vcpus: 1, memory, cpu_model, network: NetworkBackend::User };
-        assert_eq!(TemplateKind::of(&visitor.machine.settings().plan()), Ok(usual));
+        assert_eq!(TemplateKind::of(&guard.machine.settings().plan()), Ok(usual));
     }
 
     #[actix_rt::test]
-    async fn what_an_ended_node_had_open_is_no_run() {
+    async fn orphaned_inspection_vm_is_not_reported_as_run() {
         let machine = Machine::new();
         let node = machine.node().await;
-        let visitor = enter(&node).await;
-        drop((visitor, node));
+        let guard = enter(&node).await;
+        drop((guard, node));
         let mut node = machine.node().await;
         node.call_roll().await;
         assert!(matches!(node.fact().await, Fact::RollAnswered));

@@ -46,10 +46,10 @@ impl Handler<Posted<Locate>> for Agent {
             // The container's files are being moved to the trash.
             return None;
         }
-        let (epoch, directory) = self.places.get(&container)?.clone();
+        let (epoch, directory) = self.locations.get(&container)?.clone();
         let run = self.runs.get(&container).or_else(|| self.departed.get(&container)).cloned();
         let is_awaited = |run: &VmHandle| {
-            run.whereabouts() == RunOwner::Open && *run.phase().borrow() == VmPhase::Adopting
+            run.owner() == RunOwner::Open && *run.phase().borrow() == VmPhase::Adopting
         };
         (!run.as_ref().is_some_and(is_awaited)).then_some(Located { epoch, directory, run })
     }
@@ -60,15 +60,15 @@ impl Agent {
     /// request its output.
     pub(super) fn forget(&mut self, container: ContainerId) {
         self.local.remove(&container);
-        self.ends.remove(&container);
-        if self.places.contains_key(&container) {
+        self.exit_facts.remove(&container);
+        if self.locations.contains_key(&container) {
             self.forgotten.push_back(container);
         }
         while self.forgotten.len() > REMEMBERED_MAX {
             if let Some(oldest) = self.forgotten.pop_front()
                 && !self.local.contains_key(&oldest)
             {
-                self.places.remove(&oldest);
+                self.locations.remove(&oldest);
                 self.departed.remove(&oldest);
             }
         }

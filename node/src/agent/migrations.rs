@@ -26,7 +26,7 @@ impl Agent {
         let steps = diff(&self.local, &self.migrations, Some(&assignment));
         for (container, step) in &steps {
             if let Some(name) = step.name() {
-                self.around.metrics.step_taken(name);
+                self.services.metrics.step_taken(name);
             }
             let order = assignment.vms.get(container);
             let ordered = order.and_then(|order| Some((order, migration_of(order)?.number)));
@@ -65,9 +65,13 @@ impl Agent {
         let (Want::Send { run, order } | Want::Receive { run, order }) = &order.want else {
             return None;
         };
-        let twins = mirror_copy::of(&self.around.datastores.borrow(), &run.spec, &order.copies);
-        let part = MigrationRole { side, order: (**order).clone() };
-        Some(MigrationDirective { part, passages: self.around.passages.clone(), twins })
+        let mirrors = mirror_copy::of(&self.services.datastores.borrow(), &run.spec, &order.copies);
+        let role = MigrationRole { side, order: (**order).clone() };
+        Some(MigrationDirective {
+            part: role,
+            passages: self.services.passages.clone(),
+            twins: mirrors,
+        })
     }
 
     /// Records the outcome of a migration as it is reported.
@@ -93,14 +97,14 @@ impl Agent {
         // An error means that the run's actor has already stopped.
         let cleaned = async move { phase.wait_for(|phase| *phase == VmPhase::Ended).await.is_ok() };
         context.spawn(cleaned.into_actor(self).map(move |_, actor, context| {
-            actor.left(container);
+            actor.finish_departure(container);
             actor.settle(context);
         }));
     }
 
-    fn left(&mut self, container: ContainerId) {
-        let is_over = |run: &VmHandle| has_left(run) && *run.phase().borrow() == VmPhase::Ended;
-        if self.runs.get(&container).is_some_and(is_over) {
+    fn finish_departure(&mut self, container: ContainerId) {
+        let has_ended = |run: &VmHandle| has_left(run) && *run.phase().borrow() == VmPhase::Ended;
+        if self.runs.get(&container).is_some_and(has_ended) {
             self.departed.extend(self.runs.remove_entry(&container));
             self.forget(container);
         }
@@ -111,19 +115,20 @@ impl Agent {
         else {
             return Err("the assignment has no such migration".to_owned());
         };
-        let (reached, epoch) = (self.around.datastores.borrow().clone(), order.epoch);
-        let wanted =
+        let (reached, epoch) = (self.services.datastores.borrow().clone(), order.epoch);
+        let query =
             RunQuery { container, epoch, datastore: order.datastore, order: (**run).clone() };
-        let settings = settings_of(&reached, &self.around.run_directory, wanted)?;
+        let settings = settings_of(&reached, &self.services.run_directory, query)?;
         let bases = reached.iter().map(|(id, datastore)| (*id, datastore.base(run.spec.image)));
-        let (hypervisor, facts) = (self.around.hypervisor.clone(), self.facts.clone());
-        let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
+        let (hypervisor, facts) = (self.services.hypervisor.clone(), self.facts.clone());
+        let (networks, metrics) =
+            (self.services.networks.clone(), self.services.vm_metrics.clone());
         let bases = bases.collect();
         let handle = vm::receive(settings, migration, bases, hypervisor, networks, facts, metrics);
         self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
-        self.ends.remove(&container);
-        self.limit(&container, &handle);
-        self.hold(container, epoch, handle);
+        self.exit_facts.remove(&container);
+        self.apply_order(&container, &handle);
+        self.register_run(container, epoch, handle);
         Ok(())
     }
 
@@ -135,15 +140,15 @@ impl Agent {
         reason: String,
         context: &mut Context<Self>,
     ) {
-        let home = self.around.datastores.borrow().get(&order.datastore).cloned();
+        let datastore = self.services.datastores.borrow().get(&order.datastore).cloned();
         // A target that received disk copies may have run on them, and only its record next to
         // those disks shows that.
         let is_sure_to_stay =
             is_received(order) && migration_of(order).is_some_and(|one| one.copies.is_empty());
         let settle = async move {
-            let settled = match home {
-                Some(home) => {
-                    let directory = home.container(container);
+            let settled = match datastore {
+                Some(datastore) => {
+                    let directory = datastore.container(container);
                     migration::settle_without_run(directory, container, number, reason).await
                 }
                 // Only this host, the target, could have decided that the VM moved.
@@ -177,5 +182,5 @@ fn is_received(order: &VmOrder) -> bool {
 }
 
 fn has_left(run: &VmHandle) -> bool {
-    matches!(run.whereabouts(), RunOwner::At(_))
+    matches!(run.owner(), RunOwner::At(_))
 }

@@ -69,7 +69,7 @@ pub use crate::compat::in_agent::*;
 const MAILBOX: usize = 1024;
 /// Capacity of the channel for facts from the VMs. A VM waits when the channel is full, so no fact
 /// is lost.
-const FACTS: usize = 1024;
+const FACTS_CAPACITY: usize = 1024;
 /// Interval at which failed operations are retried and unsent facts are resent.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -85,7 +85,7 @@ pub struct AgentContext {
 }
 
 pub struct Agent {
-    around: AgentContext,
+    services: AgentContext,
     session: Option<Mailbox<Report>>,
     facts: VmFacts,
     /// The current session's assignment. `None` until the first one arrives.
@@ -93,23 +93,23 @@ pub struct Agent {
     local: BTreeMap<ContainerId, LocalVm>,
     runs: BTreeMap<ContainerId, VmHandle>,
     /// The reported exit fact of each ended run.
-    ends: BTreeMap<ContainerId, Fact>,
+    exit_facts: BTreeMap<ContainerId, Fact>,
     migrations: BTreeMap<ContainerId, LocalMigration>,
     /// The reported outcome of each settled migration.
     outcomes: BTreeMap<ContainerId, Fact>,
     /// Runs that migrated to other hosts. Each is kept as long as its entry in `locations`.
     departed: BTreeMap<ContainerId, VmHandle>,
-    places: BTreeMap<ContainerId, (Epoch, PathBuf)>,
+    locations: BTreeMap<ContainerId, (Epoch, PathBuf)>,
     forgotten: VecDeque<ContainerId>,
     /// The VMs that serve guest operations for stopped container VMs.
-    visits: BTreeMap<ContainerId, inspection::InspectionVm>,
+    inspections: BTreeMap<ContainerId, inspection::InspectionVm>,
     /// Failed discards, to be retried.
-    undiscarded: BTreeMap<ContainerId, DatastoreId>,
+    failed_discards: BTreeMap<ContainerId, DatastoreId>,
     unsent: Vec<Fact>,
     /// Number of recently lost runs that delay the sending of `unsent`.
-    holds: usize,
+    report_delays: usize,
     /// Whether the cell is waiting for a report of all runs on this host.
-    roll_called: bool,
+    roll_call_pending: bool,
     /// Incremented whenever the result of [`Locate`] may have changed.
     changes: watch::Sender<u64>,
 }
@@ -118,39 +118,39 @@ impl Agent {
     /// Starts the agent on the current arbiter, and adopts the `existing` runs of a previous node
     /// process.
     pub fn start(
-        around: AgentContext,
-        mut left: Vec<VmSettings>,
+        services: AgentContext,
+        mut existing: Vec<VmSettings>,
     ) -> (Addr<Agent>, watch::Receiver<u64>) {
         // Adopt a container's newest epoch last, so that it becomes the current run.
-        left.sort_by_key(|settings| (settings.container, settings.epoch));
+        existing.sort_by_key(|settings| (settings.container, settings.epoch));
         let (changes, changed) = watch::channel(0);
         let agent = Agent::create(|context| {
             context.set_mailbox_capacity(MAILBOX);
-            let (facts, incoming) = mpsc::channel(FACTS);
+            let (facts, incoming) = mpsc::channel(FACTS_CAPACITY);
             context.add_stream(futures_util::stream::unfold(incoming, |mut incoming| async {
                 incoming.recv().await.map(|fact| (fact, incoming))
             }));
             let mut agent = Agent {
-                around,
+                services,
                 session: None,
                 facts,
                 assignment: None,
                 local: BTreeMap::new(),
                 runs: BTreeMap::new(),
-                ends: BTreeMap::new(),
+                exit_facts: BTreeMap::new(),
                 migrations: BTreeMap::new(),
                 outcomes: BTreeMap::new(),
                 departed: BTreeMap::new(),
-                places: BTreeMap::new(),
+                locations: BTreeMap::new(),
                 forgotten: VecDeque::new(),
-                visits: BTreeMap::new(),
-                undiscarded: BTreeMap::new(),
+                inspections: BTreeMap::new(),
+                failed_discards: BTreeMap::new(),
                 unsent: Vec::new(),
-                holds: 0,
-                roll_called: false,
+                report_delays: 0,
+                roll_call_pending: false,
                 changes,
             };
-            left.into_iter().for_each(|settings| agent.adopt(settings));
+            existing.into_iter().for_each(|settings| agent.adopt(settings));
             agent
         });
         (agent, changed)
@@ -162,20 +162,21 @@ impl Agent {
         }
         let (container, epoch) = (settings.container, settings.epoch);
         tracing::info!(container = container.short(), epoch = epoch.0, "adopted an existing run");
-        let (hypervisor, facts) = (self.around.hypervisor.clone(), self.facts.clone());
-        let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
+        let (hypervisor, facts) = (self.services.hypervisor.clone(), self.facts.clone());
+        let (networks, metrics) =
+            (self.services.networks.clone(), self.services.vm_metrics.clone());
         let handle = vm::adopt(settings, hypervisor, networks, facts, metrics);
         if let Some(older) = self.runs.remove(&container) {
             older.kill();
             hold_until_ended(older);
         }
         self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::Adopted });
-        self.hold(container, epoch, handle);
+        self.register_run(container, epoch, handle);
     }
 
-    fn hold(&mut self, container: ContainerId, epoch: Epoch, handle: VmHandle) {
+    fn register_run(&mut self, container: ContainerId, epoch: Epoch, handle: VmHandle) {
         let directory = handle.settings().directory.clone();
-        self.places.insert(container, (epoch, directory));
+        self.locations.insert(container, (epoch, directory));
         self.runs.insert(container, handle);
         self.departed.remove(&container);
         self.changes.send_modify(|count| *count += 1);
@@ -193,7 +194,7 @@ impl Agent {
             }
             for step in steps {
                 if let Some(name) = step.name() {
-                    self.around.metrics.step_taken(name);
+                    self.services.metrics.step_taken(name);
                 }
                 self.execute_step(step, context);
             }
@@ -206,7 +207,7 @@ impl Agent {
             DiffStep::Start { container, epoch, datastore, order } => {
                 let run = LocalVm::Run { epoch, ending: StopSent::NotAsked };
                 self.local.insert(container, run);
-                self.ends.remove(&container);
+                self.exit_facts.remove(&container);
                 self.check_prior_run(
                     RunQuery { container, epoch, datastore, order: *order },
                     context,
@@ -233,7 +234,7 @@ impl Agent {
             }
             DiffStep::ReportExit { container, epoch } => {
                 self.local.insert(container, LocalVm::Ended { epoch, told: true });
-                self.unsent.extend(self.ends.get(&container).cloned());
+                self.unsent.extend(self.exit_facts.get(&container).cloned());
             }
             DiffStep::ReportDiscarded { container } => {
                 self.local.insert(container, LocalVm::Discarded { told: true });
@@ -245,7 +246,7 @@ impl Agent {
 
     /// Applies the current order to a run. Its limits, networks or volume sizes may have changed
     /// since it started, or during the check for a prior run.
-    fn limit(&self, container: &ContainerId, handle: &VmHandle) {
+    fn apply_order(&self, container: &ContainerId, handle: &VmHandle) {
         let assignment = self.assignment.as_ref();
         let Some(order) = assignment.and_then(|all| all.vms.get(container)) else { return };
         if order.epoch != handle.settings().epoch {
@@ -253,17 +254,17 @@ impl Agent {
         }
         handle.migrate(self.migration(order));
         if !matches!(order.want, Want::Receive { .. } | Want::Discard) {
-            handle.is_ours(true);
+            handle.set_is_ours(true);
         }
         match &order.want {
             Want::Run(run) | Want::Pause(run) | Want::Receive { run, .. } => {
                 handle.limit(run.spec.limits());
-                handle.weigh(run.spec.demand.shares);
+                handle.set_cpu_shares(run.spec.demand.shares);
                 if let Some(attachments) = run.spec.network.attachments() {
                     handle.attach(attachments);
                 }
                 // If a datastore is unreachable, the next assignment retries the resize.
-                if let Ok(disks) = volumes::disks(&self.around.datastores.borrow(), &run.spec) {
+                if let Ok(disks) = volumes::disks(&self.services.datastores.borrow(), &run.spec) {
                     handle.grow(disks);
                 }
             }
@@ -272,13 +273,13 @@ impl Agent {
         }
     }
 
-    fn send_stop(&mut self, container: ContainerId, said: StopSent) {
+    fn send_stop(&mut self, container: ContainerId, stop: StopSent) {
         if let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) {
-            *ending = said;
+            *ending = stop;
         }
         // A run whose prior-run check is still pending gets the order when the check completes.
         if let Some(handle) = self.runs.get(&container) {
-            end(handle, said);
+            apply_stop(handle, stop);
         }
     }
 
@@ -286,7 +287,7 @@ impl Agent {
         &mut self,
         container: ContainerId,
         epoch: Epoch,
-        look: PriorRun,
+        prior_run: PriorRun,
         context: &mut Context<Self>,
     ) {
         let Some(LocalVm::Run { epoch: current, ending }) = self.local.get(&container).cloned()
@@ -296,9 +297,10 @@ impl Agent {
         if current != epoch {
             return;
         }
-        let (hypervisor, facts) = (self.around.hypervisor.clone(), self.facts.clone());
-        let (networks, metrics) = (self.around.networks.clone(), self.around.vm_metrics.clone());
-        let handle = match look {
+        let (hypervisor, facts) = (self.services.hypervisor.clone(), self.facts.clone());
+        let (networks, metrics) =
+            (self.services.networks.clone(), self.services.vm_metrics.clone());
+        let handle = match prior_run {
             PriorRun::Fresh(_) if ending == StopSent::Killed => {
                 // The run was killed before it ever started.
                 self.local.remove(&container);
@@ -310,14 +312,14 @@ impl Agent {
             }
             PriorRun::Impossible(reason) => return self.failed(container, epoch, reason, context),
         };
-        end(&handle, ending);
-        self.limit(&container, &handle);
-        self.hold(container, epoch, handle);
+        apply_stop(&handle, ending);
+        self.apply_order(&container, &handle);
+        self.register_run(container, epoch, handle);
         self.settle(context);
     }
 
     fn tick(&mut self, context: &mut Context<Self>) {
-        for (container, datastore) in std::mem::take(&mut self.undiscarded) {
+        for (container, datastore) in std::mem::take(&mut self.failed_discards) {
             self.discard(container, datastore, context);
         }
         self.answer_roll_call();
@@ -334,7 +336,7 @@ fn hold_until_ended(handle: VmHandle) {
     });
 }
 
-fn end(handle: &VmHandle, ending: StopSent) {
+fn apply_stop(handle: &VmHandle, ending: StopSent) {
     match ending {
         StopSent::NotAsked | StopSent::Adopted => {}
         StopSent::Frozen => handle.freeze(true),
@@ -359,10 +361,10 @@ impl Handler<Posted<AgentOrders>> for Agent {
             AgentOrders::SessionLost => self.assignment = None,
             AgentOrders::AnswerRoll => {
                 self.assignment = None;
-                self.roll_called = true;
+                self.roll_call_pending = true;
                 // The restored cell has lost its earlier orders.
                 self.runs.values().for_each(|run| run.migrate(None));
-                self.runs.values().for_each(|run| run.is_ours(false));
+                self.runs.values().for_each(|run| run.set_is_ours(false));
                 self.answer_roll_call();
                 self.send();
             }
@@ -371,7 +373,9 @@ impl Handler<Posted<AgentOrders>> for Agent {
                     self.resend_facts();
                 }
                 self.assignment = Some(assignment);
-                self.runs.iter().for_each(|(container, handle)| self.limit(container, handle));
+                self.runs
+                    .iter()
+                    .for_each(|(container, handle)| self.apply_order(container, handle));
                 self.settle(context);
             }
         }

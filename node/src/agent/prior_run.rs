@@ -34,13 +34,9 @@ pub enum PriorRun {
 
 /// Checks for a prior run on a blocking thread. `run_directory` is the host's top-level run
 /// directory.
-pub async fn check_prior_run(
-    reached: &Reached,
-    run_directory: &Path,
-    wanted: RunQuery,
-) -> PriorRun {
-    let (epoch, name) = (wanted.epoch, reached.get(&wanted.datastore).map(|own| own.name.clone()));
-    let settings = match settings_of(reached, run_directory, wanted) {
+pub async fn check_prior_run(reached: &Reached, run_directory: &Path, query: RunQuery) -> PriorRun {
+    let (epoch, name) = (query.epoch, reached.get(&query.datastore).map(|own| own.name.clone()));
+    let settings = match settings_of(reached, run_directory, query) {
         Ok(settings) => Box::new(settings),
         Err(reason) => return PriorRun::Impossible(reason),
     };
@@ -63,9 +59,9 @@ pub async fn check_prior_run(
 pub fn settings_of(
     reached: &Reached,
     run_directory: &Path,
-    wanted: RunQuery,
+    query: RunQuery,
 ) -> Result<VmSettings, String> {
-    let RunQuery { container, epoch, datastore, order } = wanted;
+    let RunQuery { container, epoch, datastore, order } = query;
     let reach =
         |id| reached.get(&id).ok_or_else(|| format!("this host cannot reach datastore {id}"));
     let run_directory = run_directory.join(format!("{container}/{}", epoch.0));
@@ -94,19 +90,19 @@ fn has_traces(directory: &Path, epoch: Epoch) -> io::Result<bool> {
 }
 
 impl Agent {
-    pub(super) fn check_prior_run(&mut self, wanted: RunQuery, context: &mut Context<Self>) {
-        let reached = self.around.datastores.borrow().clone();
-        let run_directory = self.around.run_directory.clone();
-        let (container, epoch) = (wanted.container, wanted.epoch);
-        let visit = self.visits.get(&container).cloned();
-        let looking = async move {
-            if let Some(visit) = visit {
-                visit.close().await;
+    pub(super) fn check_prior_run(&mut self, query: RunQuery, context: &mut Context<Self>) {
+        let reached = self.services.datastores.borrow().clone();
+        let run_directory = self.services.run_directory.clone();
+        let (container, epoch) = (query.container, query.epoch);
+        let inspection = self.inspections.get(&container).cloned();
+        let check = async move {
+            if let Some(inspection) = inspection {
+                inspection.close().await;
             }
-            check_prior_run(&reached, &run_directory, wanted).await
+            check_prior_run(&reached, &run_directory, query).await
         };
-        context.spawn(looking.into_actor(self).map(move |look, actor, context| {
-            actor.prior_run_checked(container, epoch, look, context);
+        context.spawn(check.into_actor(self).map(move |prior_run, actor, context| {
+            actor.prior_run_checked(container, epoch, prior_run, context);
         }));
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 const NOT_STARTED: i32 = 128;
 /// Delay that batches the reports of runs lost with the host, which are discovered one at a time.
 /// With a single report, the cell can restart them in priority and dependency order.
-const COLLECT_LOSSES: Duration = Duration::from_millis(500);
+const LOSS_BATCH_DELAY: Duration = Duration::from_millis(500);
 
 /// Sets the recipient of facts. Facts are queued until then.
 #[derive(Message)]
@@ -59,9 +59,9 @@ impl Agent {
             }
         }
         if matches!(&fact, Fact::VmExited { exit, .. } if exit.is_lost_with_host()) {
-            self.holds += 1;
-            context.run_later(COLLECT_LOSSES, |agent, _| {
-                agent.holds -= 1;
+            self.report_delays += 1;
+            context.run_later(LOSS_BATCH_DELAY, |agent, _| {
+                agent.report_delays -= 1;
                 agent.send();
             });
         }
@@ -73,7 +73,7 @@ impl Agent {
         match self.local.get(&container) {
             Some(LocalVm::Run { epoch: current, .. }) if *current == epoch => {
                 self.local.insert(container, LocalVm::Ended { epoch, told: true });
-                self.ends.insert(container, fact.clone());
+                self.exit_facts.insert(container, fact.clone());
                 if let Some(handle) = self.runs.remove(&container) {
                     hold_until_ended(handle);
                 }
@@ -92,7 +92,7 @@ impl Agent {
     /// Sends the queued facts. If the session's mailbox is full, they stay queued until the next
     /// tick.
     pub(super) fn send(&mut self) {
-        let Some(session) = self.session.as_ref().filter(|_| self.holds == 0) else {
+        let Some(session) = self.session.as_ref().filter(|_| self.report_delays == 0) else {
             return;
         };
         if !self.unsent.is_empty() && session.post(Report(self.unsent.clone())) {
@@ -105,7 +105,9 @@ impl Agent {
     pub(super) fn resend_facts(&mut self) {
         for local in self.local.values_mut() {
             match local {
-                LocalVm::Ended { told, .. } | LocalVm::Discarded { told } => *told = false,
+                LocalVm::Ended { told: reported, .. } | LocalVm::Discarded { told: reported } => {
+                    *reported = false
+                }
                 LocalVm::Run { .. } | LocalVm::Discarding => {}
             }
         }

@@ -15,21 +15,21 @@ impl Agent {
     /// If a roll call is pending, queues the complete answer. Queues nothing until every run can be
     /// reported.
     pub(super) fn answer_roll_call(&mut self) {
-        if !self.roll_called {
+        if !self.roll_call_pending {
             return;
         }
-        let looked_for = self.local.iter().any(|(container, local)| {
+        let has_pending_check = self.local.iter().any(|(container, local)| {
             matches!(local, LocalVm::Run { .. }) && !self.runs.contains_key(container)
         });
-        let is_open = self.runs.values().any(|run| run.whereabouts() != RunOwner::Here);
-        if looked_for || is_open {
+        let is_migrating = self.runs.values().any(|run| run.owner() != RunOwner::Here);
+        if has_pending_check || is_migrating {
             return;
         }
         let found: Option<Vec<Fact>> = self.runs.values().map(|run| self.found(run)).collect();
         let Some(mut facts) = found else { return };
         self.unsent.append(&mut facts);
         self.unsent.push(Fact::RollAnswered);
-        self.roll_called = false;
+        self.roll_call_pending = false;
     }
 
     fn found(&self, run: &VmHandle) -> Option<Fact> {
@@ -57,10 +57,10 @@ impl Agent {
 
     fn datastore_of(&self, run: &VmHandle) -> Option<DatastoreId> {
         let settings = run.settings();
-        let reached = self.around.datastores.borrow();
-        let holds = reached
+        let reached = self.services.datastores.borrow();
+        let entry = reached
             .iter()
             .find(|(_, datastore)| datastore.container(settings.container) == settings.directory);
-        holds.map(|(id, _)| *id)
+        entry.map(|(id, _)| *id)
     }
 }

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::output;
-use crate::stage::{Machine, Stage, container};
+use crate::test_host::{Machine, Stage, container};
 use berth_model::Timestamp;
 use berth_model::assignment::Want;
 use berth_model::container::StopOrder;
@@ -40,16 +40,16 @@ async fn check(node: &mut Stage, expected: &[&str]) {
 }
 
 #[actix_rt::test]
-async fn what_is_assigned_runs_and_its_end_is_reported() {
+async fn assigned_run_starts_and_its_exit_is_reported() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("print hello; exit 7");
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     check(&mut node, &["started 1", "exited 1 7"]).await;
 }
 
 #[actix_rt::test]
-async fn other_shares_reach_a_run_that_is_still_looked_for() {
+async fn shares_update_during_prior_run_check_is_applied() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let [first, second] = [100, 50].map(|cpu| {
@@ -57,82 +57,85 @@ async fn other_shares_reach_a_run_that_is_still_looked_for() {
         Arc::make_mut(&mut order.spec).demand.shares.cpu = Some(cpu);
         Want::Run(Box::new(order))
     });
-    node.obey(true, &[(container(1), 1, first)]).await;
-    node.obey(false, &[(container(1), 1, second)]).await;
+    node.assign(true, &[(container(1), 1, first)]).await;
+    node.assign(false, &[(container(1), 1, second)]).await;
     check(&mut node, &["started 1"]).await;
     let directory = machine.run_directory().join(format!("{}/1", container(1)));
     let mut shares = machine.hypervisor.shares_in(&directory).unwrap();
-    let weighed = shares.wait_for(|shares| shares.cpu == Some(50));
-    tokio::time::timeout(DEADLINE, weighed).await.expect("it weighs less").unwrap();
+    let updated = shares.wait_for(|shares| shares.cpu == Some(50));
+    tokio::time::timeout(DEADLINE, updated).await.expect("the new shares are applied").unwrap();
 }
 
 #[actix_rt::test]
-async fn what_is_not_assigned_any_more_is_ended() {
+async fn run_removed_from_assignment_is_killed() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let (one, two) = (node.run("sleep 1000"), node.run("sleep 1000"));
-    node.obey(true, &[(container(1), 1, one)]).await;
+    node.assign(true, &[(container(1), 1, one)]).await;
     check(&mut node, &["started 1"]).await;
-    node.obey(false, &[(container(2), 1, two)]).await;
+    node.assign(false, &[(container(2), 1, two)]).await;
     let facts = [show(&node.fact().await), show(&node.fact().await)];
     assert!(facts.contains(&"exited 1 137".to_owned()), "{facts:?}");
     assert!(facts.contains(&"started 2".to_owned()), "{facts:?}");
 }
 
 #[actix_rt::test]
-async fn a_stop_order_ends_the_run_by_its_signal() {
+async fn stop_order_sends_its_signal() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("sleep 1000");
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     check(&mut node, &["started 1"]).await;
     let run = Box::new(node.order("sleep 1000"));
     let order = StopOrder { signal: 15, grace_seconds: Some(100) };
-    node.obey(false, &[(container(1), 1, Want::Stop { run, order })]).await;
+    node.assign(false, &[(container(1), 1, Want::Stop { run, order })]).await;
     check(&mut node, &["exited 1 143"]).await;
 }
 
 #[actix_rt::test]
-async fn a_run_under_a_new_epoch_begins_after_the_old_one_has_ended() {
+async fn new_epoch_starts_after_old_run_has_ended() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("sleep 1000");
-    node.obey(true, &[(container(1), 1, run.clone())]).await;
+    node.assign(true, &[(container(1), 1, run.clone())]).await;
     check(&mut node, &["started 1"]).await;
-    node.obey(false, &[(container(1), 2, run)]).await;
+    node.assign(false, &[(container(1), 2, run)]).await;
     check(&mut node, &["exited 1 137", "started 1"]).await;
     assert_eq!(machine.hypervisor.running(), 1);
 }
 
 #[actix_rt::test]
-async fn a_discarded_container_is_ended_and_its_directory_is_gone() {
+async fn discard_kills_run_and_deletes_its_directory() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("sleep 1000");
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     check(&mut node, &["started 1"]).await;
     assert!(machine.datastore.container(container(1)).exists());
-    node.obey(false, &[(container(1), 1, Want::Discard)]).await;
+    node.assign(false, &[(container(1), 1, Want::Discard)]).await;
     check(&mut node, &["exited 1 137", "discarded 1"]).await;
     assert!(!machine.datastore.container(container(1)).exists());
     // A new leader may not have received the report.
-    node.obey(true, &[(container(1), 1, Want::Discard)]).await;
+    node.assign(true, &[(container(1), 1, Want::Discard)]).await;
     check(&mut node, &["discarded 1"]).await;
 }
 
 #[actix_rt::test]
-async fn who_comes_late_finds_the_output_of_a_run_that_was_removed_at_its_end() {
+async fn late_client_can_read_output_of_removed_container() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("print hello; exit 0");
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     check(&mut node, &["started 1", "exited 1 0"]).await;
-    node.obey(false, &[(container(1), 1, Want::Discard)]).await;
-    let place = machine.datastore.container(container(1));
+    node.assign(false, &[(container(1), 1, Want::Discard)]).await;
+    let original_directory = machine.datastore.container(container(1));
     let early = node.locator().ask(Locate(container(1))).await.flatten();
-    assert!(early.is_none_or(|located| located.directory != place), "nothing is there now");
+    assert!(
+        early.is_none_or(|located| located.directory != original_directory),
+        "nothing is there now"
+    );
     check(&mut node, &["discarded 1"]).await;
-    node.obey(false, &[]).await;
+    node.assign(false, &[]).await;
     let located = node.locator().ask(Locate(container(1))).await.flatten().unwrap();
     let (directory, readers) = (&located.directory, located.readers());
     let reader = output::Reader::attach(directory, Epoch(1), OutputFrom::Start, &readers).await;
@@ -142,43 +145,43 @@ async fn who_comes_late_finds_the_output_of_a_run_that_was_removed_at_its_end() 
 }
 
 #[actix_rt::test]
-async fn an_exit_is_reported_again_to_the_next_session_and_nothing_starts_twice() {
+async fn exit_is_reported_again_in_new_session_without_restart() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("exit 3");
-    node.obey(true, &[(container(1), 1, run.clone())]).await;
+    node.assign(true, &[(container(1), 1, run.clone())]).await;
     check(&mut node, &["started 1", "exited 1 3"]).await;
-    node.obey(false, &[(container(1), 1, run.clone())]).await;
+    node.assign(false, &[(container(1), 1, run.clone())]).await;
     node.lose_session().await;
     assert!(node.no_fact());
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     check(&mut node, &["exited 1 3"]).await;
     assert_eq!(machine.hypervisor.running(), 0);
 }
 
 #[actix_rt::test]
-async fn a_restarted_node_reports_an_end_from_the_datastore_and_does_not_start_again() {
+async fn restarted_node_reports_recorded_exit_without_restarting_run() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("exit 3");
-    node.obey(true, &[(container(1), 1, run.clone())]).await;
+    node.assign(true, &[(container(1), 1, run.clone())]).await;
     check(&mut node, &["started 1", "exited 1 3"]).await;
     drop(node);
     let mut node = machine.node().await;
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     check(&mut node, &["exited 1 3"]).await;
     assert_eq!(machine.hypervisor.running(), 0);
 }
 
 #[actix_rt::test]
-async fn a_run_that_was_lost_with_its_host_is_over() {
+async fn run_lost_with_host_is_reported_as_exited() {
     let machine = Machine::new();
     let directory = machine.datastore.container(container(1));
     std::fs::create_dir_all(&directory).unwrap();
     std::fs::write(output::log_path(&directory, Epoch(1)), b"").unwrap();
     let mut node = machine.node().await;
     let run = node.run("exit 3");
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     let Fact::VmExited { exit, finished_at, .. } = node.fact().await else {
         panic!("it was started, as far as anybody knows");
     };
@@ -188,30 +191,30 @@ async fn a_run_that_was_lost_with_its_host_is_over() {
 }
 
 #[actix_rt::test]
-async fn without_a_session_nothing_is_started() {
+async fn no_run_starts_without_session() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("sleep 1000");
-    node.obey(true, &[(container(1), 1, run.clone())]).await;
+    node.assign(true, &[(container(1), 1, run.clone())]).await;
     check(&mut node, &["started 1"]).await;
-    node.obey(false, &[(container(1), 2, run.clone())]).await;
+    node.assign(false, &[(container(1), 2, run.clone())]).await;
     node.lose_session().await;
     // The old epoch was killed on the last leader's order. The new epoch waits for the next
     // session.
     check(&mut node, &["exited 1 137"]).await;
     let located = node.locator().ask(Locate(container(1))).await.flatten().unwrap();
     assert!(located.run.is_none() && node.no_fact());
-    node.obey(true, &[(container(1), 2, run)]).await;
+    node.assign(true, &[(container(1), 2, run)]).await;
     check(&mut node, &["started 1"]).await;
 }
 
 #[actix_rt::test]
-async fn a_container_on_a_datastore_out_of_reach_fails_to_start_and_says_why() {
+async fn start_on_unreachable_datastore_fails_with_reason() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     node.datastores.send_replace(Arc::default());
     let run = node.run("exit 0");
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     let Fact::VmStartFailed { exit, .. } = node.fact().await else {
         panic!("it cannot start");
     };
@@ -219,23 +222,23 @@ async fn a_container_on_a_datastore_out_of_reach_fails_to_start_and_says_why() {
 }
 
 #[actix_rt::test]
-async fn a_discard_that_fails_is_tried_again() {
+async fn failed_discard_is_retried() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let reached = node.datastores.borrow().clone();
     node.datastores.send_replace(Arc::default());
-    node.obey(true, &[(container(1), 1, Want::Discard)]).await;
+    node.assign(true, &[(container(1), 1, Want::Discard)]).await;
     assert!(node.no_fact());
     node.datastores.send_replace(reached);
     check(&mut node, &["discarded 1"]).await;
 }
 
 #[actix_rt::test]
-async fn a_cell_that_begins_anew_is_told_what_runs_and_nothing_is_touched_meanwhile() {
+async fn roll_call_reports_runs_and_leaves_them_running() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("sleep 1000");
-    node.obey(true, &[(container(1), 1, run.clone()), (container(2), 4, run)]).await;
+    node.assign(true, &[(container(1), 1, run.clone()), (container(2), 4, run)]).await;
     node.fact().await;
     node.fact().await;
     node.lose_session().await;
@@ -251,11 +254,11 @@ async fn a_cell_that_begins_anew_is_told_what_runs_and_nothing_is_touched_meanwh
 }
 
 #[actix_rt::test]
-async fn a_run_that_cannot_be_told_keeps_the_answer_back() {
+async fn roll_call_answer_waits_for_unreachable_datastore() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("sleep 1000");
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     node.fact().await;
     let reached = node.datastores.borrow().clone();
     node.datastores.send_replace(Arc::default());
@@ -267,11 +270,11 @@ async fn a_run_that_cannot_be_told_keeps_the_answer_back() {
 }
 
 #[actix_rt::test]
-async fn a_run_of_an_earlier_incarnation_that_left_nothing_is_over() {
+async fn previously_started_run_without_files_fails_to_start() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let order = berth_model::RunOrder { ran: true, ..node.order("sleep 1000") };
-    node.obey(true, &[(container(1), 1, Want::Run(Box::new(order)))]).await;
+    node.assign(true, &[(container(1), 1, Want::Run(Box::new(order)))]).await;
     check(&mut node, &["failed 1 128"]).await;
     assert_eq!(machine.hypervisor.running(), 0);
 }

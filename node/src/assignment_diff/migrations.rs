@@ -69,13 +69,13 @@ pub fn diff(
     let ordered = assignment.vms.iter().filter_map(|(container, order)| {
         let number = migration_of(order)?.number;
         let known = known.get(container).filter(|known| known.number == number);
-        Some((*container, follow(local.get(container), known, order)?))
+        Some((*container, step_for_order(local.get(container), known, order)?))
     });
-    let is_over =
+    let is_unassigned =
         |container: &&ContainerId| assignment.vms.get(container).and_then(migration_of).is_none();
-    let over =
-        known.keys().filter(is_over).map(|container| (*container, MigrationDiffStep::Forget));
-    ordered.chain(over).collect()
+    let to_forget =
+        known.keys().filter(is_unassigned).map(|container| (*container, MigrationDiffStep::Forget));
+    ordered.chain(to_forget).collect()
 }
 
 pub fn migration_of(order: &VmOrder) -> Option<&MigrationOrder> {
@@ -85,7 +85,7 @@ pub fn migration_of(order: &VmOrder) -> Option<&MigrationOrder> {
     }
 }
 
-fn follow(
+fn step_for_order(
     local: Option<&LocalVm>,
     known: Option<&LocalMigration>,
     order: &VmOrder,

@@ -67,7 +67,7 @@ fn stop_order(grace: u32) -> StopOrder {
 
 /// The scheduler's desired state for one container, without the details of the order.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Wish {
+enum Desired {
     Nothing,
     Run,
     RunAnew,
@@ -78,7 +78,7 @@ enum Wish {
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    Wish(u8, Wish),
+    Desired(u8, Desired),
     /// The container's process exits by itself.
     Ends(u8),
     Settle,
@@ -108,7 +108,7 @@ struct Host {
 }
 
 impl Host {
-    fn wish(&mut self, number: u8, wish: Wish) {
+    fn set_desired(&mut self, number: u8, desired: Desired) {
         let id = container(number);
         let discarding =
             self.assignment.vms.get(&id).is_some_and(|order| order.want == Want::Discard);
@@ -116,20 +116,20 @@ impl Host {
             return;
         }
         let epoch = self.epochs.entry(id).or_insert(Epoch(1));
-        if wish == Wish::RunAnew {
+        if desired == Desired::RunAnew {
             *epoch = epoch.next();
         }
-        let want = match wish {
-            Wish::Nothing => {
+        let want = match desired {
+            Desired::Nothing => {
                 self.assignment.vms.remove(&id);
                 return;
             }
-            Wish::Run | Wish::RunAnew => Want::Run(Box::new(run_order())),
-            Wish::Pause => Want::Pause(Box::new(run_order())),
-            Wish::Stop(grace) => {
+            Desired::Run | Desired::RunAnew => Want::Run(Box::new(run_order())),
+            Desired::Pause => Want::Pause(Box::new(run_order())),
+            Desired::Stop(grace) => {
                 Want::Stop { run: Box::new(run_order()), order: stop_order(grace) }
             }
-            Wish::Discard => Want::Discard,
+            Desired::Discard => Want::Discard,
         };
         self.assignment.vms.insert(id, VmOrder { epoch: *epoch, datastore: STORE, want });
         self.assignment.generation = Generation(self.assignment.generation.0 + 1);
@@ -158,11 +158,11 @@ impl Host {
 
     fn settle(&mut self) {
         for step in self.steps() {
-            self.carry_out(step);
+            self.execute(step);
         }
     }
 
-    fn carry_out(&mut self, step: DiffStep) {
+    fn execute(&mut self, step: DiffStep) {
         match step {
             DiffStep::Start { container, epoch, .. } => {
                 assert!(!self.world.alive.contains_key(&container), "two runs of {container}");
@@ -179,16 +179,18 @@ impl Host {
                 self.world.frozen.remove(&container);
                 self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
             }
-            DiffStep::Stop { container, order } => self.say(container, StopSent::Stopping(order)),
+            DiffStep::Stop { container, order } => {
+                self.record_stop(container, StopSent::Stopping(order))
+            }
             DiffStep::Freeze { container, frozen: true } => {
                 self.world.frozen.insert(container);
-                self.say(container, StopSent::Frozen);
+                self.record_stop(container, StopSent::Frozen);
             }
             DiffStep::Freeze { container, frozen: false } => {
                 self.world.frozen.remove(&container);
-                self.say(container, StopSent::NotAsked);
+                self.record_stop(container, StopSent::NotAsked);
             }
-            DiffStep::Kill { container } => self.say(container, StopSent::Killed),
+            DiffStep::Kill { container } => self.record_stop(container, StopSent::Killed),
             DiffStep::Discard { container, .. } => {
                 assert!(!self.world.alive.contains_key(&container), "discarded while it runs");
                 self.world.gone.insert(container);
@@ -207,17 +209,17 @@ impl Host {
         }
     }
 
-    fn say(&mut self, container: ContainerId, said: StopSent) {
+    fn record_stop(&mut self, container: ContainerId, stop: StopSent) {
         let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) else {
             panic!("told a run to end that does not run");
         };
-        assert_ne!(*ending, said, "said twice");
-        *ending = said;
+        assert_ne!(*ending, stop, "said twice");
+        *ending = stop;
     }
 
     /// Ends every run that was ordered to stop.
-    fn let_the_asked_end(&mut self) {
-        let asked = |(id, state): (&ContainerId, &LocalVm)| match state {
+    fn finish_stopping_runs(&mut self) {
+        let is_stopping = |(id, state): (&ContainerId, &LocalVm)| match state {
             LocalVm::Run {
                 ending: StopSent::NotAsked | StopSent::Adopted | StopSent::Frozen,
                 ..
@@ -227,14 +229,14 @@ impl Host {
             | LocalVm::Discarded { .. } => None,
             LocalVm::Run { ending: StopSent::Stopping(_) | StopSent::Killed, .. } => Some(*id),
         };
-        for id in self.local.iter().filter_map(asked).collect::<Vec<_>>() {
+        for id in self.local.iter().filter_map(is_stopping).collect::<Vec<_>>() {
             self.ends(id);
         }
     }
 
     fn event(&mut self, event: Event) {
         match event {
-            Event::Wish(number, wish) => self.wish(number, wish),
+            Event::Desired(number, desired) => self.set_desired(number, desired),
             Event::Ends(number) => self.ends(container(number)),
             Event::Settle => self.settle(),
             Event::NodeRestarts => self.restart(),
@@ -266,16 +268,16 @@ impl Host {
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
-    let wish = prop_oneof![
-        Just(Wish::Nothing),
-        Just(Wish::Run),
-        Just(Wish::RunAnew),
-        Just(Wish::Pause),
-        (0_u32..3).prop_map(Wish::Stop),
-        Just(Wish::Discard),
+    let desired = prop_oneof![
+        Just(Desired::Nothing),
+        Just(Desired::Run),
+        Just(Desired::RunAnew),
+        Just(Desired::Pause),
+        (0_u32..3).prop_map(Desired::Stop),
+        Just(Desired::Discard),
     ];
     let event = prop_oneof![
-        4 => (0_u8..4, wish).prop_map(|(number, wish)| Event::Wish(number, wish)),
+        4 => (0_u8..4, desired).prop_map(|(number, desired)| Event::Desired(number, desired)),
         2 => (0_u8..4).prop_map(Event::Ends),
         4 => Just(Event::Settle),
         1 => Just(Event::NodeRestarts),
@@ -287,7 +289,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 
 proptest! {
     #[test]
-    fn whatever_happens_the_host_comes_to_run_its_assignment(events in events()) {
+    fn host_converges_to_assignment_after_any_events(events in events()) {
         let mut host = Host::default();
         for event in events {
             host.event(event);
@@ -295,14 +297,14 @@ proptest! {
         host.in_session = true;
         for _ in 0..8 {
             host.settle();
-            host.let_the_asked_end();
+            host.finish_stopping_runs();
         }
         prop_assert_eq!(host.steps(), vec![]);
         host.check_settled();
     }
 
     #[test]
-    fn nothing_is_done_before_the_first_assignment_of_a_session(events in events()) {
+    fn no_steps_before_first_assignment_of_session(events in events()) {
         let mut host = Host::default();
         for event in events {
             host.event(event);
@@ -312,7 +314,7 @@ proptest! {
     }
 
     #[test]
-    fn a_step_taken_is_not_taken_again(events in events()) {
+    fn executed_steps_are_not_repeated(events in events()) {
         let mut host = Host::default();
         for event in events {
             host.event(event);
@@ -334,18 +336,18 @@ fn check(local: LocalVm, want: Want, epoch: u64) -> Vec<DiffStep> {
 }
 
 #[test]
-fn an_older_run_is_killed_before_the_newer_starts() {
+fn older_run_is_killed_before_newer_run_starts() {
     let run = Want::Run(Box::new(run_order()));
     let older = LocalVm::Run { epoch: Epoch(1), ending: StopSent::NotAsked };
     assert_eq!(check(older, run.clone(), 2), [DiffStep::Kill { container: container(1) }]);
     let dying = LocalVm::Run { epoch: Epoch(1), ending: StopSent::Killed };
     assert_eq!(check(dying, run.clone(), 2), []);
-    let over = LocalVm::Ended { epoch: Epoch(1), told: true };
-    assert!(matches!(check(over, run, 2)[..], [DiffStep::Start { epoch: Epoch(2), .. }]));
+    let ended = LocalVm::Ended { epoch: Epoch(1), told: true };
+    assert!(matches!(check(ended, run, 2)[..], [DiffStep::Start { epoch: Epoch(2), .. }]));
 }
 
 #[test]
-fn an_order_of_an_epoch_that_is_past_touches_nothing() {
+fn order_with_stale_epoch_is_ignored() {
     let run = Want::Run(Box::new(run_order()));
     let newer = LocalVm::Run { epoch: Epoch(3), ending: StopSent::NotAsked };
     assert_eq!(check(newer, run.clone(), 2), []);
@@ -353,15 +355,15 @@ fn an_order_of_an_epoch_that_is_past_touches_nothing() {
 }
 
 #[test]
-fn an_exit_that_this_session_has_not_heard_of_is_reported_again() {
+fn unreported_exit_is_reported_again() {
     let run = Want::Run(Box::new(run_order()));
-    let untold = LocalVm::Ended { epoch: Epoch(2), told: false };
+    let unreported = LocalVm::Ended { epoch: Epoch(2), told: false };
     let report = DiffStep::ReportExit { container: container(1), epoch: Epoch(2) };
-    assert_eq!(check(untold, run, 2), [report]);
+    assert_eq!(check(unreported, run, 2), [report]);
 }
 
 #[test]
-fn a_changed_stop_order_is_passed_on() {
+fn changed_stop_order_is_forwarded() {
     let stop = Want::Stop { run: Box::new(run_order()), order: stop_order(1) };
     let slow = LocalVm::Run { epoch: Epoch(1), ending: StopSent::Stopping(stop_order(60)) };
     let sooner = DiffStep::Stop { container: container(1), order: stop_order(1) };

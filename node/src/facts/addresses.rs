@@ -14,26 +14,26 @@ const ADDRESSES_MAX: usize = 256;
 /// file of another network namespace whose addresses also count as the host's. Addresses that
 /// cannot be read are omitted.
 pub fn known(publishing: Option<&Path>) -> BTreeSet<IpAddr> {
-    let mut all = here();
-    all.extend(publishing.and_then(within).unwrap_or_default());
+    let mut all = current_namespace_addresses();
+    all.extend(publishing.and_then(namespace_addresses).unwrap_or_default());
     all.into_iter().take(ADDRESSES_MAX).collect()
 }
 
 /// Returns the addresses of the calling thread's network namespace.
-fn here() -> BTreeSet<IpAddr> {
+fn current_namespace_addresses() -> BTreeSet<IpAddr> {
     let read = |name: &str| fs::read_to_string(format!("/proc/thread-self/net/{name}"));
     let [ipv4, ipv6] = ["fib_trie", "if_inet6"].map(|name| read(name).unwrap_or_default());
     local4(&ipv4).map(IpAddr::V4).chain(local6(&ipv6).map(IpAddr::V6)).collect()
 }
 
-fn within(namespace: &Path) -> Option<BTreeSet<IpAddr>> {
+fn namespace_addresses(namespace: &Path) -> Option<BTreeSet<IpAddr>> {
     let namespace = File::open(namespace).ok()?;
-    let look = || {
+    let enter_and_read = || {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).ok()?;
-        Some(here())
+        Some(current_namespace_addresses())
     };
     // Use a throwaway thread, because it stays in the other namespace.
-    std::thread::scope(|scope| scope.spawn(look).join().ok().flatten())
+    std::thread::scope(|scope| scope.spawn(enter_and_read).join().ok().flatten())
 }
 
 /// Parses the local IPv4 addresses from `fib_trie`, where each address is followed by lines with
@@ -67,8 +67,8 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn addresses_where_ports_are_served_are_the_hosts_too() {
-        if !is_alone(module_path!(), "addresses_where_ports_are_served_are_the_hosts_too") {
+    fn addresses_of_publishing_namespace_are_included() {
+        if !is_alone(module_path!(), "addresses_of_publishing_namespace_are_included") {
             return;
         }
         let give = |last: u8| format!("ip link set lo up; ip address add 192.0.2.{last}/32 dev lo");
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_from_what_the_kernel_says() {
+    fn addresses_are_parsed_from_fib_trie_and_if_inet6() {
         let routes = "Main:
   +-- 0.0.0.0/0 3 0 5
      |-- 0.0.0.0

@@ -39,9 +39,9 @@ pub fn name_host(run_directory: &Path, host: HostId) -> io::Result<()> {
 /// Returns a launch permit unless a fence lists the run. Also fails if the fences cannot be read.
 pub async fn admit(settings: &VmSettings) -> Result<LaunchPermit, LaunchError> {
     let owned = settings.clone();
-    let looked = tokio::task::spawn_blocking(move || check_fences(&owned)).await;
-    let looked = looked.unwrap_or_else(|error| Err(io::Error::other(error)));
-    looked.map_err(LaunchError::io("check for fences of", &settings.run_directory))?
+    let result = tokio::task::spawn_blocking(move || check_fences(&owned)).await;
+    let result = result.unwrap_or_else(|error| Err(io::Error::other(error)));
+    result.map_err(LaunchError::io("check for fences of", &settings.run_directory))?
 }
 
 /// Whether any process holds a [`LaunchPermit`].

@@ -22,17 +22,17 @@ const EXACTLY_ONE: &str = "exactly-one";
 
 /// Marks the run as exactly-one. Call this before the run gets its own address, which its settings
 /// do not record.
-pub fn guard_from_now_on(run_directory: &Path) -> io::Result<()> {
+pub fn mark_exactly_one(run_directory: &Path) -> io::Result<()> {
     fs::write(run_directory.join(EXACTLY_ONE), "")
 }
 
 /// Returns whether the run was marked exactly-one after it started. An I/O error counts as marked.
-pub(super) fn is_guarded(run_directory: &Path) -> bool {
+pub(super) fn is_marked_exactly_one(run_directory: &Path) -> bool {
     run_directory.join(EXACTLY_ONE).try_exists().unwrap_or(true)
 }
 
 /// Returns, for each disk of the run, a path on that disk's datastore.
-pub(super) fn of(settings: &VmSettings, run_directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn paths(settings: &VmSettings, run_directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = vec![settings.directory.clone()];
     for volume in &settings.volumes {
         let (copy, disk) = links(run_directory, &volume.volume.id.serial());

@@ -40,19 +40,20 @@ pub(super) fn copies(run_directory: &Path) -> PathBuf {
 /// Writes a fence. If several witnesses write the same fence, the first write wins. A later write
 /// fails unless the stored fence lists all its runs.
 pub fn write(directory: &Path, fence: &Fence) -> io::Result<()> {
-    unless(ErrorKind::AlreadyExists, fs::create_dir(directory))?;
+    ignore_error(ErrorKind::AlreadyExists, fs::create_dir(directory))?;
     let path = directory.join(fence.number.to_string());
     let draft = directory.join(format!("{DRAFT}{}", berth_node_base::randomness::word()));
     let linked = write_durably(&draft, &seal(fence)).and_then(|()| fs::hard_link(&draft, &path));
     // If this fails, the keeper deletes the leftover temporary file.
     let _ = fs::remove_file(&draft);
-    unless(ErrorKind::AlreadyExists, linked)?;
+    ignore_error(ErrorKind::AlreadyExists, linked)?;
     sync_directory(directory)?;
     directory.parent().map_or(Ok(()), sync_directory)?;
-    let there = read(&path)?.runs;
-    let is_there =
-        |container, epoch| there.iter().any(|run| (run.container, run.epoch) == (container, epoch));
-    if fence.runs.iter().all(|run| is_there(run.container, run.epoch)) {
+    let stored_runs = read(&path)?.runs;
+    let is_stored = |container, epoch| {
+        stored_runs.iter().any(|run| (run.container, run.epoch) == (container, epoch))
+    };
+    if fence.runs.iter().all(|run| is_stored(run.container, run.epoch)) {
         return Ok(());
     }
     Err(io::Error::other(format!("{} already exists and lists other runs", path.display())))
@@ -83,7 +84,7 @@ pub(super) fn delete(directory: &Path, numbers: &[FenceNumber]) -> io::Result<()
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with(DRAFT) || names.contains(&name) {
-            unless(ErrorKind::NotFound, fs::remove_file(entry.path()))?;
+            ignore_error(ErrorKind::NotFound, fs::remove_file(entry.path()))?;
         }
     }
     Ok(())
@@ -93,7 +94,7 @@ pub(super) fn delete(directory: &Path, numbers: &[FenceNumber]) -> io::Result<()
 /// are not synced.
 pub(super) fn copy(directory: &Path, fences: &[Fence]) -> io::Result<()> {
     if fences.is_empty() {
-        return unless(ErrorKind::NotFound, fs::remove_dir_all(directory));
+        return ignore_error(ErrorKind::NotFound, fs::remove_dir_all(directory));
     }
     fs::create_dir_all(directory)?;
     for fence in fences {
@@ -101,13 +102,14 @@ pub(super) fn copy(directory: &Path, fences: &[Fence]) -> io::Result<()> {
         fs::write(&draft, seal(fence))?;
         fs::rename(&draft, directory.join(fence.number.to_string()))?;
     }
-    let mut gone: Vec<FenceNumber> = list(directory)?.iter().map(|fence| fence.number).collect();
-    gone.retain(|number| fences.iter().all(|fence| fence.number != *number));
-    delete(directory, &gone)
+    let mut obsolete: Vec<FenceNumber> =
+        list(directory)?.iter().map(|fence| fence.number).collect();
+    obsolete.retain(|number| fences.iter().all(|fence| fence.number != *number));
+    delete(directory, &obsolete)
 }
 
-fn unless(harmless: ErrorKind, done: io::Result<()>) -> io::Result<()> {
-    done.or_else(|error| if error.kind() == harmless { Ok(()) } else { Err(error) })
+fn ignore_error(harmless: ErrorKind, result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == harmless { Ok(()) } else { Err(error) })
 }
 
 fn is_number(name: &str) -> bool {
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_never_loses_a_run_to_a_second_witness() {
+    fn second_write_cannot_remove_runs_from_fence() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("fences");
         write(&directory, &fence(2, &[7, 8])).unwrap();
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_fence_is_an_error_and_another_file_is_none() {
+    fn corrupt_fence_is_an_error_and_unrelated_files_are_ignored() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("notes"), b"what").unwrap();
         assert_eq!(list(directory.path()).unwrap(), []);
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_come_and_go_with_their_fences() {
+    fn local_copies_are_created_and_deleted_with_fences() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("fences/shared");
         copy(&directory, &[fence(1, &[7]), fence(2, &[8])]).unwrap();
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_version_one_never_change() {
+    fn version_one_encoding_is_stable() {
         let bytes = seal(&fence(2, &[7]));
         assert_eq!(bytes[..4], [0x05, 0x4e, 1, 0]);
         assert_eq!(bytes[8..], [&[1, 2, 1, 32][..], &[7; 32], &[3, 4]].concat());
@@ -193,7 +195,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn fences_with_a_sum_that_fits() {
+    fn fences_with_valid_checksum() {
         let fuzz = berth_fuzz::Fuzz::new([codec::encode(&super::tests::fence(2, &[7, 8]))]);
         fuzz.run(|payload| parse(&envelope::seal(FORMAT, VERSION, payload)));
     }

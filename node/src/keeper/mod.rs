@@ -30,7 +30,9 @@ pub mod watchdog;
 mod writer;
 
 pub use admission::{LaunchPermit, admit, name_host};
-pub use disks::guard_from_now_on;
+pub use disks::mark_exactly_one;
+#[doc(hidden)]
+pub use disks::mark_exactly_one as guard_from_now_on;
 pub use options::{Options, Timers};
 pub use service::{FromKeeper, KeeperStatus, NodeHeartbeat, ToKeeper, socket};
 
@@ -59,11 +61,11 @@ pub use crate::compat::in_keeper::*;
 
 const TICK: Duration = Duration::from_millis(100);
 /// Capacity of the keeper's event channel. Senders wait when it is full.
-const EVENTS: usize = 64;
+const EVENTS_CAPACITY: usize = 64;
 /// How long a new keeper waits for its first renewals before it acts. It holds no lease yet, and
 /// would otherwise briefly freeze all runs. With a watchdog it does not wait, because the watchdog
 /// may have been about to reset the host.
-const FIRST_RENEWALS: Millis = 500;
+const FIRST_RENEWALS_TIMEOUT: Millis = 500;
 /// File in the run directory with the lease duration that the node last sent.
 const LEASE_SECONDS: StateFile<u32> = StateFile::new("lease-seconds", Format(0x4e06));
 
@@ -101,36 +103,36 @@ enum KeeperEvent {
         fences: Option<Vec<Fence>>,
     },
     Surveyed(Surveyed),
-    Heard(NodeHeartbeat),
+    Heartbeat(NodeHeartbeat),
 }
 
 /// Runs the keeper until `shutdown` completes and the remaining runs are safe without a keeper.
 pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result<(), KeeperError> {
     options.validate()?;
     let listener = control::bind(&socket(&options.run_directory)).await?;
-    let (events, mut heard) = mpsc::channel(EVENTS);
-    let mut shell = KeeperRuntime::start(&options, &events)?;
-    let serving = actix_rt::spawn(service::serve(listener, events, shell.status.subscribe()));
+    let (events, mut event_receiver) = mpsc::channel(EVENTS_CAPACITY);
+    let mut runtime = KeeperRuntime::start(&options, &events)?;
+    let serving = actix_rt::spawn(service::serve(listener, events, runtime.status.subscribe()));
     let mut clock = tokio::time::interval(TICK);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     tokio::pin!(shutdown);
     let (host, datastores) = (options.host_id, options.datastores.len());
     let watchdog = options.watchdog.as_ref().map(|path| path.display().to_string());
     tracing::info!(%host, datastores, watchdog, "keeper started");
-    while !shell.turn(since_boot_ms()) {
+    while !runtime.run_round(since_boot_ms()) {
         tokio::select! {
-            () = &mut shutdown, if !shell.leaves => {
-                shell.leaves = true;
-                shell.keeper.leave(since_boot_ms());
+            () = &mut shutdown, if !runtime.is_stopping => {
+                runtime.is_stopping = true;
+                runtime.keeper.leave(since_boot_ms());
             }
             _ = clock.tick() => {}
-            Some(event) = heard.recv() => shell.take(event, since_boot_ms()),
+            Some(event) = event_receiver.recv() => runtime.apply_event(event, since_boot_ms()),
         }
     }
     serving.abort();
     // Wait for the aborted task, so that its socket is released.
     let _ = serving.await;
-    if let Some(watchdog) = shell.watchdog {
+    if let Some(watchdog) = runtime.watchdog {
         // `disarm` logs its own errors.
         let _ = tokio::task::spawn_blocking(move || watchdog.disarm()).await;
     }
@@ -146,13 +148,13 @@ struct KeeperRuntime {
     datastores: Vec<String>,
     writers: Vec<SyncSender<Renewal>>,
     /// Datastores whose first renewal is still awaited, up to `waits_until`.
-    unheard: BTreeSet<usize>,
+    awaiting_first_renewal: BTreeSet<usize>,
     waits_until: Millis,
     surveyed: Option<Surveyed>,
     watchdog: Option<Watchdog>,
     lease_seconds: watch::Sender<Option<u32>>,
     status: watch::Sender<KeeperStatus>,
-    leaves: bool,
+    is_stopping: bool,
 }
 
 impl KeeperRuntime {
@@ -161,13 +163,13 @@ impl KeeperRuntime {
         events: &mpsc::Sender<KeeperEvent>,
     ) -> Result<KeeperRuntime, KeeperError> {
         let boot = berth_node_base::clock::boot_id().map_err(KeeperError::BootId)?;
-        let kept = LEASE_SECONDS.load(&options.run_directory).unwrap_or_else(|error| {
+        let saved_lease_seconds = LEASE_SECONDS.load(&options.run_directory).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the saved lease duration; using the configured one \
                 until the node sends it");
             None
         });
         let policy = KeeperPolicy {
-            lease_ms: millis(kept.unwrap_or(options.timers.gone_after)),
+            lease_ms: millis(saved_lease_seconds.unwrap_or(options.timers.gone_after)),
             slow_after_ms: millis(options.timers.slow_after),
             node_silent_after_ms: millis(options.timers.node_silent_after),
         };
@@ -181,26 +183,26 @@ impl KeeperRuntime {
         Ok(KeeperRuntime {
             keeper: Keeper::new(policy, writers.len(), now),
             datastores: options.datastores.iter().map(|store| store.name.clone()).collect(),
-            unheard: (0..writers.len()).filter(|_| watchdog.is_none()).collect(),
-            waits_until: now + FIRST_RENEWALS,
+            awaiting_first_renewal: (0..writers.len()).filter(|_| watchdog.is_none()).collect(),
+            waits_until: now + FIRST_RENEWALS_TIMEOUT,
             writers,
             surveyed: None,
             watchdog,
             lease_seconds: LEASE_SECONDS.keep(options.run_directory.clone()),
             status: watch::Sender::new(KeeperStatus { is_strong, ..KeeperStatus::default() }),
-            leaves: false,
+            is_stopping: false,
         })
     }
 
-    fn take(&mut self, event: KeeperEvent, now: Millis) {
+    fn apply_event(&mut self, event: KeeperEvent, now: Millis) {
         match event {
             KeeperEvent::Renewed { datastore, fences } => {
-                self.unheard.remove(&datastore);
+                self.awaiting_first_renewal.remove(&datastore);
                 self.keeper.renewed(datastore, fences.as_deref(), now);
             }
             KeeperEvent::Surveyed(surveyed) => self.surveyed = Some(surveyed),
-            KeeperEvent::Heard(NodeHeartbeat { standing, lease_seconds }) => {
-                self.keeper.hear(standing, lease_seconds.map(millis), now);
+            KeeperEvent::Heartbeat(NodeHeartbeat { standing, lease_seconds }) => {
+                self.keeper.record_heartbeat(standing, lease_seconds.map(millis), now);
                 if lease_seconds.is_some() && *self.lease_seconds.borrow() != lease_seconds {
                     tracing::info!(lease_seconds, "using the cell's lease duration");
                     self.lease_seconds.send_replace(lease_seconds);
@@ -210,15 +212,15 @@ impl KeeperRuntime {
     }
 
     /// Runs one decision round, and returns whether the keeper should exit.
-    fn turn(&mut self, now: Millis) -> bool {
+    fn run_round(&mut self, now: Millis) -> bool {
         let renewals = self.keeper.renewals(now);
         let waits = now < self.waits_until;
-        let over = match &self.surveyed {
-            Some(surveyed) if !waits || self.unheard.is_empty() => {
+        let should_exit = match &self.surveyed {
+            Some(surveyed) if !waits || self.awaiting_first_renewal.is_empty() => {
                 let decision = self.keeper.decide(&surveyed.survey, now);
                 self.execute_step(surveyed, decision)
             }
-            Some(_) | None => self.leaves && !waits,
+            Some(_) | None => self.is_stopping && !waits,
         };
         for renewal in renewals {
             let datastore = renewal.datastore;
@@ -232,25 +234,25 @@ impl KeeperRuntime {
             decide::health_changes(&status.judgement, &judgement).into_iter().for_each(log);
             status.judgement = judgement;
         });
-        over
+        should_exit
     }
 
     fn execute_step(&self, surveyed: &Surveyed, decision: KeeperDecision) -> bool {
         // Send every signal before logging anything, because logging may block on a disk.
         let taken: Vec<_> = (decision.steps.iter())
-            .filter_map(|(id, step)| Some((*id, *step, surveyed.processes.get(id)?.take(*step))))
+            .filter_map(|(id, step)| Some((*id, *step, surveyed.processes.get(id)?.apply(*step))))
             .collect();
         if let Some(watchdog) = &self.watchdog {
             watchdog.reset_at(decision.reset_at);
         }
         self.status.send_modify(|status| {
-            for (RunId { container, epoch }, step, (is_news, outcome)) in taken {
+            for (RunId { container, epoch }, step, (is_new, outcome)) in taken {
                 match (outcome, step) {
-                    (Err(error), _) if is_news || step == KeeperStep::Thaw => {
+                    (Err(error), _) if is_new || step == KeeperStep::Thaw => {
                         tracing::error!(%container, %epoch, step = step.name(), %error,
                             "cannot freeze, thaw or kill a run");
                     }
-                    _ if !is_news => {}
+                    _ if !is_new => {}
                     (_, KeeperStep::Freeze) => {
                         status.freezes += 1;
                         tracing::error!(%container, %epoch,
@@ -277,8 +279,8 @@ impl KeeperRuntime {
     }
 }
 
-fn log(turn: HealthChange) {
-    match turn {
+fn log(change: HealthChange) {
+    match change {
         HealthChange::Lease { datastore, state: LeaseState::Starting } => {
             tracing::debug!(datastore, "acquiring the lease");
         }

@@ -26,7 +26,7 @@ pub(super) struct HypervisorProcess {
     /// The process's cgroup, if the cgroup has a freezer.
     group: Option<PathBuf>,
     /// Whether this keeper has ordered the process frozen.
-    is_held: AtomicBool,
+    is_freeze_requested: AtomicBool,
     is_killed: AtomicBool,
 }
 
@@ -38,22 +38,22 @@ impl HypervisorProcess {
         };
         let mut groups = confinement::group_directories(run_directory).into_iter();
         let group = groups.find(|group| group.join(FREEZER).exists());
-        let (is_held, is_killed) = (AtomicBool::new(false), AtomicBool::new(false));
-        Ok(Some(HypervisorProcess { pid, handle, group, is_held, is_killed }))
+        let (is_freeze_requested, is_killed) = (AtomicBool::new(false), AtomicBool::new(false));
+        Ok(Some(HypervisorProcess { pid, handle, group, is_freeze_requested, is_killed }))
     }
 
     /// Applies `step` to the process. Returns whether the step differs from the recorded state, and
     /// the result of applying it.
-    pub fn take(&self, step: KeeperStep) -> (bool, io::Result<()>) {
+    pub fn apply(&self, step: KeeperStep) -> (bool, io::Result<()>) {
         match step {
             KeeperStep::Freeze => {
                 let frozen = self.freezer("1").or_else(|_| self.signal(Signal::STOP));
-                (!self.is_held.swap(true, Ordering::Relaxed), frozen)
+                (!self.is_freeze_requested.swap(true, Ordering::Relaxed), frozen)
             }
             KeeperStep::Thaw => {
                 let thawed = if self.group.is_some() { self.freezer("0") } else { Ok(()) };
                 let thawed = self.signal(Signal::CONT).and(thawed);
-                (self.is_held.swap(false, Ordering::Relaxed), thawed)
+                (self.is_freeze_requested.swap(false, Ordering::Relaxed), thawed)
             }
             KeeperStep::Kill => {
                 (!self.is_killed.swap(true, Ordering::Relaxed), self.signal(Signal::KILL))
@@ -63,10 +63,10 @@ impl HypervisorProcess {
 
     /// Returns whether all threads of the process have exited, which also releases its files and
     /// their locks.
-    pub fn is_gone(&self) -> bool {
+    pub fn has_exited(&self) -> bool {
         let mut handle = [PollFd::new(&self.handle, PollFlags::IN)];
-        let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-        poll(&mut handle, Some(&at_once)).is_ok_and(|ready| ready > 0)
+        let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
+        poll(&mut handle, Some(&no_wait)).is_ok_and(|ready| ready > 0)
     }
 
     /// Returns whether this keeper froze the process and no thread can execute guest or QEMU code.
@@ -74,7 +74,8 @@ impl HypervisorProcess {
     /// Its pending write is then equivalent to dirty pages in the host's cache, and the disk lock
     /// protects a successor run from both.
     pub fn is_frozen(&self) -> bool {
-        self.is_held.load(Ordering::Relaxed) && (self.group_is_frozen() || self.is_stopped())
+        self.is_freeze_requested.load(Ordering::Relaxed)
+            && (self.group_is_frozen() || self.is_stopped())
     }
 
     /// Does not use `cgroup.events`, which waits for all pending disk I/O and, on Linux 6.1, for a
@@ -130,11 +131,12 @@ mod tests {
     use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
     #[actix_rt::test]
-    async fn a_freezer_halts_it_where_there_is_one_and_a_signal_elsewhere() {
+    async fn process_is_frozen_by_cgroup_freezer_or_else_by_sigstop() {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         let root = mounts.lines().find(|line| line.contains(" cgroup2 "));
-        let root = root.and_then(|line| line.split(' ').nth(1)).expect("version 2 is mounted");
-        let group = tempfile::tempdir_in(root).expect("this test has to be allowed to make groups");
+        let root = root.and_then(|line| line.split(' ').nth(1)).expect("cgroup v2 is mounted");
+        let group =
+            tempfile::tempdir_in(root).expect("this test needs permission to create cgroups");
         let group = group.keep();
         for group in [None, Some(group)] {
             let mut child = std::process::Command::new("sleep").arg("100").spawn().unwrap();
@@ -142,17 +144,23 @@ mod tests {
                 fs::write(group.join("cgroup.procs"), child.id().to_string()).unwrap();
             }
             let handle = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).unwrap();
-            let (is_held, is_killed) = Default::default();
-            let process = HypervisorProcess { pid: child.id(), handle, group, is_held, is_killed };
+            let (is_freeze_requested, is_killed) = Default::default();
+            let process = HypervisorProcess {
+                pid: child.id(),
+                handle,
+                group,
+                is_freeze_requested,
+                is_killed,
+            };
             for step in [KeeperStep::Freeze, KeeperStep::Thaw, KeeperStep::Freeze] {
-                assert!(matches!(process.take(step), (true, Ok(()))), "{step:?}");
+                assert!(matches!(process.apply(step), (true, Ok(()))), "{step:?}");
                 let halted = || process.group_is_frozen() || process.is_stopped();
                 until(|| halted() == (step == KeeperStep::Freeze)).await;
             }
-            assert!(process.is_frozen() && !process.is_gone());
+            assert!(process.is_frozen() && !process.has_exited());
             assert_eq!(process.is_stopped(), process.group.is_none());
-            process.take(KeeperStep::Kill).1.unwrap();
-            until(|| process.is_gone()).await;
+            process.apply(KeeperStep::Kill).1.unwrap();
+            until(|| process.has_exited()).await;
             child.wait().unwrap();
             if let Some(group) = process.group {
                 fs::remove_dir(group).unwrap();
@@ -161,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_waits_for_a_disk_is_stopped_once_another_has_taken_the_signal() {
+    fn thread_in_disk_sleep_counts_as_stopped_once_another_thread_stops() {
         let states = ["TT", "TD", "Z", "DD", "DZ", "TS", "TR"];
         assert_eq!(states.map(are_stopped), [true, true, true, false, false, false, false]);
     }

@@ -104,14 +104,14 @@ async fn answer(
     let mut link = ControlLink::open(stream, &control::hello()).await?;
     while let Some(message) = link.receive().await? {
         let status = status.borrow().clone();
-        let (word, answer) = match message {
+        let (heartbeat, reply) = match message {
             ToKeeper::Beat => (NodeHeartbeat::default(), FromKeeper::Judged(status.judgement)),
-            ToKeeper::Word(word) => (word, FromKeeper::Status(status)),
+            ToKeeper::Word(heartbeat) => (heartbeat, FromKeeper::Status(status)),
         };
-        if events.send(KeeperEvent::Heard(word)).await.is_err() {
+        if events.send(KeeperEvent::Heartbeat(heartbeat)).await.is_err() {
             break;
         }
-        link.send(&answer).await?;
+        link.send(&reply).await?;
     }
     Ok(())
 }

@@ -79,26 +79,31 @@ impl Surveyor {
     }
 
     pub fn survey(&mut self) -> io::Result<Surveyed> {
-        let began = since_boot_ms();
+        let started_at = since_boot_ms();
         // Track a known process until it exits, even if its run directory is deleted.
         let mut ids: BTreeSet<RunId> = self.known.keys().copied().collect();
-        for (container, directory) in named(&self.run_directory)? {
+        for (container, directory) in parse_subdirectories(&self.run_directory)? {
             // Epoch 0 belongs to an inspection VM, which runs no container.
-            let epochs = named::<u64>(&directory)?.into_iter().filter(|(epoch, _)| *epoch > 0);
+            let epochs = parse_subdirectories::<u64>(&directory)?
+                .into_iter()
+                .filter(|(epoch, _)| *epoch > 0);
             ids.extend(epochs.map(|(epoch, _)| RunId { container, epoch: Epoch(epoch) }));
         }
-        let runs = ids.into_iter().filter_map(|id| self.look(id)).collect();
+        let runs = ids.into_iter().filter_map(|id| self.inspect_run(id)).collect();
         let processes = self.known.iter();
         let processes = processes.filter_map(|(id, known)| Some((*id, known.process.clone()?)));
-        Ok(Surveyed { survey: RunSurvey { began, runs }, processes: processes.collect() })
+        Ok(Surveyed {
+            survey: RunSurvey { began: started_at, runs },
+            processes: processes.collect(),
+        })
     }
 
     /// Returns `None` if the run does not exist yet or has been removed.
-    fn look(&mut self, id: RunId) -> Option<SurveyedRun> {
+    fn inspect_run(&mut self, id: RunId) -> Option<SurveyedRun> {
         let directory = self.run_directory.join(format!("{}/{}", id.container, id.epoch.0));
         let mut known = self.known.remove(&id);
         let process = known.as_mut().and_then(|known| known.process.take());
-        let process = process.filter(|process| !process.is_gone());
+        let process = process.filter(|process| !process.has_exited());
         let version = found(fs::metadata(vm_settings::settings_path(&directory)));
         let version = version.map(|file| file.map(|it| (it.ino(), it.mtime(), it.mtime_nsec())));
         let mut known = match (version, known) {
@@ -113,7 +118,7 @@ impl Surveyor {
             may_launch = found(is_admitted(&directory)).map_or(true, |held| held == Some(true));
             let process = HypervisorProcess::find(&directory, id);
             may_launch |= process.is_err();
-            process.ok().flatten().filter(|process| !process.is_gone()).map(Arc::new)
+            process.ok().flatten().filter(|process| !process.has_exited()).map(Arc::new)
         });
         let activity = match &known.process {
             Some(process) if process.is_frozen() => Activity::Frozen,
@@ -123,9 +128,11 @@ impl Surveyor {
         };
         let settings = known.settings.as_ref();
         let promise = settings.map_or(Promise::ExactlyOne, |(_, promise)| *promise);
-        let is_guarded = promise == Promise::ExactlyOne || disks::is_guarded(&directory);
-        let promise = if is_guarded { Promise::ExactlyOne } else { promise };
-        let datastores = settings.and_then(|(settings, _)| self.positions(settings, &directory));
+        let is_exactly_one =
+            promise == Promise::ExactlyOne || disks::is_marked_exactly_one(&directory);
+        let promise = if is_exactly_one { Promise::ExactlyOne } else { promise };
+        let datastores =
+            settings.and_then(|(settings, _)| self.datastore_indices(settings, &directory));
         let datastores = datastores.unwrap_or_else(|| (0..self.datastores.len()).collect());
         self.known.insert(id, known);
         Some(SurveyedRun { id, promise, datastores, activity })
@@ -138,7 +145,10 @@ impl Surveyor {
                 "cannot read a run's settings; treating it as exactly-one");
             None
         });
-        if settings.as_ref().is_some_and(|settings| self.positions(settings, directory).is_none()) {
+        if settings
+            .as_ref()
+            .is_some_and(|settings| self.datastore_indices(settings, directory).is_none())
+        {
             tracing::error!(%container, %epoch, "a run has a disk outside the keeper's datastores; \
                 configure the keeper with the same datastores as the node");
         }
@@ -151,18 +161,18 @@ impl Surveyor {
 
     /// Returns the datastore index of each of the run's disks, or `None` if any disk is on an
     /// unknown datastore.
-    fn positions(&self, settings: &VmSettings, directory: &Path) -> Option<Vec<usize>> {
+    fn datastore_indices(&self, settings: &VmSettings, directory: &Path) -> Option<Vec<usize>> {
         let position = |disk: &PathBuf| {
-            let holders = self.datastores.iter().enumerate();
-            let holders = holders.filter(|(_, datastore)| disk.starts_with(datastore));
-            holders.max_by_key(|(_, path)| path.as_os_str().len()).map(|(position, _)| position)
+            let candidates = self.datastores.iter().enumerate();
+            let candidates = candidates.filter(|(_, datastore)| disk.starts_with(datastore));
+            candidates.max_by_key(|(_, path)| path.as_os_str().len()).map(|(position, _)| position)
         };
-        disks::of(settings, directory).ok()?.iter().map(position).collect()
+        disks::paths(settings, directory).ok()?.iter().map(position).collect()
     }
 }
 
 /// Lists the subdirectories whose names parse as a `T`.
-fn named<T: FromStr>(directory: &Path) -> io::Result<Vec<(T, PathBuf)>> {
+fn parse_subdirectories<T: FromStr>(directory: &Path) -> io::Result<Vec<(T, PathBuf)>> {
     let mut all = Vec::new();
     for entry in found(fs::read_dir(directory))?.into_iter().flatten() {
         let Some(entry) = found(entry)? else { break };

@@ -5,7 +5,7 @@ use crate::agent::ListRuns;
 use crate::keeper_link::{KeeperClient, run_keeper_client};
 use crate::mailbox::Mailbox;
 use crate::session::LeaderContact;
-use crate::stage::{Machine, container};
+use crate::test_host::{Machine, container};
 use crate::vm_settings::{self, VmSettings};
 use berth_metrics::fencing::FencingMetrics;
 use berth_model::availability::witness::{
@@ -71,7 +71,7 @@ impl Host {
         std::os::unix::fs::symlink(&self.machine.datastore.path, self.path()).unwrap();
     }
 
-    fn cut(&self) {
+    fn unmount(&self) {
         fs::remove_file(self.path()).unwrap();
     }
 
@@ -129,10 +129,10 @@ impl Host {
         let datastore = self.machine.datastore.clone();
         let (_, datastores) = watch::channel(Arc::new(Reached::from([(datastore.id, datastore)])));
         let (contact, seen) = watch::channel(LeaderContact::default());
-        let (told, sightings) = watch::channel(Vec::new());
+        let (sender, sightings) = watch::channel(Vec::new());
         let metrics = FencingMetrics::register(&berth_metrics::Registry::new()).unwrap();
-        let tell = move |sightings| told.send(sightings).is_ok();
-        actix_rt::spawn(crate::witness::run(seen, datastores, metrics, tell));
+        let report = move |sightings| sender.send(sightings).is_ok();
+        actix_rt::spawn(crate::witness::run(seen, datastores, metrics, report));
         let witness = Witness { contact, sightings };
         witness.watch(self, None);
         witness
@@ -154,7 +154,7 @@ impl Running {
 impl Guest {
     /// Returns whether SIGSTOP is pending, which means that the process has not been scheduled
     /// since the signal.
-    fn is_told_to_stop(&self) -> bool {
+    fn has_pending_sigstop(&self) -> bool {
         let status = fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
         let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:")).unwrap();
         u64::from_str_radix(pending.trim(), 16).unwrap() & (1 << (libc::SIGSTOP - 1)) != 0
@@ -165,7 +165,7 @@ impl Guest {
         stat.rsplit_once(") ").unwrap().1.starts_with('T')
     }
 
-    fn is_gone(&mut self) -> bool {
+    fn has_exited(&mut self) -> bool {
         self.0.try_wait().unwrap().is_some()
     }
 }
@@ -185,9 +185,12 @@ impl Witness {
         self.contact.send_modify(|contact| contact.watch = watch);
     }
 
-    async fn sees(&mut self, wanted: impl Fn(&LeaseObservation) -> bool) -> LeaseObservation {
+    async fn wait_for(&mut self, wanted: impl Fn(&LeaseObservation) -> bool) -> LeaseObservation {
         let seen = self.sightings.wait_for(|sightings| sightings.iter().any(&wanted));
-        tokio::time::timeout(DEADLINE, seen).await.expect("the witness sees it").unwrap()[0]
+        tokio::time::timeout(DEADLINE, seen)
+            .await
+            .expect("the witness reports the observation in time")
+            .unwrap()[0]
     }
 }
 
@@ -203,36 +206,37 @@ pub(super) async fn until(mut condition: impl FnMut() -> bool) {
             clock.tick().await;
         }
     };
-    tokio::time::timeout(DEADLINE, waiting).await.expect("it comes true in time");
+    tokio::time::timeout(DEADLINE, waiting).await.expect("the condition holds before the deadline");
 }
 
 #[actix_rt::test]
-async fn a_run_is_frozen_before_its_lease_is_seen_to_end_and_killed_when_the_fence_is_found() {
+async fn run_is_frozen_before_lease_expires_and_killed_on_fence() {
     let host = Host::new();
-    let (mut single, mut other) = (host.guest(1, "exactly-one"), host.guest(2, "at-least-one"));
+    let (mut exactly_one, mut other) =
+        (host.guest(1, "exactly-one"), host.guest(2, "at-least-one"));
     let (keeper, mut witness) = (host.keeper(), host.witness());
-    witness.sees(|seen| matches!(seen.lease, LeaseStatus::Renewed(_))).await;
-    until(|| !single.is_frozen()).await;
+    witness.wait_for(|seen| matches!(seen.lease, LeaseStatus::Renewed(_))).await;
+    until(|| !exactly_one.is_frozen()).await;
 
-    host.cut();
-    witness.sees(|seen| seen.lease == LeaseStatus::Ended).await;
-    assert!((single.is_told_to_stop() || single.is_frozen()) && !other.is_frozen());
+    host.unmount();
+    witness.wait_for(|seen| seen.lease == LeaseStatus::Ended).await;
+    assert!((exactly_one.has_pending_sigstop() || exactly_one.is_frozen()) && !other.is_frozen());
     witness.watch(&host, Some(fence(1, 600)));
-    let seen = witness.sees(|seen| seen.fence == Some(NUMBER)).await;
+    let seen = witness.wait_for(|seen| seen.fence == Some(NUMBER)).await;
     assert_eq!((seen.lease, seen.obeyed), (LeaseStatus::Ended, false), "what it saw is kept");
 
     host.mount();
-    witness.sees(|seen| seen.obeyed).await;
-    assert!(single.is_gone() && !other.is_gone());
+    witness.wait_for(|seen| seen.obeyed).await;
+    assert!(exactly_one.has_exited() && !other.has_exited());
     keeper.end().await;
 }
 
 #[actix_rt::test]
-async fn the_next_keeper_thaws_and_one_that_is_told_to_end_leaves_no_lease_to_end() {
+async fn restarted_keeper_thaws_runs_and_clean_shutdown_withdraws_lease() {
     let mut host = Host::new();
     host.options.timers.gone_after = 600;
     let mut guest = host.guest(1, "exactly-one");
-    host.cut();
+    host.unmount();
     let keeper = host.keeper();
     until(|| guest.is_frozen()).await;
     keeper.crash().await;
@@ -244,28 +248,28 @@ async fn the_next_keeper_thaws_and_one_that_is_told_to_end_leaves_no_lease_to_en
     assert!(host.lease().is_some());
     keeper.end().await;
     assert_eq!(host.lease(), None);
-    assert!(!guest.is_gone() && !guest.is_frozen());
+    assert!(!guest.has_exited() && !guest.is_frozen());
 }
 
 #[actix_rt::test]
-async fn a_bare_mount_point_renews_nothing_and_a_keeper_that_ends_kills_what_is_frozen() {
+async fn empty_mount_point_fails_renewal_and_shutdown_kills_frozen_runs() {
     let host = Host::new();
     let mut guest = host.guest(1, "exactly-one");
     let keeper = host.keeper();
     until(|| host.lease().is_some()).await;
-    host.cut();
+    host.unmount();
     fs::create_dir_all(host.path().join("leases")).unwrap();
     until(|| guest.is_frozen()).await;
     keeper.end().await;
-    until(|| guest.is_gone()).await;
+    until(|| guest.has_exited()).await;
 }
 
 #[actix_rt::test]
-async fn a_full_datastore_freezes_nothing() {
+async fn full_datastore_does_not_freeze_runs() {
     let mut host = Host::new();
     host.options.timers.gone_after = 600;
     let mut guest = host.guest(1, "exactly-one");
-    let filler = Filler::over(&host.machine.datastore.path.join("leases"));
+    let filler = FullTmpfs::over(&host.machine.datastore.path.join("leases"));
     let keeper = host.keeper();
     until(|| socket(&host.options.run_directory).exists()).await;
     let path = socket(&host.options.run_directory);
@@ -278,63 +282,68 @@ async fn a_full_datastore_freezes_nothing() {
             clock.tick().await;
         }
     };
-    tokio::time::timeout(DEADLINE, kept).await.expect("the keeper vouches without a lease");
+    tokio::time::timeout(DEADLINE, kept)
+        .await
+        .expect("the keeper reports the lease as kept without a lease file");
     assert_eq!(host.lease(), None);
     until(|| !guest.is_frozen()).await;
     fs::remove_file(filler.0.join("filler")).unwrap();
     until(|| host.lease().is_some()).await;
     keeper.end().await;
-    assert!(!guest.is_gone());
+    assert!(!guest.has_exited());
 }
 
 /// A full one-page tmpfs mounted over a directory.
-struct Filler(PathBuf);
+struct FullTmpfs(PathBuf);
 
-impl Filler {
-    fn over(directory: &Path) -> Filler {
+impl FullTmpfs {
+    fn over(directory: &Path) -> FullTmpfs {
         let flags = rustix::mount::MountFlags::empty();
         let mounted = rustix::mount::mount("tmpfs", directory, "tmpfs", flags, Some(c"size=4k"));
-        mounted.expect("this test has to be allowed to mount");
+        mounted.expect("this test needs permission to mount");
         fs::write(directory.join("filler"), [1; 4096]).unwrap();
-        Filler(directory.to_owned())
+        FullTmpfs(directory.to_owned())
     }
 }
 
-impl Drop for Filler {
+impl Drop for FullTmpfs {
     fn drop(&mut self) {
         let _ = rustix::mount::unmount(&self.0, rustix::mount::UnmountFlags::DETACH);
     }
 }
 
 #[actix_rt::test]
-async fn what_the_node_says_stands_in_the_lease_and_its_duration_outlasts_both() {
+async fn lease_records_node_connectivity_and_duration_survives_restarts() {
     let mut host = Host::new();
     let (keeper, stage) = (host.keeper(), host.machine.node().await);
-    let word = NodeHeartbeat { standing: HostConnectivity::Isolated, lease_seconds: Some(77) };
-    let attending = actix_rt::spawn(run_keeper_client(KeeperClient {
+    let heartbeat = NodeHeartbeat { standing: HostConnectivity::Isolated, lease_seconds: Some(77) };
+    let client = actix_rt::spawn(run_keeper_client(KeeperClient {
         run_directory: host.options.run_directory.clone(),
-        word: watch::channel(word).1,
+        word: watch::channel(heartbeat).1,
         is_strong: watch::Sender::new(false),
         late: watch::Sender::default(),
         agent: Mailbox::<ListRuns>::new(&stage.agent, stage.metrics.mailbox("agent")),
         metrics: stage.metrics.clone(),
     }));
-    let says = |host: &Host, standing| {
+    let lease_reports = |host: &Host, standing| {
         host.lease().is_some_and(|lease| (lease.standing, lease.lease_ms) == (standing, 77_000))
     };
-    until(|| says(&host, HostConnectivity::Isolated) && stage.metrics.keeper_connected.get() == 1)
-        .await;
-    attending.abort();
-    until(|| says(&host, HostConnectivity::AgentDown)).await;
+    until(|| {
+        lease_reports(&host, HostConnectivity::Isolated)
+            && stage.metrics.keeper_connected.get() == 1
+    })
+    .await;
+    client.abort();
+    until(|| lease_reports(&host, HostConnectivity::AgentDown)).await;
     keeper.end().await;
     host.options.timers.node_silent_after = 600;
     let keeper = host.keeper();
-    until(|| says(&host, HostConnectivity::Connected)).await;
+    until(|| lease_reports(&host, HostConnectivity::Connected)).await;
     keeper.end().await;
 }
 
 #[actix_rt::test]
-async fn the_node_stops_a_fenced_run_within_its_grace_and_starts_none() {
+async fn node_stops_fenced_run_gracefully_and_refuses_fenced_launch() {
     let mut host = Host::new();
     host.options.datastores[0].path.clone_from(&host.machine.datastore.path);
     host.options.timers.gone_after = 600;
@@ -348,7 +357,7 @@ async fn the_node_stops_a_fenced_run_within_its_grace_and_starts_none() {
         metrics: stage.metrics.clone(),
     }));
     let want = stage.run("forever");
-    stage.obey(true, &[(container(1), 1, want.clone())]).await;
+    stage.assign(true, &[(container(1), 1, want.clone())]).await;
     assert!(matches!(stage.fact().await, Fact::VmStarted { .. }));
     // A fence found by the first renewal gets no grace period, so wait for the second renewal.
     until(|| host.lease().is_some()).await;
@@ -360,7 +369,7 @@ async fn the_node_stops_a_fenced_run_within_its_grace_and_starts_none() {
     assert!(matches!(&fact, Fact::VmExited { exit, .. } if exit.code == 143), "{fact:?}");
 
     keeper.end().await;
-    stage.obey(false, &[(container(2), 1, want)]).await;
+    stage.assign(false, &[(container(2), 1, want)]).await;
     let fact = stage.fact().await;
     let is_refused =
         matches!(&fact, Fact::VmStartFailed { exit, .. } if exit.error.contains("fenced"));
@@ -368,7 +377,7 @@ async fn the_node_stops_a_fenced_run_within_its_grace_and_starts_none() {
 }
 
 #[actix_rt::test]
-async fn a_run_that_was_admitted_is_waited_for_and_a_copy_of_a_fence_refuses_the_next() {
+async fn admitted_run_counts_as_launching_and_fenced_run_is_not_admitted() {
     let host = Host::new();
     let settings = host.settings(1, "at-least-one");
     let mut surveyor = survey::Surveyor::new(&host.options);
@@ -388,12 +397,12 @@ async fn a_run_that_was_admitted_is_waited_for_and_a_copy_of_a_fence_refuses_the
 }
 
 #[test]
-fn a_run_depends_on_what_it_has_become_and_where_its_volumes_are_now() {
+fn survey_tracks_promotion_to_exactly_one_and_moved_volumes() {
     let mut host = Host::new();
     let mut settings = host.settings(1, "at-least-one");
     let promise = || survey::Surveyor::new(&host.options).survey().unwrap().survey.runs[0].promise;
     assert_eq!(promise(), Promise::AtLeastOne);
-    guard_from_now_on(&settings.run_directory).unwrap();
+    mark_exactly_one(&settings.run_directory).unwrap();
     assert_eq!(promise(), Promise::ExactlyOne);
     settings.volumes.push(host.machine.volume(7, 1));
     vm_settings::save_settings(&settings).unwrap();
@@ -412,7 +421,7 @@ fn a_run_depends_on_what_it_has_become_and_where_its_volumes_are_now() {
 }
 
 #[test]
-fn timers_that_make_no_sense_are_refused() {
+fn invalid_timers_are_rejected() {
     let mut options = Host::new().options;
     options.validate().unwrap();
     options.watchdog = Some("/dev/watchdog".into());

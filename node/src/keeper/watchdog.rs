@@ -17,11 +17,11 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 /// Sets the timeout. With some drivers, this ioctl does not start the timer.
-const SET_TIMEOUT: u32 = 0xc004_5706;
+const WDIOC_SETTIMEOUT: u32 = 0xc004_5706;
 /// Reads the driver's `struct watchdog_info`.
-const GET_SUPPORT: u32 = 0x8028_5700;
+const WDIOC_GETSUPPORT: u32 = 0x8028_5700;
 /// Driver option flag: the timer keeps running if the keeper crashes.
-const MAGIC_CLOSE: u32 = 0x100;
+const WDIOF_MAGICCLOSE: u32 = 0x100;
 /// The identity of `ipmi_watchdog`, which has magic close but reports no options.
 const IPMI: &str = "IPMI";
 /// Timeout that a device must support, in seconds. The shortest lease may have only this much time
@@ -35,7 +35,7 @@ const SECONDS_MAX: u64 = 60;
 const PERIOD: Millis = 500;
 
 pub(super) struct Watchdog {
-    orders: SyncSender<WatchdogCommand>,
+    commands: SyncSender<WatchdogCommand>,
     thread: JoinHandle<()>,
     /// Whether the device is known to reset the host in time.
     pub is_strong: bool,
@@ -63,7 +63,7 @@ impl Watchdog {
         {
             Err(error) => Some(format!("its timer cannot be set and started: {error}")),
             Ok((set, _)) if set > SECONDS_SHORT => Some(format!("its shortest timeout is {set} s")),
-            Ok((_, (options, identity))) if identity != IPMI && options & MAGIC_CLOSE == 0 => {
+            Ok((_, (options, identity))) if identity != IPMI && options & WDIOF_MAGICCLOSE == 0 => {
                 Some(format!("{identity} stops when the keeper crashes"))
             }
             Ok((_, (_, identity))) => weakness(&identity),
@@ -73,45 +73,47 @@ impl Watchdog {
             tracing::warn!(device = %path.display(), reason, "the watchdog does not guarantee a reset \
                 within {SECONDS_SHORT} s; fences are weak");
         }
-        let (orders, given) = sync_channel(4);
-        let thread = super::thread("watchdog", move || run_watchdog(&device, is_strong, &given))?;
-        Ok(Watchdog { orders, thread, is_strong })
+        let (commands, receiver) = sync_channel(4);
+        let thread =
+            super::thread("watchdog", move || run_watchdog(&device, is_strong, &receiver))?;
+        Ok(Watchdog { commands, thread, is_strong })
     }
 
     /// Sets the reset deadline without blocking. If the device hangs, the request is dropped.
     pub fn reset_at(&self, at: Millis) {
-        let _ = self.orders.try_send(WatchdogCommand::ResetAt(at));
+        let _ = self.commands.try_send(WatchdogCommand::ResetAt(at));
     }
 
     /// Disarms the watchdog. Blocks if the device hangs.
     pub fn disarm(self) {
-        if self.orders.send(WatchdogCommand::Disarm).is_err() || self.thread.join().is_err() {
+        if self.commands.send(WatchdogCommand::Disarm).is_err() || self.thread.join().is_err() {
             tracing::error!("cannot disarm the watchdog");
         }
     }
 }
 
-fn run_watchdog(mut device: &File, is_strong: bool, orders: &Receiver<WatchdogCommand>) {
-    let (mut fed, mut runs_out, mut starves) = (0, since_boot_ms() + SECONDS_SHORT * 1000, false);
-    while let Ok(order) = orders.recv() {
-        let WatchdogCommand::ResetAt(at) = order else {
+fn run_watchdog(mut device: &File, is_strong: bool, commands: &Receiver<WatchdogCommand>) {
+    let (mut fed_at, mut expires_at, mut is_starving) =
+        (0, since_boot_ms() + SECONDS_SHORT * 1000, false);
+    while let Ok(command) = commands.recv() {
+        let WatchdogCommand::ResetAt(at) = command else {
             if let Err(error) = device.write_all(b"V") {
                 tracing::error!(%error, "cannot disarm the watchdog");
             }
             return;
         };
         let now = since_boot_ms();
-        if at >= runs_out && now < fed + PERIOD {
+        if at >= expires_at && now < fed_at + PERIOD {
             continue;
         }
         let seconds = (at.saturating_sub(now) / 1000).min(SECONDS_MAX);
         // A timeout that was set while no run depended on a lease may be far too long, so shorten
         // it.
         let is_overdue =
-            is_strong && seconds < SECONDS_MIN && runs_out > now + SECONDS_SHORT * 1000;
+            is_strong && seconds < SECONDS_MIN && expires_at > now + SECONDS_SHORT * 1000;
         match feed(device, is_strong, if is_overdue { SECONDS_SHORT } else { seconds }) {
-            Some(seconds) => (fed, runs_out, starves) = (now, now + seconds * 1000, false),
-            None if std::mem::replace(&mut starves, true) => {}
+            Some(seconds) => (fed_at, expires_at, is_starving) = (now, now + seconds * 1000, false),
+            None if std::mem::replace(&mut is_starving, true) => {}
             None => {
                 tracing::warn!(
                     "not feeding the watchdog; it will reset the host unless feeding resumes"
@@ -144,8 +146,9 @@ fn support(device: &File) -> io::Result<(u32, String)> {
     let mut info = [0_u8; 40];
     // SAFETY: the ioctl writes the 40 bytes of `info`, which outlives the call.
     #[expect(unsafe_code, reason = "watchdogs have no safe interface")]
-    let answer = unsafe { libc::ioctl(device.as_raw_fd(), GET_SUPPORT as _, info.as_mut_ptr()) };
-    if answer < 0 {
+    let result =
+        unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_GETSUPPORT as _, info.as_mut_ptr()) };
+    if result < 0 {
         return Err(io::Error::last_os_error());
     }
     let [a, b, c, d, _, _, _, _, identity @ ..] = info;
@@ -158,8 +161,9 @@ fn set_timeout(device: &File, seconds: u64) -> io::Result<u64> {
     let mut seconds = libc::c_int::try_from(seconds).map_err(io::Error::other)?;
     // SAFETY: the ioctl reads and writes one int, which outlives the call.
     #[expect(unsafe_code, reason = "watchdogs have no safe interface")]
-    let answer = unsafe { libc::ioctl(device.as_raw_fd(), SET_TIMEOUT as _, &raw mut seconds) };
-    if answer < 0 {
+    let result =
+        unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_SETTIMEOUT as _, &raw mut seconds) };
+    if result < 0 {
         return Err(io::Error::last_os_error());
     }
     u64::try_from(seconds).map_err(io::Error::other)
@@ -222,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipmi_is_strong_only_if_its_module_resets_the_host() {
+    fn ipmi_is_strong_only_with_reset_action_and_no_pretimeout() {
         let sys = tempfile::tempdir().unwrap();
         let set = |file: &str, value: &str| {
             let file = sys.path().join(file);
@@ -245,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_fed_only_while_there_is_time_and_disarmed_only_on_purpose() {
+    fn watchdog_is_fed_only_before_deadline_and_disarmed_only_explicitly() {
         let check = |left: Millis, disarms: bool| {
             let file = tempfile::NamedTempFile::new().unwrap();
             let watchdog = Watchdog::open(file.path()).unwrap();
@@ -254,7 +258,7 @@ mod tests {
             if disarms {
                 watchdog.disarm();
             } else {
-                drop(watchdog.orders);
+                drop(watchdog.commands);
                 watchdog.thread.join().unwrap();
             }
             fs::read_to_string(file.path()).unwrap()

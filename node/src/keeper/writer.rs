@@ -36,7 +36,7 @@ struct LeaseWriter {
     copied: Option<Vec<Fence>>,
     is_full: bool,
     /// Error of the previous renewal, kept to avoid logging it repeatedly.
-    trouble: Option<String>,
+    last_error: Option<String>,
 }
 
 /// Starts the writer thread, which reports each renewal with a [`KeeperEvent::Renewed`]. The thread
@@ -57,23 +57,27 @@ pub(super) fn start(
         copies: fences::copies(&keeper.run_directory).join(&options.name),
         copied: None,
         is_full: false,
-        trouble: None,
+        last_error: None,
     };
     let (renewals, due) = sync_channel::<Renewal>(1);
     super::thread("lease", move || {
         while let Ok(renewal) = due.recv() {
             let (datastore, outcome) = (renewal.datastore, writer.renew(renewal));
-            let trouble = outcome.as_ref().err().cloned();
-            if trouble.is_some() && trouble != writer.trouble {
+            let failure = outcome.as_ref().err().cloned();
+            if failure.is_some() && failure != writer.last_error {
                 let datastore = &writer.options.name;
                 // A new datastore is no error, because the node initialises it shortly. Otherwise
                 // the lease is soon reported as gone.
                 match writer.datastore {
-                    None => tracing::info!(datastore, trouble, "waiting for the datastore"),
-                    Some(_) => tracing::error!(datastore, trouble, "cannot renew the lease"),
+                    None => {
+                        tracing::info!(datastore, trouble = failure, "waiting for the datastore")
+                    }
+                    Some(_) => {
+                        tracing::error!(datastore, trouble = failure, "cannot renew the lease")
+                    }
                 }
             }
-            writer.trouble = trouble;
+            writer.last_error = failure;
             if events
                 .blocking_send(KeeperEvent::Renewed { datastore, fences: outcome.ok() })
                 .is_err()

@@ -41,7 +41,7 @@ impl Options {
         self.check_backup_stores()?;
         let domain = self.checked_domain()?;
         self.check_supply()?;
-        if !is_group_path(&self.cgroup_parent) {
+        if !is_cgroup_path(&self.cgroup_parent) {
             let value = self.cgroup_parent.display().to_string();
             return refuse("cgroup_parent", &value, "must be an absolute path without `..`");
         }
@@ -55,10 +55,10 @@ impl Options {
         }
         self.check_clones()?;
         self.check_limits()?;
-        if let Some((option, value, rule)) = self.registries.wrong() {
+        if let Some((option, value, rule)) = self.registries.first_invalid() {
             return refuse(option, value, rule);
         }
-        if let Some(server) = self.syslog.wrong() {
+        if let Some(server) = self.syslog.first_malformed_server() {
             let rule = "must be `unix:///PATH`, `udp://HOST:PORT` or `tcp://HOST:PORT`";
             return refuse("syslog.servers", server, rule);
         }
@@ -265,7 +265,7 @@ fn labels(option: &'static str, labels: &BTreeMap<String, String>) -> Result<(),
     Ok(())
 }
 
-fn is_group_path(path: &Path) -> bool {
+fn is_cgroup_path(path: &Path) -> bool {
     let mut parts = path.components();
     parts.next() == Some(Component::RootDir)
         && parts.all(|part| matches!(part, Component::Normal(_)))

@@ -29,7 +29,7 @@ fn check(change: impl FnOnce(&mut Options)) -> Result<Settings, String> {
 }
 
 #[test]
-fn what_a_file_says_becomes_settings() {
+fn valid_options_convert_to_settings() {
     let settings = check(|_| ()).unwrap();
     assert_eq!(settings.schedulers.len(), 2);
     assert_eq!(settings.reserve_memory, Bytes::mib(512));
@@ -37,20 +37,20 @@ fn what_a_file_says_becomes_settings() {
 }
 
 #[test]
-fn options_survive_their_text() {
+fn options_round_trip_through_json() {
     let text = serde_json::to_string(&options()).unwrap();
     assert_eq!(serde_json::from_str::<Options>(&text).unwrap(), options());
 }
 
 #[test]
-fn an_unknown_option_is_refused() {
+fn unknown_option_is_refused() {
     let mut json = serde_json::to_value(options()).unwrap();
     json["colour"] = "blue".into();
     assert!(serde_json::from_value::<Options>(json).is_err());
 }
 
 #[test]
-fn an_option_that_cannot_be_honoured_is_named() {
+fn validation_error_names_invalid_option() {
     let refused = |change: fn(&mut Options)| check(change).unwrap_err();
     assert!(refused(|o| o.schedulers.clear()).contains("`schedulers`"));
     assert!(refused(|o| o.host_name = "a b".into()).contains("`host_name`"));
@@ -67,7 +67,7 @@ fn an_option_that_cannot_be_honoured_is_named() {
 }
 
 #[test]
-fn backup_stores_have_names_of_their_own_and_keys_that_no_log_shows() {
+fn backup_store_names_are_validated_and_secrets_are_not_logged() {
     let store = |name: &str| BackupStoreOptions {
         name: name.into(),
         url: "s3://backups".into(),
@@ -81,13 +81,13 @@ fn backup_stores_have_names_of_their_own_and_keys_that_no_log_shows() {
     let logged = format!("{settings:?}");
     assert!(logged.contains("secret_access_key") && !logged.contains("hush"), "{logged}");
     let long = "x".repeat(50);
-    for wrong in [&["a/b"][..], &["vault", "vault"], &[&long]] {
-        assert!(with(wrong).unwrap_err().contains("`backup_stores"), "{wrong:?}");
+    for invalid in [&["a/b"][..], &["vault", "vault"], &[&long]] {
+        assert!(with(invalid).unwrap_err().contains("`backup_stores"), "{invalid:?}");
     }
 }
 
 #[test]
-fn options_of_a_backup_store_may_be_booleans_and_integers() {
+fn backup_store_options_accept_booleans_and_integers() {
     let options =
         serde_json::json!({"allow_http": true, "pool_max_idle_per_host": 4, "region": "a"});
     let store = serde_json::json!({"name": "vault", "url": "s3://backups", "options": options});
@@ -96,7 +96,7 @@ fn options_of_a_backup_store_may_be_booleans_and_integers() {
 }
 
 #[test]
-fn what_placement_reads_of_a_host_is_bounded_and_named() {
+fn placement_options_are_bounded_and_errors_name_the_option() {
     let settings = check(|options| {
         options.domain = vec!["zone=a".into(), "rack=r17".into()];
         options.networks = vec!["dmz".into()];
@@ -130,7 +130,7 @@ fn what_placement_reads_of_a_host_is_bounded_and_named() {
 }
 
 #[test]
-fn what_is_closed_to_guests_is_an_address_or_a_subnet() {
+fn blocked_destination_must_be_address_or_subnet() {
     let with = |closed: &[&str]| {
         let closed = closed.iter().map(|text| (*text).to_owned()).collect();
         check(|options| options.closed = closed).map(|settings| settings.closed)
@@ -139,14 +139,14 @@ fn what_is_closed_to_guests_is_an_address_or_a_subnet() {
     assert_eq!(closed.subnets, ["192.0.2.0/28".parse().unwrap()].into());
     let addresses = ["198.51.100.7", "2001:db8::7"].map(|text| text.parse().unwrap());
     assert_eq!(closed.addresses, addresses.into());
-    for wrong in ["192.0.2.1/28", "192.0.2.0/31", "2001:db8::/64", "example.net", ""] {
-        let error = with(&[wrong]).unwrap_err();
-        assert!(error.contains("`closed`") && error.contains(wrong), "{error}");
+    for invalid in ["192.0.2.1/28", "192.0.2.0/31", "2001:db8::/64", "example.net", ""] {
+        let error = with(&[invalid]).unwrap_err();
+        assert!(error.contains("`closed`") && error.contains(invalid), "{error}");
     }
 }
 
 #[test]
-fn only_a_simulated_host_is_told_its_numa_nodes() {
+fn numa_override_requires_simulated_hypervisor() {
     let node = NumaOptions { id: 1, cpu_milli: 2000, memory_mib: 1024 };
     let simulated = |options: &mut Options| {
         options.hypervisor = HypervisorKind::Simulated;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// Maximum number of bytes per read.
 const CHUNK: usize = 256 << 10;
 /// In a valid log, any range of this many bytes contains at least one complete record.
-const STRETCH: u64 = 2 * (HEADER + PAYLOAD_MAX) as u64;
+const SEARCH_SPAN: u64 = 2 * (HEADER + PAYLOAD_MAX) as u64;
 
 /// An open log file.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ impl LogFile {
         blocking(move || read_at(&file, offset, CHUNK)).await
     }
 
-    pub async fn shape(&self) -> io::Result<LogFileStat> {
+    pub async fn stat(&self) -> io::Result<LogFileStat> {
         let file = self.file.clone();
         blocking(move || {
             let metadata = file.metadata()?;
@@ -54,11 +54,11 @@ impl LogFile {
 
     /// Returns the offset after the last complete record. A reader that wants only new output
     /// starts there.
-    pub async fn last_border(&self) -> io::Result<u64> {
+    pub async fn last_boundary(&self) -> io::Result<u64> {
         let file = self.file.clone();
         blocking(move || {
             let length = file.metadata()?.len();
-            let (mut records, _) = reader_at(&file, length.saturating_sub(STRETCH))?;
+            let (mut records, _) = reader_at(&file, length.saturating_sub(SEARCH_SPAN))?;
             while let Ok(Some(_)) = records.next() {}
             Ok(records.offset())
         })
@@ -66,13 +66,13 @@ impl LogFile {
     }
 
     /// Returns the first record boundary at or after `offset`.
-    pub async fn border_behind(&self, offset: u64) -> io::Result<u64> {
+    pub async fn next_boundary(&self, offset: u64) -> io::Result<u64> {
         let file = self.file.clone();
         blocking(move || Ok(reader_at(&file, offset)?.1)).await
     }
 
     /// Returns the offset of the first record that has not been trimmed.
-    pub async fn first_border(&self) -> io::Result<u64> {
+    pub async fn first_boundary(&self) -> io::Result<u64> {
         let file = self.file.clone();
         blocking(move || super::trim::first_record_boundary(&file)).await
     }
@@ -81,7 +81,7 @@ impl LogFile {
     pub fn last_record(path: &Path) -> io::Result<Option<Record>> {
         let file = File::open(path)?;
         let length = file.metadata()?.len();
-        let (mut records, _) = reader_at(&file, length.saturating_sub(STRETCH))?;
+        let (mut records, _) = reader_at(&file, length.saturating_sub(SEARCH_SPAN))?;
         let mut last = None;
         while let Ok(Some(record)) = records.last() {
             last = Some(record);
@@ -102,15 +102,15 @@ pub fn next_record_boundary(file: &File, offset: u64) -> io::Result<u64> {
 /// checksum begins. A guest could embed a fake record in the payload of another record, but that
 /// misleads only readers of the guest's own output.
 fn reader_at(file: &File, offset: u64) -> io::Result<(RecordReader, u64)> {
-    let bytes = read_at(file, offset, 2 * STRETCH as usize)?;
+    let bytes = read_at(file, offset, 2 * SEARCH_SPAN as usize)?;
     if offset == 0 {
         let mut records = RecordReader::starting_at(0);
         records.push(&bytes);
         return Ok((records, 0));
     }
     for start in 0..bytes.len() {
-        let border = offset + start as u64;
-        let mut records = RecordReader::starting_at(border);
+        let boundary = offset + start as u64;
+        let mut records = RecordReader::starting_at(boundary);
         let end = bytes.len().min(start + HEADER + PAYLOAD_MAX);
         // Most offsets fail on the first byte, so check a short prefix before copying a full
         // record.
@@ -120,20 +120,20 @@ fn reader_at(file: &File, offset: u64) -> io::Result<(RecordReader, u64)> {
         }
         records.push(&bytes[end.min(start + 4)..end]);
         if matches!(records.next(), Ok(Some(_))) {
-            let mut records = RecordReader::starting_at(border);
+            let mut records = RecordReader::starting_at(boundary);
             records.push(&bytes[start..]);
-            return Ok((records, border));
+            return Ok((records, boundary));
         }
     }
     // No complete record was found, so use the end of the data as the boundary.
-    let border = offset + bytes.len() as u64;
-    Ok((RecordReader::starting_at(border), border))
+    let boundary = offset + bytes.len() as u64;
+    Ok((RecordReader::starting_at(boundary), boundary))
 }
 
-fn read_at(file: &File, offset: u64, most: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; most];
+fn read_at(file: &File, offset: u64, max_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; max_bytes];
     let mut filled = 0;
-    while filled < most {
+    while filled < max_bytes {
         match file.read_at(&mut bytes[filled..], offset + filled as u64) {
             Ok(0) => break,
             Ok(count) => filled += count,

@@ -2,7 +2,7 @@
 
 use super::file::{LogFile, blocking};
 use super::lines::Lines;
-use super::reader::{Reader, failed};
+use super::reader::{Reader, io_error};
 use super::trim::runs;
 use super::watch::LogWatch;
 use super::{OutputChunk, OutputError, Readers, log_path};
@@ -15,7 +15,7 @@ use std::time::Duration;
 /// contains them.
 const WINDOW: u64 = 1 << 20;
 /// Maximum number of partial lines at the start of a window that begins mid-log: one per stream.
-const CUT_LINES: u64 = 2;
+const PARTIAL_LINES_MAX: u64 = 2;
 
 /// Selects the output to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,12 +55,12 @@ impl Logs {
                 break;
             }
             let path = log_path(directory, epoch);
-            let file = LogFile::open(path.clone()).await.map_err(failed(&path))?;
+            let file = LogFile::open(path.clone()).await.map_err(io_error(&path))?;
             let (offset, skip, lines) = match (&file, wanted) {
                 (Some(file), Some(wanted)) => {
-                    last_lines(directory, epoch, file, wanted).await.map_err(failed(&path))?
+                    last_lines(directory, epoch, file, wanted).await.map_err(io_error(&path))?
                 }
-                (Some(file), None) => (file.first_border().await.map_err(failed(&path))?, 0, 0),
+                (Some(file), None) => (file.first_boundary().await.map_err(io_error(&path))?, 0, 0),
                 (None, _) => (0, 0, 0),
             };
             wanted = wanted.map(|wanted| wanted.saturating_sub(lines));
@@ -111,16 +111,16 @@ impl Logs {
                     self.finished = true;
                     return Some(Err(error));
                 }
-                Some(Ok(piece)) => {
-                    let at = Timestamp(piece.time_ns / 1_000_000);
+                Some(Ok(chunk)) => {
+                    let at = Timestamp(chunk.time_ns / 1_000_000);
                     if self.request.until.is_some_and(|until| at > until) {
                         break;
                     }
-                    let kept = lines.keep(piece);
-                    if let Some(piece) = kept
+                    let kept = lines.keep(chunk);
+                    if let Some(chunk) = kept
                         && self.request.since.is_none_or(|since| at >= since)
                     {
-                        return Some(Ok(piece));
+                        return Some(Ok(chunk));
                     }
                 }
             }
@@ -144,26 +144,26 @@ async fn last_lines(
     file: &LogFile,
     wanted: u64,
 ) -> std::io::Result<(u64, u64, u64)> {
-    let length = file.shape().await?.length;
-    let first = file.first_border().await?;
+    let length = file.stat().await?.length;
+    let first = file.first_boundary().await?;
     let mut window = WINDOW;
     loop {
         let offset = match length.saturating_sub(window) {
             start if start <= first => first,
-            start => file.border_behind(start).await?,
+            start => file.next_boundary(start).await?,
         };
         let mut reader = Reader::starting_at(directory, epoch, Some(file.clone()), offset, None);
         let mut lines = Lines::default();
         // Ignore corruption while counting. The actual read reports it.
-        while let Some(Ok(piece)) = reader.next().await {
-            lines.keep(piece);
+        while let Some(Ok(chunk)) = reader.next().await {
+            lines.keep(chunk);
         }
-        let begun = lines.begun();
+        let line_count = lines.started();
         if offset == first {
-            return Ok((first, begun.saturating_sub(wanted), begun.min(wanted)));
+            return Ok((first, line_count.saturating_sub(wanted), line_count.min(wanted)));
         }
-        if begun >= wanted.saturating_add(CUT_LINES) {
-            return Ok((offset, begun - wanted, wanted));
+        if line_count >= wanted.saturating_add(PARTIAL_LINES_MAX) {
+            return Ok((offset, line_count - wanted, wanted));
         }
         window = window.saturating_mul(2);
     }
@@ -172,5 +172,5 @@ async fn last_lines(
 /// Returns the epochs of the runs that have a log, up to `last`, oldest first.
 async fn epochs(directory: &Path, last: Epoch) -> Result<Vec<Epoch>, OutputError> {
     let path: PathBuf = directory.to_owned();
-    blocking(move || runs(&path, last)).await.map_err(failed(directory))
+    blocking(move || runs(&path, last)).await.map_err(io_error(directory))
 }

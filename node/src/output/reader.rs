@@ -23,11 +23,11 @@ pub struct Reader {
     watch: Option<LogWatch>,
     /// Read position of an attached client, which holds back trimming so that the client misses no
     /// output.
-    place: Option<ReadPosition>,
+    read_position: Option<ReadPosition>,
     /// Reports the end of the run even if the exit file could not be written.
     readers: Readers,
     /// The log is complete and will not grow.
-    over: bool,
+    is_complete: bool,
     finished: bool,
 }
 
@@ -51,17 +51,19 @@ impl Reader {
     ) -> Result<Reader, OutputError> {
         let path = log_path(directory, epoch);
         // Register and watch before opening the file, so that no change is missed in between.
-        let (place, watch) = (readers.attach(), LogWatch::new(directory));
-        let file = LogFile::open(path.clone()).await.map_err(failed(&path))?;
+        let (read_position, watch) = (readers.attach(), LogWatch::new(directory));
+        let file = LogFile::open(path.clone()).await.map_err(io_error(&path))?;
         let offset = match (&file, from) {
-            (Some(file), OutputFrom::Now) => file.last_border().await.map_err(failed(&path))?,
-            (Some(file), OutputFrom::Start) => file.first_border().await.map_err(failed(&path))?,
+            (Some(file), OutputFrom::Now) => file.last_boundary().await.map_err(io_error(&path))?,
+            (Some(file), OutputFrom::Start) => {
+                file.first_boundary().await.map_err(io_error(&path))?
+            }
             (_, OutputFrom::Offset(offset)) => offset,
             (None, _) => 0,
         };
-        place.come_to(offset);
+        read_position.advance_to(offset);
         let mut reader = Reader::starting_at(directory, epoch, file, offset, Some(watch));
-        (reader.place, reader.readers) = (Some(place), readers.clone());
+        (reader.read_position, reader.readers) = (Some(read_position), readers.clone());
         Ok(reader)
     }
 
@@ -75,7 +77,7 @@ impl Reader {
     ) -> Result<Reader, OutputError> {
         let path = log_path(directory, epoch);
         let watch = LogWatch::new(directory);
-        let file = LogFile::open(path.clone()).await.map_err(failed(&path))?;
+        let file = LogFile::open(path.clone()).await.map_err(io_error(&path))?;
         let mut reader = Reader::starting_at(directory, epoch, file, offset, Some(watch));
         reader.end_with(readers);
         Ok(reader)
@@ -103,9 +105,9 @@ impl Reader {
             records: RecordReader::starting_at(offset),
             position: offset,
             watch,
-            place: None,
+            read_position: None,
             readers: Readers::default(),
-            over: false,
+            is_complete: false,
             finished: false,
         }
     }
@@ -119,20 +121,20 @@ impl Reader {
     /// and after an error. Cancel safe.
     pub async fn next(&mut self) -> Option<Result<OutputChunk, OutputError>> {
         while !self.finished {
-            let next = if self.over { self.records.last() } else { self.records.next() };
+            let next = if self.is_complete { self.records.last() } else { self.records.next() };
             match next {
                 Ok(Some(record)) => {
-                    if let Some(place) = &self.place {
-                        place.come_to(self.records.offset());
+                    if let Some(read_position) = &self.read_position {
+                        read_position.advance_to(self.records.offset());
                     }
                     match piece(record) {
                         Some(piece) => return Some(Ok(piece)),
                         None => self.finished = true,
                     }
                 }
-                Ok(None) if self.over => self.finished = true,
+                Ok(None) if self.is_complete => self.finished = true,
                 Ok(None) => {
-                    if let Err(source) = self.more().await {
+                    if let Err(source) = self.read_or_wait().await {
                         self.finished = true;
                         let path = self.path.clone();
                         return Some(Err(OutputError::Io { path, source }));
@@ -140,7 +142,7 @@ impl Reader {
                 }
                 Err(source) => {
                     let trimmed = self.trimmed_to(source.offset).await;
-                    if let Some(first) = trimmed.filter(|_| self.place.is_none()) {
+                    if let Some(first) = trimmed.filter(|_| self.read_position.is_none()) {
                         self.records = RecordReader::starting_at(first);
                         self.position = first;
                         continue;
@@ -160,40 +162,40 @@ impl Reader {
     /// Returns the offset at which to resume, if the read at `offset` failed because the log was
     /// trimmed past a slow reader.
     async fn trimmed_to(&self, offset: u64) -> Option<u64> {
-        let first = self.file.as_ref()?.first_border().await.ok()?;
+        let first = self.file.as_ref()?.first_boundary().await.ok()?;
         (first > offset).then_some(first)
     }
 
     /// Reads more data, waits until more data may be available, or detects that the log is
     /// complete.
-    async fn more(&mut self) -> io::Result<()> {
+    async fn read_or_wait(&mut self) -> io::Result<()> {
         if self.fill().await? {
             return Ok(());
         }
         if self.watch.is_none() {
             // While the run is active, apparent corruption may be a torn write that is about to be
             // repeated.
-            self.over = self.run_is_over().await?;
-            self.finished = !self.over;
+            self.is_complete = self.has_run_ended().await?;
+            self.finished = !self.is_complete;
             return Ok(());
         }
         if let (Some(file), Some(watch)) = (&self.file, &mut self.watch) {
             watch.watch_file(&self.path);
-            let removed = file.shape().await?.removed;
+            let removed = file.stat().await?.removed;
             // The exit is recorded after the last byte of output, so read once more after checking
             // for it.
-            let over = removed || self.run_is_over().await?;
+            let over = removed || self.has_run_ended().await?;
             if self.fill().await? {
                 return Ok(());
             }
             if over {
-                self.over = true;
+                self.is_complete = true;
                 return Ok(());
             }
-        } else if self.run_is_over().await? {
+        } else if self.has_run_ended().await? {
             // The run may have started and ended between the two checks.
             if !self.fill().await? {
-                self.over = true;
+                self.is_complete = true;
             }
             return Ok(());
         }
@@ -217,7 +219,7 @@ impl Reader {
 
     /// Returns whether the run is known to have ended, its exit file exists, or the container VM
     /// was removed.
-    async fn run_is_over(&self) -> io::Result<bool> {
+    async fn has_run_ended(&self) -> io::Result<bool> {
         if self.readers.has_ended() {
             return Ok(true);
         }
@@ -240,7 +242,7 @@ fn piece(record: Record) -> Option<OutputChunk> {
     Some(OutputChunk { stream, time_ns: record.time_ns, data: record.payload })
 }
 
-pub(super) fn failed(path: &Path) -> impl FnOnce(io::Error) -> OutputError {
+pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> OutputError {
     let path = path.to_owned();
     move |source| OutputError::Io { path, source }
 }

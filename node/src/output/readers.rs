@@ -18,15 +18,15 @@ pub struct Readers(Arc<ReaderTable>);
 #[derive(Debug, Default)]
 struct ReaderTable {
     attached: Mutex<Vec<AttachedReader>>,
-    over: AtomicBool,
+    ended: AtomicBool,
 }
 
 #[derive(Debug)]
 struct AttachedReader {
-    place: Weak<AtomicU64>,
+    position: Weak<AtomicU64>,
     /// The client's position at the previous call of `oldest_needed_offset`. `None` before the
     /// first call.
-    before: Option<u64>,
+    previous_position: Option<u64>,
 }
 
 /// The read position of an attached client. Dropping it stops the log from waiting for that client.
@@ -35,7 +35,7 @@ pub struct ReadPosition(Arc<AtomicU64>);
 
 impl ReadPosition {
     /// Advances the position to `offset`, which must be a record boundary.
-    pub fn come_to(&self, offset: u64) {
+    pub fn advance_to(&self, offset: u64) {
         self.0.store(offset, Ordering::Relaxed);
     }
 }
@@ -50,32 +50,48 @@ impl Readers {
 
     /// Registers a client. The client needs the log from offset 0 until it advances its position.
     pub fn attach(&self) -> ReadPosition {
-        let place = Arc::new(AtomicU64::new(0));
+        let position = Arc::new(AtomicU64::new(0));
         let mut attached = self.0.attached.lock().unwrap_or_else(PoisonError::into_inner);
-        attached.push(AttachedReader { place: Arc::downgrade(&place), before: None });
-        ReadPosition(place)
+        attached
+            .push(AttachedReader { position: Arc::downgrade(&position), previous_position: None });
+        ReadPosition(position)
     }
 
     /// Marks the run as ended: the log will not grow any further.
     pub fn end(&self) {
-        self.0.over.store(true, Ordering::Release);
+        self.0.ended.store(true, Ordering::Release);
     }
 
     pub fn has_ended(&self) -> bool {
-        self.0.over.load(Ordering::Acquire)
+        self.0.ended.load(Ordering::Acquire)
     }
 
     /// Returns the lowest offset that a client still needs in a log of `length` bytes. A client
     /// counts if it lags by at most `max_lag` bytes, or has made progress since the previous call.
-    pub fn need_from(&self, length: u64, patience: u64) -> u64 {
+    pub fn oldest_needed_offset(&self, length: u64, max_lag: u64) -> u64 {
         let mut attached = self.0.attached.lock().unwrap_or_else(PoisonError::into_inner);
-        attached.retain(|one| one.place.strong_count() > 0);
+        attached.retain(|one| one.position.strong_count() > 0);
         let needed = attached.iter_mut().filter_map(|one| {
-            let place = one.place.upgrade()?.load(Ordering::Relaxed);
-            let reads_on = one.before.replace(place) != Some(place);
-            (reads_on || length.saturating_sub(place) <= patience).then_some(place)
+            let position = one.position.upgrade()?.load(Ordering::Relaxed);
+            let has_progressed = one.previous_position.replace(position) != Some(position);
+            (has_progressed || length.saturating_sub(position) <= max_lag).then_some(position)
         });
         needed.min().unwrap_or(length)
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Readers {
+    pub fn need_from(&self, length: u64, max_lag: u64) -> u64 {
+        self.oldest_needed_offset(length, max_lag)
+    }
+}
+
+#[doc(hidden)]
+impl ReadPosition {
+    pub fn come_to(&self, offset: u64) {
+        self.advance_to(offset)
     }
 }
 
@@ -84,19 +100,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slowest_is_waited_for_as_long_as_it_reads_on() {
+    fn slowest_reader_holds_back_trimming_while_making_progress() {
         let readers = Readers::default();
-        assert_eq!(readers.need_from(100, 10), 100);
+        assert_eq!(readers.oldest_needed_offset(100, 10), 100);
         let (fast, slow) = (readers.attach(), readers.attach());
-        fast.come_to(95);
-        slow.come_to(20);
-        assert_eq!(readers.need_from(100, 10), 20);
-        slow.come_to(30);
-        assert_eq!(readers.need_from(100, 10), 30);
-        assert_eq!(readers.need_from(100, 10), 95, "it stopped, and is too far behind");
-        assert_eq!(readers.need_from(100, 70), 30, "it stopped, but there is room");
+        fast.advance_to(95);
+        slow.advance_to(20);
+        assert_eq!(readers.oldest_needed_offset(100, 10), 20);
+        slow.advance_to(30);
+        assert_eq!(readers.oldest_needed_offset(100, 10), 30);
+        assert_eq!(readers.oldest_needed_offset(100, 10), 95, "it stopped, and is too far behind");
+        assert_eq!(readers.oldest_needed_offset(100, 70), 30, "it stopped, but there is room");
         drop(fast);
         drop(slow);
-        assert_eq!(readers.need_from(100, 70), 100);
+        assert_eq!(readers.oldest_needed_offset(100, 70), 100);
     }
 }

@@ -37,7 +37,7 @@ pub use crate::compat::in_output_syslog::*;
 /// Delay between attempts to reach a server.
 const RETRY: Duration = Duration::from_secs(2);
 /// Number of failed send attempts allowed after the container VM's removal.
-const LAST_TRIES: u32 = 30;
+const RETRIES_AFTER_REMOVAL: u32 = 30;
 /// Maximum line length per message. The rest of a longer line starts the next message.
 const LINE_MAX: usize = 16 << 10;
 const ERROR: u8 = 3;
@@ -56,12 +56,12 @@ pub async fn forward(
     epoch: Epoch,
     readers: Readers,
     to: Syslog,
-    named: bool,
+    is_allowlisted: bool,
     stop: impl Future<Output = ()>,
 ) {
     let mut stop = std::pin::pin!(stop);
-    let (sent, known) = SyslogOffset::open(offset_path(&directory, epoch)).await;
-    let mut reader = match Reader::open_at(&directory, epoch, known, &readers).await {
+    let (sent, saved_offset) = SyslogOffset::open(offset_path(&directory, epoch)).await;
+    let mut reader = match Reader::open_at(&directory, epoch, saved_offset, &readers).await {
         Ok(reader) => reader,
         Err(error) => {
             tracing::error!(%error, "cannot open the log to forward it to syslog");
@@ -69,39 +69,40 @@ pub async fn forward(
         }
     };
     let log = log_path(&directory, epoch);
-    let mut link = SyslogLink { to, named, connection: None, log, tries: LAST_TRIES };
-    let mut halves = PartialLines::default();
+    let mut link =
+        SyslogLink { to, is_allowlisted, connection: None, log, tries: RETRIES_AFTER_REMOVAL };
+    let mut partial_lines = PartialLines::default();
     loop {
-        let piece = tokio::select! {
+        let chunk = tokio::select! {
             biased;
             () = &mut stop => None,
-            piece = reader.next() => piece,
+            chunk = reader.next() => chunk,
         };
-        let piece = match piece {
+        let chunk = match chunk {
             None => break,
-            Some(Ok(piece)) => piece,
+            Some(Ok(chunk)) => chunk,
             Some(Err(error)) => {
                 tracing::error!(%error, "cannot read the log; stopped forwarding to syslog");
                 return;
             }
         };
-        for (stream, time_ns, line) in halves.lines(piece) {
+        for (stream, time_ns, line) in partial_lines.lines(chunk) {
             let message = message(&link.to, stream, local(time_ns), &line);
             if !link.send(&message).await {
                 return;
             }
         }
-        if halves.are_empty() {
-            sent.upto(reader.offset()).await;
+        if partial_lines.are_empty() {
+            sent.save(reader.offset()).await;
         }
     }
-    for (stream, time_ns, line) in halves.rest() {
+    for (stream, time_ns, line) in partial_lines.rest() {
         let message = message(&link.to, stream, local(time_ns), &line);
         if !link.send(&message).await {
             return;
         }
     }
-    sent.upto(reader.offset()).await;
+    sent.save(reader.offset()).await;
 }
 
 /// The saved offset. It is overwritten in place and never synced, so a few lines may be resent
@@ -116,11 +117,14 @@ impl SyslogOffset {
             let file = options.read(true).write(true).create(true).truncate(false).open(path)?;
             let mut text = [0; 32];
             let count = file.read_at(&mut text, 0)?;
-            let known = std::str::from_utf8(&text[..count]).ok();
-            Ok((Arc::new(file), known.and_then(|text| text.trim().parse().ok()).unwrap_or(0)))
+            let saved_offset = std::str::from_utf8(&text[..count]).ok();
+            Ok((
+                Arc::new(file),
+                saved_offset.and_then(|text| text.trim().parse().ok()).unwrap_or(0),
+            ))
         });
         match opened.await {
-            Ok((file, known)) => (SyslogOffset(Some(file)), known),
+            Ok((file, saved_offset)) => (SyslogOffset(Some(file)), saved_offset),
             Err(error) => {
                 tracing::warn!(%error, "cannot open the syslog offset file");
                 (SyslogOffset(None), 0)
@@ -128,7 +132,7 @@ impl SyslogOffset {
         }
     }
 
-    async fn upto(&self, offset: u64) {
+    async fn save(&self, offset: u64) {
         let Some(file) = self.0.clone() else { return };
         // Use a fixed width, so that each write fully overwrites the previous value.
         let text = format!("{offset:020}\n");
@@ -152,20 +156,20 @@ impl PartialLines {
         self.stdout.is_empty() && self.stderr.is_empty()
     }
 
-    fn lines(&mut self, piece: OutputChunk) -> Vec<Line> {
-        let half = match piece.stream {
+    fn lines(&mut self, chunk: OutputChunk) -> Vec<Line> {
+        let partial = match chunk.stream {
             OutputStream::Stdout => &mut self.stdout,
             OutputStream::Stderr => &mut self.stderr,
         };
         let mut lines = Vec::new();
-        for part in piece.data.split_inclusive(|byte| *byte == b'\n') {
-            half.extend_from_slice(part);
-            let whole = half.last() == Some(&b'\n');
-            if whole {
-                half.pop();
+        for part in chunk.data.split_inclusive(|byte| *byte == b'\n') {
+            partial.extend_from_slice(part);
+            let is_complete = partial.last() == Some(&b'\n');
+            if is_complete {
+                partial.pop();
             }
-            if whole || half.len() >= LINE_MAX {
-                lines.push((piece.stream, piece.time_ns, std::mem::take(half)));
+            if is_complete || partial.len() >= LINE_MAX {
+                lines.push((chunk.stream, chunk.time_ns, std::mem::take(partial)));
             }
         }
         lines.retain(|(_, _, line)| !line.is_empty());
@@ -196,10 +200,10 @@ fn message(to: &Syslog, stream: OutputStream, time: DateTime<FixedOffset>, line:
     let (tag, pid) = (&to.tag, std::process::id());
     let host = rustix::system::uname();
     let host = host.nodename().to_string_lossy();
-    let old = time.format("%b %e %H:%M:%S");
+    let bsd_time = time.format("%b %e %H:%M:%S");
     let head = match to.format {
-        SyslogFormat::Plain => format!("<{priority}>{old} {tag}[{pid}]: "),
-        SyslogFormat::Rfc3164 => format!("<{priority}>{old} {host} {tag}[{pid}]: "),
+        SyslogFormat::Plain => format!("<{priority}>{bsd_time} {tag}[{pid}]: "),
+        SyslogFormat::Rfc3164 => format!("<{priority}>{bsd_time} {host} {tag}[{pid}]: "),
         SyslogFormat::Rfc5424 => {
             let time = time.to_rfc3339_opts(SecondsFormat::Secs, true);
             format!("<{priority}>1 {time} {host} {tag} {pid} {tag} - ")
@@ -224,7 +228,7 @@ enum Connection {
 /// A reconnecting sender to one syslog server.
 struct SyslogLink {
     to: Syslog,
-    named: bool,
+    is_allowlisted: bool,
     connection: Option<Connection>,
     log: PathBuf,
     /// Attempts remaining. Counts down only after the log has been deleted.
@@ -235,12 +239,12 @@ impl SyslogLink {
     /// Retries until the message is sent. Returns `false` if it gives up because the container was
     /// removed.
     async fn send(&mut self, message: &[u8]) -> bool {
-        let mut told = false;
+        let mut warned = false;
         loop {
             let Err(error) = self.try_send(message).await else { return true };
             self.connection = None;
             let server = url(&self.to.server);
-            if !std::mem::replace(&mut told, true) {
+            if !std::mem::replace(&mut warned, true) {
                 tracing::warn!(server, %error, "syslog server is unreachable; will retry");
             }
             let log = self.log.clone();
@@ -258,7 +262,7 @@ impl SyslogLink {
     async fn try_send(&mut self, message: &[u8]) -> io::Result<()> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
-            None => self.connection.insert(connect(&self.to.server, self.named).await?),
+            None => self.connection.insert(connect(&self.to.server, self.is_allowlisted).await?),
         };
         match connection {
             Connection::Udp(socket) => socket.send(message).await.map(drop),
@@ -269,11 +273,11 @@ impl SyslogLink {
     }
 }
 
-async fn connect(server: &SyslogServer, named: bool) -> io::Result<Connection> {
+async fn connect(server: &SyslogServer, is_allowlisted: bool) -> io::Result<Connection> {
     let refused = || io::Error::other(NearServer(url(server)));
     match server {
         SyslogServer::Udp(address) => {
-            let to = *look_up(address, named).await?.first().ok_or_else(refused)?;
+            let to = *resolve(address, is_allowlisted).await?.first().ok_or_else(refused)?;
             // The local address must have the server's address family.
             let own = match to {
                 SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -284,13 +288,13 @@ async fn connect(server: &SyslogServer, named: bool) -> io::Result<Connection> {
             Ok(Connection::Udp(socket))
         }
         SyslogServer::Tcp(address) => {
-            let to = look_up(address, named).await?;
+            let to = resolve(address, is_allowlisted).await?;
             if to.is_empty() {
                 return Err(refused());
             }
             TcpStream::connect(to.as_slice()).await.map(Connection::Tcp)
         }
-        SyslogServer::Unix(_) if !named => Err(refused()),
+        SyslogServer::Unix(_) if !is_allowlisted => Err(refused()),
         SyslogServer::Unix(path) => {
             let socket = UnixDatagram::unbound()?;
             match socket.connect(path) {
@@ -303,9 +307,9 @@ async fn connect(server: &SyslogServer, named: bool) -> io::Result<Connection> {
 
 /// Resolves `address`. Drops this host's addresses and link-local addresses, unless the node's
 /// options list the server.
-async fn look_up(address: &str, named: bool) -> io::Result<Vec<SocketAddr>> {
+async fn resolve(address: &str, is_allowlisted: bool) -> io::Result<Vec<SocketAddr>> {
     let found = tokio::net::lookup_host(address).await?;
-    Ok(found.filter(|found| named || !is_host_or_link_local_address(found.ip())).collect())
+    Ok(found.filter(|found| is_allowlisted || !is_host_or_link_local_address(found.ip())).collect())
 }
 
 #[cfg(test)]
@@ -318,23 +322,23 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_its_priority_and_tag_in_front() {
+    fn message_starts_with_priority_and_tag() {
         let to = |format| syslog(SyslogServer::Udp(String::new()), format);
         let time = DateTime::parse_from_rfc3339("2023-11-14T22:13:20+02:00").unwrap();
-        let shown =
+        let render =
             |to: &Syslog, stream| String::from_utf8(message(to, stream, time, b"hello")).unwrap();
-        let plain = shown(&to(SyslogFormat::Plain), OutputStream::Stdout);
+        let plain = render(&to(SyslogFormat::Plain), OutputStream::Stdout);
         assert!(plain.starts_with("<30>Nov 14 22:13:20 web["), "{plain}");
         assert!(plain.ends_with("]: hello"), "{plain}");
-        let new = shown(&to(SyslogFormat::Rfc5424), OutputStream::Stderr);
+        let new = render(&to(SyslogFormat::Rfc5424), OutputStream::Stderr);
         assert!(new.starts_with("<27>1 2023-11-14T22:13:20+02:00 "), "{new}");
     }
 
     #[test]
-    fn who_names_a_server_of_the_host_itself_is_refused_unless_the_options_do() {
+    fn host_local_server_is_refused_unless_allowlisted() {
         let servers = ["unix:///dev/log", "udp://127.0.0.1:514"].map(str::to_owned).into();
         let options = SyslogOptions { servers };
-        assert_eq!(options.wrong(), None);
+        assert_eq!(options.first_malformed_server(), None);
         let check = |kind: fn(String) -> SyslogServer, at: &str| {
             options.check(&kind(at.to_owned())).map_err(|error| error.to_string())
         };
@@ -361,7 +365,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_leads_to_the_host_itself_is_no_way_there() {
+    async fn name_resolving_to_loopback_is_refused() {
         // Only the resolver interprets `127.1` as an IP address.
         for server in ["localhost:514", "127.1:514"].map(str::to_owned) {
             for server in [SyslogServer::Udp(server.clone()), SyslogServer::Tcp(server)] {
@@ -372,46 +376,46 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_with_an_address_of_version_6_is_reached() {
+    async fn ipv6_server_is_reachable() {
         let server = UdpSocket::bind("[::1]:0").await.unwrap();
         let to = SyslogServer::Udp(server.local_addr().unwrap().to_string());
         let Connection::Udp(socket) = connect(&to, true).await.unwrap() else { panic!("{to:?}") };
         socket.send(b"a word").await.unwrap();
-        assert_eq!(hear(&server, 1).await, ["word"]);
+        assert_eq!(receive(&server, 1).await, ["word"]);
     }
 
-    async fn hear(server: &UdpSocket, count: usize) -> Vec<String> {
-        let mut heard = Vec::new();
+    async fn receive(server: &UdpSocket, count: usize) -> Vec<String> {
+        let mut received = Vec::new();
         let mut buffer = [0; 1000];
         for _ in 0..count {
             let count = server.recv(&mut buffer).await.unwrap();
             let text = String::from_utf8_lossy(&buffer[..count]).into_owned();
-            heard.push(text.rsplit(' ').next().unwrap().to_owned());
+            received.push(text.rsplit(' ').next().unwrap().to_owned());
         }
-        heard
+        received
     }
 
     #[tokio::test]
-    async fn whole_lines_arrive_once_and_the_rest_at_the_end() {
+    async fn complete_lines_are_sent_once_and_partial_line_at_exit() {
         use super::super::tests::Writer;
         use berth_wire::record::Stream;
         let directory = tempfile::tempdir().unwrap();
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap().to_string();
         let mut writer = Writer::new(directory.path(), 1);
-        writer.say(Stream::Stdout, 1, "one\ntw");
-        writer.say(Stream::Stdout, 2, "o\nrest");
+        writer.write_record(Stream::Stdout, 1, "one\ntw");
+        writer.write_record(Stream::Stdout, 2, "o\nrest");
         let to = syslog(SyslogServer::Udp(address), SyslogFormat::Plain);
-        let again = |readers| {
+        let run_forwarder = |readers| {
             let never = std::future::pending();
             forward(directory.path().to_owned(), Epoch(1), readers, to.clone(), true, never)
         };
-        again(Readers::of_ended_run()).await;
-        assert_eq!(hear(&server, 3).await, ["one", "two", "rest"]);
+        run_forwarder(Readers::of_ended_run()).await;
+        assert_eq!(receive(&server, 3).await, ["one", "two", "rest"]);
         // Simulate a restarted node that finds the run already ended.
-        again(Readers::of_ended_run()).await;
-        writer.say(Stream::Stdout, 3, "more\n");
-        again(Readers::of_ended_run()).await;
-        assert_eq!(hear(&server, 1).await, ["more"]);
+        run_forwarder(Readers::of_ended_run()).await;
+        writer.write_record(Stream::Stdout, 3, "more\n");
+        run_forwarder(Readers::of_ended_run()).await;
+        assert_eq!(receive(&server, 1).await, ["more"]);
     }
 }

@@ -7,7 +7,7 @@ use berth_wire::record::{RecordEncoder, Stream};
 use std::io::Write as _;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Writes a log as QEMU does, in chunks that need not be complete records.
 pub(super) struct Writer {
@@ -34,7 +34,7 @@ impl Writer {
         file.write_all(bytes).unwrap();
     }
 
-    pub fn say(&mut self, stream: Stream, ms: u64, text: &str) {
+    pub fn write_record(&mut self, stream: Stream, ms: u64, text: &str) {
         let bytes = self.record(stream, ms, text);
         self.append(&bytes);
     }
@@ -45,8 +45,10 @@ impl Writer {
 }
 
 async fn next(reader: &mut Reader) -> Option<String> {
-    let piece = tokio::time::timeout(LIMIT, reader.next()).await.expect("a piece or the end");
-    piece.map(|piece| String::from_utf8(piece.unwrap().data).unwrap())
+    let chunk = tokio::time::timeout(TIMEOUT, reader.next())
+        .await
+        .expect("a chunk or the end of the output arrives in time");
+    chunk.map(|chunk| String::from_utf8(chunk.unwrap().data).unwrap())
 }
 
 async fn logs(directory: &Path, change: impl FnOnce(&mut LogsRequest)) -> String {
@@ -55,14 +57,14 @@ async fn logs(directory: &Path, change: impl FnOnce(&mut LogsRequest)) -> String
     change(&mut request);
     let mut logs = Logs::open(directory, request).await.unwrap();
     let mut text = Vec::new();
-    while let Some(piece) = tokio::time::timeout(LIMIT, logs.next()).await.unwrap() {
-        text.extend(piece.unwrap().data);
+    while let Some(chunk) = tokio::time::timeout(TIMEOUT, logs.next()).await.unwrap() {
+        text.extend(chunk.unwrap().data);
     }
     String::from_utf8(text).unwrap()
 }
 
 #[tokio::test]
-async fn a_run_is_read_while_it_is_written_and_ends_with_its_exit_record() {
+async fn reader_follows_live_output_until_exit_record() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
     let mut reader = Reader::open(directory.path(), Epoch(1), OutputFrom::Start).await.unwrap();
@@ -72,7 +74,7 @@ async fn a_run_is_read_while_it_is_written_and_ends_with_its_exit_record() {
         (first, reader)
     });
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut early).await.is_err());
-    writer.say(Stream::Stdout, 1, "one");
+    writer.write_record(Stream::Stdout, 1, "one");
     let (first, mut reader) = early.await.unwrap();
     assert_eq!(first.as_deref(), Some("one"));
 
@@ -85,15 +87,15 @@ async fn a_run_is_read_while_it_is_written_and_ends_with_its_exit_record() {
     };
     assert_eq!(next(&mut reader).await.as_deref(), Some("two"));
     rest.await.unwrap();
-    writer.say(Stream::Exit, 3, "status");
+    writer.write_record(Stream::Exit, 3, "status");
     assert_eq!(next(&mut reader).await, None);
 }
 
 #[tokio::test]
-async fn a_run_whose_machine_vanished_ends_when_its_end_is_written_down() {
+async fn exit_file_ends_reader_when_log_lacks_exit_record() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
-    writer.say(Stream::Stdout, 1, "one");
+    writer.write_record(Stream::Stdout, 1, "one");
     let mut reader = Reader::open(directory.path(), Epoch(1), OutputFrom::Start).await.unwrap();
     assert_eq!(next(&mut reader).await.as_deref(), Some("one"));
     let waiting = tokio::spawn(async move { next(&mut reader).await });
@@ -103,11 +105,15 @@ async fn a_run_whose_machine_vanished_ends_when_its_end_is_written_down() {
 }
 
 #[tokio::test]
-async fn from_now_means_behind_the_last_whole_record() {
+async fn reading_from_now_starts_after_last_complete_record() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
     for number in 0..5000 {
-        writer.say(Stream::Stdout, number, &format!("line {number} {}\n", "x".repeat(100)));
+        writer.write_record(
+            Stream::Stdout,
+            number,
+            &format!("line {number} {}\n", "x".repeat(100)),
+        );
     }
     let torn = writer.record(Stream::Stdout, 1, "torn");
     writer.append(&torn[..20]);
@@ -117,12 +123,12 @@ async fn from_now_means_behind_the_last_whole_record() {
 }
 
 #[tokio::test]
-async fn the_removal_of_the_container_ends_a_reader() {
+async fn container_removal_ends_reader() {
     let parent = tempfile::tempdir().unwrap();
     let directory = parent.path().join("c");
     std::fs::create_dir(&directory).unwrap();
     let mut writer = Writer::new(&directory, 1);
-    writer.say(Stream::Stdout, 1, "one");
+    writer.write_record(Stream::Stdout, 1, "one");
     let mut reader = Reader::open(&directory, Epoch(1), OutputFrom::Start).await.unwrap();
     assert_eq!(next(&mut reader).await.as_deref(), Some("one"));
     std::fs::remove_dir_all(&directory).unwrap();
@@ -130,10 +136,10 @@ async fn the_removal_of_the_container_ends_a_reader() {
 }
 
 #[tokio::test]
-async fn what_a_guest_damaged_ends_with_an_error() {
+async fn corrupt_log_ends_reader_with_error() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
-    writer.say(Stream::Stdout, 1, "one");
+    writer.write_record(Stream::Stdout, 1, "one");
     writer.append(b"not a record at all, not at all");
     let mut reader = Reader::open(directory.path(), Epoch(1), OutputFrom::Start).await.unwrap();
     assert_eq!(next(&mut reader).await.as_deref(), Some("one"));
@@ -144,7 +150,7 @@ async fn what_a_guest_damaged_ends_with_an_error() {
 }
 
 #[tokio::test]
-async fn a_write_that_a_full_disk_tore_and_that_was_repeated_is_read_once() {
+async fn torn_and_repeated_write_is_read_once() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
     let (one, two) =
@@ -157,7 +163,7 @@ async fn a_write_that_a_full_disk_tore_and_that_was_repeated_is_read_once() {
         (read, next(&mut reader).await)
     });
     writer.append(&both);
-    writer.say(Stream::Exit, 3, "status");
+    writer.write_record(Stream::Exit, 3, "status");
     assert_eq!(waiting.await.unwrap(), ((Some("one".into()), Some("two".into())), None));
 }
 
@@ -165,26 +171,26 @@ fn three_runs(directory: &Path) {
     for run in 1..=3 {
         let mut writer = Writer::new(directory, run);
         for line in 0..3 {
-            writer.say(Stream::Stdout, run * 1000 + line, &format!("{run}.{line}\n"));
+            writer.write_record(Stream::Stdout, run * 1000 + line, &format!("{run}.{line}\n"));
         }
-        writer.say(Stream::Exit, run * 1000 + 9, "status");
+        writer.write_record(Stream::Exit, run * 1000 + 9, "status");
     }
 }
 
 #[tokio::test]
-async fn logs_give_all_runs_in_order() {
+async fn logs_return_all_runs_in_order() {
     let directory = tempfile::tempdir().unwrap();
     three_runs(directory.path());
     let all = "1.0\n1.1\n1.2\n2.0\n2.1\n2.2\n3.0\n3.1\n3.2\n";
     assert_eq!(logs(directory.path(), |_| {}).await, all);
-    assert_eq!(logs(directory.path(), |wanted| wanted.epoch = Epoch(1)).await, &all[..12]);
+    assert_eq!(logs(directory.path(), |request| request.epoch = Epoch(1)).await, &all[..12]);
 }
 
 #[tokio::test]
-async fn a_tail_reaches_over_runs() {
+async fn tail_spans_multiple_runs() {
     let directory = tempfile::tempdir().unwrap();
     three_runs(directory.path());
-    let tail = |count| logs(directory.path(), move |wanted| wanted.tail = Some(count));
+    let tail = |count| logs(directory.path(), move |request| request.tail = Some(count));
     assert_eq!(tail(0).await, "");
     assert_eq!(tail(2).await, "3.1\n3.2\n");
     assert_eq!(tail(4).await, "2.2\n3.0\n3.1\n3.2\n");
@@ -192,7 +198,7 @@ async fn a_tail_reaches_over_runs() {
 }
 
 #[tokio::test]
-async fn a_tail_of_a_long_log_is_found_from_its_end() {
+async fn tail_of_long_log_returns_last_lines() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
     let mut bytes = Vec::new();
@@ -200,26 +206,26 @@ async fn a_tail_of_a_long_log_is_found_from_its_end() {
         bytes.extend(writer.record(Stream::Stdout, 1, &format!("line {number}\n")));
     }
     writer.append(&bytes);
-    let text = logs(directory.path(), |wanted| wanted.tail = Some(2)).await;
+    let text = logs(directory.path(), |request| request.tail = Some(2)).await;
     assert_eq!(text, "line 99998\nline 99999\n");
-    let text = logs(directory.path(), |wanted| wanted.tail = Some(60_000)).await;
+    let text = logs(directory.path(), |request| request.tail = Some(60_000)).await;
     assert_eq!(text.lines().count(), 60_000);
     assert!(text.starts_with("line 40000\n"));
 }
 
 #[tokio::test]
-async fn since_and_until_cut_by_time() {
+async fn since_and_until_filter_by_time() {
     let directory = tempfile::tempdir().unwrap();
     three_runs(directory.path());
-    let text = logs(directory.path(), |wanted| {
-        wanted.since = Some(Timestamp(1002));
-        wanted.until = Some(Timestamp(3000));
+    let text = logs(directory.path(), |request| {
+        request.since = Some(Timestamp(1002));
+        request.until = Some(Timestamp(3000));
     });
     assert_eq!(text.await, "1.2\n2.0\n2.1\n2.2\n3.0\n");
 }
 
 #[tokio::test]
-async fn following_ends_with_the_last_run() {
+async fn following_stops_when_last_run_ends() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().to_owned();
     three_runs(&path);
@@ -227,25 +233,25 @@ async fn following_ends_with_the_last_run() {
     let following = tokio::spawn({
         let path = path.clone();
         async move {
-            logs(&path, |wanted| {
-                wanted.epoch = Epoch(3);
-                wanted.follow = true;
-                wanted.tail = Some(1);
+            logs(&path, |request| {
+                request.epoch = Epoch(3);
+                request.follow = true;
+                request.tail = Some(1);
             })
             .await
         }
     });
     let mut writer = Writer::new(&path, 3);
-    writer.say(Stream::Stdout, 1, "new\n");
+    writer.write_record(Stream::Stdout, 1, "new\n");
     writer.end();
     assert!(following.await.unwrap().ends_with("new\n"));
 }
 
 #[tokio::test]
-async fn the_end_of_a_run_is_heard_where_it_could_not_be_written_down() {
+async fn readers_stop_at_run_end_without_exit_file() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
-    writer.say(Stream::Stdout, 1, "one");
+    writer.write_record(Stream::Stdout, 1, "one");
     let readers = Readers::default();
     let path = directory.path();
     let mut attached = Reader::attach(path, Epoch(1), OutputFrom::Start, &readers).await.unwrap();
@@ -257,7 +263,7 @@ async fn the_end_of_a_run_is_heard_where_it_could_not_be_written_down() {
     readers.end();
     assert_eq!(next(&mut attached).await, None);
     let rest = async { while logs.next().await.is_some() {} };
-    tokio::time::timeout(LIMIT, rest).await.expect("its end");
+    tokio::time::timeout(TIMEOUT, rest).await.expect("the log reader finishes in time");
 }
 
 fn line(number: u64) -> String {
@@ -267,12 +273,12 @@ fn line(number: u64) -> String {
 /// Writes a little over one million bytes of output.
 fn long_log(writer: &mut Writer) {
     for number in 1..=1000 {
-        writer.say(Stream::Stdout, number, &line(number));
+        writer.write_record(Stream::Stdout, number, &line(number));
     }
 }
 
 #[tokio::test]
-async fn nothing_is_trimmed_away_under_one_who_is_attached_unless_it_stops_reading() {
+async fn trim_waits_for_attached_reader_unless_reader_stalls() {
     let directory = tempfile::tempdir().unwrap();
     let (path, readers) = (directory.path(), Readers::default());
     let mut writer = Writer::new(path, 1);
@@ -298,10 +304,10 @@ async fn nothing_is_trimmed_away_under_one_who_is_attached_unless_it_stops_readi
 }
 
 #[tokio::test]
-async fn what_is_trimmed_away_is_gone_for_logs_and_left_out_by_whoever_reads_on_for_ever() {
+async fn trimmed_output_is_skipped_by_logs_and_untracked_readers() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
-    writer.say(Stream::Stdout, 0, "first\n");
+    writer.write_record(Stream::Stdout, 0, "first\n");
     let readers = Readers::default();
     let mut slow = Reader::open_at(directory.path(), Epoch(1), 0, &readers).await.unwrap();
     assert_eq!(next(&mut slow).await.as_deref(), Some("first\n"));
@@ -318,11 +324,11 @@ async fn what_is_trimmed_away_is_gone_for_logs_and_left_out_by_whoever_reads_on_
 }
 
 #[tokio::test]
-async fn output_of_old_runs_goes_first() {
+async fn oldest_runs_output_is_deleted_first() {
     let directory = tempfile::tempdir().unwrap();
     for epoch in 1..=4 {
         let mut writer = Writer::new(directory.path(), epoch);
-        writer.say(Stream::Stdout, epoch, &format!("{epoch}{}\n", "x".repeat(10_000)));
+        writer.write_record(Stream::Stdout, epoch, &format!("{epoch}{}\n", "x".repeat(10_000)));
         writer.end();
     }
     forget_runs(directory.path(), Epoch(5), 30_000).unwrap();

@@ -31,18 +31,18 @@ pub struct LogExtent {
 
 /// Discards a run's oldest output beyond `max_bytes`, except output that `readers` still need. See
 /// [`Readers::oldest_needed_offset`].
-pub fn trim(log: &Path, most: u64, patience: u64, readers: &Readers) -> io::Result<LogExtent> {
+pub fn trim(log: &Path, max_bytes: u64, max_lag: u64, readers: &Readers) -> io::Result<LogExtent> {
     let file = File::options().read(true).write(true).open(log)?;
     let length = file.metadata()?.len();
     let begins = first_record_boundary(&file)?;
-    let needed = readers.need_from(length, patience);
-    if length.saturating_sub(begins) <= most || needed <= begins {
+    let needed = readers.oldest_needed_offset(length, max_lag);
+    if length.saturating_sub(begins) <= max_bytes || needed <= begins {
         return Ok(LogExtent { begins, length });
     }
-    let border = file::next_record_boundary(&file, length - most)?.min(needed);
+    let boundary = file::next_record_boundary(&file, length - max_bytes)?.min(needed);
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    match fallocate(&file, hole, 0, border) {
-        Ok(()) => Ok(LogExtent { begins: border, length }),
+    match fallocate(&file, hole, 0, boundary) {
+        Ok(()) => Ok(LogExtent { begins: boundary, length }),
         Err(error) => {
             tracing::warn!(log = %log.display(), %error, "output cannot be trimmed on this datastore");
             Ok(LogExtent { begins, length })
@@ -64,21 +64,21 @@ pub(super) fn first_record_boundary(file: &File) -> io::Result<u64> {
 
 /// Deletes the files of runs before `run`, oldest first, until their remaining logs total at most
 /// `max_bytes`.
-pub fn forget_runs(directory: &Path, run: Epoch, most: u64) -> io::Result<()> {
-    let mut kept = 0;
+pub fn forget_runs(directory: &Path, run: Epoch, max_bytes: u64) -> io::Result<()> {
+    let mut total_bytes = 0;
     for (age, epoch) in runs(directory, run)?.into_iter().rev().enumerate() {
         if epoch == run {
             continue;
         }
         let log = log_path(directory, epoch);
-        kept += std::fs::metadata(&log)?.blocks() * BLOCK;
-        if kept > most || age > RUNS_MAX {
+        total_bytes += std::fs::metadata(&log)?.blocks() * BLOCK;
+        if total_bytes > max_bytes || age > RUNS_MAX {
             std::fs::remove_file(&log)?;
-            let beside = [
+            let sidecar_files = [
                 crate::output::exit_path(directory, epoch),
                 super::syslog::offset_path(directory, epoch),
             ];
-            for path in beside {
+            for path in sidecar_files {
                 match std::fs::remove_file(path) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                     Ok(()) | Err(_) => {}

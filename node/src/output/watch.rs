@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 
 /// Wait timeout with inotify. It bounds the delay in noticing a change that inotify missed.
-const SAFETY: Duration = Duration::from_secs(1);
+const INOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval without inotify.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -26,10 +26,10 @@ impl LogWatch {
     pub fn new(directory: &Path) -> LogWatch {
         let flags = inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC;
         let events = inotify::init(flags).ok().filter(|events| {
-            let come = inotify::WatchFlags::CREATE
+            let directory_events = inotify::WatchFlags::CREATE
                 | inotify::WatchFlags::MOVED_TO
                 | inotify::WatchFlags::DELETE_SELF;
-            inotify::add_watch(events, directory, come).is_ok()
+            inotify::add_watch(events, directory, directory_events).is_ok()
         });
         let events = events.and_then(|events| berth_node_base::readiness::register(events).ok());
         LogWatch { events, watches_file: false }
@@ -41,8 +41,8 @@ impl LogWatch {
             return;
         }
         if let Some(events) = &self.events {
-            let grow = inotify::WatchFlags::MODIFY | inotify::WatchFlags::ATTRIB;
-            self.watches_file = inotify::add_watch(events.get_ref(), path, grow).is_ok();
+            let file_events = inotify::WatchFlags::MODIFY | inotify::WatchFlags::ATTRIB;
+            self.watches_file = inotify::add_watch(events.get_ref(), path, file_events).is_ok();
         }
     }
 
@@ -52,8 +52,8 @@ impl LogWatch {
             tokio::time::sleep(POLL_INTERVAL).await;
             return;
         };
-        let limit = if self.watches_file { SAFETY } else { POLL_INTERVAL };
-        if let Ok(Ok(mut ready)) = tokio::time::timeout(limit, events.readable()).await {
+        let timeout = if self.watches_file { INOTIFY_TIMEOUT } else { POLL_INTERVAL };
+        if let Ok(Ok(mut ready)) = tokio::time::timeout(timeout, events.readable()).await {
             let mut buffer = [0; 4096];
             while rustix::io::read(events.get_ref(), &mut buffer).is_ok_and(|count| count > 0) {}
             ready.clear_ready();

@@ -87,14 +87,14 @@ fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
     let CloneOptions { enabled, idle, most, templates_directory } = settings.clones.clone();
     let default = || settings.state_directory.join("templates");
     // The demand of a container VM with no explicit resources, on a cluster with default settings.
-    let usual = Demand { memory: EndpointDefaults::default().memory, ..Demand::default() };
+    let default_demand = Demand { memory: EndpointDefaults::default().memory, ..Demand::default() };
     ClonesOptions {
         templates: templates_directory.unwrap_or_else(default),
         spares: settings.run_directory.join("spares"),
         limits: (enabled && most > 0).then_some(PoolLimits { idle, most }),
         usual: Some(TemplateKind {
             vcpus: 1,
-            memory: usual.memory_class(),
+            memory: default_demand.memory_class(),
             cpu_model: berth_model::cluster::cpu::AUTO.to_owned(),
             network: NetworkBackend::Switch,
         }),
@@ -104,13 +104,13 @@ fn clones(settings: &Settings, metrics: CloneMetrics) -> ClonesOptions {
 
 /// Prepares the hypervisor for the kinds of VM that run on the hosts whose leases this node
 /// watches.
-pub(super) async fn expect_machines(
+pub(super) async fn prepare_for_failover(
     mut contact: watch::Receiver<LeaderContact>,
     hypervisor: Arc<dyn Hypervisor>,
 ) {
     while contact.changed().await.is_ok() {
-        let told = contact.borrow_and_update().watch.clone();
-        for kind in told.iter().flat_map(|told| &told.expected) {
+        let lease_watch = contact.borrow_and_update().watch.clone();
+        for kind in lease_watch.iter().flat_map(|lease_watch| &lease_watch.expected) {
             hypervisor.expect_kind(kind);
         }
     }

@@ -29,7 +29,7 @@ use berth_node_images::registry::Registries;
 use berth_node_images::{self as images, Loader};
 use berth_wire::identity::{Identity, Role};
 use berth_wire::tls::Tls;
-use hypervisor::{confiner, expect_machines, hypervisor};
+use hypervisor::{confiner, hypervisor, prepare_for_failover};
 use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
@@ -66,8 +66,8 @@ pub async fn run_with(
     let vm_metrics = VmMetrics::register(&registry).map_err(NodeError::Registry)?;
     let clones = CloneMetrics::register(&registry).map_err(NodeError::Registry)?;
     berth_metrics::process::register(&registry).map_err(NodeError::Registry)?;
-    let own = tls.clone();
-    certificate::register_with(&registry, move || own.expires_at_ms())
+    let own_tls = tls.clone();
+    certificate::register_with(&registry, move || own_tls.expires_at_ms())
         .map_err(NodeError::Registry)?;
     let (server, address) = metrics_server::serve(settings.metrics_listen, Some(&tls), registry)?;
     let server_handle = server.handle();
@@ -82,16 +82,18 @@ pub async fn run_with(
         registrar
     })
     .await;
-    let heard = known_schedulers(&settings.state_directory);
+    let saved_schedulers = known_schedulers(&settings.state_directory);
     // Use the configured schedulers until the cell has sent its own list.
-    let told = heard.as_ref().map_or(&settings.schedulers, |heard| &heard.addresses);
+    let told = saved_schedulers
+        .as_ref()
+        .map_or(&settings.schedulers, |saved_schedulers| &saved_schedulers.addresses);
     let schedulers = watch::Sender::new(told.keys().copied().collect());
     // Set up networking before spare VMs are started and before any VM is adopted.
     let networks = open_networks(&settings).await;
-    networks.close_off(&settings.closed);
-    networks.close(told);
+    networks.block_destinations(&settings.closed);
+    networks.block_schedulers(told);
     networks.reserve([settings.stream_listen.port(), address.port()].into());
-    actix_rt::spawn(networks.clone().attend(metrics.clone()));
+    actix_rt::spawn(networks.clone().run(metrics.clone()));
     let confiner = confiner(&settings, &metrics).await?;
     let hypervisor =
         hypervisor(&settings, confiner.clone(), clones).await.map_err(NodeError::Hypervisor)?;
@@ -100,28 +102,28 @@ pub async fn run_with(
     if let Err(error) = blocking(move || vm::remove_incomplete_runs(&run_directory)).await {
         tracing::warn!(%error, "cannot remove incomplete run directories");
     }
-    let left = vm::saved_settings(&settings.run_directory)
+    let saved_runs = vm::saved_settings(&settings.run_directory)
         .await
         .map_err(|source| NodeError::Adopt { path: settings.run_directory.clone(), source })?;
-    let passages = vm::migration::MigrationChannels::default();
-    let around = agent::AgentContext {
+    let migration_channels = vm::migration::MigrationChannels::default();
+    let context = agent::AgentContext {
         run_directory: settings.run_directory.clone(),
         datastores: datastores.clone(),
         hypervisor: hypervisor.clone(),
         networks: networks.clone(),
-        passages: passages.clone(),
+        passages: migration_channels.clone(),
         vm_metrics,
         metrics: metrics.clone(),
     };
-    let (agent, changes) = Agent::start(around, left);
-    let (contact, guard) = connect_keeper(&settings, &agent, &metrics);
+    let (agent, changes) = Agent::start(context, saved_runs);
+    let (contact, safeguards) = connect_keeper(&settings, &agent, &metrics);
     sweep(&datastores, settings.host).await;
 
     let (listener, stream_address) = listen(&settings)?;
     let registries = Registries::new(settings.registries.clone());
     let backups = BackupStores::new(&settings.backup_stores).map_err(NodeError::Backups)?;
     let loader = Loader::new(settings.host, &settings.limits, registries, metrics.clone());
-    let around = streams::StreamContext {
+    let context = streams::StreamContext {
         tls: tls.clone(),
         agent: Mailbox::<Locate>::new(&agent, metrics.mailbox("agent")),
         visits: Mailbox::new(&agent, metrics.mailbox("agent")),
@@ -135,13 +137,13 @@ pub async fn run_with(
         hypervisor: hypervisor.clone(),
         image_tool: settings.qemu_img.clone(),
         backups,
-        passages,
+        passages: migration_channels,
     };
     // Streams get their own thread, so that encrypting an archive cannot delay a heartbeat.
     let streams = actix_rt::Arbiter::new();
-    streams.spawn(streams::serve(listener, around));
+    streams.spawn(streams::serve(listener, context));
 
-    let machine = StaticHostFacts {
+    let static_facts = StaticHostFacts {
         accelerator: hypervisor.accelerator(),
         cpu: hypervisor.cpu(),
         hypervisor: hypervisor.description(),
@@ -150,14 +152,14 @@ pub async fn run_with(
         metrics_address: address,
         shares: hypervisor.weighs(),
         networks: networks.clone(),
-        guard: guard.clone(),
+        guard: safeguards.clone(),
     };
     // Wait for the switch first, or the cell would treat this host as having no network support.
-    networks.introduced().await;
+    networks.wait_for_switch().await;
     let mut labelled = settings.clone();
     labelled.labels.extend(hypervisor.cpu_labels());
-    let gatherer = FactsCollector::new(labelled, machine, registrar, metrics.clone());
-    let (gatherer, facts) = gather(gatherer).await;
+    let collector = FactsCollector::new(labelled, static_facts, registrar, metrics.clone());
+    let (collector, facts) = gather(collector).await;
     let session = Session::start(
         session::SessionContext {
             tls,
@@ -165,7 +167,7 @@ pub async fn run_with(
             floor: session::FLOOR.load(&settings.state_directory).map_err(|source| {
                 NodeError::State { path: settings.state_directory.clone(), source }
             })?,
-            heard,
+            heard: saved_schedulers,
             schedulers,
             contact: contact.clone(),
             state_directory: settings.state_directory.clone(),
@@ -178,13 +180,14 @@ pub async fn run_with(
     let reports = Mailbox::new(&session, metrics.mailbox("session"));
     Mailbox::new(&agent, metrics.mailbox("agent")).ask(SetReportSink(reports)).await;
     let told = Mailbox::new(&session, metrics.mailbox("session"));
-    actix_rt::spawn(keep_gathering(gatherer, told, networks, guard));
-    let testify = Mailbox::new(&session, metrics.mailbox("session"));
+    actix_rt::spawn(keep_gathering(collector, told, networks, safeguards));
+    let observations = Mailbox::new(&session, metrics.mailbox("session"));
     let (runs, fencing) = (Mailbox::new(&agent, metrics.mailbox("agent")), metrics.fencing);
-    actix_rt::spawn(usage::run(contact.subscribe(), runs, testify.clone(), fencing.clone()));
-    actix_rt::spawn(expect_machines(contact.subscribe(), hypervisor.clone()));
-    let tell = move |sightings| testify.post(SendObservations(FromNode::Sightings(sightings)));
-    actix_rt::spawn(witness::run(contact.subscribe(), datastores, fencing, tell));
+    actix_rt::spawn(usage::run(contact.subscribe(), runs, observations.clone(), fencing.clone()));
+    actix_rt::spawn(prepare_for_failover(contact.subscribe(), hypervisor.clone()));
+    let send_sightings =
+        move |sightings| observations.post(SendObservations(FromNode::Sightings(sightings)));
+    actix_rt::spawn(witness::run(contact.subscribe(), datastores, fencing, send_sightings));
 
     shutdown.await;
     tracing::info!("node stopping; container VMs keep running");
@@ -207,21 +210,25 @@ fn connect_keeper(
         None
     });
     let contact = watch::Sender::new(LeaderContact { terms, ..LeaderContact::default() });
-    let (words, word) = watch::channel(keeper::NodeHeartbeat::default());
-    actix_rt::spawn(connectivity::run(contact.subscribe(), words, metrics.fencing.clone()));
+    let (heartbeat_sender, heartbeat) = watch::channel(keeper::NodeHeartbeat::default());
+    actix_rt::spawn(connectivity::run(
+        contact.subscribe(),
+        heartbeat_sender,
+        metrics.fencing.clone(),
+    ));
     let (is_strong, late) = (watch::Sender::new(false), watch::Sender::default());
     let locks = locks::probe(&settings.datastores, settings.host, &metrics.fencing);
-    let guard =
+    let safeguards =
         FencingSafeguards { is_strong: is_strong.subscribe(), late: late.subscribe(), locks };
     actix_rt::spawn(keeper_link::run_keeper_client(keeper_link::KeeperClient {
         run_directory: settings.run_directory.clone(),
-        word,
+        word: heartbeat,
         is_strong,
         late,
         agent: Mailbox::new(agent, metrics.mailbox("agent")),
         metrics: metrics.clone(),
     }));
-    (contact, guard)
+    (contact, safeguards)
 }
 
 async fn open_networks(settings: &Settings) -> Networks {
@@ -299,20 +306,20 @@ fn listen(settings: &Settings) -> Result<(TcpListener, String), NodeError> {
 }
 
 async fn gather(
-    mut gatherer: FactsCollector,
+    mut collector: FactsCollector,
 ) -> (FactsCollector, Result<berth_model::HostFacts, FactsError>) {
     blocking(move || {
-        let facts = gatherer.gather();
-        (gatherer, facts)
+        let facts = collector.gather();
+        (collector, facts)
     })
     .await
 }
 
 async fn keep_gathering(
-    mut gatherer: FactsCollector,
+    mut collector: FactsCollector,
     session: Mailbox<FactsGathered>,
     networks: Networks,
-    mut guard: FencingSafeguards,
+    mut safeguards: FencingSafeguards,
 ) {
     let mut clock = tokio::time::interval(FACTS_PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -321,12 +328,12 @@ async fn keep_gathering(
         tokio::select! {
             _ = clock.tick() => {}
             // Report a new switch address at once, because the cell's networks depend on it.
-            () = networks.moved(address) => {}
-            () = guard.changed() => {}
+            () = networks.wait_for_address_change(address) => {}
+            () = safeguards.changed() => {}
         }
         address = networks.address().or(address);
         let facts;
-        (gatherer, facts) = gather(gatherer).await;
+        (collector, facts) = gather(collector).await;
         match facts {
             Ok(facts) => {
                 // If the mailbox is full, drop these facts. It will have drained by the next
@@ -355,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_node_with_one_run_directory_is_refused() {
+    fn second_node_on_same_run_directory_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let first = lock(directory.path()).unwrap();
         assert!(matches!(lock(directory.path()), Err(NodeError::Running(_))));
@@ -364,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_of_another_host_or_role_is_refused() {
+    fn certificate_for_other_host_or_role_is_refused() {
         let host = HostId::from_bytes([1; 16]);
         let check = |role, id: HostId| {
             check_identity(&Identity::new("cell", role, id.to_string()), host).is_ok()

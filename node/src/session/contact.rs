@@ -40,15 +40,15 @@ pub struct SendObservations(pub FromNode);
 
 impl Session {
     /// Publishes the current [`LeaderContact`]. Called after every state change.
-    pub(super) fn show_contact(&self) {
+    pub(super) fn publish_contact(&self) {
         let has_leader = matches!(self.state, SessionState::Registered { .. });
-        let told = self.around.heard.iter().flat_map(|heard| heard.addresses.values());
-        let schedulers = told.chain(self.around.seeds.values()).copied().collect();
-        self.around.contact.send_if_modified(|contact| {
+        let listed = self.dependencies.heard.iter().flat_map(|list| list.addresses.values());
+        let schedulers = listed.chain(self.dependencies.seeds.values()).copied().collect();
+        self.dependencies.contact.send_if_modified(|contact| {
             let (watch, terms) =
                 (contact.watch.clone().filter(|_| has_leader), contact.terms.clone());
-            let now = LeaderContact { has_leader, watch, terms, schedulers };
-            std::mem::replace(contact, now) != *contact
+            let updated = LeaderContact { has_leader, watch, terms, schedulers };
+            std::mem::replace(contact, updated) != *contact
         });
     }
 
@@ -58,7 +58,7 @@ impl Session {
         }
         let terms =
             WatchTerms { lease_seconds: watch.lease_seconds, landmarks: watch.landmarks.clone() };
-        self.around.contact.send_modify(|contact| {
+        self.dependencies.contact.send_modify(|contact| {
             if let Some(files) =
                 self.files.as_ref().filter(|_| contact.terms.as_ref() != Some(&terms))
             {
@@ -74,7 +74,7 @@ impl Handler<Posted<SendObservations>> for Session {
 
     fn handle(&mut self, posted: Posted<SendObservations>, _: &mut Self::Context) {
         let message = posted.take().0;
-        if self.around.contact.borrow().watch.is_some() {
+        if self.dependencies.contact.borrow().watch.is_some() {
             self.send(message);
         }
     }

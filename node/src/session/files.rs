@@ -28,7 +28,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_kept_is_found_again_and_a_damaged_file_is_an_error() {
+    fn stored_floor_round_trips_and_corrupt_file_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(FLOOR.load(directory.path()).unwrap(), None);
         FLOOR.store(directory.path(), &floor(77)).unwrap();
@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_version_one_never_change() {
+    fn version_one_encoding_is_stable() {
         let directory = tempfile::tempdir().unwrap();
         FLOOR.store(directory.path(), &floor(7)).unwrap();
         let bytes = fs::read(directory.path().join("obeyed")).unwrap();
@@ -48,14 +48,14 @@ mod tests {
         let addresses = BTreeMap::from([(4, "192.0.2.4:7131".parse().unwrap())]);
         let holder = CertificateSubject::new("node", "n");
         let revocation = Revocation { at: Timestamp(5), ends: Timestamp(6) };
-        let told = Schedulers {
+        let schedulers = Schedulers {
             cell: CELL,
             incarnation: Incarnation(1),
             as_of: 9,
             addresses,
             revoked: Arc::new([(holder, revocation)].into()),
         };
-        SCHEDULERS.store(directory.path(), &told).unwrap();
+        SCHEDULERS.store(directory.path(), &schedulers).unwrap();
         let bytes = fs::read(directory.path().join("schedulers")).unwrap();
         assert_eq!(bytes[..4], [0x04, 0x4e, 1, 0]);
         let address = [4, 0, 192, 0, 2, 4, 251, 0xdb, 0x1b];

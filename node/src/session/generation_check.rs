@@ -29,7 +29,7 @@ pub struct GenerationCheck {
     floor: Option<GenerationFloor>,
     held: Option<Assignment>,
     /// The roll call answer has not been committed yet.
-    untold: bool,
+    roll_call_pending: bool,
 }
 
 /// The result of checking a leader's welcome.
@@ -59,7 +59,7 @@ pub enum AssignmentVerdict {
 
 impl GenerationCheck {
     pub fn new(floor: Option<GenerationFloor>) -> GenerationCheck {
-        GenerationCheck { floor, held: None, untold: false }
+        GenerationCheck { floor, held: None, roll_call_pending: false }
     }
 
     pub fn held(&self) -> Option<Generation> {
@@ -68,7 +68,7 @@ impl GenerationCheck {
 
     /// Returns the floor to save on disk, or `None` while the roll call answer is uncommitted.
     pub fn floor(&self) -> Option<GenerationFloor> {
-        self.floor.filter(|_| !self.untold)
+        self.floor.filter(|_| !self.roll_call_pending)
     }
 
     /// Checks a leader's welcome. Generations restart from 0 in a different cell or a later
@@ -81,25 +81,25 @@ impl GenerationCheck {
             Some(floor) if floor.cell == cell && floor.incarnation == incarnation => {}
             // Cells created by the first release started at incarnation 0. A new host has no runs
             // to report to them.
-            None if incarnation == Incarnation(0) => self.begin(cell, incarnation, false),
-            Some(_) | None => self.begin(cell, incarnation, true),
+            None if incarnation == Incarnation(0) => self.reset(cell, incarnation, false),
+            Some(_) | None => self.reset(cell, incarnation, true),
         }
-        if self.untold { WelcomeOutcome::Anew } else { WelcomeOutcome::Known }
+        if self.roll_call_pending { WelcomeOutcome::Anew } else { WelcomeOutcome::Known }
     }
 
-    fn begin(&mut self, cell: CellId, incarnation: Incarnation, untold: bool) {
+    fn reset(&mut self, cell: CellId, incarnation: Incarnation, roll_call_pending: bool) {
         self.floor = Some(GenerationFloor { cell, incarnation, generation: Generation(0) });
         self.held = None;
-        self.untold = untold;
+        self.roll_call_pending = roll_call_pending;
     }
 
     /// Records that the roll call answer is in the cell's log.
-    pub fn told(&mut self) {
-        self.untold = false;
+    pub fn roll_call_committed(&mut self) {
+        self.roll_call_pending = false;
     }
 
     pub fn update(&mut self, update: &AssignmentUpdate) -> AssignmentVerdict {
-        if self.untold {
+        if self.roll_call_pending {
             return AssignmentVerdict::Untold;
         }
         let floor = self.floor.map_or(Generation(0), |floor| floor.generation);
@@ -109,8 +109,8 @@ impl GenerationCheck {
             }
             self.held = None;
         }
-        let nothing = Assignment::default();
-        let held = self.held.as_ref().unwrap_or(&nothing);
+        let empty = Assignment::default();
+        let held = self.held.as_ref().unwrap_or(&empty);
         let encode = |id: &_, order: &_| codec::encode(&(id, order));
         match held.updated(update, encode) {
             Ok(next) => {
@@ -125,6 +125,14 @@ impl GenerationCheck {
                 AssignmentVerdict::WholeWanted { reason: error.to_string() }
             }
         }
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl GenerationCheck {
+    pub fn told(&mut self) {
+        self.roll_call_committed()
     }
 }
 
@@ -151,43 +159,43 @@ mod tests {
     }
 
     fn welcomed() -> GenerationCheck {
-        let mut obedience = GenerationCheck::default();
-        obedience.welcomed(CELL, Incarnation(0));
-        obedience
+        let mut check = GenerationCheck::default();
+        check.welcomed(CELL, Incarnation(0));
+        check
     }
 
     #[test]
-    fn steps_from_what_is_held_are_followed() {
+    fn incremental_update_applies_to_current_assignment() {
         let (first, second) = (assignment(5, &[1, 2]), assignment(9, &[2, 3]));
-        let mut obedience = welcomed();
-        assert_eq!(obedience.update(&update(None, &first)), AssignmentVerdict::Obey(first.clone()));
+        let mut check = welcomed();
+        assert_eq!(check.update(&update(None, &first)), AssignmentVerdict::Obey(first.clone()));
         let step = update(Some(&first), &second);
         assert_eq!(step.set.len(), 1);
-        assert_eq!(obedience.update(&step), AssignmentVerdict::Obey(second));
-        assert_eq!(obedience.floor().unwrap().generation, Generation(9));
+        assert_eq!(check.update(&step), AssignmentVerdict::Obey(second));
+        assert_eq!(check.floor().unwrap().generation, Generation(9));
     }
 
     #[test]
-    fn a_step_that_does_not_fit_changes_nothing_and_asks_for_the_whole() {
+    fn mismatched_update_changes_nothing_and_requests_full_assignment() {
         let (first, second) = (assignment(5, &[1]), assignment(9, &[1, 2]));
-        let mut obedience = welcomed();
+        let mut check = welcomed();
         let step = update(Some(&first), &second);
-        assert!(matches!(obedience.update(&step), AssignmentVerdict::WholeWanted { .. }));
-        obedience.update(&update(None, &first));
+        assert!(matches!(check.update(&step), AssignmentVerdict::WholeWanted { .. }));
+        check.update(&update(None, &first));
         let mut damaged = update(Some(&first), &second);
         damaged.set.clear();
-        assert!(matches!(obedience.update(&damaged), AssignmentVerdict::WholeWanted { .. }));
-        assert_eq!(obedience.held(), Some(Generation(5)));
-        assert!(matches!(obedience.update(&step), AssignmentVerdict::Obey(_)));
+        assert!(matches!(check.update(&damaged), AssignmentVerdict::WholeWanted { .. }));
+        assert_eq!(check.held(), Some(Generation(5)));
+        assert!(matches!(check.update(&step), AssignmentVerdict::Obey(_)));
     }
 
     #[test]
-    fn an_older_generation_is_refused_also_after_a_restart() {
-        let mut obedience = welcomed();
-        obedience.update(&update(None, &assignment(9, &[1])));
+    fn older_generation_is_refused_even_after_restart() {
+        let mut check = welcomed();
+        check.update(&update(None, &assignment(9, &[1])));
         let older = update(None, &assignment(8, &[1, 2]));
-        assert_eq!(obedience.update(&older), AssignmentVerdict::Older { floor: Generation(9) });
-        let mut restarted = GenerationCheck::new(obedience.floor());
+        assert_eq!(check.update(&older), AssignmentVerdict::Older { floor: Generation(9) });
+        let mut restarted = GenerationCheck::new(check.floor());
         restarted.welcomed(CELL, Incarnation(0));
         assert_eq!(restarted.update(&older), AssignmentVerdict::Older { floor: Generation(9) });
         let again = update(None, &assignment(9, &[1]));
@@ -195,27 +203,27 @@ mod tests {
     }
 
     #[test]
-    fn another_incarnation_counts_anew_and_is_obeyed_once_it_knows_what_runs_here() {
-        let mut obedience = welcomed();
-        obedience.update(&update(None, &assignment(9, &[1])));
-        let before = obedience.floor();
-        assert_eq!(obedience.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Anew);
-        assert_eq!((obedience.held(), obedience.floor()), (None, None));
+    fn new_incarnation_resets_generation_and_requires_roll_call() {
+        let mut check = welcomed();
+        check.update(&update(None, &assignment(9, &[1])));
+        let before = check.floor();
+        assert_eq!(check.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Anew);
+        assert_eq!((check.held(), check.floor()), (None, None));
         let first = update(None, &assignment(2, &[]));
-        assert_eq!(obedience.update(&first), AssignmentVerdict::Untold);
+        assert_eq!(check.update(&first), AssignmentVerdict::Untold);
         // A node that restarts at this point starts from its previously saved floor.
         let mut restarted = GenerationCheck::new(before);
         assert_eq!(restarted.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Anew);
-        obedience.told();
-        assert!(matches!(obedience.update(&first), AssignmentVerdict::Obey(_)));
-        assert_eq!(obedience.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Known);
+        check.roll_call_committed();
+        assert!(matches!(check.update(&first), AssignmentVerdict::Obey(_)));
+        assert_eq!(check.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Known);
     }
 
     #[test]
-    fn a_past_life_of_the_cell_is_not_obeyed() {
-        let mut obedience = GenerationCheck::default();
-        assert_eq!(obedience.welcomed(CELL, Incarnation(5)), WelcomeOutcome::Anew);
-        assert_eq!(obedience.welcomed(CELL, Incarnation(4)), WelcomeOutcome::Past);
-        assert_eq!(obedience.welcomed(CELL, Incarnation(5)), WelcomeOutcome::Anew);
+    fn earlier_incarnation_is_rejected() {
+        let mut check = GenerationCheck::default();
+        assert_eq!(check.welcomed(CELL, Incarnation(5)), WelcomeOutcome::Anew);
+        assert_eq!(check.welcomed(CELL, Incarnation(4)), WelcomeOutcome::Past);
+        assert_eq!(check.welcomed(CELL, Incarnation(5)), WelcomeOutcome::Anew);
     }
 }

@@ -16,26 +16,33 @@ impl Session {
         match message {
             FromScheduler::Welcome { cell, incarnation, silent_after_ms } => {
                 let SessionState::Registering { replica, link } = &self.state else {
-                    return self.lose("unexpected welcome message", context);
+                    return self.reconnect("unexpected welcome message", context);
                 };
                 tracing::info!(replica, %cell, silent_after_ms, "registered with the leader");
                 let link = link.clone();
-                let welcome = self.obedience.welcomed(cell, incarnation);
+                let welcome = self.generation_check.welcomed(cell, incarnation);
                 if welcome == WelcomeOutcome::Past {
                     let incarnation = incarnation.0;
                     tracing::error!(replica, %cell, incarnation,
                         "the scheduler belongs to an earlier incarnation of the cell");
-                    return self.lose("welcomed by an earlier incarnation of the cell", context);
+                    return self
+                        .reconnect("welcomed by an earlier incarnation of the cell", context);
                 }
                 let beat_ms = u64::try_from(HEARTBEAT.as_millis()).unwrap_or(u64::MAX);
                 // Use half of the leader's timeout, so that this node reaches a new leader before
                 // that leader declares it unresponsive.
-                let patience = (silent_after_ms / 2 / beat_ms).max(MISSED_HEARTBEATS_MIN);
+                let missed_heartbeats_max =
+                    (silent_after_ms / 2 / beat_ms).max(MISSED_HEARTBEATS_MIN);
                 self.route.welcomed(*replica);
-                self.around.metrics.sessions_opened.inc();
-                self.enter(SessionState::Registered { link, sequence: 0, answered: 0, patience });
+                self.dependencies.metrics.sessions_opened.inc();
+                self.enter(SessionState::Registered {
+                    link,
+                    sequence: 0,
+                    answered: 0,
+                    missed_heartbeats_max,
+                });
                 self.assigned = false;
-                self.whole_wanted = None;
+                self.resync_reason = None;
                 self.outbox.rewind();
                 self.send_host_facts();
                 self.report();
@@ -53,33 +60,33 @@ impl Session {
             }
             FromScheduler::Refused { reason } => {
                 tracing::error!(reason, "the leader rejected this host");
-                self.lose("refused", context);
+                self.reconnect("refused", context);
             }
             FromScheduler::Assignment(update) => {
                 if matches!(self.state, SessionState::Registered { .. }) {
-                    let verdict = self.obedience.update(&update);
-                    self.follow(verdict);
+                    let verdict = self.generation_check.update(&update);
+                    self.apply_verdict(verdict);
                 }
             }
-            FromScheduler::Heard { sequence: heard } => {
+            FromScheduler::Heard { sequence: acknowledged } => {
                 if let SessionState::Registered { answered, .. } = &mut self.state {
-                    *answered = heard;
+                    *answered = acknowledged;
                 }
             }
             FromScheduler::ReportKept { last } => {
-                let settled = self.outbox.keep(last);
-                self.beats_without_keep = 0;
-                self.around.metrics.facts_reported.inc_by(settled as u64);
-                if self.roll.take_if(|roll| *roll <= last).is_some() {
+                let committed = self.outbox.acknowledge(last);
+                self.beats_without_commit = 0;
+                self.dependencies.metrics.facts_reported.inc_by(committed as u64);
+                if self.roll_call_last_fact.take_if(|roll| *roll <= last).is_some() {
                     self.roll_call_committed();
                 }
                 self.report();
             }
-            FromScheduler::Schedulers(schedulers) => self.learn(schedulers),
+            FromScheduler::Schedulers(schedulers) => self.update_schedulers(schedulers),
             FromScheduler::Watch(watch) => self.watch(*watch),
             FromScheduler::Directory(update) => {
                 if matches!(self.state, SessionState::Registered { .. }) {
-                    self.around.networks.learn(*update);
+                    self.dependencies.networks.update_directory(*update);
                 }
             }
         }
@@ -87,33 +94,33 @@ impl Session {
 
     /// The cell has recorded this host's runs, so its assignments can be applied.
     fn roll_call_committed(&mut self) {
-        self.obedience.told();
+        self.generation_check.roll_call_committed();
         self.save_floor();
-        if std::mem::take(&mut self.too_early) {
+        if std::mem::take(&mut self.has_ignored_assignment) {
             let reason = "the roll call had to be answered first".to_owned();
             // The leader already has the assignment, so request it at once instead of at the next
             // heartbeat.
             if !self.send(FromNode::WholeWanted { reason: reason.clone() }) {
-                self.whole_wanted = Some(reason);
+                self.resync_reason = Some(reason);
             }
         }
     }
 
     fn save_floor(&self) {
         if let Some(files) = &self.files {
-            files.floor.send_replace(self.obedience.floor());
+            files.floor.send_replace(self.generation_check.floor());
         }
     }
 
-    fn follow(&mut self, verdict: AssignmentVerdict) {
+    fn apply_verdict(&mut self, verdict: AssignmentVerdict) {
         match verdict {
             AssignmentVerdict::Obey(assignment) => {
                 let generation = assignment.generation;
-                let whole = i64::try_from(generation.0).unwrap_or(i64::MAX);
-                self.around.metrics.assignment_generation.set(whole);
-                self.around.metrics.assignments_obeyed.inc();
+                let gauge_value = i64::try_from(generation.0).unwrap_or(i64::MAX);
+                self.dependencies.metrics.assignment_generation.set(gauge_value);
+                self.dependencies.metrics.assignments_obeyed.inc();
                 self.save_floor();
-                self.whole_wanted = None;
+                self.resync_reason = None;
                 let first = !std::mem::replace(&mut self.assigned, true);
                 self.notify_agent(AgentOrders::Obey { assignment: Arc::new(assignment), first });
                 self.send(FromNode::Obeyed { generation });
@@ -123,38 +130,38 @@ impl Session {
                     floor = floor.0,
                     "rejected an assignment older than one already applied"
                 );
-                self.around.metrics.assignment_refused("older");
+                self.dependencies.metrics.assignment_refused("older");
                 let reason = format!("generation {} was already applied", floor.0);
-                self.whole_wanted = Some(reason);
+                self.resync_reason = Some(reason);
             }
             AssignmentVerdict::WholeWanted { reason } => {
                 tracing::warn!(
                     reason,
                     "cannot apply the assignment update; requesting the full assignment"
                 );
-                self.around.metrics.assignment_refused("misfit");
+                self.dependencies.metrics.assignment_refused("misfit");
                 self.send(FromNode::WholeWanted { reason });
             }
-            AssignmentVerdict::Untold => self.too_early = true,
+            AssignmentVerdict::Untold => self.has_ignored_assignment = true,
         }
     }
 
     /// Applies a new scheduler list. The leader sends it when the schedulers or the revocations
     /// change, or after this node was disconnected.
-    fn learn(&mut self, schedulers: Schedulers) {
-        if self.around.heard.as_ref().is_some_and(|heard| !schedulers.follows(heard)) {
+    fn update_schedulers(&mut self, schedulers: Schedulers) {
+        if self.dependencies.heard.as_ref().is_some_and(|known| !schedulers.follows(known)) {
             return;
         }
-        if self.route.learn(&schedulers.addresses) {
+        if self.route.set_replicas(&schedulers.addresses) {
             let replicas: Vec<u64> = schedulers.addresses.keys().copied().collect();
             tracing::info!(?replicas, "scheduler addresses updated");
         }
         if let Some(files) = &self.files {
             files.schedulers.send_replace(Some(schedulers.clone()));
         }
-        self.around.tls.revoke(by_name(&schedulers.revoked));
-        self.around.networks.close(&schedulers.addresses);
-        self.around.schedulers.send_replace(schedulers.addresses.keys().copied().collect());
-        self.around.heard = Some(schedulers);
+        self.dependencies.tls.revoke(by_name(&schedulers.revoked));
+        self.dependencies.networks.block_schedulers(&schedulers.addresses);
+        self.dependencies.schedulers.send_replace(schedulers.addresses.keys().copied().collect());
+        self.dependencies.heard = Some(schedulers);
     }
 }

@@ -44,7 +44,7 @@ pub(super) async fn serve(
             let (queue, messages) = mpsc::channel(QUEUE);
             let opened = ConnectionEvent {
                 attempt,
-                what: ConnectionEventKind::Opened { replica, link: queue },
+                kind: ConnectionEventKind::Opened { replica, link: queue },
             };
             if session.send(opened).await.is_err() {
                 return;
@@ -57,7 +57,7 @@ pub(super) async fn serve(
     };
     // This fails only if the actor has stopped, in which case no notification is needed.
     let _ =
-        session.send(ConnectionEvent { attempt, what: ConnectionEventKind::Ended(reason) }).await;
+        session.send(ConnectionEvent { attempt, kind: ConnectionEventKind::Ended(reason) }).await;
 }
 
 /// Returns a connection to the first replica that responds. A replica that drops packets does not
@@ -120,8 +120,8 @@ async fn read(mut receiver: LinkReceiver, attempt: u64, session: &Addr<Session>)
     loop {
         match receiver.receive::<FromScheduler>().await {
             Ok(Some(message)) => {
-                let what = ConnectionEventKind::Received(Box::new(message));
-                if session.send(ConnectionEvent { attempt, what }).await.is_err() {
+                let kind = ConnectionEventKind::Received(Box::new(message));
+                if session.send(ConnectionEvent { attempt, kind }).await.is_err() {
                     return "the session actor is gone".into();
                 }
             }

@@ -98,7 +98,7 @@ pub struct FactsGathered(pub Box<HostFacts>);
 #[rtype(result = "()")]
 pub(crate) struct ConnectionEvent {
     attempt: u64,
-    what: ConnectionEventKind,
+    kind: ConnectionEventKind,
 }
 
 #[derive(Debug)]
@@ -109,28 +109,28 @@ pub(crate) enum ConnectionEventKind {
 }
 
 pub struct Session {
-    around: SessionContext,
+    dependencies: SessionContext,
     facts: HostFacts,
     /// The host facts last sent to the connected scheduler.
-    told: Option<HostFacts>,
+    sent_facts: Option<HostFacts>,
     route: DialSchedule,
-    obedience: GenerationCheck,
+    generation_check: GenerationCheck,
     outbox: Outbox,
     state: SessionState,
     /// Sequence number of the current connection attempt.
     attempt: u64,
     files: Option<SessionFiles>,
-    untold: PendingOrders,
+    pending_orders: PendingOrders,
     /// Whether an assignment has been applied in this session.
     assigned: bool,
-    beats_without_keep: u32,
+    beats_without_commit: u32,
     /// Reason for requesting the full assignment at the next heartbeat. The delay gives a new
     /// leader time to catch up.
-    whole_wanted: Option<String>,
+    resync_reason: Option<String>,
     /// Sequence number of the last fact of the roll call answer.
-    roll: Option<u64>,
+    roll_call_last_fact: Option<u64>,
     /// An assignment arrived before the roll call answer was committed, and was ignored.
-    too_early: bool,
+    has_ignored_assignment: bool,
 }
 
 /// The session state that survives a restart.
@@ -142,40 +142,41 @@ struct SessionFiles {
 
 impl Session {
     /// Starts the session on the current arbiter. The node registers with `facts`.
-    pub fn start(around: SessionContext, facts: HostFacts) -> Addr<Session> {
-        let first = usize::from(around.tls.identity().id.bytes().fold(0_u8, u8::wrapping_add));
-        let mut route = DialSchedule::new(&around.seeds, first);
-        if let Some(heard) = &around.heard {
-            route.learn(&heard.addresses);
-            around.tls.revoke(by_name(&heard.revoked));
+    pub fn start(dependencies: SessionContext, facts: HostFacts) -> Addr<Session> {
+        let first =
+            usize::from(dependencies.tls.identity().id.bytes().fold(0_u8, u8::wrapping_add));
+        let mut route = DialSchedule::new(&dependencies.seeds, first);
+        if let Some(listed) = &dependencies.heard {
+            route.set_replicas(&listed.addresses);
+            dependencies.tls.revoke(by_name(&listed.revoked));
         }
-        let obedience = GenerationCheck::new(around.floor);
+        let generation_check = GenerationCheck::new(dependencies.floor);
         Session::create(|context| {
             context.set_mailbox_capacity(MAILBOX);
             Session {
-                around,
+                dependencies,
                 facts,
-                told: None,
+                sent_facts: None,
                 route,
-                obedience,
+                generation_check,
                 outbox: Outbox::default(),
                 state: SessionState::Waiting,
                 attempt: 0,
                 files: None,
-                untold: PendingOrders::default(),
+                pending_orders: PendingOrders::default(),
                 assigned: false,
-                beats_without_keep: 0,
-                whole_wanted: None,
-                roll: None,
-                too_early: false,
+                beats_without_commit: 0,
+                resync_reason: None,
+                roll_call_last_fact: None,
+                has_ignored_assignment: false,
             }
         })
     }
 
     fn enter(&mut self, state: SessionState) {
         self.state = state;
-        self.around.metrics.session_is(self.state.name());
-        self.show_contact();
+        self.dependencies.metrics.session_is(self.state.name());
+        self.publish_contact();
     }
 
     fn dial(&mut self, context: &mut Context<Self>) {
@@ -190,42 +191,44 @@ impl Session {
 
     fn connect(&mut self, number: u64, attempt: DialAttempt, context: &mut Context<Self>) {
         self.enter(SessionState::Dialling);
-        let (tls, metrics) = (self.around.tls.clone(), self.around.metrics.clone());
+        let (tls, metrics) = (self.dependencies.tls.clone(), self.dependencies.metrics.clone());
         let session = context.address();
         actix_rt::spawn(link::serve(tls, attempt.replicas, number, session, metrics));
     }
 
     /// Abandons a closed or unusable connection and dials again.
-    fn lose(&mut self, reason: &str, context: &mut Context<Self>) {
+    fn reconnect(&mut self, reason: &str, context: &mut Context<Self>) {
         if matches!(self.state, SessionState::Registered { .. }) {
             tracing::warn!(reason, "session lost");
             self.notify_agent(AgentOrders::SessionLost);
         } else {
             tracing::debug!(reason, "no session yet");
         }
-        self.around.metrics.sessions_lost.inc();
+        self.dependencies.metrics.sessions_lost.inc();
         self.dial(context);
     }
 
     fn opened(&mut self, replica: u64, link: mpsc::Sender<FromNode>, context: &mut Context<Self>) {
         self.route.answered(replica);
-        let register =
-            FromNode::Register { facts: Box::new(self.facts.clone()), held: self.obedience.held() };
+        let register = FromNode::Register {
+            facts: Box::new(self.facts.clone()),
+            held: self.generation_check.held(),
+        };
         if link.try_send(register).is_err() {
-            return self.lose("connection closed before registration", context);
+            return self.reconnect("connection closed before registration", context);
         }
-        self.told = Some(self.facts.clone());
+        self.sent_facts = Some(self.facts.clone());
         self.enter(SessionState::Registering { replica, link });
         let number = self.attempt;
         context.run_later(WELCOME_TIMEOUT, move |actor, context| {
             if actor.attempt == number && !matches!(actor.state, SessionState::Registered { .. }) {
-                actor.lose("timed out waiting for the leader's welcome", context);
+                actor.reconnect("timed out waiting for the leader's welcome", context);
             }
         });
     }
 
     fn notify_agent(&mut self, orders: AgentOrders) {
-        self.untold.tell(&self.around.agent, orders);
+        self.pending_orders.send(&self.dependencies.agent, orders);
     }
 
     /// Sends pending reports. Reports that do not fit in the connection's queue wait for the next
@@ -241,16 +244,16 @@ impl Session {
             permit.send(FromNode::Report(report));
         }
         let pending = i64::try_from(self.outbox.len()).unwrap_or(i64::MAX);
-        self.around.metrics.reports_pending.set(pending);
+        self.dependencies.metrics.reports_pending.set(pending);
     }
 
     /// Sends the host facts if they changed. If the connection's queue is full, the next heartbeat
     /// retries.
     fn send_host_facts(&mut self) {
-        if self.told.as_ref() != Some(&self.facts)
+        if self.sent_facts.as_ref() != Some(&self.facts)
             && self.send(FromNode::Facts(Box::new(self.facts.clone())))
         {
-            self.told = Some(self.facts.clone());
+            self.sent_facts = Some(self.facts.clone());
         }
     }
 
@@ -270,26 +273,28 @@ impl Session {
         // fire all missed heartbeats at once, and the leader would appear unresponsive for not
         // answering them.
         context.run_later(HEARTBEAT, Self::send_heartbeat);
-        self.untold.tell_again(&self.around.agent);
+        self.pending_orders.retry(&self.dependencies.agent);
         self.send_host_facts();
-        if let Some(reason) = self.whole_wanted.take() {
+        if let Some(reason) = self.resync_reason.take() {
             self.send(FromNode::WholeWanted { reason });
         }
-        if let SessionState::Registered { link, sequence, answered, patience } = &mut self.state {
-            if sequence.saturating_sub(*answered) >= *patience {
+        if let SessionState::Registered { link, sequence, answered, missed_heartbeats_max } =
+            &mut self.state
+        {
+            if sequence.saturating_sub(*answered) >= *missed_heartbeats_max {
                 // The leader may be frozen or partitioned, in which case the connection would never
                 // report an error.
-                return self.lose("the leader is unresponsive", context);
+                return self.reconnect("the leader is unresponsive", context);
             }
             *sequence += 1;
             if link.try_send(FromNode::Heartbeat { sequence: *sequence }).is_ok() {
-                self.around.metrics.heartbeats.inc();
+                self.dependencies.metrics.heartbeats.inc();
             }
         }
         if !self.outbox.is_empty() {
-            self.beats_without_keep += 1;
-            if self.beats_without_keep >= REPORT_TIMEOUT_BEATS {
-                self.beats_without_keep = 0;
+            self.beats_without_commit += 1;
+            if self.beats_without_commit >= REPORT_TIMEOUT_BEATS {
+                self.beats_without_commit = 0;
                 self.outbox.rewind();
             }
         }
@@ -301,7 +306,7 @@ impl Actor for Session {
     type Context = Context<Self>;
 
     fn started(&mut self, context: &mut Self::Context) {
-        let directory = &self.around.state_directory;
+        let directory = &self.dependencies.state_directory;
         self.files = Some(SessionFiles {
             floor: FLOOR.keep(directory.clone()),
             schedulers: SCHEDULERS.keep(directory.clone()),
@@ -315,14 +320,14 @@ impl Actor for Session {
 impl Handler<ConnectionEvent> for Session {
     type Result = ();
 
-    fn handle(&mut self, heard: ConnectionEvent, context: &mut Self::Context) {
-        if heard.attempt != self.attempt {
+    fn handle(&mut self, event: ConnectionEvent, context: &mut Self::Context) {
+        if event.attempt != self.attempt {
             return;
         }
-        match heard.what {
+        match event.kind {
             ConnectionEventKind::Opened { replica, link } => self.opened(replica, link, context),
             ConnectionEventKind::Received(message) => self.received(*message, context),
-            ConnectionEventKind::Ended(reason) => self.lose(&reason, context),
+            ConnectionEventKind::Ended(reason) => self.reconnect(&reason, context),
         }
     }
 }
@@ -332,10 +337,10 @@ impl Handler<Posted<Report>> for Session {
 
     fn handle(&mut self, posted: Posted<Report>, _: &mut Self::Context) {
         let facts = posted.take().0;
-        let told_all = facts.contains(&Fact::RollAnswered);
+        let answers_roll_call = facts.contains(&Fact::RollAnswered);
         let last = self.outbox.post(facts);
-        if told_all {
-            self.roll = Some(last);
+        if answers_roll_call {
+            self.roll_call_last_fact = Some(last);
         }
         self.report();
     }

@@ -26,7 +26,7 @@ pub(super) struct PendingOrders(Option<AgentOrders>);
 impl PendingOrders {
     /// Sends orders to the agent. If its mailbox is full, they are retried at the next heartbeat,
     /// and newer orders replace them.
-    pub fn tell(&mut self, agent: &Mailbox<AgentOrders>, orders: AgentOrders) {
+    pub fn send(&mut self, agent: &Mailbox<AgentOrders>, orders: AgentOrders) {
         let missed_first = match &self.0 {
             Some(AgentOrders::Obey { first, .. }) => *first,
             Some(AgentOrders::SessionLost | AgentOrders::AnswerRoll) | None => false,
@@ -38,10 +38,10 @@ impl PendingOrders {
             AgentOrders::SessionLost => AgentOrders::SessionLost,
             AgentOrders::AnswerRoll => AgentOrders::AnswerRoll,
         });
-        self.tell_again(agent);
+        self.retry(agent);
     }
 
-    pub fn tell_again(&mut self, agent: &Mailbox<AgentOrders>) {
+    pub fn retry(&mut self, agent: &Mailbox<AgentOrders>) {
         if self.0.as_ref().is_some_and(|orders| agent.post(orders.clone())) {
             self.0 = None;
         }

@@ -10,7 +10,7 @@ use berth_model::report::{Fact, Report};
 use std::collections::VecDeque;
 
 /// Maximum number of reports that are sent but not yet acknowledged.
-const UNDER_WAY_MAX: usize = 16;
+const IN_FLIGHT_MAX: usize = 16;
 /// Maximum number of facts per report.
 const FACTS_MAX: usize = 256;
 
@@ -19,24 +19,24 @@ pub struct Outbox {
     /// Uncommitted facts, starting at number `committed + 1`.
     pending: VecDeque<Fact>,
     /// Number of the last fact that is committed to the log.
-    kept: u64,
+    committed: u64,
     /// Number of facts in `pending` that were sent in this session.
     sent: usize,
     /// Number of the last fact of each in-flight report, oldest first.
-    under_way: VecDeque<u64>,
+    in_flight: VecDeque<u64>,
 }
 
 impl Outbox {
     /// Queues the facts and returns the number of the last queued fact.
     pub fn post(&mut self, facts: impl IntoIterator<Item = Fact>) -> u64 {
         self.pending.extend(facts);
-        self.kept + self.pending.len() as u64
+        self.committed + self.pending.len() as u64
     }
 
     /// Returns the next report and marks it as sent. `None` if there are no unsent facts or too
     /// many reports are in flight.
     pub fn next_report(&mut self) -> Option<Report> {
-        if self.under_way.len() >= UNDER_WAY_MAX || self.sent >= self.pending.len() {
+        if self.in_flight.len() >= IN_FLIGHT_MAX || self.sent >= self.pending.len() {
             return None;
         }
         let mut bytes = 0;
@@ -48,33 +48,34 @@ impl Outbox {
         let waiting = self.pending.range(self.sent..).take(FACTS_MAX);
         let facts: Vec<Fact> = waiting.take_while(fits).cloned().collect();
         self.sent += facts.len();
-        let last = self.kept + self.sent as u64;
-        self.under_way.push_back(last);
+        let last = self.committed + self.sent as u64;
+        self.in_flight.push_back(last);
         Some(Report { last, facts })
     }
 
     /// Records that all facts up to `last` are committed. Returns the number of newly committed
     /// facts.
-    pub fn keep(&mut self, last: u64) -> usize {
-        let newly = usize::try_from(last.saturating_sub(self.kept)).unwrap_or(usize::MAX);
+    pub fn acknowledge(&mut self, last: u64) -> usize {
+        let newly_committed =
+            usize::try_from(last.saturating_sub(self.committed)).unwrap_or(usize::MAX);
         // Acknowledging a fact that was never sent is a peer error, so ignore it.
-        if newly > self.sent {
+        if newly_committed > self.sent {
             return 0;
         }
-        self.pending.drain(..newly);
-        self.sent -= newly;
-        self.kept += newly as u64;
-        while self.under_way.front().is_some_and(|number| *number <= self.kept) {
-            self.under_way.pop_front();
+        self.pending.drain(..newly_committed);
+        self.sent -= newly_committed;
+        self.committed += newly_committed as u64;
+        while self.in_flight.front().is_some_and(|number| *number <= self.committed) {
+            self.in_flight.pop_front();
         }
-        newly
+        newly_committed
     }
 
     /// Marks all pending facts as unsent, because in-flight reports may have been lost with the
     /// previous session.
     pub fn rewind(&mut self) {
         self.sent = 0;
-        self.under_way.clear();
+        self.in_flight.clear();
     }
 
     pub fn is_empty(&self) -> bool {
@@ -83,6 +84,14 @@ impl Outbox {
 
     pub fn len(&self) -> usize {
         self.pending.len()
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Outbox {
+    pub fn keep(&mut self, last: u64) -> usize {
+        self.acknowledge(last)
     }
 }
 
@@ -99,27 +108,27 @@ mod tests {
     }
 
     #[test]
-    fn facts_that_come_while_many_reports_are_under_way_go_together() {
+    fn facts_are_batched_while_in_flight_limit_is_reached() {
         let mut outbox = Outbox::default();
         for number in 1..=40 {
             outbox.post([fact(number)]);
             outbox.next_report();
         }
         assert!(outbox.next_report().is_none());
-        assert_eq!(outbox.keep(1), 1);
+        assert_eq!(outbox.acknowledge(1), 1);
         let report = outbox.next_report().unwrap();
         assert_eq!((report.last, report.facts.len()), (40, 24));
     }
 
     #[test]
-    fn a_number_that_was_never_sent_keeps_nothing() {
+    fn acknowledgement_of_unsent_fact_is_ignored() {
         let mut outbox = Outbox::default();
         outbox.post([fact(1), fact(2)]);
-        assert_eq!(outbox.keep(2), 0);
+        assert_eq!(outbox.acknowledge(2), 0);
         assert_eq!(outbox.next_report().unwrap().last, 2);
-        assert_eq!(outbox.keep(9), 0);
-        assert_eq!(outbox.keep(2), 2);
-        assert_eq!(outbox.keep(1), 0);
+        assert_eq!(outbox.acknowledge(9), 0);
+        assert_eq!(outbox.acknowledge(2), 2);
+        assert_eq!(outbox.acknowledge(1), 0);
         assert!(outbox.is_empty());
     }
 
@@ -128,10 +137,10 @@ mod tests {
         Post(u8),
         Send,
         /// The oldest in-flight report is committed and acknowledged.
-        Kept,
+        Committed,
         /// The oldest in-flight report is committed, but the session breaks before the
         /// acknowledgement arrives.
-        KeptUnheard,
+        CommittedWithoutAck,
         Broken,
     }
 
@@ -140,8 +149,8 @@ mod tests {
         fn every_fact_reaches_the_log_in_order(events in prop::collection::vec(prop_oneof![
             (1_u8..5).prop_map(Event::Post),
             Just(Event::Send),
-            Just(Event::Kept),
-            Just(Event::KeptUnheard),
+            Just(Event::Committed),
+            Just(Event::CommittedWithoutAck),
             Just(Event::Broken),
         ], 0..200)) {
             let (mut outbox, mut posted) = (Outbox::default(), 0_u64);
@@ -167,13 +176,13 @@ mod tests {
                         posted += u64::from(count);
                     }
                     Event::Send => wire.extend(outbox.next_report()),
-                    Event::Kept => {
+                    Event::Committed => {
                         if let Some(report) = wire.pop_front() {
                             take(&mut log, &report);
-                            outbox.keep(report.last);
+                            outbox.acknowledge(report.last);
                         }
                     }
-                    Event::KeptUnheard => {
+                    Event::CommittedWithoutAck => {
                         if let Some(report) = wire.pop_front() {
                             take(&mut log, &report);
                         }
@@ -190,7 +199,7 @@ mod tests {
             outbox.rewind();
             while let Some(report) = outbox.next_report() {
                 take(&mut log, &report);
-                outbox.keep(report.last);
+                outbox.acknowledge(report.last);
             }
             prop_assert!(outbox.is_empty());
             prop_assert_eq!(log, (0..posted).map(fact).collect::<Vec<_>>());

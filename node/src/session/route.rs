@@ -29,11 +29,11 @@ pub struct DialSchedule {
     order: Vec<(u64, SocketAddr)>,
     /// Index of the replica to dial first, until the first session is established.
     start: usize,
-    named: Option<u64>,
+    leader_hint: Option<u64>,
     /// Whether the last attempt followed a leader hint.
-    followed: bool,
+    followed_hint: bool,
     /// The leader of the most recent session.
-    lost: Option<u64>,
+    last_leader: Option<u64>,
     /// Number of attempts since the last welcome.
     attempts: usize,
 }
@@ -57,40 +57,41 @@ impl DialSchedule {
             replicas,
             order: Vec::new(),
             start,
-            named: None,
-            followed: false,
-            lost: None,
+            leader_hint: None,
+            followed_hint: false,
+            last_leader: None,
             attempts: 0,
         };
-        route.begin();
+        route.reset_order();
         route
     }
 
     /// Replaces the replica addresses with the cell's list. Returns whether they changed.
-    pub fn learn(&mut self, addresses: &BTreeMap<u64, SocketAddr>) -> bool {
+    pub fn set_replicas(&mut self, addresses: &BTreeMap<u64, SocketAddr>) -> bool {
         let replicas: Vec<_> = addresses.iter().map(|(id, address)| (*id, *address)).collect();
         if replicas.is_empty() || replicas == self.replicas {
             return false;
         }
         self.replicas = replicas;
-        self.begin();
+        self.reset_order();
         true
     }
 
-    fn begin(&mut self) {
+    fn reset_order(&mut self) {
         let mut order = self.replicas.clone();
-        let lost = order.iter().position(|(id, _)| Some(*id) == self.lost);
-        let first = lost.map_or(self.start, |lost| lost + 1) % order.len();
+        let last_leader = order.iter().position(|(id, _)| Some(*id) == self.last_leader);
+        let first = last_leader.map_or(self.start, |last_leader| last_leader + 1) % order.len();
         order.rotate_left(first);
-        let told = |address| self.replicas.iter().any(|(_, told)| *told == address);
-        order.extend(self.configured.iter().copied().filter(|(_, seed)| !told(*seed)));
+        let listed = |address| self.replicas.iter().any(|(_, listed)| *listed == address);
+        order.extend(self.configured.iter().copied().filter(|(_, seed)| !listed(*seed)));
         self.order = order;
     }
 
     pub fn next_attempt(&mut self) -> DialAttempt {
-        let named = self.named.take();
-        let known = named.and_then(|id| self.replicas.iter().find(|(replica, _)| *replica == id));
-        self.followed = known.is_some();
+        let leader_hint = self.leader_hint.take();
+        let known =
+            leader_hint.and_then(|id| self.replicas.iter().find(|(replica, _)| *replica == id));
+        self.followed_hint = known.is_some();
         let replicas = known.map_or_else(|| self.order.clone(), |leader| vec![*leader]);
         let wait = self.wait();
         self.attempts += 1;
@@ -101,23 +102,23 @@ impl DialSchedule {
     /// the replica after it.
     pub fn answered(&mut self, replica: u64) {
         let position = self.order.iter().position(|(id, _)| *id == replica);
-        if let Some(position) = position.filter(|_| !self.followed) {
+        if let Some(position) = position.filter(|_| !self.followed_hint) {
             self.order.rotate_left(position + 1);
         }
     }
 
     /// Records a redirect from a follower, with the follower's leader hint if it has one.
     pub fn redirected(&mut self, leader: Option<u64>) {
-        let believed = self.attempts > self.replicas.len();
-        self.named = leader.filter(|leader| believed || self.lost != Some(*leader));
+        let trusts_hint = self.attempts > self.replicas.len();
+        self.leader_hint = leader.filter(|leader| trusts_hint || self.last_leader != Some(*leader));
     }
 
     /// Records that `replica` is the leader. When its session breaks, the other replicas are
     /// dialled first.
     pub fn welcomed(&mut self, replica: u64) {
         self.attempts = 0;
-        self.lost = Some(replica);
-        self.begin();
+        self.last_leader = Some(replica);
+        self.reset_order();
     }
 
     fn wait(&self) -> Duration {
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn every_replica_is_asked_without_waiting_and_then_waits_grow_to_a_second() {
+    fn first_round_has_no_delay_then_backoff_grows_to_one_second() {
         let mut route = route();
         let attempts: Vec<_> = (0..12).map(|_| answer(&mut route)).collect();
         let replicas: Vec<_> = attempts.iter().map(|(replica, ..)| *replica).collect();
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn all_are_dialled_and_those_that_did_not_answer_come_first_the_next_time() {
+    fn next_attempt_starts_after_replica_that_responded() {
         let mut route = route();
         let order = |route: &mut DialSchedule| -> Vec<u64> {
             route.next_attempt().replicas.iter().map(|(replica, _)| *replica).collect()
@@ -170,25 +171,25 @@ mod tests {
     }
 
     #[test]
-    fn a_named_leader_is_dialled_at_once_and_alone() {
+    fn hinted_leader_is_dialled_immediately_and_alone() {
         let mut route = route();
         answer(&mut route);
         route.redirected(Some(3));
-        let named = route.next_attempt().replicas;
-        assert_eq!(named.iter().map(|(replica, _)| *replica).collect::<Vec<_>>(), [3]);
+        let leader_hint = route.next_attempt().replicas;
+        assert_eq!(leader_hint.iter().map(|(replica, _)| *replica).collect::<Vec<_>>(), [3]);
         route.answered(3);
         route.redirected(Some(77));
         assert_eq!(answer(&mut route).0, 2, "an unknown one is not dialled");
     }
 
     #[test]
-    fn what_the_cell_tells_comes_before_what_is_configured() {
+    fn replicas_listed_by_cell_precede_configured_replicas() {
         let mut route = route();
         let address = |id: u64| SocketAddr::from(([127, 0, 0, 1], 7000 + id as u16));
-        let told: BTreeMap<u64, SocketAddr> = [2, 4, 5].map(|id| (id, address(id))).into();
+        let listed: BTreeMap<u64, SocketAddr> = [2, 4, 5].map(|id| (id, address(id))).into();
         route.welcomed(2);
-        assert!(route.learn(&told));
-        assert!(!route.learn(&told) && !route.learn(&BTreeMap::new()));
+        assert!(route.set_replicas(&listed));
+        assert!(!route.set_replicas(&listed) && !route.set_replicas(&BTreeMap::new()));
         let attempts: Vec<_> = (0..8).map(|_| answer(&mut route)).collect();
         let replicas: Vec<_> = attempts.iter().map(|(replica, ..)| *replica).collect();
         assert_eq!(replicas, [4, 5, 2, 1, 3, 4, 5, 2]);
@@ -197,14 +198,14 @@ mod tests {
         assert_eq!(answer(&mut route).1, address(5));
         // A replica that moved is dialled at both addresses, the new address first.
         let moved = BTreeMap::from([(3, address(9))]);
-        assert!(route.learn(&moved));
+        assert!(route.set_replicas(&moved));
         let ports = route.next_attempt().replicas;
         let ports: Vec<_> = ports.iter().map(|(_, address)| address.port()).collect();
         assert_eq!(ports, [7009, 7001, 7002, 7003]);
     }
 
     #[test]
-    fn replicas_that_name_each_other_do_not_make_us_spin() {
+    fn circular_leader_hints_trigger_backoff() {
         let mut route = route();
         for round in 0..10 {
             route.redirected(Some(1 + round % 2));
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_session_the_others_are_asked_before_its_leader() {
+    fn lost_leader_is_dialled_last() {
         let mut route = route();
         for _ in 0..10 {
             route.next_attempt();
@@ -231,7 +232,7 @@ mod tests {
         assert_eq!(dialled, [3, 1, 2]);
         route.next_attempt();
         route.redirected(Some(2));
-        let named = route.next_attempt().replicas;
-        assert_eq!((named.len(), named[0].0), (1, 2), "in the end they are believed");
+        let leader_hint = route.next_attempt().replicas;
+        assert_eq!((leader_hint.len(), leader_hint[0].0), (1, 2), "in the end they are believed");
     }
 }

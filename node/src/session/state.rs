@@ -17,7 +17,7 @@ pub(super) enum SessionState {
         sequence: u64,
         answered: u64,
         /// Number of unanswered heartbeats after which the leader counts as unresponsive.
-        patience: u64,
+        missed_heartbeats_max: u64,
     },
 }
 

@@ -40,20 +40,20 @@ fn facts(name: &str) -> HostFacts {
 }
 
 /// A fake agent that forwards its orders to the test.
-struct Listener(mpsc::UnboundedSender<AgentOrders>);
+struct FakeAgent(mpsc::UnboundedSender<AgentOrders>);
 
-impl Actor for Listener {
+impl Actor for FakeAgent {
     type Context = Context<Self>;
 }
 
-impl Handler<Posted<AgentOrders>> for Listener {
+impl Handler<Posted<AgentOrders>> for FakeAgent {
     type Result = ();
     fn handle(&mut self, posted: Posted<AgentOrders>, _: &mut Self::Context) {
         self.0.send(posted.take()).unwrap();
     }
 }
 
-struct Stage {
+struct Fixture {
     directory: TempDir,
     authority: Authority,
     listeners: Vec<TcpListener>,
@@ -79,8 +79,8 @@ impl Handler<Die> for Session {
     }
 }
 
-impl Stage {
-    async fn new(replicas: usize) -> Stage {
+impl Fixture {
+    async fn new(replicas: usize) -> Fixture {
         let directory = tempfile::tempdir().unwrap();
         let authority = Authority::create("cell", directory.path()).unwrap();
         let mut listeners = Vec::new();
@@ -89,7 +89,7 @@ impl Stage {
         }
         let scheduler = tls(&authority, &directory, Role::Scheduler, "1");
         let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
-        Stage { directory, authority, listeners, scheduler, metrics }
+        Fixture { directory, authority, listeners, scheduler, metrics }
     }
 
     fn node(&self) -> Node {
@@ -98,9 +98,9 @@ impl Stage {
 
     fn node_with(&self, change: impl FnOnce(&mut SessionContext)) -> Node {
         let (sender, orders) = mpsc::unbounded_channel();
-        let agent = Listener(sender).start();
+        let agent = FakeAgent(sender).start();
         let addresses = self.listeners.iter().map(|listener| listener.local_addr().unwrap());
-        let mut around = SessionContext {
+        let mut context = SessionContext {
             tls: tls(&self.authority, &self.directory, Role::Node, "host-1"),
             seeds: addresses.enumerate().map(|(id, a)| (id as u64 + 1, a)).collect(),
             state_directory: self.directory.path().to_owned(),
@@ -112,28 +112,28 @@ impl Stage {
             agent: Mailbox::new(&agent, self.metrics.mailbox("agent")),
             metrics: self.metrics.clone(),
         };
-        change(&mut around);
-        let session = Session::start(around, facts("host-1"));
+        change(&mut context);
+        let session = Session::start(context, facts("host-1"));
         let reports = Mailbox::new(&session, self.metrics.mailbox("session"));
         Node { session, orders, reports }
     }
 
     /// Waits until the node dials this replica, and returns the connection and the registered host
     /// facts.
-    async fn meet(&self, replica: usize) -> (Link, HostFacts) {
-        let meeting = async {
+    async fn accept_node(&self, replica: usize) -> (Link, HostFacts) {
+        let accepting = async {
             loop {
                 let (tcp, _) = self.listeners[replica - 1].accept().await.unwrap();
                 // The handshake may fail if the node has already connected to another replica.
-                if let Some(met) = self.greet(tcp).await {
-                    return met;
+                if let Some(registration) = self.handshake(tcp).await {
+                    return registration;
                 }
             }
         };
-        tokio::time::timeout(DEADLINE, meeting).await.expect("the node dials")
+        tokio::time::timeout(DEADLINE, accepting).await.expect("the node dials")
     }
 
-    async fn greet(&self, tcp: TcpStream) -> Option<(Link, HostFacts)> {
+    async fn handshake(&self, tcp: TcpStream) -> Option<(Link, HostFacts)> {
         let (mut link, peer) = self.scheduler.accept(tcp, &[Role::Node]).await.ok()?;
         assert_eq!(peer.id, "host-1");
         link.hello(&link::hello()).await.ok()?;
@@ -145,7 +145,7 @@ impl Stage {
     }
 
     async fn welcome(&self, replica: usize) -> Link {
-        let (mut link, _) = self.meet(replica).await;
+        let (mut link, _) = self.accept_node(replica).await;
         let incarnation = Incarnation(0);
         let welcome = FromScheduler::Welcome { cell: CELL, incarnation, silent_after_ms: 600_000 };
         link.send(&welcome).await.unwrap();
@@ -164,17 +164,21 @@ fn tls(authority: &Authority, directory: &TempDir, role: Role, id: &str) -> Tls 
 async fn next(link: &mut Link) -> FromNode {
     let receiving = async {
         loop {
-            let message = link.receive().await.unwrap().expect("the node keeps the link");
+            let message =
+                link.receive().await.unwrap().expect("the node keeps the connection open");
             if !matches!(message, FromNode::Heartbeat { .. }) {
                 return message;
             }
         }
     };
-    tokio::time::timeout(DEADLINE, receiving).await.expect("the node says something")
+    tokio::time::timeout(DEADLINE, receiving).await.expect("the node sends a message in time")
 }
 
-async fn ordered(node: &mut Node) -> AgentOrders {
-    tokio::time::timeout(DEADLINE, node.orders.recv()).await.expect("orders come").unwrap()
+async fn next_orders(node: &mut Node) -> AgentOrders {
+    tokio::time::timeout(DEADLINE, node.orders.recv())
+        .await
+        .expect("the agent receives orders in time")
+        .unwrap()
 }
 
 fn fact(number: u8) -> Fact {
@@ -196,11 +200,11 @@ fn update(from: Option<&Assignment>, to: &Assignment) -> FromScheduler {
 }
 
 #[actix_rt::test]
-async fn networks_hear_who_is_where_before_the_assignment_that_needs_it() {
-    let stage = Stage::new(1).await;
+async fn directory_update_is_applied_before_following_assignment() {
+    let fixture = Fixture::new(1).await;
     let mut networks = None;
-    let mut node = stage.node_with(|around| networks = Some(around.networks.clone()));
-    let mut link = stage.welcome(1).await;
+    let mut node = fixture.node_with(|context| networks = Some(context.networks.clone()));
+    let mut link = fixture.welcome(1).await;
     let port = HostPort { protocol: Protocol::Tcp, port: 80, address: Ipv4Addr::UNSPECIFIED };
     let target = PortTarget {
         network: NetworkId::from_bytes([1; 32]),
@@ -213,54 +217,56 @@ async fn networks_hear_who_is_where_before_the_assignment_that_needs_it() {
         alone: false,
     };
     let ports = vec![(port, Some(target.clone()))];
-    let told = DirectoryUpdate { whole: true, ports, ..DirectoryUpdate::default() };
-    link.send(&FromScheduler::Directory(Box::new(told))).await.unwrap();
+    let directory_update = DirectoryUpdate { whole: true, ports, ..DirectoryUpdate::default() };
+    link.send(&FromScheduler::Directory(Box::new(directory_update))).await.unwrap();
     link.send(&update(None, &assignment(1, &[1]))).await.unwrap();
-    assert!(matches!(ordered(&mut node).await, AgentOrders::Obey { .. }));
+    assert!(matches!(next_orders(&mut node).await, AgentOrders::Obey { .. }));
     assert_eq!(networks.unwrap().directory().ports, [(port, target)].into());
 }
 
 #[actix_rt::test]
-async fn a_follower_sends_the_node_on_to_the_leader() {
-    let stage = Stage::new(3).await;
-    let _node = stage.node();
-    let first = select_all((1..=3).map(|replica| Box::pin(stage.meet(replica))));
+async fn follower_redirects_node_to_leader() {
+    let fixture = Fixture::new(3).await;
+    let _node = fixture.node();
+    let first = select_all((1..=3).map(|replica| Box::pin(fixture.accept_node(replica))));
     let ((mut link, facts), position, _) = first.await;
     assert_eq!(facts.name, "host-1");
     let leader = (position + 1) % 3 + 1;
     link.send(&FromScheduler::Redirect { leader: Some(leader as u64) }).await.unwrap();
-    let mut link = stage.welcome(leader).await;
+    let mut link = fixture.welcome(leader).await;
     let beat = link.receive::<FromNode>().await.unwrap().unwrap();
     assert_eq!(beat, FromNode::Heartbeat { sequence: 1 });
 }
 
 #[actix_rt::test]
-async fn a_scheduler_that_swallows_what_is_sent_keeps_a_node_from_no_other() {
-    let stage = Stage::new(3).await;
-    let _node = stage.node();
+async fn unresponsive_scheduler_does_not_block_dialling_others() {
+    let fixture = Fixture::new(3).await;
+    let _node = fixture.node();
     let answered = async {
         loop {
             // No replica responds until all have been dialled. The node must then still be waiting
             // on the first connection.
-            let dialled = stage.listeners.iter().map(|listener| Box::pin(listener.accept()));
+            let dialled = fixture.listeners.iter().map(|listener| Box::pin(listener.accept()));
             let (first, _, others) = select_all(dialled).await;
             let _silent = join_all(others).await;
             let (tcp, _) = first.unwrap();
-            if stage.scheduler.accept(tcp, &[Role::Node]).await.is_ok() {
+            if fixture.scheduler.accept(tcp, &[Role::Node]).await.is_ok() {
                 return;
             }
         }
     };
-    tokio::time::timeout(DEADLINE, answered).await.expect("the node waits for all at once");
+    tokio::time::timeout(DEADLINE, answered)
+        .await
+        .expect("the node dials all replicas concurrently");
 }
 
 #[actix_rt::test]
-async fn whoever_serves_schedulers_hears_which_the_cell_has() {
-    let stage = Stage::new(1).await;
+async fn session_publishes_scheduler_ids_from_cell() {
+    let fixture = Fixture::new(1).await;
     let (schedulers, mut known) = watch::channel(BTreeSet::from([1, 3]));
-    let _node = stage.node_with(|around| around.schedulers = schedulers);
-    let mut link = stage.welcome(1).await;
-    let address = stage.listeners[0].local_addr().unwrap();
+    let _node = fixture.node_with(|context| context.schedulers = schedulers);
+    let mut link = fixture.welcome(1).await;
+    let address = fixture.listeners[0].local_addr().unwrap();
     let schedulers = Schedulers {
         cell: CELL,
         incarnation: Incarnation(0),
@@ -269,22 +275,25 @@ async fn whoever_serves_schedulers_hears_which_the_cell_has() {
         revoked: Arc::default(),
     };
     link.send(&FromScheduler::Schedulers(schedulers)).await.unwrap();
-    let told = known.wait_for(|known| *known == BTreeSet::from([1, 4]));
-    tokio::time::timeout(DEADLINE, told).await.expect("the news are told").unwrap();
+    let published = known.wait_for(|known| *known == BTreeSet::from([1, 4]));
+    tokio::time::timeout(DEADLINE, published)
+        .await
+        .expect("the new scheduler IDs are published")
+        .unwrap();
 }
 
 #[actix_rt::test]
-async fn assignments_are_obeyed_and_acknowledged_and_older_ones_refused() {
-    let stage = Stage::new(1).await;
-    let mut node = stage.node();
-    let mut link = stage.welcome(1).await;
+async fn assignments_are_applied_and_acknowledged_unless_outdated() {
+    let fixture = Fixture::new(1).await;
+    let mut node = fixture.node();
+    let mut link = fixture.welcome(1).await;
     let (first, second) = (assignment(5, &[1]), assignment(8, &[1, 2]));
     link.send(&update(None, &first)).await.unwrap();
     assert_eq!(next(&mut link).await, FromNode::Obeyed { generation: Generation(5) });
     link.send(&update(Some(&first), &second)).await.unwrap();
     assert_eq!(next(&mut link).await, FromNode::Obeyed { generation: Generation(8) });
     for (expected, is_first) in [(&first, true), (&second, false)] {
-        match ordered(&mut node).await {
+        match next_orders(&mut node).await {
             AgentOrders::Obey { assignment, first } => {
                 assert_eq!((assignment.as_ref(), first), (expected, is_first));
             }
@@ -303,23 +312,23 @@ async fn assignments_are_obeyed_and_acknowledged_and_older_ones_refused() {
 }
 
 #[actix_rt::test]
-async fn a_restarted_node_refuses_what_is_older_than_it_obeyed_before() {
-    let stage = Stage::new(1).await;
-    let node = stage.node();
-    let mut link = stage.welcome(1).await;
+async fn restarted_node_refuses_assignment_below_saved_floor() {
+    let fixture = Fixture::new(1).await;
+    let node = fixture.node();
+    let mut link = fixture.welcome(1).await;
     link.send(&update(None, &assignment(5, &[1]))).await.unwrap();
     next(&mut link).await;
-    let kept = async {
-        let generation = || FLOOR.load(stage.directory.path()).unwrap().map(|f| f.generation);
+    let saved = async {
+        let generation = || FLOOR.load(fixture.directory.path()).unwrap().map(|f| f.generation);
         while generation() != Some(Generation(5)) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, kept).await.expect("the floor is kept");
+    tokio::time::timeout(DEADLINE, saved).await.expect("the floor is saved");
     node.session.send(Die).await.unwrap();
     drop(link);
-    let _again = stage.node();
-    let mut link = stage.welcome(1).await;
+    let _again = fixture.node();
+    let mut link = fixture.welcome(1).await;
     link.send(&update(None, &assignment(4, &[1, 2]))).await.unwrap();
     assert!(matches!(next(&mut link).await, FromNode::WholeWanted { .. }));
     link.send(&update(None, &assignment(6, &[1]))).await.unwrap();
@@ -327,16 +336,16 @@ async fn a_restarted_node_refuses_what_is_older_than_it_obeyed_before() {
 }
 
 #[actix_rt::test]
-async fn reports_are_sent_again_in_the_next_session_until_they_are_kept() {
-    let stage = Stage::new(1).await;
-    let mut node = stage.node();
-    let mut link = stage.welcome(1).await;
+async fn uncommitted_reports_are_resent_in_next_session() {
+    let fixture = Fixture::new(1).await;
+    let mut node = fixture.node();
+    let mut link = fixture.welcome(1).await;
     assert!(node.reports.post(Report(vec![fact(1), fact(2)])));
     let both = berth_model::Report { last: 2, facts: vec![fact(1), fact(2)] };
     assert_eq!(next(&mut link).await, FromNode::Report(both.clone()));
     drop(link);
-    assert!(matches!(ordered(&mut node).await, AgentOrders::SessionLost));
-    let mut link = stage.welcome(1).await;
+    assert!(matches!(next_orders(&mut node).await, AgentOrders::SessionLost));
+    let mut link = fixture.welcome(1).await;
     assert_eq!(next(&mut link).await, FromNode::Report(both));
     link.send(&FromScheduler::ReportKept { last: 2 }).await.unwrap();
     assert!(node.reports.post(Report(vec![fact(3)])));
@@ -345,12 +354,12 @@ async fn reports_are_sent_again_in_the_next_session_until_they_are_kept() {
 }
 
 #[actix_rt::test]
-async fn changed_facts_are_told_and_unchanged_ones_are_not() {
-    let stage = Stage::new(1).await;
-    let node = stage.node();
-    let mut link = stage.welcome(1).await;
+async fn host_facts_are_sent_only_when_changed() {
+    let fixture = Fixture::new(1).await;
+    let node = fixture.node();
+    let mut link = fixture.welcome(1).await;
     let mailbox: Mailbox<FactsGathered> =
-        Mailbox::new(&node.session, stage.metrics.mailbox("session"));
+        Mailbox::new(&node.session, fixture.metrics.mailbox("session"));
     assert!(mailbox.post(FactsGathered(Box::new(facts("host-1")))));
     let changed = HostFacts { boot_id: "another".into(), ..facts("host-1") };
     assert!(mailbox.post(FactsGathered(Box::new(changed.clone()))));
@@ -358,10 +367,10 @@ async fn changed_facts_are_told_and_unchanged_ones_are_not() {
 }
 
 #[actix_rt::test]
-async fn a_leader_that_falls_silent_is_left_for_another() {
-    let stage = Stage::new(1).await;
-    let mut node = stage.node();
-    let (mut link, _) = stage.meet(1).await;
+async fn node_reconnects_when_leader_stops_answering_heartbeats() {
+    let fixture = Fixture::new(1).await;
+    let mut node = fixture.node();
+    let (mut link, _) = fixture.accept_node(1).await;
     let incarnation = Incarnation(0);
     let welcome = FromScheduler::Welcome { cell: CELL, incarnation, silent_after_ms: 3000 };
     link.send(&welcome).await.unwrap();
@@ -374,117 +383,119 @@ async fn a_leader_that_falls_silent_is_left_for_another() {
         }
     }
     assert_eq!(beats, 7);
-    assert!(matches!(ordered(&mut node).await, AgentOrders::SessionLost));
-    stage.welcome(1).await;
+    assert!(matches!(next_orders(&mut node).await, AgentOrders::SessionLost));
+    fixture.welcome(1).await;
 }
 
 #[actix_rt::test]
-async fn a_restarted_node_finds_schedulers_that_its_configuration_does_not_know() {
-    let stage = Stage::new(2).await;
+async fn restarted_node_dials_saved_schedulers_missing_from_config() {
+    let fixture = Fixture::new(2).await;
     let only_first = |node: &mut SessionContext| node.seeds.retain(|replica, _| *replica == 1);
-    let node = stage.node_with(only_first);
-    let mut link = stage.welcome(1).await;
-    let second = BTreeMap::from([(2, stage.listeners[1].local_addr().unwrap())]);
-    let told = |as_of, addresses: &BTreeMap<u64, SocketAddr>| {
+    let node = fixture.node_with(only_first);
+    let mut link = fixture.welcome(1).await;
+    let second = BTreeMap::from([(2, fixture.listeners[1].local_addr().unwrap())]);
+    let scheduler_list = |as_of, addresses: &BTreeMap<u64, SocketAddr>| {
         let (incarnation, addresses) = (Incarnation(0), addresses.clone());
         let revoked = Arc::default();
         FromScheduler::Schedulers(Schedulers { cell: CELL, incarnation, as_of, addresses, revoked })
     };
-    link.send(&told(5, &second)).await.unwrap();
+    link.send(&scheduler_list(5, &second)).await.unwrap();
     // An outdated list from an earlier leader must not replace the newer list.
-    link.send(&told(4, &BTreeMap::from([(3, "127.0.0.1:1".parse().unwrap())]))).await.unwrap();
-    let kept = async {
-        while SCHEDULERS.load(stage.directory.path()).unwrap().is_none() {
+    link.send(&scheduler_list(4, &BTreeMap::from([(3, "127.0.0.1:1".parse().unwrap())])))
+        .await
+        .unwrap();
+    let saved = async {
+        while SCHEDULERS.load(fixture.directory.path()).unwrap().is_none() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, kept).await.expect("the schedulers are kept");
+    tokio::time::timeout(DEADLINE, saved).await.expect("the scheduler list is saved");
     drop(link);
-    let _link = stage.welcome(2).await;
+    let _link = fixture.welcome(2).await;
     node.session.send(Die).await.unwrap();
-    let _again = stage.node_with(only_first);
-    stage.welcome(2).await;
+    let _again = fixture.node_with(only_first);
+    fixture.welcome(2).await;
 }
 
 #[actix_rt::test]
-async fn a_refusal_is_tried_again() {
-    let stage = Stage::new(1).await;
-    let _node = stage.node();
-    let (mut link, _) = stage.meet(1).await;
+async fn node_retries_after_refused_registration() {
+    let fixture = Fixture::new(1).await;
+    let _node = fixture.node();
+    let (mut link, _) = fixture.accept_node(1).await;
     let refused = FromScheduler::Refused { reason: "no cluster named `main`".into() };
     link.send(&refused).await.unwrap();
-    stage.welcome(1).await;
+    fixture.welcome(1).await;
 }
 
 #[actix_rt::test]
-async fn a_peer_that_is_no_scheduler_gets_no_registration() {
-    let mut stage = Stage::new(1).await;
-    stage.scheduler = tls(&stage.authority, &stage.directory, Role::Client, "someone");
-    let _node = stage.node();
-    let (tcp, _) = stage.listeners[0].accept().await.unwrap();
-    let accepted = stage.scheduler.accept(tcp, &[Role::Node]).await;
-    let heard = match accepted {
+async fn node_does_not_register_with_non_scheduler_peer() {
+    let mut fixture = Fixture::new(1).await;
+    fixture.scheduler = tls(&fixture.authority, &fixture.directory, Role::Client, "someone");
+    let _node = fixture.node();
+    let (tcp, _) = fixture.listeners[0].accept().await.unwrap();
+    let accepted = fixture.scheduler.accept(tcp, &[Role::Node]).await;
+    let peer_hello = match accepted {
         Err(_) => None,
         Ok((mut link, _)) => link.hello(&link::hello()).await.ok(),
     };
-    assert_eq!(heard, None);
+    assert_eq!(peer_hello, None);
 }
 
 #[actix_rt::test]
-async fn a_restored_cell_is_told_what_runs_here_before_it_is_obeyed() {
-    let stage = Stage::new(1).await;
-    let mut node = stage.node();
-    drop(stage.welcome(1).await);
-    assert!(matches!(ordered(&mut node).await, AgentOrders::SessionLost));
-    let (mut link, _) = stage.meet(1).await;
+async fn restored_cell_gets_roll_call_answer_before_assignments_apply() {
+    let fixture = Fixture::new(1).await;
+    let mut node = fixture.node();
+    drop(fixture.welcome(1).await);
+    assert!(matches!(next_orders(&mut node).await, AgentOrders::SessionLost));
+    let (mut link, _) = fixture.accept_node(1).await;
     let welcome = |number| FromScheduler::Welcome {
         cell: CELL,
         incarnation: number,
         silent_after_ms: 600_000,
     };
     link.send(&welcome(Incarnation(5))).await.unwrap();
-    assert!(matches!(ordered(&mut node).await, AgentOrders::AnswerRoll));
-    let whole = update(None, &assignment(3, &[1]));
-    link.send(&whole).await.unwrap();
+    assert!(matches!(next_orders(&mut node).await, AgentOrders::AnswerRoll));
+    let full_assignment = update(None, &assignment(3, &[1]));
+    link.send(&full_assignment).await.unwrap();
     assert!(node.reports.post(Report(vec![Fact::RollAnswered])));
     assert!(matches!(next(&mut link).await, FromNode::Report(_)));
     link.send(&FromScheduler::ReportKept { last: 1 }).await.unwrap();
     assert!(matches!(next(&mut link).await, FromNode::WholeWanted { .. }), "it was too early");
-    link.send(&whole).await.unwrap();
+    link.send(&full_assignment).await.unwrap();
     assert_eq!(next(&mut link).await, FromNode::Obeyed { generation: Generation(3) });
     drop(link);
     // A stale leader from before the restore.
-    let (mut link, _) = stage.meet(1).await;
+    let (mut link, _) = fixture.accept_node(1).await;
     link.send(&welcome(Incarnation(0))).await.unwrap();
     assert_eq!(link.receive::<FromNode>().await.unwrap_or(None), None, "the node leaves");
 }
 
 #[actix_rt::test]
-async fn a_watch_ends_with_its_session_and_its_terms_stay() {
+async fn lease_watch_ends_with_session_but_terms_persist() {
     use berth_model::availability::witness::LeaseWatch;
-    let stage = Stage::new(1).await;
+    let fixture = Fixture::new(1).await;
     let (contact, mut seen) = watch::channel(LeaderContact::default());
-    let node = stage.node_with(|around| around.contact = contact);
-    let testify = Mailbox::new(&node.session, stage.metrics.mailbox("session"));
-    let mut shown = async |wanted: fn(&LeaderContact) -> bool| {
+    let node = fixture.node_with(|context| context.contact = contact);
+    let observations = Mailbox::new(&node.session, fixture.metrics.mailbox("session"));
+    let mut wait_for_contact = async |wanted: fn(&LeaderContact) -> bool| {
         tokio::time::timeout(DEADLINE, seen.wait_for(wanted)).await.unwrap().unwrap().clone()
     };
-    let mut link = stage.welcome(1).await;
-    shown(|contact| contact.has_leader).await;
-    testify.ask(SendObservations(FromNode::Usage(vec![]))).await.unwrap();
+    let mut link = fixture.welcome(1).await;
+    wait_for_contact(|contact| contact.has_leader).await;
+    observations.ask(SendObservations(FromNode::Usage(vec![]))).await.unwrap();
     let landmarks = vec!["192.0.2.1:53".to_owned()];
     let watch =
         LeaseWatch { lease_seconds: 30, landmarks: landmarks.clone(), ..LeaseWatch::default() };
     link.send(&FromScheduler::Watch(Box::new(watch))).await.unwrap();
-    shown(|contact| contact.watch.is_some()).await;
-    testify.ask(SendObservations(FromNode::Sightings(vec![]))).await.unwrap();
-    let mut said = next(&mut link).await;
-    while !matches!(said, FromNode::Sightings(_) | FromNode::Usage(_)) {
-        said = next(&mut link).await;
+    wait_for_contact(|contact| contact.watch.is_some()).await;
+    observations.ask(SendObservations(FromNode::Sightings(vec![]))).await.unwrap();
+    let mut message = next(&mut link).await;
+    while !matches!(message, FromNode::Sightings(_) | FromNode::Usage(_)) {
+        message = next(&mut link).await;
     }
-    assert_eq!(said, FromNode::Sightings(vec![]), "nothing is told before a watch");
+    assert_eq!(message, FromNode::Sightings(vec![]), "nothing is told before a watch");
     drop(link);
-    let after = shown(|contact| !contact.has_leader).await;
+    let after = wait_for_contact(|contact| !contact.has_leader).await;
     assert_eq!(
         (after.watch, after.terms),
         (None, Some(WatchTerms { lease_seconds: 30, landmarks }))

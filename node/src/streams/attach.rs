@@ -24,13 +24,13 @@ use bytes::Bytes;
 
 pub async fn serve(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     from: OutputFrom,
     stdin: bool,
 ) -> Result<(), StreamRefusal> {
-    let located = match locate(around, container, epoch).await {
+    let located = match locate(context, container, epoch).await {
         Ok(located) => located,
         Err(refusal) => return refuse(link, refusal).await,
     };
@@ -51,10 +51,12 @@ pub async fn serve(
     };
     // Both pumps return `Ok` only if the run has migrated.
     let end = match tokio::try_join!(output, pump_input(&mut receiver, run, input.as_ref())) {
-        Ok((moved, untaken)) => return_unread_stdin(&mut sender, &mut receiver, moved, untaken)
-            .await
-            .err()
-            .unwrap_or(StreamEnd::End),
+        Ok((moved, undelivered)) => {
+            return_unread_stdin(&mut sender, &mut receiver, moved, undelivered)
+                .await
+                .err()
+                .unwrap_or(StreamEnd::End)
+        }
         Err(end) => end,
     };
     close(sender, end).await;
@@ -86,13 +88,13 @@ async fn pump_output(
     run: Option<&VmHandle>,
 ) -> Result<FromNode, StreamEnd> {
     loop {
-        let piece = tokio::select! {
+        let chunk = tokio::select! {
             biased;
             to = moved(run) => return Ok(FromNode::Moved { to, offset: reader.offset() }),
-            piece = reader.next() => piece.ok_or(StreamEnd::End)?,
+            chunk = reader.next() => chunk.ok_or(StreamEnd::End)?,
         };
-        let piece = piece.map_err(|error| StreamEnd::Failed(with_causes(&error)))?;
-        send(sender, &as_output(piece)).await?;
+        let chunk = chunk.map_err(|error| StreamEnd::Failed(with_causes(&error)))?;
+        send(sender, &as_output(chunk)).await?;
     }
 }
 
@@ -106,12 +108,12 @@ async fn pump_input(
     // return it.
     let mut eof = None;
     loop {
-        let heard = tokio::select! {
+        let received = tokio::select! {
             biased;
             _ = moved(run) => return Ok(eof.into_iter().collect()),
-            heard = receiver.receive::<ToNode>() => heard,
+            received = receiver.receive::<ToNode>() => received,
         };
-        let untaken = match (heard, input) {
+        let undelivered = match (received, input) {
             (Ok(Some(ToNode::Data(data))), _) if data.len() > DATA_MAX => {
                 return Err(StreamEnd::Failed("a stdin chunk exceeds 256 KiB".into()));
             }
@@ -129,12 +131,12 @@ async fn pump_input(
             }
             (Ok(None) | Err(_), _) => None,
         };
-        match untaken {
+        match undelivered {
             Some(None) => {}
             Some(Some(rest)) => return Ok(eof.into_iter().chain([ToNode::Data(rest)]).collect()),
             None => {
                 if let Some(run) = input.filter(|run| run.settings().order.spec.stdin_once) {
-                    shut(run).await;
+                    close_stdin(run).await;
                 }
                 return Err(StreamEnd::Gone);
             }
@@ -151,7 +153,7 @@ async fn write(run: &VmHandle, mut rest: Bytes) -> Option<Vec<u8>> {
             // A process that has exited or closed its stdin accepts no more input. The stream has
             // not failed, and its output continues to the end.
             tracing::debug!(error = with_causes(&error), "cannot write to stdin");
-            return run.went_to().await.map(|_| rest.to_vec());
+            return run.migrated_to().await.map(|_| rest.to_vec());
         }
         rest = rest.slice(count..);
     }
@@ -164,20 +166,20 @@ pub async fn return_unread_stdin(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
     moved: FromNode,
-    untaken: Vec<ToNode>,
+    undelivered: Vec<ToNode>,
 ) -> Result<(), StreamEnd> {
     send(sender, &moved).await?;
-    for said in untaken {
-        send(sender, &FromNode::Untaken(Box::new(said))).await?;
+    for message in undelivered {
+        send(sender, &FromNode::Untaken(Box::new(message))).await?;
     }
-    while let Some(said) = receiver.receive::<ToNode>().await? {
-        send(sender, &FromNode::Untaken(Box::new(said))).await?;
+    while let Some(message) = receiver.receive::<ToNode>().await? {
+        send(sender, &FromNode::Untaken(Box::new(message))).await?;
     }
     Ok(())
 }
 
 /// Closes the stdin of a process whose client has disconnected.
-async fn shut(run: &VmHandle) {
+async fn close_stdin(run: &VmHandle) {
     // Do not wait indefinitely: input queued by other clients can block the close while the process
     // is not reading.
     let closing = unless_gone(run.close_stdin(), std::future::ready(()));

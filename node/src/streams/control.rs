@@ -1,7 +1,7 @@
 //! Direct requests to a container VM with immediate responses: signals, terminal sizes and
 //! statistics.
 
-use super::logs::left;
+use super::logs::wait_for_disconnect;
 use super::{StreamContext, StreamEnd, close, locate, refuse, send, send_link};
 use crate::agent::Located;
 use crate::vm::{VmError, VmHandle};
@@ -17,12 +17,12 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn signal(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     signal: u8,
 ) -> Result<(), StreamRefusal> {
-    let run = match running(around, container, epoch).await {
+    let run = match running(context, container, epoch).await {
         Ok(run) => run,
         Err(refusal) => return refuse(link, refusal).await,
     };
@@ -32,13 +32,13 @@ pub async fn signal(
 
 pub async fn resize(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     rows: u16,
     columns: u16,
 ) -> Result<(), StreamRefusal> {
-    let run = match running(around, container, epoch).await {
+    let run = match running(context, container, epoch).await {
         Ok(run) => run,
         Err(refusal) => return refuse(link, refusal).await,
     };
@@ -50,12 +50,12 @@ pub async fn resize(
 /// assignment.
 pub async fn await_frozen(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     frozen: bool,
 ) -> Result<(), StreamRefusal> {
-    let run = match running(around, container, epoch).await {
+    let run = match running(context, container, epoch).await {
         Ok(run) => run,
         Err(refusal) => return refuse(link, refusal).await,
     };
@@ -66,12 +66,12 @@ pub async fn await_frozen(
 /// Like [`await_frozen`], but waits for the run's networks.
 pub async fn await_nics(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     networks: BTreeSet<NetworkId>,
 ) -> Result<(), StreamRefusal> {
-    let run = match running(around, container, epoch).await {
+    let run = match running(context, container, epoch).await {
         Ok(run) => run,
         Err(refusal) => return refuse(link, refusal).await,
     };
@@ -81,11 +81,11 @@ pub async fn await_nics(
 
 pub async fn health(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
 ) -> Result<(), StreamRefusal> {
-    let run = match running(around, container, epoch).await {
+    let run = match running(context, container, epoch).await {
         Ok(run) => run,
         Err(refusal) => return refuse(link, refusal).await,
     };
@@ -95,12 +95,12 @@ pub async fn health(
 
 pub async fn stats(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
     follow: bool,
 ) -> Result<(), StreamRefusal> {
-    let run = match running(around, container, epoch).await {
+    let run = match running(context, container, epoch).await {
         Ok(run) => run,
         Err(refusal) => return refuse(link, refusal).await,
     };
@@ -120,8 +120,8 @@ pub async fn stats(
     let end = match send(&mut sender, &FromNode::Accepted).await {
         Err(end) => end,
         Ok(()) => tokio::select! {
-            end = samples(&mut sender, &run) => end,
-            () = left(&mut receiver) => StreamEnd::Gone,
+            end = send_samples(&mut sender, &run) => end,
+            () = wait_for_disconnect(&mut receiver) => StreamEnd::Gone,
         },
     };
     close(sender, end).await;
@@ -129,11 +129,11 @@ pub async fn stats(
 }
 
 /// Sends statistics samples until the run ends.
-async fn samples(sender: &mut LinkSender, run: &VmHandle) -> StreamEnd {
-    let mut beat = tokio::time::interval(SAMPLE_INTERVAL);
-    beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+async fn send_samples(sender: &mut LinkSender, run: &VmHandle) -> StreamEnd {
+    let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        beat.tick().await;
+        ticker.tick().await;
         let sample = match run.sample().await {
             Ok(sample) => sample,
             Err(VmError::Ended) => return StreamEnd::End,
@@ -148,26 +148,29 @@ async fn samples(sender: &mut LinkSender, run: &VmHandle) -> StreamEnd {
 
 /// Returns a handle to the run, or a refusal if the run has ended.
 async fn running(
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
 ) -> Result<VmHandle, StreamRefusal> {
-    let Located { run, .. } = locate(around, container, epoch).await?;
+    let Located { run, .. } = locate(context, container, epoch).await?;
     run.ok_or(StreamRefusal::NotHere(container))
 }
 
-async fn answer(mut link: Link, doing: impl Future<Output = Result<Option<FromNode>, VmError>>) {
-    let mut said = send_link(&mut link, &FromNode::Accepted).await;
-    let end = match doing.await {
+async fn answer(
+    mut link: Link,
+    operation: impl Future<Output = Result<Option<FromNode>, VmError>>,
+) {
+    let mut sent = send_link(&mut link, &FromNode::Accepted).await;
+    let end = match operation.await {
         Ok(answer) => {
-            if let (Ok(()), Some(answer)) = (&said, answer) {
-                said = send_link(&mut link, &answer).await;
+            if let (Ok(()), Some(answer)) = (&sent, answer) {
+                sent = send_link(&mut link, &answer).await;
             }
             StreamEnd::End
         }
         Err(error) => StreamEnd::Failed(with_causes(&error)),
     };
-    if said.is_ok() {
+    if sent.is_ok() {
         close(link.split().0, end).await;
     }
 }

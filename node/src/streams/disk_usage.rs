@@ -1,7 +1,7 @@
 //! Reports the space that disks occupy on a datastore, not their maximum size. A disk that was
 //! never used does not exist yet.
 
-use super::{StreamContext, StreamEnd, close, reach, refuse, send_link};
+use super::{StreamContext, StreamEnd, close, reachable_datastore, refuse, send_link};
 use berth_model::stream::{FromNode, StreamRefusal};
 use berth_model::{Bytes, ContainerId, DatastoreId};
 use berth_wire::link::Link;
@@ -13,11 +13,11 @@ const BLOCK: u64 = 512;
 
 pub async fn serve(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     datastore: DatastoreId,
     containers: Vec<ContainerId>,
 ) -> Result<(), StreamRefusal> {
-    let datastore = match reach(around, datastore) {
+    let datastore = match reachable_datastore(context, datastore) {
         Ok(datastore) => datastore,
         Err(refusal) => return refuse(link, refusal).await,
     };
@@ -32,17 +32,17 @@ pub(super) async fn measure_usage(mut link: Link, disks: Vec<PathBuf>) {
         let size = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.blocks() * BLOCK);
         disks.iter().map(|path| Bytes(size(path))).collect::<Vec<Bytes>>()
     });
-    let mut said = send_link(&mut link, &FromNode::Accepted).await;
+    let mut sent = send_link(&mut link, &FromNode::Accepted).await;
     let end = match sizes.await {
         Ok(sizes) => {
-            if said.is_ok() {
-                said = send_link(&mut link, &FromNode::DiskUse(sizes)).await;
+            if sent.is_ok() {
+                sent = send_link(&mut link, &FromNode::DiskUse(sizes)).await;
             }
             StreamEnd::End
         }
         Err(error) => StreamEnd::Failed(error.to_string()),
     };
-    if said.is_ok() {
+    if sent.is_ok() {
         close(link.split().0, end).await;
     }
 }

@@ -15,96 +15,96 @@ use tokio::sync::Semaphore;
 pub(super) async fn admit(
     mut link: Link,
     request: StreamRequest,
-    around: StreamContext,
+    context: StreamContext,
     slots: &Semaphore,
     execs: &Execs,
 ) {
     let kind = request.metric_label();
     let Ok(_slot) = slots.try_acquire() else {
-        around.metrics.stream_refused(kind);
+        context.metrics.stream_refused(kind);
         let refused = FromNode::Refused(StreamRefusal::TooMany);
         // Best effort: the request is refused even if the client does not receive the reason.
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, link.send(&refused)).await;
         return;
     };
-    let _open = OpenStreamGuard::new(around.metrics.streams_open(kind));
+    let _open = OpenStreamGuard::new(context.metrics.streams_open(kind));
     let outcome = match request {
         StreamRequest::Attach { container, epoch, from, stdin } => {
-            attach::serve(link, &around, container, epoch, from, stdin).await
+            attach::serve(link, &context, container, epoch, from, stdin).await
         }
         StreamRequest::Logs { container, datastore, epoch, follow, since, until, tail } => {
             let request = LogsRequest { epoch, follow, since, until, tail };
-            logs::serve(link, &around, datastore, container, request, None).await
+            logs::serve(link, &context, datastore, container, request, None).await
         }
         StreamRequest::LogsFrom { container, datastore, epoch, offset, until } => {
             let request = LogsRequest { epoch, follow: true, since: None, until, tail: None };
-            logs::serve(link, &around, datastore, container, request, Some(offset)).await
+            logs::serve(link, &context, datastore, container, request, Some(offset)).await
         }
         StreamRequest::HandOver { .. } => {
             refuse(link, StreamRefusal::Other("only a node may hand over a run".into())).await
         }
         StreamRequest::LoadImages { datastore, endpoint } => {
-            load::serve(link, &around, datastore, endpoint).await
+            load::serve(link, &context, datastore, endpoint).await
         }
         StreamRequest::Signal { container, epoch, signal } => {
-            control::signal(link, &around, container, epoch, signal).await
+            control::signal(link, &context, container, epoch, signal).await
         }
         StreamRequest::Resize { container, epoch, rows, columns } => {
-            control::resize(link, &around, container, epoch, rows, columns).await
+            control::resize(link, &context, container, epoch, rows, columns).await
         }
         StreamRequest::Stats { container, epoch, follow } => {
-            control::stats(link, &around, container, epoch, follow).await
+            control::stats(link, &context, container, epoch, follow).await
         }
         StreamRequest::AwaitFrozen { container, epoch, frozen } => {
-            control::await_frozen(link, &around, container, epoch, frozen).await
+            control::await_frozen(link, &context, container, epoch, frozen).await
         }
         StreamRequest::DiskUse { datastore, containers } => {
-            disk_usage::serve(link, &around, datastore, containers).await
+            disk_usage::serve(link, &context, datastore, containers).await
         }
         StreamRequest::Health { container, epoch } => {
-            control::health(link, &around, container, epoch).await
+            control::health(link, &context, container, epoch).await
         }
-        StreamRequest::Errand { container, epoch, errand } => {
-            guest_operation::serve(link, &around, container, epoch, errand).await
+        StreamRequest::Errand { container, epoch, errand: operation } => {
+            guest_operation::serve(link, &context, container, epoch, operation).await
         }
-        StreamRequest::HaltedErrand { container, epoch, errand } => {
-            guest_operation::serve_halted(link, &around, container, epoch, errand).await
+        StreamRequest::HaltedErrand { container, epoch, errand: operation } => {
+            guest_operation::serve_halted(link, &context, container, epoch, operation).await
         }
-        StreamRequest::Visit { container, datastore, order, errand } => {
-            let visit = InspectVm { container, datastore, order: *order };
-            guest_operation::serve_offline(link, &around, visit, errand).await
+        StreamRequest::Visit { container, datastore, order, errand: operation } => {
+            let inspection = InspectVm { container, datastore, order: *order };
+            guest_operation::serve_offline(link, &context, inspection, operation).await
         }
         StreamRequest::Exec { container, exec, ask } => {
-            exec::serve(link, &around, execs, container, exec, ask).await
+            exec::serve(link, &context, execs, container, exec, ask).await
         }
         StreamRequest::SaveImages { images } => {
-            images::save(link, &around, images, LayerEncoding::Unpacked).await
+            images::save(link, &context, images, LayerEncoding::Unpacked).await
         }
-        StreamRequest::PullImages(order) => images::pull(link, &around, *order).await,
-        StreamRequest::PushImage(order) => images::push(link, &around, *order).await,
-        StreamRequest::MakeImage(recipe) => images::make(link, &around, *recipe).await,
+        StreamRequest::PullImages(order) => images::pull(link, &context, *order).await,
+        StreamRequest::PushImage(order) => images::push(link, &context, *order).await,
+        StreamRequest::MakeImage(recipe) => images::make(link, &context, *recipe).await,
         StreamRequest::AskRegistry { repository, wanted, credentials } => {
-            images::ask_registry(link, &around, repository, wanted, credentials).await
+            images::ask_registry(link, &context, repository, wanted, credentials).await
         }
         StreamRequest::CollectImages { datastore, needed } => {
-            images::collect(link, &around, datastore, needed).await
+            images::collect(link, &context, datastore, needed).await
         }
-        StreamRequest::BringImage(order) => image_transfer::serve(link, &around, *order).await,
-        StreamRequest::SearchRegistry(order) => images::search(link, &around, order).await,
+        StreamRequest::BringImage(order) => image_transfer::serve(link, &context, *order).await,
+        StreamRequest::SearchRegistry(order) => images::search(link, &context, order).await,
         StreamRequest::Volumes { datastore, folder, ask } => {
-            volumes::serve(link, &around, datastore, folder, ask).await
+            volumes::serve(link, &context, datastore, folder, ask).await
         }
         StreamRequest::Backups { store, endpoint } => {
-            volumes::list_backups(link, &around, &store, endpoint).await
+            volumes::list_backups(link, &context, &store, endpoint).await
         }
         StreamRequest::NfsServer(server) => volumes::ask_nfs_server(link, server).await,
         StreamRequest::AwaitNics { container, epoch, networks } => {
-            control::await_nics(link, &around, container, epoch, networks).await
+            control::await_nics(link, &context, container, epoch, networks).await
         }
     };
     if let Err(refusal) = outcome {
         tracing::info!(kind, %refusal, "stream refused");
-        around.metrics.stream_refused(kind);
+        context.metrics.stream_refused(kind);
     }
 }
 
@@ -114,19 +114,19 @@ pub(super) async fn admit_node(
     link: Link,
     peer: &str,
     request: StreamRequest,
-    around: &StreamContext,
+    context: &StreamContext,
     slots: &Semaphore,
     execs: &Execs,
 ) {
     let kind = request.metric_label();
     let outcome = match (request, slots.try_acquire()) {
         (StreamRequest::SaveImages { images }, Ok(_slot)) => {
-            let _open = OpenStreamGuard::new(around.metrics.streams_open(kind));
-            images::save(link, around, images, LayerEncoding::Stored).await
+            let _open = OpenStreamGuard::new(context.metrics.streams_open(kind));
+            images::save(link, context, images, LayerEncoding::Stored).await
         }
         (StreamRequest::HandOver { container, number }, Ok(_slot)) => {
-            let _open = OpenStreamGuard::new(around.metrics.streams_open(kind));
-            handover::serve(link, around, execs, peer, container, number).await
+            let _open = OpenStreamGuard::new(context.metrics.streams_open(kind));
+            handover::serve(link, context, execs, peer, container, number).await
         }
         (_, Err(_)) => refuse(link, StreamRefusal::TooMany).await,
         (_, Ok(_)) => {
@@ -137,6 +137,6 @@ pub(super) async fn admit_node(
     };
     if let Err(refusal) = outcome {
         tracing::info!(kind, %refusal, "stream from another node refused");
-        around.metrics.stream_refused(kind);
+        context.metrics.stream_refused(kind);
     }
 }

@@ -28,14 +28,14 @@ const MOVED: &str =
 
 pub async fn serve(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
-    errand: GuestOperation,
+    operation: GuestOperation,
 ) -> Result<(), StreamRefusal> {
-    let is_asked_again = matches!(errand, GuestOperation::Pack { .. } | GuestOperation::Export);
-    let begun = async {
-        let located = locate(around, container, epoch).await?;
+    let is_retryable = matches!(operation, GuestOperation::Pack { .. } | GuestOperation::Export);
+    let started = async {
+        let located = locate(context, container, epoch).await?;
         let run = located.run.ok_or(StreamRefusal::NotHere(container))?;
         // Wait briefly for a newly arrived run to be adopted. On timeout, the exec reports the
         // error.
@@ -44,31 +44,33 @@ pub async fn serve(
             run.phase().wait_for(|phase| *phase != VmPhase::Adopting),
         )
         .await;
-        let begun = run.exec(ToExec::Errand(errand)).await;
-        begun.map(|begun| (begun, run)).map_err(|error| StreamRefusal::Other(with_causes(&error)))
+        let started = run.exec(ToExec::Errand(operation)).await;
+        started
+            .map(|started| (started, run))
+            .map_err(|error| StreamRefusal::Other(with_causes(&error)))
     };
-    let (begun, run) = match begun.await {
-        Ok(begun) => begun,
+    let (started, run) = match started.await {
+        Ok(started) => started,
         Err(refusal) => return refuse(link, refusal).await,
     };
     let (mut sender, mut receiver) = link.split();
     let end = match send(&mut sender, &FromNode::Accepted).await {
         Err(end) => end,
-        Ok(()) => run_operation(&mut sender, &mut receiver, (begun, &run), SEND_TIMEOUT).await,
+        Ok(()) => run_operation(&mut sender, &mut receiver, (started, &run), SEND_TIMEOUT).await,
     };
-    close(sender, if is_asked_again { end } else { failed_if_moved(end) }).await;
+    close(sender, if is_retryable { end } else { failed_if_moved(end) }).await;
     Ok(())
 }
 
 /// Runs the operation with the container's processes frozen.
 pub async fn serve_halted(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
-    errand: GuestOperation,
+    operation: GuestOperation,
 ) -> Result<(), StreamRefusal> {
-    let located = locate(around, container, epoch).await;
+    let located = locate(context, container, epoch).await;
     let run = match located.and_then(|found| found.run.ok_or(StreamRefusal::NotHere(container))) {
         Ok(run) => run,
         Err(refusal) => return refuse(link, refusal).await,
@@ -78,12 +80,12 @@ pub async fn serve_halted(
         Err(end) => end,
         Ok(()) => {
             let work = async {
-                match run.exec(ToExec::Errand(errand)).await {
-                    Ok(begun) => {
+                match run.exec(ToExec::Errand(operation)).await {
+                    Ok(started) => {
                         let end = run_operation(
                             &mut sender,
                             &mut receiver,
-                            (begun, &run),
+                            (started, &run),
                             HALTED_TIMEOUT,
                         );
                         failed_if_moved(end.await)
@@ -104,16 +106,16 @@ pub async fn serve_halted(
 /// Runs the operation in an inspection VM, which is booted if none is running.
 pub async fn serve_offline(
     link: Link,
-    around: &StreamContext,
-    visit: InspectVm,
-    errand: GuestOperation,
+    context: &StreamContext,
+    inspection: InspectVm,
+    operation: GuestOperation,
 ) -> Result<(), StreamRefusal> {
-    let visitor = loop {
-        let refused = match around.visits.ask(visit.clone()).await {
-            Some(Ok(visitor)) => break visitor,
-            Some(Err(InspectionError::Closing(machine))) => {
+    let inspector = loop {
+        let refused = match context.visits.ask(inspection.clone()).await {
+            Some(Ok(inspector)) => break inspector,
+            Some(Err(InspectionError::Closing(vm))) => {
                 // An error means that the VM's actor has stopped, so the VM has also ended.
-                let _ = machine.phase().wait_for(|phase| *phase == VmPhase::Ended).await;
+                let _ = vm.phase().wait_for(|phase| *phase == VmPhase::Ended).await;
                 continue;
             }
             Some(Err(InspectionError::Refused(reason))) => reason,
@@ -125,20 +127,20 @@ pub async fn serve_offline(
     let end = match send(&mut sender, &FromNode::Accepted).await {
         Err(end) => end,
         Ok(()) => {
-            let begun = async {
+            let started = async {
                 let is_up = |phase: &VmPhase| {
                     matches!(phase, VmPhase::Running { .. } | VmPhase::Ending | VmPhase::Ended)
                 };
                 // An error means that the VM's actor has stopped. The exec below then reports that.
-                let _ = visitor.machine.phase().wait_for(is_up).await;
-                visitor.machine.exec(ToExec::Errand(errand)).await
+                let _ = inspector.machine.phase().wait_for(is_up).await;
+                inspector.machine.exec(ToExec::Errand(operation)).await
             };
-            match begun.await {
-                Ok(begun) => {
+            match started.await {
+                Ok(started) => {
                     run_operation(
                         &mut sender,
                         &mut receiver,
-                        (begun, &visitor.machine),
+                        (started, &inspector.machine),
                         SEND_TIMEOUT,
                     )
                     .await
@@ -155,21 +157,21 @@ pub async fn serve_offline(
 async fn run_operation(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
-    (begun, run): (Exec, &VmHandle),
-    patience: Duration,
+    (started, run): (Exec, &VmHandle),
+    timeout: Duration,
 ) -> StreamEnd {
-    let Exec { handle, stdin, mut heard } = begun;
+    let Exec { handle, stdin, heard: mut events } = started;
     let end = tokio::select! {
-        end = pump_output(sender, &mut heard, patience) => end,
+        end = pump_output(sender, &mut events, timeout) => end,
         Err(end) = pump_input(receiver, stdin, run) => end,
     };
-    if heard.is_cut()
-        && let Some(to) = run.went_to().await
+    if events.is_cut()
+        && let Some(to) = run.migrated_to().await
     {
         return StreamEnd::Moved(to, 0);
     }
     // Ignore the error: an operation that has ended needs no detaching.
-    let _ = handle.say(ToExec::Leave).await;
+    let _ = handle.send(ToExec::Leave).await;
     end
 }
 
@@ -179,15 +181,15 @@ fn failed_if_moved(end: StreamEnd) -> StreamEnd {
 
 async fn pump_output(
     sender: &mut LinkSender,
-    heard: &mut ExecEvents,
-    patience: Duration,
+    events: &mut ExecEvents,
+    timeout: Duration,
 ) -> StreamEnd {
-    let mut words = Vec::new();
+    let mut stderr = Vec::new();
     loop {
-        let message = match heard.next().await {
+        let message = match events.next().await {
             Some(FromExec::Output { stream: OutputStream::Stderr, bytes }) => {
-                let room = MESSAGE_MAX - words.len();
-                words.extend_from_slice(&bytes[..bytes.len().min(room)]);
+                let room = MESSAGE_MAX - stderr.len();
+                stderr.extend_from_slice(&bytes[..bytes.len().min(room)]);
                 continue;
             }
             Some(FromExec::Output { stream, bytes }) => {
@@ -200,15 +202,15 @@ async fn pump_output(
                 };
             }
             Some(FromExec::Exited(ExitCause::Code(0))) => return StreamEnd::End,
-            Some(FromExec::Exited(_)) if !words.is_empty() => {
-                return StreamEnd::Failed(String::from_utf8_lossy(&words).into_owned());
+            Some(FromExec::Exited(_)) if !stderr.is_empty() => {
+                return StreamEnd::Failed(String::from_utf8_lossy(&stderr).into_owned());
             }
             Some(FromExec::Exited(_)) | None => {
                 return StreamEnd::Failed("the container stopped during the operation".to_owned());
             }
             Some(FromExec::Started { .. } | FromExec::StdinCredit { .. }) => continue,
         };
-        match tokio::time::timeout(patience, send(sender, &message)).await {
+        match tokio::time::timeout(timeout, send(sender, &message)).await {
             Ok(Ok(())) => {}
             Ok(Err(end)) => return end,
             Err(_) => return StreamEnd::Gone,

@@ -25,27 +25,28 @@ use tokio::time::Instant;
 pub const KIND: &str = "migration";
 /// Delay between attempts to reach the target. The source gives up after `UNREACHABLE_TIMEOUT`.
 const RETRY: Duration = Duration::from_millis(250);
-const UNREACHED_LIMIT: Duration = Duration::from_secs(5);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for the final messages to be delivered.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// Dials the target of each outgoing migration, for the node's lifetime.
-pub async fn dial_all(around: StreamContext, execs: Execs) {
+pub async fn dial_all(context: StreamContext, execs: Execs) {
     loop {
-        let is_sent = |passage: &MigrationChannel| passage.part.side == MigrationSide::Source;
-        let MigrationChannel { container, part, conduit } = around.passages.take(is_sent).await;
-        let (around, execs) = (around.clone(), execs.clone());
+        let is_outgoing = |channel: &MigrationChannel| channel.part.side == MigrationSide::Source;
+        let MigrationChannel { container, part, conduit: channel_end } =
+            context.passages.take(is_outgoing).await;
+        let (context, execs) = (context.clone(), execs.clone());
         actix_rt::spawn(async move {
-            let _open = OpenStreamGuard::new(around.metrics.streams_open(KIND));
+            let _open = OpenStreamGuard::new(context.metrics.streams_open(KIND));
             let dialled = tokio::select! {
-                () = conduit.sender.closed() => return,
-                dialled = dial(&around, container, &part.order) => dialled,
+                () = channel_end.sender.closed() => return,
+                dialled = dial(&context, container, &part.order) => dialled,
             };
             match dialled {
-                Ok((link, takes_model)) => {
-                    pass_on(link, conduit, takes_model, execs.moving(container), drop).await;
+                Ok((link, supports_model)) => {
+                    relay(link, channel_end, supports_model, execs.outgoing(container), drop).await;
                 }
-                Err(reason) => conduit.give_up(&format!("cannot reach the target: {reason}")),
+                Err(reason) => channel_end.give_up(&format!("cannot reach the target: {reason}")),
             }
         });
     }
@@ -54,65 +55,65 @@ pub async fn dial_all(around: StreamContext, execs: Execs) {
 /// Serves the target side of a migration. `peer` is the host ID in the source node's certificate.
 pub async fn serve(
     mut link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     execs: &Execs,
     peer: &str,
     container: ContainerId,
     number: MigrationNumber,
 ) -> Result<(), StreamRefusal> {
-    let is_awaited = |passage: &MigrationChannel| {
-        let order = &passage.part.order;
-        (passage.part.side, passage.container, order.number)
+    let is_awaited = |channel: &MigrationChannel| {
+        let order = &channel.part.order;
+        (channel.part.side, channel.container, order.number)
             == (MigrationSide::Target, container, number)
             && order.from.to_string() == peer
     };
-    let Ok(passage) =
-        tokio::time::timeout(PROPAGATION_TIMEOUT, around.passages.take(is_awaited)).await
+    let Ok(channel) =
+        tokio::time::timeout(PROPAGATION_TIMEOUT, context.passages.take(is_awaited)).await
     else {
         return refuse(link, StreamRefusal::NotHere(container)).await;
     };
     if send_link(&mut link, &FromNode::Accepted).await.is_ok() {
-        if let Some(image) = &passage.part.order.copies.image {
-            let brought = tokio::select! {
-                () = passage.conduit.sender.closed() => Ok(()),
-                brought = image_transfer::for_migration(around, image) => brought,
+        if let Some(image) = &channel.part.order.copies.image {
+            let transferred = tokio::select! {
+                () = channel.conduit.sender.closed() => Ok(()),
+                transferred = image_transfer::for_migration(context, image) => transferred,
             };
             // Pass the failure to the run, which reports it to the source.
-            if let Err(reason) = brought {
-                drop(passage.conduit.sender.send(Handover::GivenUp(reason)).await);
+            if let Err(reason) = transferred {
+                drop(channel.conduit.sender.send(Handover::GivenUp(reason)).await);
             }
         }
-        let mut coming = execs.coming(container);
+        let mut incoming_execs = execs.incoming(container);
         let none = std::future::ready(Vec::new());
-        pass_on(link, passage.conduit, false, none, |moved| coming.note(moved)).await;
-        coming.take_up(around, number).await;
+        relay(link, channel.conduit, false, none, |moved| incoming_execs.add(moved)).await;
+        incoming_execs.adopt(context, number).await;
     }
     Ok(())
 }
 
 /// Connects to the target. Also returns whether the target understands [`Handover::Model`].
 async fn dial(
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     order: &MigrationOrder,
 ) -> Result<(Link, bool), String> {
-    let mut until = Instant::now() + UNREACHED_LIMIT;
+    let mut deadline = Instant::now() + UNREACHABLE_TIMEOUT;
     loop {
-        let asked = async {
+        let attempt = async {
             let request = StreamRequest::HandOver { container, number: order.number };
-            let (mut link, hello) = connect(around, order.to, &order.address, request).await?;
-            let takes_model = hello.features.iter().any(|name| name == MACHINE_MODEL);
+            let (mut link, hello) = connect(context, order.to, &order.address, request).await?;
+            let supports_model = hello.features.iter().any(|name| name == MACHINE_MODEL);
             let answer = link.receive::<FromNode>().await.map_err(|error| with_causes(&error))?;
-            Ok::<_, String>(((link, takes_model), answer.ok_or("connection closed")?))
+            Ok::<_, String>(((link, supports_model), answer.ok_or("connection closed")?))
         };
-        match asked.await {
+        match attempt.await {
             Ok((link, FromNode::Accepted)) => return Ok(link),
             Ok((_, FromNode::Refused(StreamRefusal::NotHere(_) | StreamRefusal::TooMany))) => {
-                until = Instant::now() + UNREACHED_LIMIT;
+                deadline = Instant::now() + UNREACHABLE_TIMEOUT;
             }
             Ok((_, FromNode::Refused(refusal))) => return Err(refusal.to_string()),
             Ok(_) => return Err("unexpected response".to_owned()),
-            Err(reason) if Instant::now() >= until => return Err(reason),
+            Err(reason) if Instant::now() >= deadline => return Err(reason),
             Err(_) => {}
         }
         tokio::time::sleep(RETRY).await;
@@ -121,27 +122,30 @@ async fn dial(
 
 /// Relays messages until both sides have finished. `outgoing_execs` is awaited only after the run
 /// has been paused.
-async fn pass_on(
+async fn relay(
     link: Link,
-    conduit: ChannelEnd,
-    takes_model: bool,
-    going: impl Future<Output = Vec<MovedExec>>,
-    mut coming: impl FnMut(MovedExec),
+    channel_end: ChannelEnd,
+    supports_model: bool,
+    outgoing_execs: impl Future<Output = Vec<MovedExec>>,
+    mut on_incoming_exec: impl FnMut(MovedExec),
 ) {
     let (mut sender, mut receiver) = link.split();
-    let ChannelEnd { sender: to_run, receiver: mut from_run } = conduit;
-    let out = async move {
-        let mut going = Some(going);
-        while let Some(said) = from_run.recv().await {
-            if !takes_model && matches!(said, Handover::Model(_)) {
+    let ChannelEnd { sender: to_run, receiver: mut from_run } = channel_end;
+    let outbound = async move {
+        let mut outgoing_execs = Some(outgoing_execs);
+        while let Some(sent_message) = from_run.recv().await {
+            if !supports_model && matches!(sent_message, Handover::Model(_)) {
                 continue;
             }
-            let execs = match going.take_if(|_| matches!(said, Handover::Whole { .. })) {
-                Some(going) => going.await,
-                None => Vec::new(),
-            };
-            for said in execs.into_iter().map(Box::new).map(Handover::Exec).chain([said]) {
-                if sender.send(&said).await.is_err() {
+            let execs =
+                match outgoing_execs.take_if(|_| matches!(sent_message, Handover::Whole { .. })) {
+                    Some(outgoing_execs) => outgoing_execs.await,
+                    None => Vec::new(),
+                };
+            for sent_message in
+                execs.into_iter().map(Box::new).map(Handover::Exec).chain([sent_message])
+            {
+                if sender.send(&sent_message).await.is_err() {
                     return;
                 }
             }
@@ -149,13 +153,13 @@ async fn pass_on(
         // The peer sees the connection end even if closing fails.
         let _ = sender.close().await;
     };
-    let back = async {
+    let inbound = async {
         let reason = loop {
             match receiver.receive::<Handover>().await {
-                Ok(Some(Handover::Exec(moved))) => coming(*moved),
+                Ok(Some(Handover::Exec(moved))) => on_incoming_exec(*moved),
                 // Keep reading even if the run has stopped receiving. Unread data would cause a TCP
                 // reset, which could discard the final messages.
-                Ok(Some(heard)) => drop(to_run.send(heard).await),
+                Ok(Some(message)) => drop(to_run.send(message).await),
                 Ok(None) => break "the other host closed the connection".to_owned(),
                 Err(error) => {
                     break format!(
@@ -172,7 +176,7 @@ async fn pass_on(
         tokio::time::sleep(LINGER).await;
     };
     tokio::select! {
-        _ = async { tokio::join!(out, back) } => {}
+        _ = async { tokio::join!(outbound, inbound) } => {}
         () = lingered => {}
     }
 }

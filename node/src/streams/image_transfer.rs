@@ -11,7 +11,7 @@
 //! - The image is verified like any archive, and layers keep their compression.
 
 use super::images::{blocking, failed};
-use super::{StreamContext, StreamEnd, close, hello, reach, refuse, send};
+use super::{StreamContext, StreamEnd, close, hello, reachable_datastore, refuse, send};
 use berth_model::stream::{
     FromNode, ImageTransferOrder, MESSAGE_MAX, SavedImage, StreamRefusal, StreamRequest, ToNode,
 };
@@ -27,26 +27,26 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Maximum number of archive chunks in flight between two datastores of this host.
-const PIECES: usize = 8;
+const CHUNKS_IN_FLIGHT: usize = 8;
 /// The transfer fails if the source host sends nothing for this long, because other requests wait
 /// for the same copy.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn serve(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     order: ImageTransferOrder,
 ) -> Result<(), StreamRefusal> {
-    let datastore = match reach(around, order.to) {
+    let datastore = match reachable_datastore(context, order.to) {
         Ok(datastore) => datastore,
         Err(refusal) => return refuse(link, refusal).await,
     };
-    let shelf = TenantImageView { datastore, endpoint: order.endpoint };
+    let view = TenantImageView { datastore, endpoint: order.endpoint };
     let (mut sender, mut receiver) = link.split();
     let end = match send(&mut sender, &FromNode::Accepted).await {
         Err(end) => end,
         Ok(()) => tokio::select! {
-            brought = transfer_image(around, shelf, &order) => match brought {
+            transferred = transfer_image(context, view, &order) => match transferred {
                 Ok(()) => StreamEnd::End,
                 Err(end) => end,
             },
@@ -61,45 +61,46 @@ pub async fn serve(
 /// Copies the image for an incoming storage migration. An error is the reason why the migration
 /// cannot proceed.
 pub(super) async fn for_migration(
-    around: &StreamContext,
+    context: &StreamContext,
     order: &ImageTransferOrder,
 ) -> Result<(), String> {
-    let unbrought = |why: String| format!("cannot copy the image to the target: {why}");
-    let datastore = reach(around, order.to).map_err(|refusal| unbrought(refusal.to_string()))?;
-    match transfer_image(around, TenantImageView { datastore, endpoint: order.endpoint }, order)
+    let copy_error = |reason: String| format!("cannot copy the image to the target: {reason}");
+    let datastore = reachable_datastore(context, order.to)
+        .map_err(|refusal| copy_error(refusal.to_string()))?;
+    match transfer_image(context, TenantImageView { datastore, endpoint: order.endpoint }, order)
         .await
     {
         Ok(()) => Ok(()),
-        Err(StreamEnd::Failed(why)) => Err(unbrought(why)),
-        Err(_) => Err(unbrought("the connection failed".to_owned())),
+        Err(StreamEnd::Failed(reason)) => Err(copy_error(reason)),
+        Err(_) => Err(copy_error("the connection failed".to_owned())),
     }
 }
 
 async fn transfer_image(
-    around: &StreamContext,
-    shelf: TenantImageView,
+    context: &StreamContext,
+    view: TenantImageView,
     order: &ImageTransferOrder,
 ) -> Result<(), StreamEnd> {
     let (image, short) = (order.image, order.image.short());
-    let trouble = |error: LoadError| failed(&short, &error);
-    let _turn = around.loader.turn_to_bring(order.to, image).await;
-    let known = shelf.clone();
-    if blocking(move || known.take_over(image)).await.map_err(trouble)? {
+    let load_error = |error: LoadError| failed(&short, &error);
+    let _turn = context.loader.lock_for_copy(order.to, image).await;
+    let known = view.clone();
+    if blocking(move || known.take_over(image)).await.map_err(load_error)? {
         return Ok(());
     }
-    let to = shelf.datastore.name.clone();
-    let incoming = around.loader.begin(shelf).await.map_err(trouble)?;
-    let incoming = match reach(around, order.from) {
+    let to = view.datastore.name.clone();
+    let incoming = context.loader.begin(view).await.map_err(load_error)?;
+    let incoming = match reachable_datastore(context, order.from) {
         Ok(datastore) => {
             let source = SavedFrom { datastore, image, tags: Vec::new() };
-            copy(source, incoming).await.map_err(trouble)?
+            copy(source, incoming).await.map_err(load_error)?
         }
-        Err(_) => fetch(around, order, incoming).await?,
+        Err(_) => fetch(context, order, incoming).await?,
     };
-    let (progress, _unheard) = mpsc::channel(1);
+    let (progress, _progress_receiver) = mpsc::channel(1);
     let outcome = incoming.finish(progress).await;
     if let Some(failure) = outcome.failure {
-        return Err(trouble(failure));
+        return Err(load_error(failure));
     }
     if !outcome.loaded.iter().any(|loaded| loaded.id == image) {
         return Err(StreamEnd::Failed(format!(
@@ -116,53 +117,58 @@ async fn copy(
     mut incoming: IncomingArchive,
 ) -> Result<IncomingArchive, LoadError> {
     let saving = blocking(move || SavePlan::prepare(vec![source], LayerEncoding::Stored)).await?;
-    let (sink, mut pieces) = mpsc::channel(PIECES);
+    let (sink, mut chunks) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let writing = blocking(move || saving.write(sink));
-    let taking = async {
-        while let Some(piece) = pieces.recv().await {
-            incoming = incoming.push(piece).await?;
+    let receiving = async {
+        while let Some(chunk) = chunks.recv().await {
+            incoming = incoming.push(chunk).await?;
         }
         Ok(incoming)
     };
-    let ((), incoming) = tokio::try_join!(writing, taking)?;
+    let ((), incoming) = tokio::try_join!(writing, receiving)?;
     Ok(incoming)
 }
 
 /// Fetches the image from another node.
 async fn fetch(
-    around: &StreamContext,
+    context: &StreamContext,
     order: &ImageTransferOrder,
     mut incoming: IncomingArchive,
 ) -> Result<IncomingArchive, StreamEnd> {
     let connecting = async {
-        connect(around, order.host, &order.address, wanted(order.image, order))
+        connect(context, order.host, &order.address, save_request(order.image, order))
             .await
             .map(|(link, _)| link)
     };
     let mut link = connecting.await.map_err(StreamEnd::Failed)?;
-    let said = |words: String| StreamEnd::Failed(format!("source host of the image: {words}"));
+    let source_error =
+        |message: String| StreamEnd::Failed(format!("source host of the image: {message}"));
     loop {
-        let Ok(heard) = tokio::time::timeout(IDLE_TIMEOUT, link.receive::<FromNode>()).await else {
-            return Err(said(format!("no data received for {} seconds", IDLE_TIMEOUT.as_secs())));
+        let Ok(received) = tokio::time::timeout(IDLE_TIMEOUT, link.receive::<FromNode>()).await
+        else {
+            return Err(source_error(format!(
+                "no data received for {} seconds",
+                IDLE_TIMEOUT.as_secs()
+            )));
         };
-        match heard {
+        match received {
             Ok(Some(FromNode::Output { data, .. })) => {
-                let taken = incoming.push(data).await;
-                incoming = taken.map_err(|error| failed(&order.image.short(), &error))?;
+                let pushed = incoming.push(data).await;
+                incoming = pushed.map_err(|error| failed(&order.image.short(), &error))?;
             }
             Ok(Some(FromNode::End)) => return Ok(incoming),
-            Ok(Some(FromNode::Failed(reason))) => return Err(said(reason)),
-            Ok(Some(FromNode::Refused(refusal))) => return Err(said(refusal.to_string())),
+            Ok(Some(FromNode::Failed(reason))) => return Err(source_error(reason)),
+            Ok(Some(FromNode::Refused(refusal))) => return Err(source_error(refusal.to_string())),
             Ok(Some(_)) => {}
-            Ok(None) => return Err(said("connection closed".to_owned())),
-            Err(error) => return Err(said(with_causes(&error))),
+            Ok(None) => return Err(source_error("connection closed".to_owned())),
+            Err(error) => return Err(source_error(with_causes(&error))),
         }
     }
 }
 
 /// Connects to the stream listener of `host` at `address` and sends `request`.
 pub(super) async fn connect(
-    around: &StreamContext,
+    context: &StreamContext,
     host: HostId,
     address: &str,
     request: StreamRequest,
@@ -177,18 +183,18 @@ pub(super) async fn connect(
                 .ok_or_else(|| format!("cannot resolve address `{address}` of {host}"))?
         }
     };
-    let trouble = |error: LinkError| format!("{host} at {address}: {}", with_causes(&error));
-    let (mut link, peer) = around.tls.connect(address, Role::Node).await.map_err(trouble)?;
+    let link_error = |error: LinkError| format!("{host} at {address}: {}", with_causes(&error));
+    let (mut link, peer) = context.tls.connect(address, Role::Node).await.map_err(link_error)?;
     if peer.id != host.to_string() {
         return Err(format!("expected host {host}, but connected to {}", peer.id));
     }
-    let (_, theirs) = link.exchange_hello(&hello()).await.map_err(trouble)?;
+    let (_, peer_hello) = link.exchange_hello(&hello()).await.map_err(link_error)?;
     link.set_limit(MESSAGE_MAX);
-    link.send(&ToNode::Request(request)).await.map_err(trouble)?;
-    Ok((link, theirs))
+    link.send(&ToNode::Request(request)).await.map_err(link_error)?;
+    Ok((link, peer_hello))
 }
 
-fn wanted(image: ImageId, order: &ImageTransferOrder) -> StreamRequest {
+fn save_request(image: ImageId, order: &ImageTransferOrder) -> StreamRequest {
     let image = SavedImage { id: image, datastore: order.from, tags: Vec::new() };
     StreamRequest::SaveImages { images: vec![image] }
 }

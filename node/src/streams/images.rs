@@ -5,7 +5,7 @@
 //! - Registry errors are reported as such, so the API can choose the right status.
 //! - Credentials are never stored or logged.
 
-use super::{StreamContext, StreamEnd, close, reach, refuse, send};
+use super::{StreamContext, StreamEnd, close, reachable_datastore, refuse, send};
 use berth_model::image::registry::{
     Credentials, PullOrder, PullSelector, PushOrder, RegistryErrorKind, Repository, SearchOrder,
 };
@@ -23,36 +23,36 @@ use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use tokio::sync::mpsc;
 
 /// Maximum number of progress events queued for the client.
-const STEPS: usize = 64;
+const PROGRESS_QUEUE: usize = 64;
 /// Maximum number of archive chunks queued for the client.
-const PIECES: usize = 8;
+const CHUNK_QUEUE: usize = 8;
 
 pub async fn save(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     images: Vec<SavedImage>,
-    form: LayerEncoding,
+    encoding: LayerEncoding,
 ) -> Result<(), StreamRefusal> {
     let source = |image: SavedImage| {
-        let datastore = reach(around, image.datastore)?;
+        let datastore = reachable_datastore(context, image.datastore)?;
         Ok(SavedFrom { datastore, image: image.id, tags: image.tags })
     };
     let sources = match images.into_iter().map(source).collect::<Result<Vec<_>, _>>() {
         Ok(sources) => sources,
         Err(refusal) => return refuse(link, refusal).await,
     };
-    let saving = match blocking(move || SavePlan::prepare(sources, form)).await {
+    let saving = match blocking(move || SavePlan::prepare(sources, encoding)).await {
         Ok(saving) => saving,
         Err(error) => return refuse(link, StreamRefusal::Other(with_causes(&error))).await,
     };
     let (mut sender, mut receiver) = link.split();
-    let (sink, mut pieces) = mpsc::channel(PIECES);
+    let (sink, mut chunks) = mpsc::channel(CHUNK_QUEUE);
     let writing = blocking(move || saving.write(sink));
     let sending = async {
         send(&mut sender, &FromNode::Accepted).await?;
-        while let Some(data) = pieces.recv().await {
-            let piece = FromNode::Output { stream: OutputStream::Stdout, time_ns: 0, data };
-            send(&mut sender, &piece).await?;
+        while let Some(data) = chunks.recv().await {
+            let chunk = FromNode::Output { stream: OutputStream::Stdout, time_ns: 0, data };
+            send(&mut sender, &chunk).await?;
         }
         Ok::<(), StreamEnd>(())
     };
@@ -70,41 +70,44 @@ pub async fn save(
 
 pub async fn pull(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     order: PullOrder,
 ) -> Result<(), StreamRefusal> {
-    let datastore = match reach(around, order.datastore) {
+    let datastore = match reachable_datastore(context, order.datastore) {
         Ok(datastore) => datastore,
         Err(refusal) => return refuse(link, refusal).await,
     };
     let repository = order.repository.clone();
-    let shown = match &order.wanted {
+    let reference = match &order.wanted {
         PullSelector::Tag(tag) => format!("{}:{tag}", repository.name),
         PullSelector::Digest(digest) => format!("{}@{digest}", repository.name),
         PullSelector::AllTags => repository.name.clone(),
     };
-    tracing::info!(image = shown, registry = repository.registry, "pulling image");
-    let (told, steps) = mpsc::channel(STEPS);
-    let work =
-        around.loader.pull(TenantImageView { datastore, endpoint: order.endpoint }, order, told);
+    tracing::info!(image = reference, registry = repository.registry, "pulling image");
+    let (progress, steps) = mpsc::channel(PROGRESS_QUEUE);
+    let work = context.loader.pull(
+        TenantImageView { datastore, endpoint: order.endpoint },
+        order,
+        progress,
+    );
     let (mut sender, mut receiver) = link.split();
     let end = match stream_progress(&mut sender, &mut receiver, work, steps).await {
         Err(end) => end,
         Ok(Ok(())) => StreamEnd::End,
         Ok(Err(TransferError::Registry(error))) => {
-            let (trouble, reason) = error.told(&repository, &shown);
-            tracing::warn!(image = shown, reason, "image pull failed");
+            let (kind, reason) = error.for_client(&repository, &reference);
+            tracing::warn!(image = reference, reason, "image pull failed");
             // Do not report this as an authentication error. The client would prompt for a
             // password, which it never does for a pull from Docker Engine.
-            let trouble = match trouble {
+            let kind = match kind {
                 RegistryErrorKind::Unauthorized => RegistryErrorKind::Other,
                 RegistryErrorKind::Missing
                 | RegistryErrorKind::Other
-                | RegistryErrorKind::Unreachable => trouble,
+                | RegistryErrorKind::Unreachable => kind,
             };
-            StreamEnd::RegistryRefused(trouble, reason)
+            StreamEnd::RegistryRefused(kind, reason)
         }
-        Ok(Err(TransferError::Here(error))) => failed(&shown, &error),
+        Ok(Err(TransferError::Here(error))) => failed(&reference, &error),
     };
     close(sender, end).await;
     Ok(())
@@ -112,17 +115,17 @@ pub async fn pull(
 
 pub async fn push(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     order: PushOrder,
 ) -> Result<(), StreamRefusal> {
-    let datastore = match reach(around, order.datastore) {
+    let datastore = match reachable_datastore(context, order.datastore) {
         Ok(datastore) => datastore,
         Err(refusal) => return refuse(link, refusal).await,
     };
-    let shown = format!("{}:{}", order.repository.name, order.tag);
-    tracing::info!(image = shown, "pushing image");
-    let (told, steps) = mpsc::channel(STEPS);
-    let work = around.loader.push(datastore, order, told);
+    let reference = format!("{}:{}", order.repository.name, order.tag);
+    tracing::info!(image = reference, "pushing image");
+    let (progress, steps) = mpsc::channel(PROGRESS_QUEUE);
+    let work = context.loader.push(datastore, order, progress);
     let (mut sender, mut receiver) = link.split();
     let end = match stream_progress(&mut sender, &mut receiver, work, steps).await {
         Err(end) => end,
@@ -132,13 +135,13 @@ pub async fn push(
         }
         Ok(Err(TransferError::Registry(error))) => {
             let reason = with_causes(&error);
-            tracing::warn!(image = shown, reason, "image push failed");
+            tracing::warn!(image = reference, reason, "image push failed");
             let unreachable = matches!(error, RegistryError::Unreachable(_));
-            let trouble =
+            let kind =
                 if unreachable { RegistryErrorKind::Unreachable } else { RegistryErrorKind::Other };
-            StreamEnd::RegistryRefused(trouble, reason)
+            StreamEnd::RegistryRefused(kind, reason)
         }
-        Ok(Err(TransferError::Here(error))) => failed(&shown, &error),
+        Ok(Err(TransferError::Here(error))) => failed(&reference, &error),
     };
     close(sender, end).await;
     Ok(())
@@ -178,8 +181,8 @@ async fn stream_progress<T>(
     done.ok_or(StreamEnd::Gone)
 }
 
-fn message(told: TransferEvent) -> FromNode {
-    match told {
+fn message(event: TransferEvent) -> FromNode {
+    match event {
         TransferEvent::Pulling { tag } => FromNode::Pulling { tag },
         TransferEvent::Layer { layer, step } => FromNode::Layer { layer, step },
         TransferEvent::Loaded(image) => {
@@ -191,25 +194,25 @@ fn message(told: TransferEvent) -> FromNode {
 
 pub async fn make(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     recipe: ImageRecipe,
 ) -> Result<(), StreamRefusal> {
-    let begun = match reach(around, recipe.datastore) {
+    let started = match reachable_datastore(context, recipe.datastore) {
         Err(refusal) => Err(refusal),
         Ok(datastore) => {
-            let begun = around
+            let started = context
                 .loader
                 .make(TenantImageView { datastore, endpoint: recipe.endpoint }, recipe)
                 .await;
-            begun.map_err(|error| StreamRefusal::Other(with_causes(&error)))
+            started.map_err(|error| StreamRefusal::Other(with_causes(&error)))
         }
     };
-    let recipe = match begun {
+    let recipe = match started {
         Ok(recipe) => recipe,
         Err(refusal) => return refuse(link, refusal).await,
     };
     let (mut sender, mut receiver) = link.split();
-    let end = match take_layer(&mut sender, &mut receiver, recipe).await {
+    let end = match receive_layer(&mut sender, &mut receiver, recipe).await {
         Err(end) => end,
         Ok(recipe) => tokio::select! {
             made = recipe.finish() => match made {
@@ -227,7 +230,7 @@ pub async fn make(
     Ok(())
 }
 
-async fn take_layer(
+async fn receive_layer(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
     mut recipe: images::DerivedImage,
@@ -235,9 +238,9 @@ async fn take_layer(
     send(sender, &FromNode::Accepted).await?;
     loop {
         match receiver.receive::<ToNode>().await? {
-            Some(ToNode::Data(piece)) if piece.len() <= DATA_MAX => {
-                let taken = recipe.push(piece).await;
-                recipe = taken.map_err(|error| StreamEnd::Failed(with_causes(&error)))?;
+            Some(ToNode::Data(chunk)) if chunk.len() <= DATA_MAX => {
+                let pushed = recipe.push(chunk).await;
+                recipe = pushed.map_err(|error| StreamEnd::Failed(with_causes(&error)))?;
             }
             Some(ToNode::Data(_)) => {
                 return Err(StreamEnd::Failed("a layer chunk exceeds 256 KiB".into()));
@@ -253,16 +256,16 @@ async fn take_layer(
 
 pub async fn ask_registry(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     repository: Repository,
     wanted: Option<PullSelector>,
     credentials: Credentials,
 ) -> Result<(), StreamRefusal> {
-    let asking = async {
+    let query = async {
         let purpose = if wanted.is_some() { SessionPurpose::Pull } else { SessionPurpose::Login };
-        let session = around.loader.registries().open(&repository, credentials, purpose)?;
+        let session = context.loader.registries().open(&repository, credentials, purpose)?;
         let wanted = match &wanted {
-            None => return session.enter().await.map(|()| None),
+            None => return session.check_access().await.map(|()| None),
             Some(PullSelector::Tag(tag)) => tag.clone(),
             Some(PullSelector::Digest(digest)) => digest.to_string(),
             Some(PullSelector::AllTags) => "latest".to_owned(),
@@ -270,42 +273,42 @@ pub async fn ask_registry(
         let found = distribution(&session, &wanted).await?;
         Ok(Some(FromNode::Distribution(Box::new(found))))
     };
-    send_results(link, &repository, asking).await
+    send_results(link, &repository, query).await
 }
 
 pub async fn search(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     order: SearchOrder,
 ) -> Result<(), StreamRefusal> {
     let SearchOrder { registry, term, limit, credentials } = order;
     let repository = Repository { registry, path: String::new(), name: String::new() };
-    let asking = async {
+    let query = async {
         let session =
-            around.loader.registries().open(&repository, credentials, SessionPurpose::Search)?;
+            context.loader.registries().open(&repository, credentials, SessionPurpose::Search)?;
         session.search(&term, limit).await.map(|found| Some(FromNode::Found(found)))
     };
-    send_results(link, &repository, asking).await
+    send_results(link, &repository, query).await
 }
 
 /// Runs a registry request and sends its result, if there is one, to the client.
 async fn send_results(
     link: Link,
     repository: &Repository,
-    asking: impl Future<Output = Result<Option<FromNode>, RegistryError>>,
+    query: impl Future<Output = Result<Option<FromNode>, RegistryError>>,
 ) -> Result<(), StreamRefusal> {
     let (mut sender, mut receiver) = link.split();
     let end = match send(&mut sender, &FromNode::Accepted).await {
         Err(end) => end,
         Ok(()) => tokio::select! {
-            answer = asking => match answer {
+            answer = query => match answer {
                 Ok(None) => StreamEnd::End,
                 Ok(Some(found)) => {
                     send(&mut sender, &found).await.map_or_else(|end| end, |()| StreamEnd::End)
                 }
                 Err(error) => {
-                    let (trouble, reason) = error.told(repository, &repository.name);
-                    StreamEnd::RegistryRefused(trouble, reason)
+                    let (kind, reason) = error.for_client(repository, &repository.name);
+                    StreamEnd::RegistryRefused(kind, reason)
                 }
             },
             _ = receiver.receive::<ToNode>() => StreamEnd::Gone,
@@ -317,19 +320,19 @@ async fn send_results(
 
 pub async fn collect(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     datastore: DatastoreId,
     needed: Vec<ImageId>,
 ) -> Result<(), StreamRefusal> {
-    let on = match reach(around, datastore) {
-        Ok(on) => on,
+    let store = match reachable_datastore(context, datastore) {
+        Ok(store) => store,
         Err(refusal) => return refuse(link, refusal).await,
     };
     let (mut sender, _receiver) = link.split();
-    let (name, grace) = (on.name.clone(), around.image_grace);
+    let (name, grace) = (store.name.clone(), context.image_grace);
     let collecting = blocking(move || {
         let needed = needed.into_iter().collect();
-        images::collect(&on, &needed, grace)
+        images::collect(&store, &needed, grace)
     });
     let end = match send(&mut sender, &FromNode::Accepted).await {
         Err(end) => end,
@@ -345,8 +348,8 @@ pub async fn collect(
                         "unused images deleted"
                     );
                 }
-                around.metrics.images_collected.inc_by(images);
-                around.metrics.image_bytes_collected.inc_by(bytes);
+                context.metrics.images_collected.inc_by(images);
+                context.metrics.image_bytes_collected.inc_by(bytes);
                 let collected = FromNode::Collected { images, bytes: Bytes(bytes) };
                 send(&mut sender, &collected).await.map_or_else(|end| end, |()| StreamEnd::End)
             }

@@ -20,13 +20,13 @@ const UNAUTHENTICATED_MAX: usize = 1024;
 
 /// Serves streams for the lifetime of this thread's runtime. `listener` must be non-blocking. All
 /// streams run as tasks on this thread, so their shared state never leaves it.
-pub async fn serve(listener: std::net::TcpListener, around: StreamContext) {
-    if let Err(error) = actix_rt::spawn(accept(listener, around)).await {
+pub async fn serve(listener: std::net::TcpListener, context: StreamContext) {
+    if let Err(error) = actix_rt::spawn(accept(listener, context)).await {
         tracing::error!(%error, "the stream listener stopped");
     }
 }
 
-async fn accept(listener: std::net::TcpListener, around: StreamContext) {
+async fn accept(listener: std::net::TcpListener, context: StreamContext) {
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
         Err(error) => {
@@ -34,10 +34,10 @@ async fn accept(listener: std::net::TcpListener, around: StreamContext) {
             return;
         }
     };
-    let strangers = UnauthenticatedLimit::new(UNAUTHENTICATED_MAX);
-    let slots = Arc::new(Semaphore::new(around.limit));
+    let unauthenticated = UnauthenticatedLimit::new(UNAUTHENTICATED_MAX);
+    let slots = Arc::new(Semaphore::new(context.limit));
     let execs = Execs::default();
-    actix_rt::spawn(handover::dial_all(around.clone(), execs.clone()));
+    actix_rt::spawn(handover::dial_all(context.clone(), execs.clone()));
     loop {
         let (tcp, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -47,20 +47,20 @@ async fn accept(listener: std::net::TcpListener, around: StreamContext) {
                 continue;
             }
         };
-        let Some(stranger) = strangers.enter(peer.ip()) else {
+        let Some(permit) = unauthenticated.enter(peer.ip()) else {
             tracing::warn!(%peer, "too many unauthenticated connections; closing this one");
             continue;
         };
-        let (around, slots, execs) = (around.clone(), slots.clone(), execs.clone());
+        let (context, slots, execs) = (context.clone(), slots.clone(), execs.clone());
         actix_rt::spawn(async move {
-            let asked = read_request(tcp, &around).await;
-            drop(stranger);
-            match asked {
+            let received = read_request(tcp, &context).await;
+            drop(permit);
+            match received {
                 Ok(Some((link, peer, request))) if peer.role == Role::Node => {
-                    admit_node(link, &peer.id, request, &around, &slots, &execs).await;
+                    admit_node(link, &peer.id, request, &context, &slots, &execs).await;
                 }
                 Ok(Some((link, _, request))) => {
-                    admit(link, request, around, &slots, &execs).await;
+                    admit(link, request, context, &slots, &execs).await;
                 }
                 Ok(None) => {}
                 Err(error) => {
@@ -75,10 +75,10 @@ async fn accept(listener: std::net::TcpListener, around: StreamContext) {
 /// refused.
 async fn read_request(
     tcp: TcpStream,
-    around: &StreamContext,
+    context: &StreamContext,
 ) -> Result<Option<(Link, Identity, StreamRequest)>, LinkError> {
     let presence = Presence::of(&tcp);
-    let (mut link, peer) = around.tls.accept(tcp, &[Role::Scheduler, Role::Node]).await?;
+    let (mut link, peer) = context.tls.accept(tcp, &[Role::Scheduler, Role::Node]).await?;
     link.watch(presence);
     link.set_limit(MESSAGE_MAX);
     link.hello(&hello()).await?;
@@ -88,12 +88,12 @@ async fn read_request(
     match request {
         None => Ok(None),
         Some(ToNode::Request(request)) => {
-            if peer.role == Role::Scheduler && !is_known(&around.schedulers, &peer.id).await {
+            if peer.role == Role::Scheduler && !is_known(&context.schedulers, &peer.id).await {
                 tracing::warn!(
                     replica = peer.id,
                     "refusing a scheduler that is not a replica of the cell"
                 );
-                around.metrics.stream_refused(request.metric_label());
+                context.metrics.stream_refused(request.metric_label());
                 // The refusal has already been logged and counted.
                 let _ = refuse(link, StreamRefusal::UnknownScheduler(peer.id)).await;
                 return Ok(None);
@@ -114,6 +114,6 @@ async fn read_request(
 async fn is_known(schedulers: &watch::Receiver<BTreeSet<u64>>, id: &str) -> bool {
     let Ok(replica) = id.parse::<u64>() else { return false };
     let mut schedulers = schedulers.clone();
-    let told = schedulers.wait_for(|schedulers| schedulers.contains(&replica));
-    tokio::time::timeout(PROPAGATION_TIMEOUT, told).await.is_ok_and(|told| told.is_ok())
+    let listed = schedulers.wait_for(|schedulers| schedulers.contains(&replica));
+    tokio::time::timeout(PROPAGATION_TIMEOUT, listed).await.is_ok_and(|listed| listed.is_ok())
 }

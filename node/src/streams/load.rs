@@ -5,7 +5,7 @@
 //! - Each image is reported as soon as it is built, even if a later image fails.
 //! - A client that disconnects cancels the load.
 
-use super::{StreamContext, StreamEnd, close, reach, refuse, send};
+use super::{StreamContext, StreamEnd, close, reachable_datastore, refuse, send};
 use berth_model::stream::{DATA_MAX, FromNode, LoadedImage, StreamRefusal, ToNode};
 use berth_model::{DatastoreId, EndpointId};
 use berth_node_base::error_chain::with_causes;
@@ -14,26 +14,28 @@ use berth_wire::link::{Link, LinkReceiver, LinkSender};
 use tokio::sync::mpsc;
 
 /// Maximum number of progress events queued for the client.
-const PROGRESS: usize = 64;
+const PROGRESS_QUEUE: usize = 64;
 
 pub async fn serve(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     datastore: DatastoreId,
     endpoint: EndpointId,
 ) -> Result<(), StreamRefusal> {
-    let incoming = match reach(around, datastore) {
+    let incoming = match reachable_datastore(context, datastore) {
         Err(refusal) => return refuse(link, refusal).await,
-        Ok(datastore) => match around.loader.begin(TenantImageView { datastore, endpoint }).await {
-            Ok(incoming) => incoming,
-            Err(error) => {
-                return refuse(link, StreamRefusal::Other(with_causes(&error))).await;
+        Ok(datastore) => {
+            match context.loader.begin(TenantImageView { datastore, endpoint }).await {
+                Ok(incoming) => incoming,
+                Err(error) => {
+                    return refuse(link, StreamRefusal::Other(with_causes(&error))).await;
+                }
             }
-        },
+        }
     };
     let (mut sender, mut receiver) = link.split();
-    let end = match take(&mut sender, &mut receiver, incoming).await {
-        Ok(incoming) => make(&mut sender, &mut receiver, incoming).await,
+    let end = match receive_archive(&mut sender, &mut receiver, incoming).await {
+        Ok(incoming) => build_images(&mut sender, &mut receiver, incoming).await,
         Err(end) => end,
     };
     close(sender, end).await;
@@ -41,7 +43,7 @@ pub async fn serve(
 }
 
 /// Receives the complete archive from the client.
-async fn take(
+async fn receive_archive(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
     mut incoming: IncomingArchive,
@@ -49,9 +51,9 @@ async fn take(
     send(sender, &FromNode::Accepted).await?;
     loop {
         match receiver.receive::<ToNode>().await? {
-            Some(ToNode::Data(piece)) if piece.len() <= DATA_MAX => {
+            Some(ToNode::Data(chunk)) if chunk.len() <= DATA_MAX => {
                 incoming = incoming
-                    .push(piece)
+                    .push(chunk)
                     .await
                     .map_err(|error| StreamEnd::Failed(with_causes(&error)))?;
             }
@@ -67,15 +69,15 @@ async fn take(
     }
 }
 
-async fn make(
+async fn build_images(
     sender: &mut LinkSender,
     receiver: &mut LinkReceiver,
     incoming: IncomingArchive,
 ) -> StreamEnd {
-    let (progress, mut steps) = mpsc::channel::<Progress>(PROGRESS);
-    let (made, mut images) = mpsc::unbounded_channel();
-    let making = incoming.finish_each(progress, made);
-    tokio::pin!(making);
+    let (progress, mut steps) = mpsc::channel::<Progress>(PROGRESS_QUEUE);
+    let (image_sender, mut images) = mpsc::unbounded_channel();
+    let building = incoming.finish_each(progress, image_sender);
+    tokio::pin!(building);
     let finished = loop {
         tokio::select! {
             Some(image) = images.recv() => {
@@ -83,7 +85,7 @@ async fn make(
                     return end;
                 }
             }
-            finished = &mut making => break finished,
+            finished = &mut building => break finished,
             Some(step) = steps.recv() => {
                 if let Err(end) = send_progress(sender, step).await {
                     return end;

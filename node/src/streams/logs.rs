@@ -5,7 +5,7 @@
 //! - Output is read at the client's pace.
 //! - A client that follows a migrating run is redirected, so that this host can shut down.
 
-use super::{StreamContext, StreamEnd, close, locate, moved, reach, refuse, send};
+use super::{StreamContext, StreamEnd, close, locate, moved, reachable_datastore, refuse, send};
 use crate::agent::Locate;
 use crate::output::{Logs, LogsRequest, OutputChunk};
 use crate::vm::VmHandle;
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// offset.
 pub async fn serve(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     datastore: DatastoreId,
     container: ContainerId,
     request: LogsRequest,
@@ -31,13 +31,13 @@ pub async fn serve(
 ) -> Result<(), StreamRefusal> {
     let located = match from {
         // The client was redirected here, so wait for the run to arrive.
-        Some(_) => locate(around, container, request.epoch).await.ok(),
-        None => around.agent.ask(Locate(container)).await.flatten(),
+        Some(_) => locate(context, container, request.epoch).await.ok(),
+        None => context.agent.ask(Locate(container)).await.flatten(),
     };
     let located = located.filter(|located| located.epoch == request.epoch);
     // Prefer the agent's directory. It differs from the requested datastore's if the container was
     // just removed or its delta disk was migrated.
-    let directory = &match (&located, reach(around, datastore)) {
+    let directory = &match (&located, reachable_datastore(context, datastore)) {
         (Some(located), Ok(_)) => located.directory.clone(),
         (Some(located), Err(_)) if from.is_some() => located.directory.clone(),
         (None, Ok(datastore)) => datastore.container(container),
@@ -66,7 +66,7 @@ pub async fn serve(
     };
     let end = tokio::select! {
         end = output => end,
-        () = left(&mut receiver) => StreamEnd::Gone,
+        () = wait_for_disconnect(&mut receiver) => StreamEnd::Gone,
     };
     close(sender, end).await;
     Ok(())
@@ -78,17 +78,17 @@ async fn pump(sender: &mut LinkSender, mut logs: Logs, run: Option<&VmHandle>) -
         if let Some((to, offset)) = host.zip(logs.offset()) {
             return StreamEnd::Moved(to, offset);
         }
-        let piece = tokio::select! {
+        let chunk = tokio::select! {
             biased;
             to = moved(run), if host.is_none() => {
                 host = Some(to);
                 continue;
             }
-            piece = logs.next() => piece,
+            chunk = logs.next() => chunk,
             () = tokio::time::sleep(POLL_INTERVAL), if host.is_some() => continue,
         };
-        let sent = match piece {
-            Some(Ok(piece)) => send(sender, &as_output(piece)).await,
+        let sent = match chunk {
+            Some(Ok(chunk)) => send(sender, &as_output(chunk)).await,
             Some(Err(error)) => return StreamEnd::Failed(with_causes(&error)),
             None => return StreamEnd::End,
         };
@@ -100,12 +100,12 @@ async fn pump(sender: &mut LinkSender, mut logs: Logs, run: Option<&VmHandle>) -
 
 /// Completes when the client disconnects. While a followed log is quiet, only reading the
 /// connection can detect that.
-pub async fn left(receiver: &mut LinkReceiver) {
+pub async fn wait_for_disconnect(receiver: &mut LinkReceiver) {
     while let Ok(Some(ToNode::Data(_) | ToNode::Eof | ToNode::Request(_))) =
         receiver.receive::<ToNode>().await
     {}
 }
 
-pub(super) fn as_output(piece: OutputChunk) -> FromNode {
-    FromNode::Output { stream: piece.stream, time_ns: piece.time_ns, data: piece.data }
+pub(super) fn as_output(chunk: OutputChunk) -> FromNode {
+    FromNode::Output { stream: chunk.stream, time_ns: chunk.time_ns, data: chunk.data }
 }

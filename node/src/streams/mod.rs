@@ -136,15 +136,15 @@ fn hello() -> Hello {
 
 /// Finds the run that a client requested. Waits briefly for a run that is about to start.
 pub(crate) async fn locate(
-    around: &StreamContext,
+    context: &StreamContext,
     container: ContainerId,
     epoch: Epoch,
 ) -> Result<Located, StreamRefusal> {
-    let mut changes = around.changes.clone();
+    let mut changes = context.changes.clone();
     let waiting = async {
         loop {
             changes.borrow_and_update();
-            let located = around.agent.ask(Locate(container)).await.flatten();
+            let located = context.agent.ask(Locate(container)).await.flatten();
             match located {
                 Some(located) if located.epoch == epoch => return Ok(located),
                 Some(located) if located.epoch > epoch => {
@@ -171,11 +171,11 @@ async fn moved(run: Option<&VmHandle>) -> HostId {
     }
 }
 
-pub(crate) fn reach(
-    around: &StreamContext,
+pub(crate) fn reachable_datastore(
+    context: &StreamContext,
     id: DatastoreId,
 ) -> Result<Arc<Datastore>, StreamRefusal> {
-    let reached = around.datastores.borrow().get(&id).cloned();
+    let reached = context.datastores.borrow().get(&id).cloned();
     reached.ok_or(StreamRefusal::DatastoreUnreachable(id))
 }
 
@@ -206,8 +206,8 @@ async fn close(mut sender: LinkSender, close: StreamEnd) {
     let last = match close {
         StreamEnd::End => FromNode::End,
         StreamEnd::Failed(reason) => FromNode::Failed(reason),
-        StreamEnd::RegistryRefused(trouble, reason) => {
-            FromNode::RegistryRefused { trouble, reason }
+        StreamEnd::RegistryRefused(kind, reason) => {
+            FromNode::RegistryRefused { trouble: kind, reason }
         }
         StreamEnd::Moved(to, offset) => FromNode::Moved { to, offset },
         StreamEnd::Gone => return,

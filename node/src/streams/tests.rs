@@ -8,7 +8,7 @@ mod volumes;
 
 use super::*;
 use crate::options::BackupStoreOptions;
-use crate::stage::{Machine, Stage, container};
+use crate::test_host::{Machine, Stage, container};
 use berth_model::assignment::Want;
 use berth_model::image::registry::{Credentials, SearchOrder};
 use berth_model::stream::{
@@ -29,7 +29,7 @@ struct Host {
     authority: Arc<Authority>,
     address: std::net::SocketAddr,
     schedulers: watch::Sender<BTreeSet<u64>>,
-    around: StreamContext,
+    context: StreamContext,
 }
 
 impl Host {
@@ -44,7 +44,7 @@ impl Host {
     }
 
     /// Creates another host in the same cell, with its own datastore.
-    async fn beside(&self, number: u8) -> Host {
+    async fn new_peer(&self, number: u8) -> Host {
         Host::of(number, Machine::new(), self.authority.clone(), 16).await
     }
 
@@ -54,7 +54,7 @@ impl Host {
         let registries = berth_node_images::registry::Registries::new(Default::default());
         let loader = Loader::new(id, &Limits::default(), registries, node.metrics.clone());
         let schedulers = watch::Sender::new(BTreeSet::from([1]));
-        let around = StreamContext {
+        let context = StreamContext {
             tls: tls(&authority, &machine, Role::Node, &id.to_string()),
             agent: node.locator(),
             visits: node.visits(),
@@ -73,13 +73,13 @@ impl Host {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap();
-        actix_rt::spawn(serve(listener, around.clone()));
-        Host { id, machine, node, authority, address, schedulers, around }
+        actix_rt::spawn(serve(listener, context.clone()));
+        Host { id, machine, node, authority, address, schedulers, context }
     }
 
     async fn run(&mut self, script: &str) {
         let run = self.node.run(script);
-        self.node.obey(true, &[(container(1), 1, run)]).await;
+        self.node.assign(true, &[(container(1), 1, run)]).await;
     }
 
     async fn started(&mut self) {
@@ -138,7 +138,10 @@ struct Client(Link);
 impl Client {
     async fn next(&mut self) -> Option<FromNode> {
         let receiving = self.0.receive::<FromNode>();
-        tokio::time::timeout(DEADLINE, receiving).await.expect("the node answers").unwrap_or(None)
+        tokio::time::timeout(DEADLINE, receiving)
+            .await
+            .expect("the node responds in time")
+            .unwrap_or(None)
     }
 
     async fn accepted(&mut self) {
@@ -153,7 +156,7 @@ impl Client {
     async fn all(&mut self) -> (String, String, FromNode) {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         loop {
-            let message = self.next().await.expect("the stream ends with a word");
+            let message = self.next().await.expect("the stream ends with a final message");
             let FromNode::Output { stream, data, .. } = message else {
                 let text = |bytes| String::from_utf8(bytes).unwrap();
                 return (text(out), text(err), message);
@@ -167,7 +170,7 @@ impl Client {
 }
 
 #[actix_rt::test]
-async fn attach_gives_both_streams_from_the_first_byte_until_the_run_ends() {
+async fn attach_streams_stdout_and_stderr_from_start_to_exit() {
     let mut host = Host::new().await;
     host.run("print one; warn two; print three; exit 0").await;
     let mut client = host.attach(OutputFrom::Start, false).await;
@@ -180,7 +183,7 @@ async fn attach_gives_both_streams_from_the_first_byte_until_the_run_ends() {
 }
 
 #[actix_rt::test]
-async fn an_attach_that_comes_before_the_order_waits_for_it() {
+async fn attach_before_assignment_waits_for_run() {
     let mut host = Host::new().await;
     let mut client = host.attach(OutputFrom::Start, false).await;
     host.run("print hello; exit 0").await;
@@ -189,7 +192,7 @@ async fn an_attach_that_comes_before_the_order_waits_for_it() {
 }
 
 #[actix_rt::test]
-async fn stdin_reaches_the_process_and_its_end_too() {
+async fn stdin_data_and_eof_reach_process() {
     let mut host = Host::new().await;
     host.run("cat; exit 0").await;
     let mut client = host.attach(OutputFrom::Start, true).await;
@@ -201,25 +204,25 @@ async fn stdin_reaches_the_process_and_its_end_too() {
 }
 
 #[actix_rt::test]
-async fn a_client_that_does_not_read_stalls_neither_the_process_nor_another_client() {
+async fn stalled_client_blocks_neither_process_nor_other_clients() {
     let mut host = Host::new().await;
     host.run("cat; exit 0").await;
-    let mut asleep = host.attach(OutputFrom::Start, true).await;
-    asleep.accepted().await;
+    let mut stalled = host.attach(OutputFrom::Start, true).await;
+    stalled.accepted().await;
     host.started().await;
     for _ in 0..40 {
-        asleep.send(ToNode::Data(vec![b'x'; 200_000])).await;
+        stalled.send(ToNode::Data(vec![b'x'; 200_000])).await;
     }
-    asleep.send(ToNode::Eof).await;
+    stalled.send(ToNode::Eof).await;
     assert!(matches!(host.node.fact().await, Fact::VmExited { .. }));
-    let mut awake = host.attach(OutputFrom::Start, false).await;
-    awake.accepted().await;
-    assert_eq!(awake.all().await.0.len(), 8_000_000);
-    assert_eq!(asleep.all().await.0.len(), 8_000_000);
+    let mut reading = host.attach(OutputFrom::Start, false).await;
+    reading.accepted().await;
+    assert_eq!(reading.all().await.0.len(), 8_000_000);
+    assert_eq!(stalled.all().await.0.len(), 8_000_000);
 }
 
 #[actix_rt::test]
-async fn what_is_not_here_is_refused_by_name() {
+async fn refusal_names_missing_container_epoch_datastore_or_stdin() {
     let mut host = Host::new().await;
     host.run("sleep 1000").await;
     host.started().await;
@@ -238,25 +241,25 @@ async fn what_is_not_here_is_refused_by_name() {
         .await;
     assert_eq!(refused(older.next().await), StreamRefusal::OtherEpoch(container(1)));
     let datastore = DatastoreId::from_bytes([9; 16]);
-    let mut away =
+    let mut unreachable =
         host.ask(StreamRequest::LoadImages { datastore, endpoint: EndpointId::SYSTEM }).await;
-    assert_eq!(refused(away.next().await), StreamRefusal::DatastoreUnreachable(datastore));
+    assert_eq!(refused(unreachable.next().await), StreamRefusal::DatastoreUnreachable(datastore));
     let mut order = host.node.order("sleep 1000");
     Arc::make_mut(&mut order.spec).open_stdin = false;
     let orders = [
         (container(1), 1, host.node.run("sleep 1000")),
         (container(2), 1, Want::Run(Box::new(order))),
     ];
-    host.node.obey(false, &orders).await;
+    host.node.assign(false, &orders).await;
     host.started().await;
     let from = OutputFrom::Start;
-    let mut deaf =
+    let mut without_stdin =
         host.ask(StreamRequest::Attach { container: container(2), epoch, from, stdin: true }).await;
-    assert_eq!(refused(deaf.next().await), StreamRefusal::NoStdin(container(2)));
+    assert_eq!(refused(without_stdin.next().await), StreamRefusal::NoStdin(container(2)));
 }
 
 #[actix_rt::test]
-async fn one_stream_too_many_is_refused_and_a_closed_one_makes_room() {
+async fn stream_over_limit_is_refused_until_slot_is_freed() {
     let mut host = Host::with(1).await;
     host.run("sleep 1000").await;
     host.started().await;
@@ -265,15 +268,15 @@ async fn one_stream_too_many_is_refused_and_a_closed_one_makes_room() {
     let mut second = host.attach(OutputFrom::Start, false).await;
     assert_eq!(second.next().await, Some(FromNode::Refused(StreamRefusal::TooMany)));
     drop(first);
-    let room = async {
+    let slot_freed = async {
         while host.attach(OutputFrom::Start, false).await.next().await != Some(FromNode::Accepted) {
         }
     };
-    tokio::time::timeout(DEADLINE, room).await.expect("there is room again");
+    tokio::time::timeout(DEADLINE, slot_freed).await.expect("a stream slot is freed in time");
 }
 
 #[actix_rt::test]
-async fn logs_are_read_when_nothing_runs_any_more() {
+async fn logs_are_readable_after_run_ends() {
     let mut host = Host::new().await;
     host.run("print one; print two; exit 0").await;
     host.started().await;
@@ -287,12 +290,12 @@ async fn logs_are_read_when_nothing_runs_any_more() {
 }
 
 #[actix_rt::test]
-async fn logs_that_a_removal_overtakes_are_whole() {
+async fn logs_are_complete_right_after_container_removal() {
     let mut host = Host::new().await;
     host.run("print one; exit 0").await;
     host.started().await;
     host.node.fact().await;
-    host.node.obey(false, &[(container(1), 1, Want::Discard)]).await;
+    host.node.assign(false, &[(container(1), 1, Want::Discard)]).await;
     let fact = host.node.fact().await;
     assert!(matches!(fact, Fact::Discarded { .. }), "{fact:?}");
     let mut late = host.ask(host.logs(true, None)).await;
@@ -301,7 +304,7 @@ async fn logs_that_a_removal_overtakes_are_whole() {
 }
 
 #[actix_rt::test]
-async fn signals_sizes_and_samples_go_straight_to_the_container() {
+async fn resize_stats_and_signal_requests_reach_container() {
     let mut host = Host::new().await;
     host.run("sleep 1000").await;
     host.started().await;
@@ -324,7 +327,7 @@ async fn signals_sizes_and_samples_go_straight_to_the_container() {
 }
 
 #[test]
-fn data_is_encoded_as_a_list_of_bytes_would_be() {
+fn data_message_is_encoded_as_byte_sequence() {
     let data = ToNode::Data(vec![7, 8]);
     assert_eq!(berth_wire::codec::encode(&data), [1, 2, 7, 8]);
     let bytes = berth_wire::codec::encode(&data);
@@ -336,35 +339,35 @@ async fn load(host: &Host, archive: &[u8]) -> (Vec<FromNode>, FromNode) {
     let mut client =
         host.ask(StreamRequest::LoadImages { datastore, endpoint: EndpointId::SYSTEM }).await;
     client.accepted().await;
-    for piece in archive.chunks(100_000) {
-        client.send(ToNode::Data(piece.to_vec())).await;
+    for chunk in archive.chunks(100_000) {
+        client.send(ToNode::Data(chunk.to_vec())).await;
     }
     client.send(ToNode::Eof).await;
-    let mut said = Vec::new();
+    let mut messages = Vec::new();
     loop {
-        let message = client.next().await.expect("the stream ends with a word");
+        let message = client.next().await.expect("the stream ends with a final message");
         if matches!(message, FromNode::End | FromNode::Failed(_)) {
-            return (said, message);
+            return (messages, message);
         }
-        said.push(message);
+        messages.push(message);
     }
 }
 
 #[actix_rt::test]
-async fn an_archive_becomes_an_image_on_the_datastore() {
+async fn loaded_archive_creates_image_on_datastore() {
     let host = Host::new().await;
-    let (said, end) = load(&host, &berth_node_images::testing::sample_archive()).await;
+    let (messages, end) = load(&host, &berth_node_images::testing::sample_archive()).await;
     assert_eq!(end, FromNode::End);
-    assert!(said.iter().any(|m| matches!(m, FromNode::Progress { .. })), "{said:?}");
-    let Some(FromNode::Loaded(image)) = said.last() else {
-        panic!("{said:?}");
+    assert!(messages.iter().any(|m| matches!(m, FromNode::Progress { .. })), "{messages:?}");
+    let Some(FromNode::Loaded(image)) = messages.last() else {
+        panic!("{messages:?}");
     };
     assert_eq!(image.references, ["sample:1"]);
     assert!(host.machine.datastore.base(image.id).is_file());
 }
 
 #[actix_rt::test]
-async fn a_broken_archive_fails_with_words_for_the_client() {
+async fn truncated_archive_fails_with_error_message() {
     let host = Host::new().await;
     let (_, end) = load(&host, &berth_node_images::testing::sample_archive()[..3000]).await;
     let FromNode::Failed(reason) = end else {
@@ -374,22 +377,22 @@ async fn a_broken_archive_fails_with_words_for_the_client() {
 }
 
 #[actix_rt::test]
-async fn registries_are_searched_from_here() {
-    let (host, played) = (Host::new().await, Played::start());
+async fn registry_search_returns_results_up_to_limit() {
+    let (host, fake_registry) = (Host::new().await, Played::start());
     let answer = br#"{"results": [{"name": "box"}, {"name": "boxes"}]}"#;
-    played.content.lock().unwrap().objects.insert("search".to_owned(), answer.to_vec());
-    let (registry, term) = (played.address.clone(), "box".to_owned());
+    fake_registry.content.lock().unwrap().objects.insert("search".to_owned(), answer.to_vec());
+    let (registry, term) = (fake_registry.address.clone(), "box".to_owned());
     let order = SearchOrder { registry, term, limit: 1, credentials: Credentials::default() };
     let mut client = host.ask(StreamRequest::SearchRegistry(order)).await;
     client.accepted().await;
     let Some(FromNode::Found(found)) = client.next().await else { panic!("something is found") };
     assert_eq!((found.len(), &found[0].name[..]), (1, "box"));
     assert_eq!(client.next().await, Some(FromNode::End));
-    played.stop().await;
+    fake_registry.stop().await;
 }
 
 #[actix_rt::test]
-async fn a_scheduler_is_served_while_the_cell_has_it_whatever_its_certificate_says() {
+async fn only_current_replicas_are_served_despite_valid_certificate() {
     let mut host = Host::new().await;
     let (datastore, endpoint) = (host.machine.datastore.id, EndpointId::SYSTEM);
     let load = || StreamRequest::LoadImages { datastore, endpoint };
@@ -408,10 +411,10 @@ async fn a_scheduler_is_served_while_the_cell_has_it_whatever_its_certificate_sa
 }
 
 #[actix_rt::test]
-async fn strangers_are_not_served() {
+async fn peer_with_client_certificate_is_rejected() {
     let host = Host::new().await;
-    let stranger = tls(&host.authority, &host.machine, Role::Client, "someone");
-    let served = match stranger.connect(host.address, Role::Node).await {
+    let client_tls = tls(&host.authority, &host.machine, Role::Client, "someone");
+    let served = match client_tls.connect(host.address, Role::Node).await {
         Ok((mut link, _)) => link.hello(&hello()).await.is_ok(),
         Err(_) => false,
     };

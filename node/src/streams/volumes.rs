@@ -1,7 +1,7 @@
 //! Volume requests from schedulers: measure, delete or list the volumes in a datastore folder, run
 //! a job, list backups, and check an NFS server.
 
-use super::{StreamContext, StreamEnd, close, disk_usage, reach, refuse, send};
+use super::{StreamContext, StreamEnd, close, disk_usage, reachable_datastore, refuse, send};
 use crate::streams::volume_jobs::{self, blocking};
 use crate::volumes;
 use crate::volumes::job_client::JobClient;
@@ -25,15 +25,15 @@ const NFS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn serve(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     datastore: DatastoreId,
     folder: String,
-    ask: VolumeStreamRequest,
+    request: VolumeStreamRequest,
 ) -> Result<(), StreamRefusal> {
-    match (ask, reach(around, datastore)) {
+    match (request, reachable_datastore(context, datastore)) {
         // A job resolves its own datastores: it may need a different datastore, or none.
         (VolumeStreamRequest::Work { volume, holder }, _) => {
-            work(link, around, *volume, holder).await
+            work(link, context, *volume, holder).await
         }
         (_, Err(refusal)) => return refuse(link, refusal).await,
         (VolumeStreamRequest::Sizes(ids), Ok(datastore)) => {
@@ -42,16 +42,17 @@ pub async fn serve(
         }
         (VolumeStreamRequest::Remove { volume, epoch }, Ok(datastore)) => {
             let removing = blocking(move || volumes::remove(&datastore, &folder, volume, epoch));
-            let grave = match removing.await {
-                Ok(grave) => grave,
+            let trash_path = match removing.await {
+                Ok(trash_path) => trash_path,
                 Err(error) => {
                     return refuse(link, StreamRefusal::Other(error.to_string())).await;
                 }
             };
-            send_result(link, blocking(move || volumes::delete(grave).map(|()| Vec::new()))).await;
+            send_result(link, blocking(move || volumes::delete(trash_path).map(|()| Vec::new())))
+                .await;
         }
         (VolumeStreamRequest::Find, Ok(datastore)) => {
-            send_result(link, find(around, datastore, folder)).await
+            send_result(link, find(context, datastore, folder)).await
         }
     }
     Ok(())
@@ -59,11 +60,11 @@ pub async fn serve(
 
 pub async fn list_backups(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     store: &str,
     endpoint: EndpointId,
 ) -> Result<(), StreamRefusal> {
-    let backups = match around.backups.get(store) {
+    let backups = match context.backups.get(store) {
         Ok(backups) => backups,
         Err(why) => return refuse(link, StreamRefusal::Other(why)).await,
     };
@@ -76,7 +77,7 @@ pub async fn list_backups(
 }
 
 pub async fn ask_nfs_server(link: Link, server: Ipv4Addr) -> Result<(), StreamRefusal> {
-    let ask = move || nfs::ask(server, NFS_TIMEOUT).map(|()| Vec::new());
+    let ask = move || nfs::ping(server, NFS_TIMEOUT).map(|()| Vec::new());
     send_result(link, blocking(ask)).await;
     Ok(())
 }
@@ -84,7 +85,7 @@ pub async fn ask_nfs_server(link: Link, server: Ipv4Addr) -> Result<(), StreamRe
 /// Runs a volume job to completion. If the client disconnects, waits until the job has cleaned up.
 async fn work(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     volume: Volume,
     holder: Option<(ContainerId, Epoch)>,
 ) {
@@ -94,30 +95,30 @@ async fn work(
     }
     let (client, mut progress, leave) = JobClient::new();
     let working = async {
-        let report = volume_jobs::execute(around, volume, holder, &client).await;
+        let report = volume_jobs::execute(context, volume, holder, &client).await;
         // Dropping the client also ends the progress reports.
         drop(client);
         report
     };
-    let telling = async {
+    let reporting = async {
         while progress.changed().await.is_ok() {
             let (current, total) = *progress.borrow_and_update();
-            let told = FromNode::Progress { layer: String::new(), current, total };
-            if send(&mut sender, &told).await.is_err() {
+            let message = FromNode::Progress { layer: String::new(), current, total };
+            if send(&mut sender, &message).await.is_err() {
                 leave.send_replace(true);
                 return;
             }
         }
     };
-    let leaving = async {
+    let disconnect = async {
         // No further message is expected, so any result means that the client has disconnected.
         let _ = receiver.receive::<ToNode>().await;
         leave.send_replace(true);
         std::future::pending::<Infallible>().await
     };
     let (report, ()) = tokio::select! {
-        done = async { tokio::join!(working, telling) } => done,
-        never = leaving => match never {},
+        done = async { tokio::join!(working, reporting) } => done,
+        never = disconnect => match never {},
     };
     let end = match report {
         Some(report) => output(&mut sender, &codec::encode(&report)).await,
@@ -127,22 +128,22 @@ async fn work(
 }
 
 async fn find(
-    around: &StreamContext,
+    context: &StreamContext,
     datastore: Arc<Datastore>,
     folder: String,
 ) -> io::Result<Vec<u8>> {
-    let (on, of) = (datastore.clone(), folder.clone());
-    let mut found = blocking(move || volumes::find(&on, &of)).await?;
+    let (find_datastore, find_folder) = (datastore.clone(), folder.clone());
+    let mut found = blocking(move || volumes::find(&find_datastore, &find_folder)).await?;
     for volume in &mut found {
         let disk = datastore.volume(&folder, volume.id).join(DISK_FILE);
-        let looked_at = disk.clone();
-        let header = blocking(move || qcow2::header(&looked_at)).await;
+        let header_path = disk.clone();
+        let header = blocking(move || qcow2::header(&header_path)).await;
         if !header.is_ok_and(|header| header.has_snapshots) {
             continue;
         }
-        match qemu::snapshots(&around.image_tool, &disk).await {
+        match qemu::snapshots(&context.image_tool, &disk).await {
             Ok(mut snapshots) => {
-                let left_out = volume_jobs::keep_known(&mut snapshots);
+                let left_out = volume_jobs::retain_storable(&mut snapshots);
                 if left_out > 0 {
                     tracing::warn!(volume = %volume.id, left_out,
                         "omitting some snapshots of a volume");
@@ -160,18 +161,18 @@ async fn find(
 /// Runs `work` and sends its output, if any, followed by the end of the stream.
 async fn send_result(link: Link, work: impl Future<Output = io::Result<Vec<u8>>>) {
     let (mut sender, _receiver) = link.split();
-    let told = async {
+    let sending = async {
         send(&mut sender, &FromNode::Accepted).await?;
-        let answer = work.await.map_err(|error| StreamEnd::Failed(error.to_string()))?;
-        output(&mut sender, &answer).await
+        let response = work.await.map_err(|error| StreamEnd::Failed(error.to_string()))?;
+        output(&mut sender, &response).await
     };
-    let end = told.await.map_or_else(|end| end, |()| StreamEnd::End);
+    let end = sending.await.map_or_else(|end| end, |()| StreamEnd::End);
     close(sender, end).await;
 }
 
-async fn output(sender: &mut LinkSender, answer: &[u8]) -> Result<(), StreamEnd> {
-    for piece in answer.chunks(DATA_MAX) {
-        let (stream, data) = (OutputStream::Stdout, piece.to_vec());
+async fn output(sender: &mut LinkSender, response: &[u8]) -> Result<(), StreamEnd> {
+    for chunk in response.chunks(DATA_MAX) {
+        let (stream, data) = (OutputStream::Stdout, chunk.to_vec());
         send(sender, &FromNode::Output { stream, time_ns: 0, data }).await?;
     }
     Ok(())

@@ -46,26 +46,26 @@ impl NicLeases {
 
     /// Stores a lease for the NIC. Returns `false` if the address is not valid for its network.
     pub fn add(&mut self, nic: &Nic, address: Ipv4Addr, lease: GuestLease) -> bool {
-        let can_be = nic.found.as_deref().is_some_and(|network| {
+        let is_valid = nic.found.as_deref().is_some_and(|network| {
             network.subnet.addresses().contains(&address.to_bits()) && address != network.gateway
         });
-        if can_be {
+        if is_valid {
             self.0.insert(key(nic), NicLease { address, lease });
         }
-        can_be
+        is_valid
     }
 
     /// Returns the NIC's lease, or `None` if its address is static.
     pub fn of(&self, nic: &Nic) -> Option<GuestLease> {
-        self.0.get(&key(nic)).map(|lent| lent.lease)
+        self.0.get(&key(nic)).map(|entry| entry.lease)
     }
 
     /// Returns a copy of `attachments` with the leased addresses filled in.
     pub fn fill(&self, attachments: &Attachments) -> Attachments {
         let mut filled = attachments.clone();
         for nic in &mut filled.nics {
-            if let Some(lent) = self.0.get(&key(nic)) {
-                nic.address = lent.address;
+            if let Some(entry) = self.0.get(&key(nic)) {
+                nic.address = entry.address;
             }
         }
         filled
@@ -74,8 +74,8 @@ impl NicLeases {
 
 /// Returns whether the NIC is on an external network that uses DHCP.
 fn is_leased(nic: &Nic) -> bool {
-    let outer = nic.found.as_deref().and_then(|network| network.outer.as_ref());
-    outer.is_some_and(|outer| outer.dhcp)
+    let external = nic.found.as_deref().and_then(|network| network.outer.as_ref());
+    external.is_some_and(|external| external.dhcp)
 }
 
 fn has_address(nic: &Nic) -> bool {

@@ -24,8 +24,8 @@ pub const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// The marker of an inspection in progress.
 pub struct InspectionMarker {
     home: PathBuf,
-    word: String,
-    beats: u64,
+    token: String,
+    counter: u64,
 }
 
 impl InspectionMarker {
@@ -37,18 +37,18 @@ impl InspectionMarker {
         let _ = fs::remove_file(home.join(WANTED_FILE));
         InspectionMarker {
             home: home.to_owned(),
-            word: berth_node_base::randomness::word(),
-            beats: 0,
+            token: berth_node_base::randomness::word(),
+            counter: 0,
         }
     }
 
     /// Refreshes the marker. Returns whether another host has claimed the disk.
-    pub fn beat(&mut self) -> bool {
-        self.beats += 1;
+    pub fn refresh(&mut self) -> bool {
+        self.counter += 1;
         // If the write fails, a waiting host assumes that the inspection is gone and relies on its
         // own timeout.
         let _ =
-            fs::write(self.home.join(INSPECTED_FILE), format!("{} {}\n", self.word, self.beats));
+            fs::write(self.home.join(INSPECTED_FILE), format!("{} {}\n", self.token, self.counter));
         self.home.join(WANTED_FILE).exists()
     }
 }
@@ -63,23 +63,23 @@ impl Drop for InspectionMarker {
 /// The claim of a host that waits for a disk.
 pub struct DiskClaim {
     home: PathBuf,
-    heard: Option<Vec<u8>>,
+    last_marker: Option<Vec<u8>>,
 }
 
 impl DiskClaim {
     pub fn new(home: &Path) -> DiskClaim {
-        DiskClaim { home: home.to_owned(), heard: None }
+        DiskClaim { home: home.to_owned(), last_marker: None }
     }
 
     /// Writes the claim. Returns whether an inspection has refreshed its marker since the previous
     /// call.
-    pub fn press(&mut self) -> bool {
+    pub fn renew(&mut self) -> bool {
         // If the write fails, the inspection just ends at its normal time.
         let _ = fs::write(self.home.join(WANTED_FILE), "");
-        let word = read_bounded(&self.home.join(INSPECTED_FILE)).ok();
-        let news = word.is_some() && word != self.heard;
-        self.heard = word;
-        news
+        let marker = read_bounded(&self.home.join(INSPECTED_FILE)).ok();
+        let has_changed = marker.is_some() && marker != self.last_marker;
+        self.last_marker = marker;
+        has_changed
     }
 }
 
@@ -89,22 +89,30 @@ impl Drop for DiskClaim {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl InspectionMarker {
+    pub fn beat(&mut self) -> bool {
+        self.refresh()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn who_is_in_hears_that_the_disk_is_wanted_and_is_heard_until_it_is_gone() {
+    fn inspection_sees_claim_and_claimant_sees_live_inspection() {
         let home = tempfile::tempdir().unwrap();
-        let mut presence = InspectionMarker::begin(home.path());
-        assert!(!presence.beat());
+        let mut marker = InspectionMarker::begin(home.path());
+        assert!(!marker.refresh());
         let mut claim = DiskClaim::new(home.path());
-        assert!(claim.press());
-        assert!(presence.beat());
-        assert!(claim.press());
-        assert!(!claim.press(), "it said nothing since");
-        drop(presence);
-        assert!(!claim.press());
+        assert!(claim.renew());
+        assert!(marker.refresh());
+        assert!(claim.renew());
+        assert!(!claim.renew(), "it said nothing since");
+        drop(marker);
+        assert!(!claim.renew());
         drop(claim);
         assert_eq!(fs::read_dir(home.path()).unwrap().count(), 0);
     }

@@ -35,7 +35,7 @@ pub struct Exec {
 pub struct ExecHandle {
     number: u32,
     requests: mpsc::Sender<GuestLinkRequest>,
-    standing: watch::Receiver<ExecStatus>,
+    status: watch::Receiver<ExecStatus>,
 }
 
 /// The stdin of an exec.
@@ -50,10 +50,10 @@ pub struct ExecStdin {
 #[derive(Debug)]
 pub struct ExecEvents {
     handle: ExecHandle,
-    said: mpsc::Receiver<FromExec>,
+    messages: mpsc::Receiver<FromExec>,
     /// Total cost of the output consumed so far. `granted` is the total credit given to the agent.
-    taken: u64,
-    given: u64,
+    consumed: u64,
+    granted: u64,
     is_cut: bool,
 }
 
@@ -70,15 +70,15 @@ impl VmHandle {
         &self,
         name: Option<ExecId>,
         start: ToExec,
-        shown: impl FnOnce(&ExecHandle),
+        on_handle: impl FnOnce(&ExecHandle),
     ) -> Result<Exec, VmError> {
-        self.runs()?;
-        let (listener, ends) = ExecSink::new(rand::random(), name);
-        let exec = Exec::of(ends, &self.requests);
-        shown(&exec.handle);
-        match send_exactly_once(&self.requests, ExactlyOnce::Start(listener, start)).await {
+        self.check_running()?;
+        let (sink, receivers) = ExecSink::new(rand::random(), name);
+        let exec = Exec::of(receivers, &self.requests);
+        on_handle(&exec.handle);
+        match send_exactly_once(&self.requests, ExactlyOnce::Start(sink, start)).await {
             Ok(()) => Ok(exec),
-            Err(_) => Err(self.why_gone().await),
+            Err(_) => Err(self.link_closed_error().await),
         }
     }
 
@@ -87,27 +87,32 @@ impl VmHandle {
     /// migration.
     pub async fn arrivals(&self, number: MigrationNumber) -> Option<BTreeMap<ExecId, Exec>> {
         let arrivals = self.ask(|answer| GuestLinkRequest::Arrivals(number, answer)).await.ok()?;
-        let named = |ends: ExecReceivers| Some((ends.from.exec?, Exec::of(ends, &self.requests)));
+        let named = |receivers: ExecReceivers| {
+            Some((receivers.from.exec?, Exec::of(receivers, &self.requests)))
+        };
         Some(arrivals.into_iter().filter_map(named).collect())
     }
 
     /// Returns the run's new host if the run has migrated without this host's latest requests.
     /// Waits while the guest is paused for a migration.
-    pub async fn left_for(&self) -> Option<HostId> {
-        if self.whereabouts() == RunOwner::Here {
+    pub async fn migration_target(&self) -> Option<HostId> {
+        if self.owner() == RunOwner::Here {
             return None;
         }
         send_exactly_once(&self.requests, ExactlyOnce::Nothing).await.err()?;
-        self.went_to().await
+        self.migrated_to().await
     }
 }
 
 async fn send_exactly_once(
     requests: &mpsc::Sender<GuestLinkRequest>,
-    sure: ExactlyOnce,
+    request: ExactlyOnce,
 ) -> Result<(), VmError> {
     let (taken, mut was_taken) = oneshot::channel();
-    requests.send(GuestLinkRequest::Sure(sure, taken)).await.map_err(|_| VmError::Ended)?;
+    requests
+        .send(GuestLinkRequest::SendExactlyOnce(request, taken))
+        .await
+        .map_err(|_| VmError::Ended)?;
     let is_taken = tokio::select! {
         answer = &mut was_taken => answer.is_ok(),
         // A request sent just as the link closes may stay in the queue unanswered.
@@ -117,13 +122,19 @@ async fn send_exactly_once(
 }
 
 impl Exec {
-    fn of(ends: ExecReceivers, requests: &mpsc::Sender<GuestLinkRequest>) -> Exec {
-        let ExecReceivers { from, said, stdin_upto, standing } = ends;
-        let handle = ExecHandle { number: from.number, requests: requests.clone(), standing };
-        let (taken, given) = (from.output_heard, from.output_upto);
+    fn of(receivers: ExecReceivers, requests: &mpsc::Sender<GuestLinkRequest>) -> Exec {
+        let ExecReceivers { from, messages, stdin_upto, status } = receivers;
+        let handle = ExecHandle { number: from.number, requests: requests.clone(), status };
+        let (consumed, granted) = (from.output_heard, from.output_upto);
         Exec {
             stdin: ExecStdin { handle: handle.clone(), upto: stdin_upto, sent: from.stdin_sent },
-            heard: ExecEvents { handle: handle.clone(), said, taken, given, is_cut: false },
+            heard: ExecEvents {
+                handle: handle.clone(),
+                messages,
+                consumed,
+                granted,
+                is_cut: false,
+            },
             handle,
         }
     }
@@ -131,15 +142,15 @@ impl Exec {
 
 impl ExecHandle {
     /// Sends a message to the exec. The message may be lost if the run migrates.
-    pub async fn say(&self, say: ToExec) -> Result<(), VmError> {
-        let message = HostToGuest::Exec { exec: self.number, say };
-        self.requests.send(GuestLinkRequest::Say(message)).await.map_err(|_| VmError::Ended)
+    pub async fn send(&self, to_exec: ToExec) -> Result<(), VmError> {
+        let message = HostToGuest::Exec { exec: self.number, say: to_exec };
+        self.requests.send(GuestLinkRequest::Send(message)).await.map_err(|_| VmError::Ended)
     }
 
     /// Returns the status that the agent last reported, which may be ahead of the output read so
     /// far.
-    pub fn standing(&self) -> ExecStatus {
-        *self.standing.borrow()
+    pub fn status(&self) -> ExecStatus {
+        *self.status.borrow()
     }
 }
 
@@ -152,18 +163,19 @@ impl ExecStdin {
             let count = rest.len().min(STDIN_DATA_MAX);
             let end = self.sent + count as u64;
             self.upto.wait_for(|upto| *upto >= end).await.map_err(|_| VmError::Ended)?;
-            self.say(ToExec::Stdin(rest[..count].to_vec())).await?;
+            self.send(ToExec::Stdin(rest[..count].to_vec())).await?;
             (self.sent, *rest) = (end, rest.slice(count..));
         }
         Ok(())
     }
 
     pub async fn close(&self) -> Result<(), VmError> {
-        self.say(ToExec::Eof).await
+        self.send(ToExec::Eof).await
     }
 
-    async fn say(&self, say: ToExec) -> Result<(), VmError> {
-        send_exactly_once(&self.handle.requests, ExactlyOnce::Say(self.handle.number, say)).await
+    async fn send(&self, to_exec: ToExec) -> Result<(), VmError> {
+        send_exactly_once(&self.handle.requests, ExactlyOnce::Send(self.handle.number, to_exec))
+            .await
     }
 }
 
@@ -171,18 +183,18 @@ impl ExecEvents {
     /// Returns the next message, or `None` once the VM is gone. Consuming output grants the agent
     /// more credit.
     pub async fn next(&mut self) -> Option<FromExec> {
-        if self.taken + OUTPUT_WINDOW >= self.given + OUTPUT_WINDOW / 2 {
-            self.given = self.taken + OUTPUT_WINDOW;
+        if self.consumed + OUTPUT_WINDOW >= self.granted + OUTPUT_WINDOW / 2 {
+            self.granted = self.consumed + OUTPUT_WINDOW;
             // Ignore the error: if the VM is gone, its last messages must still be delivered.
-            let _ = self.handle.say(ToExec::OutputCredit { upto: self.given }).await;
+            let _ = self.handle.send(ToExec::OutputCredit { upto: self.granted }).await;
         }
-        let said = self.said.recv().await;
-        self.is_cut = said.is_none();
-        let said = said?;
-        if let FromExec::Output { bytes, .. } = &said {
-            self.taken += output_cost(bytes.len());
+        let message = self.messages.recv().await;
+        self.is_cut = message.is_none();
+        let message = message?;
+        if let FromExec::Output { bytes, .. } = &message {
+            self.consumed += output_cost(bytes.len());
         }
-        Some(said)
+        Some(message)
     }
 
     /// Returns whether the last call of `next` found that the VM is gone.
@@ -194,10 +206,10 @@ impl ExecEvents {
 /// The sending side for the messages about one exec.
 #[derive(Debug)]
 pub struct ExecSink {
-    conversation: ExecChannelState,
-    said: mpsc::Sender<FromExec>,
+    channel_state: ExecChannelState,
+    messages: mpsc::Sender<FromExec>,
     stdin_upto: watch::Sender<u64>,
-    standing: watch::Sender<ExecStatus>,
+    status: watch::Sender<ExecStatus>,
 }
 
 /// The receiving side for the messages about one exec.
@@ -205,9 +217,9 @@ pub struct ExecSink {
 pub struct ExecReceivers {
     /// The channel state from which this exec starts or resumes.
     pub from: ExecChannelState,
-    pub said: mpsc::Receiver<FromExec>,
+    pub messages: mpsc::Receiver<FromExec>,
     stdin_upto: watch::Receiver<u64>,
-    standing: watch::Receiver<ExecStatus>,
+    status: watch::Receiver<ExecStatus>,
 }
 
 impl ExecSink {
@@ -225,44 +237,48 @@ impl ExecSink {
 
     /// Creates both ends from a saved channel state. Repeats the `Started` message if the process
     /// has started.
-    pub fn of(conversation: ExecChannelState) -> (ExecSink, ExecReceivers) {
-        let (tell, said) = mpsc::channel(MESSAGES);
-        let (credit, stdin_upto) = watch::channel(conversation.stdin_upto);
-        let (show, standing) = watch::channel(ExecStatus::Starting);
-        let mut listener =
-            ExecSink { conversation, said: tell, stdin_upto: credit, standing: show };
-        if let Some(pid) = conversation.pid {
-            listener.hear(FromExec::Started { pid });
+    pub fn of(channel_state: ExecChannelState) -> (ExecSink, ExecReceivers) {
+        let (message_sender, messages) = mpsc::channel(MESSAGES);
+        let (credit, stdin_upto) = watch::channel(channel_state.stdin_upto);
+        let (status_sender, status) = watch::channel(ExecStatus::Starting);
+        let mut sink = ExecSink {
+            channel_state,
+            messages: message_sender,
+            stdin_upto: credit,
+            status: status_sender,
+        };
+        if let Some(pid) = channel_state.pid {
+            sink.deliver(FromExec::Started { pid });
         }
-        (listener, ExecReceivers { from: conversation, said, stdin_upto, standing })
+        (sink, ExecReceivers { from: channel_state, messages, stdin_upto, status })
     }
 
     /// Delivers a message from the agent. Returns whether more messages are expected.
-    fn hear(&mut self, said: FromExec) -> bool {
-        let conversation = &mut self.conversation;
-        let code = match &said {
+    fn deliver(&mut self, message: FromExec) -> bool {
+        let channel_state = &mut self.channel_state;
+        let code = match &message {
             FromExec::StdinCredit { upto } => {
-                conversation.stdin_upto = *upto;
+                channel_state.stdin_upto = *upto;
                 self.stdin_upto.send_replace(*upto);
                 return true;
             }
             FromExec::Output { bytes, .. } => {
-                conversation.output_heard += output_cost(bytes.len());
+                channel_state.output_heard += output_cost(bytes.len());
                 None
             }
             FromExec::Started { pid } => {
-                conversation.pid = Some(*pid);
-                self.standing.send_replace(ExecStatus::Running { pid: *pid });
+                channel_state.pid = Some(*pid);
+                self.status.send_replace(ExecStatus::Running { pid: *pid });
                 None
             }
             FromExec::StartFailed(failure) => Some(i32::from(failure.code)),
             FromExec::Exited(cause) => Some(cause.code()),
         };
         if let Some(code) = code {
-            self.standing.send_replace(ExecStatus::Ended { code, pid: conversation.pid });
+            self.status.send_replace(ExecStatus::Ended { code, pid: channel_state.pid });
         }
-        let honest = conversation.output_heard <= conversation.output_upto;
-        honest && self.said.try_send(said).is_ok() && code.is_none()
+        let within_credit = channel_state.output_heard <= channel_state.output_upto;
+        within_credit && self.messages.try_send(message).is_ok() && code.is_none()
     }
 }
 
@@ -272,32 +288,51 @@ pub struct ExecSinks(BTreeMap<u32, ExecSink>);
 
 impl ExecSinks {
     /// Adds a sink and returns its exec number.
-    pub fn add(&mut self, listener: ExecSink) -> u32 {
-        let number = listener.conversation.number;
-        self.0.insert(number, listener);
+    pub fn add(&mut self, sink: ExecSink) -> u32 {
+        let number = sink.channel_state.number;
+        self.0.insert(number, sink);
         number
     }
 
     /// Updates the flow control counters for a message sent to the agent.
-    pub fn said(&mut self, exec: u32, say: &ToExec) {
-        let Some(ExecSink { conversation, .. }) = self.0.get_mut(&exec) else { return };
-        if let ToExec::OutputCredit { upto } = say {
-            conversation.output_upto = *upto;
-        } else if let ToExec::Stdin(bytes) = say {
-            conversation.stdin_sent += bytes.len() as u64;
+    pub fn record_sent(&mut self, exec: u32, message: &ToExec) {
+        let Some(ExecSink { channel_state, .. }) = self.0.get_mut(&exec) else { return };
+        if let ToExec::OutputCredit { upto } = message {
+            channel_state.output_upto = *upto;
+        } else if let ToExec::Stdin(bytes) = message {
+            channel_state.stdin_sent += bytes.len() as u64;
         }
     }
 
     /// Routes a message from the agent to its exec. Ignores unknown execs, which an earlier node
     /// process started.
-    pub fn hear(&mut self, exec: u32, said: FromExec) {
-        if self.0.get_mut(&exec).is_some_and(|listener| !listener.hear(said)) {
+    pub fn deliver(&mut self, exec: u32, message: FromExec) {
+        if self.0.get_mut(&exec).is_some_and(|sink| !sink.deliver(message)) {
             self.0.remove(&exec);
         }
     }
 
-    pub fn conversations(&self) -> Vec<ExecChannelState> {
-        self.0.values().map(|listener| listener.conversation).collect()
+    pub fn channel_states(&self) -> Vec<ExecChannelState> {
+        self.0.values().map(|sink| sink.channel_state).collect()
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl ExecHandle {
+    pub fn standing(&self) -> ExecStatus {
+        self.status()
+    }
+
+    pub async fn say(&self, to_exec: ToExec) -> Result<(), VmError> {
+        self.send(to_exec).await
+    }
+}
+
+#[doc(hidden)]
+impl VmHandle {
+    pub async fn left_for(&self) -> Option<HostId> {
+        self.migration_target().await
     }
 }
 
@@ -307,10 +342,10 @@ mod tests {
     use berth_model::guest::ExitCause;
     use berth_model::stream::OutputStream;
 
-    fn listener(listeners: &mut ExecSinks) -> mpsc::Receiver<FromExec> {
-        let (listener, ends) = ExecSink::new(1, None);
-        listeners.add(listener);
-        ends.said
+    fn sink(sinks: &mut ExecSinks) -> mpsc::Receiver<FromExec> {
+        let (sink, receivers) = ExecSink::new(1, None);
+        sinks.add(sink);
+        receivers.messages
     }
 
     fn output(length: usize) -> FromExec {
@@ -318,23 +353,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stdin_goes_in_whole_pieces_and_waits_for_credit() {
+    async fn stdin_is_sent_in_full_chunks_within_credit() {
         let (requests, mut sent) = mpsc::channel(MESSAGES);
-        let (ExecSink { stdin_upto: credit, .. }, ends) = ExecSink::new(1, None);
-        let mut stdin = Exec::of(ends, &requests).stdin;
+        let (ExecSink { stdin_upto: credit, .. }, receivers) = ExecSink::new(1, None);
+        let mut stdin = Exec::of(receivers, &requests).stdin;
         let mut bytes = vec![0u8; 10 * STDIN_DATA_MAX].into();
         let writing = stdin.write(&mut bytes);
-        let hearing = async {
+        let receiving = async {
             for number in 0..10 {
                 if number == STDIN_WINDOW as usize / STDIN_DATA_MAX {
                     assert!(sent.try_recv().is_err(), "more is sent than there is credit for");
                     credit.send_replace(2 * STDIN_WINDOW);
                 }
-                let said = sent.recv().await;
-                let Some(GuestLinkRequest::Sure(ExactlyOnce::Say(_, ToExec::Stdin(bytes)), taken)) =
-                    said
+                let request = sent.recv().await;
+                let Some(GuestLinkRequest::SendExactlyOnce(
+                    ExactlyOnce::Send(_, ToExec::Stdin(bytes)),
+                    taken,
+                )) = request
                 else {
-                    panic!("{said:?}");
+                    panic!("{request:?}");
                 };
                 assert_eq!(bytes.len(), STDIN_DATA_MAX);
                 taken.send(()).unwrap();
@@ -342,32 +379,32 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let (written, ()) = tokio::join!(writing, hearing);
+        let (written, ()) = tokio::join!(writing, receiving);
         written.unwrap();
     }
 
     #[test]
-    fn an_agent_that_exceeds_its_credit_is_heard_no_more() {
-        let mut listeners = ExecSinks::default();
-        let mut heard = listener(&mut listeners);
-        listeners.hear(1, output(200_000));
-        listeners.hear(1, output(100_000));
-        assert_eq!(heard.try_recv().unwrap(), output(200_000));
-        assert_eq!(heard.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
+    fn agent_exceeding_credit_is_cut_off() {
+        let mut sinks = ExecSinks::default();
+        let mut events = sink(&mut sinks);
+        sinks.deliver(1, output(200_000));
+        sinks.deliver(1, output(100_000));
+        assert_eq!(events.try_recv().unwrap(), output(200_000));
+        assert_eq!(events.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
     }
 
     #[test]
-    fn credit_lets_more_come_and_the_exit_is_the_last() {
-        let mut listeners = ExecSinks::default();
-        let mut heard = listener(&mut listeners);
-        listeners.hear(1, output(200_000));
-        listeners.said(1, &ToExec::OutputCredit { upto: 400_000 });
-        listeners.hear(1, output(100_000));
-        listeners.hear(1, FromExec::Exited(ExitCause::Code(3)));
-        listeners.hear(1, output(1));
-        assert_eq!(heard.try_recv().unwrap(), output(200_000));
-        assert_eq!(heard.try_recv().unwrap(), output(100_000));
-        assert_eq!(heard.try_recv().unwrap(), FromExec::Exited(ExitCause::Code(3)));
-        assert_eq!(heard.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
+    fn credit_allows_more_output_and_exit_closes_channel() {
+        let mut sinks = ExecSinks::default();
+        let mut events = sink(&mut sinks);
+        sinks.deliver(1, output(200_000));
+        sinks.record_sent(1, &ToExec::OutputCredit { upto: 400_000 });
+        sinks.deliver(1, output(100_000));
+        sinks.deliver(1, FromExec::Exited(ExitCause::Code(3)));
+        sinks.deliver(1, output(1));
+        assert_eq!(events.try_recv().unwrap(), output(200_000));
+        assert_eq!(events.try_recv().unwrap(), output(100_000));
+        assert_eq!(events.try_recv().unwrap(), FromExec::Exited(ExitCause::Code(3)));
+        assert_eq!(events.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
     }
 }

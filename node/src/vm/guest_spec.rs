@@ -47,23 +47,23 @@ pub fn guest_nics(
     attachments: &Attachments,
     leases: &NicLeases,
 ) -> GuestNics {
-    let way_out = attachments.way_out().map(|nic| nic.network);
+    let default_route = attachments.default_route_nic().map(|nic| nic.network);
     let mut attachments = leases.fill(attachments);
     // The guest agent finds storage NICs in the mounts.
     attachments.nics.retain(|nic| nic.network.shared_volume().is_none());
     let usable = attachments.nics.iter().filter(|nic| !leases.lacks(nic));
     let nics = usable.filter_map(|nic| {
         let network = nic.found.as_deref()?;
-        let is_way_out = way_out == Some(network.id);
+        let is_default_route = default_route == Some(network.id);
         Some(GuestNic {
             slot: nic.slot,
             mac: nic.mac,
             address: nic.address,
             prefix: network.subnet.prefix,
             mtu: network.mtu,
-            gateway: is_way_out.then_some(network.gateway),
+            gateway: is_default_route.then_some(network.gateway),
             address6: network.subnet6.map(|subnet| (subnet.of(nic.address), subnet.prefix)),
-            gateway6: network.subnet6.filter(|_| is_way_out).map(|it| it.of(network.gateway)),
+            gateway6: network.subnet6.filter(|_| is_default_route).map(|it| it.of(network.gateway)),
             lease: leases.of(nic),
         })
     });
@@ -93,23 +93,25 @@ fn dns_options(spec: &ContainerSpec, attachments: &Attachments) -> Vec<String> {
 /// has no such gateway.
 fn name_servers(spec: &ContainerSpec, attachments: &Attachments) -> Vec<IpAddr> {
     let networks = || attachments.nics.iter().filter_map(|nic| nic.found.as_deref());
-    let is_ours = |network: &&Network| network.outer.is_none();
-    let way_out = attachments.way_out().and_then(|nic| nic.found.as_deref());
-    let named = named_servers(spec);
-    if let Some(ours) = way_out.filter(is_ours).or_else(|| networks().find(is_ours)) {
+    let has_berth_gateway = |network: &&Network| network.outer.is_none();
+    let default_route = attachments.default_route_nic().and_then(|nic| nic.found.as_deref());
+    let configured = configured_servers(spec);
+    if let Some(gateway_network) =
+        default_route.filter(has_berth_gateway).or_else(|| networks().find(has_berth_gateway))
+    {
         let all: Vec<&Network> = networks().collect();
-        let own = NameServers::divide(&named, &all).by_guest;
-        return [IpAddr::V4(ours.gateway)].into_iter().chain(own).collect();
+        let guest_only = NameServers::divide(&configured, &all).by_guest;
+        return [IpAddr::V4(gateway_network.gateway)].into_iter().chain(guest_only).collect();
     }
-    if !named.is_empty() {
-        return named;
+    if !configured.is_empty() {
+        return configured;
     }
     networks().filter_map(|network| network.outer.as_ref()).flat_map(|it| it.dns.clone()).collect()
 }
 
 /// Returns the configured DNS servers. Skips entries that are not IP addresses, which the API
 /// already rejects.
-fn named_servers(spec: &ContainerSpec) -> Vec<IpAddr> {
+fn configured_servers(spec: &ContainerSpec) -> Vec<IpAddr> {
     spec.dns.iter().filter_map(|dns| dns.parse().ok()).collect()
 }
 
@@ -135,7 +137,7 @@ fn process(spec: &ContainerSpec) -> ProcessSpec {
 }
 
 fn network(spec: &ContainerSpec, mac: [u8; 6]) -> GuestNetwork {
-    let mut dns = named_servers(spec);
+    let mut dns = configured_servers(spec);
     if dns.is_empty() {
         dns.push(DNS.into());
     }

@@ -17,12 +17,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Time after which the guest thaws by itself unless this node renews the freeze, in seconds.
-const SECONDS: u16 = 9;
+const FREEZE_SECONDS: u16 = 9;
 /// Interval between renewals of a freeze.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for freezing a volume. The guest first flushes its cache, which may mean gigabytes to a
 /// slow datastore.
-const FREEZE_LIMIT: Duration = Duration::from_secs(60);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl VmHandle {
     /// Runs `work` while the container's processes are frozen. If they cannot be frozen, `work`
@@ -30,7 +30,7 @@ impl VmHandle {
     pub async fn halted<T>(&self, work: impl Future<Output = T>) -> Result<T, VmError> {
         self.halts.fetch_add(1, Ordering::Relaxed);
         let halted = async {
-            self.halt(SECONDS).await?;
+            self.halt(FREEZE_SECONDS).await?;
             self.await_frozen(true).await
         };
         let done = match halted.await {
@@ -54,7 +54,7 @@ impl VmHandle {
         volume: VolumeId,
         work: impl Future<Output = T>,
     ) -> Result<T, VmError> {
-        let done = match self.await_still(volume).await {
+        let done = match self.await_volume_frozen(volume).await {
             Err(error) => Err(error),
             Ok(()) => tokio::select! {
                 done = work => Ok(done),
@@ -68,22 +68,22 @@ impl VmHandle {
 
     /// Waits until the guest has flushed the volume. The freeze request is repeated meanwhile,
     /// because the guest resumes writes when a request expires, even if the flush is incomplete.
-    async fn await_still(&self, volume: VolumeId) -> Result<(), VmError> {
-        let still = async {
+    async fn await_volume_frozen(&self, volume: VolumeId) -> Result<(), VmError> {
+        let flushed = async {
             loop {
-                let frozen = self.freeze_volume(volume, SECONDS);
+                let frozen = self.freeze_volume(volume, FREEZE_SECONDS);
                 if let Ok(frozen) = tokio::time::timeout(REFRESH_INTERVAL, frozen).await {
                     return frozen;
                 }
             }
         };
-        let still = tokio::time::timeout(FREEZE_LIMIT, still).await;
-        still.unwrap_or(Err(VmError::StillWrites))
+        let flushed = tokio::time::timeout(FLUSH_TIMEOUT, flushed).await;
+        flushed.unwrap_or(Err(VmError::StillWrites))
     }
 
     /// Freezes the volume for at most `seconds`. Zero thaws it.
     async fn freeze_volume(&self, volume: VolumeId, seconds: u16) -> Result<(), VmError> {
-        self.runs()?;
+        self.check_running()?;
         let ask = |answer| GuestLinkRequest::FreezeVolume { volume, seconds, answer };
         let frozen = self.ask(ask).await?;
         if frozen == (seconds > 0) { Ok(()) } else { Err(VmError::NotFrozen) }
@@ -93,7 +93,7 @@ impl VmHandle {
     async fn keep_frozen(&self, volume: VolumeId) -> Infallible {
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
-            if self.freeze_volume(volume, SECONDS).await.is_err() {
+            if self.freeze_volume(volume, FREEZE_SECONDS).await.is_err() {
                 return std::future::pending().await;
             }
         }
@@ -101,18 +101,18 @@ impl VmHandle {
 
     /// Freezes the processes for at most `seconds`. Zero thaws them.
     async fn halt(&self, seconds: u16) -> Result<(), VmError> {
-        self.runs()?;
-        self.request(GuestLinkRequest::Say(HostToGuest::Halt { seconds })).await
+        self.check_running()?;
+        self.request(GuestLinkRequest::Send(HostToGuest::Halt { seconds })).await
     }
 
     /// Renews the freeze until another caller thaws the processes. Never returns, because `work`
     /// detects the container's exit itself.
     async fn keep_halted(&self) -> Infallible {
-        let mut beat = tokio::time::interval(REFRESH_INTERVAL);
+        let mut ticker = tokio::time::interval(REFRESH_INTERVAL);
         loop {
-            beat.tick().await;
+            ticker.tick().await;
             let halted = *self.frozen.borrow();
-            if !halted || self.halt(SECONDS).await.is_err() {
+            if !halted || self.halt(FREEZE_SECONDS).await.is_err() {
                 return std::future::pending().await;
             }
         }

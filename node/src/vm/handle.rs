@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Timeout for a request to the guest agent. A healthy agent responds within milliseconds.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The current phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,11 +102,11 @@ pub(super) struct RunOrders {
 #[derive(Clone)]
 pub struct VmHandle {
     pub(super) settings: Arc<VmSettings>,
-    pub(super) wishes: Arc<watch::Sender<RunOrders>>,
+    pub(super) orders: Arc<watch::Sender<RunOrders>>,
     pub(super) requests: mpsc::Sender<GuestLinkRequest>,
     pub(super) stdin: mpsc::Sender<Stdin>,
     pub(super) phase: watch::Receiver<VmPhase>,
-    pub(super) whereabouts: watch::Receiver<RunOwner>,
+    pub(super) owner: watch::Receiver<RunOwner>,
     pub(super) frozen: watch::Receiver<bool>,
     /// Networks on which the guest has NICs. `None` until the guest reports them to this node.
     pub(super) attached: watch::Receiver<Option<BTreeSet<NetworkId>>>,
@@ -135,35 +135,35 @@ impl VmHandle {
     /// Stops the run: sends the signal, then SIGKILL after the grace period, then powers off. See
     /// `lifecycle`.
     pub fn stop(&self, order: StopOrder) {
-        self.wishes.send_modify(|wishes| wishes.stop = Some(order));
+        self.orders.send_modify(|orders| orders.stop = Some(order));
     }
 
     /// Pauses or resumes the container's processes.
     pub fn freeze(&self, frozen: bool) {
-        self.wishes.send_modify(|wishes| wishes.frozen = Some(frozen));
+        self.orders.send_modify(|orders| orders.frozen = Some(frozen));
     }
 
     /// Sets the container's resource limits. Idempotent.
     pub fn limit(&self, limits: Limits) {
-        self.wishes.send_if_modified(|wishes| {
+        self.orders.send_if_modified(|orders| {
             // For an adopted run, the limits that the previous node process last set are unknown.
-            let first = (!self.adopted).then(|| self.settings.order.spec.limits());
-            if wishes.limits.as_ref().or(first.as_ref()) == Some(&limits) {
+            let initial = (!self.adopted).then(|| self.settings.order.spec.limits());
+            if orders.limits.as_ref().or(initial.as_ref()) == Some(&limits) {
                 return false;
             }
-            wishes.limits = Some(limits);
+            orders.limits = Some(limits);
             true
         });
     }
 
     /// Sets the VM's CPU shares. Idempotent.
-    pub fn weigh(&self, shares: Shares) {
-        self.wishes.send_if_modified(|wishes| {
-            let first = (!self.adopted).then_some(self.settings.order.spec.demand.shares);
-            if wishes.shares.or(first) == Some(shares) {
+    pub fn set_cpu_shares(&self, shares: Shares) {
+        self.orders.send_if_modified(|orders| {
+            let initial = (!self.adopted).then_some(self.settings.order.spec.demand.shares);
+            if orders.shares.or(initial) == Some(shares) {
                 return false;
             }
-            wishes.shares = Some(shares);
+            orders.shares = Some(shares);
             true
         });
     }
@@ -172,28 +172,28 @@ impl VmHandle {
     /// run. Idempotent.
     pub fn grow(&self, volumes: Vec<VolumeDisk>) {
         let size = |disk: &VolumeDisk| disk.volume.size;
-        self.wishes.send_if_modified(|wishes| {
-            let first = (!self.adopted).then_some(&self.settings.volumes);
-            let known = wishes.volumes.as_ref().or(first);
+        self.orders.send_if_modified(|orders| {
+            let initial = (!self.adopted).then_some(&self.settings.volumes);
+            let known = orders.volumes.as_ref().or(initial);
             let same =
                 |known: &Vec<VolumeDisk>| known.iter().map(size).eq(volumes.iter().map(size));
             if volumes.is_empty() || known.is_some_and(same) {
                 return false;
             }
-            wishes.volumes = Some(volumes);
+            orders.volumes = Some(volumes);
             true
         });
     }
 
     /// Sets the networks to which the container is attached. Idempotent.
     pub fn attach(&self, attachments: &Attachments) {
-        self.wishes.send_if_modified(|wishes| {
+        self.orders.send_if_modified(|orders| {
             let ordered = self.settings.order.spec.network.attachments();
-            let known = wishes.attachments.as_ref().or(ordered.filter(|_| !self.adopted));
+            let known = orders.attachments.as_ref().or(ordered.filter(|_| !self.adopted));
             if known == Some(attachments) {
                 return false;
             }
-            wishes.attachments = Some(attachments.clone());
+            orders.attachments = Some(attachments.clone());
             true
         });
     }
@@ -201,24 +201,24 @@ impl VmHandle {
     /// Sets the currently ordered migration. Any other migration is aborted unless its outcome is
     /// already decided. Idempotent.
     pub fn migrate(&self, migration: Option<MigrationDirective>) {
-        self.wishes.send_if_modified(|wishes| {
-            std::mem::replace(&mut wishes.migration, migration) != wishes.migration
+        self.orders.send_if_modified(|orders| {
+            std::mem::replace(&mut orders.migration, migration) != orders.migration
         });
     }
 
     /// Records whether the cell assigns the run to this host. `false` means that the cell has
     /// dropped its incoming migration. Idempotent.
-    pub fn is_ours(&self, is_ours: bool) {
-        self.wishes.send_if_modified(|wishes| wishes.is_ours.replace(is_ours) != Some(is_ours));
+    pub fn set_is_ours(&self, is_ours: bool) {
+        self.orders.send_if_modified(|orders| orders.is_ours.replace(is_ours) != Some(is_ours));
     }
 
-    pub fn whereabouts(&self) -> RunOwner {
-        *self.whereabouts.borrow()
+    pub fn owner(&self) -> RunOwner {
+        *self.owner.borrow()
     }
 
     /// Waits until the run has migrated, and returns its new host. May never complete.
     pub async fn moved(&self) -> HostId {
-        match self.once(|whereabouts| matches!(whereabouts, RunOwner::At(_))).await {
+        match self.wait_for_owner(|owner| matches!(owner, RunOwner::At(_))).await {
             Some(to) => to,
             None => std::future::pending().await,
         }
@@ -226,13 +226,13 @@ impl VmHandle {
 
     /// Returns the run's new host if it has migrated. Waits while a migration is undecided. Call
     /// this after finding the VM gone.
-    pub async fn went_to(&self) -> Option<HostId> {
-        self.once(|whereabouts| *whereabouts != RunOwner::Open).await
+    pub async fn migrated_to(&self) -> Option<HostId> {
+        self.wait_for_owner(|owner| *owner != RunOwner::Open).await
     }
 
-    async fn once(&self, is_known: impl FnMut(&RunOwner) -> bool) -> Option<HostId> {
-        let mut whereabouts = self.whereabouts.clone();
-        let known = *whereabouts.wait_for(is_known).await.ok()?;
+    async fn wait_for_owner(&self, is_known: impl FnMut(&RunOwner) -> bool) -> Option<HostId> {
+        let mut owner = self.owner.clone();
+        let known = *owner.wait_for(is_known).await.ok()?;
         match known {
             RunOwner::At(host) => Some(host),
             RunOwner::Here | RunOwner::Open => None,
@@ -240,7 +240,7 @@ impl VmHandle {
     }
 
     /// Reports a fact about the run to the cell.
-    pub async fn tell(&self, fact: Fact) {
+    pub async fn report_fact(&self, fact: Fact) {
         if self.facts.send(fact).await.is_err() {
             tracing::debug!("dropped a fact because the agent has stopped");
         }
@@ -255,7 +255,7 @@ impl VmHandle {
     pub async fn await_frozen(&self, wanted: bool) -> Result<(), VmError> {
         let mut frozen = self.frozen.clone();
         let settled = frozen.wait_for(|frozen| *frozen == wanted);
-        match tokio::time::timeout(ANSWER_LIMIT, settled).await {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, settled).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(VmError::Ended),
             Err(_) => Err(VmError::Silent),
@@ -266,7 +266,7 @@ impl VmHandle {
     pub async fn await_nics(&self, networks: &BTreeSet<NetworkId>) -> Result<(), VmError> {
         let mut attached = self.attached.clone();
         let settled = attached.wait_for(|attached| attached.as_ref() == Some(networks));
-        match tokio::time::timeout(ANSWER_LIMIT, settled).await {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, settled).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(VmError::Ended),
             Err(_) => Err(VmError::Silent),
@@ -275,14 +275,14 @@ impl VmHandle {
 
     /// Powers the VM off immediately.
     pub fn kill(&self) {
-        self.wishes.send_modify(|wishes| wishes.kill = true);
+        self.orders.send_modify(|orders| orders.kill = true);
     }
 
     /// Sends a signal to the container's main process.
     pub async fn signal(&self, number: u8) -> Result<(), VmError> {
-        self.runs()?;
-        self.request(GuestLinkRequest::Say(HostToGuest::Signal { number })).await?;
-        if self.whereabouts() != RunOwner::Here {
+        self.check_running()?;
+        self.request(GuestLinkRequest::Send(HostToGuest::Signal { number })).await?;
+        if self.owner() != RunOwner::Here {
             // During a migration the signal may never reach the guest, so confirm delivery with a
             // round trip. Sample twice, because the first response may answer an older request.
             self.sample().await?;
@@ -304,9 +304,9 @@ impl VmHandle {
         }
         let mut rest = bytes;
         while !rest.is_empty() {
-            let piece = rest.split_to(rest.len().min(STDIN_DATA_MAX));
+            let chunk = rest.split_to(rest.len().min(STDIN_DATA_MAX));
             let (taken, was_taken) = oneshot::channel();
-            let stdin = Stdin::Data { bytes: piece, taken };
+            let stdin = Stdin::Data { bytes: chunk, taken };
             self.stdin.send(stdin).await.map_err(|_| VmError::Ended)?;
             was_taken.await.map_err(|_| VmError::Ended)?;
         }
@@ -323,7 +323,7 @@ impl VmHandle {
 
     /// Returns the container's current resource usage.
     pub async fn sample(&self) -> Result<Sample, VmError> {
-        self.runs()?;
+        self.check_running()?;
         self.ask(GuestLinkRequest::Sample).await
     }
 
@@ -352,8 +352,8 @@ impl VmHandle {
         self.machine.borrow().clone()
     }
 
-    pub(super) fn runs(&self) -> Result<(), VmError> {
-        if matches!(self.whereabouts(), RunOwner::At(_)) {
+    pub(super) fn check_running(&self) -> Result<(), VmError> {
+        if matches!(self.owner(), RunOwner::At(_)) {
             return Err(VmError::Moved);
         }
         match *self.phase.borrow() {
@@ -374,9 +374,9 @@ impl VmHandle {
     ) -> Result<T, VmError> {
         let (answer, answered) = oneshot::channel();
         self.request(request(answer)).await?;
-        match tokio::time::timeout(ANSWER_LIMIT, answered).await {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, answered).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) => Err(self.why_gone().await),
+            Ok(Err(_)) => Err(self.link_closed_error().await),
             Err(_) => Err(VmError::Silent),
         }
     }
@@ -384,11 +384,35 @@ impl VmHandle {
     pub(super) async fn request(&self, request: GuestLinkRequest) -> Result<(), VmError> {
         match self.requests.send(request).await {
             Ok(()) => Ok(()),
-            Err(_) => Err(self.why_gone().await),
+            Err(_) => Err(self.link_closed_error().await),
         }
     }
 
-    pub(super) async fn why_gone(&self) -> VmError {
-        self.went_to().await.map_or(VmError::Ended, |_| VmError::Moved)
+    pub(super) async fn link_closed_error(&self) -> VmError {
+        self.migrated_to().await.map_or(VmError::Ended, |_| VmError::Moved)
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl VmHandle {
+    pub async fn tell(&self, fact: Fact) {
+        self.report_fact(fact).await
+    }
+
+    pub async fn went_to(&self) -> Option<HostId> {
+        self.migrated_to().await
+    }
+
+    pub fn whereabouts(&self) -> RunOwner {
+        self.owner()
+    }
+
+    pub fn is_ours(&self, is_ours: bool) {
+        self.set_is_ours(is_ours)
+    }
+
+    pub fn weigh(&self, shares: Shares) {
+        self.set_cpu_shares(shares)
     }
 }

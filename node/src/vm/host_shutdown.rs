@@ -53,8 +53,8 @@ async fn flush(run: &VmSettings) -> io::Result<()> {
     };
     let mut endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
     endpoint.reconnected(rand::random());
-    let (mut buffer, began) = (vec![0; 64 << 10], Instant::now());
-    let mut deadline = began + ANSWER_TIMEOUT;
+    let (mut buffer, started_at) = (vec![0; 64 << 10], Instant::now());
+    let mut deadline = started_at + ANSWER_TIMEOUT;
     let mut result = Ok(());
     loop {
         while let outgoing @ [_, ..] = endpoint.outgoing() {
@@ -70,15 +70,15 @@ async fn flush(run: &VmSettings) -> io::Result<()> {
         endpoint.receive(&buffer[..count]).map_err(io::Error::other)?;
         while let Some(message) = endpoint.pop() {
             match codec::decode(&message, TO_HOST_MESSAGE_MAX) {
-                Ok(GuestToHost::Ready { standing, .. }) => {
+                Ok(GuestToHost::Ready { standing: status, .. }) => {
                     let is_new = endpoint.protocol() >= Some(FLUSH_SINCE);
-                    if !is_new && !matches!(standing, GuestStatus::Exited(_)) {
+                    if !is_new && !matches!(status, GuestStatus::Exited(_)) {
                         record_as_lost(run).await;
                     }
                     let order =
                         if is_new { HostToGuest::HostShutdown } else { HostToGuest::PowerOff };
-                    endpoint.send_whole(codec::encode(&order)).map_err(io::Error::other)?;
-                    deadline = began + ANSWER_TIMEOUT + FLUSH_TIMEOUT;
+                    endpoint.send_owned(codec::encode(&order)).map_err(io::Error::other)?;
+                    deadline = started_at + ANSWER_TIMEOUT + FLUSH_TIMEOUT;
                 }
                 Ok(GuestToHost::FlushFailed { text }) => {
                     result = Err(io::Error::other(text.escape_debug().to_string()));

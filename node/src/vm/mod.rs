@@ -96,7 +96,7 @@ pub fn adopt(
     facts: VmFacts,
     metrics: VmMetrics,
 ) -> VmHandle {
-    let begun = records::part(&settings.run_directory).map(PendingMigration::Begun);
+    let pending = records::role(&settings.run_directory).map(PendingMigration::Inherited);
     actor::spawn(
         settings,
         hypervisor,
@@ -104,7 +104,7 @@ pub fn adopt(
         facts,
         metrics,
         lifecycle::LifecycleEvent::Adopt,
-        begun,
+        pending,
     )
 }
 

@@ -127,11 +127,11 @@ pub(super) fn started_at(run_directory: &Path) -> Option<Timestamp> {
     started.map(|started| started.started_at)
 }
 
-pub(super) fn save_part(run_directory: &Path, part: &MigrationRole) -> io::Result<()> {
-    FORMAT.write(&run_directory.join(MIGRATION_FILE), part, false)
+pub(super) fn save_role(run_directory: &Path, role: &MigrationRole) -> io::Result<()> {
+    FORMAT.write(&run_directory.join(MIGRATION_FILE), role, false)
 }
 
-pub(super) fn part(run_directory: &Path) -> Option<MigrationRole> {
+pub(super) fn role(run_directory: &Path) -> Option<MigrationRole> {
     let path = run_directory.join(MIGRATION_FILE);
     FORMAT.read(&path).unwrap_or_else(|error| {
         tracing::error!(path = %path.display(), %error, "cannot read a run's migration record");
@@ -158,7 +158,7 @@ pub(super) fn base(settings: &VmSettings) -> PathBuf {
 }
 
 /// Removes a base disk that migrated with an earlier run.
-pub(super) fn forget_base(directory: &Path) -> io::Result<()> {
+pub(super) fn remove_migrated_base(directory: &Path) -> io::Result<()> {
     match std::fs::remove_file(directory.join(BASE_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
@@ -189,7 +189,7 @@ pub(super) fn end_in_log(log: &Path) -> Option<(Exit, Timestamp)> {
 }
 
 /// Returns whether the log contains all output that the guest sent up to this exit.
-pub(super) fn is_whole(log: &Path, status: &ExitStatus) -> bool {
+pub(super) fn is_log_complete(log: &Path, status: &ExitStatus) -> bool {
     let last = (HEADER + berth_wire::codec::encode(status).len()) as u64;
     match std::fs::metadata(log) {
         // The log is longer than expected if a write was torn and repeated.
@@ -271,24 +271,24 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_whole_once_the_end_is_in_it_also_if_a_write_was_torn_and_repeated() {
+    fn log_is_complete_once_exit_record_is_written_even_after_torn_write() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let (mut records, mut all) = (RecordEncoder::default(), Vec::new());
         records.encode(Stream::Stdout, 1, b"said", &mut all);
-        let said = all.len();
-        let (cause, log_bytes) = (ExitCause::Code(0), said as u64);
+        let output_len = all.len();
+        let (cause, log_bytes) = (ExitCause::Code(0), output_len as u64);
         let status = ExitStatus { cause, oom_killed: false, time_ns: 2, log_bytes };
         records.encode(Stream::Exit, 2, &berth_wire::codec::encode(&status), &mut all);
-        let torn = &all[..said + HEADER + 1];
-        let check = |written: &[&[u8]], whole| {
+        let torn = &all[..output_len + HEADER + 1];
+        let check = |written: &[&[u8]], expected| {
             std::fs::write(&log, written.concat()).unwrap();
-            assert_eq!(is_whole(&log, &status), whole, "{written:?}");
+            assert_eq!(is_log_complete(&log, &status), expected, "{written:?}");
         };
-        check(&[&all[..said]], false);
+        check(&[&all[..output_len]], false);
         check(&[torn], false);
         check(&[&all], true);
-        check(&[torn, &all[..said]], false);
+        check(&[torn, &all[..output_len]], false);
         check(&[torn, &all], true);
     }
 }
@@ -299,7 +299,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn how_a_run_ended() {
+    fn run_exit_records() {
         let exit = Exit { code: 137, oom_killed: true, error: "no \"room\"".to_owned() };
         let content = RecordedExit {
             container: ContainerId::from_bytes([1; 32]),

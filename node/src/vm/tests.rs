@@ -24,40 +24,40 @@ fn networks() -> Networks {
     Networks::open(Path::new("/nowhere"), true)
 }
 
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 const GRACE: StopOrder = StopOrder { signal: 15, grace_seconds: Some(10) };
 
 /// A test host with one datastore and one run.
-struct Bench {
+struct Fixture {
     root: tempfile::TempDir,
     hypervisor: Arc<Simulated>,
     metrics: VmMetrics,
     registry: berth_metrics::Registry,
     facts: mpsc::Receiver<Fact>,
-    tell: VmFacts,
+    fact_sender: VmFacts,
     script: String,
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
         // Resume the clock, so that the next fixture in the same test can pause it again.
         tokio::time::resume();
     }
 }
 
-impl Bench {
-    fn new(script: &str) -> Bench {
+impl Fixture {
+    fn new(script: &str) -> Fixture {
         // Pause the clock, so that timeouts expire immediately. Files and sockets are real.
         tokio::time::pause();
         let registry = berth_metrics::Registry::new();
-        let (tell, facts) = mpsc::channel(8);
-        Bench {
+        let (fact_sender, facts) = mpsc::channel(8);
+        Fixture {
             root: tempfile::tempdir().unwrap(),
             hypervisor: Arc::new(Simulated::new(Deadlines::default(), Bytes::mib(1))),
             metrics: VmMetrics::register(&registry).unwrap(),
             registry,
             facts,
-            tell,
+            fact_sender,
             script: script.to_owned(),
         }
     }
@@ -89,7 +89,7 @@ impl Bench {
             self.settings(),
             self.hypervisor.clone(),
             networks(),
-            self.tell.clone(),
+            self.fact_sender.clone(),
             self.metrics.clone(),
         )
     }
@@ -99,13 +99,13 @@ impl Bench {
             self.settings(),
             self.hypervisor.clone(),
             networks(),
-            self.tell.clone(),
+            self.fact_sender.clone(),
             self.metrics.clone(),
         )
     }
 
     async fn fact(&mut self) -> Fact {
-        tokio::time::timeout(LIMIT, self.facts.recv()).await.expect("a fact in time").unwrap()
+        tokio::time::timeout(TIMEOUT, self.facts.recv()).await.expect("a fact in time").unwrap()
     }
 
     async fn started(&mut self) {
@@ -150,18 +150,18 @@ impl Bench {
     }
 
     /// Waits for the run to end, and checks that nothing of it is left on the host.
-    async fn over(&mut self, handle: &VmHandle) {
+    async fn wait_for_end(&mut self, handle: &VmHandle) {
         let mut phase = handle.phase();
-        let over = phase.wait_for(|phase| *phase == VmPhase::Ended);
-        tokio::time::timeout(LIMIT, over).await.expect("an end in time").unwrap();
+        let ended = phase.wait_for(|phase| *phase == VmPhase::Ended);
+        tokio::time::timeout(TIMEOUT, ended).await.expect("the run ends in time").unwrap();
         // The run directory stays until the container's last output line has been forwarded.
         let directory = self.settings().run_directory;
-        let gone = async {
+        let removed = async {
             while directory.exists() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(LIMIT, gone).await.expect("nothing is left");
+        tokio::time::timeout(TIMEOUT, removed).await.expect("the run directory is removed in time");
         assert_eq!(self.hypervisor.running(), 0);
         assert!(self.facts.try_recv().is_err(), "one terminal fact");
         assert!(handle.readers().has_ended());
@@ -172,8 +172,8 @@ impl Bench {
         let mut reader =
             Reader::open(&settings.directory, settings.epoch, OutputFrom::Start).await.unwrap();
         let mut text = Vec::new();
-        while let Some(piece) = reader.next().await {
-            text.extend(piece.unwrap().data);
+        while let Some(chunk) = reader.next().await {
+            text.extend(chunk.unwrap().data);
         }
         String::from_utf8(text).unwrap()
     }
@@ -184,25 +184,25 @@ impl Bench {
 }
 
 #[actix_rt::test]
-async fn a_run_tells_its_start_its_output_and_its_exit() {
-    let mut bench = Bench::new("print hello; warn trouble; exit 7");
-    let handle = bench.start();
-    bench.started().await;
-    assert_eq!(bench.exited().await.code, 7);
-    bench.over(&handle).await;
-    assert_eq!(bench.output().await, "hello\ntrouble\n");
-    let recorded = recorded_exit(&bench.settings().directory, Epoch(1)).await.unwrap().unwrap();
+async fn run_reports_start_output_and_exit() {
+    let mut fixture = Fixture::new("print hello; warn trouble; exit 7");
+    let handle = fixture.start();
+    fixture.started().await;
+    assert_eq!(fixture.exited().await.code, 7);
+    fixture.wait_for_end(&handle).await;
+    assert_eq!(fixture.output().await, "hello\ntrouble\n");
+    let recorded = recorded_exit(&fixture.settings().directory, Epoch(1)).await.unwrap().unwrap();
     assert_eq!(recorded.verdict.exit.code, 7);
     assert!(recorded.started_at.is_some());
-    assert!(bench.metric("berth_node_vm_starts_total{outcome=\"started\"} 1"));
-    assert!(bench.metric("berth_node_vm_start_seconds_count{phase=\"total\"} 1"));
-    assert!(bench.metric("berth_node_hypervisor_processes 0"));
+    assert!(fixture.metric("berth_node_vm_starts_total{outcome=\"started\"} 1"));
+    assert!(fixture.metric("berth_node_vm_start_seconds_count{phase=\"total\"} 1"));
+    assert!(fixture.metric("berth_node_hypervisor_processes 0"));
 }
 
 #[actix_rt::test]
-async fn a_health_check_is_told_when_it_says_something_new() {
-    let mut bench = Bench::new("forever");
-    let mut settings = bench.settings();
+async fn health_change_is_reported_as_fact() {
+    let mut fixture = Fixture::new("forever");
+    let mut settings = fixture.settings();
     let check = HealthCheck {
         command: vec!["exit 3".to_owned()],
         interval_ms: 1000,
@@ -215,84 +215,84 @@ async fn a_health_check_is_told_when_it_says_something_new() {
     settings.order.spec = ContainerSpec { health, ..scripted("forever") }.into();
     let handle = start(
         settings,
-        bench.hypervisor.clone(),
+        fixture.hypervisor.clone(),
         networks(),
-        bench.tell.clone(),
-        bench.metrics.clone(),
+        fixture.fact_sender.clone(),
+        fixture.metrics.clone(),
     );
-    bench.started().await;
-    let fact = bench.fact().await;
+    fixture.started().await;
+    let fact = fixture.fact().await;
     assert!(matches!(fact, Fact::VmChecked { health: Health::Unhealthy, .. }), "{fact:?}");
     assert_eq!(handle.health().log[0].code, 3);
     handle.kill();
-    assert_eq!(bench.exited().await.code, 137);
+    assert_eq!(fixture.exited().await.code, 137);
 }
 
 #[actix_rt::test]
-async fn stdin_reaches_the_process_beyond_its_first_credit() {
-    let mut bench = Bench::new("cat; exit 0");
-    let handle = bench.start();
-    bench.started().await;
+async fn stdin_continues_beyond_initial_credit() {
+    let mut fixture = Fixture::new("cat; exit 0");
+    let handle = fixture.start();
+    fixture.started().await;
     let line = "0123456789abcde\n".repeat(1 << 10);
     for _ in 0..64 {
         handle.write_stdin(line.clone().into()).await.unwrap();
     }
     handle.close_stdin().await.unwrap();
-    assert_eq!(bench.exited().await.code, 0);
-    assert_eq!(bench.output().await, line.repeat(64));
+    assert_eq!(fixture.exited().await.code, 0);
+    assert_eq!(fixture.output().await, line.repeat(64));
 }
 
 #[actix_rt::test]
-async fn a_stop_ends_a_process_that_listens_and_one_that_does_not() {
+async fn stop_ends_process_even_if_signals_are_ignored() {
     for (script, code) in [("forever", 143), ("stubborn; forever", 137), ("immortal; forever", 137)]
     {
-        let mut bench = Bench::new(script);
-        let handle = bench.start();
-        bench.started().await;
+        let mut fixture = Fixture::new(script);
+        let handle = fixture.start();
+        fixture.started().await;
         handle.stop(GRACE);
         handle.stop(GRACE);
-        assert_eq!(bench.exited().await.code, code, "{script}");
-        bench.over(&handle).await;
+        assert_eq!(fixture.exited().await.code, code, "{script}");
+        fixture.wait_for_end(&handle).await;
     }
 }
 
 #[actix_rt::test]
-async fn a_guest_that_writes_its_disk_for_longer_than_a_process_may_take_to_die_is_waited_for() {
-    let mut bench = Bench::new("settle 40; forever");
-    let handle = bench.start();
-    bench.started().await;
+async fn slow_flush_after_sigkill_is_awaited() {
+    let mut fixture = Fixture::new("settle 40; forever");
+    let handle = fixture.start();
+    fixture.started().await;
     handle.stop(StopOrder { signal: 9, grace_seconds: None });
-    let exit = bench.exited().await;
+    let exit = fixture.exited().await;
     assert_eq!((exit.code, exit.error.as_str()), (137, ""));
-    bench.over(&handle).await;
+    fixture.wait_for_end(&handle).await;
 }
 
 #[actix_rt::test]
-async fn a_signal_reaches_the_process_and_a_sample_comes_back() {
-    let mut bench = Bench::new("forever");
-    let handle = bench.start();
+async fn signal_reaches_process_and_sample_is_returned() {
+    let mut fixture = Fixture::new("forever");
+    let handle = fixture.start();
     assert_eq!(handle.signal(9).await, Err(VmError::NotRunning));
-    bench.started().await;
+    fixture.started().await;
     assert_eq!(handle.sample().await.unwrap().processes, 1);
-    while !bench.metric("berth_node_vm_processes{container=\"0909") {
+    while !fixture.metric("berth_node_vm_processes{container=\"0909") {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     handle.signal(9).await.unwrap();
-    assert_eq!(bench.exited().await.code, 137);
-    bench.over(&handle).await;
+    assert_eq!(fixture.exited().await.code, 137);
+    fixture.wait_for_end(&handle).await;
     assert_eq!(handle.signal(9).await, Err(VmError::Ended));
-    assert!(!bench.metric("berth_node_vm_processes{container=\"0909"));
+    assert!(!fixture.metric("berth_node_vm_processes{container=\"0909"));
 }
 
 /// Fakes a guest agent that needs `time` to flush a volume before it is frozen.
-fn writes_for(time: Duration) -> mpsc::Sender<guest_link::GuestLinkRequest> {
-    let (requests, mut asked) = mpsc::channel(1);
+fn slow_flush_agent(time: Duration) -> mpsc::Sender<guest_link::GuestLinkRequest> {
+    let (requests, mut received) = mpsc::channel(1);
     actix_rt::spawn(async move {
-        let (begun, mut waiting) = (tokio::time::Instant::now(), Vec::new());
+        let (started_at, mut waiting) = (tokio::time::Instant::now(), Vec::new());
         while let Some(guest_link::GuestLinkRequest::FreezeVolume { seconds, answer, .. }) =
-            asked.recv().await
+            received.recv().await
         {
-            if seconds > 0 && begun.elapsed() < time {
+            if seconds > 0 && started_at.elapsed() < time {
                 waiting.push(answer);
             } else {
                 // The requester may have dropped its receiver.
@@ -304,168 +304,168 @@ fn writes_for(time: Duration) -> mpsc::Sender<guest_link::GuestLinkRequest> {
 }
 
 #[actix_rt::test]
-async fn a_volume_that_is_written_for_long_is_waited_for_and_one_that_always_is_told() {
+async fn volume_freeze_waits_for_slow_flush_until_timeout() {
     let volume = berth_model::VolumeId::from_bytes([1; 16]);
     for (seconds, done) in [(0, Ok(7)), (40, Ok(7)), (400, Err(VmError::StillWrites))] {
-        let mut bench = Bench::new("forever");
-        let mut handle = bench.start();
-        bench.started().await;
-        handle.requests = writes_for(Duration::from_secs(seconds));
+        let mut fixture = Fixture::new("forever");
+        let mut handle = fixture.start();
+        fixture.started().await;
+        handle.requests = slow_flush_agent(Duration::from_secs(seconds));
         assert_eq!(handle.with_frozen(volume, async { 7 }).await, done, "{seconds} s");
         handle.kill();
-        bench.exited().await;
-        bench.over(&handle).await;
+        fixture.exited().await;
+        fixture.wait_for_end(&handle).await;
     }
 }
 
 #[actix_rt::test]
-async fn what_keeps_a_process_from_starting_is_told_and_leaves_nothing() {
-    for (script, code, words) in [
+async fn start_failures_are_reported_and_cleaned_up() {
+    for (script, code, message) in [
         ("missing", 127, "executable file not found in $PATH"),
         ("fail-setup", 128, "cannot mount the delta disk"),
         ("fail-launch", 128, "the hypervisor did not start: simulated failure"),
         ("never-ready", 128, "did not respond within 60 s"),
     ] {
-        let mut bench = Bench::new(script);
-        let handle = bench.start();
-        let exit = bench.start_failed().await;
+        let mut fixture = Fixture::new(script);
+        let handle = fixture.start();
+        let exit = fixture.start_failed().await;
         assert_eq!(exit.code, code, "{script}");
-        assert!(exit.error.contains(words), "{script}: {}", exit.error);
-        bench.over(&handle).await;
+        assert!(exit.error.contains(message), "{script}: {}", exit.error);
+        fixture.wait_for_end(&handle).await;
     }
 }
 
 #[actix_rt::test]
-async fn a_machine_that_vanishes_and_an_agent_that_falls_silent_end_with_255() {
-    for (script, words) in [
+async fn vanished_vm_or_unresponsive_agent_exits_with_255() {
+    for (script, message) in [
         ("sleep 1; vanish", "without an exit status"),
         ("sleep 1; mute", "unresponsive for 120 s while the VM was running"),
     ] {
-        let mut bench = Bench::new(script);
-        let handle = bench.start();
-        bench.started().await;
-        let exit = bench.exited().await;
+        let mut fixture = Fixture::new(script);
+        let handle = fixture.start();
+        fixture.started().await;
+        let exit = fixture.exited().await;
         assert_eq!(exit.code, 255, "{script}");
-        assert!(exit.error.contains(words), "{script}: {}", exit.error);
-        bench.over(&handle).await;
+        assert!(exit.error.contains(message), "{script}: {}", exit.error);
+        fixture.wait_for_end(&handle).await;
     }
 }
 
 #[actix_rt::test]
-async fn a_paused_machine_is_not_taken_for_a_dead_one() {
-    let mut bench = Bench::new("sleep 1; mute");
-    let handle = bench.start();
-    bench.started().await;
+async fn paused_vm_is_not_mistaken_for_dead() {
+    let mut fixture = Fixture::new("sleep 1; mute");
+    let handle = fixture.start();
+    fixture.started().await;
     handle.machine().unwrap().pause().await.unwrap();
     tokio::time::sleep(Duration::from_secs(500)).await;
     assert!(matches!(*handle.phase().borrow(), VmPhase::Running { .. }));
     handle.machine().unwrap().resume().await.unwrap();
-    assert_eq!(bench.exited().await.code, 255);
+    assert_eq!(fixture.exited().await.code, 255);
 }
 
 #[actix_rt::test]
-async fn a_kill_ends_a_run_in_any_phase() {
+async fn kill_ends_run_in_any_phase() {
     for script in ["forever", "never-ready", "immortal; forever"] {
-        let mut bench = Bench::new(script);
-        let handle = bench.start();
+        let mut fixture = Fixture::new(script);
+        let handle = fixture.start();
         if script != "never-ready" {
-            bench.started().await;
+            fixture.started().await;
         }
         handle.kill();
-        let fact = bench.fact().await;
+        let fact = fixture.fact().await;
         let (Fact::VmExited { exit, .. } | Fact::VmStartFailed { exit, .. }) = fact else {
             panic!("{fact:?}")
         };
         assert_eq!(exit.code, 137);
-        bench.over(&handle).await;
+        fixture.wait_for_end(&handle).await;
     }
 }
 
 #[actix_rt::test]
-async fn a_run_outlives_its_actor_and_is_adopted() {
-    let mut bench = Bench::new("print before; cat; exit 3");
-    let handle = bench.start();
-    bench.started().await;
+async fn run_survives_dropped_actor_and_is_adopted() {
+    let mut fixture = Fixture::new("print before; cat; exit 3");
+    let handle = fixture.start();
+    fixture.started().await;
     drop(handle);
-    let saved = saved_settings(&bench.root.path().join("run")).await.unwrap();
-    assert_eq!(saved, [bench.settings()]);
+    let saved = saved_settings(&fixture.root.path().join("run")).await.unwrap();
+    assert_eq!(saved, [fixture.settings()]);
 
-    let handle = bench.adopt();
-    bench.started().await;
+    let handle = fixture.adopt();
+    fixture.started().await;
     handle.write_stdin("after\n".into()).await.unwrap();
     handle.close_stdin().await.unwrap();
-    assert_eq!(bench.exited().await.code, 3);
-    bench.over(&handle).await;
-    assert_eq!(bench.output().await, "before\nafter\n");
+    assert_eq!(fixture.exited().await.code, 3);
+    fixture.wait_for_end(&handle).await;
+    assert_eq!(fixture.output().await, "before\nafter\n");
 }
 
 #[actix_rt::test]
-async fn an_exit_that_no_node_saw_is_found() {
-    let mut bench = Bench::new("sleep 5; exit 9");
-    let handle = bench.start();
-    bench.started().await;
+async fn exit_while_node_was_down_is_reported_on_adoption() {
+    let mut fixture = Fixture::new("sleep 5; exit 9");
+    let handle = fixture.start();
+    fixture.started().await;
     let machine = handle.machine().unwrap();
     drop(handle);
     tokio::time::sleep(Duration::from_secs(6)).await;
 
     // The guest agent still has the exit status.
-    let handle = bench.adopt();
-    bench.started().await;
-    assert_eq!(bench.exited().await.code, 9);
-    bench.over(&handle).await;
+    let handle = fixture.adopt();
+    fixture.started().await;
+    assert_eq!(fixture.exited().await.code, 9);
+    fixture.wait_for_end(&handle).await;
     drop(machine);
 }
 
 #[actix_rt::test]
-async fn an_exit_of_a_machine_that_is_gone_is_found_in_the_log() {
-    let mut bench = Bench::new("sleep 5; exit 9");
-    let handle = bench.start();
-    bench.started().await;
+async fn exit_of_stopped_vm_is_recovered_from_log() {
+    let mut fixture = Fixture::new("sleep 5; exit 9");
+    let handle = fixture.start();
+    fixture.started().await;
     let machine = handle.machine().unwrap();
     drop(handle);
     tokio::time::sleep(Duration::from_secs(6)).await;
     machine.power_off().await;
     machine.ended().await;
 
-    let handle = bench.adopt();
-    assert_eq!(bench.exited().await.code, 9);
-    bench.over(&handle).await;
+    let handle = fixture.adopt();
+    assert_eq!(fixture.exited().await.code, 9);
+    fixture.wait_for_end(&handle).await;
 
     // A recorded exit is reported again on every adoption.
-    let handle = bench.adopt();
-    assert_eq!(bench.exited().await.code, 9);
-    bench.over(&handle).await;
+    let handle = fixture.adopt();
+    assert_eq!(fixture.exited().await.code, 9);
+    fixture.wait_for_end(&handle).await;
 }
 
 #[actix_rt::test]
-async fn a_run_that_was_lost_with_its_host_ends_with_255() {
-    let mut bench = Bench::new("forever");
-    let settings = bench.settings();
+async fn run_lost_with_host_exits_with_255() {
+    let mut fixture = Fixture::new("forever");
+    let settings = fixture.settings();
     std::fs::create_dir_all(&settings.directory).unwrap();
     std::fs::write(crate::output::log_path(&settings.directory, Epoch(1)), "").unwrap();
-    let handle = bench.adopt();
-    assert_eq!(bench.exited().await.code, 255);
-    bench.over(&handle).await;
+    let handle = fixture.adopt();
+    assert_eq!(fixture.exited().await.code, 255);
+    fixture.wait_for_end(&handle).await;
 }
 
 #[actix_rt::test]
-async fn what_is_ordered_of_numa_nodes_and_shares_reaches_the_hypervisor() {
-    let mut bench = Bench::new("sleep 1; exit 0");
-    let mut settings = bench.settings();
+async fn numa_nodes_and_cpu_shares_reach_hypervisor() {
+    let mut fixture = Fixture::new("sleep 1; exit 0");
+    let mut settings = fixture.settings();
     settings.order.numa = vec![0, 2];
     Arc::make_mut(&mut settings.order.spec).demand.shares.cpu = Some(300);
     let run_directory = settings.run_directory.clone();
-    let (hypervisor, tell) = (bench.hypervisor.clone(), bench.tell.clone());
-    let _handle = start(settings, hypervisor, networks(), tell, bench.metrics.clone());
-    assert!(matches!(bench.fact().await, Fact::VmStarted { .. }));
-    let plan = bench.hypervisor.plan_in(&run_directory).unwrap();
+    let (hypervisor, fact_sender) = (fixture.hypervisor.clone(), fixture.fact_sender.clone());
+    let _handle = start(settings, hypervisor, networks(), fact_sender, fixture.metrics.clone());
+    assert!(matches!(fixture.fact().await, Fact::VmStarted { .. }));
+    let plan = fixture.hypervisor.plan_in(&run_directory).unwrap();
     assert_eq!(plan.numa, [0, 2]);
     assert_eq!(plan.spec.demand.shares.cpu, Some(300));
-    assert!(matches!(bench.fact().await, Fact::VmExited { .. }));
+    assert!(matches!(fixture.fact().await, Fact::VmExited { .. }));
 }
 
 #[test]
-fn a_full_datastore_is_called_one() {
+fn enospc_is_reported_as_full_datastore() {
     let source = std::io::Error::from(std::io::ErrorKind::StorageFull);
     let path = std::path::Path::new("/d/containers/x/delta.qcow2");
     let error = berth_node_hypervisor::LaunchError::io("make", path)(source).to_string();
@@ -473,10 +473,10 @@ fn a_full_datastore_is_called_one() {
 }
 
 #[actix_rt::test]
-async fn processes_are_halted_while_anybody_reads_their_files_unless_a_signal_lets_them_go() {
-    let mut bench = Bench::new("stubborn; sleep 100000");
-    let handle = bench.start();
-    bench.started().await;
+async fn processes_stay_frozen_until_last_reader_finishes_or_signal_arrives() {
+    let mut fixture = Fixture::new("stubborn; sleep 100000");
+    let handle = fixture.start();
+    fixture.started().await;
     let halted = || *handle.frozen.borrow();
     let read = async {
         handle.halted(async { assert!(halted()) }).await.unwrap();

@@ -61,8 +61,8 @@ pub(super) fn phase_of(state: &LifecycleState) -> VmPhase {
 }
 
 /// Converts the status that a guest agent reports on connecting into a lifecycle event.
-pub(super) fn agent_status_event(standing: GuestStatus) -> GuestAgentEvent {
-    match standing {
+pub(super) fn agent_status_event(guest_status: GuestStatus) -> GuestAgentEvent {
+    match guest_status {
         GuestStatus::Idle => GuestAgentEvent::Idle,
         GuestStatus::Starting => GuestAgentEvent::Starting,
         // An ending process reports its exit in a later message.

@@ -5,58 +5,78 @@ use tokio::sync::watch;
 
 /// The requester of a job.
 pub struct JobClient {
-    told: watch::Sender<(Bytes, Bytes)>,
-    left: watch::Receiver<bool>,
+    progress: watch::Sender<(Bytes, Bytes)>,
+    disconnected: watch::Receiver<bool>,
 }
 
 impl JobClient {
     /// Returns the client, the receiver of its progress reports, and the sender that signals a
     /// disconnect.
     pub fn new() -> (JobClient, watch::Receiver<(Bytes, Bytes)>, watch::Sender<bool>) {
-        let (told, progress) = watch::channel((Bytes::ZERO, Bytes::ZERO));
-        let (leave, left) = watch::channel(false);
-        (JobClient { told, left }, progress, leave)
+        let (progress_sender, progress) = watch::channel((Bytes::ZERO, Bytes::ZERO));
+        let (disconnect, disconnected) = watch::channel(false);
+        (JobClient { progress: progress_sender, disconnected }, progress, disconnect)
     }
 
     /// Creates a client that never disconnects.
     #[cfg(test)]
-    pub fn patient() -> JobClient {
+    pub fn always_connected() -> JobClient {
         JobClient::new().0
     }
 
-    pub fn tell(&self, done: Bytes, all: Bytes) {
+    pub fn report_progress(&self, done: Bytes, total: Bytes) {
         let permille =
-            |(done, all): (Bytes, Bytes)| u128::from(done.0) * 1000 / u128::from(all.0.max(1));
-        self.told.send_if_modified(|told| {
-            let news = permille(*told) != permille((done, all));
-            *told = (done, all);
-            news
+            |(done, total): (Bytes, Bytes)| u128::from(done.0) * 1000 / u128::from(total.0.max(1));
+        self.progress.send_if_modified(|current| {
+            let has_changed = permille(*current) != permille((done, total));
+            *current = (done, total);
+            has_changed
         });
     }
 
     /// Runs `work`, but cancels it and returns an error as soon as the client disconnects. Use this
     /// only for long operations that are cancel safe. Other work is never cancelled.
-    pub async fn while_there<T>(
+    pub async fn until_disconnected<T>(
         &self,
         work: impl Future<Output = Result<T, String>>,
     ) -> Result<T, String> {
         tokio::select! {
             biased;
-            () = self.leaves() => Err("the client disconnected".to_owned()),
+            () = self.wait_for_disconnect() => Err("the client disconnected".to_owned()),
             done = work => done,
         }
     }
 
-    async fn leaves(&self) {
-        let mut left = self.left.clone();
-        let has_left = left.wait_for(|left| *left).await.is_ok();
-        if !has_left {
+    async fn wait_for_disconnect(&self) {
+        let mut disconnected = self.disconnected.clone();
+        let has_disconnected = disconnected.wait_for(|disconnected| *disconnected).await.is_ok();
+        if !has_disconnected {
             // The sender was dropped, so a disconnect can never be signalled.
             std::future::pending::<()>().await;
         }
     }
 
-    pub(crate) fn has_left(&self) -> bool {
-        *self.left.borrow()
+    pub(crate) fn has_disconnected(&self) -> bool {
+        *self.disconnected.borrow()
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl JobClient {
+    pub async fn while_there<T>(
+        &self,
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        self.until_disconnected(work).await
+    }
+
+    pub fn tell(&self, done: Bytes, total: Bytes) {
+        self.report_progress(done, total)
+    }
+
+    #[cfg(test)]
+    pub fn patient() -> JobClient {
+        Self::always_connected()
     }
 }

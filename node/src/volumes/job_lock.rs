@@ -47,11 +47,11 @@ impl VolumeJobLock {
                 Err(error) => return Err(error.into()),
             }
             // The previous holder may have deleted the file, so the path may name another file.
-            let named = match fs::metadata(&path) {
+            let current = match fs::metadata(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                named => named?,
+                current => current?,
             };
-            if named.ino() == file.metadata()?.ino() {
+            if current.ino() == file.metadata()?.ino() {
                 let directory = datastore.volume(folder, id);
                 return Ok(Some(VolumeJobLock { _file: file, path, directory }));
             }
@@ -72,10 +72,10 @@ impl VolumeJobLock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stage::Machine;
+    use crate::test_host::Machine;
 
     #[test]
-    fn one_has_its_turn_and_leaves_nothing_of_a_volume_that_is_gone() {
+    fn lock_is_exclusive_and_lock_file_is_removed_with_volume() {
         let machine = Machine::new();
         let (datastore, disk) = (&machine.datastore, machine.volume(1, 1));
         let take = || VolumeJobLock::take(datastore, "main", disk.volume.id).unwrap();

@@ -22,13 +22,13 @@ pub fn moved_to(directory: &Path) -> io::Result<Option<DatastoreId>> {
 }
 
 /// Returns whether the directory holds a complete volume, and not the leftovers of a move.
-pub fn is_whole(directory: &Path) -> io::Result<bool> {
+pub fn holds_volume(directory: &Path) -> io::Result<bool> {
     Ok(directory.join(DESCRIPTION_FILE).try_exists()?
         && directory.join(DISK_FILE).try_exists()?
         && moved_to(directory)?.is_none())
 }
 
-pub const BEGUN_FILE: &str = "reverting.json";
+pub const REVERTING_FILE: &str = "reverting.json";
 
 /// The contents of `reverting.json`.
 #[derive(Serialize, Deserialize)]
@@ -38,17 +38,19 @@ pub struct RevertRecord {
 
 /// Fails if the disk in this directory may be partially reverted.
 pub fn refuse_partial_revert(directory: &Path) -> io::Result<()> {
-    match begun(directory)? {
+    match pending_revert(directory)? {
         None => Ok(()),
-        Some(RevertRecord { snapshot }) => Err(io::Error::other(half(&snapshot))),
+        Some(RevertRecord { snapshot }) => {
+            Err(io::Error::other(incomplete_revert_message(&snapshot)))
+        }
     }
 }
 
-pub fn begun(directory: &Path) -> io::Result<Option<RevertRecord>> {
-    FORMAT.read(&directory.join(BEGUN_FILE))
+pub fn pending_revert(directory: &Path) -> io::Result<Option<RevertRecord>> {
+    FORMAT.read(&directory.join(REVERTING_FILE))
 }
 
-pub fn half(snapshot: &str) -> String {
+pub fn incomplete_revert_message(snapshot: &str) -> String {
     format!(
         "the revert to snapshot {snapshot} is incomplete; restore the volume again from any \
          snapshot or backup"

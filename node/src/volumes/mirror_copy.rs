@@ -37,23 +37,23 @@ pub struct MirrorCopy {
 /// A directory for a copy, locked against other jobs while this value exists.
 #[derive(Debug)]
 pub struct CopyDirectory {
-    twin: MirrorCopy,
-    turn: VolumeJobLock,
+    mirror: MirrorCopy,
+    lock: VolumeJobLock,
 }
 
 /// Returns the volumes of `spec` that the migration copies. Returns none if this host cannot reach
 /// all of the container's volumes.
 pub fn of(reached: &Reached, spec: &ContainerSpec, copies: &Copies) -> Vec<MirrorCopy> {
-    let twin = |disk: VolumeDisk| {
+    let mirror = |disk: VolumeDisk| {
         let to = copies.of_volume(disk.volume.id)?;
         Some(MirrorCopy { datastore: reached.get(&disk.volume.datastore()?)?.clone(), disk, to })
     };
-    disks(reached, spec).unwrap_or_default().into_iter().filter_map(twin).collect()
+    disks(reached, spec).unwrap_or_default().into_iter().filter_map(mirror).collect()
 }
 
 /// Marks the copy as the volume by writing its description. Idempotent, even after the volume has
 /// moved elsewhere.
-pub fn has_arrived(disk: &VolumeDisk) -> io::Result<()> {
+pub fn mark_arrived(disk: &VolumeDisk) -> io::Result<()> {
     if disk.path().try_exists()? && !disk.directory.join(DESCRIPTION_FILE).try_exists()? {
         describe_in(&disk.directory, disk.volume.clone())?;
     }
@@ -64,14 +64,14 @@ pub fn has_arrived(disk: &VolumeDisk) -> io::Result<()> {
 pub fn has_left(directory: &Path, home: DatastoreId) -> io::Result<bool> {
     match fs::read_link(directory.join(LEAVING_LINK)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        named => Ok(named? == Path::new(&home.to_string())),
+        link_target => Ok(link_target? == Path::new(&home.to_string())),
     }
 }
 
 impl MirrorCopy {
     /// Marks the volume as leaving. Call this before sending any of its data. The marker is a
     /// symlink, which needs no data block, so a volume can leave a full datastore.
-    pub fn leaves(&self) -> io::Result<()> {
+    pub fn mark_leaving(&self) -> io::Result<()> {
         let directory = &self.disk.directory;
         super::remove_files(directory, |name| name == LEAVING_LINK)?;
         std::os::unix::fs::symlink(self.to.to_string(), directory.join(LEAVING_LINK))?;
@@ -80,29 +80,51 @@ impl MirrorCopy {
 
     /// Creates an empty, locked directory for the copy. Fails if the directory already holds a
     /// volume.
-    pub fn make_room(self) -> io::Result<CopyDirectory> {
+    pub fn create_directory(self) -> io::Result<CopyDirectory> {
         let VolumeDisk { volume, directory, .. } = &self.disk;
         let refused = |why| io::Error::other(format!("{} {why}", directory.display()));
         let VolumePlace::Disk { folder, .. } = &volume.place else {
             return Err(refused("is not a disk volume"));
         };
-        let turn = VolumeJobLock::take(&self.datastore, folder, volume.id)?;
-        let turn = turn.ok_or_else(|| refused("is locked by another job"))?;
-        if markers::is_whole(directory)? {
+        let lock = VolumeJobLock::take(&self.datastore, folder, volume.id)?;
+        let lock = lock.ok_or_else(|| refused("is locked by another job"))?;
+        if markers::holds_volume(directory)? {
             return Err(refused("already holds a volume; adopt or delete it"));
         }
-        delete(self.datastore.throw_away(directory)?)?;
+        delete(self.datastore.move_to_trash(directory)?)?;
         make_directory(directory)?;
-        Ok(CopyDirectory { twin: self, turn })
+        Ok(CopyDirectory { mirror: self, lock })
     }
 }
 
 impl CopyDirectory {
     /// Deletes a copy that will never become the volume. The cell's clean-up may have run before
     /// the copy was created.
-    pub fn give_up(self) -> io::Result<()> {
-        delete(self.twin.datastore.throw_away(&self.twin.disk.directory)?)?;
-        self.turn.end();
+    pub fn discard(self) -> io::Result<()> {
+        delete(self.mirror.datastore.move_to_trash(&self.mirror.disk.directory)?)?;
+        self.lock.end();
         Ok(())
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+pub use self::mark_arrived as has_arrived;
+
+#[doc(hidden)]
+impl CopyDirectory {
+    pub fn give_up(self) -> io::Result<()> {
+        self.discard()
+    }
+}
+
+#[doc(hidden)]
+impl MirrorCopy {
+    pub fn make_room(self) -> io::Result<CopyDirectory> {
+        self.create_directory()
+    }
+
+    pub fn leaves(&self) -> io::Result<()> {
+        self.mark_leaving()
     }
 }

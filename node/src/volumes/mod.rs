@@ -136,7 +136,7 @@ pub fn claim(disks: &[VolumeDisk], container: ContainerId, epoch: Epoch) -> Resu
     for disk in disks {
         let Volume { name, epoch: volume_epoch, .. } = &disk.volume;
         let failed = |error: io::Error| format!("volume {name}: {error}");
-        refuse_later(&disk.directory, *volume_epoch).map_err(failed)?;
+        refuse_later_epoch(&disk.directory, *volume_epoch).map_err(failed)?;
         markers::refuse_partial_revert(&disk.directory).map_err(failed)?;
         if markers::moved_to(&disk.directory).map_err(failed)?.is_some() {
             return Err(format!("volume {name} was just moved; start the container again"));
@@ -157,19 +157,19 @@ pub fn remove(
     epoch: Epoch,
 ) -> io::Result<Option<PathBuf>> {
     // An abandoned attempt at the volume's last job may still be running.
-    let turn = VolumeJobLock::take(datastore, folder, id)?;
-    let turn = turn.ok_or_else(|| io::Error::other("a job on the volume is still running"))?;
+    let lock = VolumeJobLock::take(datastore, folder, id)?;
+    let lock = lock.ok_or_else(|| io::Error::other("a job on the volume is still running"))?;
     let directory = datastore.volume(folder, id);
-    refuse_later(&directory, epoch)?;
-    delete(datastore.throw_away(&datastore.container(ContainerId::of_volume_inspection(id)))?)?;
-    let grave = datastore.throw_away(&directory)?;
-    turn.end();
-    Ok(grave)
+    refuse_later_epoch(&directory, epoch)?;
+    delete(datastore.move_to_trash(&datastore.container(ContainerId::of_volume_inspection(id)))?)?;
+    let trash_path = datastore.move_to_trash(&directory)?;
+    lock.end();
+    Ok(trash_path)
 }
 
 /// Deletes a directory that [`Datastore::throw_away`] moved to the trash.
-pub fn delete(grave: Option<PathBuf>) -> io::Result<()> {
-    match grave.map(fs::remove_dir_all) {
+pub fn delete(trash_path: Option<PathBuf>) -> io::Result<()> {
+    match trash_path.map(fs::remove_dir_all) {
         // A starting node empties the trash, so the directory may already be gone.
         Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
         Some(_) | None => Ok(()),
@@ -178,14 +178,14 @@ pub fn delete(grave: Option<PathBuf>) -> io::Result<()> {
 
 /// Removes the files in `directory` whose names satisfy `matches`. A file's creator may remove it
 /// concurrently.
-pub(crate) fn remove_files(directory: &Path, meant: impl Fn(&str) -> bool) -> io::Result<()> {
+pub(crate) fn remove_files(directory: &Path, matches: impl Fn(&str) -> bool) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
     for entry in entries {
         let entry = entry?;
-        if meant(&entry.file_name().to_string_lossy()) {
+        if matches(&entry.file_name().to_string_lossy()) {
             match fs::remove_file(entry.path()) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Ok(()) | Err(_) => {}
@@ -196,7 +196,7 @@ pub(crate) fn remove_files(directory: &Path, meant: impl Fn(&str) -> bool) -> io
 }
 
 /// Fails if the disk was written under a higher epoch than `epoch`.
-pub(crate) fn refuse_later(directory: &Path, epoch: Epoch) -> io::Result<()> {
+pub(crate) fn refuse_later_epoch(directory: &Path, epoch: Epoch) -> io::Result<()> {
     match owner(directory)?.filter(|owner| owner.volume_epoch > epoch) {
         None => Ok(()),
         Some(VolumeOwnerRecord { volume_epoch, container, .. }) => Err(io::Error::other(format!(
@@ -229,7 +229,7 @@ pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
     for entry in entries {
         let name = entry?.file_name();
         let Some(id) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
-        match look_at(datastore, folder, id) {
+        match inspect_volume(datastore, folder, id) {
             Ok(volume) => volumes.extend(volume),
             Err(error) => {
                 let datastore = &datastore.name;
@@ -243,7 +243,7 @@ pub fn find(datastore: &Datastore, folder: &str) -> io::Result<Vec<Volume>> {
 }
 
 /// Reads one volume. Returns `None` if it is only partially created or has been moved.
-fn look_at(datastore: &Datastore, folder: &str, id: VolumeId) -> io::Result<Option<Volume>> {
+fn inspect_volume(datastore: &Datastore, folder: &str, id: VolumeId) -> io::Result<Option<Volume>> {
     let directory = datastore.volume(folder, id);
     let Some(VolumeDescription { volume }) = FORMAT.read(&directory.join(DESCRIPTION_FILE))? else {
         return Ok(None);

@@ -1,7 +1,7 @@
 //! Tests of interrupted starts, disk ownership and volume discovery.
 
 use super::*;
-use crate::stage::{Machine, Stage, container, mount, write_disk};
+use crate::test_host::{Machine, Stage, container, mount, write_disk};
 use berth_model::assignment::Want;
 use berth_model::volume::NfsExport;
 use berth_model::{Bytes, Fact};
@@ -14,22 +14,22 @@ fn run(node: &Stage, disk: &VolumeDisk) -> Want {
 }
 
 #[actix_rt::test]
-async fn after_a_start_that_was_cut_short_at_any_step_the_next_one_runs() {
+async fn start_succeeds_after_start_interrupted_at_any_step() {
     for steps in 0..=3 {
         let machine = Machine::new();
-        let (cut, next) = ([machine.volume(1, 1)], machine.volume(1, 2));
+        let (interrupted, next) = ([machine.volume(1, 1)], machine.volume(1, 2));
         if steps > 0 {
-            describe(&cut).unwrap();
+            describe(&interrupted).unwrap();
         }
         if steps > 1 {
-            write_disk(&cut[0], Bytes::gib(1), 0);
+            write_disk(&interrupted[0], Bytes::gib(1), 0);
         }
         if steps > 2 {
-            claim(&cut, container(1), Epoch(1)).unwrap();
+            claim(&interrupted, container(1), Epoch(1)).unwrap();
         }
         let mut node = machine.node().await;
         let run = run(&node, &next);
-        node.obey(true, &[(container(1), 2, run)]).await;
+        node.assign(true, &[(container(1), 2, run)]).await;
         let fact = node.fact().await;
         assert!(matches!(fact, Fact::VmStarted { .. }), "after {steps}: {fact:?}");
         assert!(next.directory.join(DESCRIPTION_FILE).is_file());
@@ -40,28 +40,28 @@ async fn after_a_start_that_was_cut_short_at_any_step_the_next_one_runs() {
 }
 
 #[actix_rt::test]
-async fn a_run_keeps_its_volumes_under_the_next_node() {
+async fn run_keeps_volumes_across_node_restart() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = run(&node, &machine.volume(1, 1));
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     assert!(matches!(node.fact().await, Fact::VmStarted { .. }));
     drop(node);
-    let left = crate::vm::saved_settings(&machine.run_directory()).await.unwrap();
-    assert_eq!(left[0].volumes, [machine.volume(1, 1)]);
+    let saved = crate::vm::saved_settings(&machine.run_directory()).await.unwrap();
+    assert_eq!(saved[0].volumes, [machine.volume(1, 1)]);
     let mut node = machine.node().await;
     assert!(matches!(node.fact().await, Fact::VmStarted { .. }));
 }
 
 #[actix_rt::test]
-async fn what_was_written_under_a_higher_epoch_is_neither_mounted_nor_deleted() {
+async fn volume_written_under_higher_epoch_is_neither_mounted_nor_deleted() {
     let machine = Machine::new();
     let later = [machine.volume(1, 9)];
     describe(&later).unwrap();
     claim(&later, container(2), Epoch(1)).unwrap();
     let mut node = machine.node().await;
     let run = run(&node, &machine.volume(1, 8));
-    node.obey(true, &[(container(1), 1, run)]).await;
+    node.assign(true, &[(container(1), 1, run)]).await;
     let Fact::VmStartFailed { exit, .. } = node.fact().await else { panic!("it runs") };
     assert!(exit.error.contains("volume volume-1: the disk was written"), "{}", exit.error);
 
@@ -73,7 +73,7 @@ async fn what_was_written_under_a_higher_epoch_is_neither_mounted_nor_deleted() 
 }
 
 #[test]
-fn readers_leave_no_name() {
+fn read_only_claim_writes_no_owner_file() {
     let machine = Machine::new();
     let disk = VolumeDisk { writes: false, ..machine.volume(1, 1) };
     describe(std::slice::from_ref(&disk)).unwrap();
@@ -82,7 +82,7 @@ fn readers_leave_no_name() {
 }
 
 #[test]
-fn nothing_is_made_where_a_disk_should_be() {
+fn describe_creates_nothing_for_ready_volume() {
     let machine = Machine::new();
     let mut disk = machine.volume(1, 1);
     disk.volume.state = VolumeState::Ready;
@@ -91,16 +91,16 @@ fn nothing_is_made_where_a_disk_should_be() {
 }
 
 #[test]
-fn a_folder_is_found_as_it_is_now_but_for_what_is_half_made() {
+fn find_returns_current_state_and_skips_incomplete_volumes() {
     let machine = Machine::new();
-    let [whole, no_disk, leaning] = [1, 2, 3].map(|number| machine.volume(number, 1));
-    let disks = [whole.clone(), no_disk, leaning.clone()];
+    let [complete, no_disk, overlay] = [1, 2, 3].map(|number| machine.volume(number, 1));
+    let disks = [complete.clone(), no_disk, overlay.clone()];
     describe(&disks).unwrap();
-    write_disk(&whole, Bytes::gib(2), 0);
-    write_disk(&leaning, Bytes::gib(1), 1);
+    write_disk(&complete, Bytes::gib(2), 0);
+    write_disk(&overlay, Bytes::gib(1), 1);
     fs::create_dir(machine.volume(4, 1).directory).unwrap();
     fs::write(machine.datastore.volumes("main").join("notes"), "").unwrap();
-    let mut written = whole;
+    let mut written = complete;
     written.volume.epoch = Epoch(4);
     claim(std::slice::from_ref(&written), container(1), Epoch(1)).unwrap();
     fs::rename(machine.datastore.volumes("main"), machine.datastore.volumes("moved")).unwrap();
@@ -113,7 +113,7 @@ fn a_folder_is_found_as_it_is_now_but_for_what_is_half_made() {
 }
 
 #[test]
-fn a_disk_is_opened_once_however_often_it_is_mounted() {
+fn volume_mounted_several_times_yields_one_disk() {
     let machine = Machine::new();
     let reached = Reached::from([(machine.datastore.id, machine.datastore.clone())]);
     let (first, second) = (machine.volume(1, 1), machine.volume(2, 1));
@@ -140,7 +140,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn descriptions_and_owners() {
+    fn volume_description_and_owner_files() {
         let volume = Machine::new().volume(1, 1).volume;
         let owner =
             VolumeOwnerRecord { volume_epoch: Epoch(1), container: container(1), epoch: Epoch(1) };

@@ -42,7 +42,7 @@ pub struct LeaseJudge {
 
 #[derive(Clone, Debug)]
 struct LastReading {
-    began: Millis,
+    started_at: Millis,
     fence: Option<FenceNumber>,
     lease: Option<SeenCounter>,
 }
@@ -61,22 +61,22 @@ impl LeaseJudge {
     /// before the reading. `reading` is `None` if the lease was missing or unreadable.
     pub fn read(
         &mut self,
-        began: Millis,
-        ended: Millis,
+        started_at: Millis,
+        ended_at: Millis,
         fence: Option<FenceNumber>,
         reading: Option<LeaseReading>,
     ) {
         // Whatever stalled this reading may also have stalled the keeper, so restart the lease
         // period.
-        let hung = ended.saturating_sub(began) > FRESH;
+        let hung = ended_at.saturating_sub(started_at) > FRESH;
         let before = self.last.take().filter(|_| !hung);
-        let before = before.and_then(|last| Some((last.began, last.lease?)));
+        let before = before.and_then(|last| Some((last.started_at, last.lease?)));
         let lease = reading.map(|reading| match before {
             Some((_, seen)) if seen.reading == reading => seen,
-            Some((at, _)) => SeenCounter { reading, since: ended, changed: Some(at) },
-            None => SeenCounter { reading, since: ended, changed: None },
+            Some((at, _)) => SeenCounter { reading, since: ended_at, changed: Some(at) },
+            None => SeenCounter { reading, since: ended_at, changed: None },
         });
-        self.last = Some(LastReading { began, fence, lease });
+        self.last = Some(LastReading { started_at, fence, lease });
     }
 
     /// Returns the observation to report at `now`, or `None` before the first reading.
@@ -86,13 +86,14 @@ impl LeaseJudge {
         datastore: DatastoreId,
         now: Millis,
     ) -> Option<LeaseObservation> {
-        let LastReading { began, fence, lease } = self.last.as_ref()?;
+        let LastReading { started_at, fence, lease } = self.last.as_ref()?;
         let is_fresh = |then: Millis| now.saturating_sub(then) <= FRESH;
-        let seen = lease.as_ref().filter(|_| is_fresh(*began));
+        let seen = lease.as_ref().filter(|_| is_fresh(*started_at));
         let lease = seen.map_or(LeaseStatus::Missing, |seen| {
             let lease_ms = seen.reading.lease_ms;
-            let lasts = lease_ms.saturating_mul(100 + RATE_BOUND_PERCENT).div_ceil(100);
-            if began.saturating_sub(seen.since) >= lasts.max(lease_ms) {
+            let duration_with_drift =
+                lease_ms.saturating_mul(100 + RATE_BOUND_PERCENT).div_ceil(100);
+            if started_at.saturating_sub(seen.since) >= duration_with_drift.max(lease_ms) {
                 LeaseStatus::Ended
             } else if seen.changed.is_some_and(is_fresh) {
                 LeaseStatus::Renewed(seen.reading.standing)
@@ -130,14 +131,14 @@ mod tests {
     /// means that no lease was found.
     fn check(readings: &[(Millis, Millis, u64)], now: Millis) -> LeaseStatus {
         let mut judge = LeaseJudge::default();
-        for (began, ended, counter) in readings {
-            judge.read(*began, *ended, None, reading(*counter).filter(|_| *counter > 0));
+        for (started_at, ended_at, counter) in readings {
+            judge.read(*started_at, *ended_at, None, reading(*counter).filter(|_| *counter > 0));
         }
         sighting(&judge, now).lease
     }
 
     #[test]
-    fn a_lease_has_ended_when_it_was_the_same_for_as_long_as_it_lasts_and_a_little_more() {
+    fn lease_expires_when_unchanged_for_duration_plus_drift_margin() {
         assert_eq!(check(&[(0, 50, 1)], 50), LeaseStatus::Stale);
         assert_eq!(check(&[(0, 50, 1), (10_249, 11_000, 1)], 11_000), LeaseStatus::Stale);
         assert_eq!(check(&[(0, 50, 1), (10_250, 10_251, 1)], 10_251), LeaseStatus::Ended);
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_renewed_only_while_its_change_is_recent() {
+    fn lease_counts_as_renewed_only_after_recent_change() {
         let renewed = LeaseStatus::Renewed(HostConnectivity::Isolated);
         assert_eq!(check(&[(0, 1, 1), (250, 251, 2)], 251), renewed);
         assert_eq!(
@@ -159,23 +160,24 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_whose_readings_hang_never_says_ended() {
+    fn hung_readings_never_prove_expiry() {
         assert_eq!(check(&[(0, 1, 1)], 60_000), LeaseStatus::Missing);
         assert_eq!(check(&[(0, 1, 1), (11_000, 11_001, 1)], 60_000), LeaseStatus::Missing);
-        let back = [(0, 1, 1), (250, 60_000, 1), (60_001, 60_002, 1)];
-        assert_eq!(check(&back, 60_002), LeaseStatus::Stale);
+        let recovered = [(0, 1, 1), (250, 60_000, 1), (60_001, 60_002, 1)];
+        assert_eq!(check(&recovered, 60_002), LeaseStatus::Stale);
     }
 
     #[test]
-    fn the_fence_of_a_dead_host_takes_one_reading_and_only_its_own_obedience_counts() {
+    fn fence_is_reported_after_one_reading_and_needs_matching_acknowledgement() {
         let mut judge = LeaseJudge::default();
         judge.read(0, 1, None, reading(1));
         judge.read(11_000, 11_001, Some(FENCE), reading(1));
         let seen = sighting(&judge, 11_001);
         assert_eq!((seen.lease, seen.fence, seen.obeyed), (LeaseStatus::Ended, Some(FENCE), false));
         for (count, obeyed) in [(2, false), (1, true)] {
-            let told = vec![FenceNumber { count, ..FENCE }];
-            let reading = reading(2).map(|reading| LeaseReading { obeyed: told, ..reading });
+            let acknowledged = vec![FenceNumber { count, ..FENCE }];
+            let reading =
+                reading(2).map(|reading| LeaseReading { obeyed: acknowledged, ..reading });
             judge.read(12_000, 12_001, Some(FENCE), reading);
             assert_eq!(sighting(&judge, 12_001).obeyed, obeyed);
         }

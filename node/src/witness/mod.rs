@@ -37,7 +37,7 @@ const PERIOD: Duration = Duration::from_millis(250);
 const RESEND_INTERVAL: Millis = 900;
 /// Capacity of the queue of readings from the lease threads. A thread waits while the queue is
 /// full.
-const ANSWERS: usize = 256;
+const RESULTS_QUEUE: usize = 256;
 
 type LeaseKey = (HostId, DatastoreId);
 
@@ -47,13 +47,13 @@ pub async fn run(
     mut contact: watch::Receiver<LeaderContact>,
     datastores: ReachedReader,
     metrics: FencingMetrics,
-    tell: impl Fn(Vec<LeaseObservation>) -> bool,
+    report: impl Fn(Vec<LeaseObservation>) -> bool,
 ) {
-    let (answers, mut answered) = mpsc::channel(ANSWERS);
-    let mut witness = Witness { leases: BTreeMap::new(), answers, metrics };
+    let (results, mut result_receiver) = mpsc::channel(RESULTS_QUEUE);
+    let mut witness = Witness { leases: BTreeMap::new(), results, metrics };
     let mut clock = tokio::time::interval(PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-    let (mut told, mut told_at) = (Vec::new(), 0);
+    let (mut reported, mut reported_at) = (Vec::new(), 0);
     contact.mark_changed();
     loop {
         tokio::select! {
@@ -62,25 +62,25 @@ pub async fn run(
                     return;
                 }
                 let watch = contact.borrow_and_update().watch.clone();
-                witness.follow(watch.as_ref().map_or(&[], |watch| &watch.watched));
+                witness.set_watched(watch.as_ref().map_or(&[], |watch| &watch.watched));
             }
             _ = clock.tick(), if !witness.leases.is_empty() => {
                 witness.leases.values_mut().for_each(|lease| lease.is_due = true);
             }
-            Some(answer) = answered.recv() => witness.take(answer),
+            Some(answer) = result_receiver.recv() => witness.record_result(answer),
         }
         witness.read(&datastores);
         let now = since_boot_ms();
         let sightings = witness.sightings(now);
-        let is_due = sightings != told || now >= told_at + RESEND_INTERVAL;
-        if is_due && (sightings.is_empty() || tell(sightings.clone())) {
-            for new in sightings.iter().filter(|sighting| !told.contains(*sighting)) {
+        let is_due = sightings != reported || now >= reported_at + RESEND_INTERVAL;
+        if is_due && (sightings.is_empty() || report(sightings.clone())) {
+            for new in sightings.iter().filter(|sighting| !reported.contains(*sighting)) {
                 let LeaseObservation { host, datastore, lease, fence, obeyed } = new;
                 let (lease, fence) = (status_name(*lease), fence.map(|fence| fence.to_string()));
                 tracing::info!(%host, %datastore, lease, fence, obeyed,
                     "observed another host's lease");
             }
-            (told, told_at) = (sightings, now);
+            (reported, reported_at) = (sightings, now);
         }
     }
 }
@@ -100,7 +100,7 @@ const fn status_name(status: LeaseStatus) -> &'static str {
 
 struct Witness {
     leases: BTreeMap<LeaseKey, FollowedLease>,
-    answers: mpsc::Sender<LeaseReadResult>,
+    results: mpsc::Sender<LeaseReadResult>,
     metrics: FencingMetrics,
 }
 
@@ -113,11 +113,11 @@ struct FollowedLease {
     judge: LeaseJudge,
     /// The fence that is known to be on the datastore.
     written: Option<FenceNumber>,
-    errands: Option<SyncSender<LeaseReadRequest>>,
+    requests: Option<SyncSender<LeaseReadRequest>>,
     is_due: bool,
     is_busy: bool,
     /// Error of the previous reading, kept to avoid logging it repeatedly.
-    trouble: Option<String>,
+    last_error: Option<String>,
 }
 
 /// A request to a lease's thread.
@@ -130,14 +130,14 @@ struct LeaseReadRequest {
 struct LeaseReadResult {
     key: LeaseKey,
     written: Option<FenceNumber>,
-    began: Millis,
-    ended: Millis,
+    started_at: Millis,
+    ended_at: Millis,
     reading: Option<LeaseReading>,
-    trouble: Option<String>,
+    error: Option<String>,
 }
 
 impl Witness {
-    fn follow(&mut self, all: &[WatchedLease]) {
+    fn set_watched(&mut self, all: &[WatchedLease]) {
         self.leases.values_mut().for_each(|lease| lease.watched = None);
         for watched in all {
             let new = || FollowedLease {
@@ -145,10 +145,10 @@ impl Witness {
                 since: since_boot_ms(),
                 judge: LeaseJudge::default(),
                 written: None,
-                errands: None,
+                requests: None,
                 is_due: true,
                 is_busy: false,
-                trouble: None,
+                last_error: None,
             };
             let lease = self.leases.entry((watched.host, watched.datastore)).or_insert_with(new);
             lease.written = lease.written.filter(|written| {
@@ -160,22 +160,22 @@ impl Witness {
         self.metrics.watched.set(i64::try_from(all.len()).unwrap_or(i64::MAX));
     }
 
-    fn take(&mut self, answer: LeaseReadResult) {
-        let Some(lease) = self.leases.get_mut(&answer.key) else { return };
-        let (host, datastore) = answer.key;
-        if let Some(fence) = answer.written {
+    fn record_result(&mut self, result: LeaseReadResult) {
+        let Some(lease) = self.leases.get_mut(&result.key) else { return };
+        let (host, datastore) = result.key;
+        if let Some(fence) = result.written {
             tracing::warn!(%host, %datastore, %fence, "fence written");
             self.metrics.fences_written.inc();
             lease.written = Some(fence);
         }
-        if let Some(trouble) = &answer.trouble {
+        if let Some(failure) = &result.error {
             self.metrics.witness_failures.inc();
-            if lease.trouble.as_ref() != Some(trouble) {
-                tracing::error!(%host, %datastore, trouble, "cannot act as witness");
+            if lease.last_error.as_ref() != Some(failure) {
+                tracing::error!(%host, %datastore, trouble = failure, "cannot act as witness");
             }
         }
-        lease.judge.read(answer.began, answer.ended, lease.written, answer.reading);
-        (lease.is_busy, lease.trouble) = (false, answer.trouble);
+        lease.judge.read(result.started_at, result.ended_at, lease.written, result.reading);
+        (lease.is_busy, lease.last_error) = (false, result.error);
     }
 
     /// Starts the readings that are due.
@@ -193,10 +193,10 @@ impl Witness {
                 continue;
             };
             let fence = watched.fence.clone().filter(|fence| lease.written != Some(fence.number));
-            let errands = lease.errands.take().or_else(|| start(*key, self.answers.clone()));
-            let errand = LeaseReadRequest { datastore, fence };
-            lease.errands = errands.filter(|errands| errands.try_send(errand).is_ok());
-            lease.is_busy = lease.errands.is_some();
+            let requests = lease.requests.take().or_else(|| start(*key, self.results.clone()));
+            let request = LeaseReadRequest { datastore, fence };
+            lease.requests = requests.filter(|requests| requests.try_send(request).is_ok());
+            lease.is_busy = lease.requests.is_some();
         }
     }
 
@@ -215,12 +215,12 @@ impl Witness {
 /// Starts the reader thread of one lease. The thread exits when the returned sender is dropped.
 fn start(
     key: LeaseKey,
-    answers: mpsc::Sender<LeaseReadResult>,
+    results: mpsc::Sender<LeaseReadResult>,
 ) -> Option<SyncSender<LeaseReadRequest>> {
-    let (errands, due) = sync_channel::<LeaseReadRequest>(1);
+    let (requests, due) = sync_channel::<LeaseReadRequest>(1);
     let work = move || {
-        while let Ok(errand) = due.recv() {
-            if answers.blocking_send(read_lease(key, &errand)).is_err() {
+        while let Ok(request) = due.recv() {
+            if results.blocking_send(read_lease(key, &request)).is_err() {
                 return;
             }
         }
@@ -232,23 +232,23 @@ fn start(
         "cannot start a thread to read a lease")
         })
         .ok()?;
-    Some(errands)
+    Some(requests)
 }
 
 fn read_lease(
     key: LeaseKey,
     LeaseReadRequest { datastore, fence }: &LeaseReadRequest,
 ) -> LeaseReadResult {
-    let (host, mut trouble, mut written) = (key.0, None, None);
+    let (host, mut failure, mut written) = (key.0, None, None);
     if let Some(fence) = fence {
         match fences::write(&fences::directory(&datastore.path, host), fence) {
             Ok(()) => written = Some(fence.number),
-            Err(error) => trouble = Some(format!("cannot write fence {}: {error}", fence.number)),
+            Err(error) => failure = Some(format!("cannot write fence {}: {error}", fence.number)),
         }
     }
-    let began = since_boot_ms();
+    let started_at = since_boot_ms();
     let lease = lease::read(&datastore.lease(host)).unwrap_or_else(|error| {
-        trouble = Some(format!("cannot read the lease: {error}"));
+        failure = Some(format!("cannot read the lease: {error}"));
         None
     });
     let reading = lease.filter(|lease| lease.host == host).map(|lease| LeaseReading {
@@ -257,5 +257,5 @@ fn read_lease(
         standing: lease.standing,
         obeyed: lease.obeyed,
     });
-    LeaseReadResult { key, written, began, ended: since_boot_ms(), reading, trouble }
+    LeaseReadResult { key, written, started_at, ended_at: since_boot_ms(), reading, error: failure }
 }

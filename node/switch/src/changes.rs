@@ -13,19 +13,19 @@ use std::collections::BTreeMap;
 
 /// Size limit of the entries in one message. A message may have 16 MiB, and a single entry is
 /// smaller than one command, which is 1 MiB.
-const PIECE_BYTES: usize = 4 << 20;
+const BATCH_BYTES: usize = 4 << 20;
 
 impl NetworkState {
     /// Returns the changes that turn `held` into this state. The result is empty if they are equal.
     pub fn changes_since(&self, held: &Configuration) -> Vec<NetworkStateChange> {
-        self.cut(held, PIECE_BYTES)
+        self.split_changes(held, BATCH_BYTES)
     }
 
     pub fn change(&mut self, change: NetworkStateChange) {
-        for (word, cable) in change.cables {
-            match cable {
-                Some(cable) => self.cables.insert(word, cable),
-                None => self.cables.remove(&word),
+        for (socket_id, nic_socket) in change.cables {
+            match nic_socket {
+                Some(nic_socket) => self.cables.insert(socket_id, nic_socket),
+                None => self.cables.remove(&socket_id),
             };
         }
         self.directory.update(change.directory);
@@ -35,43 +35,49 @@ impl NetworkState {
         self.closed_subnets = change.closed_subnets;
     }
 
-    fn cut(&self, held: &Configuration, piece_bytes: usize) -> Vec<NetworkStateChange> {
+    fn split_changes(&self, held: &Configuration, batch_bytes: usize) -> Vec<NetworkStateChange> {
         let before = &*held.state;
         if self == before {
             return Vec::new();
         }
-        let mut pieces = ChangeBatches {
+        let mut batches = ChangeBatches {
             state: self,
             done: Vec::new(),
-            open: self.nothing_new(held.generation),
+            open: self.empty_change(held.generation),
             bytes: 0,
-            piece_bytes,
+            batch_bytes,
         };
         let (old, new) = (&before.directory, &self.directory);
-        pieces.gone(&before.cables, &self.cables, |change| &mut change.cables);
-        pieces.gone(&old.networks, &new.networks, |change| &mut change.directory.networks);
-        pieces.gone(&old.neighbours, &new.neighbours, |change| &mut change.directory.neighbours);
-        pieces.gone(&old.ports, &new.ports, |change| &mut change.directory.ports);
-        pieces.gone(&old.hosts, &new.hosts, |change| &mut change.directory.hosts);
-        pieces.gone(&old.addresses, &new.addresses, |change| &mut change.directory.addresses);
+        batches.add_removed(&before.cables, &self.cables, |change| &mut change.cables);
+        batches.add_removed(&old.networks, &new.networks, |change| &mut change.directory.networks);
+        batches.add_removed(&old.neighbours, &new.neighbours, |change| {
+            &mut change.directory.neighbours
+        });
+        batches.add_removed(&old.ports, &new.ports, |change| &mut change.directory.ports);
+        batches.add_removed(&old.hosts, &new.hosts, |change| &mut change.directory.hosts);
+        batches
+            .add_removed(&old.addresses, &new.addresses, |change| &mut change.directory.addresses);
         // Networks go before their members, because they define the restrictions that apply to the
         // members.
         for (id, network) in new_in(&old.networks, &new.networks) {
             let entry = (*id, Some(Box::new(network.clone())));
-            pieces.add(entry, |change| &mut change.directory.networks);
+            batches.add(entry, |change| &mut change.directory.networks);
         }
-        pieces.fresh(&before.cables, &self.cables, |change| &mut change.cables);
-        pieces.fresh(&old.neighbours, &new.neighbours, |change| &mut change.directory.neighbours);
-        pieces.fresh(&old.ports, &new.ports, |change| &mut change.directory.ports);
-        pieces.fresh(&old.hosts, &new.hosts, |change| &mut change.directory.hosts);
-        pieces.fresh(&old.addresses, &new.addresses, |change| &mut change.directory.addresses);
-        pieces.done.push(pieces.open);
-        pieces.done
+        batches.add_changed(&before.cables, &self.cables, |change| &mut change.cables);
+        batches.add_changed(&old.neighbours, &new.neighbours, |change| {
+            &mut change.directory.neighbours
+        });
+        batches.add_changed(&old.ports, &new.ports, |change| &mut change.directory.ports);
+        batches.add_changed(&old.hosts, &new.hosts, |change| &mut change.directory.hosts);
+        batches
+            .add_changed(&old.addresses, &new.addresses, |change| &mut change.directory.addresses);
+        batches.done.push(batches.open);
+        batches.done
     }
 
     /// Creates a change without entries. It has only the small fields that every message carries in
     /// full.
-    fn nothing_new(&self, since: Generation) -> NetworkStateChange {
+    fn empty_change(&self, since: Generation) -> NetworkStateChange {
         NetworkStateChange {
             since,
             generation: Generation(since.0 + 1),
@@ -91,45 +97,45 @@ struct ChangeBatches<'a> {
     open: NetworkStateChange,
     /// Encoded size of the entries in `open`.
     bytes: usize,
-    piece_bytes: usize,
+    batch_bytes: usize,
 }
 
 impl ChangeBatches<'_> {
-    fn gone<K: Clone + Ord + Serialize, V, T: Serialize>(
+    fn add_removed<K: Clone + Ord + Serialize, V, T: Serialize>(
         &mut self,
         before: &BTreeMap<K, V>,
         now: &BTreeMap<K, V>,
-        place: impl Fn(&mut NetworkStateChange) -> &mut Vec<(K, Option<T>)>,
+        field: impl Fn(&mut NetworkStateChange) -> &mut Vec<(K, Option<T>)>,
     ) {
         for key in before.keys().filter(|key| !now.contains_key(key)) {
-            self.add((key.clone(), None), &place);
+            self.add((key.clone(), None), &field);
         }
     }
 
-    fn fresh<K: Clone + Ord + Serialize, V: Clone + PartialEq + Serialize>(
+    fn add_changed<K: Clone + Ord + Serialize, V: Clone + PartialEq + Serialize>(
         &mut self,
         before: &BTreeMap<K, V>,
         now: &BTreeMap<K, V>,
-        place: impl Fn(&mut NetworkStateChange) -> &mut Vec<(K, Option<V>)>,
+        field: impl Fn(&mut NetworkStateChange) -> &mut Vec<(K, Option<V>)>,
     ) {
         for (key, value) in new_in(before, now) {
-            self.add((key.clone(), Some(value.clone())), &place);
+            self.add((key.clone(), Some(value.clone())), &field);
         }
     }
 
     fn add<T: Serialize>(
         &mut self,
         entry: T,
-        place: impl Fn(&mut NetworkStateChange) -> &mut Vec<T>,
+        field: impl Fn(&mut NetworkStateChange) -> &mut Vec<T>,
     ) {
         let bytes = codec::encode(&entry).len();
-        if self.bytes > 0 && self.bytes + bytes > self.piece_bytes {
-            let next = self.state.nothing_new(self.open.generation);
+        if self.bytes > 0 && self.bytes + bytes > self.batch_bytes {
+            let next = self.state.empty_change(self.open.generation);
             self.done.push(std::mem::replace(&mut self.open, next));
             self.bytes = 0;
         }
         self.bytes += bytes;
-        place(&mut self.open).push(entry);
+        field(&mut self.open).push(entry);
     }
 }
 
@@ -151,25 +157,30 @@ mod tests {
     use std::sync::Arc;
 
     /// Random entries of one kind: each key maps to one of two values.
-    type Drawn = BTreeMap<u8, u8>;
+    type Entries = BTreeMap<u8, u8>;
 
-    fn drawn() -> impl Strategy<Value = Drawn> {
+    fn entries() -> impl Strategy<Value = Entries> {
         proptest::collection::btree_map(0_u8..12, 0_u8..2, 0..12)
     }
 
-    fn state(cables: &Drawn, neighbours: &Drawn, hosts: &Drawn, way_out: bool) -> NetworkState {
+    fn state(
+        nic_sockets: &Entries,
+        neighbours: &Entries,
+        hosts: &Entries,
+        way_out: bool,
+    ) -> NetworkState {
         let container = |value: u8| ContainerId::from_bytes([value; 32]);
         let at =
             |value: u8| SwitchAddress { address: ([192, 0, 2, value], 1).into(), key: [1; 32] };
         let mut state = NetworkState { way_out, ..NetworkState::default() };
-        for (key, value) in cables {
-            let cable = NicSocketSpec {
+        for (key, value) in nic_sockets {
+            let nic_socket = NicSocketSpec {
                 container: container(*value),
                 nics: vec![],
                 dns: vec![],
                 ports: vec![],
             };
-            state.cables.insert(key.to_string(), cable);
+            state.cables.insert(key.to_string(), nic_socket);
         }
         for (key, value) in neighbours {
             let place = (NetworkId::from_bytes([1; 32]), Ipv4Addr::new(10, 0, 0, *key));
@@ -188,16 +199,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changes_applied_in_order_give_the_state(
-            before in (drawn(), drawn(), drawn(), any::<bool>()),
-            now in (drawn(), drawn(), drawn(), any::<bool>()),
-            piece_bytes in 1_usize..300,
+        fn changes_applied_in_order_yield_new_state(
+            before in (entries(), entries(), entries(), any::<bool>()),
+            now in (entries(), entries(), entries(), any::<bool>()),
+            batch_bytes in 1_usize..300,
         ) {
             let [before, now] = [before, now].map(|(cables, neighbours, hosts, way_out)| {
                 state(&cables, &neighbours, &hosts, way_out)
             });
             let held = Configuration { generation: Generation(7), state: Arc::new(before.clone()) };
-            let changes = now.cut(&held, piece_bytes);
+            let changes = now.split_changes(&held, batch_bytes);
             prop_assert_eq!(changes.is_empty(), before == now);
             let mut state = before;
             for (since, change) in (7..).zip(changes) {
@@ -209,10 +220,10 @@ mod tests {
     }
 
     #[test]
-    fn no_message_is_longer_than_its_bound() {
-        let many: Drawn = (0..200).map(|key| (key, 1)).collect();
+    fn messages_stay_within_size_bound() {
+        let many: Entries = (0..200).map(|key| (key, 1)).collect();
         let state = state(&many, &many, &many, true);
-        let changes = state.cut(&Configuration::default(), 500);
+        let changes = state.split_changes(&Configuration::default(), 500);
         assert!(changes.len() > 10, "{}", changes.len());
         for change in changes {
             // Allow for the fields that every message carries, and for the list lengths.

@@ -14,10 +14,10 @@ pub struct Counters {
 
 impl Counters {
     pub fn new() -> Counters {
-        let none = |labels: &[&'static str]| {
+        let zeroed = |labels: &[&'static str]| {
             labels.iter().map(|label| (*label, AtomicU64::new(0))).collect()
         };
-        Counters { frames: none(&SWITCH_WAYS), dropped: none(&SWITCH_LOSSES) }
+        Counters { frames: zeroed(&SWITCH_WAYS), dropped: zeroed(&SWITCH_LOSSES) }
     }
 
     /// Counts a forwarded frame. `way` is one of [`SWITCH_WAYS`].
@@ -25,8 +25,8 @@ impl Counters {
         add_one(&self.frames, way);
     }
 
-    pub fn dropped(&self, lost: DropReason) {
-        add_one(&self.dropped, lost.name());
+    pub fn dropped(&self, reason: DropReason) {
+        add_one(&self.dropped, reason.name());
     }
 
     /// Returns the forwarded frames by [`SWITCH_WAYS`] and the dropped frames by [`SWITCH_LOSSES`].
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_loss_and_way_is_counted_under_its_name() {
+    fn every_drop_reason_and_path_has_own_counter() {
         let counters = Counters::new();
         let losses = [
             DropReason::Unplugged,
@@ -66,7 +66,7 @@ mod tests {
             DropReason::Full,
             DropReason::Refused,
         ];
-        losses.into_iter().for_each(|lost| counters.dropped(lost));
+        losses.into_iter().for_each(|reason| counters.dropped(reason));
         SWITCH_WAYS.iter().for_each(|way| counters.passed(way));
         let [frames, dropped] = counters.read();
         assert_eq!((frames.len(), dropped.len()), (SWITCH_WAYS.len(), losses.len()));

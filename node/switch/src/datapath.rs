@@ -12,7 +12,7 @@ use super::driver::Driver;
 use super::external::Uplinks;
 use super::fabric::packet_filter::PacketFilter;
 use super::fabric::{self, AcceptedFrame, DropReason, Fabric, FrameRoute, NicPolicy};
-use super::gateway::{Gateway, NOTE, Origin};
+use super::gateway::{Gateway, NOTICE_ETHERTYPE, Origin};
 use super::offload;
 use super::state::Counts;
 use super::tunnel::Tunnel;
@@ -33,10 +33,10 @@ pub struct Datapath {
     fabric: RwLock<Arc<Fabric>>,
     drivers: OnceLock<Vec<Arc<dyn Driver>>>,
     /// Broadcast rate limiters, by NIC socket id.
-    to_all: Mutex<BTreeMap<String, BroadcastAllowance>>,
-    sieve: Mutex<PacketFilter>,
+    broadcast_limits: Mutex<BTreeMap<String, BroadcastAllowance>>,
+    packet_filter: Mutex<PacketFilter>,
     /// The origin of the packet filter's clock.
-    began: Instant,
+    started_at: Instant,
     tunnel: Option<Arc<Tunnel>>,
     /// Weak, because the gateway and the uplinks hold strong references to the datapath.
     gateway: OnceLock<Weak<Gateway>>,
@@ -51,7 +51,7 @@ pub struct Datapath {
     /// The number of DHCP leases on external networks, as counted by [`Uplinks`].
     pub leases: AtomicU64,
     #[cfg(test)]
-    loose: Option<tokio::sync::mpsc::UnboundedSender<Packet>>,
+    test_sink: Option<tokio::sync::mpsc::UnboundedSender<Packet>>,
 }
 
 /// A packet that the gateway sent: network, destination address and bytes.
@@ -66,7 +66,7 @@ impl Task {
         Task(actix_rt::spawn(work))
     }
 
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 }
@@ -83,9 +83,9 @@ impl Datapath {
         Datapath {
             fabric: RwLock::new(Arc::new(fabric)),
             drivers: OnceLock::new(),
-            to_all: Mutex::default(),
-            sieve: Mutex::default(),
-            began: Instant::now(),
+            broadcast_limits: Mutex::default(),
+            packet_filter: Mutex::default(),
+            started_at: Instant::now(),
             tunnel,
             gateway: OnceLock::new(),
             uplinks: OnceLock::new(),
@@ -95,33 +95,35 @@ impl Datapath {
             kernel_networks: AtomicU64::new(0),
             leases: AtomicU64::new(0),
             #[cfg(test)]
-            loose: None,
+            test_sink: None,
         }
     }
 
     /// Creates a datapath without VMs, for gateway tests. The returned channel receives all packets
     /// sent to guests and to gateways of other hosts.
     #[cfg(test)]
-    pub fn loose(fabric: Fabric) -> (Arc<Datapath>, tokio::sync::mpsc::UnboundedReceiver<Packet>) {
+    pub fn test_sink(
+        fabric: Fabric,
+    ) -> (Arc<Datapath>, tokio::sync::mpsc::UnboundedReceiver<Packet>) {
         let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
-        let wires = Datapath { loose: Some(sender), ..Datapath::new(fabric, None) };
-        (Arc::new(wires), receiver)
+        let datapath = Datapath { test_sink: Some(sender), ..Datapath::new(fabric, None) };
+        (Arc::new(datapath), receiver)
     }
 
     /// Sets the gateway that receives frames for the gateway address. Call it only once.
-    pub fn lead_to(&self, gateway: &Arc<Gateway>) {
+    pub fn set_gateway(&self, gateway: &Arc<Gateway>) {
         let first = self.gateway.set(Arc::downgrade(gateway));
         assert!(first.is_ok(), "a switch has one gateway");
     }
 
     /// Sets the drivers. The first driver that has a VM serves it. Call it only once.
-    pub fn drive(&self, drivers: Vec<Arc<dyn Driver>>) {
+    pub fn set_drivers(&self, drivers: Vec<Arc<dyn Driver>>) {
         let first = self.drivers.set(drivers);
         assert!(first.is_ok(), "a switch gets its drivers together");
     }
 
     /// Sets the uplinks that receive frames for external networks. Call it only once.
-    pub fn lead_out(&self, uplinks: &Arc<Uplinks>) {
+    pub fn set_uplinks(&self, uplinks: &Arc<Uplinks>) {
         let first = self.uplinks.set(Arc::downgrade(uplinks));
         assert!(first.is_ok(), "a switch gets its uplinks together");
     }
@@ -133,14 +135,15 @@ impl Datapath {
     /// Replaces the fabric, effective from the next frame, and updates the drivers.
     pub fn follow(&self, fabric: Fabric) {
         *self.fabric.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(fabric);
-        self.plug_in();
+        self.sync_drivers();
     }
 
     /// Makes the drivers serve exactly the NIC sockets in the network state. A socket that fails is
     /// retried on the next call.
-    pub fn plug_in(&self) {
+    pub fn sync_drivers(&self) {
         let fabric = self.fabric();
-        lock(&self.to_all).retain(|word, _| fabric.state().cables.contains_key(word));
+        lock(&self.broadcast_limits)
+            .retain(|socket_id, _| fabric.state().cables.contains_key(socket_id));
         self.drivers().for_each(|driver| driver.follow(&fabric));
     }
 
@@ -153,14 +156,14 @@ impl Datapath {
     }
 
     /// Spawns a task that receives frames from other hosts. Returns `None` without a tunnel.
-    pub fn hear(self: &Arc<Self>) -> Option<Task> {
+    pub fn spawn_tunnel_receiver(self: &Arc<Self>) -> Option<Task> {
         let tunnel = Arc::clone(self.tunnel.as_ref()?);
-        let wires = Arc::downgrade(self);
+        let datapath = Arc::downgrade(self);
         Some(Task::spawn(async move {
             loop {
                 let (host, network, frame) = tunnel.receive().await;
-                let Some(wires) = wires.upgrade() else { return };
-                wires.take_from_host(host, network, frame);
+                let Some(datapath) = datapath.upgrade() else { return };
+                datapath.receive_from_host(host, network, frame);
             }
         }))
     }
@@ -169,48 +172,48 @@ impl Datapath {
     /// dropped if a queue is full.
     pub fn to_guest(&self, network: NetworkId, to: Ipv4Addr, packet: &[u8]) {
         #[cfg(test)]
-        if let Some(loose) = &self.loose {
-            let _ended = loose.send((network, to, packet.to_vec()));
+        if let Some(test_sink) = &self.test_sink {
+            let _ended = test_sink.send((network, to, packet.to_vec()));
             return;
         }
         let fabric = self.fabric();
-        let Some((way, mac)) = fabric.way_to(network, to) else {
-            return self.lose(DropReason::Receiver);
+        let Some((route, mac)) = fabric.route_to(network, to) else {
+            return self.count_drop(DropReason::Receiver);
         };
         let frame = fabric::framed(packet, GATEWAY_MAC, mac);
-        self.pass(&fabric, None, AcceptedFrame { network, frame, ways: vec![way] });
+        self.dispatch(&fabric, None, AcceptedFrame { network, frame, routes: vec![route] });
     }
 
     /// Sends an IP packet from a local guest to the gateway of another host.
     pub fn to_gateway(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
         #[cfg(test)]
-        if let Some(loose) = &self.loose {
+        if let Some(test_sink) = &self.test_sink {
             let to = smoltcp::wire::Ipv4Packet::new_unchecked(packet).dst_addr();
-            let _ended = loose.send((network, to, packet.to_vec()));
+            let _ended = test_sink.send((network, to, packet.to_vec()));
             return;
         }
         let fabric = self.fabric();
         let sender = fabric.sender(network, packet).ok();
-        let Some((_, mac)) = sender.and_then(|sender| fabric.way_to(network, sender)) else {
-            return self.lose(DropReason::Address);
+        let Some((_, mac)) = sender.and_then(|sender| fabric.route_to(network, sender)) else {
+            return self.count_drop(DropReason::Address);
         };
         let frame = fabric::framed(packet, mac, GATEWAY_MAC);
         let mtu = fabric.state().directory.networks.get(&network).map_or(MTU, |it| it.mtu);
         if let Err(reason) = offload::fit(&frame, mtu, |frame| self.to_host(host, network, frame)) {
-            self.lose(reason);
+            self.count_drop(reason);
         }
     }
 
     /// Sends a frame from the local gateway to another host. That host passes flow notices to
     /// [`Gateway::receive_notice`].
     pub fn to_host(&self, host: &SwitchAddress, network: NetworkId, frame: Vec<u8>) {
-        let passage = AcceptedFrame { network, frame, ways: vec![FrameRoute::Host(*host)] };
-        self.pass(&self.fabric(), None, passage);
+        let accepted = AcceptedFrame { network, frame, routes: vec![FrameRoute::Host(*host)] };
+        self.dispatch(&self.fabric(), None, accepted);
     }
 
     /// See [`Driver::is_in_user_space`].
-    pub fn is_in_user_space(&self, word: &str) -> bool {
-        self.driver_of(word).is_some_and(|driver| driver.is_in_user_space())
+    pub fn is_in_user_space(&self, socket_id: &str) -> bool {
+        self.driver_of(socket_id).is_some_and(|driver| driver.is_in_user_space())
     }
 
     pub fn counts(&self) -> Counts {
@@ -229,121 +232,134 @@ impl Datapath {
     }
 
     /// Forwards a frame that a driver received from a local VM. Never blocks.
-    pub fn take_from_machine(&self, word: &str, frame: Vec<u8>) {
+    pub fn receive_from_vm(&self, socket_id: &str, frame: Vec<u8>) {
         let fabric = self.fabric();
         let slot = fabric::slot(&frame);
-        let mut passage = match fabric.forward_from_cable(word, frame) {
-            Ok(passage) => passage,
-            Err(lost) => return self.lose(lost),
+        let mut accepted = match fabric.forward_from_vm(socket_id, frame) {
+            Ok(accepted) => accepted,
+            Err(reason) => return self.count_drop(reason),
         };
-        if passage.is_for_all() && !self.may_broadcast(word) {
-            return self.lose(DropReason::TooMany);
+        if accepted.is_broadcast() && !self.may_broadcast(socket_id) {
+            return self.count_drop(DropReason::TooMany);
         }
-        let gate = fabric.gate(word, slot);
-        if let Some(gate) = gate.filter(|gate| !gate.is_open())
-            && !lock(&self.sieve).leaves(gate, &mut passage.frame, self.began.elapsed())
+        let policy = fabric.nic_policy(socket_id, slot);
+        if let Some(policy) = policy.filter(|policy| !policy.is_open())
+            && !lock(&self.packet_filter).filter_egress(
+                policy,
+                &mut accepted.frame,
+                self.started_at.elapsed(),
+            )
         {
-            return self.lose(DropReason::Trust);
+            return self.count_drop(DropReason::Trust);
         }
-        if let Some(uplink) = gate.and_then(|gate| gate.uplink.as_ref()) {
-            let outward = FrameRoute::Uplink(uplink.clone());
-            let is_anybody_there = self.leave_out(&mut passage.ways, &outward);
-            if is_anybody_there && !passage.ways.contains(&outward) {
-                passage.ways.push(outward);
+        if let Some(uplink) = policy.and_then(|policy| policy.uplink.as_ref()) {
+            let uplink_route = FrameRoute::Uplink(uplink.clone());
+            let has_kernel_nics = self.remove_kernel_routes(&mut accepted.routes, &uplink_route);
+            if has_kernel_nics && !accepted.routes.contains(&uplink_route) {
+                accepted.routes.push(uplink_route);
             }
         }
-        if let Some(driver) = self.driver_of(word) {
-            passage.ways.retain(|way| !driver.has_carried(word, slot, way));
+        if let Some(driver) = self.driver_of(socket_id) {
+            accepted.routes.retain(|route| !driver.has_carried(socket_id, slot, route));
         }
-        self.pass(&fabric, Some(Origin::Cable(word.to_owned())), passage);
+        self.dispatch(&fabric, Some(Origin::NicSocket(socket_id.to_owned())), accepted);
     }
 
     /// Handles a frame from an external network. Never blocks.
-    pub fn take_from_uplink(&self, uplink: &str, frame: Vec<u8>) {
+    pub fn receive_from_uplink(&self, uplink: &str, frame: Vec<u8>) {
         let fabric = self.fabric();
         match fabric.forward_from_uplink(uplink, frame) {
-            Ok(mut passage) => {
-                self.leave_out(&mut passage.ways, &FrameRoute::Uplink(uplink.to_owned()));
-                self.pass(&fabric, None, passage);
+            Ok(mut accepted) => {
+                self.remove_kernel_routes(
+                    &mut accepted.routes,
+                    &FrameRoute::Uplink(uplink.to_owned()),
+                );
+                self.dispatch(&fabric, None, accepted);
             }
-            Err(lost) => self.lose(lost),
+            Err(reason) => self.count_drop(reason),
         }
     }
 
     /// Counts a dropped frame.
-    pub fn lose(&self, lost: DropReason) {
-        self.counters.dropped(lost);
+    pub fn count_drop(&self, reason: DropReason) {
+        self.counters.dropped(reason);
     }
 
     /// Removes the routes to NICs that the kernel connects to the external network, because the
     /// kernel already delivers the frame to them. Returns whether any route was removed.
-    fn leave_out(&self, ways: &mut Vec<FrameRoute>, outward: &FrameRoute) -> bool {
-        let before = ways.len();
-        ways.retain(|way| match way {
-            FrameRoute::Cable { word, slot } => {
-                !self.driver_of(word).is_some_and(|driver| driver.has_carried(word, *slot, outward))
-            }
+    fn remove_kernel_routes(
+        &self,
+        routes: &mut Vec<FrameRoute>,
+        uplink_route: &FrameRoute,
+    ) -> bool {
+        let before = routes.len();
+        routes.retain(|route| match route {
+            FrameRoute::NicSocket { socket_id, slot } => !self
+                .driver_of(socket_id)
+                .is_some_and(|driver| driver.has_carried(socket_id, *slot, uplink_route)),
             FrameRoute::Host(_)
             | FrameRoute::Gateway
-            | FrameRoute::Back(_)
+            | FrameRoute::Reply(_)
             | FrameRoute::Uplink(_) => true,
         });
-        ways.len() < before
+        routes.len() < before
     }
 
     /// Forwards a frame from another host. The caller must have verified that `host` sent it. Never
     /// blocks.
-    pub fn take_from_host(&self, host: SwitchAddress, network: [u8; 16], frame: Vec<u8>) {
+    pub fn receive_from_host(&self, host: SwitchAddress, network: [u8; 16], frame: Vec<u8>) {
         let fabric = self.fabric();
         let gateway = || self.gateway.get().and_then(Weak::upgrade);
-        if let Some((network, note)) = fabric.note(NOTE, network, &frame) {
-            gateway().iter().for_each(|gateway| gateway.note(&host, network, note));
+        if let Some((network, notice)) = fabric.parse_notice(NOTICE_ETHERTYPE, network, &frame) {
+            gateway().iter().for_each(|gateway| gateway.receive_notice(&host, network, notice));
             return;
         }
         match fabric.forward_from_host(&host, network, frame) {
-            Ok(passage) => {
-                if passage.is_of_gateway()
+            Ok(accepted) => {
+                if accepted.is_from_gateway()
                     && let Some(gateway) = gateway()
-                    && let Some(packet) = fabric::packet(&passage.frame)
+                    && let Some(packet) = fabric::packet(&accepted.frame)
                 {
-                    gateway.passes(&host, passage.network, packet);
+                    gateway.record_return_path(&host, accepted.network, packet);
                 }
-                self.pass(&fabric, Some(Origin::Host), passage);
+                self.dispatch(&fabric, Some(Origin::Host), accepted);
             }
-            Err(lost) => self.lose(lost),
+            Err(reason) => self.count_drop(reason),
         }
     }
 
     /// Sends the frame along each of its routes. `origin` is `None` for frames from the local
     /// gateway or an external network.
-    fn pass(&self, fabric: &Fabric, origin: Option<Origin>, passage: AcceptedFrame) {
-        let AcceptedFrame { network, frame, ways } = passage;
-        for way in ways {
-            match way {
-                FrameRoute::Cable { word, slot } => {
-                    match fabric.gate(&word, slot).filter(|gate| !gate.is_open()) {
-                        Some(gate) => self.through(gate, &word, slot, frame.clone()),
-                        None => self.to_machine(&word, fabric::tagged(&frame, slot), "cable"),
+    fn dispatch(&self, fabric: &Fabric, origin: Option<Origin>, accepted: AcceptedFrame) {
+        let AcceptedFrame { network, frame, routes } = accepted;
+        for route in routes {
+            match route {
+                FrameRoute::NicSocket { socket_id, slot } => {
+                    match fabric.nic_policy(&socket_id, slot).filter(|policy| !policy.is_open()) {
+                        Some(policy) => {
+                            self.deliver_filtered(policy, &socket_id, slot, frame.clone())
+                        }
+                        None => self.to_vm(&socket_id, fabric::tagged(&frame, slot), "cable"),
                     }
                 }
                 FrameRoute::Host(host) => {
                     let Some(tunnel) = &self.tunnel else {
-                        self.lose(DropReason::Receiver);
+                        self.count_drop(DropReason::Receiver);
                         continue;
                     };
                     self.counters.passed("host");
                     tunnel.send(&host, network, &frame);
                 }
-                FrameRoute::Back(answer) => {
-                    if let Some(Origin::Cable(word)) = &origin {
-                        self.to_machine(word, answer, "answer");
+                FrameRoute::Reply(answer) => {
+                    if let Some(Origin::NicSocket(socket_id)) = &origin {
+                        self.to_vm(socket_id, answer, "answer");
                     }
                 }
                 FrameRoute::Uplink(uplink) => {
                     let uplinks = self.uplinks.get().and_then(Weak::upgrade);
                     match uplinks.map_or(Err(DropReason::Receiver), |it| it.send(&uplink, &frame)) {
                         Ok(()) => self.counters.passed("uplink"),
-                        Err(lost) => self.lose(lost),
+                        Err(reason) => self.count_drop(reason),
                     }
                 }
                 // A frame for the gateway has no other destination.
@@ -353,7 +369,7 @@ impl Datapath {
                         (gateway, origin, fabric::packet(&frame))
                     {
                         self.counters.passed("gateway");
-                        gateway.take(origin, network, packet);
+                        gateway.receive(origin, network, packet);
                     }
                     return;
                 }
@@ -362,18 +378,19 @@ impl Datapath {
     }
 
     /// Delivers a frame to a NIC whose policy requires the packet filter.
-    fn through(&self, gate: &NicPolicy, word: &str, slot: u8, mut frame: Vec<u8>) {
-        if !lock(&self.sieve).enters(gate, &mut frame, self.began.elapsed()) {
-            return self.lose(DropReason::Trust);
+    fn deliver_filtered(&self, policy: &NicPolicy, socket_id: &str, slot: u8, mut frame: Vec<u8>) {
+        if !lock(&self.packet_filter).filter_ingress(policy, &mut frame, self.started_at.elapsed())
+        {
+            return self.count_drop(DropReason::Trust);
         }
-        self.to_machine(word, fabric::tagged(&frame, slot), "cable");
+        self.to_vm(socket_id, fabric::tagged(&frame, slot), "cable");
     }
 
-    fn to_machine(&self, word: &str, frame: Vec<u8>, way: &str) {
-        let driver = self.driver_of(word);
-        match driver.map_or(Err(DropReason::Unplugged), |driver| driver.give(word, frame)) {
-            Ok(()) => self.counters.passed(way),
-            Err(lost) => self.lose(lost),
+    fn to_vm(&self, socket_id: &str, frame: Vec<u8>, route_label: &str) {
+        let driver = self.driver_of(socket_id);
+        match driver.map_or(Err(DropReason::Unplugged), |driver| driver.deliver(socket_id, frame)) {
+            Ok(()) => self.counters.passed(route_label),
+            Err(reason) => self.count_drop(reason),
         }
     }
 
@@ -381,14 +398,15 @@ impl Datapath {
         self.drivers.get().into_iter().flatten()
     }
 
-    fn driver_of(&self, word: &str) -> Option<&Arc<dyn Driver>> {
-        self.drivers().find(|driver| driver.serves(word))
+    fn driver_of(&self, socket_id: &str) -> Option<&Arc<dyn Driver>> {
+        self.drivers().find(|driver| driver.serves(socket_id))
     }
 
-    fn may_broadcast(&self, word: &str) -> bool {
-        let mut to_all = lock(&self.to_all);
-        let allowance = to_all.entry(word.to_owned()).or_insert_with(BroadcastAllowance::new);
-        allowance.has_one_more()
+    fn may_broadcast(&self, socket_id: &str) -> bool {
+        let mut broadcast_limits = lock(&self.broadcast_limits);
+        let allowance =
+            broadcast_limits.entry(socket_id.to_owned()).or_insert_with(BroadcastAllowance::new);
+        allowance.try_acquire()
     }
 }
 
@@ -403,7 +421,7 @@ impl BroadcastAllowance {
         BroadcastAllowance { since: Instant::now(), used: 0 }
     }
 
-    fn has_one_more(&mut self) -> bool {
+    fn try_acquire(&mut self) -> bool {
         let now = Instant::now();
         if now - self.since >= Duration::from_secs(1) {
             *self = BroadcastAllowance::new();
@@ -422,11 +440,11 @@ mod tests {
     use super::*;
 
     #[actix_rt::test]
-    async fn a_machine_sends_so_many_frames_to_all_in_a_second() {
+    async fn broadcasts_are_rate_limited_per_second() {
         tokio::time::pause();
         let mut allowance = BroadcastAllowance::new();
         for _ in 0..2 {
-            let sent = (0..500).filter(|_| allowance.has_one_more()).count();
+            let sent = (0..500).filter(|_| allowance.try_acquire()).count();
             assert_eq!(sent, 200);
             tokio::time::advance(Duration::from_secs(1)).await;
         }

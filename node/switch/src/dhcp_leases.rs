@@ -22,7 +22,7 @@ type DhcpLeaseStatus = (Ipv4Addr, GuestLease);
 pub struct DhcpLeases {
     uplinks: Arc<Uplinks>,
     /// Keyed by NIC socket id and NIC slot.
-    asked: BTreeMap<(String, u8), DhcpLeaseRequest>,
+    pending: BTreeMap<(String, u8), DhcpLeaseRequest>,
 }
 
 /// One DHCP request in progress.
@@ -34,51 +34,58 @@ struct DhcpLeaseRequest {
 
 impl DhcpLeases {
     pub fn new(uplinks: Arc<Uplinks>) -> DhcpLeases {
-        DhcpLeases { uplinks, asked: BTreeMap::new() }
+        DhcpLeases { uplinks, pending: BTreeMap::new() }
     }
 
     /// Cancels the requests of NICs that were removed or replaced by a NIC on another network.
     pub fn follow(&mut self, fabric: &Fabric) {
-        self.asked.retain(|(word, slot), asked| {
-            fabric.gate(word, *slot).is_some_and(|gate| gate.nic.0 == asked.network)
+        self.pending.retain(|(socket_id, slot), pending| {
+            fabric
+                .nic_policy(socket_id, *slot)
+                .is_some_and(|policy| policy.nic.0 == pending.network)
         });
         self.uplinks.follow(fabric);
     }
 
-    pub fn answer(&mut self, fabric: &Fabric, word: String, slot: u8) -> FromSwitch {
+    pub fn answer(&mut self, fabric: &Fabric, socket_id: String, slot: u8) -> FromSwitch {
         let refused = |reason: &str| FromSwitch::Refused { reason: reason.to_owned() };
-        let key = (word, slot);
-        let Some(asked) = self.asked.get_mut(&key) else {
-            let Some(asked) = self.ask(fabric, &key.0, slot) else {
+        let key = (socket_id, slot);
+        let Some(pending) = self.pending.get_mut(&key) else {
+            let Some(pending) = self.start_request(fabric, &key.0, slot) else {
                 return refused("this NIC does not use DHCP");
             };
-            self.asked.insert(key, asked);
+            self.pending.insert(key, pending);
             return refused("DHCP request in progress");
         };
-        let leased = match asked.answer.try_recv() {
+        let leased = match pending.answer.try_recv() {
             Err(TryRecvError::Empty) => return refused("DHCP request in progress"),
             Ok(leased) => leased,
             Err(TryRecvError::Closed) => None,
         };
         // Forget the result, so that another request starts a new DHCP exchange.
-        self.asked.remove(&key);
+        self.pending.remove(&key);
         match leased {
             Some((address, lease)) => FromSwitch::Leased { address, lease },
             None => refused("no DHCP server granted a lease"),
         }
     }
 
-    fn ask(&self, fabric: &Fabric, word: &str, slot: u8) -> Option<DhcpLeaseRequest> {
-        let cable = fabric.state().cables.get(word)?;
-        let nic = cable.nics.iter().find(|nic| nic.slot == slot)?;
-        let outer = fabric.network_of(nic)?.outer.as_ref().filter(|outer| outer.dhcp)?;
-        let (uplink, mac) = (outer.uplink.clone(), nic.mac);
+    fn start_request(
+        &self,
+        fabric: &Fabric,
+        socket_id: &str,
+        slot: u8,
+    ) -> Option<DhcpLeaseRequest> {
+        let nic_socket = fabric.state().cables.get(socket_id)?;
+        let nic = nic_socket.nics.iter().find(|nic| nic.slot == slot)?;
+        let external = fabric.network_of(nic)?.outer.as_ref().filter(|external| external.dhcp)?;
+        let (uplink, mac) = (external.uplink.clone(), nic.mac);
         let wanted = Some(nic.address).filter(|address| !address.is_unspecified());
-        let (tell, answer) = oneshot::channel();
+        let (sender, answer) = oneshot::channel();
         let uplinks = Arc::clone(&self.uplinks);
         let task = Task::spawn(async move {
             // The receiver is dropped if the VM was removed.
-            let _ = tell.send(uplinks.lease(&uplink, mac, wanted).await);
+            let _ = sender.send(uplinks.lease(&uplink, mac, wanted).await);
         });
         Some(DhcpLeaseRequest { network: nic.network, answer, _task: task })
     }
@@ -88,41 +95,42 @@ impl DhcpLeases {
 mod tests {
     use super::*;
     use crate::datapath::Datapath;
-    use crate::fabric::tests::{cable, nic, told};
+    use crate::fabric::tests::{directory_network, nic, nic_socket};
     use crate::state::NetworkState;
     use berth_model::Nic;
     use berth_model::network::ExternalNetwork;
     use std::time::Duration;
 
     #[actix_rt::test]
-    async fn who_asks_first_makes_the_switch_ask_and_who_asks_again_hears_what_came() {
-        let outer = ExternalNetwork { uplink: "lan".into(), dhcp: true, dns: vec![] };
-        let nic = Nic { found: Some(Arc::new(told(1, Some(outer)))), ..nic(1, 2, 0) };
+    async fn first_request_starts_dhcp_and_later_requests_poll_result() {
+        let external = ExternalNetwork { uplink: "lan".into(), dhcp: true, dns: vec![] };
+        let nic =
+            Nic { found: Some(Arc::new(directory_network(1, Some(external)))), ..nic(1, 2, 0) };
         let mut state = NetworkState::default();
-        state.cables.insert("a".into(), cable(vec![nic]));
+        state.cables.insert("a".into(), nic_socket(vec![nic]));
         let fabric = Fabric::new(Arc::new(state), None);
-        let wires = Arc::new(Datapath::new(Fabric::new(Arc::default(), None), None));
+        let datapath = Arc::new(Datapath::new(Fabric::new(Arc::default(), None), None));
         // No uplinks are configured, so every DHCP exchange fails.
-        let mut lending = DhcpLeases::new(Uplinks::open(&BTreeMap::new(), &wires));
-        let mut ask = |word: &str| {
-            let answer = lending.answer(&fabric, word.to_owned(), 0);
+        let mut leases = DhcpLeases::new(Uplinks::open(&BTreeMap::new(), &datapath));
+        let mut ask = |socket_id: &str| {
+            let answer = leases.answer(&fabric, socket_id.to_owned(), 0);
             let FromSwitch::Refused { reason } = answer else { panic!("{answer:?}") };
             reason
         };
         assert_eq!(ask("b"), "this NIC does not use DHCP");
         for _ in 0..2 {
             assert_eq!(ask("a"), "DHCP request in progress");
-            let heard = async {
+            let reported = async {
                 loop {
                     tokio::task::yield_now().await;
-                    let heard = ask("a");
-                    if heard != "DHCP request in progress" {
-                        return heard;
+                    let reported = ask("a");
+                    if reported != "DHCP request in progress" {
+                        return reported;
                     }
                 }
             };
-            let heard = tokio::time::timeout(Duration::from_secs(20), heard).await.unwrap();
-            assert_eq!(heard, "no DHCP server granted a lease");
+            let reported = tokio::time::timeout(Duration::from_secs(20), reported).await.unwrap();
+            assert_eq!(reported, "no DHCP server granted a lease");
         }
     }
 }

@@ -37,14 +37,14 @@ pub trait Driver: Send + Sync {
     }
 
     /// Whether this driver serves the VM with this NIC socket id.
-    fn serves(&self, word: &str) -> bool;
+    fn serves(&self, socket_id: &str) -> bool;
 
     /// Sends a frame to a VM. The frame must already be tagged for the target NIC. Never blocks.
-    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), DropReason>;
+    fn deliver(&self, socket_id: &str, frame: Vec<u8>) -> Result<(), DropReason>;
 
     /// Whether frames from NIC `slot` of the VM `from` reach `route` without passing through the
     /// switch.
-    fn has_carried(&self, from: &str, slot: u8, way: &FrameRoute) -> bool;
+    fn has_carried(&self, from: &str, slot: u8, route: &FrameRoute) -> bool;
 
     /// Cumulative counts of frames that the driver dropped before they reached the switch, keyed by
     /// a reason from [`berth_metrics::node::SWITCH_LOSSES`].

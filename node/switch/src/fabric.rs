@@ -29,23 +29,23 @@ use std::sync::Arc;
 pub struct Fabric {
     state: Arc<NetworkState>,
     own: Option<SwitchAddress>,
-    ends: BTreeMap<(NetworkId, Ipv4Addr), FabricPort>,
+    ports: BTreeMap<(NetworkId, Ipv4Addr), FabricPort>,
     /// The IP address for each network and MAC.
     addresses: BTreeMap<(NetworkId, [u8; 6]), Ipv4Addr>,
     /// The broadcast destinations of each network: local NICs and other hosts.
     members: BTreeMap<NetworkId, BTreeSet<FrameRoute>>,
     /// The local NICs on external networks, by uplink and MAC.
-    beside: BTreeMap<String, BTreeMap<[u8; 6], (NetworkId, FrameRoute)>>,
+    external_nics: BTreeMap<String, BTreeMap<[u8; 6], (NetworkId, FrameRoute)>>,
     /// The policies of local NICs, by NIC socket and slot.
-    gates: BTreeMap<String, BTreeMap<u8, NicPolicy>>,
+    policies: BTreeMap<String, BTreeMap<u8, NicPolicy>>,
     /// NIC socket ids for [`Fabric::find_vm`], by home network number, slot and MAC. `None` if two
     /// VMs have the same key.
-    speakers: BTreeMap<(u32, u8, [u8; 6]), Option<String>>,
+    vms_by_nic: BTreeMap<(u32, u8, [u8; 6]), Option<String>>,
 }
 
 /// One attachment point on the fabric.
 struct FabricPort {
-    way: FrameRoute,
+    route: FrameRoute,
     mac: [u8; 6],
 }
 
@@ -55,21 +55,21 @@ pub struct AcceptedFrame {
     pub network: NetworkId,
     /// The frame, without a VLAN tag.
     pub frame: Vec<u8>,
-    pub ways: Vec<FrameRoute>,
+    pub routes: Vec<FrameRoute>,
 }
 
 /// One destination of a frame.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FrameRoute {
-    Cable {
-        word: String,
+    NicSocket {
+        socket_id: String,
         slot: u8,
     },
     Host(SwitchAddress),
     /// To this host's gateway.
     Gateway,
     /// Back to the sender: an ARP reply, tagged for the sender's NIC.
-    Back(Vec<u8>),
+    Reply(Vec<u8>),
     /// To an external network, identified by its configured name.
     Uplink(String),
 }
@@ -104,48 +104,53 @@ pub enum DropReason {
 impl Fabric {
     /// `own` is the address at which other hosts reach this switch.
     pub fn new(state: Arc<NetworkState>, own: Option<SwitchAddress>) -> Fabric {
-        let mut ends = BTreeMap::new();
+        let mut ports = BTreeMap::new();
         let mut members: BTreeMap<NetworkId, BTreeSet<FrameRoute>> = BTreeMap::new();
         // A VM on this host either has a NIC socket here or has not arrived yet.
         let elsewhere = |at: &SwitchAddress| Some(*at) != own;
         for target in state.directory.ports.values().filter(|target| elsewhere(&target.at)) {
-            let end = FabricPort { way: FrameRoute::Host(target.at), mac: target.mac };
-            ends.insert((target.network, target.address), end);
+            let port = FabricPort { route: FrameRoute::Host(target.at), mac: target.mac };
+            ports.insert((target.network, target.address), port);
         }
         let known = &state.directory.networks;
         // Neighbours on external networks are reached through the uplink, not through their hosts.
-        let is_ours = |id: &NetworkId| known.get(id).is_none_or(|network| network.outer.is_none());
+        let is_overlay =
+            |id: &NetworkId| known.get(id).is_none_or(|network| network.outer.is_none());
         let neighbours = state.directory.neighbours.iter();
-        let neighbours = neighbours.filter(|((id, _), each)| elsewhere(&each.at) && is_ours(id));
+        let neighbours = neighbours.filter(|((id, _), each)| elsewhere(&each.at) && is_overlay(id));
         for (&(network, address), neighbour) in neighbours {
-            let way = FrameRoute::Host(neighbour.at);
-            members.entry(network).or_default().insert(way.clone());
-            ends.insert((network, address), FabricPort { way, mac: neighbour.mac });
+            let route = FrameRoute::Host(neighbour.at);
+            members.entry(network).or_default().insert(route.clone());
+            ports.insert((network, address), FabricPort { route, mac: neighbour.mac });
         }
-        let (mut gates, mut speakers) = (BTreeMap::new(), BTreeMap::new());
-        let mut beside: BTreeMap<String, BTreeMap<_, _>> = BTreeMap::new();
-        for (word, cable) in &state.cables {
-            let its_gates = NicPolicy::all(cable, |nic| network_of(&state, nic));
-            let number = home(&state, cable).map_or(0, |network| network.number);
-            for nic in &cable.nics {
-                let way = FrameRoute::Cable { word: word.clone(), slot: nic.slot };
-                if let Some(uplink) = its_gates.get(&nic.slot).and_then(|it| it.uplink.clone()) {
-                    let there = (nic.network, way.clone());
-                    beside.entry(uplink).or_default().insert(nic.mac, there);
+        let (mut policies, mut vms_by_nic) = (BTreeMap::new(), BTreeMap::new());
+        let mut external_nics: BTreeMap<String, BTreeMap<_, _>> = BTreeMap::new();
+        for (socket_id, nic_socket) in &state.cables {
+            let socket_policies = NicPolicy::all(nic_socket, |nic| network_of(&state, nic));
+            let number = home(&state, nic_socket).map_or(0, |network| network.number);
+            for nic in &nic_socket.nics {
+                let route = FrameRoute::NicSocket { socket_id: socket_id.clone(), slot: nic.slot };
+                if let Some(uplink) =
+                    socket_policies.get(&nic.slot).and_then(|it| it.uplink.clone())
+                {
+                    let destination = (nic.network, route.clone());
+                    external_nics.entry(uplink).or_default().insert(nic.mac, destination);
                 }
-                let speaker = speakers.entry((number, nic.slot, nic.mac));
-                speaker.and_modify(|other| *other = None).or_insert_with(|| Some(word.clone()));
-                members.entry(nic.network).or_default().insert(way.clone());
+                let entry = vms_by_nic.entry((number, nic.slot, nic.mac));
+                entry.and_modify(|other| *other = None).or_insert_with(|| Some(socket_id.clone()));
+                members.entry(nic.network).or_default().insert(route.clone());
                 // A NIC that is waiting for a DHCP lease has no address yet.
                 if !nic.address.is_unspecified() {
-                    ends.insert((nic.network, nic.address), FabricPort { way, mac: nic.mac });
+                    ports.insert((nic.network, nic.address), FabricPort { route, mac: nic.mac });
                 }
             }
-            gates.insert(word.clone(), its_gates);
+            policies.insert(socket_id.clone(), socket_policies);
         }
-        let addresses =
-            ends.iter().map(|(&(network, address), end)| ((network, end.mac), address)).collect();
-        Fabric { state, own, ends, addresses, members, beside, gates, speakers }
+        let addresses = ports
+            .iter()
+            .map(|(&(network, address), port)| ((network, port.mac), address))
+            .collect();
+        Fabric { state, own, ports, addresses, members, external_nics, policies, vms_by_nic }
     }
 
     pub fn state(&self) -> &Arc<NetworkState> {
@@ -172,54 +177,55 @@ impl Fabric {
     }
 
     /// Validates and routes a frame from a local VM.
-    pub fn forward_from_cable(
+    pub fn forward_from_vm(
         &self,
-        cable: &str,
+        socket_id: &str,
         mut frame: Vec<u8>,
     ) -> Result<AcceptedFrame, DropReason> {
-        let nics = &self.state.cables.get(cable).ok_or(DropReason::Unplugged)?.nics;
+        let nics = &self.state.cables.get(socket_id).ok_or(DropReason::Unplugged)?.nics;
         let tag = frames::untag(&mut frame)?;
         let nic = nics.iter().find(|nic| u16::from(nic.slot) == tag).ok_or(DropReason::Tag)?;
-        let head =
+        let header =
             EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
-        if head.src_addr().0 != nic.mac {
+        if header.src_addr().0 != nic.mac {
             return Err(DropReason::Mac);
         }
         let network = self.network_of(nic);
-        if let Some(outer) = network.and_then(|network| network.outer.as_ref()) {
-            let ways = self.to_external(nic, &outer.uplink, &head)?;
-            return accepted_frame(nic.network, frame, ways);
+        if let Some(external) = network.and_then(|network| network.outer.as_ref()) {
+            let routes = self.to_external(nic, &external.uplink, &header)?;
+            return accepted_frame(nic.network, frame, routes);
         }
-        let sender = match head.ethertype() {
+        let sender = match header.ethertype() {
             EthernetProtocol::Arp => {
-                let answer = self.resolve(nic, head.payload())?;
-                return accepted_frame(nic.network, frame, vec![FrameRoute::Back(answer)]);
+                let answer = self.resolve(nic, header.payload())?;
+                return accepted_frame(nic.network, frame, vec![FrameRoute::Reply(answer)]);
             }
-            EthernetProtocol::Ipv4 => frames::source(head.payload())?,
+            EthernetProtocol::Ipv4 => frames::source(header.payload())?,
             EthernetProtocol::Ipv6 => {
                 let network = network.ok_or(DropReason::Receiver)?;
-                if neighbours::is_discovery(head.payload()) {
+                if neighbours::is_discovery(header.payload()) {
                     let mac_of = |wanted| self.mac_of(nic, wanted);
-                    let answer = neighbours::answer6(nic, network, head.payload(), mac_of)?;
-                    return accepted_frame(nic.network, frame, vec![FrameRoute::Back(answer)]);
+                    let answer =
+                        neighbours::answer_solicitation(nic, network, header.payload(), mac_of)?;
+                    return accepted_frame(nic.network, frame, vec![FrameRoute::Reply(answer)]);
                 }
-                if is_group(head.dst_addr().0) {
+                if is_group(header.dst_addr().0) {
                     return Err(DropReason::Receiver);
                 }
-                neighbours::source6(network, head.payload())?
+                neighbours::source6(network, header.payload())?
             }
             EthernetProtocol::Unknown(_) => return Err(DropReason::Receiver),
         };
         if sender != nic.address {
             return Err(DropReason::Address);
         }
-        let mut ways = if head.dst_addr().0 == GATEWAY_MAC {
+        let mut routes = if header.dst_addr().0 == GATEWAY_MAC {
             vec![FrameRoute::Gateway]
         } else {
-            self.receivers(nic.network, head.dst_addr().0)
+            self.receivers(nic.network, header.dst_addr().0)
         };
-        ways.retain(|way| !way.is_to(cable, nic.slot));
-        accepted_frame(nic.network, frame, ways)
+        routes.retain(|route| !route.is_to(socket_id, nic.slot));
+        accepted_frame(nic.network, frame, routes)
     }
 
     /// Routes a frame on an external network: directly to local NICs, otherwise through the uplink.
@@ -228,14 +234,14 @@ impl Fabric {
         &self,
         nic: &Nic,
         uplink: &str,
-        head: &EthernetFrame<&[u8]>,
+        header: &EthernetFrame<&[u8]>,
     ) -> Result<Vec<FrameRoute>, DropReason> {
-        match head.ethertype() {
+        match header.ethertype() {
             EthernetProtocol::Arp => {
-                frames::said(nic, head.payload())?;
+                frames::parse_arp(nic, header.payload())?;
             }
             EthernetProtocol::Ipv4 => {
-                if frames::source(head.payload())? != nic.address {
+                if frames::source(header.payload())? != nic.address {
                     return Err(DropReason::Address);
                 }
             }
@@ -243,18 +249,21 @@ impl Fabric {
                 return Err(DropReason::Receiver);
             }
         }
-        let to = head.dst_addr().0;
-        let here = self.beside.get(uplink);
-        let outward = || FrameRoute::Uplink(uplink.to_owned());
+        let to = header.dst_addr().0;
+        let local_nics = self.external_nics.get(uplink);
+        let uplink_route = || FrameRoute::Uplink(uplink.to_owned());
         if is_group(to) {
-            let others = here.into_iter().flatten().filter(|(mac, _)| **mac != nic.mac);
-            return Ok(others.map(|(_, (_, way))| way.clone()).chain([outward()]).collect());
+            let others = local_nics.into_iter().flatten().filter(|(mac, _)| **mac != nic.mac);
+            return Ok(others
+                .map(|(_, (_, route))| route.clone())
+                .chain([uplink_route()])
+                .collect());
         }
         if to == GATEWAY_MAC || to == nic.mac {
             return Err(DropReason::Receiver);
         }
-        let here = here.and_then(|here| here.get(&to));
-        Ok(vec![here.map_or_else(outward, |(_, way)| way.clone())])
+        let local_nics = local_nics.and_then(|local_nics| local_nics.get(&to));
+        Ok(vec![local_nics.map_or_else(uplink_route, |(_, route)| route.clone())])
     }
 
     /// Validates and routes a frame from another host. `network` is the first half of the network
@@ -270,26 +279,26 @@ impl Fabric {
         if known.is_some_and(|known| known.outer.is_some()) {
             return Err(DropReason::Receiver);
         }
-        let head =
+        let header =
             EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
         // A packet that a gateway forwards keeps its original source address.
-        let source = match head.ethertype() {
-            EthernetProtocol::Ipv4 => Some(frames::source(head.payload())?),
-            EthernetProtocol::Ipv6 if head.src_addr().0 == GATEWAY_MAC => None,
+        let source = match header.ethertype() {
+            EthernetProtocol::Ipv4 => Some(frames::source(header.payload())?),
+            EthernetProtocol::Ipv6 if header.src_addr().0 == GATEWAY_MAC => None,
             EthernetProtocol::Ipv6 => {
-                Some(neighbours::source6(known.ok_or(DropReason::Receiver)?, head.payload())?)
+                Some(neighbours::source6(known.ok_or(DropReason::Receiver)?, header.payload())?)
             }
             EthernetProtocol::Arp | EthernetProtocol::Unknown(_) => {
                 return Err(DropReason::Receiver);
             }
         };
-        let (from, to) = (head.src_addr().0, head.dst_addr().0);
-        let mut ways = if from == GATEWAY_MAC {
+        let (from, to) = (header.src_addr().0, header.dst_addr().0);
+        let mut routes = if from == GATEWAY_MAC {
             self.receivers(network, to)
         } else {
             let address = *self.addresses.get(&(network, from)).ok_or(DropReason::Mac)?;
-            let sender = self.ends.get(&(network, address)).ok_or(DropReason::Mac)?;
-            if sender.way != FrameRoute::Host(*host) {
+            let sender = self.ports.get(&(network, address)).ok_or(DropReason::Mac)?;
+            if sender.route != FrameRoute::Host(*host) {
                 return Err(DropReason::Mac);
             }
             if source != Some(address) {
@@ -297,8 +306,8 @@ impl Fabric {
             }
             if to == GATEWAY_MAC { vec![FrameRoute::Gateway] } else { self.receivers(network, to) }
         };
-        ways.retain(|way| !matches!(way, FrameRoute::Host(_)));
-        accepted_frame(network, frame, ways)
+        routes.retain(|route| !matches!(route, FrameRoute::Host(_)));
+        accepted_frame(network, frame, routes)
     }
 
     /// Routes a frame from an external network. It reaches only the local NICs on that network.
@@ -310,44 +319,44 @@ impl Fabric {
         if frames::untag(&mut frame)? != 0 {
             return Err(DropReason::Tag);
         }
-        let head =
+        let header =
             EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
-        let (from, to) = (head.src_addr().0, head.dst_addr().0);
+        let (from, to) = (header.src_addr().0, header.dst_addr().0);
         // NICs trust the gateway's MAC, and berth has no gateway on an external network.
         if from == GATEWAY_MAC {
             return Err(DropReason::Mac);
         }
-        match head.ethertype() {
+        match header.ethertype() {
             EthernetProtocol::Arp | EthernetProtocol::Ipv4 => {}
             EthernetProtocol::Ipv6 | EthernetProtocol::Unknown(_) => {
                 return Err(DropReason::Receiver);
             }
         }
-        let here = self.beside.get(uplink).into_iter().flatten();
-        let there = here.filter(|(mac, _)| is_group(to) || **mac == to);
-        let (mut network, mut ways) = (None, Vec::new());
-        for (_, (id, way)) in there {
+        let local_nics = self.external_nics.get(uplink).into_iter().flatten();
+        let destinations = local_nics.filter(|(mac, _)| is_group(to) || **mac == to);
+        let (mut network, mut routes) = (None, Vec::new());
+        for (_, (id, route)) in destinations {
             network = network.or(Some(*id));
-            ways.push(way.clone());
+            routes.push(route.clone());
         }
-        accepted_frame(network.ok_or(DropReason::Receiver)?, frame, ways)
+        accepted_frame(network.ok_or(DropReason::Receiver)?, frame, routes)
     }
 
     /// Parses the frame as a notice from another host's gateway about a network with known
     /// members. `None` for any other frame.
-    pub fn note<'a>(
+    pub fn parse_notice<'a>(
         &self,
         kind: u16,
         network: [u8; 16],
         frame: &'a [u8],
     ) -> Option<(NetworkId, &'a [u8])> {
-        let note = frames::said_as(kind.into(), GATEWAY_MAC, frame)?;
-        Some((self.network(network)?, note))
+        let notice = frames::payload_if_matches(kind.into(), GATEWAY_MAC, frame)?;
+        Some((self.network(network)?, notice))
     }
 
     /// Returns the policy of a local NIC.
-    pub fn gate(&self, cable: &str, slot: u8) -> Option<&NicPolicy> {
-        self.gates.get(cable)?.get(&slot)
+    pub fn nic_policy(&self, socket_id: &str, slot: u8) -> Option<&NicPolicy> {
+        self.policies.get(socket_id)?.get(&slot)
     }
 
     /// Returns the IPv4 address of the guest that sent an IPv4 or IPv6 packet.
@@ -361,14 +370,14 @@ impl Fabric {
 
     /// Returns the NIC socket id of the VM that has home network `number` and a NIC with this slot
     /// and MAC.
-    pub fn machine(&self, number: u32, slot: u8, mac: [u8; 6]) -> Option<&str> {
-        self.speakers.get(&(number, slot, mac))?.as_deref()
+    pub fn find_vm(&self, number: u32, slot: u8, mac: [u8; 6]) -> Option<&str> {
+        self.vms_by_nic.get(&(number, slot, mac))?.as_deref()
     }
 
     /// The network of a NIC socket's lowest slot. VMs of different tenants therefore never share a
     /// home network.
-    pub fn home<'a>(&'a self, cable: &'a NicSocketSpec) -> Option<&'a Network> {
-        home(&self.state, cable)
+    pub fn home<'a>(&'a self, nic_socket: &'a NicSocketSpec) -> Option<&'a Network> {
+        home(&self.state, nic_socket)
     }
 
     /// Returns the NIC's network from the directory, or from the node's assignment until the
@@ -379,8 +388,8 @@ impl Fabric {
 
     /// The route to `to`, and its MAC. Local NICs take precedence, even if they are not in the
     /// directory yet. Neighbours come next, then the targets of published ports.
-    pub fn way_to(&self, network: NetworkId, to: Ipv4Addr) -> Option<(FrameRoute, [u8; 6])> {
-        self.ends.get(&(network, to)).map(|end| (end.way.clone(), end.mac))
+    pub fn route_to(&self, network: NetworkId, to: Ipv4Addr) -> Option<(FrameRoute, [u8; 6])> {
+        self.ports.get(&(network, to)).map(|port| (port.route.clone(), port.mac))
     }
 
     /// Returns the route to a unicast MAC, or the routes to all members for a group MAC.
@@ -389,15 +398,15 @@ impl Fabric {
             return self.members.get(&network).into_iter().flatten().cloned().collect();
         }
         let address = self.addresses.get(&(network, to));
-        let end = address.and_then(|address| self.ends.get(&(network, *address)));
-        end.map(|end| end.way.clone()).into_iter().collect()
+        let port = address.and_then(|address| self.ports.get(&(network, *address)));
+        port.map(|port| port.route.clone()).into_iter().collect()
     }
 
     /// Builds the reply to a NIC's ARP request.
     fn resolve(&self, nic: &Nic, packet: &[u8]) -> Result<Vec<u8>, DropReason> {
-        let wanted = frames::asked(nic, packet)?;
+        let wanted = frames::arp_request_target(nic, packet)?;
         let mac = self.mac_of(nic, wanted).ok_or(DropReason::Receiver)?;
-        Ok(frames::answer(nic, wanted, mac))
+        Ok(frames::arp_reply(nic, wanted, mac))
     }
 
     /// The MAC for an address on the NIC's network.
@@ -405,7 +414,7 @@ impl Fabric {
         if self.network_of(nic).is_some_and(|network| network.gateway == wanted) {
             return Some(GATEWAY_MAC);
         }
-        self.ends.get(&(nic.network, wanted)).map(|end| end.mac)
+        self.ports.get(&(nic.network, wanted)).map(|port| port.mac)
     }
 
     /// Finds a network with local or remote members by the first half of its id.
@@ -413,26 +422,26 @@ impl Fabric {
         let mut first = [0; 32];
         first[..16].copy_from_slice(&half);
         let from = (NetworkId::from_bytes(first), Ipv4Addr::UNSPECIFIED);
-        let ((network, _), _) = self.ends.range(from..).next()?;
+        let ((network, _), _) = self.ports.range(from..).next()?;
         network.as_bytes().starts_with(&half).then_some(*network)
     }
 }
 
 impl FrameRoute {
-    fn is_to(&self, cable: &str, nic: u8) -> bool {
-        matches!(self, FrameRoute::Cable { word, slot } if word == cable && *slot == nic)
+    fn is_to(&self, other_id: &str, nic: u8) -> bool {
+        matches!(self, FrameRoute::NicSocket { socket_id: word, slot } if word == other_id && *slot == nic)
     }
 }
 
 impl AcceptedFrame {
     /// Whether the frame is forwarded as a broadcast or multicast.
-    pub fn is_for_all(&self) -> bool {
-        let answered = self.ways.iter().any(|way| matches!(way, FrameRoute::Back(_)));
+    pub fn is_broadcast(&self) -> bool {
+        let answered = self.routes.iter().any(|route| matches!(route, FrameRoute::Reply(_)));
         !answered && self.frame.first_chunk::<6>().is_some_and(|to| is_group(*to))
     }
 
     /// Whether the gateway of any host sent the frame.
-    pub fn is_of_gateway(&self) -> bool {
+    pub fn is_from_gateway(&self) -> bool {
         self.frame.get(6..12) == Some(GATEWAY_MAC.as_slice())
     }
 }
@@ -460,19 +469,19 @@ fn network_of<'a>(state: &'a NetworkState, nic: &'a Nic) -> Option<&'a Network> 
     state.directory.networks.get(&nic.network).or(nic.found.as_deref())
 }
 
-fn home<'a>(state: &'a NetworkState, cable: &'a NicSocketSpec) -> Option<&'a Network> {
-    network_of(state, cable.nics.iter().min_by_key(|nic| nic.slot)?)
+fn home<'a>(state: &'a NetworkState, nic_socket: &'a NicSocketSpec) -> Option<&'a Network> {
+    network_of(state, nic_socket.nics.iter().min_by_key(|nic| nic.slot)?)
 }
 
 fn accepted_frame(
     network: NetworkId,
     frame: Vec<u8>,
-    ways: Vec<FrameRoute>,
+    routes: Vec<FrameRoute>,
 ) -> Result<AcceptedFrame, DropReason> {
-    if ways.is_empty() {
+    if routes.is_empty() {
         Err(DropReason::Receiver)
     } else {
-        Ok(AcceptedFrame { network, frame, ways })
+        Ok(AcceptedFrame { network, frame, routes })
     }
 }
 

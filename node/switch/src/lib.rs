@@ -39,8 +39,8 @@ pub use state::{
 
 use berth_node_base::control::{self, ControlError, ControlLink};
 use berth_node_base::error_chain::with_causes;
-use berth_node_base::nic::{cables, tap_name};
-use berth_node_base::tap::is_any_there;
+use berth_node_base::nic::{nic_socket_directory, tap_name};
+use berth_node_base::tap::any_exists;
 use berth_node_base::validation::{OptionsError, absolute, word};
 use datapath::Datapath;
 use dhcp_leases::DhcpLeases;
@@ -169,17 +169,17 @@ impl Options {
 
 impl UplinkOptions {
     fn check(&self, name: &str) -> Result<(), OptionsError> {
-        let ways: Vec<&String> =
+        let settings: Vec<&String> =
             [&self.bridge, &self.interface, &self.tap].into_iter().flatten().collect();
-        let [way] = ways.as_slice() else {
+        let [setting] = settings.as_slice() else {
             let rule = "must have exactly one of `bridge`, `interface` and `tap`";
             return Err(OptionsError::Refused { option: "uplinks", value: name.to_owned(), rule });
         };
-        if (1..=INTERFACE_NAME_MAX).contains(&way.len()) && !way.contains(['/', ' ']) {
+        if (1..=INTERFACE_NAME_MAX).contains(&setting.len()) && !setting.contains(['/', ' ']) {
             return Ok(());
         }
         let rule = "must be the name of a host interface, at most 15 bytes long";
-        Err(OptionsError::Refused { option: "uplinks", value: (*way).clone(), rule })
+        Err(OptionsError::Refused { option: "uplinks", value: (*setting).clone(), rule })
     }
 }
 
@@ -195,14 +195,14 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
         path: options.state_directory.clone(),
         source,
     })?;
-    let kept = SwitchStateFile::load(&options.state_directory)
+    let state_file = SwitchStateFile::load(&options.state_directory)
         .map_err(|(path, source)| SwitchError::Kept { path, source })?;
     // Bind first, so that a switch that is already running keeps its NIC sockets.
     let listener = control::bind(&socket(&options.run_directory)).await?;
-    let mut switch = Switch::start(&options, kept).await?;
-    let writing = actix_rt::spawn(switch.kept.write());
-    let _hearing = switch.wires.hear();
-    let generation = switch.kept.held().generation.0;
+    let mut switch = Switch::start(&options, state_file).await?;
+    let writing = actix_rt::spawn(switch.state_file.write());
+    let _receiving = switch.datapath.spawn_tunnel_receiver();
+    let generation = switch.state_file.current().generation.0;
     tracing::info!(generation, "switch started with its saved state");
     tokio::pin!(shutdown);
     // Only one node configures the switch, so a new connection replaces the previous connection.
@@ -233,20 +233,20 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
 
 /// All components of the switch, and their network state.
 struct Switch {
-    kept: SwitchStateFile,
+    state_file: SwitchStateFile,
     tunnel: Option<Arc<Tunnel>>,
-    wires: Arc<Datapath>,
+    datapath: Arc<Datapath>,
     gateway: Arc<Gateway>,
     /// Owns the uplinks, which the datapath uses for as long as this value lives.
-    lending: DhcpLeases,
-    introduction: SwitchInfo,
+    dhcp_leases: DhcpLeases,
+    info: SwitchInfo,
     /// The reason why the kernel driver is unavailable. It is logged and cleared once a VM needs
     /// that driver.
-    no_kernel: Option<io::Error>,
+    kernel_error: Option<io::Error>,
 }
 
 impl Switch {
-    async fn start(options: &Options, kept: SwitchStateFile) -> Result<Switch, SwitchError> {
+    async fn start(options: &Options, state_file: SwitchStateFile) -> Result<Switch, SwitchError> {
         let tunnel = match options.tunnel {
             Some(address) => Some(
                 Tunnel::open(address, &options.state_directory)
@@ -255,50 +255,51 @@ impl Switch {
             ),
             None => None,
         };
-        let nothing = Fabric::new(Arc::default(), None);
-        let wires = Arc::new(Datapath::new(nothing, tunnel.clone()));
-        let (drivers, no_kernel) = drivers(options, &wires);
-        wires.drive(drivers);
-        let uplinks = Uplinks::open(&options.uplinks, &wires);
-        wires.lead_out(&uplinks);
+        let empty = Fabric::new(Arc::default(), None);
+        let datapath = Arc::new(Datapath::new(empty, tunnel.clone()));
+        let (drivers, kernel_error) = drivers(options, &datapath);
+        datapath.set_drivers(drivers);
+        let uplinks = Uplinks::open(&options.uplinks, &datapath);
+        datapath.set_uplinks(&uplinks);
         let publishing = PublishOptions {
             namespace: options.publish_namespace.clone(),
             own_ports: options.own_ports.clone(),
         };
-        let gateway = Gateway::new(Arc::clone(&wires), DnsServer::new(), publishing);
-        if no_kernel.is_none()
+        let gateway = Gateway::new(Arc::clone(&datapath), DnsServer::new(), publishing);
+        if kernel_error.is_none()
             && let Err(error) = gateway.use_kernel_tcp().await
         {
             tracing::info!(%error, "the gateway uses its user-space TCP stack");
         }
-        wires.lead_to(&gateway);
+        datapath.set_gateway(&gateway);
         let own = tunnel.as_ref().map(|tunnel| tunnel.own());
-        let vxlan = options.vxlan.filter(|_| no_kernel.is_none());
+        let vxlan = options.vxlan.filter(|_| kernel_error.is_none());
         let address = own.map(|own| own.address.ip());
-        let introduction = SwitchInfo {
+        let info = SwitchInfo {
             switch: own,
             vxlan: address.zip(vxlan).map(SocketAddr::from),
             own_ports: options.own_ports.clone(),
             publish_namespace: options.publish_namespace.clone(),
         };
-        let lending = DhcpLeases::new(uplinks);
-        let mut switch = Switch { kept, tunnel, wires, gateway, lending, introduction, no_kernel };
-        switch.follow();
+        let dhcp_leases = DhcpLeases::new(uplinks);
+        let mut switch =
+            Switch { state_file, tunnel, datapath, gateway, dhcp_leases, info, kernel_error };
+        switch.apply_state();
         Ok(switch)
     }
 
     /// Applies the stored network state to all components.
-    fn follow(&mut self) {
-        let fabric = Fabric::new(self.kept.held().state, self.introduction.switch);
+    fn apply_state(&mut self) {
+        let fabric = Fabric::new(self.state_file.current().state, self.info.switch);
         if let Some(tunnel) = &self.tunnel {
-            tunnel.know(fabric.hosts());
+            tunnel.set_peers(fabric.hosts());
         }
-        self.wires.follow(fabric);
-        let fabric = self.wires.fabric();
+        self.datapath.follow(fabric);
+        let fabric = self.datapath.fabric();
         self.gateway.follow(&fabric);
-        self.lending.follow(&fabric);
-        let taps = || fabric.state().cables.keys().map(|word| tap_name(word));
-        if let Some(error) = self.no_kernel.take_if(|_| is_any_there(taps())) {
+        self.dhcp_leases.follow(&fabric);
+        let taps = || fabric.state().cables.keys().map(|socket_id| tap_name(socket_id));
+        if let Some(error) = self.kernel_error.take_if(|_| any_exists(taps())) {
             let advice = "run the switch as root, like the node";
             tracing::warn!(%error, advice, "container VMs with taps have no network");
         }
@@ -312,46 +313,54 @@ impl Switch {
             ToSwitch::Count => {
                 // The node polls the counters periodically, so use each poll to retry failed
                 // connections.
-                self.wires.plug_in();
+                self.datapath.sync_drivers();
                 self.count()
             }
-            ToSwitch::Introduce => FromSwitch::Reached(self.introduction.clone()),
-            ToSwitch::Change(change) => match self.kept.take(*change) {
+            ToSwitch::Introduce => FromSwitch::Reached(self.info.clone()),
+            ToSwitch::Change(change) => match self.state_file.apply(*change) {
                 Ok(()) => {
-                    self.follow();
+                    self.apply_state();
                     self.count()
                 }
                 Err(reason) => FromSwitch::Refused { reason },
             },
-            ToSwitch::Lease { word, slot } => self.lending.answer(&self.wires.fabric(), word, slot),
+            ToSwitch::Lease { word: socket_id, slot } => {
+                self.dhcp_leases.answer(&self.datapath.fabric(), socket_id, slot)
+            }
         };
         vec![answer]
     }
 
     fn state_messages(&self) -> Vec<FromSwitch> {
-        let Configuration { generation, state } = self.kept.held();
+        let Configuration { generation, state } = self.state_file.current();
         let parts = state.changes_since(&Configuration::default());
         let parts = parts.into_iter().map(|part| FromSwitch::Told(Box::new(part)));
         parts.chain([FromSwitch::Holds(generation)]).collect()
     }
 
     fn count(&self) -> FromSwitch {
-        FromSwitch::Kept { generation: self.kept.held().generation, counts: self.wires.counts() }
+        FromSwitch::Kept {
+            generation: self.state_file.current().generation,
+            counts: self.datapath.counts(),
+        }
     }
 }
 
 /// Opens the drivers, starting with the kernel driver, which serves VMs that have taps. If that
 /// driver is unavailable, also returns the reason. This is harmless as long as no VM has a tap.
-fn drivers(options: &Options, wires: &Arc<Datapath>) -> (Vec<Arc<dyn Driver>>, Option<io::Error>) {
+fn drivers(
+    options: &Options,
+    datapath: &Arc<Datapath>,
+) -> (Vec<Arc<dyn Driver>>, Option<io::Error>) {
     let mut drivers: Vec<Arc<dyn Driver>> = Vec::new();
-    let opened = KernelDriver::open(wires, options.vxlan, &options.uplinks);
-    let no_kernel = opened.map(|kernel| drivers.push(kernel)).err();
-    if let Some(error) = no_kernel.as_ref().filter(|_| options.vxlan.is_some()) {
+    let opened = KernelDriver::open(datapath, options.vxlan, &options.uplinks);
+    let kernel_error = opened.map(|kernel| drivers.push(kernel)).err();
+    if let Some(error) = kernel_error.as_ref().filter(|_| options.vxlan.is_some()) {
         tracing::warn!(%error,
             "kernel forwarding is unavailable; the switch forwards all frames itself");
     }
-    drivers.push(SocketDriver::new(cables(&options.run_directory), wires));
-    (drivers, no_kernel)
+    drivers.push(SocketDriver::new(nic_socket_directory(&options.run_directory), datapath));
+    (drivers, kernel_error)
 }
 
 async fn admit(stream: UnixStream) -> Option<ControlLink> {
@@ -384,7 +393,7 @@ async fn answer(
     let parts = switch.answer(message);
     // The node starts a container once it has the response, and the container's first frame must
     // not be lost.
-    switch.wires.applied().await;
+    switch.datapath.applied().await;
     for part in parts {
         link.send(&part).await?;
     }

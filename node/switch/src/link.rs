@@ -19,7 +19,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Interval for polling the switch for pending DHCP leases.
 const LEASE_PERIOD: Duration = Duration::from_millis(200);
 /// Timeout for each further message while the switch sends its full state.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An address leased from a DHCP server on an external network.
 pub type DhcpLease = (Ipv4Addr, GuestLease);
@@ -49,14 +49,14 @@ impl SwitchStatus {
 
 /// The state of the node's connection to the switch.
 struct SwitchClient {
-    wanted: watch::Receiver<Option<Arc<NetworkState>>>,
-    seen: watch::Sender<SwitchStatus>,
-    wishes: mpsc::UnboundedReceiver<LeaseRequest>,
+    desired: watch::Receiver<Option<Arc<NetworkState>>>,
+    status: watch::Sender<SwitchStatus>,
+    lease_requests: mpsc::UnboundedReceiver<LeaseRequest>,
     /// Lease requests that are not yet answered.
-    open: Vec<LeaseRequest>,
+    pending_leases: Vec<LeaseRequest>,
     metrics: NodeMetrics,
     /// The last logged connection error, kept to avoid logging it repeatedly.
-    missed: Option<String>,
+    last_error: Option<String>,
 }
 
 /// Keeps the switch in sync with the desired network state, and publishes the switch's status.
@@ -64,25 +64,31 @@ struct SwitchClient {
 /// when the sender of the desired state is dropped.
 pub async fn run_switch_client(
     run_directory: PathBuf,
-    wanted: watch::Receiver<Option<Arc<NetworkState>>>,
-    seen: watch::Sender<SwitchStatus>,
-    wishes: mpsc::UnboundedReceiver<LeaseRequest>,
+    desired: watch::Receiver<Option<Arc<NetworkState>>>,
+    status: watch::Sender<SwitchStatus>,
+    lease_requests: mpsc::UnboundedReceiver<LeaseRequest>,
     metrics: NodeMetrics,
 ) {
     let path = socket(&run_directory);
-    let mut attendant =
-        SwitchClient { wanted, seen, wishes, open: Vec::new(), metrics, missed: None };
+    let mut client = SwitchClient {
+        desired,
+        status,
+        lease_requests,
+        pending_leases: Vec::new(),
+        metrics,
+        last_error: None,
+    };
     let mut clock = interval(PERIOD);
     loop {
         clock.tick().await;
-        let Err(error) = attendant.run_connection(&path, &mut clock).await else { return };
+        let Err(error) = client.run_connection(&path, &mut clock).await else { return };
         let error = with_causes(&error);
-        attendant.drop_abandoned_requests();
-        attendant.metrics.switch_connected.set(0);
-        attendant.seen.send_if_modified(|seen| seen.introduction.take().is_some());
-        if attendant.missed.as_ref() != Some(&error) {
+        client.drop_abandoned_requests();
+        client.metrics.switch_connected.set(0);
+        client.status.send_if_modified(|status| status.introduction.take().is_some());
+        if client.last_error.as_ref() != Some(&error) {
             tracing::warn!(error, "cannot connect to the switch");
-            attendant.missed = Some(error);
+            client.last_error = Some(error);
         }
     }
 }
@@ -90,10 +96,10 @@ pub async fn run_switch_client(
 impl SwitchClient {
     /// Drops cancelled lease requests, which would otherwise pile up while the switch is down.
     fn drop_abandoned_requests(&mut self) {
-        while let Ok(wish) = self.wishes.try_recv() {
-            self.open.push(wish);
+        while let Ok(request) = self.lease_requests.try_recv() {
+            self.pending_leases.push(request);
         }
-        self.open.retain(|wish| !wish.answer.is_closed());
+        self.pending_leases.retain(|request| !request.answer.is_closed());
     }
 
     async fn run_connection(
@@ -104,27 +110,27 @@ impl SwitchClient {
         let mut link = ControlLink::connect(path, &hello()).await?;
         tracing::info!("connected to the switch");
         self.metrics.switch_connected.set(1);
-        self.missed = None;
-        self.take(link.ask(&ToSwitch::Introduce).await?);
-        let mut held = self.poll_status(&mut link).await?;
+        self.last_error = None;
+        self.apply_response(link.ask(&ToSwitch::Introduce).await?);
+        let mut current = self.poll_status(&mut link).await?;
         let mut lease_clock = interval(LEASE_PERIOD);
         loop {
-            let wanted = self.wanted.borrow_and_update().clone();
-            if let Some(state) = wanted.filter(|state| *state != held.state) {
-                let Some(next) = self.sync_state(&mut link, &held, state).await? else {
+            let desired = self.desired.borrow_and_update().clone();
+            if let Some(state) = desired.filter(|state| *state != current.state) {
+                let Some(next) = self.sync_state(&mut link, &current, state).await? else {
                     clock.tick().await;
-                    held = self.poll_status(&mut link).await?;
+                    current = self.poll_status(&mut link).await?;
                     continue;
                 };
-                held = next;
+                current = next;
             }
             tokio::select! {
-                changed = self.wanted.changed() => if changed.is_err() {
+                changed = self.desired.changed() => if changed.is_err() {
                     return Ok(());
                 },
-                Some(wish) = self.wishes.recv() => self.open.push(wish),
-                _ = lease_clock.tick(), if !self.open.is_empty() => self.lease(&mut link).await?,
-                _ = clock.tick() => self.take(link.ask(&ToSwitch::Count).await?),
+                Some(request) = self.lease_requests.recv() => self.pending_leases.push(request),
+                _ = lease_clock.tick(), if !self.pending_leases.is_empty() => self.poll_leases(&mut link).await?,
+                _ = clock.tick() => self.apply_response(link.ask(&ToSwitch::Count).await?),
             }
         }
     }
@@ -134,11 +140,11 @@ impl SwitchClient {
     async fn sync_state(
         &self,
         link: &mut ControlLink,
-        held: &Configuration,
+        current: &Configuration,
         state: Arc<NetworkState>,
     ) -> Result<Option<Configuration>, ControlError> {
-        let mut generation = held.generation;
-        for change in state.changes_since(held) {
+        let mut generation = current.generation;
+        for change in state.changes_since(current) {
             generation = change.generation;
             match link.ask(&ToSwitch::Change(Box::new(change))).await? {
                 FromSwitch::Refused { reason } => {
@@ -149,10 +155,10 @@ impl SwitchClient {
                 | FromSwitch::Told(_)
                 | FromSwitch::Holds(_)
                 | FromSwitch::Reached(_)
-                | FromSwitch::Leased { .. }) => self.take(answer),
+                | FromSwitch::Leased { .. }) => self.apply_response(answer),
             }
         }
-        self.seen.send_modify(|seen| seen.uses = Some(Arc::clone(&state)));
+        self.status.send_modify(|status| status.uses = Some(Arc::clone(&state)));
         Ok(Some(Configuration { generation, state }))
     }
 
@@ -168,30 +174,30 @@ impl SwitchClient {
                 | FromSwitch::Refused { .. }
                 | FromSwitch::Reached(_)
                 | FromSwitch::Leased { .. } => {
-                    self.take(answer);
+                    self.apply_response(answer);
                     return Ok(Configuration::default());
                 }
             }
-            let next = tokio::time::timeout(ANSWER_LIMIT, link.receive()).await;
+            let next = tokio::time::timeout(RESPONSE_TIMEOUT, link.receive()).await;
             let next = next.map_err(|_| ControlError::TimedOut("send its full state"))?;
             answer = next?.ok_or(ControlError::ClosedEarly)?;
         };
-        self.show(generation);
+        self.record_generation(generation);
         let state = Arc::new(state);
-        self.seen.send_modify(|seen| seen.uses = Some(Arc::clone(&state)));
+        self.status.send_modify(|status| status.uses = Some(Arc::clone(&state)));
         Ok(Configuration { generation, state })
     }
 
     /// Polls the switch for the leases that callers are waiting for.
-    async fn lease(&mut self, link: &mut ControlLink) -> Result<(), ControlError> {
-        self.open.retain(|wish| !wish.answer.is_closed());
+    async fn poll_leases(&mut self, link: &mut ControlLink) -> Result<(), ControlError> {
+        self.pending_leases.retain(|pending| !pending.answer.is_closed());
         let mut at = 0;
-        while let Some(LeaseRequest { word, slot, .. }) = self.open.get(at) {
-            let question = ToSwitch::Lease { word: word.clone(), slot: *slot };
-            match link.ask(&question).await? {
+        while let Some(LeaseRequest { word, slot, .. }) = self.pending_leases.get(at) {
+            let request = ToSwitch::Lease { word: word.clone(), slot: *slot };
+            match link.ask(&request).await? {
                 FromSwitch::Leased { address, lease } => {
                     // The caller may have just cancelled the request.
-                    let _ = self.open.swap_remove(at).answer.send((address, lease));
+                    let _ = self.pending_leases.swap_remove(at).answer.send((address, lease));
                 }
                 FromSwitch::Refused { .. }
                 | FromSwitch::Told(_)
@@ -203,30 +209,30 @@ impl SwitchClient {
         Ok(())
     }
 
-    fn take(&self, answer: FromSwitch) {
+    fn apply_response(&self, answer: FromSwitch) {
         match answer {
-            FromSwitch::Holds(generation) => self.show(generation),
+            FromSwitch::Holds(generation) => self.record_generation(generation),
             FromSwitch::Kept { generation, counts } => {
-                self.show(generation);
+                self.record_generation(generation);
                 self.metrics.switch_counted(&counts.frames, &counts.dropped);
-                let whole = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-                self.metrics.switch_connections.set(whole(counts.connections));
-                self.metrics.switch_ports_unserved.set(whole(counts.ports_unserved));
-                self.metrics.switch_kernel_networks.set(whole(counts.kernel_networks));
-                self.metrics.switch_leases.set(whole(counts.leases));
+                let to_gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
+                self.metrics.switch_connections.set(to_gauge(counts.connections));
+                self.metrics.switch_ports_unserved.set(to_gauge(counts.ports_unserved));
+                self.metrics.switch_kernel_networks.set(to_gauge(counts.kernel_networks));
+                self.metrics.switch_leases.set(to_gauge(counts.leases));
             }
             FromSwitch::Refused { reason } => {
                 tracing::warn!(reason, "the switch rejected a request")
             }
             FromSwitch::Reached(introduction) => {
-                self.seen.send_modify(|seen| seen.introduction = Some(introduction));
+                self.status.send_modify(|status| status.introduction = Some(introduction));
             }
             // Unsolicited responses are ignored.
             FromSwitch::Told(_) | FromSwitch::Leased { .. } => {}
         }
     }
 
-    fn show(&self, generation: Generation) {
+    fn record_generation(&self, generation: Generation) {
         self.metrics.switch_generation.set(i64::try_from(generation.0).unwrap_or(i64::MAX));
     }
 }

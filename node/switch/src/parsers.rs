@@ -15,7 +15,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-const CABLE: &str = "00000000000000aa";
+const SOCKET_ID: &str = "00000000000000aa";
 const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(10, 0, 0, 0), prefix: 24 };
 const SUBNET6: Subnet6 =
     Subnet6 { address: Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0), prefix: 64 };
@@ -73,9 +73,9 @@ fn state() -> NetworkState {
         directory.networks.insert(network.id, network);
     }
     let container = ContainerId::from_bytes([1; 32]);
-    let cable = NicSocketSpec { container, nics, dns: Vec::new(), ports: Vec::new() };
+    let nic_socket = NicSocketSpec { container, nics, dns: Vec::new(), ports: Vec::new() };
     NetworkState {
-        cables: [(CABLE.to_owned(), cable)].into(),
+        cables: [(SOCKET_ID.to_owned(), nic_socket)].into(),
         directory,
         way_out: true,
         ..NetworkState::default()
@@ -115,15 +115,19 @@ fn frames() {
     let solicitation = framed(&solicitation, mac_of(OWN), [0x33, 0x33, 0xff, 0, 0, 3]);
 
     let fabric = Fabric::new(Arc::new(state()), None);
-    let gate = fabric.gate(CABLE, 0).unwrap();
-    let mut sieve = PacketFilter::default();
+    let policy = fabric.nic_policy(SOCKET_ID, 0).unwrap();
+    let mut filter = PacketFilter::default();
     let seeds = [tagged(&unicast, 2), unicast, outward, question(OWN, GATEWAY), solicitation];
     Fuzz::new(seeds).run(|input| {
         let mut frame = input.to_vec();
-        let _passes = sieve.enters(gate, &mut frame, Duration::ZERO);
-        let passage = fabric.forward_from_cable(CABLE, frame).map_err(DropReason::name)?;
-        let mut frame = passage.frame;
-        if sieve.leaves(gate, &mut frame, Duration::ZERO) { Ok(frame) } else { Err("trust") }
+        let _passes = filter.filter_ingress(policy, &mut frame, Duration::ZERO);
+        let forwarded = fabric.forward_from_vm(SOCKET_ID, frame).map_err(DropReason::name)?;
+        let mut frame = forwarded.frame;
+        if filter.filter_egress(policy, &mut frame, Duration::ZERO) {
+            Ok(frame)
+        } else {
+            Err("trust")
+        }
     });
 }
 
@@ -154,7 +158,7 @@ fn large_segments() {
 }
 
 #[test]
-fn frames_of_the_building() {
+fn external_network_frames() {
     let mut state = state();
     for network in state.directory.networks.values_mut() {
         network.outer =
@@ -167,7 +171,7 @@ fn frames_of_the_building() {
 }
 
 #[test]
-fn questions_for_names() {
+fn dns_queries() {
     let question = |labels: &[&str], kind: u8| {
         let mut message = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         for label in labels {
@@ -186,6 +190,6 @@ fn questions_for_names() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (names, state) = (DnsServer::new(), Arc::new(state()));
     Fuzz::new(seeds).run(|input| {
-        runtime.block_on(names.answer(&state, CABLE, input, false)).ok_or("no answer")
+        runtime.block_on(names.answer(&state, SOCKET_ID, input, false)).ok_or("no answer")
     });
 }

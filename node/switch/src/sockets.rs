@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 /// Length of each VM's outgoing frame queue. The kernel queues only a few datagrams, fewer than a
 /// TCP burst.
-const WAITING_MAX: usize = 1024;
+const QUEUE_MAX: usize = 1024;
 /// How long a TCP segment waits for the rest of its burst.
 const BURST_TIMEOUT: Duration = Duration::from_millis(1);
 
@@ -41,10 +41,10 @@ pub struct SocketDriver {
     directory: PathBuf,
     /// A descriptor of `directory`. Socket paths are limited to 107 bytes, and paths through
     /// `/proc/self/fd` are short.
-    opened: OnceLock<OwnedFd>,
+    directory_fd: OnceLock<OwnedFd>,
     /// Weak, because the datapath owns this driver.
-    wires: Weak<Datapath>,
-    plugs: Mutex<BTreeMap<String, ServedSocket>>,
+    datapath: Weak<Datapath>,
+    sockets: Mutex<BTreeMap<String, ServedSocket>>,
 }
 
 /// A NIC socket that is being served.
@@ -55,14 +55,15 @@ struct ServedSocket {
 
 impl SocketDriver {
     /// Creates a driver without NIC sockets.
-    pub fn new(directory: PathBuf, wires: &Arc<Datapath>) -> Arc<SocketDriver> {
-        let (opened, wires, plugs) = (OnceLock::new(), Arc::downgrade(wires), Mutex::default());
-        Arc::new(SocketDriver { directory, opened, wires, plugs })
+    pub fn new(directory: PathBuf, datapath: &Arc<Datapath>) -> Arc<SocketDriver> {
+        let (directory_fd, datapath, sockets) =
+            (OnceLock::new(), Arc::downgrade(datapath), Mutex::default());
+        Arc::new(SocketDriver { directory, directory_fd, datapath, sockets })
     }
 
-    fn plug(&self, word: &str) -> io::Result<ServedSocket> {
-        let place = self.place()?;
-        let path = place.join(format!("{word}.switch"));
+    fn bind_socket(&self, socket_id: &str) -> io::Result<ServedSocket> {
+        let short_directory = self.short_directory()?;
+        let path = short_directory.join(format!("{socket_id}.switch"));
         // Remove a stale socket left by a previous switch process.
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -71,48 +72,51 @@ impl SocketDriver {
         let socket = UnixDatagram::bind(&path)?;
         // Each hypervisor runs as a different user.
         fs::set_permissions(&path, Permissions::from_mode(0o666))?;
-        let (outgoing, frames) = mpsc::channel(WAITING_MAX);
-        let (wires, word) = (self.wires.clone(), word.to_owned());
+        let (outgoing, frames) = mpsc::channel(QUEUE_MAX);
+        let (datapath, socket_id) = (self.datapath.clone(), socket_id.to_owned());
         let serving = Task::spawn(async move {
-            let machine = place.join(format!("{word}.vm"));
+            let vm_socket = short_directory.join(format!("{socket_id}.vm"));
             tokio::select! {
-                () = read(&socket, &word, &machine, &wires) => {}
-                () = write(&socket, &word, &machine, frames, &wires) => {}
+                () = read(&socket, &socket_id, &vm_socket, &datapath) => {}
+                () = write(&socket, &socket_id, &vm_socket, frames, &datapath) => {}
             }
         });
         Ok(ServedSocket { outgoing, serving })
     }
 
     /// Returns a short path to the socket directory, through `/proc/self/fd`.
-    fn place(&self) -> io::Result<PathBuf> {
-        let opened = match self.opened.get() {
-            Some(opened) => opened,
+    fn short_directory(&self) -> io::Result<PathBuf> {
+        let directory_fd = match self.directory_fd.get() {
+            Some(directory_fd) => directory_fd,
             None => {
                 let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-                let opened = rustix::fs::open(self.directory.as_path(), flags, Mode::empty())?;
-                self.opened.get_or_init(|| opened)
+                let directory_fd =
+                    rustix::fs::open(self.directory.as_path(), flags, Mode::empty())?;
+                self.directory_fd.get_or_init(|| directory_fd)
             }
         };
-        Ok(PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd())))
+        Ok(PathBuf::from(format!("/proc/self/fd/{}", directory_fd.as_raw_fd())))
     }
 
-    fn plugs(&self) -> MutexGuard<'_, BTreeMap<String, ServedSocket>> {
-        self.plugs.lock().unwrap_or_else(PoisonError::into_inner)
+    fn sockets(&self) -> MutexGuard<'_, BTreeMap<String, ServedSocket>> {
+        self.sockets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Driver for SocketDriver {
     fn follow(&self, fabric: &Arc<Fabric>) {
-        let cables = &fabric.state().cables;
-        let mut plugs = self.plugs();
-        plugs.retain(|word, plug| cables.contains_key(word) && !plug.serving.is_over());
-        for word in cables.keys() {
-            if plugs.contains_key(word) {
+        let nic_sockets = &fabric.state().cables;
+        let mut sockets = self.sockets();
+        sockets.retain(|socket_id, plug| {
+            nic_sockets.contains_key(socket_id) && !plug.serving.is_finished()
+        });
+        for socket_id in nic_sockets.keys() {
+            if sockets.contains_key(socket_id) {
                 continue;
             }
-            match self.plug(word) {
-                Ok(plug) => drop(plugs.insert(word.clone(), plug)),
-                Err(error) => tracing::warn!(%error, cable = word, "cannot bind a NIC socket"),
+            match self.bind_socket(socket_id) {
+                Ok(plug) => drop(sockets.insert(socket_id.clone(), plug)),
+                Err(error) => tracing::warn!(%error, cable = socket_id, "cannot bind a NIC socket"),
             }
         }
     }
@@ -121,12 +125,12 @@ impl Driver for SocketDriver {
         true
     }
 
-    fn serves(&self, word: &str) -> bool {
-        self.plugs().contains_key(word)
+    fn serves(&self, socket_id: &str) -> bool {
+        self.sockets().contains_key(socket_id)
     }
 
-    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), DropReason> {
-        match self.plugs().get(word) {
+    fn deliver(&self, socket_id: &str, frame: Vec<u8>) -> Result<(), DropReason> {
+        match self.sockets().get(socket_id) {
             Some(plug) => plug.outgoing.try_send(frame).map_err(|_| DropReason::Full),
             None => Err(DropReason::Unplugged),
         }
@@ -142,48 +146,49 @@ impl Driver for SocketDriver {
 }
 
 /// Reads frames from one VM and passes them to the datapath.
-async fn read(socket: &UnixDatagram, word: &str, peer: &Path, wires: &Weak<Datapath>) {
+async fn read(socket: &UnixDatagram, socket_id: &str, peer: &Path, datapath: &Weak<Datapath>) {
     let mut is_connected = false;
-    let machine = format!("{word}.vm");
+    let vm_socket = format!("{socket_id}.vm");
     let mut buffer = vec![0; offload::READ_MAX];
     let mut frames = 0;
-    let (mut buckets, began) = (NicRateLimiters::default(), Instant::now());
+    let (mut buckets, started) = (NicRateLimiters::default(), Instant::now());
     loop {
         let received = socket.recv_from(&mut buffer).await;
-        let Some(wires) = wires.upgrade() else { return };
+        let Some(datapath) = datapath.upgrade() else { return };
         match received {
             // Any hypervisor may write to the socket, so accept only datagrams from this VM's
             // socket path.
             Ok((length, sender))
-                if sender.as_pathname().is_some_and(|path| path.ends_with(&machine)) =>
+                if sender.as_pathname().is_some_and(|path| path.ends_with(&vm_socket)) =>
             {
                 // Between unconnected sockets, the kernel queues only a few datagrams and reports a
                 // full queue as writable, so both senders would spin.
                 is_connected = is_connected || socket.connect(peer).is_ok();
                 let frame = &buffer[..length];
                 let slot = slot(frame);
-                let policy = wires.fabric().gate(word, slot).map(|it| (it.rates.out, it.mtu));
+                let policy =
+                    datapath.fabric().nic_policy(socket_id, slot).map(|it| (it.rates.out, it.mtu));
                 let (rate, mtu) = policy.unwrap_or((0, MTU));
                 let mut take = |frame| {
                     frames += 1;
-                    wires.take_from_machine(word, frame);
+                    datapath.receive_from_vm(socket_id, frame);
                 };
                 if offload::is_tcp_for_gateway(frame) {
                     take(frame.to_vec());
                 } else if let Err(reason) = offload::fit(frame, mtu, take) {
-                    wires.lose(reason);
+                    datapath.count_drop(reason);
                 }
-                drop(wires);
+                drop(datapath);
                 if frames >= offload::FRAMES_PER_TURN {
                     frames = 0;
                     tokio::task::yield_now().await;
                 }
                 // While the rate limiter waits, the guest's kernel buffers outgoing frames.
-                wait(buckets.pause(slot, rate, length, began.elapsed())).await;
+                wait(buckets.pause(slot, rate, length, started.elapsed())).await;
             }
-            Ok(_) => wires.lose(DropReason::Unplugged),
+            Ok(_) => datapath.count_drop(DropReason::Unplugged),
             Err(error) => {
-                tracing::warn!(%error, cable = word, "cannot read from a NIC socket");
+                tracing::warn!(%error, cable = socket_id, "cannot read from a NIC socket");
                 return;
             }
         }
@@ -193,13 +198,13 @@ async fn read(socket: &UnixDatagram, word: &str, peer: &Path, wires: &Weak<Datap
 /// Writes queued frames to one VM, as fast as the VM accepts them.
 async fn write(
     socket: &UnixDatagram,
-    word: &str,
-    machine: &Path,
+    socket_id: &str,
+    vm_socket: &Path,
     mut frames: mpsc::Receiver<Vec<u8>>,
-    wires: &Weak<Datapath>,
+    datapath: &Weak<Datapath>,
 ) {
-    let mut is_told = false;
-    let (mut buckets, began) = (NicRateLimiters::default(), Instant::now());
+    let mut has_warned = false;
+    let (mut buckets, started) = (NicRateLimiters::default(), Instant::now());
     let mut next = None;
     loop {
         if next.is_none() {
@@ -207,23 +212,26 @@ async fn write(
         }
         let Some(mut frame) = next.take() else { return };
         let slot = slot(&frame);
-        let fabric = wires.upgrade().map(|wires| wires.fabric());
-        let policy = fabric.as_ref().and_then(|it| it.gate(word, slot));
+        let fabric = datapath.upgrade().map(|datapath| datapath.fabric());
+        let policy = fabric.as_ref().and_then(|it| it.nic_policy(socket_id, slot));
         let rate = policy.map_or(0, |it| it.rates.into);
         if let Some(policy) = policy.filter(|it| it.rates.out == 0 && it.uplink.is_none()) {
             offload::raise_mss(&mut frame, policy.mtu);
         }
         drop(fabric);
-        wait(buckets.pause(slot, rate, frame.len(), began.elapsed())).await;
+        wait(buckets.pause(slot, rate, frame.len(), started.elapsed())).await;
         let mut merged = Coalesced::new(&frame);
         if rate == 0 && merged.is_tcp_over_ipv4() {
             next = coalesce(&mut merged, &mut frames).await;
         }
-        match socket.send_to(merged.plain(), machine).await {
+        match socket.send_to(merged.plain(), vm_socket).await {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                wires.upgrade().iter().for_each(|wires| wires.lose(DropReason::Refused));
-                if !std::mem::replace(&mut is_told, true) {
-                    let cable = word;
+                datapath
+                    .upgrade()
+                    .iter()
+                    .for_each(|datapath| datapath.count_drop(DropReason::Refused));
+                if !std::mem::replace(&mut has_warned, true) {
+                    let cable = socket_id;
                     tracing::warn!(
                         cable,
                         "cannot send frames to the VM; run the switch as the node's user"

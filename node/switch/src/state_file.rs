@@ -24,7 +24,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The current state and its file.
 pub struct SwitchStateFile {
     directory: PathBuf,
-    held: watch::Sender<Configuration>,
+    current: watch::Sender<Configuration>,
 }
 
 impl SwitchStateFile {
@@ -32,42 +32,45 @@ impl SwitchStateFile {
     /// path.
     pub fn load(directory: &Path) -> Result<SwitchStateFile, (PathBuf, io::Error)> {
         let path = directory.join(FILE);
-        let held = match fs::read(&path) {
+        let current = match fs::read(&path) {
             Ok(bytes) => read(&bytes).map_err(|error| (path, error))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Configuration::default(),
             Err(error) => return Err((path, error)),
         };
-        Ok(SwitchStateFile { directory: directory.to_owned(), held: watch::Sender::new(held) })
+        Ok(SwitchStateFile {
+            directory: directory.to_owned(),
+            current: watch::Sender::new(current),
+        })
     }
 
-    pub fn held(&self) -> Configuration {
-        self.held.borrow().clone()
+    pub fn current(&self) -> Configuration {
+        self.current.borrow().clone()
     }
 
     /// Applies a change. Returns an error message if the change is not based on the current
     /// generation.
-    pub fn take(&self, change: NetworkStateChange) -> Result<(), String> {
-        let Configuration { generation, state } = self.held();
+    pub fn apply(&self, change: NetworkStateChange) -> Result<(), String> {
+        let Configuration { generation, state } = self.current();
         if change.since != generation || change.generation <= generation {
-            let (since, offered, held) = (change.since.0, change.generation.0, generation.0);
+            let (since, offered, current) = (change.since.0, change.generation.0, generation.0);
             return Err(format!(
-                "generation {offered} is based on {since}, but the current generation is {held}"
+                "generation {offered} is based on {since}, but the current generation is {current}"
             ));
         }
         let generation = change.generation;
         let mut next = NetworkState::clone(&state);
         next.change(change);
-        self.held.send_replace(Configuration { generation, state: Arc::new(next) });
+        self.current.send_replace(Configuration { generation, state: Arc::new(next) });
         Ok(())
     }
 
     /// Returns a future that writes each later change to disk. The future completes once `self` is
     /// dropped and the last change is written.
     pub fn write(&self) -> impl Future<Output = ()> + use<> {
-        let (directory, mut held) = (self.directory.clone(), self.held.subscribe());
+        let (directory, mut current) = (self.directory.clone(), self.current.subscribe());
         async move {
-            while held.changed().await.is_ok() {
-                let configuration = held.borrow_and_update().clone();
+            while current.changed().await.is_ok() {
+                let configuration = current.borrow_and_update().clone();
                 let directory = directory.clone();
                 let stored = tokio::task::spawn_blocking(move || store(&directory, &configuration));
                 let stored = stored.await.unwrap_or_else(|panic| Err(io::Error::other(panic)));
@@ -77,8 +80,8 @@ impl SwitchStateFile {
                 }
                 // The delay ends early when the sender is dropped, so that the last changes are
                 // written immediately.
-                let mut over = held.clone();
-                drop(tokio::time::timeout(PERIOD, over.wait_for(|_| false)).await);
+                let mut closed = current.clone();
+                drop(tokio::time::timeout(PERIOD, closed.wait_for(|_| false)).await);
             }
         }
     }
@@ -96,7 +99,7 @@ fn read(bytes: &[u8]) -> io::Result<Configuration> {
 
 fn store(directory: &Path, configuration: &Configuration) -> io::Result<()> {
     let sealed = envelope::seal(FORMAT, VERSION, &codec::encode(configuration));
-    let draft = directory.join(format!("{FILE}.new"));
-    fs::write(&draft, &sealed)?;
-    fs::rename(&draft, directory.join(FILE))
+    let temporary = directory.join(format!("{FILE}.new"));
+    fs::write(&temporary, &sealed)?;
+    fs::rename(&temporary, directory.join(FILE))
 }

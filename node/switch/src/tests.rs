@@ -41,12 +41,14 @@ impl Running {
     }
 }
 
-async fn in_time<T>(waited: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), waited).await.expect("it comes in time")
+async fn with_timeout<T>(waited: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(20), waited)
+        .await
+        .expect("the future completes before the timeout")
 }
 
 async fn connect(directory: &Path) -> ControlLink {
-    in_time(async {
+    with_timeout(async {
         loop {
             match ControlLink::connect(&socket(directory), &hello()).await {
                 Ok(link) => return link,
@@ -80,18 +82,18 @@ fn is_kept(answer: &FromSwitch, expected: u64) -> bool {
 }
 
 /// A VM's end of its NIC socket. The socket id is the last byte of the VM's address.
-struct Machine {
+struct Vm {
     socket: UnixDatagram,
     number: u8,
     switch: PathBuf,
 }
 
-impl Machine {
-    fn plug_in(directory: &Path, number: u8) -> Machine {
-        let place = cables(directory);
+impl Vm {
+    fn plug_in(directory: &Path, number: u8) -> Vm {
+        let place = nic_socket_directory(directory);
         std::fs::create_dir_all(&place).unwrap();
         let socket = UnixDatagram::bind(place.join(format!("{number}.vm"))).unwrap();
-        Machine { socket, number, switch: place.join(format!("{number}.switch")) }
+        Vm { socket, number, switch: place.join(format!("{number}.switch")) }
     }
 
     fn frame_to(&self, receiver: u8) -> Vec<u8> {
@@ -103,12 +105,12 @@ impl Machine {
 
     async fn send_to(&self, receiver: u8) {
         let frame = self.frame_to(receiver);
-        in_time(self.socket.send_to(&frame, &self.switch)).await.unwrap();
+        with_timeout(self.socket.send_to(&frame, &self.switch)).await.unwrap();
     }
 
     async fn receive(&self) -> Vec<u8> {
         let mut frame = vec![0; 2000];
-        let length = in_time(self.socket.recv(&mut frame)).await.unwrap();
+        let length = with_timeout(self.socket.recv(&mut frame)).await.unwrap();
         frame.truncate(length);
         frame
     }
@@ -119,8 +121,8 @@ fn address(number: u8) -> Ipv4Addr {
 }
 
 /// A state with one network and one VM for each number.
-fn plugged(numbers: &[u8]) -> NetworkState {
-    let cable = |number: u8| {
+fn state_with_vms(numbers: &[u8]) -> NetworkState {
+    let nic_socket = |number: u8| {
         let nic = Nic {
             network: NetworkId::from_bytes([1; 32]),
             address: address(number),
@@ -140,22 +142,22 @@ fn plugged(numbers: &[u8]) -> NetworkState {
             NicSocketSpec { container, nics: vec![nic], dns: vec![], ports: vec![] },
         )
     };
-    NetworkState { cables: numbers.iter().copied().map(cable).collect(), ..Default::default() }
+    NetworkState { cables: numbers.iter().copied().map(nic_socket).collect(), ..Default::default() }
 }
 
 #[actix_rt::test]
-async fn what_was_acknowledged_is_there_after_a_restart_and_follows_only_what_is_held() {
+async fn acknowledged_state_survives_restart_and_skipped_generations_are_refused() {
     let directory = tempfile::tempdir().unwrap();
-    let states = [plugged(&[]), plugged(&[2]), plugged(&[2, 3])];
+    let states = [state_with_vms(&[]), state_with_vms(&[2]), state_with_vms(&[2, 3])];
     for (generation, pair) in (1..).zip(states.windows(2)) {
         let [before, now] = pair else { panic!("there are two") };
         let running = Running::start(directory.path());
         let mut link = connect(directory.path()).await;
-        let told: FromSwitch = link.ask(&ToSwitch::Tell).await.unwrap();
+        let first_response: FromSwitch = link.ask(&ToSwitch::Tell).await.unwrap();
         if *before == NetworkState::default() {
-            assert_eq!(told, FromSwitch::Holds(Generation(0)));
+            assert_eq!(first_response, FromSwitch::Holds(Generation(0)));
         } else {
-            let FromSwitch::Told(part) = told else { panic!("it tells what it holds") };
+            let FromSwitch::Told(part) = first_response else { panic!("it tells what it holds") };
             let mut held = NetworkState::default();
             held.change(*part);
             assert_eq!(held, *before);
@@ -167,53 +169,59 @@ async fn what_was_acknowledged_is_there_after_a_restart_and_follows_only_what_is
             let other = change(&mut link, step, now.clone()).await;
             assert!(matches!(other, FromSwitch::Refused { .. }), "{other:?}");
         }
-        let kept = change(&mut link, (generation, before.clone()), now.clone()).await;
-        assert!(is_kept(&kept, generation), "{kept:?}");
+        let response = change(&mut link, (generation, before.clone()), now.clone()).await;
+        assert!(is_kept(&response, generation), "{response:?}");
         running.stop().await;
     }
 }
 
 #[actix_rt::test]
-async fn a_node_gives_a_switch_its_state_and_learns_what_is_in_use() {
+async fn client_sends_desired_state_and_reports_state_in_use() {
     let directory = tempfile::tempdir().unwrap();
-    std::fs::create_dir_all(cables(directory.path())).unwrap();
+    std::fs::create_dir_all(nic_socket_directory(directory.path())).unwrap();
     let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
     let (want, wanted) = watch::channel(None);
-    let (seen, mut sight) = watch::channel(SwitchStatus::default());
-    let (_, wishes) = mpsc::unbounded_channel();
-    let attending =
-        run_switch_client(directory.path().to_owned(), wanted, seen, wishes, metrics.clone());
-    let attending = actix_rt::spawn(attending);
+    let (seen, mut status) = watch::channel(SwitchStatus::default());
+    let (_, lease_requests) = mpsc::unbounded_channel();
+    let client = run_switch_client(
+        directory.path().to_owned(),
+        wanted,
+        seen,
+        lease_requests,
+        metrics.clone(),
+    );
+    let client = actix_rt::spawn(client);
     let running = Running::start(directory.path());
-    in_time(sight.wait_for(|seen| seen.uses.is_some())).await.unwrap();
+    with_timeout(status.wait_for(|seen| seen.uses.is_some())).await.unwrap();
     assert_eq!(metrics.switch_generation.get(), 0, "nobody wanted anything");
     for (generation, numbers) in [(1, vec![2]), (2, vec![2, 3])] {
-        let state = Arc::new(plugged(&numbers));
+        let state = Arc::new(state_with_vms(&numbers));
         want.send_replace(Some(Arc::clone(&state)));
-        in_time(sight.wait_for(|seen| seen.uses.as_ref() == Some(&state))).await.unwrap();
+        with_timeout(status.wait_for(|seen| seen.uses.as_ref() == Some(&state))).await.unwrap();
         assert_eq!(metrics.switch_generation.get(), generation);
     }
     drop(want);
-    in_time(attending).await.unwrap();
+    with_timeout(client).await.unwrap();
     running.stop().await;
 }
 
 #[actix_rt::test]
-async fn a_node_asks_for_a_lease_until_the_switch_has_it() {
+async fn client_polls_switch_until_lease_is_granted() {
     let directory = tempfile::tempdir().unwrap();
     let listener = control::bind(&socket(directory.path())).await.unwrap();
     let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
     let (_want, wanted) = watch::channel(None);
-    let (wish, wishes) = mpsc::unbounded_channel();
+    let (lease_sender, lease_requests) = mpsc::unbounded_channel();
     let seen = watch::Sender::new(SwitchStatus::default());
-    let attending = run_switch_client(directory.path().to_owned(), wanted, seen, wishes, metrics);
+    let client =
+        run_switch_client(directory.path().to_owned(), wanted, seen, lease_requests, metrics);
     let (answer, leased) = oneshot::channel();
-    wish.send(LeaseRequest { word: "2".to_owned(), slot: 1, answer }).ok().unwrap();
+    lease_sender.send(LeaseRequest { word: "2".to_owned(), slot: 1, answer }).ok().unwrap();
     let lease = GuestLease { server: address(1), seconds: 60 };
     let switch = async {
         let (stream, _) = listener.accept().await.unwrap();
         let mut link = ControlLink::open(stream, &hello()).await.unwrap();
-        let mut asked = 0;
+        let mut polls = 0;
         while let Some(message) = link.receive::<ToSwitch>().await.unwrap() {
             let answer = match message {
                 ToSwitch::Tell => FromSwitch::Holds(Generation(0)),
@@ -223,8 +231,8 @@ async fn a_node_asks_for_a_lease_until_the_switch_has_it() {
                 }
                 ToSwitch::Lease { word, slot } => {
                     assert_eq!((word.as_str(), slot), ("2", 1));
-                    asked += 1;
-                    match asked {
+                    polls += 1;
+                    match polls {
                         3 => FromSwitch::Leased { address: address(2), lease },
                         _ => FromSwitch::Refused { reason: "not yet".to_owned() },
                     }
@@ -234,21 +242,21 @@ async fn a_node_asks_for_a_lease_until_the_switch_has_it() {
         }
     };
     tokio::select! {
-        () = attending => panic!("the node attends to its switch"),
+        () = client => panic!("the node attends to its switch"),
         () = switch => panic!("the node holds its link"),
-        leased = in_time(leased) => assert_eq!(leased, Ok((address(2), lease))),
+        leased = with_timeout(leased) => assert_eq!(leased, Ok((address(2), lease))),
     }
 }
 
 #[actix_rt::test]
-async fn a_switch_that_starts_again_serves_the_cables_that_were_there() {
+async fn restarted_switch_serves_existing_nic_sockets() {
     let directory = tempfile::tempdir().unwrap();
-    let [one, other] = [2, 3].map(|number| Machine::plug_in(directory.path(), number));
+    let [one, other] = [2, 3].map(|number| Vm::plug_in(directory.path(), number));
     for round in 0..2 {
         let running = Running::start(directory.path());
         let mut link = connect(directory.path()).await;
         if round == 0 {
-            configure(&mut link, plugged(&[2, 3])).await;
+            configure(&mut link, state_with_vms(&[2, 3])).await;
         }
         one.send_to(3).await;
         assert_eq!(other.receive().await, one.frame_to(3));
@@ -257,13 +265,12 @@ async fn a_switch_that_starts_again_serves_the_cables_that_were_there() {
 }
 
 #[actix_rt::test]
-async fn a_cable_is_its_machines_alone() {
+async fn nic_socket_accepts_frames_only_from_its_own_vm() {
     let directory = tempfile::tempdir().unwrap();
     let running = Running::start(directory.path());
-    let [one, mut other, third] =
-        [2, 3, 4].map(|number| Machine::plug_in(directory.path(), number));
+    let [one, mut other, third] = [2, 3, 4].map(|number| Vm::plug_in(directory.path(), number));
     let mut link = connect(directory.path()).await;
-    configure(&mut link, plugged(&[2, 3, 4])).await;
+    configure(&mut link, state_with_vms(&[2, 3, 4])).await;
     // Send with the first VM's address, to its NIC socket.
     (other.number, other.switch) = (one.number, one.switch.clone());
     other.send_to(4).await;
@@ -277,12 +284,12 @@ async fn a_cable_is_its_machines_alone() {
 }
 
 #[actix_rt::test]
-async fn a_machine_that_takes_nothing_loses_its_own_frames_alone() {
+async fn stalled_vm_loses_only_its_own_frames() {
     let directory = tempfile::tempdir().unwrap();
     let running = Running::start(directory.path());
-    let [one, _stuck, third] = [2, 3, 4].map(|number| Machine::plug_in(directory.path(), number));
+    let [one, _stuck, third] = [2, 3, 4].map(|number| Vm::plug_in(directory.path(), number));
     let mut link = connect(directory.path()).await;
-    configure(&mut link, plugged(&[2, 3, 4])).await;
+    configure(&mut link, state_with_vms(&[2, 3, 4])).await;
     for _ in 0..3000 {
         one.send_to(3).await;
     }
@@ -296,12 +303,12 @@ async fn a_machine_that_takes_nothing_loses_its_own_frames_alone() {
 }
 
 #[actix_rt::test]
-async fn a_nic_that_gets_only_so_much_waits_and_loses_nothing() {
+async fn rate_limited_nic_delays_frames_without_loss() {
     let directory = tempfile::tempdir().unwrap();
     let running = Running::start(directory.path());
-    let [one, other] = [2, 3].map(|number| Machine::plug_in(directory.path(), number));
+    let [one, other] = [2, 3].map(|number| Vm::plug_in(directory.path(), number));
     let mut link = connect(directory.path()).await;
-    let mut state = plugged(&[2, 3]);
+    let mut state = state_with_vms(&[2, 3]);
     for (word, rates) in
         [("2", Rates { out: 40_000, into: 0 }), ("3", Rates { out: 0, into: 40_000 })]
     {
@@ -326,16 +333,16 @@ async fn a_nic_that_gets_only_so_much_waits_and_loses_nothing() {
 async fn trust_levels_are_enforced_at_both_ends() {
     let directory = tempfile::tempdir().unwrap();
     let running = Running::start(directory.path());
-    let [one, closed, third] = [2, 3, 4].map(|number| Machine::plug_in(directory.path(), number));
+    let [one, closed, third] = [2, 3, 4].map(|number| Vm::plug_in(directory.path(), number));
     let mut link = connect(directory.path()).await;
-    let mut state = plugged(&[2, 3, 4]);
+    let mut state = state_with_vms(&[2, 3, 4]);
     state.cables.get_mut("3").unwrap().nics[0].trust = Some(Trust::Closed);
     configure(&mut link, state).await;
     one.send_to(3).await;
     closed.send_to(4).await;
     one.send_to(4).await;
     assert_eq!(third.receive().await, one.frame_to(4));
-    let counts = in_time(async {
+    let counts = with_timeout(async {
         loop {
             let answer = link.ask(&ToSwitch::Count).await.unwrap();
             let FromSwitch::Kept { counts, .. } = answer else { panic!("it counts") };
@@ -349,7 +356,7 @@ async fn trust_levels_are_enforced_at_both_ends() {
 }
 
 #[test]
-fn other_hosts_must_be_able_to_reach_its_tunnel() {
+fn tunnel_must_have_reachable_address_and_vxlan_requires_tunnel() {
     let check = |tunnel: &str| {
         let tunnel = Some(tunnel.parse().unwrap());
         let options = Options { tunnel, ..options(Path::new("/run")) };
@@ -362,7 +369,7 @@ fn other_hosts_must_be_able_to_reach_its_tunnel() {
 }
 
 #[test]
-fn a_network_of_the_building_is_reached_in_one_way() {
+fn uplink_needs_exactly_one_valid_bridge_or_tap() {
     let check = |bridge: Option<&str>, tap: Option<&str>| {
         let named = |name: Option<&str>| name.map(str::to_owned);
         let uplink = UplinkOptions { bridge: named(bridge), interface: None, tap: named(tap) };
@@ -380,17 +387,17 @@ fn a_network_of_the_building_is_reached_in_one_way() {
 }
 
 #[test]
-fn a_state_of_the_first_release_reads_as_none() {
+fn version_1_state_file_loads_as_empty_state() {
     let directory = tempfile::tempdir().unwrap();
     // Generation 3, and a state without fields.
     let sealed = envelope::seal(Format(0x4e03), 1, &[3]);
     std::fs::write(directory.path().join("network"), sealed).unwrap();
-    let kept = SwitchStateFile::load(directory.path()).unwrap();
-    assert_eq!(kept.held(), Configuration::default());
+    let state_file = SwitchStateFile::load(directory.path()).unwrap();
+    assert_eq!(state_file.current(), Configuration::default());
 }
 
 #[test]
-fn a_damaged_state_is_named_and_not_overwritten() {
+fn damaged_state_file_fails_to_load_and_error_names_path() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("network"), b"damaged").unwrap();
     let (path, _) = SwitchStateFile::load(directory.path()).err().unwrap();

@@ -38,7 +38,7 @@ pub enum TarKind {
 
 impl TarEntry {
     /// Total length in bytes of the entry's path, link target and extended attributes.
-    pub fn words(&self) -> usize {
+    pub fn metadata_size(&self) -> usize {
         let target = match &self.kind {
             TarKind::Link(target) | TarKind::Symlink(target) => target.len(),
             TarKind::File
@@ -47,10 +47,18 @@ impl TarEntry {
             | TarKind::Block { .. }
             | TarKind::Fifo => 0,
         };
-        self.path.len() + target + attributes(&self.xattrs)
+        self.path.len() + target + xattrs_size(&self.xattrs)
     }
 }
 
-fn attributes(of: &[(Vec<u8>, Vec<u8>)]) -> usize {
-    of.iter().map(|(name, value)| name.len() + value.len()).sum()
+fn xattrs_size(xattrs: &[(Vec<u8>, Vec<u8>)]) -> usize {
+    xattrs.iter().map(|(name, value)| name.len() + value.len()).sum()
+}
+
+// Released names.
+#[doc(hidden)]
+impl TarEntry {
+    pub fn words(&self) -> usize {
+        self.metadata_size()
+    }
 }

@@ -89,7 +89,7 @@ impl<R: Read> TarStream<R> {
                 b'K' => extension.long_link = self.long_name(&header)?,
                 b'x' => {
                     let pax = Pax::parse(&self.extension_data(&header)?);
-                    extension.pax = pax.ok_or_else(|| self.field("extension"))?;
+                    extension.pax = pax.ok_or_else(|| self.field_error("extension"))?;
                 }
                 // Go treats a global header as an entry, so the header consumes any preceding
                 // extensions.
@@ -138,7 +138,7 @@ impl<R: Read> TarStream<R> {
 
     fn size(&self, header: &Header) -> Result<u64, TarError> {
         let size = header.number(SIZE).and_then(|size| u64::try_from(size).ok());
-        size.ok_or_else(|| self.field("size"))
+        size.ok_or_else(|| self.field_error("size"))
     }
 
     fn expect_data(&mut self, size: u64) {
@@ -148,7 +148,7 @@ impl<R: Read> TarStream<R> {
 
     fn entry(&mut self, header: &Header, extension: Extension) -> Result<TarEntry, TarError> {
         let Extension { long_name, long_link, pax } = extension;
-        let is_sparse = pax.sparse.map_place().is_some();
+        let is_sparse = pax.sparse.map_location().is_some();
         let sparse_name = pax.sparse.name.clone().filter(|_| is_sparse);
         let path = sparse_name.or(long_name).or(pax.path).unwrap_or_else(|| header.path());
         let link = long_link.or(pax.link).unwrap_or_else(|| header.link());
@@ -156,8 +156,8 @@ impl<R: Read> TarStream<R> {
         let size = pax.size.map_or_else(|| self.size(header), Ok);
         let kind = self.kind(header, &path, link, matches!(size, Ok(0)))?;
         let size = if kind == TarKind::File { size? } else { 0 };
-        let read = |said: Option<i64>, field, what| {
-            said.or_else(|| header.number(field)).ok_or_else(|| self.field(what))
+        let read = |pax_value: Option<i64>, field, what| {
+            pax_value.or_else(|| header.number(field)).ok_or_else(|| self.field_error(what))
         };
         let mode = read(None, MODE, "mode")? as u32 & 0o7777;
         let (uid, gid) = (owner(read(pax.uid, UID, "user")?), owner(read(pax.gid, GID, "group")?));
@@ -185,7 +185,7 @@ impl<R: Read> TarStream<R> {
         is_empty: bool,
     ) -> Result<TarKind, TarError> {
         let device = |field| {
-            let number = header.number(field).ok_or_else(|| self.field("device number"));
+            let number = header.number(field).ok_or_else(|| self.field_error("device number"));
             number.map(|number| number as u32)
         };
         // Type flags as defined by POSIX and older tar formats.
@@ -219,7 +219,7 @@ impl<R: Read> TarStream<R> {
     fn extension_data(&mut self, header: &Header) -> Result<Vec<u8>, TarError> {
         self.expect_data(self.size(header)?);
         if self.data_left > EXTENSION_MAX {
-            return Err(self.field("extension's length"));
+            return Err(self.field_error("extension's length"));
         }
         let length = self.data_left;
         let mut data = Vec::new();
@@ -243,7 +243,7 @@ impl<R: Read> TarStream<R> {
         Ok(())
     }
 
-    fn field(&self, what: &'static str) -> TarError {
+    fn field_error(&self, what: &'static str) -> TarError {
         TarError::Field { what, offset: self.position.saturating_sub(BLOCK) }
     }
 }
@@ -252,7 +252,7 @@ impl<R: Read> Read for TarStream<R> {
     /// Reads the current entry's data.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let fit = |count: u64| usize::try_from(count).unwrap_or(usize::MAX).min(buffer.len());
-        let most = match self.sparse.as_ref().map(Sparse::next) {
+        let limit = match self.sparse.as_ref().map(Sparse::next) {
             None => fit(self.data_left),
             Some(Next::End) => return Ok(0),
             Some(Next::Data(count)) => fit(count),
@@ -263,8 +263,8 @@ impl<R: Read> Read for TarStream<R> {
                 return Ok(count);
             }
         };
-        let count = self.source.read(&mut buffer[..most])?;
-        if count == 0 && most > 0 {
+        let count = self.source.read(&mut buffer[..limit])?;
+        if count == 0 && limit > 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.data_left -= count as u64;

@@ -51,7 +51,7 @@ impl Pax {
             b"mtime" => self.mtime = value.split(|byte| *byte == b'.').next().and_then(decimal),
             _ => {
                 if let Some(key) = key.strip_prefix(b"GNU.sparse.") {
-                    self.sparse.take(key, value)?;
+                    self.sparse.set(key, value)?;
                 }
             }
         }

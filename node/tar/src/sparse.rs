@@ -70,7 +70,7 @@ pub struct Records {
 
 /// The location of a file's sparse map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MapPlace {
+pub enum MapLocation {
     Records,
     /// At the start of the entry's data.
     Data,
@@ -79,7 +79,7 @@ pub enum MapPlace {
 impl Records {
     /// Stores one record. `key` is the part after `GNU.sparse.`. Returns `None` if the value is
     /// malformed.
-    pub fn take(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+    pub fn set(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         let number = || std::str::from_utf8(value).ok()?.parse::<u64>().ok();
         match key {
             b"name" => self.name = Some(value.to_vec()),
@@ -99,11 +99,11 @@ impl Records {
 
     /// Returns `None` for a non-sparse file. As in Go, a file with an unknown sparse version counts
     /// as non-sparse.
-    pub fn map_place(&self) -> Option<MapPlace> {
+    pub fn map_location(&self) -> Option<MapLocation> {
         match (self.major, self.minor) {
-            (Some(1), Some(0)) => Some(MapPlace::Data),
-            (Some(0), Some(0 | 1)) => Some(MapPlace::Records),
-            (None, None) if !self.numbers.is_empty() => Some(MapPlace::Records),
+            (Some(1), Some(0)) => Some(MapLocation::Data),
+            (Some(0), Some(0 | 1)) => Some(MapLocation::Records),
+            (None, None) if !self.numbers.is_empty() => Some(MapLocation::Records),
             _ => None,
         }
     }
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holes_and_data_come_in_turn() {
+    fn holes_and_data_regions_alternate() {
         let mut sparse = Sparse::new(vec![(10, 5), (20, 0), (30, 2)], 40, 7).unwrap();
         let mut seen = Vec::new();
         loop {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_that_does_not_fit_is_refused() {
+    fn inconsistent_sparse_map_is_rejected() {
         assert!(Sparse::new(vec![(10, 5), (12, 1)], 40, 6).is_none());
         assert!(Sparse::new(vec![(10, 5)], 14, 5).is_none());
         assert!(Sparse::new(vec![(10, 5)], 40, 6).is_none());

@@ -47,7 +47,7 @@ fn names_owners_and_binary_attributes_survive() {
 }
 
 #[test]
-fn files_with_holes_read_as_gnu_tar_means_them() {
+fn sparse_files_from_gnu_tar_are_read_in_all_formats() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("holes");
     let file = std::fs::File::create(&path).unwrap();
@@ -57,7 +57,7 @@ fn files_with_holes_read_as_gnu_tar_means_them() {
         file.write_all_at(b"data", part * 65_536 + 8192).unwrap();
     }
     file.set_len(3_000_000).unwrap();
-    let whole = std::fs::read(&path).unwrap();
+    let original = std::fs::read(&path).unwrap();
     for format in [
         &["--format=gnu"][..],
         &["--format=pax", "--sparse-version=0.0"],
@@ -76,12 +76,12 @@ fn files_with_holes_read_as_gnu_tar_means_them() {
         let all = read_all(&output.stdout).unwrap();
         assert_eq!(all[0].0.path, b"holes", "{format:?}");
         assert_eq!(all[0].0.size, 3_000_000, "{format:?}");
-        assert!(all[0].1 == whole, "{format:?}");
+        assert!(all[0].1 == original, "{format:?}");
     }
 }
 
 #[test]
-fn a_tar_of_another_writer_is_read_with_its_long_names() {
+fn long_names_from_tar_crate_are_read() {
     let mut builder = tar::Builder::new(Vec::new());
     let long = "x".repeat(150);
     let mut header = Header::new_gnu();
@@ -95,26 +95,26 @@ fn a_tar_of_another_writer_is_read_with_its_long_names() {
 }
 
 #[test]
-fn a_cut_in_the_middle_of_an_entry_is_an_error() {
-    let whole = sample();
-    let entries = read_all(&whole).unwrap();
-    for cut in 1..whole.len() - 1024 {
-        if let Ok(read) = read_all(&whole[..cut]) {
+fn truncation_inside_entry_is_an_error() {
+    let original = sample();
+    let entries = read_all(&original).unwrap();
+    for cut in 1..original.len() - 1024 {
+        if let Ok(read) = read_all(&original[..cut]) {
             assert!(read.len() < entries.len() && entries.starts_with(&read), "cut at {cut}");
-            let padding = &whole[cut..cut.next_multiple_of(512)];
+            let padding = &original[cut..cut.next_multiple_of(512)];
             assert!(padding.iter().all(|byte| *byte == 0), "cut at {cut}");
         }
     }
     for (entry, data) in &entries {
         let header = entry.offset as usize - 512;
         for cut in header + 1..entry.offset as usize + data.len() {
-            assert!(read_all(&whole[..cut]).is_err(), "cut at {cut}");
+            assert!(read_all(&original[..cut]).is_err(), "cut at {cut}");
         }
     }
 }
 
 #[test]
-fn a_flipped_header_bit_is_an_error() {
+fn flipped_header_bit_is_checksum_error() {
     let mut bytes = sample();
     bytes[1030] ^= 4;
     assert!(matches!(read_all(&bytes), Err(TarError::Checksum(1024))));
@@ -124,7 +124,7 @@ fn a_flipped_header_bit_is_an_error() {
 }
 
 #[test]
-fn numbers_are_read_in_every_form_that_writers_use() {
+fn octal_and_base_256_numbers_are_parsed() {
     assert_eq!(number(b"0000644\0"), Some(0o644));
     assert_eq!(number(b" 644 \0\0\0"), Some(0o644));
     assert_eq!(number(&[0; 8]), Some(0));
@@ -139,16 +139,16 @@ fn numbers_are_read_in_every_form_that_writers_use() {
 
 proptest::proptest! {
     #[test]
-    fn whatever_the_bytes_reading_ends_without_a_panic(
+    fn mutated_stream_never_panics(
         changes in proptest::collection::vec((0_usize..6000, proptest::num::u8::ANY), 0..8),
-        mended: bool,
+        fix_checksums: bool,
     ) {
         let mut bytes = sample();
         for (position, value) in changes {
             let length = bytes.len();
             bytes[position % length] = value;
         }
-        if mended {
+        if fix_checksums {
             // Recompute the checksums, so that the mutated fields are parsed too.
             for block in bytes.chunks_exact_mut(512) {
                 set_checksum(block, i64::from);
@@ -162,7 +162,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn global_headers_say_nothing_of_the_entries_after_them() {
+fn global_headers_do_not_affect_later_entries() {
     let record = format!("SCHILY.xattr.user.note={}\n", "x".repeat(1000));
     let record = format!("{} {record}", record.len() + 5);
     let mut header = Header::new_ustar();
@@ -179,24 +179,24 @@ fn global_headers_say_nothing_of_the_entries_after_them() {
 }
 
 #[test]
-fn what_is_said_of_one_entry_is_bounded_however_many_headers_say_it() {
-    let mut wordy = entry("a", TarKind::File);
-    wordy.xattrs = vec![(b"user.note".to_vec(), vec![b'x'; 40 << 10])];
+fn repeated_extension_headers_do_not_accumulate() {
+    let mut large_entry = entry("a", TarKind::File);
+    large_entry.xattrs = vec![(b"user.note".to_vec(), vec![b'x'; 40 << 10])];
     let packed = |entry: &TarEntry| {
         let mut writer = TarWriter::new(Vec::new());
         writer.append(entry, &[][..], 0).unwrap();
         writer.finish().unwrap()
     };
-    let once = packed(&wordy);
+    let once = packed(&large_entry);
     assert!(read_all(&once).is_ok());
     // Put the extension header twice before the entry.
     let entry_at = once.len() - 3 * 512;
     let twice = [&once[..entry_at], &once].concat();
-    assert_eq!(read_all(&twice).unwrap()[0].0.xattrs, wordy.xattrs);
+    assert_eq!(read_all(&twice).unwrap()[0].0.xattrs, large_entry.xattrs);
 }
 
 #[test]
-fn a_header_that_claims_a_huge_extension_is_refused() {
+fn oversized_extension_header_is_rejected() {
     let mut header = Header::new_ustar();
     header.set_entry_type(EntryType::XHeader);
     header.set_size(1 << 40);

@@ -52,14 +52,14 @@ fn path(members: &[Vec<u8>]) -> String {
 }
 
 #[test]
-fn a_checksum_may_sum_signed_bytes() {
+fn checksum_of_signed_bytes_is_accepted() {
     let mut signed = member("é".as_bytes(), b'0', &[USTAR], b"");
     set_checksum(&mut signed, |byte| byte.cast_signed().into());
     assert_eq!(path(&[signed]), "é");
 }
 
 #[test]
-fn the_prefix_of_a_name_depends_on_the_format() {
+fn name_prefix_depends_on_header_format() {
     let with = |fields: &[(usize, &[u8])]| path(&[member(b"name", b'0', fields, b"")]);
     assert_eq!(with(&[USTAR, (345, b"dir")]), "dir/name");
     assert_eq!(with(&[(257, b"ustar\0"), (345, b"dir")]), "dir/name", "without a version");
@@ -72,7 +72,7 @@ fn the_prefix_of_a_name_depends_on_the_format() {
 }
 
 #[test]
-fn owners_are_what_chown_makes_of_them_and_early_times_are_1970() {
+fn owner_ids_follow_chown_and_negative_mtime_becomes_zero() {
     let minus_two = b"\xff\xff\xff\xff\xff\xff\xff\xfe";
     let fields = [GNU, (UID.start, &[0xff; 8]), (GID.start, minus_two), (MTIME.start, &[0xff; 12])];
     let (entry, _) = check(&[member(b"a", b'0', &fields, b"")]);
@@ -82,7 +82,7 @@ fn owners_are_what_chown_makes_of_them_and_early_times_are_1970() {
 }
 
 #[test]
-fn an_empty_pax_value_leaves_the_field_of_the_header() {
+fn empty_pax_value_keeps_header_field() {
     let records = [("path", ""), ("size", ""), ("uid", ""), ("SCHILY.xattr.user.empty", "")];
     let (entry, data) = check(&[pax(b'x', &records), file()]);
     assert_eq!((&entry.path[..], entry.uid, &data[..]), (&b"file"[..], 7, &b"data"[..]));
@@ -90,7 +90,7 @@ fn an_empty_pax_value_leaves_the_field_of_the_header() {
 }
 
 #[test]
-fn the_last_pax_header_counts_and_a_gnu_long_name_overrides_it() {
+fn last_pax_header_wins_and_gnu_long_name_overrides_pax() {
     let named = || pax(b'x', &[("path", "from-pax")]);
     assert_eq!(path(&[named(), pax(b'x', &[("uid", "1")]), file()]), "file");
     assert_eq!(path(&[named(), pax(b'g', &[("comment", "a")]), file()]), "file");
@@ -100,7 +100,7 @@ fn the_last_pax_header_counts_and_a_gnu_long_name_overrides_it() {
 }
 
 #[test]
-fn attributes_may_be_as_large_as_linux_allows() {
+fn xattr_values_are_accepted_up_to_linux_limit() {
     let (full, over) = ("x".repeat(64 << 10), "x".repeat((64 << 10) + 1));
     let [a, b] = ["SCHILY.xattr.user.a", "SCHILY.xattr.user.b"];
     let (entry, _) = check(&[pax(b'x', &[(a, "old"), (a, &full), (b, &full)]), file()]);
@@ -111,7 +111,7 @@ fn attributes_may_be_as_large_as_linux_allows() {
 }
 
 #[test]
-fn only_files_have_data_whatever_their_size_or_name() {
+fn only_regular_files_have_data() {
     for size in [&b"00000001000"[..], &[0xff; 12]] {
         let (entry, _) = check(&[member(b"dir", b'5', &[GNU, (SIZE.start, size)], b"")]);
         assert_eq!((entry.kind, entry.size), (TarKind::Directory, 0));
@@ -123,13 +123,13 @@ fn only_files_have_data_whatever_their_size_or_name() {
 }
 
 #[test]
-fn the_last_file_needs_no_padding() {
+fn last_file_needs_no_padding() {
     assert_eq!(read_all(&file()[..516]).unwrap()[0].1, b"data");
     assert!(read_all(&file()[..515]).is_err());
 }
 
 #[test]
-fn sparse_records_count_only_in_a_known_version() {
+fn sparse_records_of_unknown_version_are_ignored() {
     let name = ("GNU.sparse.name", "real");
     let unknown = pax(b'x', &[("GNU.sparse.major", "2"), ("GNU.sparse.minor", "0"), name]);
     for records in [unknown, pax(b'x', &[name])] {
@@ -141,7 +141,7 @@ fn sparse_records_count_only_in_a_known_version() {
 }
 
 #[test]
-fn an_old_sparse_map_ends_at_its_first_empty_offset() {
+fn old_gnu_sparse_map_ends_at_first_empty_offset() {
     let fields = [GNU, (386, b"2"), (398, b"4"), (422, b"junk"), (483, b"10")];
     assert_eq!(check(&[member(b"a", b'S', &fields, b"data")]).1, b"\0\0data\0\0");
 }

@@ -92,8 +92,8 @@ impl<W: Write> TarWriter<W> {
     }
 
     fn pad(&mut self, size: u64) -> io::Result<()> {
-        let over = usize::try_from(size % BLOCK as u64).unwrap_or(0);
-        if over == 0 { Ok(()) } else { self.sink.write_all(&[0; BLOCK][over..]) }
+        let remainder = usize::try_from(size % BLOCK as u64).unwrap_or(0);
+        if remainder == 0 { Ok(()) } else { self.sink.write_all(&[0; BLOCK][remainder..]) }
     }
 }
 
@@ -141,13 +141,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_counts_its_own_digits() {
+    fn pax_record_length_includes_its_own_digits() {
         for size in 80..110 {
             let mut records = Vec::new();
             record(b"path", &vec![b'x'; size], &mut records);
             let text = String::from_utf8(records.clone()).unwrap();
-            let said: usize = text.split(' ').next().unwrap().parse().unwrap();
-            assert_eq!(said, records.len());
+            let stated_length: usize = text.split(' ').next().unwrap().parse().unwrap();
+            assert_eq!(stated_length, records.len());
         }
     }
 }

@@ -15,7 +15,7 @@ pub async fn host_confined_by(confiner: Confiner) -> Host {
 }
 
 pub async fn host_with(network: NetworkBackend, confiner: Confiner) -> Host {
-    let mut counted = None;
+    let mut metrics_registry = None;
     let mut host = Host::with(|options| {
         options.confiner = confiner;
         options.clones.limits = Some(PoolLimits { idle: 2, most: 2 });
@@ -27,20 +27,22 @@ pub async fn host_with(network: NetworkBackend, confiner: Confiner) -> Host {
         });
         let registry = berth_metrics::Registry::new();
         options.clones.metrics = CloneMetrics::register(&registry).unwrap();
-        counted = Some(registry);
+        metrics_registry = Some(registry);
     })
     .await;
-    host.registry = counted.unwrap();
-    stocked(&host.hypervisor).await;
+    host.registry = metrics_registry.unwrap();
+    wait_for_spares(&host.hypervisor).await;
     host
 }
 
-async fn stocked(hypervisor: &Qemu) {
-    tokio::time::timeout(LIMIT, hypervisor.stocked()).await.expect("spares in time");
+async fn wait_for_spares(hypervisor: &Qemu) {
+    tokio::time::timeout(TIMEOUT, hypervisor.stocked())
+        .await
+        .expect("the spares are ready in time");
 }
 
 impl Host {
-    pub fn counted(&self, series: &str) -> bool {
+    pub fn has_metric_line(&self, series: &str) -> bool {
         let text = berth_metrics::exposition::text(&self.registry).unwrap();
         text.lines().any(|line| line == series)
     }
@@ -49,7 +51,7 @@ impl Host {
         let handle = self.start(settings);
         self.started().await;
         let exit = self.ended(&handle).await;
-        let output = whole_output(settings).await;
+        let output = full_output(settings).await;
         assert_eq!(exit.code, 0, "{output}");
         output.lines().map(str::to_owned).collect()
     }
@@ -60,41 +62,44 @@ fn now() -> u64 {
 }
 
 #[actix_rt::test]
-async fn clones_differ_in_all_that_must_be_their_own() {
+async fn clones_have_own_boot_id_entropy_mac_and_clock() {
     let mut host = host().await;
     let script = "cat /proc/sys/kernel/random/boot_id; head -c 16 /dev/urandom | hexdump -C; \
                   cat /sys/class/net/eth0/address; hostname; date +%s";
     let mut outputs = Vec::new();
     for container in [1, 2] {
-        let begun = now();
+        let started = now();
         let settings = host.settings_of(container, 1, &["sh", "-c", script]);
         let mut output = host.output_of(&settings).await;
-        let told: u64 = output.pop().unwrap().parse().unwrap();
-        assert!((begun..=now()).contains(&told), "its clock says {told} between {begun} and now");
+        let guest_time: u64 = output.pop().unwrap().parse().unwrap();
+        assert!(
+            (started..=now()).contains(&guest_time),
+            "its clock says {guest_time} between {started} and now"
+        );
         assert_eq!(output.pop().unwrap(), "guest");
         outputs.push(output);
     }
     for (one, other) in outputs[0].iter().zip(&outputs[1]).filter(|(one, _)| one.len() > 8) {
         assert_ne!(one, other);
     }
-    assert!(host.counted("berth_node_vm_boots_total{boot=\"spare\"} 2"));
+    assert!(host.has_metric_line("berth_node_vm_boots_total{boot=\"spare\"} 2"));
     host.hypervisor.close().await;
 }
 
 #[actix_rt::test]
-async fn a_clone_has_its_own_disk_and_outlives_its_node() {
+async fn clone_has_own_disk_and_survives_node_restart() {
     let mut host = host().await;
     let script = "echo kept > /file; echo here; read line; echo $line; sync; exit 4";
     let settings = host.settings(1, &["sh", "-c", script]);
     let handle = host.start(&settings);
     host.started().await;
     let mut reader = Reader::open(&settings.directory, Epoch(1), OutputFrom::Start).await.unwrap();
-    hear(&mut reader, OutputStream::Stdout, "here\n").await;
+    read_until(&mut reader, OutputStream::Stdout, "here\n").await;
     drop(handle);
     let handle = host.adopt(&settings);
     host.started().await;
     handle.write_stdin("again\n".into()).await.unwrap();
-    hear(&mut reader, OutputStream::Stdout, "again\n").await;
+    read_until(&mut reader, OutputStream::Stdout, "again\n").await;
     assert_eq!(host.ended(&handle).await.code, 4);
     let second = host.settings(2, &["cat", "/file"]);
     assert_eq!(host.output_of(&second).await, ["here", "again", "kept"], "what both runs said");
@@ -102,39 +107,39 @@ async fn a_clone_has_its_own_disk_and_outlives_its_node() {
 }
 
 #[actix_rt::test]
-async fn clones_have_volumes_too() {
+async fn clones_can_mount_volumes() {
     let mut host = host().await;
-    volumes::check_that_they_outlive_their_containers(&mut host).await;
-    assert!(host.counted("berth_node_vm_boots_total{boot=\"cold\"} 0"));
+    volumes::check_persistence_and_locking(&mut host).await;
+    assert!(host.has_metric_line("berth_node_vm_boots_total{boot=\"cold\"} 0"));
     host.hypervisor.close().await;
 }
 
 #[actix_rt::test]
-async fn a_look_into_the_files_of_what_does_not_run_takes_a_spare() {
+async fn offline_inspection_of_stopped_container_uses_spare() {
     let mut host = host().await;
     let run = host.settings(1, &["true"]);
     host.output_of(&run).await;
-    let visit = host.settings(0, &["true"]);
-    let directory = visit.run_directory.join("visit");
-    let handle = host.start(&VmSettings { visits: Some(run.directory), directory, ..visit });
+    let inspection = host.settings(0, &["true"]);
+    let directory = inspection.run_directory.join("visit");
+    let handle = host.start(&VmSettings { visits: Some(run.directory), directory, ..inspection });
     host.started().await;
-    assert!(host.counted("berth_node_vm_boots_total{boot=\"spare\"} 2"));
+    assert!(host.has_metric_line("berth_node_vm_boots_total{boot=\"spare\"} 2"));
     handle.stop(StopOrder { signal: 9, grace_seconds: Some(0) });
     host.ended(&handle).await;
     host.hypervisor.close().await;
 }
 
 #[actix_rt::test]
-async fn a_clone_is_bound_to_its_numa_node() {
+async fn clone_is_bound_to_its_numa_node() {
     let mut host = host().await;
-    check_that_it_is_bound(&mut host).await;
+    check_numa_binding(&mut host).await;
     // No spare is used, because the VM must be created on its NUMA node.
-    assert!(host.counted("berth_node_vm_boots_total{boot=\"restored\"} 1"));
+    assert!(host.has_metric_line("berth_node_vm_boots_total{boot=\"restored\"} 1"));
     host.hypervisor.close().await;
 }
 
 #[actix_rt::test]
-async fn a_burst_of_large_vms_waits_for_its_template() {
+async fn burst_of_large_vms_waits_for_template() {
     let mut host = host().await;
     let script = "awk '/MemTotal/ { print int($2 / 1048576) }' /proc/meminfo; \
                   cat /proc/sys/kernel/random/boot_id; read line";
@@ -150,40 +155,40 @@ async fn a_burst_of_large_vms_waits_for_its_template() {
     for (handle, settings) in &runs {
         handle.write_stdin("\n".into()).await.unwrap();
         assert_eq!(host.ended(handle).await.code, 0);
-        outputs.insert(whole_output(settings).await);
+        outputs.insert(full_output(settings).await);
     }
     assert!(outputs.len() == 3 && outputs.iter().all(|it| it.starts_with("4\n")), "{outputs:?}");
-    assert!(host.counted("berth_node_vm_boots_total{boot=\"cold\"} 0"));
+    assert!(host.has_metric_line("berth_node_vm_boots_total{boot=\"cold\"} 0"));
     host.hypervisor.close().await;
 }
 
 #[actix_rt::test]
-async fn a_second_kind_has_clones_though_the_spares_of_the_first_take_all_places() {
+async fn second_template_kind_gets_clones_when_pool_is_full() {
     let mut host = host().await;
     for container in [1, 2] {
         let mut settings = host.settings_of(container, 1, &["true"]);
         settings.order.cpu_model = "Westmere".to_owned();
         host.output_of(&settings).await;
-        stocked(&host.hypervisor).await;
+        wait_for_spares(&host.hypervisor).await;
     }
-    assert!(host.counted("berth_node_vm_boots_total{boot=\"cold\"} 0"), "the first waited");
+    assert!(host.has_metric_line("berth_node_vm_boots_total{boot=\"cold\"} 0"), "the first waited");
     assert_eq!(spares(host.root.path()).len(), 2);
     host.hypervisor.close().await;
 }
 
 #[actix_rt::test]
-async fn a_container_that_wants_a_machine_of_its_own_boots_it() {
+async fn cold_boot_label_bypasses_templates() {
     let mut host = host().await;
     let mut settings = host.settings(1, &["true"]);
     let labels = [("berth.boot".to_owned(), "cold".to_owned())].into();
     Arc::make_mut(&mut settings.order.spec).labels = labels;
     host.output_of(&settings).await;
-    assert!(host.counted("berth_node_vm_cold_boots_total{reason=\"asked\"} 1"));
+    assert!(host.has_metric_line("berth_node_vm_cold_boots_total{reason=\"asked\"} 1"));
     host.hypervisor.close().await;
 }
 
 #[actix_rt::test]
-async fn a_machine_boots_where_a_clone_came_to_nothing() {
+async fn failed_clone_falls_back_to_cold_boot() {
     let mut host = host().await;
     // Without its agent socket, a spare fails as late as possible: after the container's disks are
     // attached.
@@ -192,7 +197,7 @@ async fn a_machine_boots_where_a_clone_came_to_nothing() {
     }
     let settings = host.settings(1, &["echo", "booted"]);
     assert_eq!(host.output_of(&settings).await, ["booted"]);
-    assert!(host.counted("berth_node_vm_cold_boots_total{reason=\"failed\"} 1"));
+    assert!(host.has_metric_line("berth_node_vm_cold_boots_total{reason=\"failed\"} 1"));
     host.hypervisor.close().await;
 }
 
@@ -204,14 +209,14 @@ fn spares(root: &Path) -> Vec<String> {
         .collect()
 }
 
-fn lives(pid: &String) -> bool {
+fn is_alive(pid: &String) -> bool {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     String::from_utf8_lossy(&line).contains("berth-spare-")
 }
 
 /// Whether the process has normal priority: all of its threads and its autogroup have a nice value
 /// of 0.
-fn matters(pid: &String) -> bool {
+fn has_normal_priority(pid: &String) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let mut threads = threads.map(|thread| {
         // The thread may have exited. The nice value is the 17th field after the name, which may
@@ -222,20 +227,21 @@ fn matters(pid: &String) -> bool {
     });
     // The kernel may be built without autogroups.
     let session = std::fs::read_to_string(format!("/proc/{pid}/autogroup")).unwrap_or_default();
-    threads.all(|matters| matters) && (session.is_empty() || session.ends_with(" nice 0\n"))
+    threads.all(|has_normal_priority| has_normal_priority)
+        && (session.is_empty() || session.ends_with(" nice 0\n"))
 }
 
 #[actix_rt::test]
-async fn what_a_killed_node_made_ahead_is_ended_by_the_next() {
+async fn spares_of_killed_node_are_stopped_on_restart() {
     let host = host().await;
     let left = spares(host.root.path());
-    assert!(left.len() == 2 && left.iter().all(lives), "{left:?}");
-    assert!(left.iter().all(matters), "they waited for no one to make way for");
+    assert!(left.len() == 2 && left.iter().all(is_alive), "{left:?}");
+    assert!(left.iter().all(has_normal_priority), "they waited for no one to make way for");
     // Leak the hypervisor without closing or dropping it, as if the node had been killed.
     std::mem::forget(host.hypervisor.clone());
     let options = QemuOptions::new(from_environment("BERTH_ASSETS"), host.root.path().into());
     let next = Qemu::open(options).await.unwrap();
-    assert!(!left.iter().any(lives), "{left:?}");
+    assert!(!left.iter().any(is_alive), "{left:?}");
     assert_eq!(spares(host.root.path()), Vec::<String>::new());
     next.close().await;
     host.hypervisor.close().await;

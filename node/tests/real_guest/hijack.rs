@@ -2,14 +2,14 @@
 //! the hypervisor of a running container VM with ptrace, injects system calls and checks their
 //! results.
 
-#![expect(unsafe_code, reason = "a process is traced with calls that have no safe form")]
+#![expect(unsafe_code, reason = "ptrace has no safe wrapper")]
 
 use super::*;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::os::unix::fs::FileExt as _;
 
 /// Offset below the stack pointer at which the stack is certainly unused.
-const BELOW: u64 = 2048;
+const SCRATCH_OFFSET: u64 = 2048;
 
 struct Hijacked {
     pid: u32,
@@ -19,7 +19,7 @@ struct Hijacked {
 }
 
 impl Hijacked {
-    fn take(pid: u32) -> Hijacked {
+    fn attach(pid: u32) -> Hijacked {
         let path = format!("/proc/{pid}/mem");
         let memory = std::fs::File::options().read(true).write(true).open(path).unwrap();
         // SAFETY: every field of `user_regs_struct` is an integer, so all zeros is valid.
@@ -63,10 +63,10 @@ impl Hijacked {
     /// Injects a system call. Returns its errno, 0 on success, or `None` if the call killed the
     /// process.
     fn call(&self, number: libc::c_long, arguments: [u64; 4]) -> Option<i32> {
-        self.answer(number, arguments).map(|answer| if answer < 0 { -answer as i32 } else { 0 })
+        self.raw_call(number, arguments).map(|answer| if answer < 0 { -answer as i32 } else { 0 })
     }
 
-    fn answer(&self, number: libc::c_long, arguments: [u64; 4]) -> Option<i64> {
+    fn raw_call(&self, number: libc::c_long, arguments: [u64; 4]) -> Option<i64> {
         let mut registers = self.registers;
         registers.rip -= 2;
         registers.rax = number as u64;
@@ -80,19 +80,19 @@ impl Hijacked {
 
     /// Copies bytes to the unused stack of the process and returns their address.
     fn put(&self, bytes: &[u8]) -> u64 {
-        let at = self.registers.rsp - BELOW;
+        let at = self.registers.rsp - SCRATCH_OFFSET;
         self.memory.write_all_at(bytes, at).unwrap();
         at
     }
 
-    fn text(&self, text: &Path) -> u64 {
+    fn put_path(&self, text: &Path) -> u64 {
         self.put(&[text.as_os_str().as_encoded_bytes(), b"\0"].concat())
     }
 
     /// Makes the process connect to a port on the loopback address.
     fn connect(&self, port: u16) -> Option<i32> {
         let (internet, stream) = (libc::AF_INET as u64, libc::SOCK_STREAM as u64);
-        let socket = self.answer(libc::SYS_socket, [internet, stream, 0, 0])? as u64;
+        let socket = self.raw_call(libc::SYS_socket, [internet, stream, 0, 0])? as u64;
         let family = (libc::AF_INET as u16).to_ne_bytes();
         let address = [&family[..], &port.to_be_bytes(), &[127, 0, 0, 1], &[0; 8]].concat();
         let connected = self.call(libc::SYS_connect, [socket, self.put(&address), 16, 0]);
@@ -101,11 +101,11 @@ impl Hijacked {
     }
 
     fn open(&self, path: &Path, flags: i32) -> Option<i32> {
-        let at = self.text(path);
+        let at = self.put_path(path);
         self.call(libc::SYS_openat, [libc::AT_FDCWD as u64, at, flags as u64, 0])
     }
 
-    fn let_go(self) {
+    fn detach(self) {
         self.trace(libc::PTRACE_SETREGS, (&raw const self.registers) as u64);
         self.trace(libc::PTRACE_DETACH, 0);
     }
@@ -115,8 +115,8 @@ impl Hijacked {
         let mut files = std::fs::read_dir(format!("/proc/{}/fd", self.pid)).unwrap();
         let file = files.find_map(|file| {
             let path = file.unwrap().path();
-            let leads_to = std::fs::read_link(&path).unwrap();
-            leads_to.to_string_lossy().contains(name).then_some(path)
+            let target = std::fs::read_link(&path).unwrap();
+            target.to_string_lossy().contains(name).then_some(path)
         });
         file.unwrap().file_name().unwrap().to_str().unwrap().parse().unwrap()
     }
@@ -133,7 +133,7 @@ fn own_namespaces(pid: u32) -> Vec<&'static str> {
 }
 
 #[actix_rt::test]
-async fn a_hijacked_hypervisor_has_bounds_and_a_network_only_if_its_guest_has_one() {
+async fn hypervisor_has_cgroup_limits_and_network_only_if_guest_does() {
     let groups = groups();
     let mut host = Host::confined_by(Confiner::new(Ok(groups.clone()), None)).await;
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -147,9 +147,9 @@ async fn a_hijacked_hypervisor_has_bounds_and_a_network_only_if_its_guest_has_on
         host.started().await;
         let pid = hypervisor_of(&settings);
         assert_eq!(own_namespaces(pid).contains(&"net"), connected != 0);
-        let hijacked = Hijacked::take(pid);
+        let hijacked = Hijacked::attach(pid);
         assert_eq!(hijacked.connect(port), Some(connected), "{network:?}");
-        hijacked.let_go();
+        hijacked.detach();
         for names in [["memory.max", "memory.limit_in_bytes"], ["pids.max"; 2]] {
             let directories = groups.directories(&settings.plan().name());
             let files = directories.iter().flat_map(|group| names.map(|name| group.join(name)));
@@ -164,25 +164,25 @@ async fn a_hijacked_hypervisor_has_bounds_and_a_network_only_if_its_guest_has_on
 }
 
 #[actix_rt::test]
-async fn a_hijacked_hypervisor_reaches_nothing_but_its_own_guest() {
+async fn hijacked_hypervisor_reaches_only_its_own_guest() {
     let groups = groups();
     let mut host = Host::confined_by(Confiner::new(Ok(groups.clone()), None)).await;
-    check_what_it_reaches(&mut host, "base.squashfs", libc::EBADF).await;
+    check_isolation(&mut host, "base.squashfs", libc::EBADF).await;
     groups.close();
 }
 
 #[actix_rt::test]
-async fn a_hijacked_clone_reaches_nothing_but_its_own_guest() {
+async fn hijacked_clone_hypervisor_reaches_only_its_own_guest() {
     let groups = groups();
     let mut host = clones::host_confined_by(Confiner::new(Ok(groups.clone()), None)).await;
-    check_what_it_reaches(&mut host, "memfd:berth-template", libc::EPERM).await;
+    check_isolation(&mut host, "memfd:berth-template", libc::EPERM).await;
     host.hypervisor.close().await;
     groups.close();
 }
 
 /// `shared` names a file that other hypervisors have open too. Writing to it must fail with
 /// `write_errno`.
-async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
+async fn check_isolation(host: &mut Host, shared: &str, write_errno: i32) {
     let [settings, other] =
         [1, 2].map(|container| host.settings_of(container, 1, &["sleep", "1000"]));
     let handles = [&settings, &other].map(|settings| host.start(settings));
@@ -192,9 +192,9 @@ async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
     assert_eq!(own_namespaces(pid), ["ipc", "mnt", "uts"]);
     check_open_files(host, &settings);
 
-    let hijacked = Hijacked::take(pid);
+    let hijacked = Hijacked::attach(pid);
     let refused = Some(libc::EPERM);
-    let (nowhere, read) = (Some(libc::ENOENT), libc::O_RDONLY);
+    let (not_found, read) = (Some(libc::ENOENT), libc::O_RDONLY);
     assert_eq!(hijacked.open(Path::new("/etc/resolv.conf"), read), Some(0), "calls work");
     for hidden in [
         "/etc/passwd".into(),
@@ -206,7 +206,7 @@ async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
         settings.run_directory.join("monitor.sock"),
         settings.base.clone(),
     ] {
-        assert_eq!(hijacked.open(&hidden, read), nowhere, "{}", hidden.display());
+        assert_eq!(hijacked.open(&hidden, read), not_found, "{}", hidden.display());
     }
     let write = libc::O_WRONLY | libc::O_CREAT;
     assert_eq!(hijacked.open(Path::new("/file"), write), Some(libc::EACCES));
@@ -216,26 +216,26 @@ async fn check_what_it_reaches(host: &mut Host, shared: &str, kept: i32) {
     let attach = u64::from(libc::PTRACE_ATTACH);
     assert_eq!(hijacked.call(libc::SYS_ptrace, [attach, neighbour, 0, 0]), refused);
     assert_eq!(hijacked.call(libc::SYS_setuid, [0; 4]), refused);
-    let here = hijacked.text(Path::new("."));
+    let here = hijacked.put_path(Path::new("."));
     for call in [libc::SYS_chroot, libc::SYS_umount2] {
         assert_eq!(hijacked.call(call, [here, 0, 0, 0]), refused);
     }
     let (internet, raw) = (libc::AF_INET as u64, libc::SOCK_RAW as u64);
     assert_eq!(hijacked.call(libc::SYS_socket, [internet, raw, 1, 0]), refused);
     let shared = hijacked.file(shared);
-    assert_eq!(hijacked.call(libc::SYS_pwrite64, [shared, here, 1, 0]), Some(kept));
+    assert_eq!(hijacked.call(libc::SYS_pwrite64, [shared, here, 1, 0]), Some(write_errno));
     // Try to open a file by handle, which needs no reachable path.
     let number = hijacked.put(&[8_u32, 1, 2, 0].map(u32::to_ne_bytes).concat());
     let anywhere = libc::AT_FDCWD as u64;
     assert_eq!(hijacked.call(libc::SYS_open_by_handle_at, [anywhere, number, 0, 0]), refused);
-    hijacked.let_go();
+    hijacked.detach();
     assert!(handles[0].sample().await.is_ok(), "it goes on as if nothing had been");
 
     // A hypervisor that executes a program or mounts a file system is killed.
     let calls = [libc::SYS_execve, libc::SYS_mount];
     for ((settings, handle), call) in [&settings, &other].into_iter().zip(&handles).zip(calls) {
-        let hijacked = Hijacked::take(hypervisor_of(settings));
-        let program = hijacked.text(Path::new("/bin/sh"));
+        let hijacked = Hijacked::attach(hypervisor_of(settings));
+        let program = hijacked.put_path(Path::new("/bin/sh"));
         assert_eq!(hijacked.call(call, [program, 0, 0, 0]), None);
         assert_eq!(host.ended(handle).await.code, 255);
     }
@@ -259,7 +259,7 @@ fn check_open_files(host: &Host, settings: &VmSettings) {
 }
 
 #[actix_rt::test]
-async fn what_a_hijacked_hypervisor_writes_into_its_disk_leads_to_no_other_file() {
+async fn tampered_delta_disk_cannot_reference_host_files() {
     let mut host = Host::new().await;
     let settings = host.settings(1, &["sh", "-c", "echo kept > /file"]);
     let handle = host.start(&settings);
@@ -267,14 +267,14 @@ async fn what_a_hijacked_hypervisor_writes_into_its_disk_leads_to_no_other_file(
     assert_eq!(host.ended(&handle).await.code, 0);
 
     let delta = settings.plan().delta;
-    let stand_on = ["rebase", "-u", "-F", "raw", "-b", "/etc/passwd"];
-    let written = Command::new("qemu-img").args(stand_on).arg(&delta).status().unwrap();
+    let rebase_arguments = ["rebase", "-u", "-F", "raw", "-b", "/etc/passwd"];
+    let written = Command::new("qemu-img").args(rebase_arguments).arg(&delta).status().unwrap();
     assert!(written.success());
     let settings = host.settings(2, &["cat", "/file"]);
     let handle = host.start(&settings);
     host.started().await;
     assert_eq!(host.ended(&handle).await.code, 0);
-    assert_eq!(whole_output(&settings).await, "kept\n");
+    assert_eq!(full_output(&settings).await, "kept\n");
 
     // Set the qcow2 feature bit for an external data file.
     std::fs::File::options().write(true).open(&delta).unwrap().write_all_at(&[4], 79).unwrap();

@@ -38,7 +38,7 @@ use tokio::sync::mpsc;
 
 /// Timeout for any guest operation. It is many times longer than the operation takes on a busy
 /// host.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn from_environment(name: &str) -> PathBuf {
     match std::env::var_os(name) {
@@ -48,8 +48,8 @@ fn from_environment(name: &str) -> PathBuf {
 }
 
 fn accelerator() -> (AcceleratorChoice, Accelerator) {
-    let asked = std::env::var("BERTH_ACCELERATOR").unwrap_or_else(|_| "tcg".to_owned());
-    match asked.as_str() {
+    let requested = std::env::var("BERTH_ACCELERATOR").unwrap_or_else(|_| "tcg".to_owned());
+    match requested.as_str() {
         "kvm" => (AcceleratorChoice::Kvm, Accelerator::Kvm),
         "tcg" => (AcceleratorChoice::Tcg, Accelerator::Tcg),
         other => panic!("BERTH_ACCELERATOR is `{other}`; it may be `kvm` or `tcg`"),
@@ -63,7 +63,7 @@ struct Host {
     networks: Networks,
     metrics: VmMetrics,
     registry: berth_metrics::Registry,
-    tell: VmFacts,
+    fact_sender: VmFacts,
     facts: mpsc::Receiver<Fact>,
 }
 
@@ -89,9 +89,9 @@ impl Host {
         let hypervisor = Qemu::open(options).await.unwrap();
         assert_eq!(hypervisor.accelerator(), accelerator);
         let registry = berth_metrics::Registry::new();
-        let (tell, facts) = mpsc::channel(8);
+        let (fact_sender, facts) = mpsc::channel(8);
         let metrics = VmMetrics::register(&registry).unwrap();
-        Host { root, hypervisor, networks, metrics, registry, tell, facts }
+        Host { root, hypervisor, networks, metrics, registry, fact_sender, facts }
     }
 
     fn settings(&self, epoch: u64, command: &[&str]) -> VmSettings {
@@ -124,19 +124,31 @@ impl Host {
 
     fn start(&self, settings: &VmSettings) -> VmHandle {
         let (hypervisor, networks) = (self.hypervisor.clone(), self.networks.clone());
-        vm::start(settings.clone(), hypervisor, networks, self.tell.clone(), self.metrics.clone())
+        vm::start(
+            settings.clone(),
+            hypervisor,
+            networks,
+            self.fact_sender.clone(),
+            self.metrics.clone(),
+        )
     }
 
     fn adopt(&self, settings: &VmSettings) -> VmHandle {
         let (hypervisor, networks) = (self.hypervisor.clone(), self.networks.clone());
-        vm::adopt(settings.clone(), hypervisor, networks, self.tell.clone(), self.metrics.clone())
+        vm::adopt(
+            settings.clone(),
+            hypervisor,
+            networks,
+            self.fact_sender.clone(),
+            self.metrics.clone(),
+        )
     }
 
     async fn fact(&mut self) -> Fact {
         loop {
-            let told = tokio::time::timeout(LIMIT, self.facts.recv()).await;
+            let received = tokio::time::timeout(TIMEOUT, self.facts.recv()).await;
             // Skip progress reports, whose number depends on the host's load.
-            if let Some(fact) = told.expect("a fact in time")
+            if let Some(fact) = received.expect("a fact arrives in time")
                 && !matches!(fact, Fact::VmMoving { .. })
             {
                 return fact;
@@ -164,8 +176,8 @@ impl Host {
             | Fact::RollAnswered) => panic!("{fact:?}"),
         };
         let mut phase = handle.phase();
-        let over = phase.wait_for(|phase| *phase == vm::VmPhase::Ended);
-        tokio::time::timeout(LIMIT, over).await.expect("an end in time").unwrap();
+        let ended = phase.wait_for(|phase| *phase == vm::VmPhase::Ended);
+        tokio::time::timeout(TIMEOUT, ended).await.expect("the VM ends in time").unwrap();
         let run_directory = &handle.settings().run_directory;
         assert!(!run_directory.exists(), "a run directory is left");
         exit
@@ -245,26 +257,28 @@ fn groups() -> Arc<Cgroups> {
 }
 
 /// Reads until the output of `stream` contains `wanted`.
-async fn hear(reader: &mut Reader, stream: OutputStream, wanted: &str) {
-    let heard = async {
+async fn read_until(reader: &mut Reader, stream: OutputStream, wanted: &str) {
+    let reading = async {
         let mut text = String::new();
         while !text.contains(wanted) {
-            let piece = reader.next().await.expect("the run goes on").unwrap();
+            let piece = reader.next().await.expect("the output stream is still open").unwrap();
             if piece.stream == stream {
                 text.push_str(&String::from_utf8_lossy(&piece.data));
             }
         }
     };
-    let wait = tokio::time::timeout(LIMIT, heard).await;
+    let wait = tokio::time::timeout(TIMEOUT, reading).await;
     wait.unwrap_or_else(|_| panic!("`{wanted}` was not said on {stream:?}"));
 }
 
-async fn whole_output(settings: &VmSettings) -> String {
+async fn full_output(settings: &VmSettings) -> String {
     let request =
         LogsRequest { epoch: settings.epoch, follow: true, since: None, until: None, tail: None };
     let mut logs = Logs::open(&settings.directory, request).await.unwrap();
     let mut text = Vec::new();
-    while let Some(piece) = tokio::time::timeout(LIMIT, logs.next()).await.expect("its end") {
+    while let Some(piece) =
+        tokio::time::timeout(TIMEOUT, logs.next()).await.expect("the log ends in time")
+    {
         text.extend(piece.unwrap().data);
     }
     String::from_utf8(text).unwrap()
@@ -275,7 +289,7 @@ fn host_kernel() -> String {
 }
 
 #[actix_rt::test]
-async fn a_container_vm_serves_its_streams_and_outlives_its_node() {
+async fn container_vm_serves_streams_and_survives_node_restart() {
     let mut host = Host::new().await;
     let script = "trap 'echo stopped; exit 9' TERM; echo out; echo err >&2; echo kernel $(uname -r); \
                   while read line; do echo got $line; done; echo eof; while true; do sleep 1; done";
@@ -283,9 +297,9 @@ async fn a_container_vm_serves_its_streams_and_outlives_its_node() {
     let handle = host.start(&settings);
     host.started().await;
     let mut reader = Reader::open(&settings.directory, Epoch(1), OutputFrom::Start).await.unwrap();
-    hear(&mut reader, OutputStream::Stderr, "err\n").await;
+    read_until(&mut reader, OutputStream::Stderr, "err\n").await;
     handle.write_stdin("before\n".into()).await.unwrap();
-    hear(&mut reader, OutputStream::Stdout, "got before\n").await;
+    read_until(&mut reader, OutputStream::Stdout, "got before\n").await;
     let sample = handle.sample().await.unwrap();
     assert!(sample.processes > 0 && sample.memory > Bytes(0), "{sample:?}");
     assert!(handle.usage().unwrap().resident > Bytes::mib(16));
@@ -297,13 +311,13 @@ async fn a_container_vm_serves_its_streams_and_outlives_its_node() {
     let handle = host.adopt(&settings);
     host.started().await;
     handle.write_stdin("after\n".into()).await.unwrap();
-    hear(&mut reader, OutputStream::Stdout, "got after\n").await;
+    read_until(&mut reader, OutputStream::Stdout, "got after\n").await;
     handle.close_stdin().await.unwrap();
-    hear(&mut reader, OutputStream::Stdout, "eof\n").await;
+    read_until(&mut reader, OutputStream::Stdout, "eof\n").await;
     handle.stop(StopOrder { signal: 15, grace_seconds: Some(60) });
     assert_eq!(host.ended(&handle).await.code, 9);
 
-    let output = whole_output(&settings).await;
+    let output = full_output(&settings).await;
     let kernel = output.lines().find_map(|line| line.strip_prefix("kernel ")).unwrap();
     assert_ne!(kernel, host_kernel(), "a guest has a kernel of its own");
     assert!(output.ends_with("got before\ngot after\neof\nstopped\n"), "{output}");
@@ -312,7 +326,7 @@ async fn a_container_vm_serves_its_streams_and_outlives_its_node() {
 }
 
 #[actix_rt::test]
-async fn a_delta_outlives_its_run_and_a_process_that_does_not_listen_is_killed() {
+async fn delta_disk_persists_and_process_ignoring_sigterm_is_killed() {
     let mut host = Host::new().await;
     let first = host.settings(1, &["sh", "-c", "echo kept > /file; exec sleep 1000"]);
     let handle = host.start(&first);
@@ -326,11 +340,11 @@ async fn a_delta_outlives_its_run_and_a_process_that_does_not_listen_is_killed()
     let handle = host.start(&second);
     host.started().await;
     assert_eq!(host.ended(&handle).await.code, 5);
-    assert_eq!(whole_output(&second).await, "kept\n");
+    assert_eq!(full_output(&second).await, "kept\n");
 }
 
 #[actix_rt::test]
-async fn a_signal_that_comes_before_its_handler_is_heard() {
+async fn signal_sent_before_handler_is_installed_is_delivered() {
     let mut host = Host::new().await;
     let script = "read line; trap 'exit 3' TERM; while true; do sleep 0.1; done";
     let handle = host.start(&host.settings(1, &["sh", "-c", script]));
@@ -346,24 +360,24 @@ async fn a_signal_that_comes_before_its_handler_is_heard() {
 }
 
 #[actix_rt::test]
-async fn an_end_that_no_node_saw_is_told_by_the_next() {
+async fn exit_during_node_downtime_is_reported_after_restart() {
     let mut host = Host::new().await;
     let settings = host.settings(1, &["sh", "-c", "echo here; read line; exit 5"]);
     let handle = host.start(&settings);
     host.started().await;
     let mut reader = Reader::open(&settings.directory, Epoch(1), OutputFrom::Start).await.unwrap();
-    hear(&mut reader, OutputStream::Stdout, "here\n").await;
+    read_until(&mut reader, OutputStream::Stdout, "here\n").await;
     handle.write_stdin("go\n".into()).await.unwrap();
     drop(handle);
     // The exit record is written to the log even though no node is running.
-    assert!(tokio::time::timeout(LIMIT, reader.next()).await.unwrap().is_none());
+    assert!(tokio::time::timeout(TIMEOUT, reader.next()).await.unwrap().is_none());
     let handle = host.adopt(&settings);
     host.started().await;
     assert_eq!(host.ended(&handle).await.code, 5);
 }
 
 #[actix_rt::test]
-async fn a_hypervisor_that_was_killed_is_told_as_lost() {
+async fn killed_hypervisor_is_reported_as_exit_code_255() {
     let mut host = Host::new().await;
     let settings = host.settings(1, &["sleep", "1000"]);
     let handle = host.start(&settings);
@@ -377,13 +391,13 @@ async fn a_hypervisor_that_was_killed_is_told_as_lost() {
 }
 
 #[actix_rt::test]
-async fn a_program_that_is_not_there_is_told_in_dockers_words() {
+async fn missing_executable_gives_docker_error_message() {
     let mut host = Host::new().await;
     let handle = host.start(&host.settings(1, &["no-such-program"]));
     let exit = host.ended(&handle).await;
     assert_eq!(exit.code, 127);
-    let words = "exec: \"no-such-program\": executable file not found in $PATH";
-    assert!(exit.error.contains(words), "{}", exit.error);
+    let message = "exec: \"no-such-program\": executable file not found in $PATH";
+    assert!(exit.error.contains(message), "{}", exit.error);
 }
 
 /// The CPU list of NUMA node 0. Any kernel built with NUMA support exposes it.
@@ -402,12 +416,12 @@ fn hypervisor_of(settings: &VmSettings) -> u32 {
 }
 
 #[actix_rt::test]
-async fn a_container_vm_is_bound_to_its_numa_node() {
-    check_that_it_is_bound(&mut Host::new().await).await;
+async fn container_vm_is_bound_to_its_numa_node() {
+    check_numa_binding(&mut Host::new().await).await;
 }
 
 /// Asserts that the VM's memory and vCPUs are bound to the NUMA node in its run order.
-async fn check_that_it_is_bound(host: &mut Host) {
+async fn check_numa_binding(host: &mut Host) {
     let mut settings = host.settings(1, &["sleep", "1000"]);
     settings.order.numa = vec![0];
     let handle = host.start(&settings);
@@ -426,7 +440,7 @@ async fn check_that_it_is_bound(host: &mut Host) {
 }
 
 #[actix_rt::test]
-async fn two_numa_nodes_are_two_nodes_in_the_guest() {
+async fn guest_sees_both_assigned_numa_nodes() {
     let mut host = Host::new().await;
     let script = "cat /sys/devices/system/node/online /sys/devices/system/node/node*/cpulist";
     let mut settings = host.settings(1, &["sh", "-c", script]);
@@ -436,11 +450,11 @@ async fn two_numa_nodes_are_two_nodes_in_the_guest() {
     let handle = host.start(&settings);
     host.started().await;
     assert_eq!(host.ended(&handle).await.code, 0);
-    assert_eq!(whole_output(&settings).await, "0-1\n0\n1\n");
+    assert_eq!(full_output(&settings).await, "0-1\n0\n1\n");
 }
 
 #[actix_rt::test]
-async fn a_numa_node_that_is_not_there_is_told_with_what_to_do() {
+async fn missing_numa_node_fails_start_with_advice() {
     let mut host = Host::new().await;
     let mut settings = host.settings(1, &["true"]);
     settings.order.numa = vec![64_000];
@@ -452,7 +466,7 @@ async fn a_numa_node_that_is_not_there_is_told_with_what_to_do() {
 }
 
 #[actix_rt::test]
-async fn shares_become_the_weight_of_a_control_group_that_goes_with_its_container_vm() {
+async fn shares_set_cgroup_weight_and_cgroup_is_removed_with_vm() {
     let groups = groups();
     let mut host = Host::confined_by(Confiner::new(Ok(groups.clone()), None)).await;
     let mut settings = host.settings(1, &["sleep", "1000"]);
@@ -461,8 +475,9 @@ async fn shares_become_the_weight_of_a_control_group_that_goes_with_its_containe
     host.started().await;
     let name = settings.plan().name();
     let directories = groups.directories(&name);
-    let of = std::fs::read_to_string(format!("/proc/{}/cgroup", hypervisor_of(&settings))).unwrap();
-    assert_eq!(of.matches(&name).count(), directories.len(), "{of}");
+    let membership =
+        std::fs::read_to_string(format!("/proc/{}/cgroup", hypervisor_of(&settings))).unwrap();
+    assert_eq!(membership.matches(&name).count(), directories.len(), "{membership}");
     let read = |file: &str| {
         let mut texts = directories.iter().map(|group| std::fs::read_to_string(group.join(file)));
         texts.find_map(Result::ok)

@@ -11,16 +11,16 @@ use berth_node::vm::migration::{
 };
 
 /// One side of a migration: a host and its run of the VM.
-struct End {
+struct Side {
     host: Host,
     settings: VmSettings,
     run: Option<VmHandle>,
 }
 
 struct Pair {
-    source: End,
-    target: End,
-    passages: MigrationChannels,
+    source: Side,
+    target: Side,
+    channels: MigrationChannels,
     order: MigrationOrder,
 }
 
@@ -31,7 +31,7 @@ impl Pair {
         let run = Some(host.start(&settings));
         host.started().await;
         let run_directory = other.settings(1, &[]).run_directory;
-        let there = VmSettings { run_directory, ..settings.clone() };
+        let target_settings = VmSettings { run_directory, ..settings.clone() };
         let order = MigrationOrder {
             number: MigrationNumber { incarnation: Incarnation(0), count: 0 },
             from: HostId::from_bytes([1; 16]),
@@ -42,9 +42,11 @@ impl Pair {
             cancelled: false,
             copies: Default::default(),
         };
-        let (source, target) =
-            (End { host, settings, run }, End { host: other, settings: there, run: None });
-        Pair { source, target, passages: MigrationChannels::default(), order }
+        let (source, target) = (
+            Side { host, settings, run },
+            Side { host: other, settings: target_settings, run: None },
+        );
+        Pair { source, target, channels: MigrationChannels::default(), order }
     }
 
     fn run(&self) -> &VmHandle {
@@ -53,7 +55,7 @@ impl Pair {
 
     fn migration(&self, side: MigrationSide) -> MigrationDirective {
         let part = MigrationRole { side, order: self.order.clone() };
-        MigrationDirective { part, passages: self.passages.clone(), twins: Vec::new() }
+        MigrationDirective { part, passages: self.channels.clone(), twins: Vec::new() }
     }
 
     /// Starts the next migration and returns the source's and the target's channel ends.
@@ -61,53 +63,56 @@ impl Pair {
         self.order.number.count += 1;
         (self.order.bandwidth, self.order.cancelled) = (bandwidth, false);
         self.run().migrate(Some(self.migration(MigrationSide::Source)));
-        let End { host, settings, .. } = &self.target;
+        let Side { host, settings, .. } = &self.target;
         let (hypervisor, networks) = (host.hypervisor.clone(), host.networks.clone());
         let (migration, bases) = (self.migration(MigrationSide::Target), Default::default());
-        let (facts, metrics) = (host.tell.clone(), host.metrics.clone());
+        let (facts, metrics) = (host.fact_sender.clone(), host.metrics.clone());
         let run =
             vm::receive(settings.clone(), migration, bases, hypervisor, networks, facts, metrics);
         self.target.run = Some(run);
         let take = async |side| {
-            let taken = self.passages.take(|passage| passage.part.side == side);
-            tokio::time::timeout(LIMIT, taken).await.expect("it begins in time").conduit
+            let taken = self.channels.take(|channel| channel.part.side == side);
+            tokio::time::timeout(TIMEOUT, taken)
+                .await
+                .expect("the migration starts in time")
+                .conduit
         };
         [take(MigrationSide::Source).await, take(MigrationSide::Target).await]
     }
 
     async fn migrate(&mut self) -> MigrationCost {
         let mut ends = self.begin(None).await;
-        pass_on(&mut ends, |_| false).await;
+        relay(&mut ends, |_| false).await;
         drop(ends);
         self.moved().await
     }
 
     /// Waits for the migration to complete, then swaps source and target.
     async fn moved(&mut self) -> MigrationCost {
-        let told = [self.source.host.fact().await, self.target.host.fact().await];
-        let [Fact::VmMoved { .. }, Fact::VmMoved { cost, .. }] = told else { panic!("{told:?}") };
+        let facts = [self.source.host.fact().await, self.target.host.fact().await];
+        let [Fact::VmMoved { .. }, Fact::VmMoved { cost, .. }] = facts else { panic!("{facts:?}") };
         self.target.host.started().await;
-        self.source.has_nothing().await;
+        self.source.assert_cleaned_up().await;
         std::mem::swap(&mut self.source, &mut self.target);
         cost
     }
 
     /// Waits for the migration to fail, and returns the reason that the source reports.
     async fn stayed(&mut self) -> String {
-        let told = [self.source.host.fact().await, self.target.host.fact().await];
-        let [Fact::VmStayed { reason, .. }, Fact::VmStayed { .. }] = &told else {
-            panic!("{told:?}")
+        let facts = [self.source.host.fact().await, self.target.host.fact().await];
+        let [Fact::VmStayed { reason, .. }, Fact::VmStayed { .. }] = &facts else {
+            panic!("{facts:?}")
         };
-        self.target.has_nothing().await;
+        self.target.assert_cleaned_up().await;
         reason.clone()
     }
 
     /// Asserts that the guest's script still echoes a line of input.
-    async fn check_that_it_answers(&self, word: &str) {
+    async fn check_echo(&self, word: &str) {
         let directory = &self.source.settings.directory;
         let mut reader = Reader::open(directory, Epoch(1), OutputFrom::Now).await.unwrap();
         self.run().write_stdin(format!("{word}\n").into()).await.unwrap();
-        hear(&mut reader, OutputStream::Stdout, &format!("got {word}\n")).await;
+        read_until(&mut reader, OutputStream::Stdout, &format!("got {word}\n")).await;
     }
 
     async fn end(&mut self) -> String {
@@ -115,22 +120,22 @@ impl Pair {
         run.close_stdin().await.unwrap();
         assert_eq!(self.source.host.ended(&run).await.code, 0);
         assert!(self.target.host.facts.try_recv().is_err());
-        whole_output(&self.source.settings).await
+        full_output(&self.source.settings).await
     }
 }
 
-impl End {
-    async fn has_nothing(&mut self) {
+impl Side {
+    async fn assert_cleaned_up(&mut self) {
         let run = self.run.take().unwrap();
         let mut phase = run.phase();
-        let over = phase.wait_for(|phase| *phase == vm::VmPhase::Ended);
-        tokio::time::timeout(LIMIT, over).await.expect("it leaves in time").unwrap();
+        let ended = phase.wait_for(|phase| *phase == vm::VmPhase::Ended);
+        tokio::time::timeout(TIMEOUT, ended).await.expect("the run ends in time").unwrap();
         assert!(!self.settings.run_directory.exists());
         assert!(!berth_node::output::exit_path(&self.settings.directory, Epoch(1)).exists());
     }
 
     /// Simulates a crash of this side's node.
-    async fn lose_node(&mut self) {
+    async fn kill_node(&mut self) {
         let mut phase = self.run.take().unwrap().phase();
         while phase.changed().await.is_ok() {}
     }
@@ -142,16 +147,16 @@ impl End {
 
 /// Relays handover messages until a channel closes or a message matches `stop_at`. That message is
 /// not delivered.
-async fn pass_on([source, target]: &mut [ChannelEnd; 2], kept: impl Fn(&Handover) -> bool) {
+async fn relay([source, target]: &mut [ChannelEnd; 2], stop_at: impl Fn(&Handover) -> bool) {
     let one_way = async |from: &mut mpsc::Receiver<Handover>, to: &mpsc::Sender<Handover>| {
-        while let Some(said) = from.recv().await.filter(|said| !kept(said)) {
-            drop(to.send(said).await);
+        while let Some(message) = from.recv().await.filter(|message| !stop_at(message)) {
+            drop(to.send(message).await);
         }
     };
     tokio::select! {
         () = one_way(&mut source.receiver, &target.sender) => {}
         () = one_way(&mut target.receiver, &source.sender) => {}
-        () = tokio::time::sleep(LIMIT) => panic!("the migration does not end"),
+        () = tokio::time::sleep(TIMEOUT) => panic!("the migration does not end"),
     }
 }
 
@@ -164,7 +169,7 @@ async fn echoing(host: Host, script: &str) -> Pair {
 }
 
 /// Migrates the VM back and forth while it continuously writes output and reads input.
-async fn check_that_it_goes_there_and_back(host: Host) {
+async fn check_round_trip(host: Host) {
     let script = format!(
         "(n=0; until [ -e /over ]; do n=$((n+1)); echo $n >&2; done) & {ECHO}; \
          touch /over; wait; echo kept $(wc -l < /data/lines)"
@@ -172,12 +177,12 @@ async fn check_that_it_goes_there_and_back(host: Host) {
     let mut pair = echoing(host, &script).await;
     // No more spares are needed.
     pair.source.host.hypervisor.close().await;
-    let mut said = 0;
+    let mut lines_sent = 0;
     for _ in 0..3 {
         let run = pair.run().clone();
         let write = async {
-            while run.write_stdin(format!("line-{said}\n").into()).await.is_ok() {
-                said += 1;
+            while run.write_stdin(format!("line-{lines_sent}\n").into()).await.is_ok() {
+                lines_sent += 1;
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
@@ -191,71 +196,71 @@ async fn check_that_it_goes_there_and_back(host: Host) {
         let piece = piece.unwrap();
         if piece.stream == OutputStream::Stdout { &mut out } else { &mut err }.extend(piece.data);
     }
-    let lines: String = (0..said).map(|number| format!("got line-{number}\n")).collect();
-    assert_eq!(String::from_utf8(out).unwrap(), format!("{lines}kept {said}\n"));
+    let lines: String = (0..lines_sent).map(|number| format!("got line-{number}\n")).collect();
+    assert_eq!(String::from_utf8(out).unwrap(), format!("{lines}kept {lines_sent}\n"));
     let counted = String::from_utf8(err).unwrap();
     assert!(counted.lines().count() > 10);
     assert!(counted.lines().zip(1..).all(|(line, number): (_, u64)| line == number.to_string()));
 }
 
 #[actix_rt::test]
-async fn a_machine_that_booted_goes_there_and_back_without_a_lost_byte() {
-    check_that_it_goes_there_and_back(Host::new().await).await;
+async fn cold_booted_vm_migrates_back_and_forth_without_losing_io() {
+    check_round_trip(Host::new().await).await;
 }
 
 #[actix_rt::test]
-async fn a_clone_goes_there_and_back_without_a_lost_byte() {
-    check_that_it_goes_there_and_back(clones::host().await).await;
+async fn clone_migrates_back_and_forth_without_losing_io() {
+    check_round_trip(clones::host().await).await;
 }
 
 #[actix_rt::test]
-async fn whatever_goes_wrong_in_a_migration_one_machine_goes_on() {
+async fn exactly_one_vm_survives_each_migration_failure() {
     let mut pair = echoing(Host::new().await, ECHO).await;
     let slow = Some(Bytes::mib(1));
-    let is_under_way = |said: &Handover| matches!(said, Handover::Took(100_000..));
+    let is_under_way = |message: &Handover| matches!(message, Handover::Took(100_000..));
 
     let mut ends = pair.begin(slow).await;
-    pass_on(&mut ends, is_under_way).await;
+    relay(&mut ends, is_under_way).await;
     pair.order.cancelled = true;
     pair.run().migrate(Some(pair.migration(MigrationSide::Source)));
-    pass_on(&mut ends, |_| false).await;
+    relay(&mut ends, |_| false).await;
     assert_eq!(pair.stayed().await, "the migration was cancelled");
-    pair.check_that_it_answers("cancelled").await;
+    pair.check_echo("cancelled").await;
 
     let mut ends = pair.begin(slow).await;
-    pass_on(&mut ends, is_under_way).await;
+    relay(&mut ends, is_under_way).await;
     let pid = hypervisor_of(&pair.target.settings).to_string();
     assert!(Command::new("kill").args(["-9", &pid]).status().unwrap().success());
-    pass_on(&mut ends, |_| false).await;
+    relay(&mut ends, |_| false).await;
     assert!(pair.stayed().await.starts_with("the target VM stopped"));
-    pair.check_that_it_answers("killed").await;
+    pair.check_echo("killed").await;
 
     // The source is paused and has released its disks. The target has the full state but never
     // receives that message.
     let mut ends = pair.begin(None).await;
-    pass_on(&mut ends, |said| matches!(said, Handover::Whole { .. })).await;
-    pair.source.lose_node().await;
-    pair.target.lose_node().await;
+    relay(&mut ends, |message| matches!(message, Handover::Whole { .. })).await;
+    pair.source.kill_node().await;
+    pair.target.kill_node().await;
     pair.target.adopt();
     pair.source.adopt();
     pair.stayed().await;
     pair.source.host.started().await;
-    pair.check_that_it_answers("restarted").await;
+    pair.check_echo("restarted").await;
 
     // The VM has moved, but the source node never receives the confirmation.
     let mut ends = pair.begin(None).await;
-    pass_on(&mut ends, |said| *said == Handover::WentOn).await;
-    pair.source.lose_node().await;
+    relay(&mut ends, |message| *message == Handover::WentOn).await;
+    pair.source.kill_node().await;
     pair.source.adopt();
     pair.moved().await;
-    pair.check_that_it_answers("moved").await;
+    pair.check_echo("moved").await;
     assert_eq!(pair.end().await, "got cancelled\ngot killed\ngot restarted\ngot moved\n");
 }
 
 /// The downtime limit is generous, because the real target assumes an idle host and other tests
 /// share this one.
 #[actix_rt::test]
-async fn an_idle_guest_is_halted_for_a_moment() {
+async fn idle_guest_migrates_with_short_downtime() {
     let host = Host::new().await;
     let mut settings = host.settings(1, &["cat"]);
     Arc::make_mut(&mut settings.order.spec).demand.machine_memory = Some(Bytes::mib(256));

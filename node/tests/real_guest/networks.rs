@@ -58,7 +58,7 @@ fn attached(networks: &[Network]) -> Attachments {
 }
 
 #[actix_rt::test]
-async fn a_clone_and_a_cold_machine_reach_their_networks_from_the_first_moment_on() {
+async fn clone_and_cold_booted_vm_reach_their_networks_immediately() {
     let mut host = host_with(NetworkBackend::Switch, Confiner::without_groups()).await;
     let options = switch::Options {
         run_directory: host.root.path().join("run"),
@@ -71,10 +71,10 @@ async fn a_clone_and_a_cold_machine_reach_their_networks_from_the_first_moment_o
     };
     let switch = actix_rt::spawn(switch::run(options, std::future::pending()));
     let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
-    let attending = actix_rt::spawn(host.networks.clone().attend(metrics));
+    let switch_client = actix_rt::spawn(host.networks.clone().run(metrics));
     let networks = [18, 19].map(network);
     let known = networks.iter().map(|network| (network.id, Some(Box::new(network.clone()))));
-    host.networks.learn(DirectoryUpdate {
+    host.networks.update_directory(DirectoryUpdate {
         whole: true,
         networks: known.collect(),
         ..DirectoryUpdate::default()
@@ -91,22 +91,23 @@ async fn a_clone_and_a_cold_machine_reach_their_networks_from_the_first_moment_o
         host.started().await;
         let mut reader =
             Reader::open(&settings.directory, Epoch(1), OutputFrom::Start).await.unwrap();
-        hear(&mut reader, OutputStream::Stdout, "nameserver 172.18.0.1\n").await;
+        read_until(&mut reader, OutputStream::Stdout, "nameserver 172.18.0.1\n").await;
         handle.attach(&attached(&networks));
         let both = networks.iter().map(|network| network.id).collect();
         handle.await_nics(&both).await.unwrap();
         handle.write_stdin("on\n".into()).await.unwrap();
-        hear(&mut reader, OutputStream::Stdout, "172.18.0.2\tguest\n172.19.0.2\tguest\n").await;
-        let word = handle.machine().unwrap().cable().unwrap();
-        let socket =
-            berth_node_base::nic::cables(&host.root.path().join("run")).join(format!("{word}.vm"));
+        read_until(&mut reader, OutputStream::Stdout, "172.18.0.2\tguest\n172.19.0.2\tguest\n")
+            .await;
+        let socket_id = handle.machine().unwrap().cable().unwrap();
+        let socket = berth_node_base::nic::nic_socket_directory(&host.root.path().join("run"))
+            .join(format!("{socket_id}.vm"));
         assert!(socket.exists());
         handle.write_stdin("over\n".into()).await.unwrap();
         assert_eq!(host.ended(&handle).await.code, 0);
         assert!(!socket.exists());
     }
-    assert!(host.counted("berth_node_vm_boots_total{boot=\"spare\"} 1"));
+    assert!(host.has_metric_line("berth_node_vm_boots_total{boot=\"spare\"} 1"));
     host.hypervisor.close().await;
-    attending.abort();
+    switch_client.abort();
     switch.abort();
 }

@@ -32,7 +32,7 @@ impl Writer {
         let from = OutputFrom::Start;
         let reader = Reader::open(&settings.directory, Epoch(epoch), from).await.unwrap();
         let mut writer = Writer { handle, reader, disk };
-        writer.goes_on().await;
+        writer.write_and_wait().await;
         writer.check_cache(&writer.disk);
         writer
     }
@@ -41,29 +41,32 @@ impl Writer {
     fn check_cache(&self, disk: &VolumeDisk) {
         let file = |path: &Path| std::fs::metadata(path).map(|found| (found.dev(), found.ino()));
         let (path, mut options) = (disk.path(), std::fs::File::options());
-        let can = options.read(true).custom_flags(libc::O_DIRECT).open(&path).is_ok();
+        let supports_direct = options.read(true).custom_flags(libc::O_DIRECT).open(&path).is_ok();
         let process = format!("/proc/{}", hypervisor_of(self.handle.settings()));
         let open = std::fs::read_dir(format!("{process}/fd")).unwrap().flatten();
         let open = open.filter(|open| file(&open.path()).ok() == file(&path).ok());
         let direct = open.map(|open| {
             let number = open.file_name().into_string().unwrap();
-            let told = std::fs::read_to_string(format!("{process}/fdinfo/{number}")).unwrap();
-            let flags = told.lines().find_map(|line| line.strip_prefix("flags:")).unwrap();
+            let fdinfo = std::fs::read_to_string(format!("{process}/fdinfo/{number}")).unwrap();
+            let flags = fdinfo.lines().find_map(|line| line.strip_prefix("flags:")).unwrap();
             i32::from_str_radix(flags.trim(), 8).unwrap() & libc::O_DIRECT != 0
         });
         let direct: Vec<bool> = direct.collect();
-        assert!(!direct.is_empty() && direct.iter().all(|direct| *direct == can), "{direct:?}");
+        assert!(
+            !direct.is_empty() && direct.iter().all(|direct| *direct == supports_direct),
+            "{direct:?}"
+        );
     }
 
     /// Makes the guest overwrite a file, and waits until the write is synced.
-    async fn goes_on(&mut self) {
+    async fn write_and_wait(&mut self) {
         self.handle.write_stdin("on\n".into()).await.unwrap();
-        hear(&mut self.reader, OutputStream::Stdout, "written\n").await;
+        read_until(&mut self.reader, OutputStream::Stdout, "written\n").await;
     }
 
     async fn open(&self) -> Box<dyn OpenDisk> {
-        let machine = self.handle.machine().unwrap();
-        machine.disk(self.disk.volume.id).await.unwrap().expect("the machine has it")
+        let vm = self.handle.machine().unwrap();
+        vm.disk(self.disk.volume.id).await.unwrap().expect("the VM has the disk attached")
     }
 
     /// Shuts the VM down cleanly and returns its disk, ready for the next run.
@@ -76,22 +79,22 @@ impl Writer {
     }
 }
 
-async fn marks(open: &dyn OpenDisk) -> Vec<(String, bool)> {
+async fn bitmaps(open: &dyn OpenDisk) -> Vec<(String, bool)> {
     open.marks().await.unwrap().into_iter().collect()
 }
 
-fn mark(name: &str, good: bool) -> (String, bool) {
-    (name.to_owned(), good)
+fn bitmap(name: &str, is_valid: bool) -> (String, bool) {
+    (name.to_owned(), is_valid)
 }
 
 /// Copies the changed chunks of a disk into `copy`. Returns the number of chunks read.
-async fn update(copy: &mut Vec<u8>, shown: &mut dyn DiskExport) -> u64 {
-    copy.resize(shown.size().0 as usize, 0);
+async fn update(copy: &mut Vec<u8>, export: &mut dyn DiskExport) -> u64 {
+    copy.resize(export.size().0 as usize, 0);
     let mut count = 0;
-    for piece in shown.changed().await.unwrap().into_iter().flatten() {
+    for piece in export.changed().await.unwrap().into_iter().flatten() {
         let start = (piece * PIECE) as usize;
         let end = copy.len().min(start + PIECE as usize);
-        match shown.read(piece).await.unwrap() {
+        match export.read(piece).await.unwrap() {
             Some(bytes) => copy[start..end].copy_from_slice(&bytes),
             None => copy[start..end].fill(0),
         }
@@ -106,9 +109,9 @@ fn content(disk: &VolumeDisk, snapshot: Option<&str>) -> Vec<u8> {
     let (path, raw_path) = (path.to_str().unwrap(), raw.to_str().unwrap());
     let name = snapshot.map(|name| format!("snapshot.name={name}"));
     let from = name.iter().flat_map(|name| ["-l", name]);
-    let words: Vec<&str> =
+    let arguments: Vec<&str> =
         ["convert", "-O", "raw"].into_iter().chain(from).chain([path, raw_path]).collect();
-    run("qemu-img", &words);
+    run("qemu-img", &arguments);
     std::fs::read(raw).unwrap()
 }
 
@@ -118,19 +121,19 @@ async fn check_backups(host: &mut Host) {
     let open = writer.open().await;
     let (mut copy, mut copies) = (Vec::new(), Vec::new());
     for (name, base) in [("a", None), ("b", Some("vault/a"))] {
-        let mark = format!("vault/{name}");
+        let bitmap = format!("vault/{name}");
         let work = async {
             open.take_snapshot(name).await.unwrap();
             open.take_snapshot(name).await.unwrap();
-            open.show(&mark, base).await.unwrap()
+            open.show(&bitmap, base).await.unwrap()
         };
-        let mut shown = writer.handle.with_frozen(volume, work).await.unwrap();
-        writer.goes_on().await;
-        let count = update(&mut copy, &mut *shown).await;
+        let mut export = writer.handle.with_frozen(volume, work).await.unwrap();
+        writer.write_and_wait().await;
+        let count = update(&mut copy, &mut *export).await;
         assert_eq!(count == 16, base.is_none(), "{count} pieces are read for {name}");
         copies.push((name, copy.clone()));
         open.hide(&[]).await.unwrap();
-        writer.goes_on().await;
+        writer.write_and_wait().await;
     }
     let disk = writer.end(host).await;
 
@@ -138,12 +141,12 @@ async fn check_backups(host: &mut Host) {
     let open = host.hypervisor.open(&disk).await.unwrap();
     let text = host.hypervisor.open(&disk).await.err().unwrap().to_string();
     assert!(text.contains("is in use"), "{text}");
-    assert_eq!(marks(&*open).await, [mark("vault/a", true), mark("vault/b", true)]);
-    let mut shown = open.show("vault/c", Some("vault/b")).await.unwrap();
-    assert!(update(&mut copy, &mut *shown).await < 16);
-    drop(shown);
+    assert_eq!(bitmaps(&*open).await, [bitmap("vault/a", true), bitmap("vault/b", true)]);
+    let mut export = open.show("vault/c", Some("vault/b")).await.unwrap();
+    assert!(update(&mut copy, &mut *export).await < 16);
+    drop(export);
     open.hide(&["vault/a".to_owned(), "vault/b".to_owned()]).await.unwrap();
-    assert_eq!(marks(&*open).await, [mark("vault/c", true)]);
+    assert_eq!(bitmaps(&*open).await, [bitmap("vault/c", true)]);
     open.close().await;
     assert!(copy == content(&disk, None));
     for (name, copy) in copies {
@@ -160,19 +163,19 @@ async fn check_backups(host: &mut Host) {
 }
 
 #[actix_rt::test]
-async fn backups_of_a_volume_that_is_written_equal_it_at_their_moment() {
+async fn backups_of_volume_in_use_match_their_snapshots() {
     check_backups(&mut Host::new().await).await;
 }
 
 #[actix_rt::test]
-async fn a_clone_shows_its_volumes_as_well() {
+async fn clone_supports_volume_backups() {
     let mut host = clones::host().await;
     check_backups(&mut host).await;
     host.hypervisor.close().await;
 }
 
 #[actix_rt::test]
-async fn a_mark_is_not_good_after_a_crash_and_the_disk_still_grows() {
+async fn crash_invalidates_dirty_bitmap_and_disk_can_still_grow() {
     let mut host = Host::new().await;
     let writer = Writer::start(&mut host).await;
     let open = writer.open().await;
@@ -187,7 +190,7 @@ async fn a_mark_is_not_good_after_a_crash_and_the_disk_still_grows() {
     let mut disk = writer.disk;
     disk.volume.state = VolumeState::Ready;
     let open = host.hypervisor.open(&disk).await.unwrap();
-    assert_eq!(marks(&*open).await, [mark("vault/a", false)]);
+    assert_eq!(bitmaps(&*open).await, [bitmap("vault/a", false)]);
     open.close().await;
     disk.volume.size = Bytes::mib(256);
     let mut settings = host.settings(3, &["true"]);
@@ -200,38 +203,38 @@ async fn a_mark_is_not_good_after_a_crash_and_the_disk_still_grows() {
 }
 
 /// A 1 MiB tmpfs, which fills up immediately.
-struct Small(PathBuf);
+struct TinyTmpfs(PathBuf);
 
-impl Small {
-    fn mount(path: PathBuf) -> Small {
+impl TinyTmpfs {
+    fn mount(path: PathBuf) -> TinyTmpfs {
         std::fs::create_dir_all(&path).unwrap();
         run("mount", &["-t", "tmpfs", "-o", "size=1m", "none", path.to_str().unwrap()]);
-        Small(path)
+        TinyTmpfs(path)
     }
 }
 
-impl Drop for Small {
+impl Drop for TinyTmpfs {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
 }
 
 #[actix_rt::test]
-async fn a_scratch_that_is_full_costs_the_backup_and_no_write() {
+async fn full_scratch_space_fails_backup_but_not_guest_writes() {
     let mut host = Host::new().await;
     let mut writer = Writer::start(&mut host).await;
-    let _small = Small::mount(host.root.path().join("datastore/spool"));
+    let _small = TinyTmpfs::mount(host.root.path().join("datastore/spool"));
     let open = writer.open().await;
-    let mut shown = open.show("vault/a", None).await.unwrap();
-    writer.goes_on().await;
-    assert!(shown.read(0).await.is_err());
+    let mut export = open.show("vault/a", None).await.unwrap();
+    writer.write_and_wait().await;
+    assert!(export.read(0).await.is_err());
     open.hide(&["vault/a".to_owned()]).await.unwrap();
-    assert_eq!(marks(&*open).await, []);
+    assert_eq!(bitmaps(&*open).await, []);
     writer.end(&mut host).await;
 }
 
 #[actix_rt::test]
-async fn a_machine_goes_on_with_the_copy_of_a_disk_or_without_it() {
+async fn vm_keeps_running_after_mirror_is_completed_or_cancelled() {
     let mut host = Host::new().await;
     let mut writer = Writer::start(&mut host).await;
     let open = writer.open().await;
@@ -239,7 +242,7 @@ async fn a_machine_goes_on_with_the_copy_of_a_disk_or_without_it() {
     open.hide(&[]).await.unwrap();
     let elsewhere = host.root.path().join("elsewhere");
     {
-        let small = Small::mount(elsewhere.clone());
+        let small = TinyTmpfs::mount(elsewhere.clone());
         let full = open.mirror(&elsewhere.join("volume.qcow2"), &|_, _| {}).await;
         assert!(matches!(full, Err(LaunchError::DatastoreFull(_))), "{full:?}");
         open.end_mirror(false).await.unwrap();
@@ -248,25 +251,25 @@ async fn a_machine_goes_on_with_the_copy_of_a_disk_or_without_it() {
     let mut moved = writer.disk.clone();
     moved.directory = elsewhere;
     for with_copy in [false, true] {
-        let told = std::sync::Mutex::new((Bytes::ZERO, Bytes::ZERO));
-        let tell = |done: Bytes, all: Bytes| *told.lock().unwrap() = (done, all);
-        open.mirror(&moved.path(), &tell).await.unwrap();
+        let progress = std::sync::Mutex::new((Bytes::ZERO, Bytes::ZERO));
+        let on_progress = |done: Bytes, all: Bytes| *progress.lock().unwrap() = (done, all);
+        open.mirror(&moved.path(), &on_progress).await.unwrap();
         // The two counts may differ, because the guest keeps writing.
-        let (done, all) = *told.lock().unwrap();
+        let (done, all) = *progress.lock().unwrap();
         assert!(done > Bytes::ZERO && all > Bytes::ZERO, "{done:?} of {all:?}");
         writer.check_cache(&moved);
-        writer.goes_on().await;
+        writer.write_and_wait().await;
         open.halt().await.unwrap();
         open.end_mirror(with_copy).await.unwrap();
         open.end_mirror(with_copy).await.unwrap();
         assert!(open.halt().await.is_err(), "there is no copy any more");
-        writer.goes_on().await;
+        writer.write_and_wait().await;
     }
     // The VM has released the old disk.
     host.hypervisor.open(&writer.disk).await.unwrap().close().await;
     writer.end(&mut host).await;
     let open = host.hypervisor.open(&moved).await.unwrap();
-    assert_eq!(marks(&*open).await, [mark("vault/a", true)]);
+    assert_eq!(bitmaps(&*open).await, [bitmap("vault/a", true)]);
     open.close().await;
     moved.volume.state = VolumeState::Ready;
     let mut settings = host.settings(2, &["test", "-s", "/data/b"]);
@@ -279,12 +282,12 @@ async fn a_machine_goes_on_with_the_copy_of_a_disk_or_without_it() {
 }
 
 #[actix_rt::test]
-async fn what_an_earlier_node_had_open_is_ended() {
+async fn exports_and_mirrors_of_previous_node_can_be_cleaned_up() {
     let mut host = Host::new().await;
     let mut writer = Writer::start(&mut host).await;
-    for shows in [true, false, true] {
+    for is_export in [true, false, true] {
         let open = writer.open().await;
-        if shows {
+        if is_export {
             drop(open.show("vault/a", None).await.unwrap());
         } else {
             open.mirror(&writer.disk.directory.join("copy"), &|_, _| {}).await.unwrap();
@@ -300,7 +303,7 @@ async fn what_an_earlier_node_had_open_is_ended() {
             open.hide(&["vault/a".to_owned()]).await.unwrap();
             open.end_mirror(false).await.unwrap();
         }
-        writer.goes_on().await;
+        writer.write_and_wait().await;
     }
     let disk = writer.end(&mut host).await;
 

@@ -36,7 +36,7 @@ impl Host {
     }
 
     /// Tries to launch a VM, expects `DiskInUse`, and returns the path of the locked disk.
-    async fn held_for(&self, settings: &VmSettings) -> PathBuf {
+    async fn locked_disk(&self, settings: &VmSettings) -> PathBuf {
         let plan = settings.plan();
         for directory in [&settings.directory, &settings.run_directory] {
             std::fs::create_dir_all(directory).unwrap();
@@ -67,7 +67,7 @@ pub fn mount(settings: &mut VmSettings, path: &str, disk: &VolumeDisk) {
 
 /// One container writes two volumes while holding exclusive locks. Then two containers read them
 /// concurrently.
-pub async fn check_that_they_outlive_their_containers(host: &mut Host) {
+pub async fn check_persistence_and_locking(host: &mut Host) {
     let mut disks = [1, 2].map(|number| host.volume(number));
     let script = "echo one > /one/file; echo two > /two/file; echo written; read line";
     let mut writer = host.settings_of(1, 1, &["sh", "-c", script]);
@@ -76,7 +76,7 @@ pub async fn check_that_they_outlive_their_containers(host: &mut Host) {
     let handle = host.start(&writer);
     host.started().await;
     let mut reader = Reader::open(&writer.directory, Epoch(1), OutputFrom::Start).await.unwrap();
-    hear(&mut reader, OutputStream::Stdout, "written\n").await;
+    read_until(&mut reader, OutputStream::Stdout, "written\n").await;
     for disk in &mut disks {
         disk.volume.state = VolumeState::Ready;
     }
@@ -84,7 +84,7 @@ pub async fn check_that_they_outlive_their_containers(host: &mut Host) {
         disks[1].writes = writes;
         let mut second = host.settings_of(2, 1, &["true"]);
         mount(&mut second, "/two", &disks[1]);
-        assert_eq!(host.held_for(&second).await, disks[1].path());
+        assert_eq!(host.locked_disk(&second).await, disks[1].path());
     }
     handle.write_stdin("end\n".into()).await.unwrap();
     assert_eq!(host.ended(&handle).await.code, 0);
@@ -107,21 +107,21 @@ pub async fn check_that_they_outlive_their_containers(host: &mut Host) {
     }
     for (handle, settings) in handles.iter().zip(&readers) {
         assert_eq!(host.ended(handle).await.code, 0);
-        assert_eq!(whole_output(settings).await, "one\ntwo\nkept\n");
+        assert_eq!(full_output(settings).await, "one\ntwo\nkept\n");
     }
 }
 
 #[actix_rt::test]
-async fn volumes_outlive_their_containers_and_have_one_writer_or_any_readers() {
-    check_that_they_outlive_their_containers(&mut Host::new().await).await;
+async fn volumes_outlive_containers_and_allow_one_writer_or_many_readers() {
+    check_persistence_and_locking(&mut Host::new().await).await;
 }
 
 #[actix_rt::test]
-async fn a_volume_grows_while_it_is_written_and_between_runs() {
+async fn volume_grows_while_mounted_and_between_runs() {
     let mut host = Host::new().await;
     let mut disk = host.volume(1);
-    let room = "room() { df -mP /data | tail -n 1 | awk '{ print $2 }'; }";
-    let script = format!("{room}; until [ $(room) -gt 200 ]; do sleep 0.1; done");
+    let size_function = "room() { df -mP /data | tail -n 1 | awk '{ print $2 }'; }";
+    let script = format!("{size_function}; until [ $(room) -gt 200 ]; do sleep 0.1; done");
     let mut settings = host.settings(1, &["sh", "-c", &script]);
     mount(&mut settings, "/data", &disk);
     let handle = host.start(&settings);
@@ -131,7 +131,8 @@ async fn a_volume_grows_while_it_is_written_and_between_runs() {
     assert_eq!(host.ended(&handle).await.code, 0);
 
     (disk.volume.state, disk.volume.size) = (VolumeState::Ready, Bytes::gib(1));
-    let mut settings = host.settings(2, &["sh", "-c", &format!("{room}; [ $(room) -gt 800 ]")]);
+    let mut settings =
+        host.settings(2, &["sh", "-c", &format!("{size_function}; [ $(room) -gt 800 ]")]);
     mount(&mut settings, "/data", &disk);
     let handle = host.start(&settings);
     host.started().await;
@@ -139,7 +140,7 @@ async fn a_volume_grows_while_it_is_written_and_between_runs() {
 }
 
 #[actix_rt::test]
-async fn a_volume_keeps_what_was_synced_when_its_hypervisor_is_killed() {
+async fn synced_volume_data_survives_hypervisor_kill() {
     let mut host = Host::new().await;
     let mut disk = host.volume(1);
     let script = "n=0; while true; do n=$((n + 1)); head -c 300k /dev/urandom > /data/$n; \
@@ -149,7 +150,7 @@ async fn a_volume_keeps_what_was_synced_when_its_hypervisor_is_killed() {
     let handle = host.start(&settings);
     host.started().await;
     let mut reader = Reader::open(&settings.directory, Epoch(1), OutputFrom::Start).await.unwrap();
-    hear(&mut reader, OutputStream::Stdout, "5\n").await;
+    read_until(&mut reader, OutputStream::Stdout, "5\n").await;
     let pid = hypervisor_of(&settings).to_string();
     run("kill", &["-9", &pid]);
     assert_eq!(host.ended(&handle).await.code, 255);
@@ -160,14 +161,14 @@ async fn a_volume_keeps_what_was_synced_when_its_hypervisor_is_killed() {
     let handle = host.start(&settings);
     host.started().await;
     assert_eq!(host.ended(&handle).await.code, 0);
-    assert_eq!(whole_output(&settings).await, "1\n2\n3\n4\n5\n");
+    assert_eq!(full_output(&settings).await, "1\n2\n3\n4\n5\n");
     let (path, raw) = (disk.path(), disk.directory.join("raw"));
     let (path, raw) = (path.to_str().unwrap(), raw.to_str().unwrap());
     run("qemu-img", &["convert", "-O", "raw", path, raw]);
     run("fsck.ext4", &["-f", "-n", raw]);
 }
 
-pub fn run(program: &str, words: &[&str]) {
-    let output = Command::new(program).args(words).output().unwrap();
+pub fn run(program: &str, arguments: &[&str]) {
+    let output = Command::new(program).args(arguments).output().unwrap();
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stdout));
 }

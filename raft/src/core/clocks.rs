@@ -30,7 +30,7 @@ struct ClockSample {
 }
 
 impl ClockSample {
-    fn by(self, now: Instant) -> u64 {
+    fn extrapolate_to(self, now: Instant) -> u64 {
         let since = now.saturating_duration_since(self.at).as_millis();
         self.wall_ms.saturating_add(u64::try_from(since).unwrap_or(u64::MAX))
     }
@@ -51,19 +51,19 @@ impl Clocks {
     }
 
     /// Records the wall-clock time that a peer reported.
-    pub(crate) fn heard(&mut self, peer: ReplicaId, wall_ms: u64, at: Instant) {
+    pub(crate) fn record_peer_time(&mut self, peer: ReplicaId, wall_ms: u64, at: Instant) {
         self.peers.insert(peer, ClockSample { wall_ms, at });
     }
 
     /// Records the timestamp of a log entry that any leader appended.
-    pub(crate) fn stamped(&mut self, wall_ms: u64, at: Instant) {
+    pub(crate) fn record_log_timestamp(&mut self, wall_ms: u64, at: Instant) {
         self.stamp = Some(ClockSample { wall_ms, at });
     }
 
     /// Returns the timestamp for a new log entry, in milliseconds since the Unix epoch.
     pub(crate) fn time(&self, own: ReplicaId, now: Moment, voters: &BTreeSet<ReplicaId>) -> u64 {
         self.majority_time(own, now, voters).unwrap_or_else(|| match self.stamp {
-            Some(stamp) => choose_time(now.wall_ms, stamp.by(now.at).min(now.wall_ms)),
+            Some(stamp) => choose_time(now.wall_ms, stamp.extrapolate_to(now.at).min(now.wall_ms)),
             None => now.wall_ms,
         })
     }
@@ -77,17 +77,18 @@ impl Clocks {
         voters: &BTreeSet<ReplicaId>,
     ) -> Option<u64> {
         let others = voters.iter().filter(|id| **id != own);
-        let heard = others.filter_map(|id| self.peers.get(id));
-        let heard = heard.filter(|seen| now.at.saturating_duration_since(seen.at) <= SAMPLE_TTL);
-        let mut known: Vec<u64> = heard.map(|seen| seen.by(now.at)).collect();
-        known.push(now.wall_ms);
-        if known.len() <= voters.len() / 2 {
+        let samples = others.filter_map(|id| self.peers.get(id));
+        let samples =
+            samples.filter(|seen| now.at.saturating_duration_since(seen.at) <= SAMPLE_TTL);
+        let mut times: Vec<u64> = samples.map(|seen| seen.extrapolate_to(now.at)).collect();
+        times.push(now.wall_ms);
+        if times.len() <= voters.len() / 2 {
             return None;
         }
-        known.sort_unstable();
+        times.sort_unstable();
         // With an even number of samples, use the earlier median: a late expiry is recoverable, an
         // early one is not.
-        Some(choose_time(now.wall_ms, known[(known.len() - 1) / 2]))
+        Some(choose_time(now.wall_ms, times[(times.len() - 1) / 2]))
     }
 }
 
@@ -109,7 +110,7 @@ mod tests {
         let at = crate::clock::now();
         let mut clocks = Clocks::new(stamp, at);
         for (peer, wall_ms) in (2..).zip(others) {
-            clocks.heard(peer, *wall_ms, at);
+            clocks.record_peer_time(peer, *wall_ms, at);
         }
         let now = Moment { at: at + Duration::from_secs(5), wall_ms: own };
         let time = clocks.time(1, now, &(1..=voters).collect());
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_near_the_others_counts_and_one_that_is_far_does_not() {
+    fn local_clock_is_used_only_when_close_to_majority() {
         assert_eq!(time(NOON + 59_000, &[NOON, NOON], NOON, 3), 59);
         assert_eq!(time(NOON + HOUR_MS, &[NOON, NOON], NOON, 3), 5);
         assert_eq!(time(NOON - HOUR_MS, &[NOON, NOON], NOON, 3), 5);
@@ -128,14 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn all_clocks_may_be_hours_behind_the_log_or_ahead_of_it() {
+    fn agreeing_clocks_override_log_timestamp() {
         assert_eq!(time(NOON, &[NOON, NOON], NOON - 9 * HOUR_MS, 3), 0);
         assert_eq!(time(NOON, &[NOON, NOON], NOON + 9 * HOUR_MS, 3), 0);
         assert_eq!(time(NOON, &[], NOON - 9 * HOUR_MS, 1), 0);
     }
 
     #[test]
-    fn until_enough_were_heard_time_goes_on_from_the_log() {
+    fn time_advances_from_log_without_majority_of_samples() {
         assert_eq!(time(NOON + HOUR_MS, &[], NOON, 3), 5);
         assert_eq!(time(NOON + HOUR_MS, &[NOON + HOUR_MS], NOON, 5), 5);
         assert_eq!(time(NOON + 30_000, &[], NOON, 3), 30);
@@ -145,7 +146,7 @@ mod tests {
         // An expired sample is ignored.
         let at = crate::clock::now();
         let mut clocks = Clocks::new(NOON, at);
-        clocks.heard(2, NOON + HOUR_MS, at);
+        clocks.record_peer_time(2, NOON + HOUR_MS, at);
         let now = Moment { at: at + 2 * SAMPLE_TTL, wall_ms: NOON + HOUR_MS };
         assert_eq!(clocks.majority_time(1, now, &BTreeSet::from([1, 2, 3])), None);
     }

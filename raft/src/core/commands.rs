@@ -15,18 +15,18 @@ use crate::message::{ForwardOutcome, PeerMessage};
 /// disk is busy anyway, and fewer, larger entries cost less on every replica.
 const WRITES_AHEAD: usize = 2;
 /// This many waiting commands are proposed as an entry even if the disk is busy.
-const ENOUGH_COMMANDS: usize = 512;
+const FULL_BATCH_COMMANDS: usize = 512;
 
 impl<M: StateMachine> Core<M> {
     pub(super) fn take_proposal(&mut self, proposal: PendingProposal<ProposalReply>) {
         let refused = if self.progress.stopping.is_some() {
             Some((proposal.reply, Err(ProposeError::Stopped)))
         } else if proposal.urgency == Urgency::Wish
-            && self.room.is_short(&self.members.now().voters, self.now.at)
+            && self.disk_space.is_short(&self.members.current().voters, self.now.at)
         {
             Some((proposal.reply, Err(ProposeError::LowSpace)))
         } else {
-            self.proposals.take(proposal)
+            self.proposals.submit(proposal)
         };
         self.deliver(refused);
     }
@@ -37,9 +37,9 @@ impl<M: StateMachine> Core<M> {
         if self.leads() {
             while self.proposals.waiting() > 0
                 && (self.progress.unwritten.len() < WRITES_AHEAD
-                    || self.proposals.waiting() >= ENOUGH_COMMANDS)
+                    || self.proposals.waiting() >= FULL_BATCH_COMMANDS)
             {
-                if !self.propose_pack() {
+                if !self.propose_batch() {
                     break;
                 }
             }
@@ -49,7 +49,7 @@ impl<M: StateMachine> Core<M> {
         if self.node.raft.leader_id != 0
             && (self.node.raft.state != StateRole::Leader
                 || self.node.raft.commit_to_current_term())
-            && let Some(context) = self.reads.ask()
+            && let Some(context) = self.reads.start_request()
         {
             self.node.read_index(context);
         }
@@ -60,12 +60,12 @@ impl<M: StateMachine> Core<M> {
         self.node.raft.state == StateRole::Leader && self.node.raft.lead_transferee.is_none()
     }
 
-    fn propose_pack(&mut self) -> bool {
+    fn propose_batch(&mut self) -> bool {
         let Some(pack) = self.proposals.pack() else { return false };
         let time_ms = self.time();
         let progress = &mut self.progress;
         progress.stamped_ms = time_ms.max(progress.stamped_ms).max(progress.applied_ms);
-        self.clocks.stamped(progress.stamped_ms, self.now.at);
+        self.clocks.record_log_timestamp(progress.stamped_ms, self.now.at);
         let commands = pack.commands.iter().cloned().map(Blob).collect();
         let batch = Batch { time_ms: progress.stamped_ms, commands };
         // raft-rs refuses proposals while too much data is uncommitted. The commands stay queued,
@@ -90,11 +90,11 @@ impl<M: StateMachine> Core<M> {
         }
         let now = self.now.at;
         while let Some(proposal) = self.proposals.next() {
-            let left = proposal.deadline.saturating_duration_since(now);
+            let remaining = proposal.deadline.saturating_duration_since(now);
             let urgency = proposal.urgency;
             let command = Blob(proposal.command.clone());
             let request = self.proposals.forward(leader, proposal);
-            let deadline_ms = left.as_millis() as u64;
+            let deadline_ms = remaining.as_millis() as u64;
             let message = PeerMessage::Propose { request, urgency, deadline_ms, command };
             if !self.outbox.send(leader, message) {
                 self.proposals.not_sent(request);

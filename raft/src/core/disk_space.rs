@@ -16,13 +16,13 @@ const REPORT_TTL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct DiskSpaceReports {
     /// Whether this replica's own disk is nearly full.
-    pub(crate) own: bool,
+    pub(crate) is_local_low: bool,
     /// Peers that reported low disk space, with the time of each report.
     peers: BTreeMap<ReplicaId, Instant>,
 }
 
 impl DiskSpaceReports {
-    pub(crate) fn heard(&mut self, peer: ReplicaId, is_low: bool, at: Instant) {
+    pub(crate) fn record_report(&mut self, peer: ReplicaId, is_low: bool, at: Instant) {
         if is_low {
             self.peers.insert(peer, at);
         } else {
@@ -33,11 +33,11 @@ impl DiskSpaceReports {
     /// Returns whether non-urgent commands must be refused for lack of disk space.
     pub(crate) fn is_short(&self, voters: &BTreeSet<ReplicaId>, now: Instant) -> bool {
         let is_low = |id: &&ReplicaId| {
-            let said = self.peers.get(id);
-            said.is_some_and(|at| now.saturating_duration_since(*at) <= REPORT_TTL)
+            let reported_at = self.peers.get(id);
+            reported_at.is_some_and(|at| now.saturating_duration_since(*at) <= REPORT_TTL)
         };
         let low = voters.iter().filter(is_low).count();
-        self.own || low > 0 && voters.len() - low <= voters.len() / 2
+        self.is_local_low || low > 0 && voters.len() - low <= voters.len() / 2
     }
 }
 
@@ -46,20 +46,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_full_disk_of_others_is_borne_and_those_of_most_are_not() {
+    fn low_space_on_peers_counts_only_when_quorum_is_at_risk() {
         let now = crate::clock::now();
         let voters = BTreeSet::from([1, 2, 3]);
-        let mut room = DiskSpaceReports::default();
-        assert!(!room.is_short(&voters, now));
-        room.heard(2, true, now);
-        room.heard(4, true, now);
-        assert!(!room.is_short(&voters, now), "a stranger's disk says nothing");
-        room.heard(3, true, now);
-        assert!(room.is_short(&voters, now));
-        assert!(!room.is_short(&voters, now + 2 * REPORT_TTL));
-        room.heard(3, false, now);
-        assert!(!room.is_short(&voters, now));
-        room.own = true;
-        assert!(room.is_short(&voters, now));
+        let mut reports = DiskSpaceReports::default();
+        assert!(!reports.is_short(&voters, now));
+        reports.record_report(2, true, now);
+        reports.record_report(4, true, now);
+        assert!(!reports.is_short(&voters, now), "a stranger's disk says nothing");
+        reports.record_report(3, true, now);
+        assert!(reports.is_short(&voters, now));
+        assert!(!reports.is_short(&voters, now + 2 * REPORT_TTL));
+        reports.record_report(3, false, now);
+        assert!(!reports.is_short(&voters, now));
+        reports.is_local_low = true;
+        assert!(reports.is_short(&voters, now));
     }
 }

@@ -29,10 +29,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_timeout_comes_up_and_a_seed_repeats_them() {
+    fn timeouts_cover_range_and_are_reproducible_by_seed() {
         let series = |seed| {
-            let mut patience = ElectionTimeout::new(seed);
-            (0..400).map(|_| patience.next_timeout(14)).collect::<Vec<_>>()
+            let mut timeouts = ElectionTimeout::new(seed);
+            (0..400).map(|_| timeouts.next_timeout(14)).collect::<Vec<_>>()
         };
         assert_eq!(series(7), series(7));
         assert_ne!(series(7), series(8));

@@ -15,17 +15,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::options::ReplicaId;
 
 /// Number of hashes retained. The leader may be this many comparisons ahead or behind.
-const KEPT: usize = 64;
+const HASHES_MAX: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Hashes {
     ours: VecDeque<(u64, u64)>,
     leaders: VecDeque<(u64, u64)>,
     /// The leader's newest `(index, hash)`, until it has been sent to the followers.
-    pub(crate) untold: Option<(u64, u64)>,
+    pub(crate) unsent: Option<(u64, u64)>,
     /// The newest index that any replica reported, and each replica's hash at that index.
     newest: u64,
-    said: BTreeMap<ReplicaId, u64>,
+    reported: BTreeMap<ReplicaId, u64>,
 }
 
 /// The result of comparing state hashes.
@@ -42,7 +42,7 @@ impl Hashes {
     pub(crate) fn record_own(&mut self, index: u64, hash: u64) -> HashComparison {
         let verdict = compare(&mut self.leaders, index, hash);
         if verdict == HashComparison::Open {
-            keep(&mut self.ours, index, hash);
+            remember(&mut self.ours, index, hash);
         }
         verdict
     }
@@ -51,7 +51,7 @@ impl Hashes {
     pub(crate) fn record_leader(&mut self, index: u64, hash: u64) -> HashComparison {
         let verdict = compare(&mut self.ours, index, hash);
         if verdict == HashComparison::Open {
-            keep(&mut self.leaders, index, hash);
+            remember(&mut self.leaders, index, hash);
         }
         verdict
     }
@@ -60,16 +60,16 @@ impl Hashes {
     pub(crate) fn record_peer(&mut self, replica: ReplicaId, index: u64, hash: u64) {
         if index > self.newest {
             self.newest = index;
-            self.said.clear();
+            self.reported.clear();
         }
         if index == self.newest {
-            self.said.insert(replica, hash);
+            self.reported.insert(replica, hash);
         }
     }
 
     /// Returns whether every reported hash equals `ours`.
     pub(crate) fn is_undisputed(&self, ours: u64) -> bool {
-        self.said.values().all(|hash| *hash == ours)
+        self.reported.values().all(|hash| *hash == ours)
     }
 
     /// Compares the hash of `leader` with the majority's hash. If all reachable voters have
@@ -78,19 +78,20 @@ impl Hashes {
         &self,
         leader: ReplicaId,
         voters: &BTreeSet<ReplicaId>,
-        can_speak: impl Fn(ReplicaId) -> bool,
+        is_reachable: impl Fn(ReplicaId) -> bool,
     ) -> HashComparison {
-        let Some(leaders) = self.said.get(&leader) else { return HashComparison::Open };
-        let have_most = |hash: &u64| {
-            let alike = voters.iter().filter(|voter| self.said.get(voter) == Some(hash));
-            alike.count() > voters.len() / 2
+        let Some(leaders) = self.reported.get(&leader) else { return HashComparison::Open };
+        let has_majority = |hash: &u64| {
+            let matching = voters.iter().filter(|voter| self.reported.get(voter) == Some(hash));
+            matching.count() > voters.len() / 2
         };
-        let is_silent = |voter: &ReplicaId| !self.said.contains_key(voter) && can_speak(*voter);
-        if have_most(leaders) {
+        let is_pending =
+            |voter: &ReplicaId| !self.reported.contains_key(voter) && is_reachable(*voter);
+        if has_majority(leaders) {
             HashComparison::Same
-        } else if self.said.values().any(have_most) {
+        } else if self.reported.values().any(has_majority) {
             HashComparison::Different
-        } else if voters.iter().any(is_silent) {
+        } else if voters.iter().any(is_pending) {
             HashComparison::Open
         } else {
             HashComparison::Same
@@ -109,10 +110,10 @@ fn compare(others: &mut VecDeque<(u64, u64)>, index: u64, hash: u64) -> HashComp
     }
 }
 
-fn keep(list: &mut VecDeque<(u64, u64)>, index: u64, hash: u64) {
+fn remember(list: &mut VecDeque<(u64, u64)>, index: u64, hash: u64) {
     list.retain(|(at, _)| *at != index);
     list.push_back((index, hash));
-    if list.len() > KEPT {
+    if list.len() > HASHES_MAX {
         list.pop_front();
     }
 }
@@ -131,23 +132,30 @@ mod tests {
     }
 
     #[test]
-    fn what_most_have_counts_and_of_two_the_leader() {
-        let by_most = |said: &[(ReplicaId, u64)], can_speak: &[ReplicaId]| {
+    fn majority_hash_wins_and_leader_breaks_ties() {
+        let compare_with_majority = |reported: &[(ReplicaId, u64)], is_reachable: &[ReplicaId]| {
             let mut hashes = Hashes::default();
             hashes.record_peer(3, 1024, 5);
-            said.iter().for_each(|(replica, hash)| hashes.record_peer(*replica, 2048, *hash));
+            reported.iter().for_each(|(replica, hash)| hashes.record_peer(*replica, 2048, *hash));
             hashes.record_peer(3, 1024, 5);
             hashes.compare_with_majority(1, &BTreeSet::from([1, 2, 3]), |voter| {
-                can_speak.contains(&voter)
+                is_reachable.contains(&voter)
             })
         };
-        assert_eq!(by_most(&[(1, 7)], &[2, 3]), HashComparison::Open);
-        assert_eq!(by_most(&[(2, 7), (3, 7)], &[2, 3]), HashComparison::Open);
-        assert_eq!(by_most(&[(1, 7), (3, 7)], &[2, 3]), HashComparison::Same);
-        assert_eq!(by_most(&[(1, 8), (2, 7)], &[2, 3]), HashComparison::Open);
-        assert_eq!(by_most(&[(1, 8), (2, 7), (3, 7)], &[2, 3]), HashComparison::Different);
-        assert_eq!(by_most(&[(1, 8), (2, 7)], &[2]), HashComparison::Same);
-        assert_eq!(by_most(&[(1, 8), (2, 7), (4, 7)], &[2]), HashComparison::Same, "4 has no vote");
+        assert_eq!(compare_with_majority(&[(1, 7)], &[2, 3]), HashComparison::Open);
+        assert_eq!(compare_with_majority(&[(2, 7), (3, 7)], &[2, 3]), HashComparison::Open);
+        assert_eq!(compare_with_majority(&[(1, 7), (3, 7)], &[2, 3]), HashComparison::Same);
+        assert_eq!(compare_with_majority(&[(1, 8), (2, 7)], &[2, 3]), HashComparison::Open);
+        assert_eq!(
+            compare_with_majority(&[(1, 8), (2, 7), (3, 7)], &[2, 3]),
+            HashComparison::Different
+        );
+        assert_eq!(compare_with_majority(&[(1, 8), (2, 7)], &[2]), HashComparison::Same);
+        assert_eq!(
+            compare_with_majority(&[(1, 8), (2, 7), (4, 7)], &[2]),
+            HashComparison::Same,
+            "4 has no vote"
+        );
     }
 
     #[test]
@@ -157,6 +165,6 @@ mod tests {
             hashes.record_own(index, 1);
             hashes.record_leader(index + 5000, 1);
         }
-        assert_eq!((hashes.ours.len(), hashes.leaders.len()), (KEPT, KEPT));
+        assert_eq!((hashes.ours.len(), hashes.leaders.len()), (HASHES_MAX, HASHES_MAX));
     }
 }

@@ -31,10 +31,10 @@ use crate::status::StopReason;
 const CAUGHT_UP_ENTRIES: u64 = 64;
 /// When a member is removed, a voter that lags by more than this many entries does not count
 /// towards the remaining quorum.
-const KEEPS_UP_ENTRIES: u64 = 4096;
+const VOTER_LAG_ENTRIES_MAX: u64 = 4096;
 /// A follower responds several times per second. If it is silent for this long, its process or disk
 /// hangs, even if its connection is still up.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of membership requests in flight to the leader.
 const REQUESTS_MAX: usize = 256;
 /// Election timeouts without a leader after which a replica asks its peers for the membership.
@@ -49,20 +49,20 @@ pub(crate) struct GroupRequest {
 /// The group's membership and the pending requests to read or change it.
 pub(crate) struct Membership {
     /// The membership as of the last applied entry.
-    now: Members,
+    current: Members,
     /// A newer membership that another member reported. A replica that was away may not know the
     /// leader, and must accept its connection to catch up. Only the log determines the voters.
-    told: Members,
+    reported: Members,
     /// Index of the newest membership change whose commit is durable on a majority of replicas.
-    closed: u64,
+    confirmed_at: u64,
     /// Whether this replica has proposed the entry that confirms the current membership change.
-    closing: bool,
+    is_confirming: bool,
     /// Publishes the newest confirmed membership, with the addresses that this replica dials.
-    seen: watch::Sender<Members>,
+    published: watch::Sender<Members>,
     /// Time of each follower's last response.
-    answered: BTreeMap<ReplicaId, Instant>,
+    last_response: BTreeMap<ReplicaId, Instant>,
     /// Reply channels of the requests forwarded to the leader, by request ID.
-    asked: BTreeMap<u64, ReplyTo<Granted>>,
+    forwarded: BTreeMap<u64, ReplyTo<Granted>>,
     next_request: u64,
     /// Ticks since this replica last had a leader or asked for the membership.
     leaderless_ticks: usize,
@@ -70,39 +70,43 @@ pub(crate) struct Membership {
 
 impl Membership {
     /// Requests are numbered from `first_request`, which must differ after each restart.
-    pub(crate) fn new(now: Members, seen: watch::Sender<Members>, first_request: u64) -> Self {
+    pub(crate) fn new(
+        current: Members,
+        published: watch::Sender<Members>,
+        first_request: u64,
+    ) -> Self {
         Self {
-            closed: now.at,
-            closing: false,
-            now,
-            told: Members::default(),
-            seen,
-            answered: BTreeMap::new(),
-            asked: BTreeMap::new(),
+            confirmed_at: current.at,
+            is_confirming: false,
+            current,
+            reported: Members::default(),
+            published,
+            last_response: BTreeMap::new(),
+            forwarded: BTreeMap::new(),
             next_request: first_request,
             leaderless_ticks: 0,
         }
     }
 
-    pub(crate) fn now(&self) -> &Members {
-        &self.now
+    pub(crate) fn current(&self) -> &Members {
+        &self.current
     }
 
     /// Records that a follower responded to a message from this replica as leader.
-    pub(crate) fn heard(&mut self, follower: ReplicaId, at: Instant) {
-        self.answered.insert(follower, at);
+    pub(crate) fn record_response(&mut self, follower: ReplicaId, at: Instant) {
+        self.last_response.insert(follower, at);
     }
 
     /// Returns whether the commit of the newest membership change is durable on a majority of
     /// replicas.
-    pub(crate) fn is_closed(&self) -> bool {
-        self.closed >= self.now.at
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.confirmed_at >= self.current.at
     }
 
     /// Accepts connections from more replicas before their membership is published, because a
     /// majority may already need them.
     fn allow_peers(&self, addresses: &BTreeMap<ReplicaId, SocketAddr>) {
-        self.seen.send_if_modified(|seen| {
+        self.published.send_if_modified(|seen| {
             let before = seen.addresses.len();
             for (id, address) in addresses {
                 seen.addresses.entry(*id).or_insert(*address);
@@ -113,10 +117,10 @@ impl Membership {
 
     /// Returns the membership, extended with all known peers and the addresses that this replica
     /// dials.
-    fn known(&self, peers: &BTreeMap<ReplicaId, SocketAddr>) -> Members {
-        let mut known = self.now.clone();
-        if self.told.at > known.at {
-            for (id, address) in &self.told.addresses {
+    fn with_known_peers(&self, peers: &BTreeMap<ReplicaId, SocketAddr>) -> Members {
+        let mut known = self.current.clone();
+        if self.reported.at > known.at {
+            for (id, address) in &self.reported.addresses {
                 known.addresses.entry(*id).or_insert(*address);
             }
         }
@@ -132,7 +136,7 @@ impl<M: StateMachine> Core<M> {
         let mut next =
             Members::decode(&entry.context).map_err(|error| unreadable(error.to_string()))?;
         next.at = entry.index;
-        let change = self.members.now.change_to(&next);
+        let change = self.members.current.change_to(&next);
         self.node.mut_store().applied_members = next.clone();
         self.node.apply_conf_change(&change).map_err(|error| unreadable(error.to_string()))?;
         if !next.learners.is_empty() {
@@ -144,9 +148,9 @@ impl<M: StateMachine> Core<M> {
             index = next.at, voters = ?next.voters, learners = ?next.learners,
             "group membership changed"
         );
-        self.enter(next);
+        self.install_members(next);
         if self.node.raft.state == StateRole::Leader
-            && !self.members.now.voters.contains(&self.options.id)
+            && !self.members.current.voters.contains(&self.options.id)
         {
             // Another leader started this change, and this replica was elected before the commit.
             // Peers that have not seen the commit may still need its vote, so it stays until it
@@ -154,33 +158,33 @@ impl<M: StateMachine> Core<M> {
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
         }
-        self.close_change();
+        self.propose_confirmation();
         Ok(())
     }
 
     /// Installs the membership from a snapshot.
     pub(super) fn restore_members(&mut self, members: Members) {
-        self.members.closed = members.at;
-        self.enter(members);
+        self.members.confirmed_at = members.at;
+        self.install_members(members);
     }
 
     /// Installs a membership: connects to new members and disconnects from removed members.
-    fn enter(&mut self, members: Members) {
-        self.members.closing = false;
-        self.members.now = members;
+    fn install_members(&mut self, members: Members) {
+        self.members.is_confirming = false;
+        self.members.current = members;
         self.link_members();
-        self.members.allow_peers(&self.members.now.addresses);
+        self.members.allow_peers(&self.members.current.addresses);
     }
 
     fn link_members(&self) {
-        let (own, known) = (self.options.id, self.members.known(&self.options.peers));
-        self.outbox.keep(known.addresses.iter().filter(|(id, _)| **id != own));
+        let (own, known) = (self.options.id, self.members.with_known_peers(&self.options.peers));
+        self.outbox.set_peers(known.addresses.iter().filter(|(id, _)| **id != own));
     }
 
     /// Sends the current membership to a peer that is looking for a leader.
     pub(super) fn send_members(&self, to: ReplicaId) {
         // The peer retries if this message is lost.
-        self.outbox.send(to, PeerMessage::Members(Box::new(self.members.now.clone())));
+        self.outbox.send(to, PeerMessage::Members(Box::new(self.members.current.clone())));
     }
 
     /// Called on each tick. A replica with a stale membership refuses connections from a leader that
@@ -192,7 +196,7 @@ impl<M: StateMachine> Core<M> {
         let timeout = self.options.election_ticks;
         // A learner keeps `leader_id` however long that leader is silent.
         let has_leader = raft.leader_id != raft::INVALID_ID && raft.election_elapsed < timeout;
-        if has_leader || members.now.is_empty() {
+        if has_leader || members.current.is_empty() {
             members.leaderless_ticks = 0;
             return;
         }
@@ -212,47 +216,48 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn receive_members(&mut self, members: Members) {
-        let Membership { now, told, .. } = &self.members;
-        let is_news = members.at > now.at.max(told.at) && members.contains(self.options.id);
+        let Membership { current, reported, .. } = &self.members;
+        let is_newer =
+            members.at > current.at.max(reported.at) && members.contains(self.options.id);
         // A replica that is waiting to join gets its membership from a snapshot instead.
-        if is_news && !now.is_empty() {
-            self.members.told = members;
+        if is_newer && !current.is_empty() {
+            self.members.reported = members;
             self.link_members();
-            self.members.allow_peers(&self.members.told.addresses);
+            self.members.allow_peers(&self.members.reported.addresses);
         }
     }
 
     /// As leader, proposes the entry that confirms the last membership change, if it is still
     /// missing.
-    fn close_change(&mut self) {
+    fn propose_confirmation(&mut self) {
         if !self.leads() {
-            self.members.closing = false;
-        } else if !self.members.is_closed() && !self.members.closing {
+            self.members.is_confirming = false;
+        } else if !self.members.is_confirmed() && !self.members.is_confirming {
             // raft-rs refuses proposals during a leadership transfer. The next tick retries.
-            let at = self.members.now.at.to_le_bytes().to_vec();
-            self.members.closing = self.node.propose(at, Vec::new()).is_ok();
+            let at = self.members.current.at.to_le_bytes().to_vec();
+            self.members.is_confirming = self.node.propose(at, Vec::new()).is_ok();
         }
     }
 
     /// Handles an applied entry without commands: a new leader's no-op entry, or the confirmation
     /// of a membership change.
-    pub(super) fn closed_change(&mut self, entry: &Entry) {
+    pub(super) fn apply_confirmation(&mut self, entry: &Entry) {
         if let Ok(at) = entry.context[..].try_into() {
-            self.members.closed = self.members.closed.max(u64::from_le_bytes(at));
+            self.members.confirmed_at = self.members.confirmed_at.max(u64::from_le_bytes(at));
         }
     }
 
     /// Publishes the membership to watchers once its change is confirmed.
-    pub(super) fn show_members(&mut self) {
-        let Membership { now, seen, .. } = &self.members;
-        if seen.borrow().at != now.at && self.members.is_closed() {
-            seen.send_replace(self.members.known(&self.options.peers));
+    pub(super) fn publish_members(&mut self) {
+        let Membership { current, published, .. } = &self.members;
+        if published.borrow().at != current.at && self.members.is_confirmed() {
+            published.send_replace(self.members.with_known_peers(&self.options.peers));
         }
     }
 
     /// Handles a connection from a peer. If this replica is waiting to join, it connects back.
-    pub(super) fn met(&self, peer: ReplicaId, address: std::net::SocketAddr) {
-        if self.members.now.is_empty() {
+    pub(super) fn on_peer_connected(&self, peer: ReplicaId, address: std::net::SocketAddr) {
+        if self.members.current.is_empty() {
             self.outbox.link(peer, address);
         }
     }
@@ -262,18 +267,21 @@ impl<M: StateMachine> Core<M> {
     /// learner may be added again, and a peer that does not know this yet accepts it a moment
     /// later.
     pub(super) fn on_removal_notice(&self, at: u64) -> Result<(), LoopExit> {
-        let now = &self.members.now;
-        let is_news = !now.is_empty() && (at > now.at || !now.contains(self.options.id));
-        if is_news { Err(StopReason::Removed.into()) } else { Ok(()) }
+        let current = &self.members.current;
+        let is_current =
+            !current.is_empty() && (at > current.at || !current.contains(self.options.id));
+        if is_current { Err(StopReason::Removed.into()) } else { Ok(()) }
     }
 
     /// As leader, takes the next step of a membership change in progress.
     pub(super) fn advance_members(&mut self) {
-        self.close_change();
+        self.propose_confirmation();
         if !self.leads() || self.node.raft.has_pending_conf() {
             return;
         }
-        let Some(next) = self.members.now.next(|id| self.has_caught_up(id)) else { return };
+        let Some(next) = self.members.current.next_step(|id| self.has_caught_up(id)) else {
+            return;
+        };
         if next.voters.contains(&self.options.id) {
             self.propose_members(&next);
         } else {
@@ -290,22 +298,24 @@ impl<M: StateMachine> Core<M> {
     /// Without such an entry it may know too little to vote for any candidate.
     fn is_within(&self, id: ReplicaId, entries: u64) -> bool {
         let raft = &self.node.raft;
-        let keeps_up = |seen: &raft::Progress| {
-            let has_term = raft.raft_log.term(seen.matched).is_ok_and(|term| term == raft.term);
-            has_term && seen.matched + entries >= raft.raft_log.committed
+        let keeps_up = |progress: &raft::Progress| {
+            let has_term = raft.raft_log.term(progress.matched).is_ok_and(|term| term == raft.term);
+            has_term && progress.matched + entries >= raft.raft_log.committed
         };
-        let answered = self.members.answered.get(&id);
-        let answers = |at: &Instant| self.now.at.saturating_duration_since(*at) <= ANSWERS_WITHIN;
+        let last_response = self.members.last_response.get(&id);
+        let is_recent =
+            |at: &Instant| self.now.at.saturating_duration_since(*at) <= RESPONSE_TIMEOUT;
         self.outbox.is_connected(id)
-            && answered.is_some_and(answers)
+            && last_response.is_some_and(is_recent)
             && raft.prs().get(id).is_some_and(keeps_up)
     }
 
     /// Returns whether a connected voter other than `id` has not yet reported its log position.
     /// That is the case for all voters right after an election.
-    fn awaits_word_but_of(&self, id: ReplicaId) -> bool {
-        let silent = |seen: &raft::Progress| seen.matched == 0 && seen.pending_snapshot == 0;
-        let mut others = self.members.now.voters.iter().filter(|voter| **voter != id);
+    fn awaits_progress_of_other_voters(&self, id: ReplicaId) -> bool {
+        let silent =
+            |progress: &raft::Progress| progress.matched == 0 && progress.pending_snapshot == 0;
+        let mut others = self.members.current.voters.iter().filter(|voter| **voter != id);
         others.any(|voter| {
             self.outbox.is_connected(*voter) && self.node.raft.prs().get(*voter).is_some_and(silent)
         })
@@ -314,7 +324,7 @@ impl<M: StateMachine> Core<M> {
     /// Proposes a membership change. The membership is stored in the entry's context, in berth's
     /// own encoding. Replicas ignore the protobuf that raft-rs stores in the entry's data.
     fn propose_members(&mut self, next: &Members) {
-        let change = self.members.now.change_to(next);
+        let change = self.members.current.change_to(next);
         if let Err(error) = self.node.propose_conf_change(next.encode(), change) {
             tracing::debug!(%error, "raft dropped a membership change");
         }
@@ -324,7 +334,9 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn hand_over(&mut self, voters: &BTreeSet<ReplicaId>) {
         let best = voters
             .iter()
-            .filter(|voter| **voter != self.options.id && self.members.now.voters.contains(voter))
+            .filter(|voter| {
+                **voter != self.options.id && self.members.current.voters.contains(voter)
+            })
             .filter(|voter| self.outbox.is_connected(**voter))
             .filter_map(|voter| Some((self.node.raft.prs().get(*voter)?.matched, *voter)))
             .max();
@@ -334,21 +346,21 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Answers a local membership request, or forwards it to the leader.
-    pub(super) fn take_group_request(&mut self, asked: GroupRequest) {
+    pub(super) fn take_group_request(&mut self, group_request: GroupRequest) {
         let leader = self.node.raft.leader_id;
-        let GroupRequest { change, reply } = asked;
+        let GroupRequest { change, reply } = group_request;
         if self.leads() {
             // The caller may have stopped waiting.
             let _ = reply.send(self.grant(change));
             return;
         }
-        self.members.asked.retain(|_, waiting| !waiting.is_closed());
+        self.members.forwarded.retain(|_, waiting| !waiting.is_closed());
         let request = self.members.next_request;
         let message = PeerMessage::Group { request, change };
-        let has_room = self.members.asked.len() < REQUESTS_MAX;
-        if leader != self.options.id && has_room && self.outbox.send(leader, message) {
+        let has_capacity = self.members.forwarded.len() < REQUESTS_MAX;
+        if leader != self.options.id && has_capacity && self.outbox.send(leader, message) {
             self.members.next_request += 1;
-            self.members.asked.insert(request, reply);
+            self.members.forwarded.insert(request, reply);
         } else {
             let _ = reply.send(Granted::NoLeader);
         }
@@ -369,7 +381,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn receive_granted(&mut self, request: u64, granted: Granted) {
-        if let Some(reply) = self.members.asked.remove(&request) {
+        if let Some(reply) = self.members.forwarded.remove(&request) {
             // The caller may have stopped waiting.
             let _ = reply.send(granted);
         }
@@ -384,24 +396,26 @@ impl<M: StateMachine> Core<M> {
         if self.node.raft.has_pending_conf() {
             return Granted::Refused(MembershipRefusal::Underway);
         }
-        let runs = |id| match change {
+        let is_available = |id| match change {
             // From the next entry on, the remaining voters must form the quorum, so they must be up
             // to date.
-            MembershipChange::Remove { .. } => self.is_within(id, KEEPS_UP_ENTRIES),
+            MembershipChange::Remove { .. } => self.is_within(id, VOTER_LAG_ENTRIES_MAX),
             MembershipChange::Add { .. }
             | MembershipChange::Replace { .. }
             | MembershipChange::Transfer { .. } => self.outbox.is_connected(id),
         };
-        match self.members.now.decide_change(change, own, runs) {
+        match self.members.current.decide_change(change, own, is_available) {
             Ok(ChangeDecision::Nothing) => {}
             Ok(ChangeDecision::Change(next)) => self.propose_members(&next),
             Ok(ChangeDecision::Transfer(to)) => self.node.transfer_leader(to),
             Ok(ChangeDecision::HandOver) => {
-                let voters = self.members.now.voters.clone();
+                let voters = self.members.current.voters.clone();
                 self.hand_over(&voters);
                 return Granted::NoLeader;
             }
-            Err(MembershipRefusal::NoQuorum { id, .. }) if self.awaits_word_but_of(id) => {
+            Err(MembershipRefusal::NoQuorum { id, .. })
+                if self.awaits_progress_of_other_voters(id) =>
+            {
                 return Granted::NoLeader;
             }
             Err(refusal) => return Granted::Refused(refusal),
@@ -412,15 +426,15 @@ impl<M: StateMachine> Core<M> {
     /// Returns the leader's view of the group.
     fn group(&self) -> Group {
         let raft = &self.node.raft;
-        let seen = |(id, progress): (&ReplicaId, &raft::Progress)| {
+        let peer_progress = |(id, progress): (&ReplicaId, &raft::Progress)| {
             let runs = *id == self.options.id || self.outbox.is_connected(*id);
             (*id, PeerProgress { runs, matched: progress.matched })
         };
         Group {
             leader: Some(self.options.id),
             commit: raft.raft_log.committed,
-            members: self.members.seen.borrow().clone(),
-            seen: raft.prs().iter().map(seen).collect(),
+            members: self.members.published.borrow().clone(),
+            seen: raft.prs().iter().map(peer_progress).collect(),
         }
     }
 }

@@ -16,10 +16,10 @@
 pub(crate) mod clocks;
 mod commands;
 pub(crate) mod disk_space;
+mod disk_stall;
 pub(crate) mod election_timeout;
 pub(crate) mod hashes;
 pub(crate) mod members;
-mod own_disk;
 mod peers;
 pub(crate) mod proposals;
 pub(crate) mod reads;
@@ -125,7 +125,7 @@ pub(crate) struct Core<M> {
     pub(crate) options: Options,
     pub(crate) node: RawNode<RaftStorage>,
     pub(crate) machine: M,
-    pub(crate) own: Inbox,
+    pub(crate) inbox: Inbox,
     pub(crate) outbox: Outbox,
     pub(crate) send_snapshot: UnboundedSender<SendSnapshot>,
     pub(crate) writer: LogWriter,
@@ -140,10 +140,10 @@ pub(crate) struct Core<M> {
     pub(crate) status: watch::Sender<Status>,
     pub(crate) metrics: RaftMetrics,
     pub(crate) fatal: Fatal,
-    pub(crate) aside: BackgroundRunner,
-    pub(crate) patience: ElectionTimeout,
+    pub(crate) background: BackgroundRunner,
+    pub(crate) election_timeout: ElectionTimeout,
     pub(crate) clocks: Clocks,
-    pub(crate) room: DiskSpaceReports,
+    pub(crate) disk_space: DiskSpaceReports,
     /// Start time of the current turn.
     pub(crate) now: Moment,
 }
@@ -177,16 +177,16 @@ pub(crate) struct LoopProgress {
     /// that it is not the leader.
     may_forward: bool,
     leader: ReplicaId,
-    standstill: own_disk::DiskStall,
+    disk_stall: disk_stall::DiskStall,
     stopping: Option<Instant>,
     next_tick: Option<Instant>,
     /// Time at which to send this host's status to the peers again.
-    next_machine: Option<Instant>,
+    next_host_status: Option<Instant>,
     /// Whether this host's clock differs widely from the peers' clocks.
     wrong_clock: bool,
     /// Whether peer messages suggest that this replica, which started with an empty disk, has lost
     /// an earlier disk.
-    had_a_disk: bool,
+    may_have_lost_disk: bool,
 }
 
 impl LoopProgress {
@@ -205,12 +205,12 @@ impl LoopProgress {
             incoming: None,
             may_forward: true,
             leader: 0,
-            standstill: own_disk::DiskStall::default(),
+            disk_stall: disk_stall::DiskStall::default(),
             stopping: None,
             next_tick: None,
-            next_machine: None,
+            next_host_status: None,
             wrong_clock: false,
-            had_a_disk: false,
+            may_have_lost_disk: false,
         }
     }
 }
@@ -238,7 +238,7 @@ impl<M: StateMachine> Core<M> {
     ) {
         let fatal = self.fatal.clone();
         let outcome = catch_unwind(AssertUnwindSafe(move || {
-            let end = match self.turns(&inbox) {
+            let end = match self.run_turns(&inbox) {
                 Ok(never) => match never {},
                 Err(end) => end,
             };
@@ -263,7 +263,10 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    fn turns(&mut self, inbox: &Receiver<CoreInput>) -> Result<std::convert::Infallible, LoopExit> {
+    fn run_turns(
+        &mut self,
+        inbox: &Receiver<CoreInput>,
+    ) -> Result<std::convert::Infallible, LoopExit> {
         self.begin(clock::moment())?;
         loop {
             let wait = self.next_tick().saturating_duration_since(clock::now());
@@ -282,7 +285,7 @@ impl<M: StateMachine> Core<M> {
     pub(crate) fn begin(&mut self, now: Moment) -> Result<(), LoopExit> {
         self.now = now;
         self.progress.next_tick = Some(now.at + self.options.tick);
-        self.readies()?;
+        self.process_readies()?;
         self.publish();
         Ok(())
     }
@@ -300,20 +303,20 @@ impl<M: StateMachine> Core<M> {
     ) -> Result<(), LoopExit> {
         self.now = now;
         for input in inputs.take(TURN_INPUTS) {
-            self.own.taken();
-            self.take(input)?;
+            self.inbox.record_dequeued();
+            self.handle_input(input)?;
         }
         if now.at >= self.next_tick() {
-            self.ticks();
+            self.run_due_ticks();
         }
         self.pump();
-        self.readies()?;
+        self.process_readies()?;
         self.fetch();
         self.publish();
         self.check_stop(now.at)
     }
 
-    fn take(&mut self, input: CoreInput) -> Result<(), LoopExit> {
+    fn handle_input(&mut self, input: CoreInput) -> Result<(), LoopExit> {
         match input {
             CoreInput::Propose(proposal) => self.take_proposal(proposal),
             CoreInput::Read(read) if planted::is(Bug::StaleRead) => {
@@ -321,7 +324,7 @@ impl<M: StateMachine> Core<M> {
                 let _ = read.reply.send(Ok(self.progress.applied));
             }
             CoreInput::Read(read) => {
-                if let Some((reply, answer)) = self.reads.take(read) {
+                if let Some((reply, answer)) = self.reads.submit(read) {
                     // The caller may have stopped waiting.
                     let _ = reply.send(answer);
                 }
@@ -335,7 +338,7 @@ impl<M: StateMachine> Core<M> {
             }
             CoreInput::Persisted(number) => self.persisted(number),
             CoreInput::SnapshotMade { position, members, outcome } => {
-                self.snapshot_made(position, *members, outcome);
+                self.on_snapshot_created(position, *members, outcome);
                 self.maybe_snapshot();
             }
             CoreInput::Fetched(fetched) => {
@@ -344,10 +347,10 @@ impl<M: StateMachine> Core<M> {
             }
             CoreInput::SnapshotReceived(received) => self.snapshot_received(*received)?,
             CoreInput::SnapshotSent { to, delivered } => self.snapshot_sent(to, delivered),
-            CoreInput::LowSpace(low) => self.room.own = low,
+            CoreInput::LowSpace(low) => self.disk_space.is_local_low = low,
             CoreInput::Transfer(to) => self.node.transfer_leader(to),
-            CoreInput::Group(asked) => self.take_group_request(asked),
-            CoreInput::Met { peer, address } => self.met(peer, address),
+            CoreInput::Group(request) => self.take_group_request(request),
+            CoreInput::Met { peer, address } => self.on_peer_connected(peer, address),
             CoreInput::Stop => self.begin_stop(),
             CoreInput::Crash => return Err(LoopExit::Crash),
         }
@@ -364,7 +367,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Runs the ticks that are due and schedules the next tick.
-    fn ticks(&mut self) {
+    fn run_due_ticks(&mut self) {
         let (now, due, tick) = (self.now.at, self.next_tick(), self.options.tick);
         let late = now.saturating_duration_since(due);
         if late > 3 * tick {
@@ -395,7 +398,7 @@ impl<M: StateMachine> Core<M> {
         // raft-rs picks a random timeout whenever it resets its election timer, and first reads it
         // on the next tick. Replace it with the seeded value before then.
         if self.node.raft.election_elapsed == 0 {
-            let timeout = self.patience.next_timeout(self.options.election_ticks);
+            let timeout = self.election_timeout.next_timeout(self.options.election_ticks);
             self.node.raft.set_randomized_election_timeout(timeout);
         }
         self.node.tick();

@@ -17,7 +17,7 @@ use crate::options::ReplicaId;
 use crate::status::StopReason;
 
 /// Interval at which replicas exchange their wall-clock time and disk space status.
-const MACHINE_EVERY: Duration = Duration::from_secs(1);
+const HOST_STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Upper bound on the deadline of a proposal forwarded by a peer.
 const LONGEST_DEADLINE: Duration = Duration::from_secs(600);
@@ -60,8 +60,8 @@ impl<M: StateMachine> Core<M> {
             PeerMessage::Removed { at } => self.on_removal_notice(at)?,
             PeerMessage::Members(members) => self.receive_members(*members),
             PeerMessage::Machine { wall_ms, low_space } => {
-                self.clocks.heard(from, wall_ms, self.now.at);
-                self.room.heard(from, low_space, self.now.at);
+                self.clocks.record_peer_time(from, wall_ms, self.now.at);
+                self.disk_space.record_report(from, low_space, self.now.at);
             }
         }
         Ok(())
@@ -85,16 +85,17 @@ impl<M: StateMachine> Core<M> {
                     kind,
                     MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse
                 ) {
-                    self.members.heard(from, self.now.at);
+                    self.members.record_response(from, self.now.at);
                 }
-                let elects = asks_for_vote || kind == MessageType::MsgRequestPreVoteResponse;
-                if elects && self.may_have_lost_state(&message) {
+                let is_election_message =
+                    asks_for_vote || kind == MessageType::MsgRequestPreVoteResponse;
+                if is_election_message && self.may_have_lost_state(&message) {
                     return Ok(());
                 }
                 self.step(message)
             }
-            Err(refused) => {
-                tracing::warn!(from, %refused, "rejected a message from a peer");
+            Err(error) => {
+                tracing::warn!(from, refused = %error, "rejected a message from a peer");
                 self.metrics.messages_dropped.inc();
                 Ok(())
             }
@@ -109,8 +110,8 @@ impl<M: StateMachine> Core<M> {
             return false;
         }
         let newest = message.commit.max(self.node.raft.raft_log.last_index());
-        if newest > FOUNDING.index && !self.progress.had_a_disk {
-            self.progress.had_a_disk = true;
+        if newest > FOUNDING.index && !self.progress.may_have_lost_disk {
+            self.progress.may_have_lost_disk = true;
             tracing::warn!(
                 id = self.options.id,
                 told_by = message.from,
@@ -119,12 +120,15 @@ impl<M: StateMachine> Core<M> {
                  schedulers"
             );
         }
-        self.progress.had_a_disk
+        self.progress.may_have_lost_disk
     }
 
     fn send_host_status(&self, to: ReplicaId) {
         // A lost message is harmless: the status is sent again every second.
-        let message = PeerMessage::Machine { wall_ms: self.now.wall_ms, low_space: self.room.own };
+        let message = PeerMessage::Machine {
+            wall_ms: self.now.wall_ms,
+            low_space: self.disk_space.is_local_low,
+        };
         self.outbox.send(to, message);
     }
 
@@ -133,20 +137,20 @@ impl<M: StateMachine> Core<M> {
         if planted::is(Bug::ClockBelieved) {
             return self.now.wall_ms;
         }
-        self.clocks.time(self.options.id, self.now, &self.members.now().voters)
+        self.clocks.time(self.options.id, self.now, &self.members.current().voters)
     }
 
     /// Periodically sends the local time and disk space status to all peers. Logs an error if the
     /// local clock is wrong.
     pub(super) fn exchange_host_status(&mut self) {
-        if self.progress.next_machine.is_some_and(|next| self.now.at < next) {
+        if self.progress.next_host_status.is_some_and(|next| self.now.at < next) {
             return;
         }
-        self.progress.next_machine = Some(self.now.at + MACHINE_EVERY);
+        self.progress.next_host_status = Some(self.now.at + HOST_STATUS_INTERVAL);
         for peer in self.outbox.peers() {
             self.send_host_status(peer);
         }
-        let voters = &self.members.now().voters;
+        let voters = &self.members.current().voters;
         let Some(time) = self.clocks.majority_time(self.options.id, self.now, voters) else {
             return;
         };
@@ -203,7 +207,7 @@ impl<M: StateMachine> Core<M> {
             ForwardOutcome::LowSpace => Err(ProposeError::LowSpace),
         };
         // The proposal is not found if its deadline has already passed.
-        let answered = self.proposals.answered_by(from, request);
+        let answered = self.proposals.take_forwarded(from, request);
         self.deliver(answered.map(|proposal| (proposal.reply, answer)));
     }
 
@@ -215,14 +219,14 @@ impl<M: StateMachine> Core<M> {
             // A replica that has not reported the previous hash by now is far behind or runs an
             // older release, so send that hash without waiting. If the reported hashes differ, do
             // not send it: lagging replicas may decide the majority.
-            let last = self.hashes.untold.take();
+            let last = self.hashes.unsent.take();
             if let Some(last) = last.filter(|(_, ours)| self.hashes.is_undisputed(*ours)) {
                 self.send_hash(last);
             }
-            self.hashes.untold = Some((index, hash));
+            self.hashes.unsent = Some((index, hash));
             self.receive_hash(self.options.id, index, hash)?;
         } else {
-            self.hashes.untold = None;
+            self.hashes.unsent = None;
             // Losing this message only skips one comparison.
             self.outbox.send(self.node.raft.leader_id, PeerMessage::OwnHash { index, hash });
         }
@@ -234,13 +238,13 @@ impl<M: StateMachine> Core<M> {
     /// broadcasts its hash, or stops if the majority disagrees.
     fn receive_hash(&mut self, from: ReplicaId, index: u64, hash: u64) -> Result<(), LoopExit> {
         self.hashes.record_peer(from, index, hash);
-        let Some(ours) = self.hashes.untold else { return Ok(()) };
-        let (own, voters) = (self.options.id, &self.members.now().voters);
-        let can_speak = |voter| self.outbox.is_connected(voter);
-        match self.hashes.compare_with_majority(own, voters, can_speak) {
+        let Some(ours) = self.hashes.unsent else { return Ok(()) };
+        let (own, voters) = (self.options.id, &self.members.current().voters);
+        let is_reachable = |voter| self.outbox.is_connected(voter);
+        match self.hashes.compare_with_majority(own, voters, is_reachable) {
             HashComparison::Open => Ok(()),
             HashComparison::Same => {
-                self.hashes.untold = None;
+                self.hashes.unsent = None;
                 self.send_hash(ours);
                 Ok(())
             }

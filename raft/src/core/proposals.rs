@@ -71,7 +71,7 @@ pub(crate) struct Proposals<R> {
 pub(crate) struct Pack<R> {
     pub(crate) commands: Vec<Bytes>,
     waiters: Vec<Option<ProposalWaiter<R>>>,
-    originals: Vec<Urgency>,
+    urgencies: Vec<Urgency>,
 }
 
 impl<R> Proposals<R> {
@@ -98,7 +98,7 @@ impl<R> Proposals<R> {
     }
 
     /// Queues a command. Returns a `Full` response if the limit is reached.
-    pub(crate) fn take(&mut self, proposal: PendingProposal<R>) -> Option<(R, ProposalAnswer)> {
+    pub(crate) fn submit(&mut self, proposal: PendingProposal<R>) -> Option<(R, ProposalAnswer)> {
         let limit = if proposal.urgency == Urgency::Urgent {
             self.limit + self.limit / 4
         } else {
@@ -125,7 +125,7 @@ impl<R> Proposals<R> {
     }
 
     /// Returns an unsent command to the front of its queue.
-    pub(crate) fn put_back(&mut self, proposal: PendingProposal<R>) {
+    pub(crate) fn requeue_front(&mut self, proposal: PendingProposal<R>) {
         if proposal.urgency == Urgency::Urgent {
             self.urgent.push_front(proposal);
         } else {
@@ -135,7 +135,7 @@ impl<R> Proposals<R> {
 
     /// Pops a batch of queued commands for the leader's next entry.
     pub(crate) fn pack(&mut self) -> Option<Pack<R>> {
-        let mut pack = Pack { commands: Vec::new(), waiters: Vec::new(), originals: Vec::new() };
+        let mut pack = Pack { commands: Vec::new(), waiters: Vec::new(), urgencies: Vec::new() };
         let mut bytes = 0;
         while pack.commands.len() < ENTRY_COMMANDS {
             let next = self.urgent.front().or_else(|| self.waiting.front());
@@ -146,7 +146,7 @@ impl<R> Proposals<R> {
             bytes += length;
             let Some(proposal) = self.next() else { break };
             pack.commands.push(proposal.command);
-            pack.originals.push(proposal.urgency);
+            pack.urgencies.push(proposal.urgency);
             let PendingProposal { deadline, reply, .. } = proposal;
             pack.waiters.push(Some(ProposalWaiter { deadline, reply }));
         }
@@ -172,10 +172,10 @@ impl<R> Proposals<R> {
 
     /// Requeues the commands of a batch that could not be proposed, in their original order.
     pub(crate) fn unpack(&mut self, pack: Pack<R>) {
-        let parts = pack.commands.into_iter().zip(pack.waiters).zip(pack.originals);
+        let parts = pack.commands.into_iter().zip(pack.waiters).zip(pack.urgencies);
         for ((command, waiter), urgency) in parts.rev() {
             if let Some(ProposalWaiter { deadline, reply }) = waiter {
-                self.put_back(PendingProposal { command, deadline, urgency, reply });
+                self.requeue_front(PendingProposal { command, deadline, urgency, reply });
             }
         }
     }
@@ -193,8 +193,8 @@ impl<R> Proposals<R> {
         }
         let Some(first) = self.proposed.pop_front() else { return out };
         self.proposed_count -= first.waiters.iter().flatten().count();
-        let other = first.at != at && !planted::is(Bug::AnswerOfAnother);
-        if other || first.waiters.len() != answers.len() {
+        let is_other_entry = first.at != at && !planted::is(Bug::AnswerOfAnother);
+        if is_other_entry || first.waiters.len() != answers.len() {
             out.extend(first.waiters.into_iter().flatten().map(unknown));
             return out;
         }
@@ -231,21 +231,21 @@ impl<R> Proposals<R> {
     /// definitely not sent.
     pub(crate) fn not_sent(&mut self, request: u64) {
         if let Some(forwarded) = self.forwarded.remove(&request) {
-            self.put_back(forwarded.proposal);
+            self.requeue_front(forwarded.proposal);
         }
     }
 
     /// Requeues a forwarded command after the peer replied that it is not the leader and did not
     /// propose it.
     pub(crate) fn not_leader(&mut self, from: ReplicaId, request: u64) {
-        if let Some(proposal) = self.answered_by(from, request) {
+        if let Some(proposal) = self.take_forwarded(from, request) {
             self.queue(proposal);
         }
     }
 
     /// Removes and returns the forwarded proposal with this request ID. Returns `None` unless the
     /// request is pending at `from`.
-    pub(crate) fn answered_by(
+    pub(crate) fn take_forwarded(
         &mut self,
         from: ReplicaId,
         request: u64,
@@ -296,13 +296,13 @@ impl<R> Proposals<R> {
                 }
             }
         }
-        let late: Vec<u64> = self
+        let expired: Vec<u64> = self
             .forwarded
             .iter()
             .filter(|(_, forwarded)| forwarded.proposal.deadline <= now)
             .map(|(request, _)| *request)
             .collect();
-        for request in late {
+        for request in expired {
             if let Some(forwarded) = self.forwarded.remove(&request) {
                 out.push((forwarded.proposal.reply, Err(ProposeError::Unknown)));
             }

@@ -43,7 +43,7 @@ pub(crate) struct Reads<R> {
     prefix: [u8; 16],
     next: u64,
     /// Current timeout of a read index request, in ticks.
-    patience: u32,
+    timeout_ticks: u32,
     arrived: Vec<PendingRead<R>>,
     asked: BTreeMap<u64, ReadIndexRequest<R>>,
     confirmed: BTreeMap<u64, Vec<PendingRead<R>>>,
@@ -59,7 +59,7 @@ impl<R> Reads<R> {
             count: 0,
             prefix,
             next: 0,
-            patience: RETRY_TICKS_MIN,
+            timeout_ticks: RETRY_TICKS_MIN,
             arrived: Vec::new(),
             asked: BTreeMap::new(),
             confirmed: BTreeMap::new(),
@@ -67,7 +67,7 @@ impl<R> Reads<R> {
     }
 
     /// Queues a read. Returns a `Full` response if the limit is reached.
-    pub(crate) fn take(&mut self, read: PendingRead<R>) -> Option<(R, ReadAnswer)> {
+    pub(crate) fn submit(&mut self, read: PendingRead<R>) -> Option<(R, ReadAnswer)> {
         if self.count >= self.limit {
             return Some((read.reply, Err(ReadError::Full)));
         }
@@ -78,7 +78,7 @@ impl<R> Reads<R> {
 
     /// Starts a read index request for the queued reads and returns its context. Returns `None` if
     /// no read is queued or too many requests are in flight.
-    pub(crate) fn ask(&mut self) -> Option<Vec<u8>> {
+    pub(crate) fn start_request(&mut self) -> Option<Vec<u8>> {
         if self.arrived.is_empty() || self.asked.len() >= REQUESTS_MAX {
             return None;
         }
@@ -102,7 +102,7 @@ impl<R> Reads<R> {
         let Some(number) = self.number(context) else { return Vec::new() };
         // Ignore a response to a request that timed out: its reads were requeued.
         let Some(asked) = self.asked.remove(&number) else { return Vec::new() };
-        self.patience = (2 * asked.age_ticks).clamp(RETRY_TICKS_MIN, RETRY_TICKS_MAX);
+        self.timeout_ticks = (2 * asked.age_ticks).clamp(RETRY_TICKS_MIN, RETRY_TICKS_MAX);
         self.confirmed.entry(index).or_default().extend(asked.reads);
         self.applied(applied)
     }
@@ -124,17 +124,17 @@ impl<R> Reads<R> {
     /// Requeues the reads of timed-out requests, and fails reads whose deadline has passed.
     pub(crate) fn tick(&mut self, now: Instant) -> Vec<(R, ReadAnswer)> {
         let mut out = Vec::new();
-        let mut late = Vec::new();
+        let mut timed_out = Vec::new();
         for (number, asked) in &mut self.asked {
             asked.age_ticks += 1;
-            if asked.age_ticks >= self.patience {
-                late.push(*number);
+            if asked.age_ticks >= self.timeout_ticks {
+                timed_out.push(*number);
             }
         }
-        if !late.is_empty() {
-            self.patience = (2 * self.patience).min(RETRY_TICKS_MAX);
+        if !timed_out.is_empty() {
+            self.timeout_ticks = (2 * self.timeout_ticks).min(RETRY_TICKS_MAX);
         }
-        for number in late {
+        for number in timed_out {
             if let Some(asked) = self.asked.remove(&number) {
                 self.arrived.extend(asked.reads);
             }
@@ -192,31 +192,31 @@ mod tests {
     #[test]
     fn reads_of_one_turn_share_one_request() {
         let mut reads = reads();
-        reads.take(read(1));
-        reads.take(read(2));
-        let context = reads.ask().unwrap();
-        assert_eq!(reads.ask(), None);
+        reads.submit(read(1));
+        reads.submit(read(2));
+        let context = reads.start_request().unwrap();
+        assert_eq!(reads.start_request(), None);
         assert_eq!(reads.confirmed(&context, 5, 5), [(1, Ok(5)), (2, Ok(5))]);
     }
 
     #[test]
-    fn a_read_waits_until_its_index_is_applied_here() {
+    fn read_waits_until_index_is_applied_locally() {
         let mut reads = reads();
-        reads.take(read(1));
-        let context = reads.ask().unwrap();
+        reads.submit(read(1));
+        let context = reads.start_request().unwrap();
         assert_eq!(reads.confirmed(&context, 5, 4), []);
         assert_eq!(reads.applied(5), [(1, Ok(5))]);
     }
 
     #[test]
-    fn an_unanswered_request_is_made_again_and_its_late_answer_ignored() {
+    fn unanswered_request_is_retried_and_late_answer_ignored() {
         let mut reads = reads();
-        reads.take(read(1));
-        let first = reads.ask().unwrap();
+        reads.submit(read(1));
+        let first = reads.start_request().unwrap();
         for _ in 0..RETRY_TICKS_MIN {
             assert_eq!(reads.tick(clock::now()), []);
         }
-        let second = reads.ask().unwrap();
+        let second = reads.start_request().unwrap();
         assert_ne!(first, second);
         assert_eq!(reads.confirmed(&first, 5, 9), []);
         assert_eq!(reads.confirmed(&second, 6, 9), [(1, Ok(6))]);
@@ -224,46 +224,46 @@ mod tests {
 
     /// Models a follower with a slow disk, which always responds late to the leader.
     #[test]
-    fn answers_that_always_take_long_are_waited_for() {
+    fn request_timeout_adapts_to_consistently_slow_answers() {
         let mut reads = reads();
-        reads.take(read(1));
-        let late = 5 * RETRY_TICKS_MIN;
+        reads.submit(read(1));
+        let delay_ticks = 5 * RETRY_TICKS_MIN;
         let mut asked: Vec<(u32, Vec<u8>)> = Vec::new();
-        let answered = (0..20 * late).find(|tick| {
-            asked.extend(reads.ask().map(|context| (*tick, context)));
+        let answered = (0..20 * delay_ticks).find(|tick| {
+            asked.extend(reads.start_request().map(|context| (*tick, context)));
             assert_eq!(reads.tick(clock::now()), []);
-            let due = asked.iter().find(|(at, _)| at + late == *tick);
+            let due = asked.iter().find(|(at, _)| at + delay_ticks == *tick);
             due.is_some_and(|(_, context)| !reads.confirmed(context, 5, 9).is_empty())
         });
         assert!(answered.is_some(), "no request was given the time");
         // The timeout has grown, so the first attempt now succeeds.
-        reads.take(read(2));
-        let context = reads.ask().unwrap();
-        (0..late).for_each(|_| assert_eq!(reads.tick(clock::now()), []));
+        reads.submit(read(2));
+        let context = reads.start_request().unwrap();
+        (0..delay_ticks).for_each(|_| assert_eq!(reads.tick(clock::now()), []));
         assert_eq!(reads.confirmed(&context, 6, 9), [(2, Ok(6))]);
     }
 
     #[test]
-    fn contexts_of_another_replica_or_start_are_not_ours() {
+    fn contexts_from_other_replica_or_restart_are_ignored() {
         let mut reads = reads();
-        reads.take(read(1));
-        reads.ask().unwrap();
+        reads.submit(read(1));
+        reads.start_request().unwrap();
         for mut other in [Reads::<u32>::new(10, 2, 7), Reads::new(10, 1, 8)] {
-            other.take(read(2));
-            let context = other.ask().unwrap();
+            other.submit(read(2));
+            let context = other.start_request().unwrap();
             assert_eq!(reads.confirmed(&context, 5, 9), []);
         }
     }
 
     #[test]
-    fn a_read_past_its_deadline_is_told_so_and_room_is_bounded() {
+    fn reads_expire_at_deadline_and_queue_is_bounded() {
         let mut reads = reads();
         let now = clock::now();
         for reply in 0..10 {
-            assert!(reads.take(PendingRead { deadline: now, reply }).is_none());
+            assert!(reads.submit(PendingRead { deadline: now, reply }).is_none());
         }
-        assert_eq!(reads.take(read(10)), Some((10, Err(ReadError::Full))));
+        assert_eq!(reads.submit(read(10)), Some((10, Err(ReadError::Full))));
         assert_eq!(reads.tick(now).len(), 10);
-        assert!(reads.take(read(11)).is_none());
+        assert!(reads.submit(read(11)).is_none());
     }
 }

@@ -16,9 +16,9 @@ use crate::options::ReplicaId;
 use crate::status::StopReason;
 
 impl<M: StateMachine> Core<M> {
-    pub(super) fn readies(&mut self) -> Result<(), LoopExit> {
+    pub(super) fn process_readies(&mut self) -> Result<(), LoopExit> {
         while self.node.has_ready() {
-            self.ready()?;
+            self.process_ready()?;
         }
         Ok(())
     }
@@ -27,20 +27,20 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn fetch(&mut self) {
         let store = self.node.mut_store();
         let Some(fetch) = store.fetches.take() else { return };
-        let (log, own) = (store.log().clone(), self.own.clone());
+        let (log, inbox) = (store.log().clone(), self.inbox.clone());
         let work = move || {
             // The loop may have exited.
-            let _ = own.push(CoreInput::Fetched(Box::new(fetch.read(&*log))));
+            let _ = inbox.push(CoreInput::Fetched(Box::new(fetch.read(&*log))));
         };
-        match self.aside.begin("raft-fetch", Box::new(work)) {
+        match self.background.spawn("raft-fetch", Box::new(work)) {
             Ok(task) => {
-                if let Some(before) = self.progress.fetch_task.replace(task) {
-                    before.join();
+                if let Some(previous) = self.progress.fetch_task.replace(task) {
+                    previous.join();
                 }
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot read log entries for a follower");
-                self.node.mut_store().fetches.give_up();
+                self.node.mut_store().fetches.cancel();
             }
         }
     }
@@ -51,14 +51,14 @@ impl<M: StateMachine> Core<M> {
     /// A leader's messages also wait while its term is not yet on disk, as happens when a sole
     /// voter is elected. Otherwise it could forget the term in a crash, lead in the same term
     /// again, and send different entries with the same indexes.
-    fn ready(&mut self) -> Result<(), LoopExit> {
+    fn process_ready(&mut self) -> Result<(), LoopExit> {
         let mut ready = self.node.ready();
         if ready.hs().is_some_and(|state| state.term != self.durable.term) {
             self.progress.term_write = Some(ready.number());
         }
-        let mut mail = self.to_peer_messages(ready.take_messages());
+        let mut outgoing = self.to_peer_messages(ready.take_messages());
         if self.progress.term_write.is_none() {
-            for (to, message) in mail.drain(..) {
+            for (to, message) in outgoing.drain(..) {
                 self.outbox.send(to, message);
             }
         }
@@ -67,11 +67,11 @@ impl<M: StateMachine> Core<M> {
             self.durable.vote = state.vote;
             self.durable.commit = state.commit;
         }
-        self.prove(&ready);
+        self.update_unproven(&ready);
         let read_states = ready.take_read_states();
         if ready.snapshot().is_empty() {
             let committed = ready.take_committed_entries();
-            self.store(ready, mail);
+            self.store(ready, outgoing);
             self.apply(committed)?;
         } else {
             self.install(ready)?;
@@ -82,7 +82,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Clears `unproven` once the log has an entry of the current term. Such an entry follows the
     /// leader's whole log at election time, which includes every entry ever committed.
-    fn prove(&mut self, ready: &Ready) {
+    fn update_unproven(&mut self, ready: &Ready) {
         // The term is 0 if there is no snapshot. A replica waiting to join is also in term 0, hence
         // the check below.
         let snapshot = ready.snapshot().get_metadata().term;
@@ -125,7 +125,7 @@ impl<M: StateMachine> Core<M> {
     /// Converts raft-rs messages to peer messages. Snapshots are queued separately, for a dedicated
     /// connection.
     pub(super) fn to_peer_messages(&self, messages: Vec<Message>) -> Vec<(ReplicaId, PeerMessage)> {
-        let mut mail = Vec::with_capacity(messages.len());
+        let mut outgoing = Vec::with_capacity(messages.len());
         for message in messages {
             let to = message.to;
             let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
@@ -136,10 +136,10 @@ impl<M: StateMachine> Core<M> {
             if is_snapshot {
                 self.queue_snapshot(to, message);
             } else {
-                mail.push((to, PeerMessage::Raft(message)));
+                outgoing.push((to, PeerMessage::Raft(message)));
             }
         }
-        mail
+        outgoing
     }
 
     /// Queues a snapshot for sending. The outcome always returns as an input, because raft-rs sends
@@ -147,7 +147,7 @@ impl<M: StateMachine> Core<M> {
     fn queue_snapshot(&self, to: ReplicaId, message: RaftMessage) {
         let path = message.snapshot_position().map(|position| self.snapshots.path(position));
         let Some(path) = path else { return };
-        let offer = SendSnapshot::new(to, message, path, self.own.clone());
+        let offer = SendSnapshot::new(to, message, path, self.inbox.clone());
         // If the network task has exited, dropping the offer reports the failure.
         let _ = self.send_snapshot.send(offer);
     }
@@ -172,7 +172,7 @@ impl<M: StateMachine> Core<M> {
         }
         let applied = self.progress.applied;
         self.node.advance_apply_to(applied);
-        self.show_members();
+        self.publish_members();
         // Publish the new state before responding, because a caller may read as soon as it learns
         // that its command was applied.
         self.machine.applied(applied);
@@ -196,7 +196,7 @@ impl<M: StateMachine> Core<M> {
             }
         }
         if entry.data.is_empty() {
-            self.closed_change(entry);
+            self.apply_confirmation(entry);
             return Ok(Vec::new());
         }
         let batch = Batch::decode(&entry.data).map_err(|error| unreadable(error.to_string()))?;
@@ -204,7 +204,7 @@ impl<M: StateMachine> Core<M> {
         // earlier entry with a later timestamp.
         let time_ms = batch.time_ms.max(self.progress.applied_ms);
         self.progress.applied_ms = time_ms;
-        self.clocks.stamped(time_ms, self.now.at);
+        self.clocks.record_log_timestamp(time_ms, self.now.at);
         let machine = &mut self.machine;
         let apply = |command: &crate::batch::Blob| machine.apply(entry.index, time_ms, &command.0);
         Ok(batch.commands.iter().map(apply).collect())

@@ -13,12 +13,12 @@ use crate::status::StopReason;
 
 /// A snapshot is taken early once this many bytes or commands were applied since the last snapshot.
 /// This bounds the log replay at startup.
-const BYTES: u64 = 16 << 20;
-const COMMANDS: u64 = 1 << 16;
+const SNAPSHOT_AFTER_BYTES: u64 = 16 << 20;
+const SNAPSHOT_AFTER_COMMANDS: u64 = 1 << 16;
 /// Large snapshots are taken less often, to limit their share of the total work. The thresholds
 /// grow by one applied byte, or one applied command, per this many snapshot bytes.
-const OWN_BYTES_A_BYTE: u64 = 3;
-const OWN_BYTES_A_COMMAND: u64 = 512;
+const SNAPSHOT_BYTES_PER_LOG_BYTE: u64 = 3;
+const SNAPSHOT_BYTES_PER_COMMAND: u64 = 512;
 
 impl<M: StateMachine> Core<M> {
     /// Starts a snapshot if one is due. The state is copied in the loop, then encoded and written
@@ -27,24 +27,24 @@ impl<M: StateMachine> Core<M> {
         let progress = &self.progress;
         let (since, own) = (progress.since_snapshot, progress.snapshot_bytes);
         let due = since.entries >= self.options.snapshot_every
-            || since.bytes >= BYTES.max(own / OWN_BYTES_A_BYTE)
-            || since.commands >= COMMANDS.max(own / OWN_BYTES_A_COMMAND);
-        if !due || progress.snapshot_task.is_some() || !self.members.is_closed() {
+            || since.bytes >= SNAPSHOT_AFTER_BYTES.max(own / SNAPSHOT_BYTES_PER_LOG_BYTE)
+            || since.commands >= SNAPSHOT_AFTER_COMMANDS.max(own / SNAPSHOT_BYTES_PER_COMMAND);
+        if !due || progress.snapshot_task.is_some() || !self.members.is_confirmed() {
             return;
         }
         let index = progress.applied + u64::from(planted::is(Bug::SnapshotAhead));
         let Some(term) = self.node.store().term_of(index) else { return };
         let position = Position { index, term };
         let encode = self.machine.snapshot();
-        let (snapshots, own) = (self.snapshots.clone(), self.own.clone());
-        let (members, time_ms) = (self.members.now().clone(), progress.applied_ms);
+        let (snapshots, own) = (self.snapshots.clone(), self.inbox.clone());
+        let (members, time_ms) = (self.members.current().clone(), progress.applied_ms);
         let write = move || {
             let outcome = snapshots.write(position, &members, time_ms, &encode());
             let members = Box::new(members);
             // If the loop has exited, the result is not needed.
             let _ = own.push(CoreInput::SnapshotMade { position, members, outcome });
         };
-        match self.aside.begin("raft-snapshot", Box::new(write)) {
+        match self.background.spawn("raft-snapshot", Box::new(write)) {
             Ok(task) => {
                 self.progress.snapshot_task = Some(task);
                 self.progress.since_snapshot = SinceSnapshot::default();
@@ -54,7 +54,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Handles a finished snapshot task. On success, compacts the log.
-    pub(super) fn snapshot_made(
+    pub(super) fn on_snapshot_created(
         &mut self,
         position: Position,
         members: Members,
@@ -86,12 +86,12 @@ impl<M: StateMachine> Core<M> {
         if !planted::is(Bug::GroupForgotten) {
             self.durable.members = members;
         }
-        let wanted = self.compact_to(position.index);
+        let compact_index = self.compact_to(position.index);
         let store = self.node.store();
-        if wanted > store.truncated().index
-            && let Some(term) = store.term_of(wanted)
+        if compact_index > store.truncated().index
+            && let Some(term) = store.term_of(compact_index)
         {
-            self.durable.truncated = Position { index: wanted, term };
+            self.durable.truncated = Position { index: compact_index, term };
         }
         self.node.mut_store().compact(&self.durable);
         self.writer.compact(self.durable.clone());
@@ -109,8 +109,8 @@ impl<M: StateMachine> Core<M> {
         let needed = followers.map(|(_, progress)| progress.matched.max(progress.pending_snapshot));
         let leads = self.node.raft.state == StateRole::Leader;
         let needed = needed.min().filter(|_| leads).unwrap_or(index);
-        let late = index.saturating_sub(self.options.snapshot_trailing);
-        let unneeded = late.max(self.node.store().tail_first() - 1).min(index);
+        let trailing_start = index.saturating_sub(self.options.snapshot_trailing);
+        let unneeded = trailing_start.max(self.node.store().tail_first() - 1).min(index);
         needed.min(unneeded).max(index.saturating_sub(self.options.snapshot_trailing_max))
     }
 
@@ -119,19 +119,19 @@ impl<M: StateMachine> Core<M> {
         let ReceivedSnapshot { from, message, path, header, bytes, accepted } = received;
         let position = header.position;
         // Process earlier `Ready` batches first, to keep them separate from the snapshot's.
-        self.readies()?;
-        let known = match message.into_raft(from, self.options.id) {
+        self.process_readies()?;
+        let is_applied = match message.into_raft(from, self.options.id) {
             Ok(mut message) => {
                 // Take the membership from the header, which was verified together with the data.
                 let conf_state = header.members.conf_state();
                 message.mut_snapshot().mut_metadata().set_conf_state(conf_state);
                 self.progress.incoming = Some(PendingSnapshot { position, path, header, bytes });
                 self.step(message)?;
-                self.readies()?;
+                self.process_readies()?;
                 self.progress.applied >= position.index
             }
-            Err(refused) => {
-                tracing::warn!(from, %refused, "rejected a snapshot from a peer");
+            Err(rejection) => {
+                tracing::warn!(from, refused = %rejection, "rejected a snapshot from a peer");
                 false
             }
         };
@@ -144,7 +144,7 @@ impl<M: StateMachine> Core<M> {
             );
         }
         // The peer may have disconnected.
-        let _ = accepted.send(known);
+        let _ = accepted.send(is_applied);
         Ok(())
     }
 
@@ -160,7 +160,9 @@ impl<M: StateMachine> Core<M> {
         let Some(PendingSnapshot { path, header, bytes, .. }) = incoming else {
             return Err(unusable("its data was never received".into()).into());
         };
-        self.snapshots.place(&path, position).map_err(|error| unusable(error.to_string()))?;
+        self.snapshots
+            .rename_into_place(&path, position)
+            .map_err(|error| unusable(error.to_string()))?;
         self.machine.restore(position.index, &bytes).map_err(unusable)?;
         self.durable.truncated = position;
         self.durable.snapshot = Some(position);
@@ -179,7 +181,7 @@ impl<M: StateMachine> Core<M> {
         self.node.advance_apply_to(position.index);
         self.progress.applied = position.index;
         self.progress.applied_ms = self.progress.applied_ms.max(header.time_ms);
-        self.clocks.stamped(self.progress.applied_ms, self.now.at);
+        self.clocks.record_log_timestamp(self.progress.applied_ms, self.now.at);
         self.progress.since_snapshot = SinceSnapshot::default();
         self.progress.snapshot_bytes = bytes.len() as u64;
         self.metrics.snapshots_received.inc();
@@ -196,7 +198,7 @@ impl<M: StateMachine> Core<M> {
             let _ = reply.send(answer);
         }
         self.restore_members(header.members);
-        self.show_members();
+        self.publish_members();
         Ok(())
     }
 

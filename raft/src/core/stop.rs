@@ -18,20 +18,20 @@ impl<M: StateMachine> Core<M> {
         if self.progress.stopping.is_some() {
             return;
         }
-        let patience = self.options.tick * (2 * self.options.election_ticks) as u32;
-        self.progress.stopping = Some(self.now.at + patience.max(Duration::from_secs(1)));
+        let timeout = self.options.tick * (2 * self.options.election_ticks) as u32;
+        self.progress.stopping = Some(self.now.at + timeout.max(Duration::from_secs(1)));
         if self.node.raft.state != StateRole::Leader {
             return;
         }
-        let voters = self.members.now().voters.clone();
+        let voters = self.members.current().voters.clone();
         self.hand_over(&voters);
     }
 
     pub(super) fn check_stop(&mut self, now: Instant) -> Result<(), LoopExit> {
-        let Some(patience) = self.progress.stopping else { return Ok(()) };
-        let alone = self.members.now().voters.len() <= 1;
-        let led = self.node.raft.state == StateRole::Leader && !alone;
-        if (!led && self.proposals.in_flight() == 0) || now >= patience {
+        let Some(deadline) = self.progress.stopping else { return Ok(()) };
+        let alone = self.members.current().voters.len() <= 1;
+        let must_transfer = self.node.raft.state == StateRole::Leader && !alone;
+        if (!must_transfer && self.proposals.in_flight() == 0) || now >= deadline {
             return Err(StopReason::Asked.into());
         }
         Ok(())
@@ -48,7 +48,7 @@ impl<M: StateMachine> Core<M> {
         let tasks = [self.progress.snapshot_task.take(), self.progress.fetch_task.take()];
         tasks.into_iter().flatten().for_each(BackgroundTask::join);
         for input in inbox.try_iter() {
-            self.take_last(input);
+            self.handle_input_at_shutdown(input);
         }
         let answers = self.proposals.stop();
         self.deliver(answers);
@@ -62,7 +62,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Handles an input left in the inbox at shutdown: fails proposals and reads, and records a
     /// finished snapshot.
-    fn take_last(&mut self, input: CoreInput) {
+    fn handle_input_at_shutdown(&mut self, input: CoreInput) {
         match input {
             CoreInput::Propose(proposal) => {
                 self.deliver([(proposal.reply, Err(ProposeError::Stopped))]);
@@ -72,7 +72,7 @@ impl<M: StateMachine> Core<M> {
                 let _ = read.reply.send(Err(ReadError::Stopped));
             }
             CoreInput::SnapshotMade { position, members, outcome } => {
-                self.snapshot_made(position, *members, outcome);
+                self.on_snapshot_created(position, *members, outcome);
             }
             CoreInput::Peer { .. }
             | CoreInput::LinkUp

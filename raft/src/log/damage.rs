@@ -38,7 +38,7 @@ fn files_of(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten();
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let mut paths: Vec<PathBuf> =
-        paths.filter(|path| path.extension().is_some_and(|own| own == extension)).collect();
+        paths.filter(|path| path.extension().is_some_and(|actual| actual == extension)).collect();
     paths.sort();
     paths
 }

@@ -24,7 +24,7 @@ use raft_engine::{
 use super::block_cache::CacheUser;
 use super::damage;
 use super::guarded::Guarded;
-use super::written::{LENGTH, MarkerSecret, WriteMarker};
+use super::write_marker::{MARKER_LENGTH, MarkerSecret, WriteMarker};
 use super::{Durable, LogError, LogStore};
 use crate::clock;
 use crate::options::Options;
@@ -35,7 +35,7 @@ const WRITTEN_KEY: &[u8] = b"written";
 /// Name of the file in the log directory that records how many batches were synced. It is written
 /// after each batch but not synced, so it is exact after a process crash and may be slightly stale
 /// after a power cut.
-const SYNCED: &str = "synced";
+const SYNCED_FILE: &str = "synced";
 
 /// A Raft log that raft-engine stores in a dedicated directory.
 pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
@@ -72,15 +72,15 @@ impl<F: FileSystem + 'static> EngineLog<F> {
     /// Like [`EngineLog::open`], but on a custom file system. raft-engine still lists file names in
     /// the real `directory`.
     pub fn open_on(files: Arc<F>, directory: &Path, options: &Options) -> Result<Self, LogError> {
-        let (secret, synced, mut file) = remembered(&*files, &directory.join(SYNCED))?;
+        let (secret, synced, mut file) = open_synced_file(&*files, &directory.join(SYNCED_FILE))?;
         let guarded = Guarded::new(files, directory.to_owned(), secret, synced.batches);
         let guarded = Arc::new(guarded);
         let engine = open_engine(config(directory, options), &guarded)?;
-        guarded.begin();
+        guarded.finish_recovery();
         let record = engine.get(GROUP, WRITTEN_KEY);
         let (secret, written) = match record.as_deref().map(WriteMarker::decode) {
             // Prefer the log's own secret and marker, in case the `synced` file was lost.
-            Some(Some(own)) => own,
+            Some(Some(stored)) => stored,
             Some(None) => {
                 return Err(LogError::Damaged("its write marker is incomplete".to_owned()));
             }
@@ -95,7 +95,8 @@ impl<F: FileSystem + 'static> EngineLog<F> {
                 directory.display()
             )));
         }
-        note(&mut file, written, secret).map_err(|error| failed("opened")(Error::Io(error)))?;
+        write_marker(&mut file, written, secret)
+            .map_err(|error| failed("opened")(Error::Io(error)))?;
         let synced = Mutex::new(Synced { written, file });
         let log = Self { engine, files: guarded, cache: CacheUser::new(), secret, synced };
         if let Some((state, last)) = log.load()? {
@@ -117,16 +118,16 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         let record = written.encode(self.secret).to_vec();
         batch.put(GROUP, STATE_KEY.to_vec(), state).map_err(failed("written"))?;
         batch.put(GROUP, WRITTEN_KEY.to_vec(), record).map_err(failed("written"))?;
-        self.finish("written", || self.engine.write(&mut batch, true))?;
+        self.run_write("written", || self.engine.write(&mut batch, true))?;
         synced.written = written;
-        self.finish("written", || {
+        self.run_write("written", || {
             let Synced { written, file } = &mut *synced;
-            note(file, *written, self.secret)
+            write_marker(file, *written, self.secret)
         })
     }
 
     /// Runs a disk write, unless an earlier write failed. Any failure closes the log for good.
-    fn finish<T, E: Into<Error>>(
+    fn run_write<T, E: Into<Error>>(
         &self,
         verb: &'static str,
         work: impl FnOnce() -> Result<T, E>,
@@ -195,7 +196,7 @@ fn open_engine<F: FileSystem>(
 
 /// Opens or creates the `synced` file. Returns its secret, its marker (zero for a new file) and a
 /// writer.
-fn remembered<F: FileSystem>(
+fn open_synced_file<F: FileSystem>(
     files: &F,
     path: &Path,
 ) -> Result<(MarkerSecret, WriteMarker, F::Writer), LogError> {
@@ -205,7 +206,7 @@ fn remembered<F: FileSystem>(
             opened => opened?,
         };
         let file = Arc::new(file);
-        let mut bytes = Vec::with_capacity(LENGTH);
+        let mut bytes = Vec::with_capacity(MARKER_LENGTH);
         files.new_reader(file.clone())?.read_to_end(&mut bytes)?;
         let mut writer = files.new_writer(file.clone())?;
         if let Some((secret, written)) = WriteMarker::decode(&bytes) {
@@ -215,14 +216,14 @@ fn remembered<F: FileSystem>(
             tracing::warn!(path = %path.display(), "file is unreadable; recreating it");
         }
         let (secret, written) = (MarkerSecret(clock::start_nonce()), WriteMarker::default());
-        note(&mut writer, written, secret)?;
+        write_marker(&mut writer, written, secret)?;
         file.sync()?;
         Ok((secret, written, writer))
     };
     read().map_err(|error| failed("opened")(Error::Io(error)))
 }
 
-fn note(
+fn write_marker(
     file: &mut (impl Write + Seek),
     written: WriteMarker,
     secret: MarkerSecret,
@@ -275,7 +276,7 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
             self.write(batch, state, self.last())?;
         }
         let engine = &self.engine;
-        self.finish("purged", || self.cache.read(|| engine.purge_expired_files()))
+        self.run_write("purged", || self.cache.read(|| engine.purge_expired_files()))
     }
 
     /// Appends a sentinel entry of term 0, which Raft never creates, to truncate stale entries
@@ -289,8 +290,8 @@ impl<F: FileSystem + 'static> LogStore for EngineLog<F> {
         let mut batch = LogBatch::default();
         // Compact first, so that there is no gap between older entries and the sentinel.
         batch.add_command(GROUP, Command::Compact { index: next });
-        let mark = Entry { index: next, ..Entry::default() };
-        batch.add_entries::<EntryCodec>(GROUP, &[mark]).map_err(failed("written"))?;
+        let sentinel = Entry { index: next, ..Entry::default() };
+        batch.add_entries::<EntryCodec>(GROUP, &[sentinel]).map_err(failed("written"))?;
         self.write(batch, state, state.truncated.index)
     }
 

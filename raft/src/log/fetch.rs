@@ -44,11 +44,11 @@ impl Fetch {
 /// The loop's state for background reads of entries.
 #[derive(Default)]
 pub(crate) struct Fetches {
-    wanted: RefCell<Option<Fetch>>,
+    requested: RefCell<Option<Fetch>>,
     /// Whether a read has been requested and has not yet finished.
-    under_way: Cell<bool>,
+    in_flight: Cell<bool>,
     /// Whether the read in flight may return entries that have since been overwritten.
-    spoilt: bool,
+    is_stale: bool,
     entries: Vec<Entry>,
     /// Start index and error of a failed read. The error is reported once.
     failed: RefCell<Option<(u64, LogError)>>,
@@ -74,22 +74,22 @@ impl Fetches {
         if let Some((_, error)) = failed.take_if(|(at, _)| *at == low) {
             return Err(StorageError::Other(Box::new(error)));
         }
-        if !self.under_way.replace(true) {
-            *self.wanted.borrow_mut() = Some(Fetch { low, high, context });
+        if !self.in_flight.replace(true) {
+            *self.requested.borrow_mut() = Some(Fetch { low, high, context });
         }
         Err(StorageError::LogTemporarilyUnavailable)
     }
 
     /// Takes the read request that is waiting to be started.
     pub(crate) fn take(&mut self) -> Option<Fetch> {
-        self.wanted.get_mut().take()
+        self.requested.get_mut().take()
     }
 
     /// Stores the result of a read. The caller must pass the returned context to raft-rs.
     pub(crate) fn put(&mut self, fetched: Fetched) -> GetEntriesContext {
-        self.under_way.set(false);
+        self.in_flight.set(false);
         match fetched.entries {
-            _ if std::mem::take(&mut self.spoilt) => {}
+            _ if std::mem::take(&mut self.is_stale) => {}
             Ok(entries) => self.entries = entries,
             Err(error) => *self.failed.get_mut() = Some((fetched.low, error)),
         }
@@ -97,15 +97,15 @@ impl Fetches {
     }
 
     /// Cancels a read that could not be started.
-    pub(crate) fn give_up(&mut self) {
-        self.under_way.set(false);
-        self.spoilt = false;
+    pub(crate) fn cancel(&mut self) {
+        self.in_flight.set(false);
+        self.is_stale = false;
     }
 
     /// Invalidates the cached entries and any read in flight, because the entries may have been
     /// overwritten.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.entries = Vec::new();
-        self.spoilt = self.under_way.get();
+        self.is_stale = self.in_flight.get();
     }
 }

@@ -19,11 +19,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use berth_wire::planted::{self, Bug};
 use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
-use super::written::{MarkerSecret, WriteMarker};
+use super::write_marker::{MarkerSecret, WriteMarker};
 
 pub(super) struct Guarded<F: FileSystem> {
     files: Arc<F>,
-    watch: Arc<GuardState>,
+    state: Arc<GuardState>,
 }
 
 /// The state that all guarded files share.
@@ -33,9 +33,9 @@ struct GuardState {
     /// Lower bound on the number of batches that were synced when the log was opened.
     synced: u64,
     /// Whether recovery has finished. A file opened after that is being recycled.
-    is_read: AtomicBool,
+    is_recovered: AtomicBool,
     ended: AtomicBool,
-    seen: Mutex<GuardObservations>,
+    observations: Mutex<GuardObservations>,
 }
 
 /// Errors and accesses recorded during file operations.
@@ -53,40 +53,46 @@ impl<F: FileSystem> Guarded<F> {
         secret: MarkerSecret,
         synced: u64,
     ) -> Self {
-        let (is_read, ended) = (AtomicBool::new(false), AtomicBool::new(false));
-        let watch =
-            GuardState { directory, secret, synced, is_read, ended, seen: Mutex::default() };
-        Self { files, watch: Arc::new(watch) }
+        let (is_recovered, ended) = (AtomicBool::new(false), AtomicBool::new(false));
+        let state = GuardState {
+            directory,
+            secret,
+            synced,
+            is_recovered,
+            ended,
+            observations: Mutex::default(),
+        };
+        Self { files, state: Arc::new(state) }
     }
 
     /// Marks the end of recovery.
-    pub(super) fn begin(&self) {
-        self.watch.is_read.store(true, Ordering::Release);
+    pub(super) fn finish_recovery(&self) {
+        self.state.is_recovered.store(true, Ordering::Release);
     }
 
     /// Returns whether a sync failed or the log was explicitly closed for writes.
     pub(super) fn ended(&self) -> bool {
-        self.watch.ended.load(Ordering::Acquire)
+        self.state.ended.load(Ordering::Acquire)
     }
 
     /// Discards all further writes.
     pub(super) fn end(&self) {
-        self.watch.ended.store(true, Ordering::Release);
+        self.state.ended.store(true, Ordering::Release);
     }
 
     /// Takes the error of the first failed sync.
     pub(super) fn take_failure(&self) -> Option<io::Error> {
-        self.watch.seen().failure.take()
+        self.state.observations().failure.take()
     }
 
     /// Takes the description of the damage found during recovery, such as a refused truncation.
     pub(super) fn take_damage(&self) -> Option<String> {
-        self.watch.seen().damage.take()
+        self.state.observations().damage.take()
     }
 
     /// Returns the path of the most recently read file.
     pub(super) fn last_read(&self) -> Option<Arc<Path>> {
-        self.watch.seen().last_read.clone()
+        self.state.observations().last_read.clone()
     }
 
     fn guard(&self, path: &Path, file: F::Handle) -> GuardedFile<F> {
@@ -94,19 +100,19 @@ impl<F: FileSystem> Guarded<F> {
             file: Arc::new(file),
             path: path.into(),
             files: self.files.clone(),
-            watch: self.watch.clone(),
+            state: self.state.clone(),
         }
     }
 }
 
 impl GuardState {
-    fn seen(&self) -> MutexGuard<'_, GuardObservations> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn observations(&self) -> MutexGuard<'_, GuardObservations> {
+        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs `write`, or returns `skipped` if the log is closed for writes.
-    fn write<T>(&self, nothing: T, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        if self.ended.load(Ordering::Acquire) { Ok(nothing) } else { write() }
+    fn write<T>(&self, skipped: T, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        if self.ended.load(Ordering::Acquire) { Ok(skipped) } else { write() }
     }
 }
 
@@ -126,26 +132,26 @@ impl<F: FileSystem> FileSystem for Guarded<F> {
     fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> io::Result<Self::Handle> {
         let path = path.as_ref();
         let file = self.guard(path, self.files.open(path, permission)?);
-        file.check_head()?;
+        file.check_header()?;
         // During recovery, raft-engine opens only the newest file of each kind for writing. It has
         // already locked the directory.
-        if permission == Permission::ReadWrite && !self.watch.is_read.load(Ordering::Acquire) {
-            file.write_again()?;
+        if permission == Permission::ReadWrite && !self.state.is_recovered.load(Ordering::Acquire) {
+            file.rewrite_if_unsynced()?;
         }
         Ok(file)
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
-        self.watch.write((), || self.files.delete(path))
+        self.state.write((), || self.files.delete(path))
     }
 
     fn rename<P: AsRef<Path>>(&self, from: P, to: P) -> io::Result<()> {
-        self.watch.write((), || self.files.rename(from, to))
+        self.state.write((), || self.files.rename(from, to))
     }
 
     fn new_reader(&self, handle: Arc<Self::Handle>) -> io::Result<Self::Reader> {
         let reader = self.files.new_reader(handle.file.clone())?;
-        Ok(GuardedReader { reader, path: handle.path.clone(), watch: handle.watch.clone() })
+        Ok(GuardedReader { reader, path: handle.path.clone(), state: handle.state.clone() })
     }
 
     fn new_writer(&self, handle: Arc<Self::Handle>) -> io::Result<Self::Writer> {
@@ -158,13 +164,13 @@ pub(super) struct GuardedFile<F: FileSystem> {
     file: Arc<F::Handle>,
     path: Arc<Path>,
     files: Arc<F>,
-    watch: Arc<GuardState>,
+    state: Arc<GuardState>,
 }
 
 impl<F: FileSystem> Handle for GuardedFile<F> {
     /// Only recovery truncates through the file handle. Normal writes truncate through the writer.
     fn truncate(&self, offset: usize) -> io::Result<()> {
-        if let Some(damage) = self.damage_behind(offset)? {
+        if let Some(damage) = self.damage_after(offset)? {
             return Err(self.refuse(damage));
         }
         self.file.truncate(offset)
@@ -175,10 +181,10 @@ impl<F: FileSystem> Handle for GuardedFile<F> {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let synced = self.watch.write((), || self.file.sync());
+        let synced = self.state.write((), || self.file.sync());
         if let Err(failure) = synced {
-            self.watch.ended.store(true, Ordering::Release);
-            self.watch.seen().failure.get_or_insert(failure);
+            self.state.ended.store(true, Ordering::Release);
+            self.state.observations().failure.get_or_insert(failure);
         }
         Ok(())
     }
@@ -186,17 +192,19 @@ impl<F: FileSystem> Handle for GuardedFile<F> {
 
 /// Length in bytes of the magic string that starts a log file. The version follows and, since
 /// version 2, the batch alignment. Both are 8-byte big-endian integers.
-const MAGIC: usize = 53;
+const MAGIC_LENGTH: usize = 53;
 
 impl<F: FileSystem> GuardedFile<F> {
     /// Rejects a file header with a nonzero alignment, which berth never writes. No checksum covers
     /// that field, and raft-engine would allocate that much memory.
-    fn check_head(&self) -> io::Result<()> {
-        let mut head = Vec::with_capacity(MAGIC + 16);
+    fn check_header(&self) -> io::Result<()> {
+        let mut header = Vec::with_capacity(MAGIC_LENGTH + 16);
         let reader = self.files.new_reader(self.file.clone())?;
-        reader.take(MAGIC as u64 + 16).read_to_end(&mut head)?;
-        let number = |at: usize| head.get(at..)?.first_chunk().copied().map(u64::from_be_bytes);
-        if number(MAGIC) != Some(2) || number(MAGIC + 8).is_none_or(|alignment| alignment == 0) {
+        reader.take(MAGIC_LENGTH as u64 + 16).read_to_end(&mut header)?;
+        let number = |at: usize| header.get(at..)?.first_chunk().copied().map(u64::from_be_bytes);
+        if number(MAGIC_LENGTH) != Some(2)
+            || number(MAGIC_LENGTH + 8).is_none_or(|alignment| alignment == 0)
+        {
             return Ok(());
         }
         let damage = format!("the header of {} cannot be read", self.path.display());
@@ -208,10 +216,10 @@ impl<F: FileSystem> GuardedFile<F> {
     /// That happens if a process dies between a write and its sync, or if a sync fails: the kernel
     /// then marks the pages clean and later syncs succeed. The data would be read and acknowledged
     /// to peers, and then lost in a power cut.
-    fn write_again(&self) -> io::Result<()> {
+    fn rewrite_if_unsynced(&self) -> io::Result<()> {
         let bytes = self.read(&self.file)?;
-        let newest = WriteMarker::newest(&bytes, self.watch.secret);
-        let synced = self.is_appended() && (1..=self.watch.synced).contains(&newest);
+        let newest = WriteMarker::newest(&bytes, self.state.secret);
+        let synced = self.is_append_file() && (1..=self.state.synced).contains(&newest);
         if synced || planted::is(Bug::FsyncBelieved) {
             return Ok(());
         }
@@ -222,40 +230,40 @@ impl<F: FileSystem> GuardedFile<F> {
     /// Returns whether a write to this file must be its header. During recovery, raft-engine writes
     /// only the header of an append file that is new or has a torn header. Unlike later headers, it
     /// does not sync this one.
-    fn gets_head(&self) -> bool {
-        self.is_appended() && !self.watch.is_read.load(Ordering::Acquire)
+    fn is_writing_header(&self) -> bool {
+        self.is_append_file() && !self.state.is_recovered.load(Ordering::Acquire)
     }
 
     /// Returns whether this is an append file (`.raftlog`) rather than a rewrite file.
-    fn is_appended(&self) -> bool {
+    fn is_append_file(&self) -> bool {
         self.path.extension().is_some_and(|extension| extension == "raftlog")
     }
 
     fn refuse(&self, damage: String) -> io::Error {
-        self.watch.seen().damage.get_or_insert(damage);
+        self.state.observations().damage.get_or_insert(damage);
         io::Error::new(io::ErrorKind::InvalidData, "damaged")
     }
 
     /// Describes the damage if there is evidence that the bytes from `offset` on were synced.
     /// Rewrite files offer no such evidence, because they are synced in larger steps. Their losses
     /// are detected later, as missing entries.
-    fn damage_behind(&self, offset: usize) -> io::Result<Option<String>> {
-        if !self.is_appended() {
+    fn damage_after(&self, offset: usize) -> io::Result<Option<String>> {
+        if !self.is_append_file() {
             return Ok(None);
         }
         let bytes = self.read(&self.file)?;
-        let (kept, cut) = bytes.split_at(offset.min(bytes.len()));
-        let secret = self.watch.secret;
-        let mut readable = WriteMarker::newest(kept, secret);
+        let (retained, truncated) = bytes.split_at(offset.min(bytes.len()));
+        let secret = self.state.secret;
+        let mut readable = WriteMarker::newest(retained, secret);
         if readable == 0 {
-            readable = self.written_elsewhere()?;
+            readable = self.newest_batch_in_other_files()?;
         }
-        let begun = WriteMarker::newest(cut, secret);
+        let started = WriteMarker::newest(truncated, secret);
         // A file's header is synced before its first batch starts, and the whole file is synced
         // before the next file is created.
-        let whole = offset == 0 || self.next().is_some_and(|next| next.exists());
-        let shown = if whole { begun } else { begun.saturating_sub(1) };
-        let synced = self.watch.synced.max(shown);
+        let is_fully_synced = offset == 0 || self.next_path().is_some_and(|next| next.exists());
+        let proven_synced = if is_fully_synced { started } else { started.saturating_sub(1) };
+        let synced = self.state.synced.max(proven_synced);
         Ok((synced > readable).then(|| {
             let path = self.path.display();
             format!(
@@ -267,22 +275,22 @@ impl<F: FileSystem> GuardedFile<F> {
     }
 
     /// Returns the path of the next append file, which may not exist.
-    fn next(&self) -> Option<PathBuf> {
+    fn next_path(&self) -> Option<PathBuf> {
         let number: u64 = self.path.file_stem()?.to_str()?.parse().ok()?;
         Some(self.path.with_file_name(format!("{:016}.raftlog", number + 1)))
     }
 
     /// Returns the newest batch number in the other log files, for use when this file has no
     /// complete batch. Old files that await recycling do not affect the maximum.
-    fn written_elsewhere(&self) -> io::Result<u64> {
+    fn newest_batch_in_other_files(&self) -> io::Result<u64> {
         let mut newest = 0;
-        for entry in fs::read_dir(&self.watch.directory)? {
+        for entry in fs::read_dir(&self.state.directory)? {
             let path = entry?.path();
-            let holds =
+            let is_log_file =
                 |extension: &std::ffi::OsStr| extension == "raftlog" || extension == "rewrite";
-            if path != *self.path && path.extension().is_some_and(holds) {
+            if path != *self.path && path.extension().is_some_and(is_log_file) {
                 let file = Arc::new(self.files.open(&path, Permission::ReadOnly)?);
-                newest = newest.max(WriteMarker::newest(&self.read(&file)?, self.watch.secret));
+                newest = newest.max(WriteMarker::newest(&self.read(&file)?, self.state.secret));
             }
         }
         Ok(newest)
@@ -298,12 +306,12 @@ impl<F: FileSystem> GuardedFile<F> {
 pub(super) struct GuardedReader<F: FileSystem> {
     reader: F::Reader,
     path: Arc<Path>,
-    watch: Arc<GuardState>,
+    state: Arc<GuardState>,
 }
 
 impl<F: FileSystem> Read for GuardedReader<F> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.watch.seen().last_read = Some(self.path.clone());
+        self.state.observations().last_read = Some(self.path.clone());
         self.reader.read(bytes)
     }
 }
@@ -321,9 +329,9 @@ pub(super) struct GuardedWriter<F: FileSystem> {
 
 impl<F: FileSystem> Write for GuardedWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.handle.watch.write(bytes.len(), || {
+        self.handle.state.write(bytes.len(), || {
             let written = self.writer.write(bytes)?;
-            if self.handle.gets_head() {
+            if self.handle.is_writing_header() {
                 self.handle.file.sync()?;
             }
             Ok(written)
@@ -343,10 +351,10 @@ impl<F: FileSystem> Seek for GuardedWriter<F> {
 
 impl<F: FileSystem> WriteExt for GuardedWriter<F> {
     fn truncate(&mut self, offset: usize) -> io::Result<()> {
-        self.handle.watch.write((), || self.writer.truncate(offset))
+        self.handle.state.write((), || self.writer.truncate(offset))
     }
 
     fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
-        self.handle.watch.write((), || self.writer.allocate(offset, size))
+        self.handle.state.write((), || self.writer.allocate(offset, size))
     }
 }

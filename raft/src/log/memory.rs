@@ -35,8 +35,8 @@ pub enum Failing {
 
 impl MemoryLog {
     /// Makes the next write fail.
-    pub fn fail_once(&self, leaving: Failing) {
-        self.content().failing = Some(leaving);
+    pub fn fail_once(&self, outcome: Failing) {
+        self.content().failing = Some(outcome);
     }
 
     /// Cancels a pending injected failure.
@@ -82,8 +82,8 @@ impl LogStore for MemoryLog {
     fn append(&self, entries: &[Entry], state: &Durable) -> Result<(), LogError> {
         self.write(|content| {
             if let Some(first) = entries.first() {
-                let kept = content.entries.partition_point(|entry| entry.index < first.index);
-                content.entries.truncate(kept);
+                let retained = content.entries.partition_point(|entry| entry.index < first.index);
+                content.entries.truncate(retained);
                 content.entries.extend_from_slice(entries);
             }
             content.state = Some(state.clone());

@@ -13,8 +13,8 @@ mod guarded;
 mod memory;
 mod simulated;
 pub(crate) mod storage;
+mod write_marker;
 pub(crate) mod writer;
-mod written;
 
 pub use engine::EngineLog;
 pub use memory::{Failing, MemoryLog};
@@ -32,7 +32,7 @@ const FORMAT: Format = Format(0x5201);
 const VERSION: u16 = 2;
 /// Record version of an `unproven` replica. The layout is unchanged, but an older release must
 /// reject the record rather than treat the replica as proven.
-const UNPROVEN: u16 = 3;
+const VERSION_UNPROVEN: u16 = 3;
 const LIMIT: usize = 1 << 20;
 
 /// The position after which the log of a founding replica starts. No replica stores an entry at
@@ -119,14 +119,14 @@ pub trait LogStore: Send + Sync + 'static {
 
 impl Durable {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let version = if self.unproven { UNPROVEN } else { VERSION };
+        let version = if self.unproven { VERSION_UNPROVEN } else { VERSION };
         envelope::seal(FORMAT, version, &codec::encode(self))
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, LogError> {
-        let (version, payload) = envelope::open(FORMAT, VERSION..=UNPROVEN, bytes)?;
+        let (version, payload) = envelope::open(FORMAT, VERSION..=VERSION_UNPROVEN, bytes)?;
         let state: Durable = codec::decode(payload, LIMIT)?;
-        Ok(Durable { unproven: version == UNPROVEN, ..state })
+        Ok(Durable { unproven: version == VERSION_UNPROVEN, ..state })
     }
 }
 

@@ -96,10 +96,10 @@ impl RaftStorage {
                 }
                 next += 1;
             }
-            let holds = |entry: &&Entry| {
+            let has_commands = |entry: &&Entry| {
                 entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty()
             };
-            if let Some(entry) = entries.iter().rfind(holds) {
+            if let Some(entry) = entries.iter().rfind(has_commands) {
                 storage.newest_at_open = entry.data.clone();
             }
             storage.append(&entries, 0);
@@ -111,7 +111,7 @@ impl RaftStorage {
     /// Caches the entries of the `Ready` with number `write`.
     pub(crate) fn append(&mut self, entries: &[Entry], write: u64) {
         let Some(first) = entries.first() else { return };
-        self.cut(first.index);
+        self.truncate_from(first.index);
         for entry in entries {
             if self.terms.back().is_none_or(|run| run.term != entry.term) {
                 self.terms.push_back(Position { index: entry.index, term: entry.term });
@@ -123,9 +123,9 @@ impl RaftStorage {
     }
 
     /// Removes the entries from `index` on, which are about to be overwritten.
-    fn cut(&mut self, index: u64) {
+    fn truncate_from(&mut self, index: u64) {
         if index <= self.last {
-            self.fetches.forget();
+            self.fetches.invalidate();
         }
         while self.tail.back().is_some_and(|(entry, _)| entry.index >= index) {
             if let Some((entry, _)) = self.tail.pop_back() {
@@ -142,7 +142,7 @@ impl RaftStorage {
     /// `write`, which are on disk, are eligible.
     pub(crate) fn evict(&mut self, write: u64) {
         while self.tail_bytes > self.tail_bytes_max
-            && self.tail.front().is_some_and(|(_, brought)| *brought <= write)
+            && self.tail.front().is_some_and(|(_, entry_write)| *entry_write <= write)
         {
             if let Some((entry, _)) = self.tail.pop_front() {
                 self.tail_bytes -= size(&entry);
@@ -167,7 +167,7 @@ impl RaftStorage {
 
     /// Drops all entries after a snapshot replaced the log.
     pub(crate) fn reset(&mut self, state: &Durable) {
-        self.fetches.forget();
+        self.fetches.invalidate();
         self.tail.clear();
         self.tail_bytes = 0;
         self.terms.clear();
@@ -197,8 +197,8 @@ impl RaftStorage {
         if index < self.truncated.index || index > self.last {
             return None;
         }
-        let behind = self.terms.partition_point(|run| run.index <= index);
-        self.terms.get(behind.checked_sub(1)?).map(|run| run.term)
+        let runs_started = self.terms.partition_point(|run| run.index <= index);
+        self.terms.get(runs_started.checked_sub(1)?).map(|run| run.term)
     }
 
     /// Sets the snapshot metadata that raft-rs sends to a follower that is too far behind. The
@@ -291,9 +291,9 @@ impl Storage for RaftStorage {
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let newest = &self.applied_members;
         let is_stale = newest.learners.contains(&to) && self.members.at < newest.at;
-        let fits = self.members.contains(to) && !is_stale;
+        let is_usable = self.members.contains(to) && !is_stale;
         match &self.snapshot {
-            Some(snapshot) if snapshot.get_metadata().index >= request_index && fits => {
+            Some(snapshot) if snapshot.get_metadata().index >= request_index && is_usable => {
                 Ok(snapshot.clone())
             }
             Some(_) | None => Err(StorageError::SnapshotTemporarilyUnavailable.into()),

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// Size of the in-memory entry cache, in bytes.
-const MEMORY: usize = 32 << 20;
+const CACHE_BYTES: usize = 32 << 20;
 
 pub(super) fn options() -> Options {
     let address = ([127, 0, 0, 1], 7001).into();
@@ -23,11 +23,11 @@ pub(super) fn options() -> Options {
 
 /// Runs a test on a memory log and on an engine log. The test gets a function that opens or reopens
 /// the log.
-fn check(claim: impl Fn(&dyn Fn() -> Arc<dyn LogStore>)) {
+fn with_both_stores(test_body: impl Fn(&dyn Fn() -> Arc<dyn LogStore>)) {
     let memory = MemoryLog::default();
-    claim(&|| Arc::new(memory.clone()));
+    test_body(&|| Arc::new(memory.clone()));
     let directory = tempfile::tempdir().unwrap();
-    claim(&|| open(directory.path()));
+    test_body(&|| open(directory.path()));
 }
 
 fn open(path: &Path) -> Arc<dyn LogStore> {
@@ -66,7 +66,7 @@ fn terms(log: &dyn LogStore, low: u64, high: u64) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn the_bytes_of_the_state_record_never_change() {
+fn state_record_encoding_is_stable() {
     let bytes = state(7, (3, 2)).encode();
     assert_eq!(bytes[..4], [1, 0x52, 2, 0]);
     assert_eq!(bytes[8..16], [6, b'c', b'e', b'l', b'l', b'-', b'1', 1]);
@@ -76,19 +76,19 @@ fn the_bytes_of_the_state_record_never_change() {
     assert_eq!(bytes[members..], [5, 2, 7, 3, 2, 1, 3, 2]);
     assert_eq!(Durable::decode(&bytes).unwrap(), state(7, (3, 2)));
     let unproven = Durable { unproven: true, ..state(7, (3, 2)) };
-    let others = unproven.encode();
-    assert_eq!((others[2], &others[8..]), (3, &bytes[8..]));
-    assert_eq!(Durable::decode(&others).unwrap(), unproven);
+    let unproven_bytes = unproven.encode();
+    assert_eq!((unproven_bytes[2], &unproven_bytes[8..]), (3, &bytes[8..]));
+    assert_eq!(Durable::decode(&unproven_bytes).unwrap(), unproven);
 }
 
 #[test]
-fn a_new_log_holds_nothing() {
-    check(|open| assert!(open().load().unwrap().is_none()));
+fn new_log_is_empty() {
+    with_both_stores(|open| assert!(open().load().unwrap().is_none()));
 }
 
 #[test]
-fn what_was_appended_is_there_after_reopening() {
-    check(|open| {
+fn appended_entries_survive_reopening() {
+    with_both_stores(|open| {
         let log = open();
         log.append(&entries(1..=3, 1), &state(0, (0, 0))).unwrap();
         log.append(&entries(4..=5, 2), &state(3, (0, 0))).unwrap();
@@ -101,8 +101,8 @@ fn what_was_appended_is_there_after_reopening() {
 }
 
 #[test]
-fn entries_replace_what_was_at_their_index_and_behind() {
-    check(|open| {
+fn append_overwrites_conflicting_suffix() {
+    with_both_stores(|open| {
         let log = open();
         log.append(&entries(1..=9, 1), &state(0, (0, 0))).unwrap();
         log.append(&entries(4..=5, 2), &state(0, (0, 0))).unwrap();
@@ -114,8 +114,8 @@ fn entries_replace_what_was_at_their_index_and_behind() {
 }
 
 #[test]
-fn compaction_forgets_the_front_and_keeps_the_rest() {
-    check(|open| {
+fn compaction_drops_prefix_and_keeps_suffix() {
+    with_both_stores(|open| {
         let log = open();
         log.append(&entries(1..=9, 1), &state(9, (0, 0))).unwrap();
         log.compact(&state(9, (6, 1))).unwrap();
@@ -133,8 +133,8 @@ fn compaction_forgets_the_front_and_keeps_the_rest() {
 }
 
 #[test]
-fn a_reset_ahead_of_the_log_forgets_all_of_it() {
-    check(|open| {
+fn reset_beyond_last_index_drops_all_entries() {
+    with_both_stores(|open| {
         let log = open();
         log.append(&entries(1..=9, 1), &state(9, (0, 0))).unwrap();
         log.reset(&state(50, (50, 3))).unwrap();
@@ -150,8 +150,8 @@ fn a_reset_ahead_of_the_log_forgets_all_of_it() {
 }
 
 #[test]
-fn a_reset_inside_the_log_leaves_no_stale_tail() {
-    check(|open| {
+fn reset_within_log_leaves_no_stale_tail() {
+    with_both_stores(|open| {
         let log = open();
         log.append(&entries(1..=9, 1), &state(2, (0, 0))).unwrap();
         log.reset(&state(5, (5, 3))).unwrap();
@@ -167,7 +167,7 @@ fn a_reset_inside_the_log_leaves_no_stale_tail() {
 }
 
 #[test]
-fn old_files_are_cleared_and_the_rest_survives() {
+fn purge_bounds_log_size_and_keeps_live_entries() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     let mut next = 1;
@@ -195,10 +195,10 @@ fn old_files_are_cleared_and_the_rest_survives() {
 }
 
 #[test]
-fn raft_reads_entries_before_they_are_on_disk() {
+fn entries_are_readable_before_being_persisted() {
     let log: Arc<dyn LogStore> = Arc::new(MemoryLog::default());
     log.append(&entries(1..=3, 1), &state(3, (0, 0))).unwrap();
-    let mut storage = RaftStorage::open(log, &state(3, (0, 0)), 3, MEMORY).unwrap();
+    let mut storage = RaftStorage::open(log, &state(3, (0, 0)), 3, CACHE_BYTES).unwrap();
     storage.append(&entries(4..=6, 2), 1);
     let read = storage.entries(2, 7, None, GetEntriesContext::empty(false)).unwrap();
     assert_eq!(read.len(), 5);
@@ -210,11 +210,11 @@ fn raft_reads_entries_before_they_are_on_disk() {
 }
 
 #[test]
-fn raft_sees_the_front_go_and_still_knows_its_term() {
+fn storage_keeps_term_of_last_compacted_entry() {
     let log: Arc<dyn LogStore> = Arc::new(MemoryLog::default());
     log.append(&entries(1..=4, 1), &state(6, (0, 0))).unwrap();
     log.append(&entries(5..=6, 2), &state(6, (0, 0))).unwrap();
-    let mut storage = RaftStorage::open(log.clone(), &state(6, (0, 0)), 6, MEMORY).unwrap();
+    let mut storage = RaftStorage::open(log.clone(), &state(6, (0, 0)), 6, CACHE_BYTES).unwrap();
     let compacted = state(6, (4, 1));
     log.compact(&compacted).unwrap();
     storage.compact(&compacted);
@@ -240,7 +240,7 @@ fn to_send(storage: &RaftStorage, low: u64, high: u64) -> Option<Vec<u64>> {
 
 /// With a read in the loop, a hung disk would block the thread that sends heartbeats.
 #[test]
-fn old_entries_for_a_follower_are_read_beside_the_loop() {
+fn old_entries_for_follower_are_read_in_background() {
     let log: Arc<dyn LogStore> = Arc::new(MemoryLog::default());
     log.append(&entries(1..=6, 1), &state(6, (0, 0))).unwrap();
     let mut storage = RaftStorage::open(log.clone(), &state(6, (0, 0)), 6, 0).unwrap();
@@ -267,17 +267,17 @@ fn old_entries_for_a_follower_are_read_beside_the_loop() {
 }
 
 #[test]
-fn a_log_that_lost_committed_entries_is_refused() {
+fn log_missing_committed_entries_is_rejected() {
     let log: Arc<dyn LogStore> = Arc::new(MemoryLog::default());
     log.append(&entries(1..=3, 1), &state(5, (0, 0))).unwrap();
-    let refused = RaftStorage::open(log.clone(), &state(5, (0, 0)), 3, MEMORY);
+    let refused = RaftStorage::open(log.clone(), &state(5, (0, 0)), 3, CACHE_BYTES);
     assert!(matches!(refused, Err(LogError::Damaged(_))));
     let ahead = Durable { snapshot: Some(Position { index: 3, term: 1 }), ..state(2, (0, 0)) };
-    assert!(matches!(RaftStorage::open(log, &ahead, 3, MEMORY), Err(LogError::Damaged(_))));
+    assert!(matches!(RaftStorage::open(log, &ahead, 3, CACHE_BYTES), Err(LogError::Damaged(_))));
 }
 
 #[test]
-fn two_logs_with_the_same_layout_do_not_read_each_others_entries() {
+fn logs_with_same_layout_do_not_share_cached_entries() {
     let directories = [1, 2].map(|term| (term, tempfile::tempdir().unwrap()));
     for (term, directory) in &directories {
         let log = open(directory.path());

@@ -52,7 +52,7 @@ enum WriteJob {
 pub(crate) struct LogWriter {
     work: Sender<WriteJob>,
     abandoned: Arc<AtomicBool>,
-    hand: WriterMode,
+    mode: WriterMode,
 }
 
 /// Selects whether a thread or the caller does the writing.
@@ -72,16 +72,16 @@ pub(crate) struct WriterContext {
 
 impl LogWriter {
     /// Starts the writer on its own thread.
-    pub(crate) fn start(desk: WriterContext, fatal: Fatal) -> std::io::Result<Self> {
-        let (work, abandoned, mut scribe) = WriteWorker::new(desk);
+    pub(crate) fn start(context: WriterContext, fatal: Fatal) -> std::io::Result<Self> {
+        let (work, abandoned, mut worker) = WriteWorker::new(context);
         let thread = std::thread::Builder::new().name("raft-log".into()).spawn(move || {
-            let outcome = catch_unwind(AssertUnwindSafe(|| scribe.run()));
+            let outcome = catch_unwind(AssertUnwindSafe(|| worker.run()));
             match outcome {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => fatal(&format!(
                     "cannot write the raft log; the process is exiting so that no unsynced write \
                      is acknowledged: {}",
-                    causes(&error)
+                    error_chain(&error)
                 )),
                 Err(_) => fatal(
                     "cannot sync the raft log; the process is exiting so that no unsynced write \
@@ -89,14 +89,14 @@ impl LogWriter {
                 ),
             }
         })?;
-        Ok(Self { work, abandoned, hand: WriterMode::Thread(Some(thread)) })
+        Ok(Self { work, abandoned, mode: WriterMode::Thread(Some(thread)) })
     }
 
     /// Creates a writer without a thread. The owner of the [`WriteWorker`] performs the writes.
-    pub(crate) fn by_hand(desk: WriterContext) -> (Self, Arc<Mutex<WriteWorker>>) {
-        let (work, abandoned, scribe) = WriteWorker::new(desk);
-        let scribe = Arc::new(Mutex::new(scribe));
-        (Self { work, abandoned, hand: WriterMode::Shared(scribe.clone()) }, scribe)
+    pub(crate) fn without_thread(context: WriterContext) -> (Self, Arc<Mutex<WriteWorker>>) {
+        let (work, abandoned, worker) = WriteWorker::new(context);
+        let worker = Arc::new(Mutex::new(worker));
+        (Self { work, abandoned, mode: WriterMode::Shared(worker.clone()) }, worker)
     }
 
     pub(crate) fn append(&self, append: Append) {
@@ -112,9 +112,9 @@ impl LogWriter {
     pub(crate) fn reset(&self, state: Durable, entries: Vec<Entry>) -> bool {
         let (done, wait) = sync_channel(1);
         self.send(WriteJob::Reset(state, entries, done));
-        if let WriterMode::Shared(scribe) = &self.hand {
-            let mut scribe = scribe.lock().unwrap_or_else(PoisonError::into_inner);
-            while let Ok(true) = scribe.step() {}
+        if let WriterMode::Shared(worker) = &self.mode {
+            let mut worker = worker.lock().unwrap_or_else(PoisonError::into_inner);
+            while let Ok(true) = worker.step() {}
             return wait.try_recv().is_ok();
         }
         wait.recv().is_ok()
@@ -128,7 +128,7 @@ impl LogWriter {
     /// Finishes the queued jobs and joins the thread.
     pub(crate) fn stop(&mut self) {
         self.send(WriteJob::Stop);
-        match &mut self.hand {
+        match &mut self.mode {
             // The thread catches its own panics.
             WriterMode::Thread(thread) => drop(thread.take().map(JoinHandle::join)),
             WriterMode::Shared(_) => {}
@@ -144,24 +144,24 @@ impl LogWriter {
 
 /// The worker that processes write jobs in order.
 pub(crate) struct WriteWorker {
-    desk: WriterContext,
+    context: WriterContext,
     abandoned: Arc<AtomicBool>,
     inbox: Receiver<WriteJob>,
     /// A job that was dequeued but could not be merged into the previous write.
-    held: Option<WriteJob>,
+    next_job: Option<WriteJob>,
 }
 
 impl WriteWorker {
-    fn new(desk: WriterContext) -> (Sender<WriteJob>, Arc<AtomicBool>, Self) {
+    fn new(context: WriterContext) -> (Sender<WriteJob>, Arc<AtomicBool>, Self) {
         let (work, inbox) = channel();
         let abandoned = Arc::new(AtomicBool::new(false));
-        let scribe = Self { desk, abandoned: abandoned.clone(), inbox, held: None };
-        (work, abandoned, scribe)
+        let worker = Self { context, abandoned: abandoned.clone(), inbox, next_job: None };
+        (work, abandoned, worker)
     }
 
     fn run(&mut self) -> Result<(), LogError> {
         loop {
-            let work = match self.held.take() {
+            let work = match self.next_job.take() {
                 Some(work) => work,
                 None => match self.inbox.recv() {
                     Ok(work) => work,
@@ -177,18 +177,18 @@ impl WriteWorker {
     /// Performs the next job, merging queued appends. Returns `false` if no job is queued or the
     /// writer has stopped.
     pub(crate) fn step(&mut self) -> Result<bool, LogError> {
-        let Some(work) = self.held.take().or_else(|| self.inbox.try_recv().ok()) else {
+        let Some(work) = self.next_job.take().or_else(|| self.inbox.try_recv().ok()) else {
             return Ok(false);
         };
         self.write(work)
     }
 
     /// Returns whether a job is queued.
-    pub(crate) fn is_due(&mut self) -> bool {
-        if self.held.is_none() {
-            self.held = self.inbox.try_recv().ok();
+    pub(crate) fn has_pending_job(&mut self) -> bool {
+        if self.next_job.is_none() {
+            self.next_job = self.inbox.try_recv().ok();
         }
-        self.held.is_some()
+        self.next_job.is_some()
     }
 
     /// Performs a job. Returns `false` if the writer must stop.
@@ -196,9 +196,9 @@ impl WriteWorker {
         if self.abandoned.load(Ordering::Acquire) {
             return Ok(false);
         }
-        let WriterContext { log, snapshots, metrics, .. } = &self.desk;
+        let WriterContext { log, snapshots, metrics, .. } = &self.context;
         match work {
-            WriteJob::Append(first) => self.held = self.append(first)?,
+            WriteJob::Append(first) => self.next_job = self.append(first)?,
             WriteJob::Compact(state) => {
                 log.compact(&state)?;
                 // Older snapshots can be removed only after the on-disk state stops referring to
@@ -225,7 +225,7 @@ impl WriteWorker {
     fn append(&self, first: Append) -> Result<Option<WriteJob>, LogError> {
         let Append { mut number, mut entries, mut state, mut messages } = first;
         let mut bytes = bytes_of(&entries);
-        let mut held = None;
+        let mut next_job = None;
         while bytes < GROUP_BYTES {
             match self.inbox.try_recv() {
                 Ok(WriteJob::Append(next)) if follows(&entries, &next.entries) => {
@@ -236,14 +236,14 @@ impl WriteWorker {
                     messages.extend(next.messages);
                 }
                 Ok(other) => {
-                    held = Some(other);
+                    next_job = Some(other);
                     break;
                 }
                 // The queue is empty, or the loop has exited, which the next `recv` detects.
                 Err(_) => break,
             }
         }
-        let WriterContext { log, outbox, persisted, metrics, .. } = &self.desk;
+        let WriterContext { log, outbox, persisted, metrics, .. } = &self.context;
         if let Some(state) = state {
             let started = clock::now();
             log.append(&entries, &state)?;
@@ -257,7 +257,7 @@ impl WriteWorker {
         for (to, message) in messages {
             outbox.send(to, message);
         }
-        Ok(held)
+        Ok(next_job)
     }
 }
 
@@ -273,7 +273,7 @@ fn bytes_of(entries: &[Entry]) -> usize {
     entries.iter().map(|entry| entry.data.len()).sum()
 }
 
-fn causes(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -10,25 +10,25 @@ use crate::options::ReplicaId;
 pub(crate) enum CallerStatus {
     Member,
     /// The local replica is waiting to join a group, and the caller is a member of a group.
-    Host,
+    Inviter,
     /// The caller was removed and may not know it, so it must be notified. `at` is the index of the
     /// local membership.
     Removed {
         at: u64,
     },
-    Stranger,
+    NonMember,
 }
 
 impl Members {
     pub(crate) fn caller_status(&self, caller: ReplicaId) -> CallerStatus {
         if self.is_empty() {
-            CallerStatus::Host
+            CallerStatus::Inviter
         } else if self.contains(caller) {
             CallerStatus::Member
         } else if self.removed.contains_key(&caller) && !planted::is(Bug::RemovalUntold) {
             CallerStatus::Removed { at: self.at }
         } else {
-            CallerStatus::Stranger
+            CallerStatus::NonMember
         }
     }
 }

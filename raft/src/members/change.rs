@@ -85,7 +85,7 @@ pub enum MembershipRefusal {
 impl MembershipChange {
     /// Returns whether this change removes `replica`. If so, that replica's removal proves the
     /// change complete.
-    pub(crate) fn dismisses(self, replica: ReplicaId) -> bool {
+    pub(crate) fn removes(self, replica: ReplicaId) -> bool {
         match self {
             MembershipChange::Remove { id } | MembershipChange::Replace { old: id, .. } => {
                 id == replica
@@ -113,11 +113,11 @@ impl Members {
         &self,
         change: MembershipChange,
         own: ReplicaId,
-        runs: impl Fn(ReplicaId) -> bool,
+        is_available: impl Fn(ReplicaId) -> bool,
     ) -> Result<ChangeDecision, MembershipRefusal> {
         match change {
             MembershipChange::Add { id, address } => {
-                self.admit(Joining { replica: id, replaces: None }, address)
+                self.decide_addition(Joining { replica: id, replaces: None }, address)
             }
             MembershipChange::Replace { old, new, address } => {
                 let was_replaced = self.removed.contains_key(&old) && self.voters.contains(&new);
@@ -128,9 +128,9 @@ impl Members {
                 if !self.voters.contains(&old) {
                     return Err(MembershipRefusal::Unknown(old));
                 }
-                self.admit(Joining { replica: new, replaces: Some(old) }, address)
+                self.decide_addition(Joining { replica: new, replaces: Some(old) }, address)
             }
-            MembershipChange::Remove { id } => self.dismiss(id, own, runs),
+            MembershipChange::Remove { id } => self.decide_removal(id, own, is_available),
             MembershipChange::Transfer { to } if to == own => Ok(ChangeDecision::Nothing),
             MembershipChange::Transfer { to } if !self.contains(to) => {
                 Err(MembershipRefusal::Unknown(to))
@@ -138,27 +138,27 @@ impl Members {
             MembershipChange::Transfer { to } if !self.voters.contains(&to) => {
                 Err(MembershipRefusal::NoVote(to))
             }
-            MembershipChange::Transfer { to } if !runs(to) => {
+            MembershipChange::Transfer { to } if !is_available(to) => {
                 Err(MembershipRefusal::NotRunning(to))
             }
             MembershipChange::Transfer { to } => Ok(ChangeDecision::Transfer(to)),
         }
     }
 
-    fn admit(
+    fn decide_addition(
         &self,
         joining: Joining,
         address: SocketAddr,
     ) -> Result<ChangeDecision, MembershipRefusal> {
         let id = joining.replica;
         if let Some(present) = self.addresses.get(&id) {
-            let is_coming = self.joining.is_some_and(|now| {
-                now.replica == id && (joining.replaces.is_none() || now == joining)
+            let is_joining = self.joining.is_some_and(|current| {
+                current.replica == id && (joining.replaces.is_none() || current == joining)
             });
             let is_voter = joining.replaces.is_none() && self.voters.contains(&id);
-            let is_so = *present == address && (is_voter || is_coming);
+            let is_repeated_request = *present == address && (is_voter || is_joining);
             let refusal = MembershipRefusal::Present { id, address: *present };
-            return if is_so { Ok(ChangeDecision::Nothing) } else { Err(refusal) };
+            return if is_repeated_request { Ok(ChangeDecision::Nothing) } else { Err(refusal) };
         }
         if self.removed.get(&id) == Some(&FormerRole::Voter) {
             return Err(MembershipRefusal::Reused { used: id, free: self.free_id() });
@@ -177,11 +177,11 @@ impl Members {
         Ok(ChangeDecision::Change(self.with_learner(joining, address)))
     }
 
-    fn dismiss(
+    fn decide_removal(
         &self,
         id: ReplicaId,
         own: ReplicaId,
-        runs: impl Fn(ReplicaId) -> bool,
+        is_available: impl Fn(ReplicaId) -> bool,
     ) -> Result<ChangeDecision, MembershipRefusal> {
         if self.removed.contains_key(&id) {
             return Ok(ChangeDecision::Nothing);
@@ -196,12 +196,12 @@ impl Members {
         // starts.
         if self.voters.contains(&id) {
             self.check_idle()?;
-            let left = self.voters.iter().filter(|voter| **voter != id);
-            let voters = left.clone().count();
+            let remaining = self.voters.iter().filter(|voter| **voter != id);
+            let voters = remaining.clone().count();
             if voters == 0 {
                 return Err(MembershipRefusal::LastVoter(id));
             }
-            let running = left.filter(|voter| **voter == own || runs(**voter)).count();
+            let running = remaining.filter(|voter| **voter == own || is_available(**voter)).count();
             let needed = voters / 2 + 1;
             if running < needed {
                 return Err(MembershipRefusal::NoQuorum { id, voters, running, needed });

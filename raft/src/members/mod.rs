@@ -172,9 +172,9 @@ impl Members {
     }
 
     /// Returns the next step of the change in progress, or `None` if no step is possible yet.
-    pub(crate) fn next(&self, has_caught_up: impl Fn(ReplicaId) -> bool) -> Option<Members> {
+    pub(crate) fn next_step(&self, has_caught_up: impl Fn(ReplicaId) -> bool) -> Option<Members> {
         if !self.outgoing.is_empty() {
-            return Some(self.left());
+            return Some(self.leave_joint());
         }
         let joining = self.joining?;
         has_caught_up(joining.replica).then(|| self.promoted(joining))
@@ -193,9 +193,10 @@ impl Members {
         let mut next = self.clone();
         next.joining = self.joining.filter(|joining| joining.replica != id);
         next.addresses.remove(&id);
-        let past = if next.learners.remove(&id) { FormerRole::Learner } else { FormerRole::Voter };
+        let former_role =
+            if next.learners.remove(&id) { FormerRole::Learner } else { FormerRole::Voter };
         next.voters.remove(&id);
-        next.removed.insert(id, past);
+        next.removed.insert(id, former_role);
         next
     }
 
@@ -220,7 +221,7 @@ impl Members {
     }
 
     /// Leaves the joint configuration, removing the replicas that are only in the old voter set.
-    fn left(&self) -> Members {
+    fn leave_joint(&self) -> Members {
         let mut next = self.clone();
         for id in std::mem::take(&mut next.outgoing) {
             if !next.voters.contains(&id) {

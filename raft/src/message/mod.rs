@@ -118,7 +118,7 @@ impl PeerMessage {
     }
 
     /// Estimates the encoded size in bytes, to limit the size of a frame.
-    pub(crate) fn weight(&self) -> usize {
+    pub(crate) fn estimated_size(&self) -> usize {
         match self {
             PeerMessage::Pulse
             | PeerMessage::StateHash { .. }
@@ -127,7 +127,7 @@ impl PeerMessage {
             | PeerMessage::Machine { .. } => 16,
             PeerMessage::Group { .. } => 64,
             PeerMessage::Granted { .. } | PeerMessage::Members(_) => 1024,
-            PeerMessage::Raft(message) => message.weight(),
+            PeerMessage::Raft(message) => message.estimated_size(),
             PeerMessage::Propose { command, .. } => 32 + command.0.len(),
             PeerMessage::Proposed { outcome, .. } => match outcome {
                 ForwardOutcome::Applied { answer, .. } => 32 + answer.0.len(),
@@ -163,7 +163,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_of_a_peer_are_messages_or_an_error(bytes: Vec<u8>) {
+        fn decoding_arbitrary_peer_bytes_never_panics(bytes: Vec<u8>) {
             if let Ok(messages) = berth_wire::codec::decode::<Vec<PeerMessage>>(&bytes, 1 << 20) {
                 for message in messages {
                     if let PeerMessage::Raft(message) = message {

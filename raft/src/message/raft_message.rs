@@ -163,7 +163,7 @@ impl RaftMessage {
     }
 
     /// Estimates the encoded size in bytes.
-    pub(crate) fn weight(&self) -> usize {
+    pub(crate) fn estimated_size(&self) -> usize {
         64 + self.entries.iter().map(|entry| 32 + entry.data.0.len()).sum::<usize>()
     }
 
@@ -327,19 +327,19 @@ mod tests {
         message
     }
 
-    fn trip(message: Message) -> Result<Message, InvalidRaftMessage> {
+    fn round_trip(message: Message) -> Result<Message, InvalidRaftMessage> {
         let wire = RaftMessage::from_raft(message).unwrap();
         let bytes = berth_wire::codec::encode(&wire);
         berth_wire::codec::decode::<RaftMessage>(&bytes, 1000).unwrap().into_raft(1, 2)
     }
 
     #[test]
-    fn a_message_survives_the_trip() {
-        assert_eq!(trip(append()), Ok(append()));
+    fn append_message_round_trips() {
+        assert_eq!(round_trip(append()), Ok(append()));
     }
 
     #[test]
-    fn a_snapshot_keeps_its_configuration() {
+    fn snapshot_message_round_trips_with_configuration() {
         let mut message = append();
         message.set_msg_type(MessageType::MsgSnapshot);
         message.take_entries();
@@ -348,15 +348,15 @@ mod tests {
         message.mut_snapshot().mut_metadata().mut_conf_state().voters = vec![1, 2, 3];
         message.mut_snapshot().mut_metadata().mut_conf_state().voters_outgoing = vec![1, 2, 4];
         message.mut_snapshot().mut_metadata().mut_conf_state().learners = vec![5];
-        assert_eq!(trip(message.clone()), Ok(message));
+        assert_eq!(round_trip(message.clone()), Ok(message));
     }
 
     #[test]
-    fn messages_that_would_upset_raft_are_refused() {
+    fn invalid_peer_messages_are_rejected() {
         let refused = |change: fn(&mut Message)| {
             let mut message = append();
             change(&mut message);
-            trip(message).unwrap_err()
+            round_trip(message).unwrap_err()
         };
         assert!(matches!(refused(|m| m.from = 3), InvalidRaftMessage::WrongSender { .. }));
         assert_eq!(refused(|m| m.to = 3), InvalidRaftMessage::WrongReceiver(3));
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn local_messages_do_not_travel() {
+    fn local_messages_are_not_encoded_for_peers() {
         let mut message = append();
         message.set_msg_type(MessageType::MsgPropose);
         assert_eq!(RaftMessage::from_raft(message), None);

@@ -10,7 +10,9 @@ use berth_wire::unauthenticated::UnauthenticatedLimit;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::{FRAME_LIMIT, IDLE_TIMEOUT, NetContext, PULSE, PeerError, hello, snapshot};
+use super::{
+    FRAME_LIMIT, IDLE_TIMEOUT, KEEPALIVE_INTERVAL, NetContext, PeerError, hello, snapshot,
+};
 use crate::core::CoreInput;
 use crate::handle::InboxRefusal;
 use crate::members::CallerStatus;
@@ -18,37 +20,37 @@ use crate::message::{LinkPurpose, OpenLink, PeerMessage};
 use crate::options::ReplicaId;
 
 /// Maximum number of concurrent handshakes.
-const HANDSHAKES: usize = 64;
+const HANDSHAKES_MAX: usize = 64;
 /// Delay after a failed `accept`, for example when the process is out of file descriptors.
-const REST: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(context: NetContext, listener: TcpListener) {
-    let strangers = UnauthenticatedLimit::new(HANDSHAKES);
-    let outsiders = Arc::new(Outsiders::default());
+    let handshakes = UnauthenticatedLimit::new(HANDSHAKES_MAX);
+    let rejected = Arc::new(RejectedReplicas::default());
     loop {
         match listener.accept().await {
             Ok((tcp, address)) => {
                 // A legitimate peer retries if its connection is dropped here.
-                let Some(stranger) = strangers.enter(address.ip()) else {
+                let Some(handshake_permit) = handshakes.enter(address.ip()) else {
                     tracing::debug!(%address, "too many handshakes in progress; connection closed");
                     continue;
                 };
-                let (context, outsiders) = (context.clone(), outsiders.clone());
+                let (context, rejected) = (context.clone(), rejected.clone());
                 tokio::spawn(async move {
                     let opened = open(&context, tcp).await;
-                    drop(stranger);
+                    drop(handshake_permit);
                     let served = match opened {
                         Ok((link, peer, LinkPurpose::Messages)) => {
-                            context.called.notify_waiters();
+                            context.peer_connected.notify_waiters();
                             receive_messages(&context, link, peer).await
                         }
                         Ok((link, peer, LinkPurpose::Snapshot)) => {
                             snapshot::receive(&context, link, peer).await
                         }
                         Err(error) => {
-                            let known = outsiders.is_repeated(&error);
+                            let is_repeated = rejected.is_repeated(&error);
                             let error = &error as &dyn std::error::Error;
-                            if known {
+                            if is_repeated {
                                 tracing::debug!(%address, error, "connection rejected");
                             } else {
                                 tracing::warn!(%address, error, "connection rejected");
@@ -64,7 +66,7 @@ pub(super) async fn run(context: NetContext, listener: TcpListener) {
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a raft connection");
-                sleep(REST).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -76,12 +78,12 @@ pub(super) async fn run(context: NetContext, listener: TcpListener) {
 /// Such replicas remain after a forced recovery or a cancelled join, and keep reconnecting for as
 /// long as they run.
 #[derive(Default)]
-struct Outsiders(Mutex<BTreeSet<ReplicaId>>);
+struct RejectedReplicas(Mutex<BTreeSet<ReplicaId>>);
 
-impl Outsiders {
+impl RejectedReplicas {
     /// Records a rejection, and returns whether the same replica was rejected before.
     fn is_repeated(&self, error: &PeerError) -> bool {
-        let (PeerError::Stranger(id) | PeerError::Removed(id)) = error else { return false };
+        let (PeerError::NonMember(id) | PeerError::Removed(id)) = error else { return false };
         !self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(*id)
     }
 }
@@ -97,28 +99,28 @@ async fn open(
     link.hello(&hello()).await?;
     let opened = timeout(IDLE_TIMEOUT, link.receive::<OpenLink>()).await;
     let OpenLink { from, purpose, address } =
-        opened.map_err(|_| PeerError::Silent)??.ok_or(PeerError::Closed)?;
+        opened.map_err(|_| PeerError::TimedOut)??.ok_or(PeerError::Closed)?;
     if identity.id != from.to_string() {
         return Err(PeerError::NotItself { named: from, identity });
     }
-    let standing = context.members.borrow().caller_status(from);
-    match standing {
+    let status = context.members.borrow().caller_status(from);
+    match status {
         CallerStatus::Member if from != context.id => {}
         // Any peer with a certificate from the cell's CA may add this replica. Respond at the
         // peer's listen address.
-        CallerStatus::Host => {
-            let address = address.ok_or(PeerError::Stranger(from))?;
+        CallerStatus::Inviter => {
+            let address = address.ok_or(PeerError::NonMember(from))?;
             context
                 .inbox
                 .push(CoreInput::Met { peer: from, address })
-                .map_err(|_| PeerError::Ending)?;
+                .map_err(|_| PeerError::Stopping)?;
         }
         CallerStatus::Removed { at } => {
             link.send(&PeerMessage::Removed { at }).await?;
             link.close().await?;
             return Err(PeerError::Removed(from));
         }
-        CallerStatus::Member | CallerStatus::Stranger => return Err(PeerError::Stranger(from)),
+        CallerStatus::Member | CallerStatus::NonMember => return Err(PeerError::NonMember(from)),
     }
     Ok((link, from, purpose))
 }
@@ -130,40 +132,44 @@ async fn receive_messages(
     from: ReplicaId,
 ) -> Result<(), PeerError> {
     let (mut sender, mut receiver) = link.split();
-    let mut pulse = interval(PULSE);
-    pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut heard = Instant::now();
+    let mut keepalive = interval(KEEPALIVE_INTERVAL);
+    keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_received = Instant::now();
     let mut members = context.members.clone();
     loop {
         tokio::select! {
             received = receiver.receive::<Vec<PeerMessage>>() => {
                 let messages = received?.ok_or(PeerError::Closed)?;
-                heard = Instant::now();
+                last_received = Instant::now();
                 for message in messages {
-                    take(context, from, message)?;
+                    forward_to_loop(context, from, message)?;
                 }
             }
             changed = members.changed() => {
-                changed.map_err(|_| PeerError::Ending)?;
-                let standing = members.borrow_and_update().caller_status(from);
-                if let CallerStatus::Removed { at } = standing {
-                    let told = timeout(IDLE_TIMEOUT, sender.send(&PeerMessage::Removed { at })).await;
-                    told.map_err(|_| PeerError::Silent)??;
+                changed.map_err(|_| PeerError::Stopping)?;
+                let status = members.borrow_and_update().caller_status(from);
+                if let CallerStatus::Removed { at } = status {
+                    let notice_sent = timeout(IDLE_TIMEOUT, sender.send(&PeerMessage::Removed { at })).await;
+                    notice_sent.map_err(|_| PeerError::TimedOut)??;
                     return Err(PeerError::Removed(from));
                 }
             }
-            _ = pulse.tick() => {
-                if heard.elapsed() > IDLE_TIMEOUT {
-                    return Err(PeerError::Silent);
+            _ = keepalive.tick() => {
+                if last_received.elapsed() > IDLE_TIMEOUT {
+                    return Err(PeerError::TimedOut);
                 }
                 let sent = timeout(IDLE_TIMEOUT, sender.send(&PeerMessage::Pulse)).await;
-                sent.map_err(|_| PeerError::Silent)??;
+                sent.map_err(|_| PeerError::TimedOut)??;
             }
         }
     }
 }
 
-fn take(context: &NetContext, from: ReplicaId, message: PeerMessage) -> Result<(), PeerError> {
+fn forward_to_loop(
+    context: &NetContext,
+    from: ReplicaId,
+    message: PeerMessage,
+) -> Result<(), PeerError> {
     if matches!(message, PeerMessage::Pulse) {
         return Ok(());
     }
@@ -174,6 +180,6 @@ fn take(context: &NetContext, from: ReplicaId, message: PeerMessage) -> Result<(
             context.metrics.messages_dropped.inc();
             Ok(())
         }
-        Err(InboxRefusal::Gone) => Err(PeerError::Ending),
+        Err(InboxRefusal::Gone) => Err(PeerError::Stopping),
     }
 }

@@ -7,50 +7,50 @@ use std::time::Duration;
 use berth_wire::link::{Link, LinkError, LinkReceiver, LinkSender};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use super::{IDLE_TIMEOUT, NetContext, PULSE, PeerError};
+use super::{IDLE_TIMEOUT, KEEPALIVE_INTERVAL, NetContext, PeerError};
 use crate::core::CoreInput;
 use crate::message::{LinkPurpose, PeerMessage};
 use crate::options::ReplicaId;
 use crate::outbox::PeerQueue;
 
-const BACKOFF_FIRST: Duration = Duration::from_millis(50);
-const BACKOFF_LAST: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Queued messages are batched into one frame, up to about this many bytes.
 const FRAME_BYTES: usize = 1 << 20;
 
 pub(super) async fn run(context: NetContext, mut queue: PeerQueue) {
     let (peer, address) = (queue.peer, queue.address);
-    let mut backoff = BACKOFF_FIRST;
-    let mut told = false;
+    let mut backoff = BACKOFF_MIN;
+    let mut has_warned = false;
     // The queue is closed when the peer leaves the group.
     while !queue.queue.is_closed() {
         let opened = match context.connect(peer, address, LinkPurpose::Messages).await {
             Ok((link, protocol)) => {
-                welcomed(&context, peer, link).await.map(|ends| (ends, protocol))
+                wait_for_acceptance(&context, peer, link).await.map(|halves| (halves, protocol))
             }
             Err(error) => Err(error),
         };
         match opened {
-            Ok((ends, protocol)) => {
+            Ok((halves, protocol)) => {
                 tracing::info!(id = context.id, peer, "connected to a replica");
-                (backoff, told) = (BACKOFF_FIRST, false);
+                (backoff, has_warned) = (BACKOFF_MIN, false);
                 // Discard messages that were queued for the previous connection.
                 while queue.queue.try_recv().is_ok() {}
                 queue.connected.store(true, Ordering::Release);
                 context.metrics.peers_connected.inc();
                 // If the loop has exited, this task ends soon too.
                 let _ = context.inbox.push(CoreInput::LinkUp);
-                let error = carry(&context, &mut queue, ends, protocol).await;
+                let error = send_messages(&context, &mut queue, halves, protocol).await;
                 queue.connected.store(false, Ordering::Release);
                 context.metrics.peers_connected.dec();
                 let _ = context.inbox.push(CoreInput::LinkDown(peer));
                 tracing::info!(id = context.id, peer, %error, "link to a replica closed");
             }
-            Err(error) if told => {
+            Err(error) if has_warned => {
                 tracing::debug!(id = context.id, peer, %error, "still cannot connect to a replica")
             }
             Err(error) => {
-                told = true;
+                has_warned = true;
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(
                     id = context.id,
@@ -61,34 +61,34 @@ pub(super) async fn run(context: NetContext, mut queue: PeerQueue) {
             }
         }
         tokio::select! {
-            () = sleep(backoff) => backoff = (backoff * 2).min(BACKOFF_LAST),
-            () = context.called.notified() => backoff = BACKOFF_FIRST,
+            () = sleep(backoff) => backoff = (backoff * 2).min(BACKOFF_MAX),
+            () = context.peer_connected.notified() => backoff = BACKOFF_MIN,
         }
     }
 }
 
 /// Waits for the peer's first keepalive, which it sends as soon as it accepts the link. Until then,
 /// the peer may still reject the link.
-async fn welcomed(
+async fn wait_for_acceptance(
     context: &NetContext,
     peer: ReplicaId,
     link: Link,
 ) -> Result<(LinkSender, LinkReceiver), PeerError> {
     let (sender, mut receiver) = link.split();
     let first =
-        timeout(IDLE_TIMEOUT, receiver.receive()).await.map_err(|_| PeerError::Silent)??;
-    receive_pulses(context, peer, first)?;
+        timeout(IDLE_TIMEOUT, receiver.receive()).await.map_err(|_| PeerError::TimedOut)??;
+    handle_incoming(context, peer, first)?;
     Ok((sender, receiver))
 }
 
 /// Handles a message received on the outgoing link. Peers send only keepalives and removal notices
 /// there.
-fn receive_pulses(
+fn handle_incoming(
     context: &NetContext,
     from: ReplicaId,
-    said: Option<PeerMessage>,
+    incoming: Option<PeerMessage>,
 ) -> Result<(), PeerError> {
-    let message = said.ok_or(PeerError::Closed)?;
+    let message = incoming.ok_or(PeerError::Closed)?;
     if matches!(message, PeerMessage::Removed { .. }) {
         // The loop may have exited.
         let _ = context.inbox.push(CoreInput::Peer { from, message });
@@ -98,33 +98,33 @@ fn receive_pulses(
 }
 
 /// Sends queued messages until the link closes, and returns the reason.
-async fn carry(
+async fn send_messages(
     context: &NetContext,
     queue: &mut PeerQueue,
     (mut sender, mut receiver): (LinkSender, LinkReceiver),
     protocol: u16,
 ) -> PeerError {
-    let mut pulse = interval(PULSE);
-    pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut heard = Instant::now();
+    let mut keepalive = interval(KEEPALIVE_INTERVAL);
+    keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_received = Instant::now();
     loop {
         let mut messages = tokio::select! {
             message = queue.queue.recv() => match message {
-                Some(first) => gather(queue, first),
-                None => return PeerError::Ending,
+                Some(first) => collect_batch(queue, first),
+                None => return PeerError::Stopping,
             },
-            _ = pulse.tick() => {
-                if heard.elapsed() > IDLE_TIMEOUT {
-                    return PeerError::Silent;
+            _ = keepalive.tick() => {
+                if last_received.elapsed() > IDLE_TIMEOUT {
+                    return PeerError::TimedOut;
                 }
                 vec![PeerMessage::Pulse]
             }
             received = receiver.receive() => {
-                let said = received.map_err(PeerError::from);
-                if let Err(error) = said.and_then(|said| receive_pulses(context, queue.peer, said)) {
+                let incoming = received.map_err(PeerError::from);
+                if let Err(error) = incoming.and_then(|incoming| handle_incoming(context, queue.peer, incoming)) {
                     return error;
                 }
-                heard = Instant::now();
+                last_received = Instant::now();
                 continue;
             }
         };
@@ -138,17 +138,17 @@ async fn carry(
                 return LinkError::TooLong { length, limit }.into();
             }
             Ok(Err(error)) => return error.into(),
-            Err(_) => return PeerError::Silent,
+            Err(_) => return PeerError::TimedOut,
         }
     }
 }
 
-fn gather(queue: &mut PeerQueue, first: PeerMessage) -> Vec<PeerMessage> {
-    let mut bytes = first.weight();
+fn collect_batch(queue: &mut PeerQueue, first: PeerMessage) -> Vec<PeerMessage> {
+    let mut bytes = first.estimated_size();
     let mut messages = vec![first];
     while bytes < FRAME_BYTES {
         let Ok(next) = queue.queue.try_recv() else { break };
-        bytes += next.weight();
+        bytes += next.estimated_size();
         messages.push(next);
     }
     messages

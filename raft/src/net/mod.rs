@@ -43,7 +43,7 @@ pub(crate) use snapshot::SendSnapshot;
 /// share a frame.
 const FRAME_LIMIT: usize = 32 << 20;
 /// Keepalive interval: each side of a link sends a message at least this often.
-const PULSE: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A link that receives no message for this long is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -60,7 +60,7 @@ pub(crate) struct NetContext {
     pub(crate) snapshot_rate: u64,
     /// Notified when a peer connects. That peer is running again, so a dialler in backoff retries
     /// at once.
-    pub(crate) called: Arc<Notify>,
+    pub(crate) peer_connected: Arc<Notify>,
     /// Set while a snapshot is being received. Only one transfer may run at a time.
     pub(crate) receiving: Arc<AtomicBool>,
 }
@@ -75,7 +75,7 @@ pub(crate) enum PeerError {
     #[error("replica {named} sent a message on the link of {identity}")]
     NotItself { named: ReplicaId, identity: Identity },
     #[error("replica {0} is not in this group; add it first")]
-    Stranger(ReplicaId),
+    NonMember(ReplicaId),
     #[error("replica {0} was removed from this group and has been notified")]
     Removed(ReplicaId),
     #[error("this replica was removed from its group")]
@@ -83,7 +83,7 @@ pub(crate) enum PeerError {
     #[error("a snapshot chunk was damaged in transit")]
     DamagedChunk,
     #[error("link timed out")]
-    Silent,
+    TimedOut,
     #[error("link was closed")]
     Closed,
     #[error("cannot pass the snapshot to the raft loop")]
@@ -93,7 +93,7 @@ pub(crate) enum PeerError {
     #[error("snapshot does not match its offer")]
     WrongSnapshot,
     #[error("replica is stopping")]
-    Ending,
+    Stopping,
 }
 
 /// A handle to the network thread.
@@ -168,8 +168,8 @@ impl NetContext {
         }
         link.set_limit(FRAME_LIMIT);
         let protocol = link.hello(&hello()).await?;
-        let own = self.members.borrow().addresses.get(&self.id).copied();
-        link.send(&OpenLink { from: self.id, purpose, address: own }).await?;
+        let own_address = self.members.borrow().addresses.get(&self.id).copied();
+        link.send(&OpenLink { from: self.id, purpose, address: own_address }).await?;
         Ok((link, protocol))
     }
 }

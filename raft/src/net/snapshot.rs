@@ -23,9 +23,9 @@ use crate::message::{LinkPurpose, RaftMessage, SnapshotOffer};
 use crate::options::ReplicaId;
 use crate::snapshots;
 
-const CHUNK: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Length in bytes of the checksum before each chunk.
-const CHECKSUM: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 /// Timeout for transferring the offer or one chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the receiver to verify and restore the snapshot.
@@ -78,31 +78,31 @@ async fn send(context: &NetContext, snapshot: &SendSnapshot) -> Result<(), PeerE
     let mut file = File::open(&snapshot.path).await.map_err(PeerError::File)?;
     let length = file.metadata().await.map_err(PeerError::File)?.len();
     let address = context.members.borrow().addresses.get(&snapshot.to).copied();
-    let address = address.ok_or(PeerError::Stranger(snapshot.to))?;
+    let address = address.ok_or(PeerError::NonMember(snapshot.to))?;
     let (mut link, _) = context.connect(snapshot.to, address, LinkPurpose::Snapshot).await?;
     let offer = SnapshotOffer { message: snapshot.message.clone(), length };
-    in_time(link.send(&offer)).await?;
+    with_chunk_timeout(link.send(&offer)).await?;
     let (mut sender, mut receiver) = link.split();
-    let offset = in_time(receiver.receive::<u64>()).await?.ok_or(PeerError::Closed)?;
-    let mut left = length.checked_sub(offset).ok_or(PeerError::WrongSnapshot)?;
+    let offset = with_chunk_timeout(receiver.receive::<u64>()).await?.ok_or(PeerError::Closed)?;
+    let mut remaining = length.checked_sub(offset).ok_or(PeerError::WrongSnapshot)?;
     file.seek(SeekFrom::Start(offset)).await.map_err(PeerError::File)?;
-    let mut chunk = vec![0; CHECKSUM + CHUNK];
-    let mut due = Instant::now();
-    while left > 0 {
-        let count = file.read(&mut chunk[CHECKSUM..]).await.map_err(PeerError::File)?;
+    let mut chunk = vec![0; CHECKSUM_BYTES + CHUNK_BYTES];
+    let mut next_send = Instant::now();
+    while remaining > 0 {
+        let count = file.read(&mut chunk[CHECKSUM_BYTES..]).await.map_err(PeerError::File)?;
         if count == 0 {
             return Err(PeerError::WrongSnapshot);
         }
-        let checksum = crc32fast::hash(&chunk[CHECKSUM..CHECKSUM + count]);
-        chunk[..CHECKSUM].copy_from_slice(&checksum.to_le_bytes());
-        sleep_until(due).await;
-        in_time(sender.send_bytes(&chunk[..CHECKSUM + count])).await?;
-        left = left.saturating_sub(count as u64);
+        let checksum = crc32fast::hash(&chunk[CHECKSUM_BYTES..CHECKSUM_BYTES + count]);
+        chunk[..CHECKSUM_BYTES].copy_from_slice(&checksum.to_le_bytes());
+        sleep_until(next_send).await;
+        with_chunk_timeout(sender.send_bytes(&chunk[..CHECKSUM_BYTES + count])).await?;
+        remaining = remaining.saturating_sub(count as u64);
         // Rate limit. After a delay, do not send a burst to catch up.
-        due = due.max(Instant::now()) + duration_of(count, context.snapshot_rate);
+        next_send = next_send.max(Instant::now()) + duration_of(count, context.snapshot_rate);
     }
     let answer = timeout(RESTORE_TIMEOUT, receiver.receive::<bool>()).await;
-    match answer.map_err(|_| PeerError::Silent)?? {
+    match answer.map_err(|_| PeerError::TimedOut)?? {
         Some(true) => Ok(()),
         Some(false) => Err(PeerError::WrongSnapshot),
         None => Err(PeerError::Closed),
@@ -126,7 +126,7 @@ pub(super) async fn receive(
     let outcome = receive_one(context, &mut link, from).await;
     context.receiving.store(false, Ordering::Release);
     let accepted = outcome?;
-    in_time(link.send(&accepted)).await?;
+    with_chunk_timeout(link.send(&accepted)).await?;
     Ok(link.close().await?)
 }
 
@@ -135,7 +135,8 @@ async fn receive_one(
     link: &mut Link,
     from: ReplicaId,
 ) -> Result<bool, PeerError> {
-    let offer = in_time(link.receive::<SnapshotOffer>()).await?.ok_or(PeerError::Closed)?;
+    let offer =
+        with_chunk_timeout(link.receive::<SnapshotOffer>()).await?.ok_or(PeerError::Closed)?;
     let position = offer.message.snapshot_position().ok_or(PeerError::WrongSnapshot)?;
     // An existing file at this path is a prefix of the same snapshot, so the transfer can resume
     // from it.
@@ -146,7 +147,7 @@ async fn receive_one(
         let path = path.clone();
         move || snapshots::read(&path)
     };
-    let read = tokio::task::spawn_blocking(read).await.map_err(|_| PeerError::Ending)?;
+    let read = tokio::task::spawn_blocking(read).await.map_err(|_| PeerError::Stopping)?;
     let (header, bytes) = match read {
         Ok(read) if read.0.position == position => read,
         outcome => {
@@ -161,8 +162,8 @@ async fn receive_one(
     context
         .inbox
         .push(CoreInput::SnapshotReceived(Box::new(received)))
-        .map_err(|_| PeerError::Ending)?;
-    answer.await.map_err(|_| PeerError::Ending)
+        .map_err(|_| PeerError::Stopping)?;
+    answer.await.map_err(|_| PeerError::Stopping)
 }
 
 /// Receives the missing part of a snapshot file. Deletes the file after a local disk error.
@@ -171,7 +172,7 @@ async fn receive_into(link: &mut Link, path: &Path, length: u64) -> Result<(), P
     let file = options.create(true).append(true).open(path).await;
     let mut file = file.map_err(PeerError::File)?;
     let offset = file.metadata().await.map_err(PeerError::File)?.len().min(length);
-    in_time(link.send(&offset)).await?;
+    with_chunk_timeout(link.send(&offset)).await?;
     let received = receive_chunks(link, &mut file, length - offset).await;
     // Sync even if the transfer was interrupted, because the next transfer resumes after this data.
     let received = file.sync_all().await.map_err(PeerError::File).and(received);
@@ -184,21 +185,28 @@ async fn receive_into(link: &mut Link, path: &Path, length: u64) -> Result<(), P
     received
 }
 
-async fn receive_chunks(link: &mut Link, file: &mut File, mut left: u64) -> Result<(), PeerError> {
-    while left > 0 {
-        let frame = in_time(link.receive_bytes()).await?.ok_or(PeerError::Closed)?;
-        let (checksum, chunk) = frame.split_at_checked(CHECKSUM).ok_or(PeerError::DamagedChunk)?;
+async fn receive_chunks(
+    link: &mut Link,
+    file: &mut File,
+    mut remaining: u64,
+) -> Result<(), PeerError> {
+    while remaining > 0 {
+        let frame = with_chunk_timeout(link.receive_bytes()).await?.ok_or(PeerError::Closed)?;
+        let (checksum, chunk) =
+            frame.split_at_checked(CHECKSUM_BYTES).ok_or(PeerError::DamagedChunk)?;
         if checksum != crc32fast::hash(chunk).to_le_bytes() {
             return Err(PeerError::DamagedChunk);
         }
-        left = left.checked_sub(chunk.len() as u64).ok_or(PeerError::WrongSnapshot)?;
+        remaining = remaining.checked_sub(chunk.len() as u64).ok_or(PeerError::WrongSnapshot)?;
         file.write_all(chunk).await.map_err(PeerError::File)?;
     }
     Ok(())
 }
 
-async fn in_time<T>(step: impl Future<Output = Result<T, LinkError>>) -> Result<T, PeerError> {
-    Ok(timeout(CHUNK_TIMEOUT, step).await.map_err(|_| PeerError::Silent)??)
+async fn with_chunk_timeout<T>(
+    step: impl Future<Output = Result<T, LinkError>>,
+) -> Result<T, PeerError> {
+    Ok(timeout(CHUNK_TIMEOUT, step).await.map_err(|_| PeerError::TimedOut)??)
 }
 
 #[cfg(test)]
@@ -240,7 +248,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_transfer_that_broke_goes_on_where_it_was_and_damage_never_gets_in() {
+    async fn interrupted_transfer_resumes_and_corrupt_chunks_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let authority = Authority::create("cell-1", directory.path()).unwrap();
         let identity = Identity::new("cell-1", Role::Scheduler, "1");
@@ -251,7 +259,7 @@ mod tests {
         let (offset, outcome) = transfer(&tls, &path, 9, &[frame(b"half")]).await;
         assert!(offset == 0 && matches!(outcome, Err(PeerError::Closed)), "{outcome:?}");
         let mut damaged = frame(b" way");
-        damaged[CHECKSUM] ^= 1;
+        damaged[CHECKSUM_BYTES] ^= 1;
         let (offset, outcome) = transfer(&tls, &path, 9, &[damaged]).await;
         assert!(offset == 4 && matches!(outcome, Err(PeerError::DamagedChunk)), "{outcome:?}");
         let (offset, outcome) = transfer(&tls, &path, 9, &[frame(b" way"), frame(b"!")]).await;

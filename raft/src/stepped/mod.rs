@@ -107,24 +107,24 @@ pub struct Stepped<M> {
     core: Core<M>,
     inbox: Receiver<CoreInput>,
     /// Peer queues that the loop has created and that are not yet in `links`.
-    made: UnboundedReceiver<PeerQueue>,
+    new_links: UnboundedReceiver<PeerQueue>,
     links: Vec<PeerQueue>,
     members: watch::Receiver<Members>,
     /// Peers whose connections were accepted. Messages from other peers are dropped.
     callers: BTreeSet<ReplicaId>,
     /// Pending removal notices: the removed peer and the index of the membership entry.
-    dismissed: Vec<(ReplicaId, u64)>,
-    scribe: Arc<Mutex<WriteWorker>>,
-    aside: Receiver<background::BackgroundWork>,
+    removal_notices: Vec<(ReplicaId, u64)>,
+    write_worker: Arc<Mutex<WriteWorker>>,
+    background_jobs: Receiver<background::BackgroundWork>,
     /// The background job that has been dequeued but not yet run.
-    begun: Option<background::BackgroundWork>,
+    background_job: Option<background::BackgroundWork>,
     status: watch::Receiver<Status>,
-    to_send: UnboundedReceiver<SendSnapshot>,
+    outgoing_snapshots: UnboundedReceiver<SendSnapshot>,
     /// Snapshot transfers in flight to peers, each with the deadline for its acknowledgement.
     sending: BTreeMap<u64, (SendSnapshot, Instant)>,
-    sent: u64,
+    last_snapshot_number: u64,
     /// Snapshots from peers that the loop has not yet accepted or rejected.
-    judging: Vec<(ReplicaId, u64, PendingAnswer<bool>)>,
+    pending_snapshots: Vec<(ReplicaId, u64, PendingAnswer<bool>)>,
 }
 
 impl<M: StateMachine> Stepped<M> {
@@ -146,31 +146,33 @@ impl<M: StateMachine> Stepped<M> {
             snapshots: Snapshots::simulated(disk.snapshots.files()),
         };
         let opened = OpenedReplica::open(options, files, machine, metrics)?;
-        let (queue, aside) = channel();
-        let hands = CoreWorkers {
-            aside: BackgroundRunner::ByHand(queue),
+        let (queue, background_jobs) = channel();
+        let workers = CoreWorkers {
+            background: BackgroundRunner::Manual(queue),
             fatal: Arc::new(|_| {}),
             nonce: seed,
             now,
         };
-        let (core, ends, scribe) = opened.core(hands, |desk, _| Ok(LogWriter::by_hand(desk)))?;
-        let CoreChannels { inbox, queues: made, to_send, status, members } = ends;
+        let (core, channels, write_worker) =
+            opened.core(workers, |context, _| Ok(LogWriter::without_thread(context)))?;
+        let CoreChannels { inbox, queues: new_links, outgoing_snapshots, status, members } =
+            channels;
         let mut stepped = Self {
             core,
             inbox,
-            made,
+            new_links,
             links: Vec::new(),
             members,
             callers: BTreeSet::new(),
-            dismissed: Vec::new(),
-            scribe,
-            aside,
-            begun: None,
+            removal_notices: Vec::new(),
+            write_worker,
+            background_jobs,
+            background_job: None,
             status,
-            to_send,
+            outgoing_snapshots,
             sending: BTreeMap::new(),
-            sent: 0,
-            judging: Vec::new(),
+            last_snapshot_number: 0,
+            pending_snapshots: Vec::new(),
         };
         match stepped.core.begin(now) {
             Ok(()) => Ok(stepped),
@@ -201,7 +203,7 @@ impl<M: StateMachine> Stepped<M> {
 
     /// Returns whether a log write is queued.
     pub fn has_writes(&self) -> bool {
-        self.write_worker().is_due()
+        self.write_worker().has_pending_job()
     }
 
     /// Performs and syncs the next queued write. The loop sees its completion in the next turn.
@@ -212,40 +214,40 @@ impl<M: StateMachine> Stepped<M> {
 
     /// Dequeues the next background job, unless a job is already dequeued. Returns whether a new
     /// job was dequeued.
-    pub fn begins_aside(&mut self) -> bool {
-        if self.begun.is_some() {
+    pub fn start_background_job(&mut self) -> bool {
+        if self.background_job.is_some() {
             return false;
         }
-        self.begun = self.aside.try_recv().ok();
-        self.begun.is_some()
+        self.background_job = self.background_jobs.try_recv().ok();
+        self.background_job.is_some()
     }
 
     /// Runs the dequeued background job, such as encoding and writing a snapshot.
-    pub fn work_aside(&mut self) {
-        if let Some(work) = self.begun.take() {
+    pub fn run_background_job(&mut self) {
+        if let Some(work) = self.background_job.take() {
             work();
         }
     }
 
     /// Returns the peers that this replica wants to connect to but is not connected to.
     pub fn wanted_links(&mut self) -> Vec<ReplicaId> {
-        self.look_for_links();
+        self.collect_new_links();
         let connected = |link: &&PeerQueue| link.connected.load(Ordering::Acquire);
         self.links.iter().filter(|link| !connected(link)).map(|link| link.peer).collect()
     }
 
     /// Handles a connection from `peer`. `address` is the peer's listen address, if it is in a
     /// group. Returns `false` if the connection is rejected.
-    pub fn called(&mut self, peer: ReplicaId, address: Option<SocketAddr>) -> bool {
-        let standing = self.members.borrow().caller_status(peer);
-        match (standing, address) {
+    pub fn accept_connection(&mut self, peer: ReplicaId, address: Option<SocketAddr>) -> bool {
+        let status = self.members.borrow().caller_status(peer);
+        match (status, address) {
             (CallerStatus::Member, _) => {}
-            (CallerStatus::Host, Some(address)) => self.push(CoreInput::Met { peer, address }),
+            (CallerStatus::Inviter, Some(address)) => self.push(CoreInput::Met { peer, address }),
             (CallerStatus::Removed { at }, _) => {
-                self.dismissed.push((peer, at));
+                self.removal_notices.push((peer, at));
                 return false;
             }
-            (CallerStatus::Host | CallerStatus::Stranger, _) => return false,
+            (CallerStatus::Inviter | CallerStatus::NonMember, _) => return false,
         }
         self.callers.insert(peer);
         true
@@ -253,15 +255,15 @@ impl<M: StateMachine> Stepped<M> {
 
     /// Marks the link to `peer` as up or down. Packets for a peer whose link is down are dropped.
     pub fn link(&mut self, peer: ReplicaId, up: bool) {
-        self.look_for_links();
+        self.collect_new_links();
         let Some(link) = self.links.iter_mut().find(|link| link.peer == peer) else { return };
         link.connected.store(up, Ordering::Release);
         self.push(if up { CoreInput::LinkUp } else { CoreInput::LinkDown(peer) });
     }
 
     /// Takes all outgoing packets, ordered by peer and then by time.
-    pub fn letters(&mut self) -> Vec<(ReplicaId, SteppedPacket)> {
-        self.look_for_links();
+    pub fn take_packets(&mut self) -> Vec<(ReplicaId, SteppedPacket)> {
+        self.collect_new_links();
         let mut letters = Vec::new();
         for link in &mut self.links {
             while let Ok(message) = link.queue.try_recv() {
@@ -271,22 +273,23 @@ impl<M: StateMachine> Stepped<M> {
         // The queue of a peer that left the group is closed, and its last messages were drained
         // above.
         self.links.retain(|link| !link.queue.is_closed());
-        self.dismiss_removed();
-        for (peer, at) in self.dismissed.drain(..) {
+        self.notify_removed_peers();
+        for (peer, at) in self.removal_notices.drain(..) {
             letters
                 .push((peer, SteppedPacket(PacketContent::Message(PeerMessage::Removed { at }))));
         }
-        while let Ok(snapshot) = self.to_send.try_recv() {
+        while let Ok(snapshot) = self.outgoing_snapshots.try_recv() {
             // If the file is unreadable, dropping `snapshot` reports a failed delivery.
-            let Ok(bytes) = self.core.snapshots.whole(&snapshot.path) else { continue };
-            self.sent += 1;
-            let (number, to, message) = (self.sent, snapshot.to, snapshot.message.clone());
+            let Ok(bytes) = self.core.snapshots.read_raw(&snapshot.path) else { continue };
+            self.last_snapshot_number += 1;
+            let (number, to, message) =
+                (self.last_snapshot_number, snapshot.to, snapshot.message.clone());
             let bytes = Bytes::from(bytes);
             letters.push((to, SteppedPacket(PacketContent::Snapshot { number, message, bytes })));
             let until = self.core.now.at + SNAPSHOT_TIMEOUT;
             self.sending.insert(number, (snapshot, until));
         }
-        self.judging.retain_mut(|(from, number, answer)| match answer.try_recv() {
+        self.pending_snapshots.retain_mut(|(from, number, answer)| match answer.try_recv() {
             Err(oneshot::error::TryRecvError::Empty) => true,
             outcome => {
                 let (number, accepted) = (*number, outcome.unwrap_or(false));
@@ -299,8 +302,8 @@ impl<M: StateMachine> Stepped<M> {
     }
 
     /// Delivers a packet from the peer `from`.
-    pub fn deliver(&mut self, from: ReplicaId, letter: SteppedPacket) {
-        match letter.0 {
+    pub fn deliver(&mut self, from: ReplicaId, packet: SteppedPacket) {
+        match packet.0 {
             // A removal notice arrives on the outgoing link to that peer, and closes that link.
             PacketContent::Message(message @ PeerMessage::Removed { .. }) => {
                 self.push(CoreInput::Peer { from, message });
@@ -325,11 +328,11 @@ impl<M: StateMachine> Stepped<M> {
     pub fn propose(
         &mut self,
         command: Vec<u8>,
-        patience: Duration,
+        timeout: Duration,
         urgency: Urgency,
     ) -> PendingAnswer<Result<Applied, ProposeError>> {
         let (reply, answer) = oneshot::channel();
-        let deadline = self.core.now.at + patience;
+        let deadline = self.core.now.at + timeout;
         let (command, reply) = (Bytes::from(command), ProposalReply::Local(reply));
         self.push(CoreInput::Propose(PendingProposal { command, deadline, urgency, reply }));
         answer
@@ -342,9 +345,9 @@ impl<M: StateMachine> Stepped<M> {
 
     /// Requests a read index. The response arrives once this replica has applied all commands
     /// acknowledged before the call.
-    pub fn read_index(&mut self, patience: Duration) -> PendingAnswer<Result<u64, ReadError>> {
+    pub fn read_index(&mut self, timeout: Duration) -> PendingAnswer<Result<u64, ReadError>> {
         let (reply, answer) = oneshot::channel();
-        let deadline = self.core.now.at + patience;
+        let deadline = self.core.now.at + timeout;
         self.push(CoreInput::Read(PendingRead { deadline, reply }));
         answer
     }
@@ -369,17 +372,17 @@ impl<M: StateMachine> Stepped<M> {
 
     /// Collects the peer queues that the loop has created. A new queue replaces the peer's old
     /// queue.
-    fn look_for_links(&mut self) {
-        while let Ok(made) = self.made.try_recv() {
-            self.links.retain(|link| link.peer != made.peer);
-            self.links.push(made);
+    fn collect_new_links(&mut self) {
+        while let Ok(new_link) = self.new_links.try_recv() {
+            self.links.retain(|link| link.peer != new_link.peer);
+            self.links.push(new_link);
             self.links.sort_by_key(|link| link.peer);
         }
     }
 
     /// Queues removal notices for connected peers that have left the group, and stops receiving
     /// from them.
-    fn dismiss_removed(&mut self) {
+    fn notify_removed_peers(&mut self) {
         // This cannot fail, because `self.core` owns the sender.
         if !self.members.has_changed().unwrap_or(false) {
             return;
@@ -387,10 +390,10 @@ impl<M: StateMachine> Stepped<M> {
         let members = self.members.borrow_and_update();
         self.callers.retain(|caller| match members.caller_status(*caller) {
             CallerStatus::Removed { at } => {
-                self.dismissed.push((*caller, at));
+                self.removal_notices.push((*caller, at));
                 false
             }
-            CallerStatus::Member | CallerStatus::Host | CallerStatus::Stranger => true,
+            CallerStatus::Member | CallerStatus::Inviter | CallerStatus::NonMember => true,
         });
     }
 
@@ -403,20 +406,40 @@ impl<M: StateMachine> Stepped<M> {
         bytes: &[u8],
     ) {
         let Some(position) = message.snapshot_position() else { return };
-        let Ok(path) = self.core.snapshots.take_in(from, position, bytes) else { return };
+        let Ok(path) = self.core.snapshots.store_incoming(from, position, bytes) else { return };
         let Ok((header, bytes)) = self.core.snapshots.read(&path) else { return };
         let (accepted, answer) = oneshot::channel();
-        self.judging.push((from, number, answer));
+        self.pending_snapshots.push((from, number, answer));
         let received = ReceivedSnapshot { from, message, path, header, bytes, accepted };
         self.push(CoreInput::SnapshotReceived(Box::new(received)));
     }
 
     fn push(&self, input: CoreInput) {
         // This cannot fail, because `self.inbox` is the receiver.
-        let _ = self.core.own.push(input);
+        let _ = self.core.inbox.push(input);
     }
 
     fn write_worker(&self) -> MutexGuard<'_, WriteWorker> {
-        self.scribe.lock().unwrap_or_else(PoisonError::into_inner)
+        self.write_worker.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl<M: StateMachine> Stepped<M> {
+    pub fn letters(&mut self) -> Vec<(ReplicaId, SteppedPacket)> {
+        self.take_packets()
+    }
+
+    pub fn called(&mut self, peer: ReplicaId, address: Option<SocketAddr>) -> bool {
+        self.accept_connection(peer, address)
+    }
+
+    pub fn work_aside(&mut self) {
+        self.run_background_job()
+    }
+
+    pub fn begins_aside(&mut self) -> bool {
+        self.start_background_job()
     }
 }

@@ -27,7 +27,7 @@ pub(super) enum PacketContent {
 impl SteppedPacket {
     /// Returns whether the simulator may drop, duplicate or reorder this packet. Other packets need
     /// an ordered link that breaks if a packet is lost.
-    pub fn may_stray(&self) -> bool {
+    pub fn tolerates_unreliable_delivery(&self) -> bool {
         matches!(
             &self.0,
             PacketContent::Message(
@@ -61,5 +61,13 @@ impl SteppedPacket {
             PacketContent::Snapshot { .. } => "snapshot",
             PacketContent::SnapshotAnswer { .. } => "snapshot-answer",
         }
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl SteppedPacket {
+    pub fn may_stray(&self) -> bool {
+        self.tolerates_unreliable_delivery()
     }
 }

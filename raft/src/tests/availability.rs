@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::group::{Group, WAIT_TIMEOUT, calm};
+use super::group::{Group, WAIT_TIMEOUT, slow_elections};
 use crate::{ProposeError, ReadError, Role};
 
 #[tokio::test]
-async fn when_the_leader_crashes_another_leads_and_accepts() {
+async fn new_leader_accepts_commands_after_leader_crash() {
     let mut group = Group::started(3, |_| {}).await;
     let first = group.leader().await;
     group.propose(first, "before").await;
@@ -22,8 +22,8 @@ async fn when_the_leader_crashes_another_leads_and_accepts() {
 }
 
 #[tokio::test]
-async fn a_leader_that_shuts_down_hands_over() {
-    let mut group = Group::started(3, calm).await;
+async fn leader_shutdown_transfers_leadership() {
+    let mut group = Group::started(3, slow_elections).await;
     let first = group.leader().await;
     let term = group.handle(first).status().borrow().term;
     group.propose(first, "before").await;
@@ -35,8 +35,8 @@ async fn a_leader_that_shuts_down_hands_over() {
 }
 
 #[tokio::test]
-async fn leadership_goes_where_it_is_sent() {
-    let group = Group::started(3, calm).await;
+async fn leadership_transfers_to_requested_replica() {
+    let group = Group::started(3, slow_elections).await;
     let first = group.leader().await;
     let second = group.follower().await;
     group.handle(first).transfer_leader(second).await;
@@ -45,8 +45,8 @@ async fn leadership_goes_where_it_is_sent() {
 }
 
 #[tokio::test]
-async fn a_read_on_a_follower_sees_every_write_before_it() {
-    let group = Group::started(3, calm).await;
+async fn follower_read_sees_all_earlier_writes() {
+    let group = Group::started(3, slow_elections).await;
     let leader = group.leader().await;
     let follower = group.follower().await;
     for number in 0..50usize {
@@ -58,17 +58,17 @@ async fn a_read_on_a_follower_sees_every_write_before_it() {
 }
 
 #[tokio::test]
-async fn an_applied_command_is_visible_where_it_was_proposed() {
-    let group = Group::started(3, calm).await;
+async fn applied_command_is_immediately_visible_on_proposer() {
+    let group = Group::started(3, slow_elections).await;
     let leader = group.leader().await;
     for number in 0..50usize {
         group.propose(leader, &number.to_string()).await;
-        assert!(group.seen_now(leader).len() > number);
+        assert!(group.applied_commands(leader).len() > number);
     }
 }
 
 #[tokio::test]
-async fn commands_beyond_the_bound_are_refused_and_the_rest_told_in_time() {
+async fn excess_commands_are_refused_and_queued_commands_time_out() {
     let mut group = Group::new(3, |options| options.in_flight_limit = 4);
     group.start(1).await;
     let handle = group.handle(1).clone();
@@ -90,8 +90,8 @@ async fn commands_beyond_the_bound_are_refused_and_the_rest_told_in_time() {
 }
 
 #[tokio::test]
-async fn without_a_quorum_the_outcome_is_unknown_and_the_leader_steps_down() {
-    let mut group = Group::started(3, calm).await;
+async fn quorum_loss_yields_unknown_outcome_and_leader_steps_down() {
+    let mut group = Group::started(3, slow_elections).await;
     let leader = group.leader().await;
     let others: Vec<u64> = group.replicas.keys().copied().filter(|id| *id != leader).collect();
     for other in &others {
@@ -107,7 +107,7 @@ async fn without_a_quorum_the_outcome_is_unknown_and_the_leader_steps_down() {
 }
 
 #[tokio::test]
-async fn commands_wait_for_a_leader_until_their_deadline() {
+async fn commands_wait_for_leader_election() {
     let mut group = Group::new(3, |_| {});
     group.start(1).await;
     let handle = group.handle(1).clone();

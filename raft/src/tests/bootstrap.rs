@@ -7,10 +7,10 @@ use crate::bootstrap::{GroupBootstrapError, bootstrap_group, last_state, reboots
 use crate::{MembershipChange, MembershipRefusal, ProposeError, StateMachine};
 
 /// A timeout that allows several elections in a test group.
-const SHORT: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test]
-async fn one_survivor_goes_on_alone_with_all_that_its_files_hold() {
+async fn sole_survivor_rebootstraps_with_all_stored_state() {
     let mut group = Group::started(3, |options| options.snapshot_every = 5).await;
     for number in 0..12 {
         group.propose(1, &number.to_string()).await;
@@ -42,7 +42,7 @@ async fn one_survivor_goes_on_alone_with_all_that_its_files_hold() {
 }
 
 #[tokio::test]
-async fn a_group_begins_with_a_given_state_in_an_empty_directory_only() {
+async fn bootstrap_from_state_requires_empty_directory() {
     let mut group = Group::new(1, |_| {});
     let (directory, address) = (group.options(1).directory, group.options(1).listen);
     let mut journal = group.journal(1);
@@ -57,10 +57,11 @@ async fn a_group_begins_with_a_given_state_in_an_empty_directory_only() {
     let applied = group.handle(1).propose(b"new".to_vec(), WAIT_TIMEOUT).await.unwrap();
     assert!(applied.index > 100);
     assert_eq!(group.read(1).await, ["old", "new"]);
-    let address = group.invite(2);
-    let back = group.handle(1).change(MembershipChange::Add { id: 2, address }, WAIT_TIMEOUT).await;
+    let address = group.allocate_address(2);
+    let readded =
+        group.handle(1).change(MembershipChange::Add { id: 2, address }, WAIT_TIMEOUT).await;
     assert_eq!(
-        back,
+        readded,
         Err(MembershipRefusal::Reused { used: 2, free: 3 }.into()),
         "its disk may be the old one"
     );
@@ -68,7 +69,7 @@ async fn a_group_begins_with_a_given_state_in_an_empty_directory_only() {
 
 /// The founder may have acknowledged entries that only the stopped replica still has.
 #[tokio::test]
-async fn a_founder_that_lost_its_disk_gives_no_vote_until_it_knows_all_again() {
+async fn founder_with_lost_disk_does_not_vote_until_caught_up() {
     let mut group = Group::started(3, |_| {}).await;
     let (leader, behind) = (group.leader().await, group.follower().await);
     for command in ["first", "second"] {
@@ -84,7 +85,7 @@ async fn a_founder_that_lost_its_disk_gives_no_vote_until_it_knows_all_again() {
     std::fs::remove_dir_all(group.options(lost).directory).unwrap();
     group.start(lost).await;
     group.start(behind).await;
-    let refused = group.handle(behind).propose(b"without it".to_vec(), SHORT).await;
+    let refused = group.handle(behind).propose(b"without it".to_vec(), SHORT_TIMEOUT).await;
     assert_eq!(refused, Err(ProposeError::NoLeader));
     group.start(leader).await;
     for id in [leader, lost, behind] {

@@ -6,27 +6,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::group::{Group, WAIT_TIMEOUT};
 
 /// Number of commands that are continuously in flight.
-const LOAD: usize = 32;
+const CONCURRENT_COMMANDS: usize = 32;
 
 /// The leader takes several new snapshots during the transfer. It would compact the entries after
 /// the transferred snapshot if it did not retain them for the follower.
 #[tokio::test]
-async fn a_follower_far_behind_catches_up_while_the_leader_accepts_a_steady_load() {
+async fn lagging_follower_catches_up_under_steady_load() {
     let mut group = Group::started(3, |options| {
         options.snapshot_every = 200;
         options.snapshot_trailing = 10;
         options.snapshot_bytes_per_second = 4 << 20;
     })
     .await;
-    let late = group.follower().await;
-    group.crash(late).await;
+    let lagging = group.follower().await;
+    group.crash(lagging).await;
     let leader = group.leader().await;
     for _ in 0..500 {
         group.propose(leader, &"x".repeat(2000)).await;
     }
     let stop = Arc::new(AtomicBool::new(false));
     let mut load = tokio::task::JoinSet::new();
-    for _ in 0..LOAD {
+    for _ in 0..CONCURRENT_COMMANDS {
         let (handle, stop) = (group.handle(leader).clone(), stop.clone());
         load.spawn(async move {
             let mut accepted = 0;
@@ -38,20 +38,20 @@ async fn a_follower_far_behind_catches_up_while_the_leader_accepts_a_steady_load
         });
     }
     let before = group.handle(leader).status().borrow().applied;
-    group.start(late).await;
+    group.start(lagging).await;
     // While the load continues, the follower must repeatedly reach the leader's latest applied
     // index.
     for _ in 0..3 {
-        let there = group.handle(leader).status().borrow().applied;
-        group.wait(late, |status| status.applied >= there).await;
+        let leader_applied = group.handle(leader).status().borrow().applied;
+        group.wait(lagging, |status| status.applied >= leader_applied).await;
     }
-    assert!(group.seen[&late].restored.load(Ordering::SeqCst), "it came by snapshot");
-    let during = group.handle(leader).status().borrow().applied - before;
+    assert!(group.probes[&lagging].restored.load(Ordering::SeqCst), "it came by snapshot");
+    let applied_meanwhile = group.handle(leader).status().borrow().applied - before;
     stop.store(true, Ordering::SeqCst);
     let mut accepted = 500;
     while let Some(one) = load.join_next().await {
         accepted += one.unwrap();
     }
-    assert!(during > 0, "the leader stood still meanwhile");
-    assert_eq!(group.read(late).await.len(), accepted);
+    assert!(applied_meanwhile > 0, "the leader stood still meanwhile");
+    assert_eq!(group.read(lagging).await.len(), accepted);
 }

@@ -8,7 +8,7 @@ use crate::log::LogStore;
 use crate::{ProposeError, StopReason, replica};
 
 #[tokio::test]
-async fn a_command_through_any_replica_is_applied_on_all_in_one_order() {
+async fn commands_from_any_replica_are_applied_in_same_order_everywhere() {
     let group = Group::started(3, |_| {}).await;
     for round in 0..5 {
         for id in 1..=3 {
@@ -19,14 +19,14 @@ async fn a_command_through_any_replica_is_applied_on_all_in_one_order() {
     assert_eq!(first.len(), 15);
     assert_eq!(first, group.read(2).await);
     assert_eq!(first, group.read(3).await);
-    let times = group.seen[&1].times.lock().unwrap().clone();
+    let times = group.probes[&1].times.lock().unwrap().clone();
     assert!(times.is_sorted() && times[0] > 0);
-    assert_eq!(times, *group.seen[&2].times.lock().unwrap());
+    assert_eq!(times, *group.probes[&2].times.lock().unwrap());
 }
 
 /// Commands in flight during the crash may or may not survive, but are applied at most once.
 #[tokio::test]
-async fn nothing_acknowledged_is_lost_when_all_replicas_crash() {
+async fn acknowledged_commands_survive_crash_of_all_replicas() {
     let mut group = Group::started(3, |_| {}).await;
     group.leader().await;
     let mut acknowledged = BTreeSet::new();
@@ -60,37 +60,37 @@ async fn nothing_acknowledged_is_lost_when_all_replicas_crash() {
 }
 
 #[tokio::test]
-async fn a_follower_far_behind_gets_a_snapshot_and_starts_again_from_it() {
+async fn lagging_follower_receives_snapshot_and_restarts_from_snapshot() {
     let mut group = Group::started(3, |options| {
         options.snapshot_every = 40;
         options.snapshot_trailing = 5;
     })
     .await;
-    let late = group.follower().await;
-    group.propose(late, "before").await;
-    group.crash(late).await;
+    let lagging = group.follower().await;
+    group.propose(lagging, "before").await;
+    group.crash(lagging).await;
     let leader = group.leader().await;
     for number in 0..150 {
         group.propose(leader, &format!("meanwhile-{number}")).await;
     }
     let snapshots = group.directory.path().join(format!("replica-{leader}/snapshots"));
-    let made = || std::fs::read_dir(&snapshots).unwrap().count();
-    assert!(made() >= 1, "the leader made a snapshot");
-    group.start(late).await;
-    let all = group.read(late).await;
+    let snapshot_count = || std::fs::read_dir(&snapshots).unwrap().count();
+    assert!(snapshot_count() >= 1, "the leader made a snapshot");
+    group.start(lagging).await;
+    let all = group.read(lagging).await;
     assert_eq!(all.len(), 151);
-    assert!(group.seen[&late].restored.load(Ordering::SeqCst), "it came by snapshot");
-    group.propose(late, "after").await;
-    group.crash(late).await;
-    group.start(late).await;
-    assert!(group.seen[&late].restored.load(Ordering::SeqCst), "it starts from it too");
-    assert_eq!(group.read(late).await.len(), 152);
-    assert!(made() <= 2, "older snapshots are removed");
+    assert!(group.probes[&lagging].restored.load(Ordering::SeqCst), "it came by snapshot");
+    group.propose(lagging, "after").await;
+    group.crash(lagging).await;
+    group.start(lagging).await;
+    assert!(group.probes[&lagging].restored.load(Ordering::SeqCst), "it starts from it too");
+    assert_eq!(group.read(lagging).await.len(), 152);
+    assert!(snapshot_count() <= 2, "older snapshots are removed");
 }
 
 /// Under load, the 2,000 trailing entries could take hundreds of megabytes.
 #[tokio::test]
-async fn for_followers_that_are_away_the_log_keeps_no_more_than_is_in_memory() {
+async fn trailing_entries_for_absent_followers_are_limited_to_memory_cache() {
     let mut group = Group::started(1, |options| {
         options.snapshot_every = 20;
         options.log_memory_bytes = 4 << 10;
@@ -106,7 +106,7 @@ async fn for_followers_that_are_away_the_log_keeps_no_more_than_is_in_memory() {
 }
 
 #[tokio::test]
-async fn one_replica_alone_is_a_group_and_comes_back() {
+async fn single_replica_group_survives_restart() {
     let mut group = Group::started(1, |options| {
         options.snapshot_every = 10;
         options.snapshot_trailing = 2;
@@ -121,14 +121,14 @@ async fn one_replica_alone_is_a_group_and_comes_back() {
 }
 
 #[tokio::test]
-async fn a_replica_whose_state_differs_stops() {
+async fn follower_with_diverged_state_stops() {
     let group = Group::started(3, |options| options.hash_every = 8).await;
     let leader = group.leader().await;
     let follower = group.follower().await;
     for number in 0..20 {
         group.propose(leader, &number.to_string()).await;
     }
-    group.seen[&follower].corrupt.store(true, Ordering::SeqCst);
+    group.probes[&follower].corrupt.store(true, Ordering::SeqCst);
     for number in 20..40 {
         group.propose(leader, &number.to_string()).await;
     }
@@ -142,15 +142,15 @@ async fn a_replica_whose_state_differs_stops() {
 /// Otherwise both followers would stop, and the cell with them. This must also hold if one follower
 /// is far behind.
 #[tokio::test]
-async fn a_leader_whose_state_differs_from_that_of_most_stops() {
+async fn leader_that_diverged_from_majority_stops() {
     let mut group = Group::started(3, |options| options.hash_every = 64).await;
-    let (leader, late) = (group.leader().await, group.follower().await);
-    group.seen[&leader].corrupt.store(true, Ordering::SeqCst);
-    group.seen[&late].gate.shut();
+    let (leader, lagging) = (group.leader().await, group.follower().await);
+    group.probes[&leader].corrupt.store(true, Ordering::SeqCst);
+    group.probes[&lagging].gate.shut();
     for _ in 0..150 {
         group.propose(leader, "meanwhile").await;
     }
-    group.seen[&late].gate.open();
+    group.probes[&lagging].gate.open();
     let handle = group.handle(leader).clone();
     // Propose until the leader stops. The last proposal may be interrupted.
     while handle.propose(b"before".to_vec(), WAIT_TIMEOUT).await.is_ok() {}
@@ -162,7 +162,7 @@ async fn a_leader_whose_state_differs_from_that_of_most_stops() {
 
 /// Without this check, raft-rs would panic on the leader's heartbeat.
 #[tokio::test]
-async fn a_replica_that_lost_its_directory_stops() {
+async fn replica_with_deleted_directory_stops_with_lost_log() {
     let mut group = Group::started(3, |_| {}).await;
     let follower = group.follower().await;
     for number in 0..10 {

@@ -33,17 +33,17 @@ fn check<T: Serialize + DeserializeOwned + Debug>(variants: &[T], expected: &Exp
         let read: T = codec::decode(&bytes, 1 << 20).unwrap();
         assert_eq!(codec::encode(&read), bytes);
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        let shown = format!("{variant:?}");
-        let name = shown.split(|c: char| !c.is_alphanumeric()).next().unwrap();
+        let debug_text = format!("{variant:?}");
+        let name = debug_text.split(|c: char| !c.is_alphanumeric()).next().unwrap();
         writeln!(lines, "{name} {hex}").unwrap();
     }
     expected.assert_eq(&lines);
     // The error for an unknown variant includes the number of variants, which reveals any variant
     // missing from this test.
     let refused = codec::decode::<T>(&[250], 1).unwrap_err();
-    let said = refused.source().unwrap().to_string();
+    let error_text = refused.source().unwrap().to_string();
     let count = format!("0 <= i < {}", variants.len());
-    assert!(said.contains(&count), "a variant has no bytes here: {said}");
+    assert!(error_text.contains(&count), "a variant has no bytes here: {error_text}");
 }
 
 fn blob() -> Blob {
@@ -51,7 +51,7 @@ fn blob() -> Blob {
 }
 
 #[test]
-fn messages_of_peers() {
+fn peer_message_encoding_is_stable() {
     let raft = PeerMessage::Raft(message(MessageType::MsgAppend));
     let change = Some(MembershipChange::Remove { id: 2 });
     let messages = [
@@ -91,7 +91,7 @@ fn messages_of_peers() {
 }
 
 #[test]
-fn proposals_that_are_passed_on() {
+fn forwarded_proposal_encoding_is_stable() {
     check(
         &[Urgency::Wish, Urgency::Need, Urgency::Urgent],
         &expect![[r#"
@@ -122,7 +122,7 @@ fn proposals_that_are_passed_on() {
 }
 
 #[test]
-fn changes_of_the_group() {
+fn membership_change_encoding_is_stable() {
     let (id, address) = (1, ADDRESS);
     let changes = [
         MembershipChange::Add { id, address },
@@ -197,7 +197,7 @@ fn changes_of_the_group() {
 }
 
 #[test]
-fn messages_of_raft() {
+fn raft_message_kind_encoding_is_stable() {
     let kinds = [
         MessageType::MsgAppend,
         MessageType::MsgAppendResponse,
@@ -233,7 +233,7 @@ fn messages_of_raft() {
 
 /// Each field has a distinct value, and every entry kind occurs.
 #[test]
-fn fields_of_raft() {
+fn raft_message_field_encoding_is_stable() {
     let kinds = [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2];
     let entries = kinds.map(|entry_type| Entry {
         entry_type,
@@ -271,7 +271,7 @@ fn fields_of_raft() {
 }
 
 #[test]
-fn what_a_link_is_for() {
+fn link_purpose_encoding_is_stable() {
     check(
         &[LinkPurpose::Messages, LinkPurpose::Snapshot],
         &expect![[r#"

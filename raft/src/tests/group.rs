@@ -20,13 +20,13 @@ pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Raises the election timeout from about a third of a second to two seconds, so that a delayed
 /// leader thread does not trigger an election.
-pub(super) fn calm(options: &mut Options) {
+pub(super) fn slow_elections(options: &mut Options) {
     options.election_ticks = 100;
 }
 
 /// The state that a test shares with a replica's state machine, to observe it and inject faults.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct JournalProbe {
     pub(super) commands: Mutex<Vec<Vec<u8>>>,
     pub(super) times: Mutex<Vec<u64>>,
     pub(super) restored: AtomicBool,
@@ -62,25 +62,25 @@ impl Gate {
 /// A test state machine that records all commands in order and responds with their count.
 pub(super) struct Journal {
     commands: Vec<Vec<u8>>,
-    seen: Arc<Seen>,
+    probe: Arc<JournalProbe>,
 }
 
 impl Journal {
-    pub(super) fn new(seen: Arc<Seen>) -> Self {
-        Self { commands: Vec::new(), seen }
+    pub(super) fn new(seen: Arc<JournalProbe>) -> Self {
+        Self { commands: Vec::new(), probe: seen }
     }
 }
 
 impl StateMachine for Journal {
     fn apply(&mut self, _index: u64, time_ms: u64, command: &[u8]) -> Vec<u8> {
-        self.seen.gate.pass();
+        self.probe.gate.pass();
         self.commands.push(command.to_vec());
-        self.seen.times.lock().unwrap().push(time_ms);
+        self.probe.times.lock().unwrap().push(time_ms);
         (self.commands.len() as u64).to_le_bytes().to_vec()
     }
 
     fn applied(&mut self, _index: u64) {
-        let mut seen = self.seen.commands.lock().unwrap();
+        let mut seen = self.probe.commands.lock().unwrap();
         if seen.len() < self.commands.len() {
             let new = self.commands[seen.len()..].to_vec();
             seen.extend(new);
@@ -97,12 +97,12 @@ impl StateMachine for Journal {
     fn restore(&mut self, _index: u64, bytes: &[u8]) -> Result<(), String> {
         let commands = berth_wire::codec::decode(bytes, usize::MAX);
         self.commands = commands.map_err(|error| error.to_string())?;
-        self.seen.restored.store(true, Ordering::SeqCst);
+        self.probe.restored.store(true, Ordering::SeqCst);
         Ok(())
     }
 
     fn state_hash(&self) -> u64 {
-        let corrupt = u64::from(self.seen.corrupt.load(Ordering::SeqCst));
+        let corrupt = u64::from(self.probe.corrupt.load(Ordering::SeqCst));
         let hash = crc32fast::hash(&berth_wire::codec::encode(&self.commands));
         u64::from(hash) + corrupt
     }
@@ -117,7 +117,7 @@ pub(super) struct Group {
     joiners: BTreeMap<ReplicaId, SocketAddr>,
     pub(super) tune: fn(&mut Options),
     pub(super) replicas: BTreeMap<ReplicaId, ReplicaHandle>,
-    pub(super) seen: BTreeMap<ReplicaId, Arc<Seen>>,
+    pub(super) probes: BTreeMap<ReplicaId, Arc<JournalProbe>>,
 }
 
 impl Group {
@@ -127,11 +127,11 @@ impl Group {
         let authority = Authority::create("cell-1", directory.path()).unwrap();
         let peers = (1..=size).map(|id| (id, free_address())).collect();
         let (joiners, replicas, seen) = Default::default();
-        Self { directory, authority, peers, joiners, tune, replicas, seen }
+        Self { directory, authority, peers, joiners, tune, replicas, probes: seen }
     }
 
     /// Allocates a listen address for a replica that will join later.
-    pub(super) fn invite(&mut self, id: ReplicaId) -> SocketAddr {
+    pub(super) fn allocate_address(&mut self, id: ReplicaId) -> SocketAddr {
         *self.joiners.entry(id).or_insert_with(free_address)
     }
 
@@ -167,9 +167,9 @@ impl Group {
     }
 
     pub(super) fn journal(&mut self, id: ReplicaId) -> Journal {
-        let seen = Arc::new(Seen::default());
-        self.seen.insert(id, seen.clone());
-        Journal::new(seen)
+        let probe = Arc::new(JournalProbe::default());
+        self.probes.insert(id, probe.clone());
+        Journal::new(probe)
     }
 
     pub(super) async fn try_start(&mut self, id: ReplicaId) -> Result<(), StartError> {
@@ -227,7 +227,7 @@ impl Group {
             })
         });
         let first = first_of(wait.collect());
-        tokio::time::timeout(WAIT_TIMEOUT, first).await.expect("a replica leads")
+        tokio::time::timeout(WAIT_TIMEOUT, first).await.expect("a leader is elected in time")
     }
 
     pub(super) async fn follower(&self) -> ReplicaId {
@@ -243,11 +243,11 @@ impl Group {
     /// Returns the commands that replica `id` has applied, after a linearizable read barrier.
     pub(super) async fn read(&self, id: ReplicaId) -> Vec<String> {
         self.handle(id).read_index(WAIT_TIMEOUT).await.unwrap();
-        self.seen_now(id)
+        self.applied_commands(id)
     }
 
-    pub(super) fn seen_now(&self, id: ReplicaId) -> Vec<String> {
-        let commands = self.seen[&id].commands.lock().unwrap();
+    pub(super) fn applied_commands(&self, id: ReplicaId) -> Vec<String> {
+        let commands = self.probes[&id].commands.lock().unwrap();
         commands.iter().map(|command| String::from_utf8(command.clone()).unwrap()).collect()
     }
 
@@ -255,7 +255,7 @@ impl Group {
     pub(super) async fn wait(&self, id: ReplicaId, wanted: impl FnMut(&Status) -> bool) {
         let mut status = self.handle(id).status();
         let reached = tokio::time::timeout(WAIT_TIMEOUT, status.wait_for(wanted)).await;
-        reached.expect("status in time").expect("replica runs");
+        reached.expect("the status is reached in time").expect("the replica is running");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of membership changes in a running group.
 
-use super::group::{Group, WAIT_TIMEOUT, calm};
+use super::group::{Group, WAIT_TIMEOUT, slow_elections};
 use crate::{
     GroupError, Members, MembershipChange, MembershipRefusal, Options, ReplicaId, StopReason,
 };
@@ -12,7 +12,7 @@ impl Group {
 
     /// Starts a replica with an empty disk and adds it.
     async fn add(&mut self, id: ReplicaId) {
-        let address = self.invite(id);
+        let address = self.allocate_address(id);
         self.start(id).await;
         let through = *self.replicas.keys().next().unwrap();
         self.change(through, MembershipChange::Add { id, address }).await.unwrap();
@@ -22,12 +22,12 @@ impl Group {
     async fn wait_members(&self, id: ReplicaId, wanted: impl FnMut(&Members) -> bool) {
         let mut members = self.handle(id).members();
         let reached = tokio::time::timeout(WAIT_TIMEOUT, members.wait_for(wanted)).await;
-        reached.expect("members in time").expect("replica runs");
+        reached.expect("the membership is reached in time").expect("the replica is running");
     }
 
     async fn stop_reason(&self, id: ReplicaId) -> StopReason {
         let stopped = tokio::time::timeout(WAIT_TIMEOUT, self.handle(id).stopped()).await;
-        stopped.expect("replica ends")
+        stopped.expect("the replica stops in time")
     }
 }
 
@@ -36,7 +36,7 @@ fn voters(members: &Members) -> Vec<ReplicaId> {
 }
 
 #[tokio::test]
-async fn a_group_grows_from_one_to_three_and_then_survives_a_loss() {
+async fn group_grows_from_one_to_three_and_survives_replica_loss() {
     let mut group = Group::started(1, |_| {}).await;
     group.propose(1, "alone").await;
     group.add(2).await;
@@ -51,7 +51,7 @@ async fn a_group_grows_from_one_to_three_and_then_survives_a_loss() {
 
 /// The configured peer list still contains only replica 1.
 #[tokio::test]
-async fn after_a_restart_the_log_says_who_is_in_the_group() {
+async fn membership_is_restored_from_log_after_restart() {
     let tunes: [fn(&mut Options); 2] = [|_| {}, |options| options.snapshot_every = 3];
     for tune in tunes {
         let mut group = Group::started(1, tune).await;
@@ -73,22 +73,22 @@ async fn after_a_restart_the_log_says_who_is_in_the_group() {
 }
 
 #[tokio::test]
-async fn a_removed_replica_is_told_ends_and_is_not_let_in_again() {
+async fn removed_replica_stops_and_cannot_rejoin() {
     let mut group = Group::started(3, |_| {}).await;
     let leader = group.leader().await;
-    let gone = group.follower().await;
-    group.change(leader, MembershipChange::Remove { id: gone }).await.unwrap();
-    assert_eq!(group.stop_reason(gone).await, StopReason::Removed);
-    group.start(gone).await;
-    assert_eq!(group.stop_reason(gone).await, StopReason::Removed);
+    let removed = group.follower().await;
+    group.change(leader, MembershipChange::Remove { id: removed }).await.unwrap();
+    assert_eq!(group.stop_reason(removed).await, StopReason::Removed);
+    group.start(removed).await;
+    assert_eq!(group.stop_reason(removed).await, StopReason::Removed);
     group.propose(leader, "the others go on").await;
-    let address = group.options(gone).listen;
-    let again = group.change(leader, MembershipChange::Add { id: gone, address }).await;
-    assert_eq!(again, Err(MembershipRefusal::Reused { used: gone, free: 4 }.into()));
+    let address = group.options(removed).listen;
+    let again = group.change(leader, MembershipChange::Add { id: removed, address }).await;
+    assert_eq!(again, Err(MembershipRefusal::Reused { used: removed, free: 4 }.into()));
 }
 
 #[tokio::test]
-async fn a_leader_that_is_removed_hands_over_first() {
+async fn removed_leader_transfers_leadership_first() {
     let mut group = Group::started(3, |_| {}).await;
     let first = group.leader().await;
     group.change(first, MembershipChange::Remove { id: first }).await.unwrap();
@@ -100,7 +100,7 @@ async fn a_leader_that_is_removed_hands_over_first() {
 }
 
 #[tokio::test]
-async fn a_dead_replica_is_replaced_by_an_empty_one_in_one_call() {
+async fn dead_replica_is_replaced_in_single_call() {
     let mut group = Group::started(3, |options| {
         options.snapshot_every = 20;
         options.snapshot_trailing = 2;
@@ -112,7 +112,7 @@ async fn a_dead_replica_is_replaced_by_an_empty_one_in_one_call() {
     for number in 0..50 {
         group.propose(leader, &number.to_string()).await;
     }
-    let address = group.invite(4);
+    let address = group.allocate_address(4);
     group.start(4).await;
     let other = *group.replicas.keys().find(|id| ![leader, 4].contains(*id)).unwrap();
     group.change(other, MembershipChange::Replace { old: dead, new: 4, address }).await.unwrap();
@@ -125,11 +125,11 @@ async fn a_dead_replica_is_replaced_by_an_empty_one_in_one_call() {
 }
 
 #[tokio::test]
-async fn a_leader_that_runs_can_be_replaced() {
+async fn running_leader_can_be_replaced() {
     let mut group = Group::started(3, |_| {}).await;
     let first = group.leader().await;
     group.propose(first, "before").await;
-    let address = group.invite(4);
+    let address = group.allocate_address(4);
     group.start(4).await;
     let other = group.follower().await;
     group.change(other, MembershipChange::Replace { old: first, new: 4, address }).await.unwrap();
@@ -140,10 +140,10 @@ async fn a_leader_that_runs_can_be_replaced() {
 }
 
 #[tokio::test]
-async fn the_only_replica_can_be_replaced() {
+async fn sole_replica_can_be_replaced() {
     let mut group = Group::started(1, |_| {}).await;
     group.propose(1, "before").await;
-    let address = group.invite(2);
+    let address = group.allocate_address(2);
     group.start(2).await;
     group.change(1, MembershipChange::Replace { old: 1, new: 2, address }).await.unwrap();
     assert_eq!(group.stop_reason(1).await, StopReason::Removed);
@@ -154,25 +154,25 @@ async fn the_only_replica_can_be_replaced() {
 
 /// The caller crashes with the leader, so the request is not repeated.
 #[tokio::test]
-async fn a_replacement_goes_on_whichever_step_its_leader_is_lost_at() {
-    let moments: [fn(&Members) -> bool; 3] = [
+async fn replacement_survives_leader_crash_at_every_step() {
+    let crash_points: [fn(&Members) -> bool; 3] = [
         |members| members.learners.contains(&4),
         |members| !members.outgoing.is_empty() || members.voters.contains(&4),
         |members| members.removed.contains_key(&3),
     ];
-    for (step, moment) in moments.into_iter().enumerate() {
+    for (step, crash_point) in crash_points.into_iter().enumerate() {
         let mut group = Group::started(3, |_| {}).await;
         group.leader().await;
         group.propose(1, "before").await;
         group.crash(3).await;
         let leader = group.leader().await;
-        let address = group.invite(4);
+        let address = group.allocate_address(4);
         let replace = MembershipChange::Replace { old: 3, new: 4, address };
         group.handle(leader).begin(replace, WAIT_TIMEOUT).await.unwrap();
         if step > 0 {
             group.start(4).await;
         }
-        group.wait_members(leader, moment).await;
+        group.wait_members(leader, crash_point).await;
         group.crash(leader).await;
         if step == 0 {
             group.start(4).await;
@@ -190,41 +190,44 @@ async fn a_replacement_goes_on_whichever_step_its_leader_is_lost_at() {
 /// Regression test: a replica whose stale membership lacked the new leader rejected that leader's
 /// link.
 #[tokio::test]
-async fn a_replica_that_was_away_hears_a_leader_that_came_meanwhile() {
+async fn restarted_replica_accepts_leader_that_joined_meanwhile() {
     let mut group = Group::started(3, |_| {}).await;
-    let away = group.follower().await;
-    group.crash(away).await;
+    let offline = group.follower().await;
+    group.crash(offline).await;
     group.add(4).await;
     let leader = group.leader().await;
     group.change(leader, MembershipChange::Transfer { to: 4 }).await.unwrap();
     group.propose(4, "under the new one").await;
-    group.start(away).await;
-    group.wait_members(away, |members| members.voters.contains(&4)).await;
-    assert_eq!(group.read(away).await, ["under the new one"]);
+    group.start(offline).await;
+    group.wait_members(offline, |members| members.voters.contains(&4)).await;
+    assert_eq!(group.read(offline).await, ["under the new one"]);
 }
 
 /// Regression test: no replica had persisted the commit of the change, so all requested the vote of
 /// the removed replica.
 #[tokio::test]
-async fn a_power_failure_after_a_removal_brings_nobody_back() {
+async fn removal_survives_crash_of_all_replicas() {
     let mut group = Group::started(2, |_| {}).await;
-    let (stays, goes) = (group.leader().await, group.follower().await);
-    group.change(stays, MembershipChange::Remove { id: goes }).await.unwrap();
-    assert_eq!(group.stop_reason(goes).await, StopReason::Removed);
+    let (remaining, removed) = (group.leader().await, group.follower().await);
+    group.change(remaining, MembershipChange::Remove { id: removed }).await.unwrap();
+    assert_eq!(group.stop_reason(removed).await, StopReason::Removed);
     group.crash_all().await;
-    group.start(stays).await;
-    group.propose(stays, "alone").await;
+    group.start(remaining).await;
+    group.propose(remaining, "alone").await;
 }
 
 #[tokio::test]
-async fn a_change_that_would_stop_the_group_is_refused_with_the_reason() {
-    let mut group = Group::started(3, calm).await;
+async fn change_that_would_lose_quorum_is_refused_with_reason() {
+    let mut group = Group::started(3, slow_elections).await;
     let dead = group.follower().await;
     group.crash(dead).await;
     let leader = group.leader().await;
     let other = *group.replicas.keys().find(|id| **id != leader).unwrap();
-    let missed = async { while group.handle(leader).group(WAIT_TIMEOUT).await.seen[&dead].runs {} };
-    tokio::time::timeout(WAIT_TIMEOUT, missed).await.expect("the leader misses it");
+    let disconnected =
+        async { while group.handle(leader).group(WAIT_TIMEOUT).await.seen[&dead].runs {} };
+    tokio::time::timeout(WAIT_TIMEOUT, disconnected)
+        .await
+        .expect("the leader notices the crashed replica");
     let refused = group.change(other, MembershipChange::Remove { id: other }).await;
     let reason = MembershipRefusal::NoQuorum { id: other, voters: 2, running: 1, needed: 2 };
     assert_eq!(refused, Err(reason.into()));
@@ -234,10 +237,10 @@ async fn a_change_that_would_stop_the_group_is_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_learner_that_never_comes_has_no_vote_and_can_be_given_up() {
+async fn absent_learner_has_no_vote_and_can_be_removed() {
     let mut group = Group::started(1, |_| {}).await;
     group.leader().await;
-    let address = group.invite(2);
+    let address = group.allocate_address(2);
     let add = MembershipChange::Add { id: 2, address };
     let unfinished = group.handle(1).change(add, std::time::Duration::from_secs(2)).await;
     assert_eq!(unfinished, Err(GroupError::Unfinished));
@@ -248,8 +251,8 @@ async fn a_learner_that_never_comes_has_no_vote_and_can_be_given_up() {
 }
 
 #[tokio::test]
-async fn the_group_is_seen_through_any_replica() {
-    let group = Group::started(3, calm).await;
+async fn group_status_and_transfer_work_through_follower() {
+    let group = Group::started(3, slow_elections).await;
     let (leader, follower) = (group.leader().await, group.follower().await);
     group.propose(leader, "something").await;
     let seen = group.handle(follower).group(WAIT_TIMEOUT).await;

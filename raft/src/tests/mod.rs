@@ -2,7 +2,6 @@
 
 mod availability;
 mod bootstrap;
-mod by_hand;
 mod catching_up;
 mod durability;
 mod golden;
@@ -11,3 +10,4 @@ mod members;
 mod parsers;
 mod pitfalls;
 mod refusals;
+mod stepped;

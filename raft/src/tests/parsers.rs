@@ -47,11 +47,11 @@ pub(super) fn message(kind: MessageType) -> RaftMessage {
     } else {
         message.set_entries(vec![entry(7)].into());
     }
-    RaftMessage::from_raft(message).expect("a kind that travels")
+    RaftMessage::from_raft(message).expect("the message kind can be sent to peers")
 }
 
 #[test]
-fn messages_of_a_peer() {
+fn raft_peer_messages() {
     let blob = || Blob(Bytes::from_static(b"a command"));
     let raft = [MessageType::MsgAppend, MessageType::MsgReadIndex, MessageType::MsgSnapshot];
     let mut messages: Vec<PeerMessage> = raft.map(message).map(PeerMessage::Raft).into();
@@ -91,13 +91,13 @@ fn messages_of_a_peer() {
 
 /// Fuzzes `OpenLink`, the first message that a connecting replica sends.
 #[test]
-fn what_a_link_is_for() {
+fn link_purpose_messages() {
     let open = OpenLink { from: 300, purpose: LinkPurpose::Snapshot, address: Some(ADDRESS) };
     Fuzz::new([codec::encode(&open)]).run(|input| codec::decode::<OpenLink>(input, LIMIT));
 }
 
 #[test]
-fn offers_of_snapshots() {
+fn snapshot_offers() {
     let offer = SnapshotOffer { message: message(MessageType::MsgSnapshot), length: 1 << 30 };
     Fuzz::new([codec::encode(&offer)]).run(|input| -> Result<(), CodecError> {
         let offer: SnapshotOffer = codec::decode(input, LIMIT)?;
@@ -113,7 +113,7 @@ fn seal_as(sealed: &[u8], payload: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn entries_of_the_log() {
+fn raft_log_entries() {
     let commands = vec![Blob(Bytes::from_static(b"one")), Blob(Bytes::new())];
     let sealed = Batch { time_ms: 300, commands }.encode();
     let seed = sealed[8..].to_vec();
@@ -122,17 +122,17 @@ fn entries_of_the_log() {
 
 /// Fuzzes memberships in log entries, and their conversion for raft-rs.
 #[test]
-fn members_in_the_log() {
+fn logged_membership_records() {
     let (before, sealed) = (members(), members().encode());
     Fuzz::new([sealed[8..].to_vec()]).run(|input| -> Result<(), MembersError> {
         let read = Members::decode(&seal_as(&sealed, input))?;
-        let _ = (read.conf_state(), before.change_to(&read), read.next(|_| true));
+        let _ = (read.conf_state(), before.change_to(&read), read.next_step(|_| true));
         Ok(())
     });
 }
 
 #[test]
-fn the_state_of_a_log() {
+fn raft_log_state_records() {
     let position = Position { index: 300, term: 2 };
     let state = Durable {
         cell: "cell-1".into(),
@@ -151,14 +151,14 @@ fn the_state_of_a_log() {
 }
 
 #[test]
-fn headers_of_snapshots() {
+fn snapshot_headers() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(directory.path().to_owned()).unwrap();
     let position = Position { index: 7, term: 2 };
     snapshots.write(position, &Members::default(), 99, b"state").unwrap();
     let path = snapshots.path(position);
-    let whole = fs::read(&path).unwrap();
-    let header = &whole[4..whole.len() - b"state".len()];
+    let file_bytes = fs::read(&path).unwrap();
+    let header = &file_bytes[4..file_bytes.len() - b"state".len()];
     Fuzz::new([header[8..].to_vec()]).run(|input| {
         let header = seal_as(header, input);
         let length = u32::try_from(header.len()).unwrap().to_le_bytes();

@@ -9,8 +9,8 @@
 //! | a joint configuration is left automatically, or never | `crate::members::tests`, `members::replacement_survives_…` |
 //! | a follower waits forever for a lost snapshot | `interrupted_snapshot_transfer_…` |
 //! | uncommitted entries use unbounded memory | `leader_without_followers_…` |
-//! | a second snapshot arrives before the first is on disk | `by_hand::consecutive_snapshots_…` |
-//! | compaction follows the commit index instead of the followers' logs | `by_hand::compaction_retains_…` |
+//! | a second snapshot arrives before the first is on disk | `stepped::consecutive_snapshots_…` |
+//! | compaction follows the commit index instead of the followers' logs | `stepped::compaction_retains_…` |
 //! | raft-rs silently forwards or drops proposals | `crate::core::proposals` |
 //! | raft-rs silently drops reads | `crate::core::reads` |
 //! | a paused leader's lease does not expire | `paused_leader_…` |
@@ -82,7 +82,7 @@ fn write(node: &mut RawNode<RaftStorage>) {
 /// On a replica that is not in the snapshot's membership, raft-rs would discard the snapshot and
 /// request it again forever.
 #[test]
-fn a_snapshot_is_not_offered_to_a_replica_that_it_does_not_know() {
+fn snapshot_is_not_offered_to_replica_outside_snapshot_membership() {
     let storage = storage(&durable(3, Some(Position { index: 9, term: 2 })));
     assert_eq!(storage.snapshot(0, 3).unwrap().get_metadata().index, 9);
     let refused = storage.snapshot(0, 4);
@@ -90,7 +90,7 @@ fn a_snapshot_is_not_offered_to_a_replica_that_it_does_not_know() {
 }
 
 #[test]
-fn a_learner_that_is_added_again_gets_no_snapshot_from_its_first_time() {
+fn readded_learner_gets_no_snapshot_from_earlier_membership() {
     let mut state = durable(3, Some(Position { index: 9, term: 2 }));
     state.members.learners.insert(4);
     state.members.addresses.insert(4, ([127, 0, 0, 1], 7004).into());
@@ -105,7 +105,7 @@ fn a_learner_that_is_added_again_gets_no_snapshot_from_its_first_time() {
 /// Otherwise a joining replica would replay the log from its first entry, which does not contain
 /// the initial membership.
 #[test]
-fn a_log_that_was_never_shortened_still_begins_with_a_snapshot_for_who_joins() {
+fn joining_replica_needs_snapshot_even_if_log_is_uncompacted() {
     let storage = storage(&durable(3, None));
     let refused = storage.entries(1, 2, None, GetEntriesContext::empty(false));
     assert_eq!(refused, Err(Error::Store(StorageError::Compacted)));
@@ -113,23 +113,23 @@ fn a_log_that_was_never_shortened_still_begins_with_a_snapshot_for_who_joins() {
 
 /// Without a limit, the leader's memory would grow until the process is killed.
 #[test]
-fn a_leader_without_followers_takes_a_bounded_amount() {
+fn leader_without_followers_limits_uncommitted_bytes() {
     let mut node = leader();
-    let mut taken = 0;
+    let mut accepted = 0;
     while node.propose(Vec::new(), vec![0; 1 << 20]).is_ok() {
-        taken += 1;
-        assert!(taken <= 65, "{taken} MiB are uncommitted");
+        accepted += 1;
+        assert!(accepted <= 65, "{accepted} MiB are uncommitted");
     }
-    assert!(taken >= 63, "refused after {taken} MiB already");
+    assert!(accepted >= 63, "refused after {accepted} MiB already");
 }
 
 /// A lease-based read would be stale here, because a paused loop counts no ticks.
 #[tokio::test]
-async fn a_leader_that_was_paused_serves_no_old_state() {
+async fn paused_leader_serves_no_stale_reads() {
     let group = Group::started(3, |_| {}).await;
     let first = group.leader().await;
     group.propose(first, "before").await;
-    let seen = group.seen[&first].clone();
+    let seen = group.probes[&first].clone();
     seen.gate.shut();
     let handle = group.handle(first).clone();
     // Applying this command blocks the leader's loop.
@@ -143,7 +143,7 @@ async fn a_leader_that_was_paused_serves_no_old_state() {
     tokio::task::yield_now().await;
     seen.gate.open();
     reading.await.unwrap().unwrap();
-    assert!(group.seen_now(first).contains(&"meanwhile".to_owned()));
+    assert!(group.applied_commands(first).contains(&"meanwhile".to_owned()));
 }
 
 /// A log whose appends block while its gate is shut.
@@ -183,7 +183,7 @@ impl LogStore for GatedLog {
 /// The leader's loop keeps sending heartbeats, so no follower starts an election. The leader must
 /// transfer leadership itself, and the group must make progress while the disk still hangs.
 #[tokio::test]
-async fn a_leader_whose_disk_hangs_stalls_no_tick_and_lets_another_lead() {
+async fn leader_with_hung_disk_keeps_ticking_and_transfers_leadership() {
     let mut group = Group::new(3, |_| {});
     let log = Arc::new(GatedLog::default());
     let (options, tls) = (group.options(1), group.tls(Peer::Scheduler, "1"));
@@ -223,32 +223,32 @@ async fn a_leader_whose_disk_hangs_stalls_no_tick_and_lets_another_lead() {
 
 /// raft-rs sends nothing to a follower until the outcome of its snapshot transfer is reported.
 #[tokio::test]
-async fn a_snapshot_that_was_lost_on_its_way_is_sent_again() {
+async fn interrupted_snapshot_transfer_is_retried() {
     let mut group = Group::started(3, |options| {
         options.snapshot_every = 20;
         options.snapshot_trailing = 2;
         options.snapshot_bytes_per_second = 400_000;
     })
     .await;
-    let late = group.follower().await;
-    group.crash(late).await;
+    let lagging = group.follower().await;
+    group.crash(lagging).await;
     let leader = group.leader().await;
     for _ in 0..60 {
         group.propose(leader, &"z".repeat(20_000)).await;
     }
-    group.start(late).await;
-    let snapshots = group.options(late).directory.join("snapshots");
-    let half_there = || {
+    group.start(lagging).await;
+    let snapshots = group.options(lagging).directory.join("snapshots");
+    let is_transfer_started = || {
         let files = std::fs::read_dir(&snapshots).unwrap().flatten();
         let mut names = files.map(|file| file.file_name().to_string_lossy().into_owned());
         names.any(|name| name.ends_with(".incoming"))
     };
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !half_there() {
+    while !is_transfer_started() {
         assert!(Instant::now() < deadline, "no snapshot comes");
         tokio::task::yield_now().await;
     }
-    group.crash(late).await;
-    group.start(late).await;
-    assert_eq!(group.read(late).await.len(), 60);
+    group.crash(lagging).await;
+    group.start(lagging).await;
+    assert_eq!(group.read(lagging).await.len(), 60);
 }

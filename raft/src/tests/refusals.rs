@@ -13,7 +13,7 @@ use crate::log::{EngineLog, LogError, LogStore, SimulatedDisk};
 use crate::{ProposeError, Replica, ReplicaId, StartError, Urgency};
 
 #[tokio::test]
-async fn a_certificate_of_another_replica_or_role_cannot_start() {
+async fn start_fails_with_certificate_of_other_replica_or_role() {
     let mut group = Group::new(3, |_| {});
     for tls in [group.tls(Peer::Scheduler, "2"), group.tls(Peer::Node, "1")] {
         let (options, journal) = (group.options(1), group.journal(1));
@@ -24,7 +24,7 @@ async fn a_certificate_of_another_replica_or_role_cannot_start() {
 }
 
 #[tokio::test]
-async fn a_directory_of_another_replica_is_refused() {
+async fn start_fails_with_directory_of_other_replica() {
     let mut group = Group::started(3, |_| {}).await;
     group.crash_all().await;
     group.tune = |options| options.directory.set_file_name("replica-2");
@@ -33,7 +33,7 @@ async fn a_directory_of_another_replica_is_refused() {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_refused_at_the_start() {
+async fn start_fails_with_damaged_snapshot() {
     let mut group = Group::started(1, |options| options.snapshot_every = 5).await;
     for number in 0..20 {
         group.propose(1, &number.to_string()).await;
@@ -51,22 +51,22 @@ async fn a_damaged_snapshot_is_refused_at_the_start() {
 }
 
 #[tokio::test]
-async fn a_node_is_turned_away_at_the_raft_door() {
+async fn raft_listener_rejects_node_certificate() {
     let group = Group::started(1, |_| {}).await;
     let node = group.tls(Peer::Node, "n1");
     let address = group.options(1).listen;
     let hello = Hello { protocol_min: 1, protocol_max: 1, build: "test".into(), features: vec![] };
     // In TLS 1.3, the client learns of the rejection only after its own handshake has finished.
-    let met = async {
+    let handshake = async {
         let (mut link, _) = node.connect(address, Peer::Scheduler).await?;
         link.hello(&hello).await
     };
-    assert!(met.await.is_err());
+    assert!(handshake.await.is_err());
     group.propose(1, "the group goes on").await;
 }
 
 #[tokio::test]
-async fn a_log_that_lost_what_was_synced_is_refused_and_stays_as_it_is() {
+async fn corrupt_synced_log_is_rejected_and_left_unchanged() {
     let mut group = Group::started(1, |_| {}).await;
     for number in 0..20 {
         group.propose(1, &number.to_string()).await;
@@ -90,18 +90,18 @@ async fn a_log_that_lost_what_was_synced_is_refused_and_stays_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_ends_the_process_and_acknowledges_nothing() {
+async fn failed_sync_is_fatal_and_command_is_not_acknowledged() {
     let mut group = Group::new(1, |_| {});
-    let (disk, names) = (SimulatedDisk::new(1), tempfile::tempdir().unwrap());
+    let (disk, log_directory) = (SimulatedDisk::new(1), tempfile::tempdir().unwrap());
     let (options, tls) = (group.options(1), group.tls(Peer::Scheduler, "1"));
     let journal = group.journal(1);
     let metrics = RaftMetrics::register(&Registry::new()).unwrap();
-    let told = Arc::new(Mutex::new(Vec::new()));
+    let fatal_messages = Arc::new(Mutex::new(Vec::new()));
     let fatal = {
-        let told = told.clone();
-        Arc::new(move |message: &str| told.lock().unwrap().push(message.to_owned()))
+        let fatal_messages = fatal_messages.clone();
+        Arc::new(move |message: &str| fatal_messages.lock().unwrap().push(message.to_owned()))
     };
-    let log = EngineLog::open_on(Arc::new(disk.files()), names.path(), &options).unwrap();
+    let log = EngineLog::open_on(Arc::new(disk.files()), log_directory.path(), &options).unwrap();
     let store: Arc<dyn LogStore> = Arc::new(log);
     let started = Replica::start_with(options, tls, journal, metrics, Some(store), fatal);
     let handle = started.await.unwrap();
@@ -109,27 +109,32 @@ async fn a_failed_sync_ends_the_process_and_acknowledges_nothing() {
     disk.fail_sync();
     let outcome = handle.propose(b"broken".to_vec(), Duration::from_secs(3)).await;
     assert_eq!(outcome, Err(ProposeError::Unknown));
-    assert_eq!(group.seen_now(1), ["whole"]);
-    let told = told.lock().unwrap().clone();
-    assert!(told.len() == 1 && told[0].contains("input/output error"), "{told:?}");
+    assert_eq!(group.applied_commands(1), ["whole"]);
+    let fatal_messages = fatal_messages.lock().unwrap().clone();
+    assert!(
+        fatal_messages.len() == 1 && fatal_messages[0].contains("input/output error"),
+        "{fatal_messages:?}"
+    );
 }
 
 /// The followers would stop once their disks are full, and the leader cannot continue alone.
 #[tokio::test]
-async fn wishes_are_refused_while_the_disks_of_most_others_are_nearly_full() {
+async fn deferrable_commands_are_refused_while_followers_are_low_on_space() {
     let group = Group::started(3, |_| {}).await;
     let leader = group.leader().await;
     let handle = group.handle(leader);
-    let wish = || handle.propose_as(Urgency::Wish, b"wish".to_vec(), WAIT_TIMEOUT);
+    let propose_deferrable = || handle.propose_as(Urgency::Wish, b"wish".to_vec(), WAIT_TIMEOUT);
     let others: Vec<ReplicaId> = (1..=3).filter(|id| *id != leader).collect();
     for low in [true, false] {
         others.iter().for_each(|id| group.handle(*id).set_low_space(low));
-        let as_wanted = async {
-            while (wish().await == Err(ProposeError::LowSpace)) != low {
+        let is_propagated = async {
+            while (propose_deferrable().await == Err(ProposeError::LowSpace)) != low {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(WAIT_TIMEOUT, as_wanted).await.expect("the leader hears of it");
+        tokio::time::timeout(WAIT_TIMEOUT, is_propagated)
+            .await
+            .expect("the leader receives the disk space reports");
         assert!(handle.propose_as(Urgency::Need, b"need".to_vec(), WAIT_TIMEOUT).await.is_ok());
     }
 }

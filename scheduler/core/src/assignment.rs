@@ -21,8 +21,8 @@ const SIGKILL: u8 = 9;
 pub fn assignment_for(fleet: &Fleet, host: HostId) -> Assignment {
     let mut vms: BTreeMap<ContainerId, VmOrder> =
         fleet.containers_on(host).filter_map(|vm| order(fleet, host, vm)).collect();
-    let coming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
-    vms.extend(coming.filter_map(|vm| migration_order(fleet, host, vm)));
+    let incoming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
+    vms.extend(incoming.filter_map(|vm| migration_order(fleet, host, vm)));
     // If the container has returned to this host, its orphaned disk is discarded only after it
     // leaves again.
     for (id, order) in orphaned_disks(fleet, host) {
@@ -40,9 +40,10 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
     // After a restore, a disk recorded as orphaned may turn out to be the VM's current delta disk.
     let is_in_use =
         |id, datastore| fleet.container(id).and_then(|vm| vm.datastore) == Some(datastore);
-    let reached =
+    let reachable =
         fleet.leftovers_on(host).filter(move |(id, on)| reaches(*on) && !is_in_use(*id, *on));
-    reached.map(|(id, datastore)| (id, VmOrder { epoch: Epoch(0), datastore, want: Want::Discard }))
+    reachable
+        .map(|(id, datastore)| (id, VmOrder { epoch: Epoch(0), datastore, want: Want::Discard }))
 }
 
 /// Returns the order for the source or target host of a live migration. It overrides any other
@@ -73,8 +74,8 @@ fn migration_order(
 }
 
 fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, VmOrder)> {
-    if let Some(passage) = migration_order(fleet, host, vm) {
-        return Some(passage);
+    if let Some(migration) = migration_order(fleet, host, vm) {
+        return Some(migration);
     }
     let want = match &vm.state {
         VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {
@@ -133,14 +134,14 @@ fn image_datastore(
     fleet: &Fleet,
     host: &berth_model::Host,
     vm: &ContainerVm,
-    own: DatastoreId,
+    delta_datastore: DatastoreId,
 ) -> DatastoreId {
-    let Some(holding) = fleet.image_datastores(vm) else { return own };
-    if holding.contains(&own) {
-        return own;
+    let Some(with_image) = fleet.image_datastores(vm) else { return delta_datastore };
+    if with_image.contains(&delta_datastore) {
+        return delta_datastore;
     }
-    let reached = holding.iter().find(|id| host.facts.datastores.contains_key(*id));
-    reached.or(holding.first()).copied().unwrap_or(own)
+    let reachable = with_image.iter().find(|id| host.facts.datastores.contains_key(*id));
+    reachable.or(with_image.first()).copied().unwrap_or(delta_datastore)
 }
 
 #[cfg(test)]
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn an_assignment_says_what_to_run_stop_and_discard_on_that_host_alone() {
+    fn assignment_has_run_stop_and_discard_orders_for_one_host() {
         let mut cell = Cell::shared(2);
         cell.run(1, 1);
         cell.start(2, 1);
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_base_disk_is_read_beside_the_delta_or_where_the_host_reaches_it() {
+    fn base_disk_prefers_delta_datastore_then_lowest_reachable_id() {
         let mut cell = Cell::shared(0);
         cell.host(1, facts(1, "main", &[101, 102, 103]));
         cell.apply(new_image(&[], 102)).unwrap();
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_stands_even_if_the_host_lost_its_datastores() {
+    fn run_order_remains_after_host_loses_its_datastores() {
         let mut cell = Cell::shared(1);
         cell.run(1, 1);
         cell.host(1, facts(1, "main", &[]));
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_whose_assignment_changed_are_named_and_no_others() {
+    fn hosts_changed_since_lists_only_changed_assignments() {
         let mut cell = Cell::shared(3);
         let since = cell.index;
         cell.start(1, 2);

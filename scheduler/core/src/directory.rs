@@ -20,12 +20,12 @@ use std::sync::Arc;
 /// The directory that a host was last sent.
 #[derive(Clone, Debug)]
 pub struct SentDirectory {
-    seen: NetworkLocations,
-    place: PortScope,
+    locations: NetworkLocations,
+    scope: PortScope,
     /// The clusters whose switch addresses the host was sent.
     peers: BTreeSet<ClusterId>,
     /// The networks that the host's container VMs are attached to.
-    on: BTreeSet<NetworkId>,
+    networks: BTreeSet<NetworkId>,
 }
 
 /// Determines which published ports a host is sent.
@@ -59,20 +59,20 @@ pub fn directory_for(
     sent: &mut Option<SentDirectory>,
 ) -> Option<DirectoryUpdate> {
     let seen = fleet.network_locations();
-    let place = PortScope::of(fleet, &seen, host)?;
-    let peers = peer_clusters(&seen, place.cluster);
-    let now = SentDirectory { seen, place, peers, on: networks_on(fleet, host) };
-    let before = sent.take().filter(|sent| sent.place == place);
-    let whole = before.is_none();
-    let nothing = || SentDirectory {
-        seen: NetworkLocations::default(),
-        place,
+    let scope = PortScope::of(fleet, &seen, host)?;
+    let peers = peer_clusters(&seen, scope.cluster);
+    let now = SentDirectory { locations: seen, scope, peers, networks: networks_on(fleet, host) };
+    let before = sent.take().filter(|sent| sent.scope == scope);
+    let is_full = before.is_none();
+    let empty = || SentDirectory {
+        locations: NetworkLocations::default(),
+        scope,
         peers: BTreeSet::new(),
-        on: BTreeSet::new(),
+        networks: BTreeSet::new(),
     };
-    let before = before.unwrap_or_else(nothing);
+    let before = before.unwrap_or_else(empty);
     let update = DirectoryUpdate {
-        whole,
+        whole: is_full,
         networks: networks(&before, &now),
         neighbours: neighbours(&before, &now),
         ports: ports(&before, &now),
@@ -80,8 +80,8 @@ pub fn directory_for(
         addresses: addresses(&before, &now),
     };
     *sent = Some(now);
-    let nothing_new = DirectoryUpdate { whole, ..DirectoryUpdate::default() };
-    (whole || update != nothing_new).then_some(update)
+    let nothing_new = DirectoryUpdate { whole: is_full, ..DirectoryUpdate::default() };
+    (is_full || update != nothing_new).then_some(update)
 }
 
 /// Returns the hosts whose directory may have changed since `seen`, and updates `seen`. Hosts that
@@ -92,34 +92,34 @@ pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<H
     if changes(&before.addresses, &now.addresses).next().is_some() {
         return fleet.hosts().map(|host| host.id).collect();
     }
-    let clusters = clusters_concerned(&before, &now);
+    let clusters = affected_clusters(&before, &now);
     let members = clusters.into_iter().flat_map(|cluster| fleet.hosts_of(cluster));
     let members = members.map(|host| host.id);
     let neighbours = changes(&before.neighbours, &now.neighbours).map(|((network, _), _)| network);
     let networks = changes(&before.networks, &now.networks).map(|(network, _)| network);
     let changed: BTreeSet<NetworkId> = neighbours.chain(networks).collect();
     let users = changed.into_iter().flat_map(|network| fleet.network_users(network));
-    let ends = users.flat_map(|vm| {
+    let vm_hosts = users.flat_map(|vm| {
         let target = fleet.migration_of(vm.id).map(|migration| migration.to);
         vm.state.charged().map(|(host, _)| host).into_iter().chain(target)
     });
-    ends.chain(members).collect()
+    vm_hosts.chain(members).collect()
 }
 
 /// Returns the clusters whose published ports or peer switches have changed.
-fn clusters_concerned(before: &NetworkLocations, now: &NetworkLocations) -> BTreeSet<ClusterId> {
+fn affected_clusters(before: &NetworkLocations, now: &NetworkLocations) -> BTreeSet<ClusterId> {
     let mut scopes = BTreeSet::new();
     for (port, new) in changes(&before.published, &now.published) {
         let both = [before.published.get(&port), new].into_iter().flatten();
         scopes.extend(both.map(|published| &published.served_by));
     }
     let mut clusters = clusters_in(now, scopes.into_iter());
-    let mut switched = BTreeSet::new();
+    let mut changed_switches = BTreeSet::new();
     for (host, new) in changes(&before.switches, &now.switches) {
         let both = [before.switches.get(&host), new].into_iter().flatten();
-        switched.extend(both.map(|(cluster, _)| *cluster));
+        changed_switches.extend(both.map(|(cluster, _)| *cluster));
     }
-    clusters.extend(switched.into_iter().flat_map(|cluster| peer_clusters(now, cluster)));
+    clusters.extend(changed_switches.into_iter().flat_map(|cluster| peer_clusters(now, cluster)));
     for (cluster, new) in changes(&before.clusters, &now.clusters) {
         let old = before.clusters.get(&cluster).is_some_and(serves_alone);
         if old != new.is_some_and(serves_alone) {
@@ -155,8 +155,8 @@ fn serves_alone(cluster: &Arc<Cluster>) -> bool {
 }
 
 fn networks_on(fleet: &Fleet, host: HostId) -> BTreeSet<NetworkId> {
-    let coming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
-    let here = fleet.placed_on(host).chain(coming);
+    let incoming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
+    let here = fleet.placed_on(host).chain(incoming);
     let networks = here.flat_map(|vm| {
         let nics =
             vm.spec.network.attachments().into_iter().flat_map(|attachments| &attachments.nics);
@@ -166,32 +166,33 @@ fn networks_on(fleet: &Fleet, host: HostId) -> BTreeSet<NetworkId> {
 }
 
 fn networks(before: &SentDirectory, now: &SentDirectory) -> Vec<(NetworkId, Option<Box<Network>>)> {
-    let left = before.on.difference(&now.on).map(|id| (*id, None));
-    let there = now.on.iter().filter_map(|id| {
-        let network = now.seen.networks.get(id)?;
-        let known = before.seen.networks.get(id).filter(|_| before.on.contains(id));
+    let left = before.networks.difference(&now.networks).map(|id| (*id, None));
+    let changed = now.networks.iter().filter_map(|id| {
+        let network = now.locations.networks.get(id)?;
+        let known = before.locations.networks.get(id).filter(|_| before.networks.contains(id));
         (known != Some(network)).then(|| (*id, Some(Box::new(Network::clone(network)))))
     });
-    left.chain(there).collect()
+    left.chain(changed).collect()
 }
 
 fn neighbours(
     before: &SentDirectory,
     now: &SentDirectory,
 ) -> Vec<((NetworkId, Ipv4Addr), Option<Neighbour>)> {
-    let mut news = Vec::new();
-    for network in before.on.difference(&now.on) {
-        news.extend(all_on(&before.seen, *network).map(|(key, _)| (key, None)));
+    let mut updates = Vec::new();
+    for network in before.networks.difference(&now.networks) {
+        updates.extend(all_on(&before.locations, *network).map(|(key, _)| (key, None)));
     }
-    for network in now.on.difference(&before.on) {
-        let all = all_on(&now.seen, *network);
-        news.extend(all.map(|(key, neighbour)| (key, Some(Neighbour::clone(neighbour)))));
+    for network in now.networks.difference(&before.networks) {
+        let all = all_on(&now.locations, *network);
+        updates.extend(all.map(|(key, neighbour)| (key, Some(Neighbour::clone(neighbour)))));
     }
-    let changed = changes(&before.seen.neighbours, &now.seen.neighbours);
-    let stays = |network: &NetworkId| before.on.contains(network) && now.on.contains(network);
+    let changed = changes(&before.locations.neighbours, &now.locations.neighbours);
+    let stays =
+        |network: &NetworkId| before.networks.contains(network) && now.networks.contains(network);
     let changed = changed.filter(|((network, _), _)| stays(network));
-    news.extend(changed.map(|(key, new)| (key, new.map(|new| Neighbour::clone(new)))));
-    news
+    updates.extend(changed.map(|(key, new)| (key, new.map(|new| Neighbour::clone(new)))));
+    updates
 }
 
 fn all_on(
@@ -203,45 +204,49 @@ fn all_on(
 }
 
 fn ports(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostPort, Option<PortTarget>)> {
-    let changed = changes(&before.seen.published, &now.seen.published);
-    let news = changed.filter_map(|(port, new)| {
-        let old = now.place.target(before.seen.published.get(&port));
-        let new = now.place.target(new);
+    let changed = changes(&before.locations.published, &now.locations.published);
+    let updates = changed.filter_map(|(port, new)| {
+        let old = now.scope.target(before.locations.published.get(&port));
+        let new = now.scope.target(new);
         (old != new).then_some((port, new))
     });
-    news.collect()
+    updates.collect()
 }
 
 fn hosts(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<SwitchAddress>)> {
     let switch = |sent: &SentDirectory, host: HostId| {
-        let (cluster, switch) = sent.seen.switches.get(&host)?;
+        let (cluster, switch) = sent.locations.switches.get(&host)?;
         sent.peers.contains(cluster).then_some(*switch)
     };
-    let changed = changes(&before.seen.switches, &now.seen.switches);
+    let changed = changes(&before.locations.switches, &now.locations.switches);
     let mut hosts: BTreeSet<HostId> = changed.map(|(host, _)| host).collect();
     if before.peers != now.peers {
-        hosts.extend(now.seen.switches.keys());
+        hosts.extend(now.locations.switches.keys());
     }
-    let news = hosts.into_iter().map(|host| (host, switch(now, host)));
-    news.filter(|(host, new)| switch(before, *host) != *new).collect()
+    let updates = hosts.into_iter().map(|host| (host, switch(now, host)));
+    updates.filter(|(host, new)| switch(before, *host) != *new).collect()
 }
 
 /// Returns the changed host addresses. A switch needs them only to block traffic from guests to
 /// hosts, so a host without guests on a network receives none.
 fn addresses(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<HostAddresses>)> {
     let needed = |sent: &SentDirectory| {
-        if sent.on.is_empty() { OrdMap::new() } else { sent.seen.addresses.clone() }
+        if sent.networks.is_empty() { OrdMap::new() } else { sent.locations.addresses.clone() }
     };
     let (old, new) = (needed(before), needed(now));
-    let moved = changes(&before.seen.switches, &now.seen.switches).map(|(host, _)| host);
+    let moved = changes(&before.locations.switches, &now.locations.switches).map(|(host, _)| host);
     let changed = changes(&old, &new).map(|(host, _)| host);
     let hosts: BTreeSet<HostId> = changed.chain(moved.filter(|it| new.contains_key(it))).collect();
     // VXLAN is not encrypted, so traffic between clusters always takes the tunnel.
-    let shown = |host: HostId, addresses: &HostAddresses| {
-        let is_near = now.seen.switches.get(&host).is_some_and(|it| it.0 == now.place.cluster);
-        HostAddresses { all: addresses.all.clone(), vxlan: addresses.vxlan.filter(|_| is_near) }
+    let visible = |host: HostId, addresses: &HostAddresses| {
+        let in_same_cluster =
+            now.locations.switches.get(&host).is_some_and(|it| it.0 == now.scope.cluster);
+        HostAddresses {
+            all: addresses.all.clone(),
+            vxlan: addresses.vxlan.filter(|_| in_same_cluster),
+        }
     };
-    hosts.into_iter().map(|host| (host, new.get(&host).map(|it| shown(host, it)))).collect()
+    hosts.into_iter().map(|host| (host, new.get(&host).map(|it| visible(host, it)))).collect()
 }
 
 /// Returns each changed key with its new value, or with `None` if the key was removed.
@@ -276,61 +281,66 @@ mod tests {
     #[derive(Default)]
     struct Switch {
         sent: Option<SentDirectory>,
-        told: Directory,
+        directory: Directory,
     }
 
     impl Switch {
         /// Applies the next incremental update and checks the result against the full directory.
         /// Returns the counts of networks, neighbours, ports, hosts and host addresses, or `None`
         /// if there was no update.
-        fn tell(&mut self, cell: &Cell, host: u8) -> Option<[usize; 5]> {
+        fn sync(&mut self, cell: &Cell, host: u8) -> Option<[usize; 5]> {
             let update = directory_for(&cell.fleet, host_id(host), &mut self.sent);
-            let is_told = update.is_some();
-            update.into_iter().for_each(|update| self.told.update(update));
-            let mut whole = Directory::default();
-            whole.update(directory_for(&cell.fleet, host_id(host), &mut None).unwrap());
-            assert_eq!(self.told, whole);
-            let Directory { networks, neighbours, ports, hosts, addresses } = whole;
+            let was_updated = update.is_some();
+            update.into_iter().for_each(|update| self.directory.update(update));
+            let mut full = Directory::default();
+            full.update(directory_for(&cell.fleet, host_id(host), &mut None).unwrap());
+            assert_eq!(self.directory, full);
+            let Directory { networks, neighbours, ports, hosts, addresses } = full;
             let known = [networks.len(), neighbours.len(), ports.len(), hosts.len()];
-            is_told.then_some([known[0], known[1], known[2], known[3], addresses.len()])
+            was_updated.then_some([known[0], known[1], known[2], known[3], addresses.len()])
         }
     }
 
     #[test]
-    fn a_host_hears_of_the_networks_that_it_has_and_of_all_ports_and_hosts_of_its_cluster() {
+    fn host_receives_own_networks_and_all_cluster_ports_and_hosts() {
         let mut cell = limited_to_main(2);
         cell.host(3, switched(3, facts(3, "side", &[100])));
         let mut switches = [Switch::default(), Switch::default(), Switch::default()];
-        let mut tell = |cell: &Cell| [1, 2, 3].map(|n| switches[n - 1].tell(cell, n as u8));
+        let mut sync = |cell: &Cell| [1, 2, 3].map(|n| switches[n - 1].sync(cell, n as u8));
         let alone = Some([0, 0, 0, 1, 0]);
-        assert_eq!(tell(&cell), [Some([0, 0, 0, 2, 0]), Some([0, 0, 0, 2, 0]), alone]);
-        assert_eq!(tell(&cell), [None; 3]);
+        assert_eq!(sync(&cell), [Some([0, 0, 0, 2, 0]), Some([0, 0, 0, 2, 0]), alone]);
+        assert_eq!(sync(&cell), [None; 3]);
         cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));
         cell.create_spec(2, 100, attached(vec![nic(2)], Vec::new()));
         cell.start(1, 1);
         let epoch = cell.run(2, 2);
-        assert_eq!(tell(&cell), [Some([1, 1, 1, 2, 3]), Some([1, 1, 1, 2, 3]), None]);
+        assert_eq!(sync(&cell), [Some([1, 1, 1, 2, 3]), Some([1, 1, 1, 2, 3]), None]);
         let nic = Box::new(nic(1));
         cell.apply(CommandBody::ConnectContainer { id: vm_id(2), nic }).unwrap();
-        assert_eq!(tell(&cell), [Some([1, 2, 1, 2, 3]), Some([2, 3, 1, 2, 3]), None]);
+        assert_eq!(sync(&cell), [Some([1, 2, 1, 2, 3]), Some([2, 3, 1, 2, 3]), None]);
         cell.exited(2, 2, epoch, 0);
-        assert_eq!(tell(&cell), [Some([1, 1, 1, 2, 3]), Some([0, 0, 1, 2, 0]), None]);
+        assert_eq!(sync(&cell), [Some([1, 1, 1, 2, 3]), Some([0, 0, 1, 2, 0]), None]);
         // A host that moves to another cluster receives that cluster's ports instead.
         cell.host(2, switched(2, facts(2, "side", &[100])));
         let other = Some([0, 0, 0, 2, 0]);
-        assert_eq!(tell(&cell), [Some([1, 1, 1, 1, 3]), other, other]);
+        assert_eq!(sync(&cell), [Some([1, 1, 1, 1, 3]), other, other]);
     }
 
     #[test]
-    fn ports_that_are_served_where_they_lead_are_known_to_all_hosts_of_the_cluster() {
+    fn locally_served_ports_are_sent_to_all_cluster_hosts() {
         let mut cell = Cell::with_networks(2);
         cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));
         cell.run(1, 1);
         let mut switches = [Switch::default(), Switch::default()];
         let mut ports = |cell: &Cell| {
             [1, 2].map(|n| {
-                switches[n - 1].tell(cell, n as u8);
-                switches[n - 1].told.ports.values().map(|target| target.alone).collect::<Vec<_>>()
+                switches[n - 1].sync(cell, n as u8);
+                switches[n - 1]
+                    .directory
+                    .ports
+                    .values()
+                    .map(|target| target.alone)
+                    .collect::<Vec<_>>()
             })
         };
         assert_eq!(ports(&cell), [[false], [false]]);
@@ -349,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn those_are_concerned_who_share_a_network_and_a_cluster_by_its_ports_and_hosts() {
+    fn changes_affect_only_hosts_sharing_the_network_or_cluster() {
         let mut cell = limited_to_main(3);
         cell.host(5, switched(5, facts(5, "side", &[100])));
         let mut seen = cell.fleet.network_locations();

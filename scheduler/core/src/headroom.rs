@@ -80,17 +80,17 @@ mod tests {
     }
 
     #[test]
-    fn headroom_is_what_the_survivors_have_left_and_hosts_out_of_service_add_nothing() {
+    fn headroom_counts_only_surviving_hosts_in_service() {
         let mut cell = Cell::guarded(3);
         cell.run_labelled(1, 1, 100, "");
         let host = cell.fleet.host(host_id(1)).unwrap();
-        let each = i64::try_from(cell.fleet.limit_of_host(host).memory.0).unwrap();
+        let host_limit = i64::try_from(cell.fleet.limit_of_host(host).memory.0).unwrap();
         let used = i64::try_from(cell.fleet.load_of_host(host).charged.memory.0).unwrap();
         let left = |cell: &Cell| capacity(cell).headroom.unwrap().memory_bytes;
         assert!(used > 0);
-        assert_eq!(left(&cell), 2 * each - used);
+        assert_eq!(left(&cell), 2 * host_limit - used);
         cell.silence(2);
-        assert_eq!(left(&cell), each - used);
+        assert_eq!(left(&cell), host_limit - used);
         let maintenance = CommandBody::SetMaintenance { host: host_id(3), maintenance: true };
         cell.apply_as_system(maintenance).unwrap();
         assert_eq!(left(&cell), -used);

@@ -14,21 +14,21 @@ pub struct Liveness {
     silent_after_ticks: u64,
     now: u64,
     /// Tick of the last heartbeat from each connected host.
-    heard: BTreeMap<HostId, u64>,
+    last_heartbeat: BTreeMap<HostId, u64>,
 }
 
 impl Liveness {
     pub fn new(silent_after_ticks: u64) -> Self {
-        Self { silent_after_ticks, now: 0, heard: BTreeMap::new() }
+        Self { silent_after_ticks, now: 0, last_heartbeat: BTreeMap::new() }
     }
 
     /// Discards all timers and starts a full timeout for each host in `connected`.
     pub fn restart(&mut self, connected: impl IntoIterator<Item = HostId>) {
-        self.heard = connected.into_iter().map(|host| (host, self.now)).collect();
+        self.last_heartbeat = connected.into_iter().map(|host| (host, self.now)).collect();
     }
 
-    pub fn heard(&mut self, host: HostId) {
-        self.heard.insert(host, self.now);
+    pub fn record_heartbeat(&mut self, host: HostId) {
+        self.last_heartbeat.insert(host, self.now);
     }
 
     /// Advances time by one tick and returns the hosts whose timeout has expired. A host is
@@ -38,9 +38,9 @@ impl Liveness {
         self.now += 1;
         let (now, limit) = (self.now, self.silent_after_ticks);
         let mut silent = Vec::new();
-        for (host, heard) in &mut self.heard {
-            if now - *heard > limit {
-                *heard = now;
+        for (host, last_heartbeat) in &mut self.last_heartbeat {
+            if now - *last_heartbeat > limit {
+                *last_heartbeat = now;
                 silent.push(*host);
             }
         }
@@ -50,13 +50,24 @@ impl Liveness {
     /// Returns the hosts that have sent no heartbeat for at least `ticks` ticks and are not yet
     /// recorded as silent.
     pub fn quiet(&self, ticks: u64) -> Vec<HostId> {
-        let quiet = self.heard.iter().filter(|(_, heard)| self.now - **heard >= ticks);
+        let quiet = self
+            .last_heartbeat
+            .iter()
+            .filter(|(_, last_heartbeat)| self.now - **last_heartbeat >= ticks);
         quiet.map(|(host, _)| *host).collect()
     }
 
     /// Stops tracking a host once the fleet has recorded it as silent.
     pub fn forget(&mut self, host: HostId) {
-        self.heard.remove(&host);
+        self.last_heartbeat.remove(&host);
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Liveness {
+    pub fn heard(&mut self, host: HostId) {
+        self.record_heartbeat(host)
     }
 }
 
@@ -73,21 +84,21 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_heard_in_time_is_never_silent() {
+    fn host_with_timely_heartbeats_never_times_out() {
         let mut liveness = Liveness::new(3);
         for _ in 0..10 {
-            liveness.heard(host(1));
+            liveness.record_heartbeat(host(1));
             assert_eq!(ticks(&mut liveness, 3), []);
         }
     }
 
     #[test]
-    fn a_silent_host_is_named_once_a_full_time() {
+    fn silent_host_is_reported_once_per_timeout() {
         let mut liveness = Liveness::new(3);
-        liveness.heard(host(1));
-        liveness.heard(host(2));
+        liveness.record_heartbeat(host(1));
+        liveness.record_heartbeat(host(2));
         assert_eq!(ticks(&mut liveness, 3), []);
-        liveness.heard(host(2));
+        liveness.record_heartbeat(host(2));
         assert_eq!(liveness.tick(), [host(1)]);
         liveness.forget(host(1));
         assert_eq!(ticks(&mut liveness, 2), []);
@@ -97,9 +108,9 @@ mod tests {
     }
 
     #[test]
-    fn an_election_gives_everyone_the_full_time_again() {
+    fn election_resets_timeout_of_every_host() {
         let mut liveness = Liveness::new(3);
-        liveness.heard(host(1));
+        liveness.record_heartbeat(host(1));
         assert_eq!(ticks(&mut liveness, 3), []);
         liveness.restart([host(1), host(2)]);
         assert_eq!(ticks(&mut liveness, 3), []);

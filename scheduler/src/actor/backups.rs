@@ -27,7 +27,7 @@ use tokio::sync::watch;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Tolerated clock skew between replicas, in milliseconds.
-const AHEAD_MS: u64 = 60_000;
+const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Writes backups on schedule until the task is aborted.
 pub(super) async fn run(
@@ -48,20 +48,20 @@ pub(super) async fn run(
         let fleet = reader.newest(CHECK_INTERVAL).await.is_ok().then(|| reader.fleet());
         let (options, counts) = (Arc::clone(&options), metrics.clone());
         let turn = turn_of(id, &members.borrow());
-        let look = move || {
+        let check = move || {
             check_backups(&options, cell, turn, fleet.as_deref(), &counts, last, clock::wall())
         };
-        let mut looking = tokio::task::spawn_blocking(look);
-        let seen = loop {
-            match tokio::time::timeout(CHECK_INTERVAL, &mut looking).await {
-                Ok(seen) => break seen,
+        let mut check_task = tokio::task::spawn_blocking(check);
+        let newest_taken = loop {
+            match tokio::time::timeout(CHECK_INTERVAL, &mut check_task).await {
+                Ok(newest_taken) => break newest_taken,
                 // Keep the age metric current: a network directory can hang for as long as its
                 // server is down.
                 Err(_) => report_age(&metrics, last, clock::wall()),
             }
         };
-        match seen {
-            Ok(seen) => last = seen,
+        match newest_taken {
+            Ok(newest_taken) => last = newest_taken,
             Err(panic) => tracing::error!(%panic, "the backup task panicked"),
         }
         report_age(&metrics, last, clock::wall());
@@ -99,7 +99,7 @@ fn check_backups(
         let directory = directory.display();
         tracing::error!(%error, %directory, "cannot write the backup; retrying shortly");
     }
-    list(directory, cell).map_or(before, |kept| newest(&kept, now))
+    list(directory, cell).map_or(before, |backups| newest(&backups, now))
 }
 
 /// Writes a backup if one is due, and removes expired backups. Without a `fleet`, it only creates
@@ -119,7 +119,7 @@ fn maintain(
         && schedule::is_due(options.every, turn, last, now)
         && let Some(pieces) = backup::write(fleet)
     {
-        clear(directory, cell, now)?;
+        remove_abandoned_drafts(directory, cell, now)?;
         let name = schedule::name(cell, now, fleet.index());
         let written = write(directory, &name, pieces);
         // Remove expired backups even if the write failed, because they may be filling the disk.
@@ -138,13 +138,13 @@ fn maintain(
 
 /// Returns the newest backup's timestamp, ignoring backups dated in the future by a replica with a
 /// fast clock.
-fn newest(kept: &[BackupFile], now: Timestamp) -> Option<Timestamp> {
-    let taken = kept.iter().map(|kept| kept.taken);
-    taken.filter(|taken| taken.0 <= now.0.saturating_add(AHEAD_MS)).max()
+fn newest(backups: &[BackupFile], now: Timestamp) -> Option<Timestamp> {
+    let taken = backups.iter().map(|backups| backups.taken);
+    taken.filter(|taken| taken.0 <= now.0.saturating_add(CLOCK_SKEW_MS)).max()
 }
 
 /// Removes the partial backup files that killed replicas left behind.
-fn clear(directory: &Path, cell: CellId, now: Timestamp) -> io::Result<()> {
+fn remove_abandoned_drafts(directory: &Path, cell: CellId, now: Timestamp) -> io::Result<()> {
     let names = names(directory)?;
     for name in schedule::abandoned(cell, names.iter().map(String::as_str), now) {
         remove(directory, name, "half-written");
@@ -181,22 +181,22 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 
 /// Writes a backup file atomically and returns its size in bytes.
 fn write(directory: &Path, name: &str, pieces: impl Iterator<Item = Vec<u8>>) -> io::Result<u64> {
-    let aside = directory.join(schedule::draft(name));
+    let draft_path = directory.join(schedule::draft(name));
     let write = || {
-        let (mut file, mut bytes) = (File::create(&aside)?, 0);
+        let (mut file, mut bytes) = (File::create(&draft_path)?, 0);
         for piece in pieces {
             file.write_all(&piece)?;
             bytes += piece.len() as u64;
         }
         file.sync_all()?;
-        fs::rename(&aside, directory.join(name))?;
+        fs::rename(&draft_path, directory.join(name))?;
         File::open(directory)?.sync_all()?;
         Ok(bytes)
     };
     let written = write();
     if written.is_err() {
         // Remove the partial file, if any, to free disk space.
-        let _ = fs::remove_file(&aside);
+        let _ = fs::remove_file(&draft_path);
     }
     written
 }
@@ -209,7 +209,7 @@ mod tests {
     const HOUR: u64 = 3_600_000;
 
     #[test]
-    fn backups_come_in_their_time_can_be_read_and_the_old_ones_go() {
+    fn backups_are_written_on_schedule_readable_and_expired() {
         let directory = tempfile::tempdir().unwrap();
         let options = BackupOptions {
             directory: directory.path().join("backups"),
@@ -227,8 +227,8 @@ mod tests {
         };
         assert_eq!([at(0), at(0), at(1), at(2), at(3)], [1, 1, 2, 2, 2]);
         assert_eq!((metrics.written.get(), metrics.removed.get()), (4, 2));
-        for kept in list(&options.directory, cell).unwrap() {
-            let file = File::open(options.directory.join(kept.name)).unwrap();
+        for backup in list(&options.directory, cell).unwrap() {
+            let file = File::open(options.directory.join(backup.name)).unwrap();
             assert_eq!(backup::read(file).unwrap().fleet.state_hash(), fleet.state_hash());
         }
         assert_eq!(fs::read_dir(&options.directory).unwrap().count(), 2, "nothing else is left");
@@ -243,21 +243,21 @@ mod tests {
 
         // Two partial files: an old file from a killed replica, and a file that another replica may
         // still be writing.
-        let half = |hours: u64, index| {
+        let write_partial = |hours: u64, index| {
             let taken = Timestamp(1_700_006_400_000 + hours * HOUR);
             let name = schedule::draft(&schedule::name(cell, taken, index));
             fs::write(options.directory.join(&name), b"half").unwrap();
             options.directory.join(name)
         };
-        let (killed, writing) = (half(3, 7), half(5, 8));
+        let (killed, writing) = (write_partial(3, 7), write_partial(5, 8));
         assert_eq!(at(5), 2);
         assert_eq!((killed.exists(), writing.exists()), (false, true));
     }
 
     #[test]
-    fn while_none_can_be_written_the_old_ones_go_and_the_newest_grows_older() {
-        let above = tempfile::tempdir().unwrap();
-        let directory = above.path().join("backups");
+    fn failed_backup_still_expires_old_files_and_reports_age() {
+        let parent = tempfile::tempdir().unwrap();
+        let directory = parent.path().join("backups");
         fs::create_dir(&directory).unwrap();
         let options = BackupOptions {
             directory: directory.clone(),
@@ -275,16 +275,16 @@ mod tests {
         // A directory blocks the path of the next backup's temporary file.
         let draft = schedule::draft(&schedule::name(cell, at(4), fleet.index()));
         fs::create_dir(directory.join(draft)).unwrap();
-        let look =
+        let check =
             |before| check_backups(&options, cell, (0, 1), Some(&fleet), &metrics, before, at(4));
-        let seen = look(None);
+        let newest_taken = check(None);
         assert_eq!((metrics.failed.get(), list(&directory, cell).unwrap().len()), (1, 1));
-        report_age(&metrics, seen, at(4));
+        report_age(&metrics, newest_taken, at(4));
         assert_eq!(metrics.age_seconds.get(), 3 * 3600);
 
         // Make the backup directory unreadable by replacing it with a file.
         fs::remove_dir_all(&directory).unwrap();
         fs::write(&directory, b"").unwrap();
-        assert_eq!((look(seen), metrics.failed.get()), (seen, 2));
+        assert_eq!((check(newest_taken), metrics.failed.get()), (newest_taken, 2));
     }
 }

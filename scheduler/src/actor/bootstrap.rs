@@ -25,11 +25,11 @@ pub(super) async fn run(
     loop {
         // Read the leadership before the fleet, because a leader publishes its fleet first. Older
         // replicas cannot decode this command, so it must never be proposed in an existing cell.
-        let leads = published.reign.borrow_and_update().is_ours();
+        let is_leader = published.reign.borrow_and_update().is_ours();
         if published.fleet.borrow_and_update().cell().is_some() {
             return;
         }
-        if leads {
+        if is_leader {
             match proposer.propose(Principal::Scheduler(id), command.clone()).await {
                 Ok(_) => return,
                 Err(error) => tracing::warn!(%error, "cannot bootstrap the cell; retrying"),
@@ -52,18 +52,18 @@ pub(super) async fn run(
 /// Builds the bootstrap command. Each replica generates its own random ids, and the first command
 /// to be applied wins.
 fn bootstrap_command(cell: CellId, options: BootstrapOptions) -> Bootstrap {
-    let mut source = rand::rng();
+    let mut rng = rand::rng();
     Bootstrap {
         cell,
         clusters: options
             .clusters
             .into_iter()
-            .map(|(name, policy)| (ClusterId::random(&mut source), name, policy))
+            .map(|(name, policy)| (ClusterId::random(&mut rng), name, policy))
             .collect(),
         endpoints: options
             .endpoints
             .into_iter()
-            .map(|(name, defaults)| (EndpointId::random(&mut source), name, defaults))
+            .map(|(name, defaults)| (EndpointId::random(&mut rng), name, defaults))
             .collect(),
     }
 }

@@ -4,14 +4,17 @@
 use berth_model::Timestamp;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-#[expect(clippy::disallowed_methods, reason = "measures latencies at the edge")]
+#[expect(clippy::disallowed_methods, reason = "measures local latencies, not replicated state")]
 pub(super) fn now() -> Instant {
     Instant::now()
 }
 
 /// Returns the local wall-clock time, for command deadlines. The leader's timestamp is
 /// authoritative.
-#[expect(clippy::disallowed_methods, reason = "a client's deadline becomes a point in time here")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "converts a client's timeout to an absolute deadline"
+)]
 pub(super) fn wall() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

@@ -12,14 +12,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Updates the datastore metrics until the task is aborted.
 pub(super) async fn run(published: PublishedState, metrics: DatastoreMetrics) {
-    let mut shown = BTreeSet::new();
+    let mut exported_names = BTreeSet::new();
     loop {
         let fleet = Arc::clone(&published.fleet.borrow());
         let names: BTreeSet<String> =
             fleet.datastores().map(|datastore| datastore.name.clone()).collect();
-        if names != shown {
+        if names != exported_names {
             metrics.clear();
-            shown = names;
+            exported_names = names;
         }
         export_metrics(&fleet, &metrics);
         drop(fleet);
@@ -28,10 +28,10 @@ pub(super) async fn run(published: PublishedState, metrics: DatastoreMetrics) {
 }
 
 fn export_metrics(fleet: &Fleet, metrics: &DatastoreMetrics) {
-    let troubles = fleet.datastore_troubles();
+    let problems = fleet.datastore_problems();
     for datastore in fleet.datastores() {
         let (charged, limit) = (datastore.charged, fleet.limit_by_policy(datastore));
-        let alarm = fleet.datastore_alarm(datastore, &troubles).is_some();
+        let alarm = fleet.datastore_alarm(datastore, &problems).is_some();
         metrics.set(&datastore.name, charged.0, limit.0, alarm);
     }
 }

@@ -23,10 +23,10 @@ pub(super) async fn run(
 ) {
     let SpaceOptions { low_water, probe } = options;
     let mut low = false;
-    let mut looks = tokio::time::interval(CHECK_INTERVAL);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut interval = tokio::time::interval(CHECK_INTERVAL);
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
+        interval.tick().await;
         let path = directory.clone();
         // Probe on a blocking thread, so that a hung disk stalls only this task.
         let free = match tokio::task::spawn_blocking(move || probe(&path)).await {
@@ -64,8 +64,8 @@ pub(super) async fn run(
 
 /// Returns whether disk space is low. Once low, it stays low until the free space is an eighth
 /// above the low-water mark.
-fn is_low(was: bool, free: u64, low_water: u64) -> bool {
-    free < if was { low_water.saturating_add(low_water / 8) } else { low_water }
+fn is_low(was_low: bool, free: u64, low_water: u64) -> bool {
+    free < if was_low { low_water.saturating_add(low_water / 8) } else { low_water }
 }
 
 #[cfg(test)]
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_takes_a_little_more_room_to_end_than_to_begin() {
+    fn low_space_state_has_hysteresis() {
         assert!(!is_low(false, 800, 800));
         assert!(is_low(false, 799, 800));
         assert!(is_low(true, 899, 800));

@@ -149,9 +149,9 @@ pub(super) struct SchedulerParts {
 
 /// Timeout of one commit attempt. A proposal that is lost in an election is retried until the
 /// deadline.
-const TRY: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between commit attempts, to avoid a busy loop while the cell has no leader.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout of a linearizable read.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -175,9 +175,9 @@ impl Scheduler {
     /// retries with the same idempotency key until the deadline.
     pub async fn submit(&self, request: Request) -> Result<Accepted, SubmitError> {
         let _watching = self.shared.published.watchers.enter();
-        let began = clock::now();
-        let outcome = self.submit_until(request, began).await;
-        let word = match &outcome {
+        let started = clock::now();
+        let outcome = self.submit_until(request, started).await;
+        let label = match &outcome {
             Ok(_) => "accepted",
             Err(SubmitError::Rejected(_)) => "rejected",
             Err(SubmitError::Full) => "full",
@@ -187,9 +187,9 @@ impl Scheduler {
             Err(SubmitError::TooLarge) => "too_large",
             Err(SubmitError::LowSpace) => "low_space",
         };
-        self.shared.metrics.submitted(word);
+        self.shared.metrics.submitted(label);
         if outcome.is_ok() {
-            self.shared.metrics.committed("client", began.elapsed().as_secs_f64());
+            self.shared.metrics.committed("client", started.elapsed().as_secs_f64());
         }
         outcome
     }
@@ -197,7 +197,7 @@ impl Scheduler {
     async fn submit_until(
         &self,
         request: Request,
-        began: Instant,
+        started: Instant,
     ) -> Result<Accepted, SubmitError> {
         let (key, deadline) = match request.key {
             Some(key) => (key, request.deadline),
@@ -219,22 +219,27 @@ impl Scheduler {
         };
         // Latest deadline, in leader time, of an attempt whose outcome is unknown. The attempt may
         // be applied until then.
-        let mut doubt: Option<Timestamp> = None;
+        let mut pending_until: Option<Timestamp> = None;
         loop {
-            let left = deadline.saturating_sub(began.elapsed());
-            let until = self.in_leader_time(left.min(TRY));
+            let left = deadline.saturating_sub(started.elapsed());
+            let until = self.in_leader_time(left.min(ATTEMPT_TIMEOUT));
             command.deadline = Some(until);
-            let in_doubt = doubt.is_some();
+            let in_doubt = pending_until.is_some();
             let bytes = format::encode_command(&command);
-            let refusal = match self.shared.replica.propose_as(urgency, bytes, left.min(TRY)).await
+            let refusal = match self
+                .shared
+                .replica
+                .propose_as(urgency, bytes, left.min(ATTEMPT_TIMEOUT))
+                .await
             {
                 Ok(applied) => match decode_answer(&applied.answer) {
                     Ok(change) => {
-                        let left = deadline.saturating_sub(began.elapsed());
+                        let left = deadline.saturating_sub(started.elapsed());
                         // Wait until the published fleet includes the command. Otherwise a
                         // following read could miss it.
-                        let shown = self.shared.reader.reach(applied.index, left).await;
-                        shown.map_err(|_| SubmitError::Unknown)?;
+                        let published =
+                            self.shared.reader.wait_for_index(applied.index, left).await;
+                        published.map_err(|_| SubmitError::Unknown)?;
                         return Ok(Accepted { revision: self.revision(applied.index), change });
                     }
                     // The deadline passed by the leader's clock but not by the local clock, so the
@@ -243,7 +248,7 @@ impl Scheduler {
                         SubmitError::Rejected(Rejection::DeadlinePassed)
                     }
                     Err(rejection) => {
-                        if self.is_past(doubt, applied.index, left).await {
+                        if self.has_expired(pending_until, applied.index, left).await {
                             return Err(SubmitError::Rejected(rejection));
                         }
                         // This attempt was rejected, but an earlier attempt may still be applied.
@@ -261,23 +266,28 @@ impl Scheduler {
                 Err(ProposeError::NoLeader) if in_doubt => SubmitError::Unknown,
                 Err(ProposeError::NoLeader) => SubmitError::NoLeader,
                 Err(ProposeError::Unknown) => {
-                    doubt = doubt.max(Some(until));
+                    pending_until = pending_until.max(Some(until));
                     SubmitError::Unknown
                 }
             };
-            if began.elapsed() + PAUSE >= deadline {
+            if started.elapsed() + RETRY_DELAY >= deadline {
                 return Err(refusal);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Returns whether an attempt with the deadline `pending_until` can never be applied after
     /// `index`.
-    async fn is_past(&self, doubt: Option<Timestamp>, index: u64, left: Duration) -> bool {
-        let Some(doubt) = doubt else { return true };
-        let shown = self.shared.reader.reach(index, left).await;
-        shown.is_ok() && self.shared.published.fleet.borrow().time() > doubt
+    async fn has_expired(
+        &self,
+        pending_until: Option<Timestamp>,
+        index: u64,
+        left: Duration,
+    ) -> bool {
+        let Some(pending_until) = pending_until else { return true };
+        let published = self.shared.reader.wait_for_index(index, left).await;
+        published.is_ok() && self.shared.published.fleet.borrow().time() > pending_until
     }
 
     /// Returns the time `left` from now, based on the later of the local wall clock and the
@@ -304,11 +314,11 @@ impl Scheduler {
                 Ok(Reading { index: index.max(fleet.index()), fleet, age })
             }
             Consistency::Linearizable => {
-                let began = clock::now();
+                let started = clock::now();
                 let _watching = self.shared.published.watchers.enter();
                 let index = self.shared.reader.newest(READ_TIMEOUT).await?;
                 let fleet = Arc::clone(&self.shared.published.fleet.borrow());
-                Ok(Reading { fleet, index, age: began.elapsed() })
+                Ok(Reading { fleet, index, age: started.elapsed() })
             }
         }
     }
@@ -332,18 +342,18 @@ impl Scheduler {
     pub fn explain(
         &self,
         fleet: &Fleet,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         hosts: usize,
     ) -> Result<Placement, Box<Explanation>> {
-        placement::scan::decide(fleet, &Guides::learn(fleet), ask)
-            .ok_or_else(|| Box::new(placement::explain(fleet, ask, hosts)))
+        placement::scan::decide(fleet, &Guides::learn(fleet), query)
+            .ok_or_else(|| Box::new(placement::explain(fleet, query, hosts)))
     }
 
     /// Answers a what-if query against this replica's newest fleet, without changing anything. Runs
     /// on a blocking thread, and may take seconds in a cell with many hosts.
-    pub async fn what_if(&self, question: WhatIfQuery) -> Result<whatif::WhatIfResult, ReadError> {
+    pub async fn what_if(&self, query: WhatIfQuery) -> Result<whatif::WhatIfResult, ReadError> {
         let fleet = Arc::clone(&self.shared.published.fleet.borrow());
-        let answering = tokio::task::spawn_blocking(move || whatif::answer(&fleet, &question));
+        let answering = tokio::task::spawn_blocking(move || whatif::answer(&fleet, &query));
         answering.await.map_err(|_| ReadError::Stopped)
     }
 
@@ -365,8 +375,8 @@ impl Scheduler {
         host: HostId,
     ) -> Result<Option<DrainStatus>, ReadError> {
         let now = clock::wall().max(fleet.time());
-        let looking = move || mobility::drain_status(&fleet, host, now);
-        tokio::task::spawn_blocking(looking).await.map_err(|_| ReadError::Stopped)
+        let compute = move || mobility::drain_status(&fleet, host, now);
+        tokio::task::spawn_blocking(compute).await.map_err(|_| ReadError::Stopped)
     }
 
     /// Returns the Raft role, term, leader and log indexes of this replica.
@@ -405,7 +415,7 @@ impl Scheduler {
     pub async fn shutdown(&self) {
         let running = self.shared.running.lock().expect("nothing panics under this lock").take();
         if let Some(running) = running {
-            running.dissolve().await;
+            running.close_sessions().await;
             self.shared.replica.clone().shutdown().await;
             running.stop();
         }
@@ -426,7 +436,10 @@ impl From<berth_raft::ReadError> for ReadError {
 impl Scheduler {
     /// Returns a handle to the same replica whose applied index is replaced by `applied`, to
     /// simulate lag.
-    pub(super) fn left_at(&self, applied: tokio::sync::watch::Receiver<u64>) -> Scheduler {
+    pub(super) fn with_applied_index(
+        &self,
+        applied: tokio::sync::watch::Receiver<u64>,
+    ) -> Scheduler {
         let SchedulerShared { cell, replica, published, metrics, nodes_address, .. } =
             &*self.shared;
         let published = PublishedState { applied, ..published.clone() };

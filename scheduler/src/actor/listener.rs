@@ -25,7 +25,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 pub(super) struct ListenerContext {
     pub tls: Tls,
-    pub around: NodeSessionContext,
+    pub session: NodeSessionContext,
 }
 
 /// The reason why a connection failed to register.
@@ -49,10 +49,10 @@ enum RegistrationError {
 /// `arbiters`.
 pub(super) async fn run(
     listener: TcpListener,
-    door: ListenerContext,
+    context: ListenerContext,
     arbiters: Vec<ArbiterHandle>,
 ) {
-    let strangers = UnauthenticatedLimit::new(HANDSHAKES);
+    let handshake_limit = UnauthenticatedLimit::new(HANDSHAKES);
     for arbiter in arbiters.iter().cycle() {
         let (tcp, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -62,21 +62,21 @@ pub(super) async fn run(
                 continue;
             }
         };
-        let Some(stranger) = strangers.enter(peer.ip()) else {
+        let Some(permit) = handshake_limit.enter(peer.ip()) else {
             tracing::warn!(%peer, "too many node handshakes in progress; connection dropped");
-            door.around.metrics.handshakes_failed.inc();
+            context.session.metrics.handshakes_failed.inc();
             continue;
         };
         // Deregister the socket from this runtime, so that the session's thread can drive it.
         let Ok(tcp) = tcp.into_std() else { continue };
-        let door = door.clone();
+        let context = context.clone();
         let spawned = arbiter.spawn(async move {
-            if let Err(error) = accept_node(tcp, &door).await {
-                door.around.metrics.handshakes_failed.inc();
+            if let Err(error) = accept_node(tcp, &context).await {
+                context.session.metrics.handshakes_failed.inc();
                 let cause = std::error::Error::source(&error).map(ToString::to_string);
                 tracing::warn!(%peer, %error, cause = cause.as_deref(), "node connection rejected");
             }
-            drop(stranger);
+            drop(permit);
         });
         if !spawned {
             return;
@@ -86,11 +86,11 @@ pub(super) async fn run(
 
 async fn accept_node(
     tcp: std::net::TcpStream,
-    door: &ListenerContext,
+    context: &ListenerContext,
 ) -> Result<(), RegistrationError> {
     let tcp = TcpStream::from_std(tcp)?;
     tcp.set_nodelay(true)?;
-    let (mut link, identity) = door.tls.accept(tcp, &[Role::Node]).await?;
+    let (mut link, identity) = context.tls.accept(tcp, &[Role::Node]).await?;
     link.set_limit(MESSAGE_MAX);
     link.hello(&local_hello()).await?;
     let host: HostId =
@@ -99,7 +99,7 @@ async fn accept_node(
     match first.map_err(|_| RegistrationError::TimedOut)?? {
         // Ignore the assignment that the node holds: each session starts with a full assignment.
         Some(FromNode::Register { facts, held: _ }) => {
-            NodeSession::open(host, link, *facts, door.around.clone());
+            NodeSession::open(host, link, *facts, context.session.clone());
             Ok(())
         }
         Some(

@@ -94,12 +94,12 @@ impl ApplyRate {
 pub struct SchedulerMachine {
     state: Fleet,
     /// Whether the state has applied changes that are not published yet.
-    fresh: bool,
+    has_unpublished: bool,
     /// Index of the last applied log entry.
     index: u64,
     /// Whether this replica believes that it is the leader.
-    leads: bool,
-    pace: ApplyRate,
+    is_leader: bool,
+    apply_rate: ApplyRate,
     watchers: Watchers,
     fleet: watch::Sender<Arc<Fleet>>,
     applied: watch::Sender<u64>,
@@ -117,10 +117,10 @@ impl SchedulerMachine {
         let watchers = Watchers::default();
         let machine = Self {
             state: Fleet::default(),
-            fresh: false,
+            has_unpublished: false,
             index: 0,
-            leads: false,
-            pace: ApplyRate { since: clock::now(), bytes: 0 },
+            is_leader: false,
+            apply_rate: ApplyRate { since: clock::now(), bytes: 0 },
             watchers: watchers.clone(),
             fleet,
             applied,
@@ -145,8 +145,8 @@ impl SchedulerMachine {
 
     fn publish(&mut self) {
         let late = planted::is(Bug::StateLate) && self.index.is_multiple_of(4);
-        if !late && std::mem::take(&mut self.fresh) {
-            self.count();
+        if !late && std::mem::take(&mut self.has_unpublished) {
+            self.export_metrics();
             let revocations = self.state.revocations();
             if !Arc::ptr_eq(&self.revoked.borrow(), revocations) {
                 self.revoked.send_replace(Arc::clone(revocations));
@@ -158,12 +158,12 @@ impl SchedulerMachine {
     }
 
     fn publish_if_due(&mut self) {
-        if self.leads || self.watchers.any() || self.pace.allows() {
+        if self.is_leader || self.watchers.any() || self.apply_rate.allows() {
             self.publish();
         }
     }
 
-    fn count(&self) {
+    fn export_metrics(&self) {
         let counts = self.state.counts();
         for (name, count) in VmState::NAMES.iter().zip(counts) {
             self.metrics.set_container_vms(name, count);
@@ -181,20 +181,22 @@ impl SchedulerMachine {
 
 impl StateMachine for SchedulerMachine {
     fn apply(&mut self, index: u64, time_ms: u64, command: &[u8]) -> Vec<u8> {
-        self.pace.bytes = self.pace.bytes.saturating_add(command.len());
+        self.apply_rate.bytes = self.apply_rate.bytes.saturating_add(command.len());
         let command = match format::decode_command(command) {
             Ok(command) => command,
-            Err(error) => give_up(format!("cannot decode the command at index {index}: {error}")),
+            Err(error) => {
+                fail_fatally(format!("cannot decode the command at index {index}: {error}"))
+            }
         };
-        let began = clock::now();
+        let started = clock::now();
         let answer = self.state.apply(index, Timestamp(time_ms), command);
         if let Err(error) = self.state.check_readable() {
-            give_up(format!(
+            fail_fatally(format!(
                 "this build cannot continue after the command at index {index}: {error}"
             ));
         }
-        self.metrics.apply_seconds.observe(began.elapsed().as_secs_f64());
-        self.fresh = true;
+        self.metrics.apply_seconds.observe(started.elapsed().as_secs_f64());
+        self.has_unpublished = true;
         codec::encode(&answer)
     }
 
@@ -210,12 +212,12 @@ impl StateMachine for SchedulerMachine {
     }
 
     fn role_changed(&mut self, status: &Status) {
-        self.leads = status.role == Role::Leader;
+        self.is_leader = status.role == Role::Leader;
         self.publish();
         let reign = Leadership::of(status);
-        self.reign.send_if_modified(|held| {
-            let changed = *held != reign;
-            *held = reign;
+        self.reign.send_if_modified(|current| {
+            let changed = *current != reign;
+            *current = reign;
             changed
         });
     }
@@ -227,7 +229,7 @@ impl StateMachine for SchedulerMachine {
 
     fn restore(&mut self, index: u64, bytes: &[u8]) -> Result<(), String> {
         self.state = Fleet::decode(bytes).map_err(|error| error.to_string())?;
-        self.fresh = true;
+        self.has_unpublished = true;
         self.index = index;
         self.publish();
         Ok(())
@@ -239,7 +241,7 @@ impl StateMachine for SchedulerMachine {
 }
 
 /// Logs `reason` and unwinds like a panic, but without printing a backtrace after the log line.
-fn give_up(reason: String) -> ! {
+fn fail_fatally(reason: String) -> ! {
     tracing::error!("{reason}");
     std::panic::resume_unwind(Box::new(reason))
 }
@@ -253,7 +255,7 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
     #[test]
-    fn a_build_that_is_too_old_for_the_cell_ends_and_says_why() {
+    fn outdated_build_stops_with_upgrade_hint() {
         let mut cell = Cell::new();
         cell.raise_level(FeatureLevel(FeatureLevel::NEWEST.0 + 1));
         let metrics = SchedulerMetrics::register(&Registry::new()).unwrap();

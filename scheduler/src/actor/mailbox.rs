@@ -16,7 +16,7 @@ pub(super) struct Mailbox {
 /// A message that counts as queued until it is handled, or dropped with its actor.
 pub(super) struct Posted<M> {
     pub message: M,
-    _ticket: MailboxPermit,
+    _permit: MailboxPermit,
 }
 
 /// A guard that counts one message as queued until the guard is dropped.
@@ -46,11 +46,11 @@ impl Mailbox {
         M: Send + 'static,
     {
         self.waiting.inc();
-        let posted = Posted { message, _ticket: MailboxPermit(self.waiting.clone()) };
-        let taken = to.try_send(posted).is_ok();
-        if !taken {
+        let posted = Posted { message, _permit: MailboxPermit(self.waiting.clone()) };
+        let queued = to.try_send(posted).is_ok();
+        if !queued {
             self.dropped.inc();
         }
-        taken
+        queued
     }
 }

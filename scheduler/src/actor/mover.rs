@@ -20,12 +20,12 @@ use tokio::sync::{mpsc, watch};
 
 const TICK: Duration = Duration::from_millis(500);
 /// Number of ticks between removals of outdated usage measurements.
-const FORGETTING_TICKS: u64 = 60;
+const USAGE_EXPIRY_TICKS: u64 = 60;
 /// Maximum number of usage reports queued for the next tick. Further reports are dropped, and the
 /// hosts soon send new reports.
 const INBOX: usize = 16_384;
 /// Timeout for the published fleet to include a committed command.
-const SHOWN: Duration = Duration::from_secs(5);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The resource usage that one host reported.
 pub(super) type HostUsageReport = (HostId, Vec<(ContainerId, Resources)>);
@@ -37,13 +37,13 @@ pub(super) struct MoverLoop {
     metrics: MigrationMetrics,
     inbox: mpsc::Receiver<HostUsageReport>,
     /// Publishes the usage measurements for `Scheduler::advice`.
-    shown: watch::Sender<Usage>,
+    usage_sender: watch::Sender<Usage>,
     ticker: Ticker,
 }
 
 /// State that lasts for one leadership term.
 struct MoverTerm {
-    reign: Leadership,
+    leadership: Leadership,
     mover: Mover,
     usage: Usage,
     /// Number of ended migrations that the metrics already include.
@@ -62,25 +62,29 @@ impl MoverLoop {
         proposer: Proposer,
         metrics: MigrationMetrics,
     ) -> (Self, mpsc::Sender<HostUsageReport>, watch::Receiver<Usage>) {
-        let (measured, inbox) = mpsc::channel(INBOX);
-        let (shown, usage) = watch::channel(Usage::default());
+        let (report_sender, inbox) = mpsc::channel(INBOX);
+        let (usage_sender, usage) = watch::channel(Usage::default());
         let ticker = Ticker::new();
-        (Self { id, published, proposer, metrics, inbox, shown, ticker }, measured, usage)
+        (
+            Self { id, published, proposer, metrics, inbox, usage_sender, ticker },
+            report_sender,
+            usage,
+        )
     }
 
     /// Runs the migration loop until its arbiter is stopped.
     pub async fn run(mut self) {
         let _guard = AbortOnPanic;
-        let mut ruling: Option<MoverTerm> = None;
+        let mut term: Option<MoverTerm> = None;
         loop {
-            let reign = *self.published.reign.borrow_and_update();
+            let leadership = *self.published.reign.borrow_and_update();
             let fleet = Arc::clone(&self.published.fleet.borrow());
-            if ruling.take_if(|ruling| ruling.reign != reign).is_some() {
-                self.shown.send_replace(Usage::default());
+            if term.take_if(|term| term.leadership != leadership).is_some() {
+                self.usage_sender.send_replace(Usage::default());
                 self.metrics.show(0, 0);
             }
-            if reign.is_ours() {
-                self.tick(ruling.get_or_insert_with(|| MoverTerm::new(reign, &fleet)), &fleet)
+            if leadership.is_ours() {
+                self.tick(term.get_or_insert_with(|| MoverTerm::new(leadership, &fleet)), &fleet)
                     .await;
             }
             drop(fleet);
@@ -90,27 +94,29 @@ impl MoverLoop {
         }
     }
 
-    async fn tick(&mut self, ruling: &mut MoverTerm, fleet: &Fleet) {
+    async fn tick(&mut self, term: &mut MoverTerm, fleet: &Fleet) {
         let ms = self.ticker.ms();
-        ruling.offset_ms = ruling.offset_ms.max(fleet.time().0.saturating_sub(ms));
-        let now = Timestamp(ruling.offset_ms.saturating_add(ms));
+        term.offset_ms = term.offset_ms.max(fleet.time().0.saturating_sub(ms));
+        let now = Timestamp(term.offset_ms.saturating_add(ms));
         for _ in 0..self.inbox.len() {
             let Ok((host, samples)) = self.inbox.try_recv() else { break };
-            ruling.usage.note(fleet, host, &samples, now);
+            term.usage.note(fleet, host, &samples, now);
         }
-        ruling.ticks += 1;
-        if ruling.ticks.is_multiple_of(FORGETTING_TICKS) {
-            ruling.usage.forget_old(now);
+        term.ticks += 1;
+        if term.ticks.is_multiple_of(USAGE_EXPIRY_TICKS) {
+            term.usage.forget_old(now);
         }
-        self.shown.send_replace(ruling.usage.clone());
-        fleet.migrations_ended_after(ruling.counted).for_each(|ended| self.count(ended));
-        ruling.counted = fleet.ended_migration_count();
+        self.usage_sender.send_replace(term.usage.clone());
+        fleet
+            .migrations_ended_after(term.counted)
+            .for_each(|ended| self.record_ended_migration(ended));
+        term.counted = fleet.ended_migration_count();
         self.metrics.show(fleet.migrations().len(), fleet.drains().count());
 
-        let proposals = ruling.mover.plan(fleet, &ruling.usage, now);
-        let taken = join_all(proposals.iter().map(|proposal| self.propose(proposal))).await;
-        for (proposal, _) in proposals.iter().zip(taken).filter(|(_, taken)| !taken) {
-            ruling.mover.refused(proposal, now);
+        let proposals = term.mover.plan(fleet, &term.usage, now);
+        let accepted = join_all(proposals.iter().map(|proposal| self.propose(proposal))).await;
+        for (proposal, _) in proposals.iter().zip(accepted).filter(|(_, accepted)| !accepted) {
+            term.mover.refused(proposal, now);
         }
     }
 
@@ -125,13 +131,15 @@ impl MoverLoop {
         match outcome {
             Ok(AppliedProposal { index, .. }) => {
                 for one in moves {
-                    let (container, to, manner) = (one.container, one.to, one.manner.name());
-                    tracing::info!(%container, %to, manner, cause, why, "migration started");
+                    let (container, to, migration_kind) =
+                        (one.container, one.to, one.manner.name());
+                    tracing::info!(%container, %to, manner = migration_kind, cause, why, "migration started");
                 }
                 let mut applied = self.published.applied.clone();
                 // After a timeout, the next plan may propose the same moves again, which the fleet
                 // rejects.
-                let _ = tokio::time::timeout(SHOWN, applied.wait_for(|at| *at >= index)).await;
+                let _ = tokio::time::timeout(PUBLISH_TIMEOUT, applied.wait_for(|at| *at >= index))
+                    .await;
                 true
             }
             Err(error) => {
@@ -144,15 +152,16 @@ impl MoverLoop {
         }
     }
 
-    fn count(&self, migration: &Migration) {
-        let Migration { number, container, from, to, manner, reason, .. } = migration;
+    fn record_ended_migration(&self, migration: &Migration) {
+        let Migration { number, container, from, to, manner: migration_kind, reason, .. } =
+            migration;
         let Some(outcome) = migration.outcome() else { return };
-        self.metrics.ended(manner.name(), reason.cause.name(), outcome.name());
+        self.metrics.ended(migration_kind.name(), reason.cause.name(), outcome.name());
         match outcome {
             MigrationOutcome::Moved(cost) => {
                 let (total_ms, downtime_ms) = (cost.total_ms, cost.downtime_ms);
                 // A migration that a restored cell discovered has no measurements.
-                if *manner == Manner::Live && total_ms > 0 {
+                if *migration_kind == Manner::Live && total_ms > 0 {
                     self.metrics.took(total_ms, downtime_ms, cost.sent.0);
                 }
                 tracing::info!(%number, %container, %from, %to, total_ms, downtime_ms, "migrated");
@@ -168,10 +177,10 @@ impl MoverLoop {
 }
 
 impl MoverTerm {
-    fn new(reign: Leadership, fleet: &Fleet) -> MoverTerm {
+    fn new(leadership: Leadership, fleet: &Fleet) -> MoverTerm {
         let (mover, usage) = (Mover::default(), Usage::default());
         MoverTerm {
-            reign,
+            leadership,
             mover,
             usage,
             counted: fleet.ended_migration_count(),

@@ -24,9 +24,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of `Place` commands in flight.
 const OPEN_PLANS: usize = 4;
 /// Interval for resetting an idle planner, whose placement index is as large as the fleet.
-const REST: Duration = Duration::from_secs(5);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for the published fleet to include a committed command.
-const SHOWN: Duration = Duration::from_secs(5);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct PlannerActor {
     id: ReplicaId,
@@ -36,9 +36,9 @@ pub(super) struct PlannerActor {
     metrics: SchedulerMetrics,
     planner: Planner,
     /// Random id of this planner within the cell. It changes when the planner's state is reset.
-    name: u64,
+    planner_id: u64,
     /// Incremented on each reset, so that the outcomes of plans from before the reset are ignored.
-    era: u64,
+    reset_count: u64,
     pausing: bool,
     ticker: Ticker,
     /// Whether the planner has done any work since the last idle check.
@@ -61,8 +61,8 @@ impl PlannerActor {
             proposer,
             metrics,
             planner: Planner::new(share),
-            name: rand::random(),
-            era: 0,
+            planner_id: rand::random(),
+            reset_count: 0,
             pausing: false,
             ticker: Ticker::new(),
             worked: false,
@@ -71,19 +71,19 @@ impl PlannerActor {
     }
 
     fn wake(&mut self, context: &mut Context<Self>) {
-        let reign = *self.published.reign.borrow();
+        let leadership = *self.published.reign.borrow();
         let fleet = Arc::clone(&self.published.fleet.borrow());
-        match reign {
-            Leadership::Other { .. } => self.forget(),
+        match leadership {
+            Leadership::Other { .. } => self.reset(),
             Leadership::Ours { .. } if self.pausing || fleet.roll_call().is_some() => {}
             Leadership::Ours { .. } => self.plan(&fleet, context),
         }
     }
 
-    fn forget(&mut self) {
+    fn reset(&mut self) {
         self.planner = Planner::new(self.share);
-        self.name = rand::random();
-        self.era += 1;
+        self.planner_id = rand::random();
+        self.reset_count += 1;
     }
 
     fn plan(&mut self, fleet: &Arc<Fleet>, context: &mut Context<Self>) {
@@ -92,12 +92,12 @@ impl PlannerActor {
         }
         self.worked = true;
         while self.planner.open_plans() < OPEN_PLANS {
-            let (began, now) = (clock::now(), self.ticker.ms());
+            let (started, now) = (clock::now(), self.ticker.ms());
             self.planner.follow(fleet, now);
-            let followed = clock::now();
+            let synced = clock::now();
             let plan = self.planner.plan(fleet, now);
-            self.metrics.mirror_synced((followed - began).as_secs_f64());
-            self.metrics.plan_seconds.observe(followed.elapsed().as_secs_f64());
+            self.metrics.mirror_synced((synced - started).as_secs_f64());
+            self.metrics.plan_seconds.observe(synced.elapsed().as_secs_f64());
             self.count_refusals(&plan);
             self.report_disagreements(&plan);
             let more = plan.more;
@@ -122,22 +122,22 @@ impl PlannerActor {
         let Plan { number, planned_at, items, since, .. } = plan;
         let proposer = self.proposer.clone();
         let principal = Principal::Scheduler(self.id);
-        let planned = Planned { at: planned_at, by: self.name };
+        let planned = Planned { at: planned_at, by: self.planner_id };
         let body = CommandBody::Place { planned, items: items.clone() };
         let mut applied = self.published.applied.clone();
         let proposal = async move {
             let outcome = proposer.propose(principal, body).await;
             if let Ok(AppliedProposal { index, .. }) = &outcome {
-                let shown = applied.wait_for(|applied| applied >= index);
+                let published = applied.wait_for(|applied| applied >= index);
                 // After a timeout, the plan is settled against an older fleet, and the next plan
                 // may conflict.
-                let _ = tokio::time::timeout(SHOWN, shown).await;
+                let _ = tokio::time::timeout(PUBLISH_TIMEOUT, published).await;
             }
             outcome
         };
-        let era = self.era;
+        let reset_count = self.reset_count;
         context.spawn(proposal.into_actor(self).map(move |outcome, actor, context| {
-            if actor.era == era {
+            if actor.reset_count == reset_count {
                 actor.settle(number, &items, &since, outcome, context);
             }
         }));
@@ -153,7 +153,7 @@ impl PlannerActor {
     ) {
         let fleet = Arc::clone(&self.published.fleet.borrow());
         let now = self.ticker.ms();
-        let taken = match outcome {
+        let any_accepted = match outcome {
             Ok(AppliedProposal { change: Change::Placed { items: answers }, .. }) => {
                 let outcome = PlanOutcome::Applied(&answers);
                 let conflicts = self.planner.settle(number, &outcome, &fleet, now);
@@ -171,7 +171,7 @@ impl PlannerActor {
                 false
             }
         };
-        if taken {
+        if any_accepted {
             self.wake(context);
         } else if !self.pausing {
             self.pausing = true;
@@ -239,12 +239,12 @@ impl PlannerActor {
     }
 
     /// Frees the placement index if the planner has been idle.
-    fn rest(&mut self, context: &mut Context<Self>) {
+    fn reset_if_idle(&mut self, context: &mut Context<Self>) {
         let idle = !std::mem::take(&mut self.worked) && self.planner.open_plans() == 0;
         if idle && self.published.fleet.borrow().unplaced_count() == 0 {
-            self.forget();
+            self.reset();
         }
-        context.run_later(REST, Self::rest);
+        context.run_later(IDLE_CHECK_INTERVAL, Self::reset_if_idle);
     }
 }
 
@@ -254,7 +254,7 @@ impl Actor for PlannerActor {
     fn started(&mut self, context: &mut Self::Context) {
         context.add_stream(changes(self.published.fleet.clone()));
         context.add_stream(changes(self.published.reign.clone()));
-        context.run_later(REST, Self::rest);
+        context.run_later(IDLE_CHECK_INTERVAL, Self::reset_if_idle);
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) enum ProposeFailure {
     #[error(transparent)]
     Rejected(Rejection),
     #[error(transparent)]
-    Trouble(#[from] ProposeError),
+    Raft(#[from] ProposeError),
 }
 
 /// A command that the scheduler proposed and that was applied.
@@ -62,9 +62,9 @@ impl Proposer {
         body: CommandBody,
     ) -> Result<AppliedProposal, ProposeFailure> {
         let command = self.encode(principal, body)?;
-        let began = clock::now();
+        let started = clock::now();
         let applied = self.replica.propose_as(Urgency::Urgent, command, self.timeout).await?;
-        self.metrics.committed(self.origin, began.elapsed().as_secs_f64());
+        self.metrics.committed(self.origin, started.elapsed().as_secs_f64());
         finish(applied)
     }
 
@@ -74,9 +74,9 @@ impl Proposer {
         body: CommandBody,
     ) -> Result<AppliedProposal, ProposeFailure> {
         let command = self.encode(principal, body)?;
-        let began = clock::now();
+        let started = clock::now();
         let applied = self.replica.propose(command, self.timeout).await?;
-        self.metrics.committed(self.origin, began.elapsed().as_secs_f64());
+        self.metrics.committed(self.origin, started.elapsed().as_secs_f64());
         finish(applied)
     }
 
@@ -92,9 +92,9 @@ impl Proposer {
         command: Vec<u8>,
         timeout: Duration,
     ) -> Result<(u64, Answer), ProposeError> {
-        let began = clock::now();
+        let started = clock::now();
         let applied = self.replica.propose_as(Urgency::Wish, command, timeout).await?;
-        self.metrics.committed(self.origin, began.elapsed().as_secs_f64());
+        self.metrics.committed(self.origin, started.elapsed().as_secs_f64());
         Ok((applied.index, decode_answer(&applied.answer)))
     }
 }
@@ -107,7 +107,7 @@ fn finish(applied: berth_raft::Applied) -> Result<AppliedProposal, ProposeFailur
 }
 
 pub(super) fn decode_answer(bytes: &[u8]) -> Answer {
-    codec::decode(bytes, bytes.len()).expect("our own state machine encoded the answer")
+    codec::decode(bytes, bytes.len()).expect("the local state machine encoded this answer")
 }
 
 /// Builds a command without an idempotency key. The scheduler's own commands state facts, so

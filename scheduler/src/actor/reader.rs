@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// Interval of the background read index requests, which keep the state's age known while there are
 /// no other reads.
-const EVERY: Duration = Duration::from_secs(1);
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks how fresh this replica's state is. Cheap to clone; clones share their state.
@@ -22,32 +22,32 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct FleetReader {
     replica: ReplicaHandle,
     published: PublishedState,
-    began: Instant,
+    started_at: Instant,
     /// The published state includes every write that was acknowledged before this instant.
     confirmed: Arc<Mutex<Option<Instant>>>,
 }
 
 impl FleetReader {
     pub fn new(replica: ReplicaHandle, published: PublishedState) -> Self {
-        Self { replica, published, began: clock::now(), confirmed: Arc::default() }
+        Self { replica, published, started_at: clock::now(), confirmed: Arc::default() }
     }
 
     /// Waits until the published fleet includes every write acknowledged before the call, and
     /// returns the read index. Concurrent callers share one read index request.
-    pub async fn newest(&self, patience: Duration) -> Result<u64, ReadError> {
-        let asked = clock::now();
-        let index = self.replica.read_index(patience).await?;
-        self.reach(index, patience.saturating_sub(asked.elapsed())).await?;
+    pub async fn newest(&self, timeout: Duration) -> Result<u64, ReadError> {
+        let requested_at = clock::now();
+        let index = self.replica.read_index(timeout).await?;
+        self.wait_for_index(index, timeout.saturating_sub(requested_at.elapsed())).await?;
         let mut confirmed = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
-        *confirmed = (*confirmed).max(Some(asked));
+        *confirmed = (*confirmed).max(Some(requested_at));
         Ok(index)
     }
 
     /// Waits until this replica has published the state at `index`.
-    pub async fn reach(&self, index: u64, patience: Duration) -> Result<(), ReadError> {
+    pub async fn wait_for_index(&self, index: u64, timeout: Duration) -> Result<(), ReadError> {
         let mut applied = self.published.applied.clone();
         let reached = applied.wait_for(|applied| *applied >= index);
-        match tokio::time::timeout(patience, reached).await {
+        match tokio::time::timeout(timeout, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(ReadError::Stopped),
             Err(_) => Err(ReadError::TimedOut),
@@ -68,15 +68,15 @@ impl FleetReader {
         }
         let stamp = self.fleet().time();
         let since = Duration::from_millis(clock::wall().0.saturating_sub(stamp.0));
-        since.max(self.began.elapsed())
+        since.max(self.started_at.elapsed())
     }
 
     /// Confirms the state's freshness periodically until the task is aborted.
-    pub async fn keep_asking(self) {
+    pub async fn confirm_periodically(self) {
         loop {
             // Ignore failures: the reported age simply grows.
             let _ = self.newest(CONFIRM_TIMEOUT).await;
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(CONFIRM_INTERVAL).await;
         }
     }
 }

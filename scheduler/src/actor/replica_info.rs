@@ -18,7 +18,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Keeps this replica's info up to date in the fleet until the replica stops.
 pub(super) async fn run(
     id: ReplicaId,
-    speaker: ReplicaInfo,
+    info: ReplicaInfo,
     api: Option<ListenAddress>,
     mut members: watch::Receiver<Members>,
     mut published: PublishedState,
@@ -28,8 +28,8 @@ pub(super) async fn run(
         let fleet = Arc::clone(&published.fleet.borrow_and_update());
         let replicas: Vec<ReplicaId> =
             members.borrow_and_update().addresses.keys().copied().collect();
-        let leads = published.reign.borrow_and_update().is_ours();
-        let body = next(id, speaker, &fleet, replicas, leads);
+        let is_leader = published.reign.borrow_and_update().is_ours();
+        let body = next_command(id, info, &fleet, replicas, is_leader);
         if let Some(body) = body.or_else(|| advertise(id, api?, &fleet)) {
             let what = body.name();
             if let Err(error) = proposer.propose(Principal::Scheduler(id), body).await {
@@ -52,22 +52,22 @@ pub(super) async fn run(
 }
 
 /// Returns the next command to propose, if any. `replicas` lists all members of the Raft group.
-fn next(
+fn next_command(
     id: ReplicaId,
-    speaker: ReplicaInfo,
+    info: ReplicaInfo,
     fleet: &Fleet,
     replicas: Vec<ReplicaId>,
-    leads: bool,
+    is_leader: bool,
 ) -> Option<CommandBody> {
     fleet.cell()?;
-    if fleet.spoken_by(id) != Some(speaker) {
-        let ReplicaInfo { newest, nodes, certified_at } = speaker;
+    if fleet.replica_info(id) != Some(info) {
+        let ReplicaInfo { newest, nodes, certified_at } = info;
         return Some(CommandBody::ReplicaSpeaks { replica: id, newest, nodes, certified_at });
     }
-    if !leads {
+    if !is_leader {
         return None;
     }
-    if let Some(replica) = fleet.speakers().find(|speaker| !replicas.contains(speaker)) {
+    if let Some(replica) = fleet.published_replicas().find(|info| !replicas.contains(info)) {
         return Some(CommandBody::ReplicaLeft { replica });
     }
     let to = fleet.next_level(&replicas)?;
@@ -89,7 +89,7 @@ mod tests {
     use berth_scheduler_core::fleet::testing::*;
 
     #[test]
-    fn the_api_is_advertised_once_the_cell_accepts_it_and_until_the_replica_leaves() {
+    fn api_address_needs_feature_level_and_is_dropped_on_leave() {
         let mut cell = Cell::new();
         let address = ListenAddress { address: nodes_of(7), tls: true };
         cell.apply(speaks(1, FeatureLevel::NEWEST)).unwrap();
@@ -108,24 +108,31 @@ mod tests {
     }
 
     #[test]
-    fn each_speaks_for_itself_and_the_leader_forgets_who_left() {
+    fn replicas_publish_own_info_and_leader_removes_departed_replicas() {
         let mut cell = Cell::new();
         let newest = FeatureLevel::NEWEST;
         let certified_at = Timestamp(1);
         let one = ReplicaInfo { newest, nodes: nodes_of(1), certified_at };
-        assert_eq!(next(1, one, &Fleet::default(), vec![1, 2], true), None, "there is no cell yet");
-        let said = next(1, one, &cell.fleet, vec![1, 2], false);
-        assert_eq!(said, Some(speaks(1, newest)));
+        assert_eq!(
+            next_command(1, one, &Fleet::default(), vec![1, 2], true),
+            None,
+            "there is no cell yet"
+        );
+        let command = next_command(1, one, &cell.fleet, vec![1, 2], false);
+        assert_eq!(command, Some(speaks(1, newest)));
         cell.apply(speaks(1, newest)).unwrap();
         cell.apply(speaks(2, newest)).unwrap();
         let raise = CommandBody::RaiseLevel { to: newest, replicas: vec![1, 2] };
-        assert_eq!(next(1, one, &cell.fleet, vec![1, 2], true), Some(raise.clone()));
+        assert_eq!(next_command(1, one, &cell.fleet, vec![1, 2], true), Some(raise.clone()));
         cell.apply(raise).unwrap();
-        assert_eq!(next(1, one, &cell.fleet, vec![1, 2], true), None);
+        assert_eq!(next_command(1, one, &cell.fleet, vec![1, 2], true), None);
         let moved = ReplicaInfo { newest, nodes: nodes_of(9), certified_at };
-        assert!(next(1, moved, &cell.fleet, vec![1, 2], false).is_some(), "its address changed");
-        let gone = CommandBody::ReplicaLeft { replica: 2 };
-        assert_eq!(next(1, one, &cell.fleet, vec![1, 3], false), None);
-        assert_eq!(next(1, one, &cell.fleet, vec![1, 3], true), Some(gone));
+        assert!(
+            next_command(1, moved, &cell.fleet, vec![1, 2], false).is_some(),
+            "its address changed"
+        );
+        let removal = CommandBody::ReplicaLeft { replica: 2 };
+        assert_eq!(next_command(1, one, &cell.fleet, vec![1, 3], false), None);
+        assert_eq!(next_command(1, one, &cell.fleet, vec![1, 3], true), Some(removal));
     }
 }

@@ -21,8 +21,8 @@ impl Scheduler {
         change: MembershipChange,
         wait: Option<Duration>,
     ) -> Result<Group, GroupError> {
-        let begun = self.raft().begin(change, GROUP_TIMEOUT).await?;
-        let Some(wait) = wait else { return Ok(begun) };
+        let initial_group = self.raft().begin(change, GROUP_TIMEOUT).await?;
+        let Some(wait) = wait else { return Ok(initial_group) };
         match self.raft().change(change, wait).await {
             Ok(()) | Err(GroupError::Unfinished | GroupError::NoLeader) => Ok(self.group().await),
             Err(error) => Err(error),

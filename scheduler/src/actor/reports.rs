@@ -36,7 +36,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_that_wait_become_one_command_up_to_its_bound() {
+    fn queued_reports_are_merged_up_to_command_limit() {
         let mut reports = VecDeque::from([report(1, 1), report(3, 2), report(9, FACTS_MAX)]);
         assert_eq!(take_reports(&mut reports), (3, report(3, 3).facts));
         assert_eq!(take_reports(&mut reports), (9, report(9, FACTS_MAX).facts));

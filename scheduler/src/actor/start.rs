@@ -7,7 +7,7 @@ use super::listener::{self, ListenerContext};
 use super::machine::SchedulerMachine;
 use super::mover::MoverLoop;
 use super::node_session::NodeSessionContext;
-use super::placer::{Around, Placer, Placers};
+use super::placer::{Placer, PlacerContext, Placers};
 use super::planner::PlannerActor;
 use super::proposer::Proposer;
 use super::reader::FleetReader;
@@ -67,8 +67,8 @@ pub async fn start(
         RaftMetrics::register(registry).map_err(|error| StartError::Metrics(Box::new(error)))?;
     let metrics = SchedulerMetrics::register(registry)
         .map_err(|error| StartError::Metrics(Box::new(error)))?;
-    let own = tls.clone();
-    certificate::register_with(registry, move || own.expires_at_ms())
+    let own_tls = tls.clone();
+    certificate::register_with(registry, move || own_tls.expires_at_ms())
         .map_err(|error| StartError::Metrics(Box::new(error)))?;
 
     let address = options.nodes_listen;
@@ -108,7 +108,7 @@ pub async fn start(
     let limits = WorkerLimits { confirms: true, ..limits };
     let (placers, inboxes) = Placers::new(options.planners, options.placement_queue);
     for inbox in inboxes {
-        let around = Around {
+        let context = PlacerContext {
             inbox,
             published: published.clone(),
             reader: reader.clone(),
@@ -118,11 +118,11 @@ pub async fn start(
         };
         let placing = Arbiter::new();
         let limits = WorkerLimits { planner: rand::random(), ..limits };
-        placing.spawn(Placer::new(limits, around).run());
+        placing.spawn(Placer::new(limits, context).run());
         arbiters.push(placing);
     }
 
-    let (mover, measured, usage) = MoverLoop::new(
+    let (mover, usage_reports, usage) = MoverLoop::new(
         id,
         published.clone(),
         proposer.with_origin("planner"),
@@ -144,17 +144,17 @@ pub async fn start(
     let dispatcher = Dispatcher::start_in_arbiter(&dispatching.handle(), |_| dispatcher);
 
     let sessions: Vec<Arbiter> = (0..SESSION_ARBITERS).map(|_| Arbiter::new()).collect();
-    let around = NodeSessionContext {
+    let context = NodeSessionContext {
         published: published.clone(),
         proposer: proposer.clone(),
         metrics: metrics.clone(),
         dispatcher: dispatcher.clone(),
-        measured,
+        usage_reports,
         silent_after: options.silent_after,
     };
-    let door = ListenerContext { tls: tls.clone(), around };
+    let listener_context = ListenerContext { tls: tls.clone(), session: context };
     let handles = sessions.iter().map(Arbiter::handle).collect();
-    let listening = tokio::spawn(listener::run(nodes, door, handles)).abort_handle();
+    let listening = tokio::spawn(listener::run(nodes, listener_context, handles)).abort_handle();
     let bootstrapping = tokio::spawn(bootstrap::run(
         cell,
         id,
@@ -166,10 +166,10 @@ pub async fn start(
 
     let nodes = options.nodes_advertise.unwrap_or(nodes_address);
     let certified_at = Timestamp(tls.issued_at_ms());
-    let speaker = ReplicaInfo { newest: FeatureLevel::NEWEST, nodes, certified_at };
-    let speaking = replica_info::run(
+    let info = ReplicaInfo { newest: FeatureLevel::NEWEST, nodes, certified_at };
+    let replica_info_task = replica_info::run(
         id,
-        speaker,
+        info,
         options.api,
         replica.members(),
         published.clone(),
@@ -177,18 +177,22 @@ pub async fn start(
     );
     let disk_metrics =
         DiskMetrics::register(registry).map_err(|error| StartError::Metrics(Box::new(error)))?;
-    let looking = disk_space::run(options.space, directory, replica.clone(), disk_metrics);
+    let disk_space_task = disk_space::run(options.space, directory, replica.clone(), disk_metrics);
     let revoking = tokio::spawn(revocations::run(tls, published.revoked.clone()));
-    let asking = tokio::spawn(reader.clone().keep_asking()).abort_handle();
-    let mut tasks = vec![listening, bootstrapping, revoking.abort_handle(), asking];
-    tasks.extend([tokio::spawn(speaking), tokio::spawn(looking)].map(|task| task.abort_handle()));
-    let showing = datastores::run(published.clone(), metrics.datastores.clone());
-    tasks.push(tokio::spawn(showing).abort_handle());
+    let freshness_task = tokio::spawn(reader.clone().confirm_periodically()).abort_handle();
+    let mut tasks = vec![listening, bootstrapping, revoking.abort_handle(), freshness_task];
+    tasks.extend(
+        [tokio::spawn(replica_info_task), tokio::spawn(disk_space_task)]
+            .map(|task| task.abort_handle()),
+    );
+    let datastore_metrics_task = datastores::run(published.clone(), metrics.datastores.clone());
+    tasks.push(tokio::spawn(datastore_metrics_task).abort_handle());
     if let Some(backup) = options.backup {
         let metrics = BackupMetrics::register(registry)
             .map_err(|error| StartError::Metrics(Box::new(error)))?;
-        let writing = backups::run(backup, cell, id, replica.members(), reader.clone(), metrics);
-        tasks.push(tokio::spawn(writing).abort_handle());
+        let backup_task =
+            backups::run(backup, cell, id, replica.members(), reader.clone(), metrics);
+        tasks.push(tokio::spawn(backup_task).abort_handle());
     }
 
     arbiters.push(dispatching);
@@ -217,7 +221,7 @@ pub(super) struct SchedulerTasks {
 
 impl SchedulerTasks {
     /// Stops accepting node sessions, and redirects the existing sessions to other schedulers.
-    pub async fn dissolve(&self) {
+    pub async fn close_sessions(&self) {
         for task in &self.tasks {
             task.abort();
         }

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_a_watcher_until_the_last_has_gone() {
+    fn watcher_exists_until_last_guard_is_dropped() {
         let watchers = Watchers::default();
         assert!(!watchers.any());
         let one = watchers.enter();

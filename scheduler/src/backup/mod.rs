@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_gives_back_the_fleet_and_says_what_it_is_of() {
+    fn backup_round_trips_fleet_and_header() {
         let cell = cell();
         let bytes = backup(&cell.fleet);
         let Backup { header, fleet } = read(&bytes[..]).unwrap();
@@ -222,24 +222,24 @@ mod tests {
     }
 
     #[test]
-    fn every_truncation_is_noticed_and_so_is_every_flipped_bit() {
-        let whole = backup(&cell().fleet);
-        for end in 0..whole.len() {
-            let cut = read(&whole[..end]);
+    fn every_truncation_and_bit_flip_is_detected() {
+        let intact = backup(&cell().fleet);
+        for end in 0..intact.len() {
+            let cut = read(&intact[..end]);
             assert!(matches!(cut, Err(BackupError::Truncated { .. })), "{end} bytes: {cut:?}");
         }
-        let mut longer = whole.clone();
+        let mut longer = intact.clone();
         longer.push(0);
         assert!(matches!(read(&longer[..]), Err(BackupError::Longer { .. })));
-        for bit in 0..whole.len() * 8 {
-            let mut damaged = whole.clone();
+        for bit in 0..intact.len() * 8 {
+            let mut damaged = intact.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert!(read(&damaged[..]).is_err(), "bit {bit}");
         }
     }
 
     #[test]
-    fn chunks_of_other_backups_or_in_another_order_are_refused() {
+    fn reordered_chunks_are_rejected() {
         let mut cell = cell();
         for n in 3..250 {
             cell.apply(berth_scheduler_core::fleet::testing::new_container(n, big())).unwrap();

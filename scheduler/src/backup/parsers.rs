@@ -6,7 +6,7 @@ use super::*;
 use berth_fuzz::Fuzz;
 
 #[test]
-fn records_are_refused_or_make_the_same_fleet() {
+fn backup_records_are_rejected_or_restore_the_same_fleet() {
     let cell = cell();
     let pieces: Vec<Vec<u8>> = write(&cell.fleet).unwrap().collect();
     let [first, middle @ .., last] = &pieces[..] else { panic!("no whole backup") };
@@ -17,10 +17,10 @@ fn records_are_refused_or_make_the_same_fleet() {
     let seeds = [[&[0][..], &first].concat(), [&[1][..], &payload(last)].concat()];
     let fuzz = Fuzz::new(seeds).with_memory(4 << 20, 256);
     fuzz.run(|input| -> Result<(), BackupError> {
-        let (which, made_up) = input.split_first().ok_or(BackupError::Other)?;
+        let (which, fuzzed) = input.split_first().ok_or(BackupError::Other)?;
         let (header, end) = match which {
-            0 => (record(HEADER, made_up), last.clone()),
-            _ => (record(HEADER, &first), record(END, made_up)),
+            0 => (record(HEADER, fuzzed), last.clone()),
+            _ => (record(HEADER, &first), record(END, fuzzed)),
         };
         let bytes = [MAGIC, &header, &middle.concat(), &end].concat();
         let read = read(&bytes[..])?;

@@ -19,7 +19,7 @@ fn file(release: &str, kind: &str) -> PathBuf {
 }
 
 #[test]
-fn every_release_can_be_upgraded_to_this_one() {
+fn logs_and_backups_of_every_release_are_readable() {
     for release in RELEASES {
         let bytes = fs::read(file(release, "log")).unwrap();
         let log: Log = codec::decode(&bytes, bytes.len()).unwrap();
@@ -35,7 +35,7 @@ fn every_release_can_be_upgraded_to_this_one() {
 
         // The cell can start a new incarnation from the backup.
         let mut fleet = backup.fleet;
-        fleet.begin_anew(fleet.index() + 1, Incarnation(9));
+        fleet.start_new_incarnation(fleet.index() + 1, Incarnation(9));
         assert_eq!(fleet.roll_call().unwrap().awaited.len(), 3);
         let running = fleet.container(vm_id(2)).unwrap();
         assert_eq!(fleet.incarnation().epoch_after(running.epoch), Epoch(9000));

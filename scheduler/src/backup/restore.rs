@@ -54,16 +54,16 @@ pub fn restore(
     now: Timestamp,
 ) -> Result<RestoredCell, RestoreError> {
     let Backup { header, mut fleet } = backup;
-    let past = fleet.speakers().collect();
+    let previous_replicas = fleet.published_replicas().collect();
     let index = fleet.index() + 1;
-    fleet.begin_anew(index, fleet.incarnation().next(now));
+    fleet.start_new_incarnation(index, fleet.incarnation().next(now));
     let at = (index, fleet.time().0);
     let first = (replica, address);
     bootstrap::bootstrap_group(
         directory,
         &header.cell.to_string(),
         first,
-        &past,
+        &previous_replicas,
         at,
         &fleet.encode(),
     )?;
@@ -73,18 +73,18 @@ pub fn restore(
 /// Turns the replica stored in `directory` into a single-replica group, keeping all its log
 /// entries.
 pub fn recover(directory: &Path, now: Timestamp) -> Result<RestoredCell, RestoreError> {
-    let mut remains = OfflineMachine::default();
-    let past = bootstrap::last_state(directory, &mut remains)?;
-    let mut fleet = remains.into_fleet()?;
-    if past.voters == [past.replica] {
+    let mut machine = OfflineMachine::default();
+    let position = bootstrap::last_state(directory, &mut machine)?;
+    let mut fleet = machine.into_fleet()?;
+    if position.voters == [position.replica] {
         return Err(RestoreError::Alone);
     }
-    let GroupPosition { replica, index, commit, .. } = past;
+    let GroupPosition { replica, index, commit, .. } = position;
     if fleet.cell().is_none() {
         return Err(RestoreError::NoCell);
     }
-    fleet.begin_anew(index + 1, fleet.incarnation().next(now));
-    bootstrap::rebootstrap_group(directory, &past, &fleet.encode())?;
+    fleet.start_new_incarnation(index + 1, fleet.incarnation().next(now));
+    bootstrap::rebootstrap_group(directory, &position, &fleet.encode())?;
     restored_cell(&fleet, replica, index.saturating_sub(commit))
 }
 
@@ -120,7 +120,12 @@ impl OfflineMachine {
         }
     }
 
-    fn take(&mut self, index: u64, time: Timestamp, command: &[u8]) -> Result<(), FormatError> {
+    fn try_apply(
+        &mut self,
+        index: u64,
+        time: Timestamp,
+        command: &[u8],
+    ) -> Result<(), FormatError> {
         let command = format::decode_command(command)?;
         // A command that is rejected on replay is rejected on every replica, so this is not an
         // error.
@@ -132,7 +137,7 @@ impl OfflineMachine {
 impl StateMachine for OfflineMachine {
     fn apply(&mut self, index: u64, time_ms: u64, command: &[u8]) -> Vec<u8> {
         if self.unreadable.is_none()
-            && let Err(error) = self.take(index, Timestamp(time_ms), command)
+            && let Err(error) = self.try_apply(index, Timestamp(time_ms), command)
         {
             self.unreadable = Some((index, error));
         }
@@ -166,16 +171,16 @@ mod tests {
     use berth_scheduler_core::fleet::testing::Cell;
 
     #[test]
-    fn what_a_newer_release_has_left_is_refused() {
+    fn recovery_rejects_log_from_newer_release() {
         let mut cell = Cell::new();
         cell.raise_level(FeatureLevel(FeatureLevel::NEWEST.0 + 1));
         let raised = cell.index;
         cell.log.push((raised + 1, cell.time, b"of that release".to_vec()));
-        let mut remains = OfflineMachine::default();
+        let mut machine = OfflineMachine::default();
         for (index, time_ms, command) in &cell.log {
-            remains.apply(*index, *time_ms, command);
+            machine.apply(*index, *time_ms, command);
         }
-        match remains.into_fleet() {
+        match machine.into_fleet() {
             Err(RestoreError::Unreadable { index, source: FormatError::FeatureLevel { .. } }) => {
                 assert_eq!(index, raised);
             }

@@ -32,7 +32,7 @@ pub struct BackupOptions {
 
 const EXTENSION: &str = "backup";
 /// Age after which a partial backup file counts as abandoned.
-const WRITING_MAX: Duration = Duration::from_secs(3600);
+const WRITE_TIME_MAX: Duration = Duration::from_secs(3600);
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A backup file in the directory, as described by its name.
@@ -57,9 +57,9 @@ pub fn backup_files<'a>(cell: CellId, names: impl IntoIterator<Item = &'a str>) 
         index.parse::<u64>().ok()?;
         Some(BackupFile { taken: read_stamp(taken)?, name: name.to_owned() })
     };
-    let mut kept: Vec<BackupFile> = names.into_iter().filter_map(read).collect();
-    kept.sort();
-    kept
+    let mut backups: Vec<BackupFile> = names.into_iter().filter_map(read).collect();
+    backups.sort();
+    backups
 }
 
 /// Returns the temporary file name that a backup has while it is being written.
@@ -74,8 +74,9 @@ pub fn abandoned<'a>(
     names: impl IntoIterator<Item = &'a str>,
     now: Timestamp,
 ) -> Vec<&'a str> {
-    let is_old =
-        |one: BackupFile| u128::from(now.0.saturating_sub(one.taken.0)) > WRITING_MAX.as_millis();
+    let is_old = |one: BackupFile| {
+        u128::from(now.0.saturating_sub(one.taken.0)) > WRITE_TIME_MAX.as_millis()
+    };
     let is_abandoned = |draft: &&str| {
         let name = draft.strip_prefix('.').and_then(|rest| rest.strip_suffix(".partial"));
         backup_files(cell, name).into_iter().any(is_old)
@@ -94,17 +95,17 @@ pub fn is_due(
     let window = (every / replicas.max(1) as u64).max(1);
     let position = position as u64;
     let in_window = now.0 % every / window == position;
-    let began = now.0 - now.0 % every + position * window;
-    in_window && newest.is_none_or(|newest| newest.0 + every < began + window)
+    let window_start = now.0 - now.0 % every + position * window;
+    in_window && newest.is_none_or(|newest| newest.0 + every < window_start + window)
 }
 
 /// Returns the names of the backups to delete. `backups` must be sorted oldest first, as
 /// [`backup_files`] returns them.
-pub fn expired(options: &BackupOptions, kept: &[BackupFile], now: Timestamp) -> Vec<String> {
+pub fn expired(options: &BackupOptions, backups: &[BackupFile], now: Timestamp) -> Vec<String> {
     let keep_ms = u64::try_from(options.keep_for.as_millis()).unwrap_or(u64::MAX);
-    let old = kept.len().saturating_sub(options.keep.max(1));
+    let old = backups.len().saturating_sub(options.keep.max(1));
     let is_old = |one: &&BackupFile| now.0.saturating_sub(one.taken.0) > keep_ms;
-    kept[..old].iter().filter(is_old).map(|one| one.name.clone()).collect()
+    backups[..old].iter().filter(is_old).map(|one| one.name.clone()).collect()
 }
 
 /// Formats `at` as UTC in the ISO 8601 basic format, to the second.
@@ -162,7 +163,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn names_say_when_and_others_files_are_not_ours() {
+    fn backup_names_encode_time_and_foreign_files_are_ignored() {
         let at = Timestamp(1_709_164_799_000);
         let ours = name(CELL, at, 77);
         assert!(ours.ends_with("-20240228T235959Z-77.backup"), "{ours}");
@@ -175,19 +176,19 @@ mod tests {
     }
 
     #[test]
-    fn drafts_are_abandoned_once_nobody_can_be_writing_them() {
+    fn partial_backups_are_abandoned_after_one_hour() {
         let at = Timestamp(1_700_000_000_000);
         let [ours, other] =
             [CELL, CellId::from_bytes([2; 16])].map(|cell| draft(&name(cell, at, 77)));
-        let whole = name(CELL, at, 77);
-        let names = [whole.as_str(), &ours, &other, ".notes.partial"];
+        let complete = name(CELL, at, 77);
+        let names = [complete.as_str(), &ours, &other, ".notes.partial"];
         let after = |minutes| abandoned(CELL, names, Timestamp(at.0 + minutes * MINUTE));
         assert_eq!(after(60), Vec::<&str>::new());
         assert_eq!(after(61), [ours.as_str()]);
     }
 
     #[test]
-    fn every_day_of_four_centuries_reads_as_it_was_written() {
+    fn timestamps_round_trip_for_every_day_of_four_centuries() {
         for day in 0..146_097 {
             let at = Timestamp(day * DAY_MS + 3_661_000);
             assert_eq!(read_stamp(&stamp(at)), Some(at));
@@ -197,7 +198,7 @@ mod tests {
     }
 
     /// Simulates three replicas for `hours`, and returns the minute and the replica of each backup.
-    fn play(hours: u64, shared: bool, up: impl Fn(usize, u64) -> bool) -> Vec<(u64, usize)> {
+    fn simulate(hours: u64, shared: bool, up: impl Fn(usize, u64) -> bool) -> Vec<(u64, usize)> {
         let mut newest = [None; 3];
         let mut written = Vec::new();
         for minute in 0..hours * 60 {
@@ -215,8 +216,8 @@ mod tests {
     }
 
     #[test]
-    fn one_replica_at_a_time_fills_a_common_directory_and_another_takes_over() {
-        let written = play(6, true, |replica, minute| replica != 0 || minute < 130);
+    fn shared_directory_has_one_writer_with_failover() {
+        let written = simulate(6, true, |replica, minute| replica != 0 || minute < 130);
         assert_eq!(written[..3], [(0, 0), (60, 0), (120, 0)]);
         let gaps: Vec<u64> = written.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
         assert!(gaps.iter().all(|gap| (50..=80).contains(gap)), "{written:?}");
@@ -224,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn directories_of_their_own_are_all_filled_and_never_two_at_once() {
-        let written = play(10, false, |_, _| true);
+    fn separate_directories_get_backups_at_distinct_times() {
+        let written = simulate(10, false, |_, _| true);
         assert_eq!(written.len(), 30);
         assert!(written.windows(2).all(|pair| pair[0].0 < pair[1].0), "{written:?}");
     }
 
     #[test]
-    fn the_newest_stay_and_what_is_young_and_nothing_else() {
+    fn retention_keeps_only_newest_and_recent_backups() {
         let options = BackupOptions {
             directory: PathBuf::new(),
             every: HOUR,

@@ -89,7 +89,7 @@ impl Commits {
     /// Reserves one placement that the caller has already decided.
     pub fn hold(
         &mut self,
-        wish: &Arc<PlacementSpec>,
+        spec: &Arc<PlacementSpec>,
         held: &HeldPlacement,
     ) -> Result<(), EngineError> {
         let item = ReserveItem {
@@ -100,9 +100,10 @@ impl Commits {
             hold_ms: None,
             victims: Vec::new(),
         };
-        let wishes = vec![Arc::clone(wish)];
+        let specs = vec![Arc::clone(spec)];
         let planned = Planned { at: self.fleet.index(), by: 0 };
-        let answers = self.reserve(Reserve { planned, wishes, items: vec![item], gang: None })?;
+        let answers =
+            self.reserve(Reserve { planned, wishes: specs, items: vec![item], gang: None })?;
         for answer in answers {
             answer?;
         }

@@ -88,18 +88,18 @@ pub struct HeldPlacement {
 
 pub struct Engine {
     commits: Commits,
-    desk: PlacementWorker<()>,
+    worker: PlacementWorker<()>,
     /// Generates the reservation IDs.
-    source: StdRng,
+    rng: StdRng,
     pub spent: CpuSpent,
 }
 
 impl Engine {
     pub fn new(cell: Cell, seed: u64) -> Result<Engine, EngineError> {
         let commits = Commits::new(cell)?;
-        let desk = PlacementWorker::new(limits());
-        let source = StdRng::seed_from_u64(seed);
-        Ok(Engine { commits, desk, source, spent: CpuSpent::default() })
+        let worker = PlacementWorker::new(limits());
+        let rng = StdRng::seed_from_u64(seed);
+        Ok(Engine { commits, worker, rng, spent: CpuSpent::default() })
     }
 
     pub fn fleet(&self) -> &Fleet {
@@ -118,58 +118,58 @@ impl Engine {
     /// for each refused item.
     pub fn place(
         &mut self,
-        wishes: &[Arc<PlacementSpec>],
+        specs: &[Arc<PlacementSpec>],
     ) -> Result<Vec<Option<HeldPlacement>>, EngineError> {
-        if wishes.is_empty() {
+        if specs.is_empty() {
             return Ok(Vec::new());
         }
-        let wanted = wanted(wishes, &mut self.source);
+        let batch = place_batch(specs, &mut self.rng);
         let mut lap = Lap::start();
         let mut snapshot = self.commits.snapshot();
-        self.desk.submit(wanted, (), DEADLINE, 0);
-        self.desk.follow(&snapshot);
+        self.worker.submit(batch, (), DEADLINE, 0);
+        self.worker.follow(&snapshot);
         lap.end(&mut self.spent.sync);
         loop {
-            self.desk.turn(&snapshot, NOW);
-            let proposals = self.desk.take_proposals();
+            self.worker.turn(&snapshot, NOW);
+            let proposals = self.worker.take_proposals();
             lap.end(&mut self.spent.decide);
-            let quiet = proposals.is_empty();
+            let has_no_proposals = proposals.is_empty();
             for proposal in proposals {
                 let (index, answer) = self.commits.apply_bytes(&proposal.bytes)?;
                 lap.end(&mut self.spent.apply);
                 snapshot = self.commits.snapshot();
-                self.desk.follow(&snapshot);
+                self.worker.follow(&snapshot);
                 lap.end(&mut self.spent.sync);
                 let outcome = ReserveOutcome::Answered { index, answer };
-                self.desk.settle(proposal.number, outcome, &snapshot, NOW);
+                self.worker.settle(proposal.number, outcome, &snapshot, NOW);
                 lap.end(&mut self.spent.decide);
             }
             let mut explained = false;
-            while let Some(task) = self.desk.next_explanation() {
-                self.desk.explained(&task.run());
+            while let Some(task) = self.worker.next_explanation() {
+                self.worker.explained(&task.run());
                 explained = true;
             }
             lap.end(&mut self.spent.explain);
-            if let Some(((), answer)) = self.desk.take_done().pop() {
+            if let Some(((), answer)) = self.worker.take_done().pop() {
                 lap.end(&mut self.spent.decide);
-                return self.told(answer);
+                return self.record_answer(answer);
             }
-            if quiet && !explained && self.desk.queued() == 0 {
+            if has_no_proposals && !explained && self.worker.queued() == 0 {
                 return Err(EngineError::Stuck);
             }
         }
     }
 
-    fn told(
+    fn record_answer(
         &mut self,
         answer: Result<PlaceAnswer, PlaceFailure>,
     ) -> Result<Vec<Option<HeldPlacement>>, EngineError> {
-        self.spent.conflicts += self.desk.take_counts().conflicts;
-        let held = held(answer.map_err(EngineError::Trouble)?);
-        let found = held.iter().flatten().count() as u64;
+        self.spent.conflicts += self.worker.take_counts().conflicts;
+        let placements = placements(answer.map_err(EngineError::Trouble)?);
+        let found = placements.iter().flatten().count() as u64;
         self.spent.decisions += found;
-        self.spent.refused += held.len() as u64 - found;
-        Ok(held)
+        self.spent.refused += placements.len() as u64 - found;
+        Ok(placements)
     }
 
     pub fn release(&mut self, ids: Vec<ReservationId>) -> Result<(), EngineError> {
@@ -179,7 +179,7 @@ impl Engine {
         let mut lap = Lap::start();
         self.commits.release(ids)?;
         lap.end(&mut self.spent.apply);
-        self.desk.follow(&self.commits.snapshot());
+        self.worker.follow(&self.commits.snapshot());
         lap.end(&mut self.spent.sync);
         Ok(())
     }
@@ -190,20 +190,20 @@ pub fn limits() -> WorkerLimits {
 }
 
 /// Builds a batch request for placements that stay reserved until they are released.
-pub fn wanted(wishes: &[Arc<PlacementSpec>], source: &mut StdRng) -> PlaceBatch {
+pub fn place_batch(specs: &[Arc<PlacementSpec>], rng: &mut StdRng) -> PlaceBatch {
     let mut request = [0; 16];
-    source.fill_bytes(&mut request);
+    rng.fill_bytes(&mut request);
     let mut positions: BTreeMap<*const PlacementSpec, u32> = BTreeMap::new();
     let mut shapes = Vec::new();
-    let items = wishes.iter().map(|wish| {
-        let wish = *positions.entry(Arc::as_ptr(wish)).or_insert_with(|| {
-            shapes.push(Arc::clone(wish));
+    let items = specs.iter().map(|spec| {
+        let spec = *positions.entry(Arc::as_ptr(spec)).or_insert_with(|| {
+            shapes.push(Arc::clone(spec));
             u32::try_from(shapes.len() - 1).unwrap_or(u32::MAX)
         });
-        (wish, ENDPOINT)
+        (spec, ENDPOINT)
     });
-    let items = items.zip(0..).map(|((wish, endpoint), position)| PlaceItemRequest {
-        wish,
+    let items = items.zip(0..).map(|((spec, endpoint), position)| PlaceItemRequest {
+        wish: spec,
         endpoint,
         id: ReservationId::of_request(&request, position).once(),
     });
@@ -221,7 +221,7 @@ pub fn wanted(wishes: &[Arc<PlacementSpec>], source: &mut StdRng) -> PlaceBatch 
 }
 
 /// Returns the placements in request order, with `None` for each refusal.
-pub fn held(answer: PlaceAnswer) -> Vec<Option<HeldPlacement>> {
+pub fn placements(answer: PlaceAnswer) -> Vec<Option<HeldPlacement>> {
     let place = |placed: berth_scheduler_core::planner::placing::PlacedItem| {
         Some(HeldPlacement { id: placed.reservation?, place: placed.place })
     };

@@ -32,7 +32,8 @@ impl Expectation {
     pub fn check(&self, events: &[Event], layout: &Layout) -> Result<(), String> {
         let seen = events.iter().filter_map(|event| event.names.first());
         for subject in seen.chain(self.events.keys()).collect::<BTreeSet<_>>() {
-            let actual: Vec<&Event> = events.iter().filter(|event| event.is_of(subject)).collect();
+            let actual: Vec<&Event> =
+                events.iter().filter(|event| event.has_subject(subject)).collect();
             let expected = self.events.get(subject).map_or(&[][..], Vec::as_slice);
             let mut pairs = expected.iter().zip(&actual);
             if expected.len() != actual.len() || !pairs.all(|(one, event)| one.matches(event)) {
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_that_is_missing_extra_mistimed_or_on_another_host_fails() {
+    fn missing_extra_mistimed_or_misplaced_event_fails() {
         let fenced = json!([29, "fenced", "h1"]);
         let started = |second: u64, host: &str| json!([second, "started", "db", host]);
         let check = |events| check(events, json!({"db": "h2"}));
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_the_listed_services_run_at_the_end() {
+    fn final_layout_must_match_listed_services_exactly() {
         let check =
             |layout| check(json!([[29, "fenced", "h1"], [30, "started", "db", "h2"]]), layout);
         assert_eq!(check(json!({"db": "h3"})), Ok(()));
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_time_is_an_error() {
+    fn malformed_time_range_is_rejected() {
         for text in ["fenced at 30", "fenced at 30..", "fenced at soon"] {
             assert!(Pattern::try_from(text.to_owned()).unwrap_err().contains("FROM..TO"), "{text}");
         }

@@ -96,12 +96,12 @@ pub type Misbehaviours = BTreeMap<berth_model::ContainerId, Misbehaviour>;
 
 impl Misbehaviour {
     pub fn new(failures: [u32; 2], ignores_stop: bool, only_on: Option<String>) -> Misbehaviour {
-        Misbehaviour { failures: failures.map(|most| (most, 0)), ignores_stop, only_on }
+        Misbehaviour { failures: failures.map(|limit| (limit, 0)), ignores_stop, only_on }
     }
 
     pub fn fails(&mut self, attempt: Attempt, host: &str) -> bool {
-        let (most, failed) = &mut self.failures[attempt as usize];
-        let fails = *failed < *most && self.only_on.as_ref().is_none_or(|only| only == host);
+        let (limit, failed) = &mut self.failures[attempt as usize];
+        let fails = *failed < *limit && self.only_on.as_ref().is_none_or(|only| only == host);
         *failed = if fails { *failed + 1 } else { 0 };
         fails
     }
@@ -134,13 +134,13 @@ impl Host {
         }
     }
 
-    pub fn is_heard(&self) -> bool {
+    pub fn is_reachable(&self) -> bool {
         self.keeper.is_some() && self.network
     }
 
     /// Powers the host on or off. The network link follows the power state, to match the peer's own
     /// tests.
-    pub fn switch(&mut self, on: bool, now: Millis) {
+    pub fn set_power(&mut self, on: bool, now: Millis) {
         self.network = on;
         if !on {
             self.keeper = None;
@@ -159,7 +159,12 @@ impl Host {
     }
 
     /// Applies an assignment. `ScenarioWorld` handles migrations, because they involve two hosts.
-    pub fn obey(&mut self, assignment: &Assignment, habits: &Misbehaviours, now: Millis) {
+    pub fn apply_assignment(
+        &mut self,
+        assignment: &Assignment,
+        misbehaviours: &Misbehaviours,
+        now: Millis,
+    ) {
         self.runs.retain(|id, _| {
             assignment.vms.get(&id.container).is_some_and(|order| order.epoch == id.epoch)
         });
@@ -177,7 +182,9 @@ impl Host {
                 }
                 Want::Discard => 0,
             };
-            let ignores = habits.get(container).is_some_and(|habits| habits.ignores_stop);
+            let ignores = misbehaviours
+                .get(container)
+                .is_some_and(|misbehaviours| misbehaviours.ignores_stop);
             let until = now.saturating_add(if ignores { grace_ms } else { grace_ms.min(STOP_MS) });
             let run = self.runs.entry(id).or_insert(starting);
             if matches!(run.stage, Stage::Starting { .. } | Stage::Up) {
@@ -187,41 +194,46 @@ impl Host {
     }
 
     /// Advances the VMs that are not frozen, and returns their visible state changes.
-    pub fn run(&mut self, habits: &mut Misbehaviours, now: Millis) -> Vec<(RunId, ObservedAction)> {
-        let mut deeds = Vec::new();
+    pub fn run(
+        &mut self,
+        misbehaviours: &mut Misbehaviours,
+        now: Millis,
+    ) -> Vec<(RunId, ObservedAction)> {
+        let mut actions = Vec::new();
         for (id, run) in self.runs.iter_mut().filter(|(_, run)| !run.frozen) {
             match run.stage {
                 Stage::Starting { until } if until <= now => {
                     let (container, epoch, started_at) = (id.container, id.epoch, Timestamp(now));
                     self.outbox.push(Fact::VmStarted { container, epoch, started_at });
-                    let habits = habits.entry(container).or_default();
-                    if habits.fails(Attempt::Start, &self.facts.name) {
+                    let misbehaviours = misbehaviours.entry(container).or_default();
+                    if misbehaviours.fails(Attempt::Start, &self.facts.name) {
                         run.stage = Stage::Failing;
                     } else {
                         run.stage = Stage::Up;
-                        deeds.push((*id, ObservedAction::Started));
+                        actions.push((*id, ObservedAction::Started));
                     }
                 }
-                Stage::Failing => deeds.push((*id, ObservedAction::Failed)),
+                Stage::Failing => actions.push((*id, ObservedAction::Failed)),
                 Stage::Stopping { until } if until <= now => {
-                    deeds.push((*id, ObservedAction::Stopped))
+                    actions.push((*id, ObservedAction::Stopped))
                 }
                 Stage::Starting { .. } | Stage::Up | Stage::Stopping { .. } | Stage::Over => {}
             }
         }
-        for (id, deed) in deeds.iter().filter(|(_, deed)| *deed != ObservedAction::Started) {
-            self.end(*id, exit(i32::from(*deed == ObservedAction::Failed)), now);
+        for (id, action) in actions.iter().filter(|(_, action)| *action != ObservedAction::Started)
+        {
+            self.end(*id, exit(i32::from(*action == ObservedAction::Failed)), now);
         }
-        deeds
+        actions
     }
 
     /// Runs one iteration of the host's keeper.
-    pub fn keep(&mut self, datastore: &mut Datastore, now: Millis) {
+    pub fn run_keeper(&mut self, datastore: &mut Datastore, now: Millis) {
         let Some(keeper) = &mut self.keeper else { return };
-        let standing =
+        let connectivity =
             if self.network { HostConnectivity::Connected } else { HostConnectivity::Isolated };
         let lease_ms = Some(Millis::from(self.watch.lease_seconds) * 1000).filter(|ms| *ms > 0);
-        keeper.hear(standing, lease_ms, now);
+        keeper.record_heartbeat(connectivity, lease_ms, now);
         for renewal in keeper.renewals(now) {
             let Some(lease_ms) =
                 renewal.lease_ms.filter(|_| self.network && self.reaches_datastore)
@@ -269,7 +281,7 @@ impl Host {
     pub fn witness(&mut self, datastore: &mut Datastore, now: Millis) -> Vec<LeaseObservation> {
         let watched = &self.watch.watched;
         self.judges.retain(|host, _| watched.iter().any(|one| one.host == *host));
-        let mut sightings = Vec::new();
+        let mut observations = Vec::new();
         for one in watched {
             let fence = one.fence.as_ref().filter(|_| self.reaches_datastore);
             let fences = datastore.fences.entry(one.host).or_default();
@@ -279,9 +291,9 @@ impl Host {
                 datastore.leases.get(&one.host).filter(|_| self.reaches_datastore).cloned();
             let judge = self.judges.entry(one.host).or_default();
             judge.read(now, now, fence.map(|fence| fence.number), reading);
-            sightings.extend(judge.sighting(one.host, one.datastore, now));
+            observations.extend(judge.sighting(one.host, one.datastore, now));
         }
-        sightings
+        observations
     }
 
     fn end(&mut self, id: RunId, exit: Exit, now: Millis) {

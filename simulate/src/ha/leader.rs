@@ -34,7 +34,7 @@ pub struct Leader {
 
 impl Leader {
     /// Creates the leader of a new cell with one cluster and no hosts.
-    pub fn found(policy: ClusterPolicy) -> Result<Leader, Rejection> {
+    pub fn bootstrap(policy: ClusterPolicy) -> Result<Leader, Rejection> {
         let mut leader = Leader::elected(Arc::default(), 0);
         let cell = Cell { clusters: vec![(cell::CLUSTER.to_owned(), policy)], hosts: Vec::new() };
         for body in cell.commands_at(FeatureLevel::NEWEST) {
@@ -80,7 +80,7 @@ impl Leader {
             self.apply(CommandBody::Release { ids: Vec::new() })?;
         }
         let quiet = self.liveness.quiet(QUIET_MS / TICK_MS);
-        for step in self.detector.look(&self.fleet, now.0, &quiet, is_present) {
+        for step in self.detector.poll(&self.fleet, now.0, &quiet, is_present) {
             match step {
                 DetectorAction::Propose(command) => drop(self.apply(command)?),
                 // No simulated host has a fence command, and the simulated leader never stalls.

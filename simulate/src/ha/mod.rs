@@ -38,7 +38,7 @@ use std::collections::BTreeMap;
 pub use crate::compat::in_ha::*;
 
 /// Time for which a scenario keeps running after its last round.
-const AFTERMATH_SECONDS: u64 = 600;
+const SETTLE_SECONDS: u64 = 600;
 
 /// The result of one scenario.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -82,7 +82,7 @@ pub enum ScenarioVerdict {
 enum ScenarioError {
     /// A scenario command has no equivalent in berth.
     #[error("{0}")]
-    Foreign(String),
+    Unsupported(String),
     #[error("{0}")]
     Broken(String),
     #[error("the fleet rejected a command: {0}")]
@@ -118,14 +118,14 @@ pub fn run(scenario: &Scenario) -> ScenarioReport {
         .and_then(|()| verdict::judge(scenario, &events, &layout).map_err(ScenarioError::Broken));
     let verdict = match &judged {
         Ok(()) => ScenarioVerdict::Pass,
-        Err(ScenarioError::Foreign(_)) => ScenarioVerdict::NotApplicable,
+        Err(ScenarioError::Unsupported(_)) => ScenarioVerdict::NotApplicable,
         Err(ScenarioError::Broken(_) | ScenarioError::Refused(_)) => ScenarioVerdict::Fail,
     };
     let fences = events.iter().filter(|event| event.what == "fenced");
     let mut report = ScenarioReport {
         scenario: scenario.name.clone(),
         verdict,
-        reason: judged.err().map(|trouble| trouble.to_string()).unwrap_or_default(),
+        reason: judged.err().map(|error| error.to_string()).unwrap_or_default(),
         at_the_end: services.into_iter().map(|name| (name.clone(), layout.remove(&name))).collect(),
         fences: fences.map(|event| (event.second, event.names.concat())).collect(),
         moves: verdict::moves(&events),
@@ -141,9 +141,10 @@ pub fn run(scenario: &Scenario) -> ScenarioReport {
     for loss in ours {
         let Some(seconds) = loss.seconds else { continue };
         report.peer_recovery_seconds.remove(&loss.service);
-        report
-            .peer_recovery_seconds
-            .extend(verdict::peer_time(&loss, &theirs).map(|bar| (loss.service.clone(), bar)));
+        report.peer_recovery_seconds.extend(
+            verdict::peer_time(&loss, &theirs)
+                .map(|peer_seconds| (loss.service.clone(), peer_seconds)),
+        );
         report.recovery_seconds.insert(loss.service, seconds);
     }
     report
@@ -180,9 +181,9 @@ pub fn text(reports: &[ScenarioReport]) -> String {
         }
     }
     let count = |verdict| reports.iter().filter(|report| report.verdict == verdict).count();
-    let [pass, fail, foreign] =
+    let [pass, fail, unsupported] =
         [ScenarioVerdict::Pass, ScenarioVerdict::Fail, ScenarioVerdict::NotApplicable].map(count);
-    let mut sums = format!("{pass} pass, {fail} fail, {foreign} not applicable");
+    let mut sums = format!("{pass} pass, {fail} fail, {unsupported} not applicable");
     if reports.iter().any(|report| report.has_peer) {
         sums += &format!("; {halved} of {compared} recoveries take at most half the peer's time");
     }
@@ -192,13 +193,13 @@ pub fn text(reports: &[ScenarioReport]) -> String {
 
 fn play(operator: &mut Operator<'_>, scenario: &Scenario) -> Result<(), ScenarioError> {
     let rounds = scenario.timetable();
-    let end = rounds.last().map_or(0, |(second, _)| *second) + AFTERMATH_SECONDS;
+    let end = rounds.last().map_or(0, |(second, _)| *second) + SETTLE_SECONDS;
     for (second, round) in rounds.into_iter().chain([(end, &[][..])]) {
         while operator.world.leader.now < second * 1000 {
             operator.tick()?;
         }
         operator.world.leader.fleet.check_invariants().map_err(ScenarioError::Broken)?;
-        operator.carry_out(round)?;
+        operator.execute(round)?;
     }
     Ok(())
 }

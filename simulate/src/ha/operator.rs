@@ -31,40 +31,40 @@ const SIGTERM: u8 = 15;
 pub struct Operator<'a> {
     pub world: ScenarioWorld,
     scenario: &'a Scenario,
-    services: BTreeMap<String, Managed>,
+    services: BTreeMap<String, ManagedService>,
     armed: bool,
     /// Hosts to power off once they are empty. The value is true for a reboot.
-    closing: BTreeMap<HostId, bool>,
+    shutting_down: BTreeMap<HostId, bool>,
     /// Rebooting hosts, each with the time at which it powers on again.
     booting: BTreeMap<HostId, Millis>,
     /// Number of events already processed.
-    seen: usize,
+    events_processed: usize,
 }
 
-struct Managed {
+struct ManagedService {
     id: ContainerId,
     service: Service,
     size: Size,
     used: Size,
     /// Whether the service should be started as soon as the cell can start it.
-    due: bool,
+    start_pending: bool,
     /// Whether the service was already running on its node when it was added to the peer.
-    found: bool,
+    already_running: bool,
     /// Whether a command has requested a move that has not yet appeared in the events.
-    named: bool,
+    move_requested: bool,
 }
 
 impl<'a> Operator<'a> {
     /// Sets up the scenario's hosts, image, policy and rules.
     pub fn new(scenario: &'a Scenario) -> Result<Operator<'a>, ScenarioError> {
-        let hosts = (0..).zip(&scenario.hosts).map(|(number, (name, told))| {
-            let mut host = Host::new(cell::host_id(number), translate::facts(name, told.size));
-            host.switch(told.power == Switch::On, 0);
-            host.network &= told.network == Switch::On;
+        let hosts = (0..).zip(&scenario.hosts).map(|(number, (name, config))| {
+            let mut host = Host::new(cell::host_id(number), translate::facts(name, config.size));
+            host.set_power(config.power == Switch::On, 0);
+            host.network &= config.network == Switch::On;
             host
         });
         let mut world = ScenarioWorld::new(
-            Leader::found(translate::cluster_policy(scenario))?,
+            Leader::bootstrap(translate::cluster_policy(scenario))?,
             hosts.collect(),
         )?;
         world.leader.apply(CommandBody::RecordImage(Box::new(synthetic::image(DATASTORE))))?;
@@ -73,9 +73,16 @@ impl<'a> Operator<'a> {
             let rule = NewRule { id, name, spec, labels: BTreeMap::new() };
             world.leader.apply(CommandBody::CreateRule(Box::new(rule)))?;
         }
-        let (services, closing, booting) = Default::default();
-        let mut operator =
-            Operator { world, scenario, services, armed: true, closing, booting, seen: 0 };
+        let (services, shutting_down, booting) = Default::default();
+        let mut operator = Operator {
+            world,
+            scenario,
+            services,
+            armed: true,
+            shutting_down,
+            booting,
+            events_processed: 0,
+        };
         for (name, service) in &scenario.services {
             operator.add(name, service, false);
         }
@@ -87,7 +94,7 @@ impl<'a> Operator<'a> {
         self.services.keys()
     }
 
-    pub fn carry_out(&mut self, round: &[Order]) -> Result<(), ScenarioError> {
+    pub fn execute(&mut self, round: &[Order]) -> Result<(), ScenarioError> {
         for order in round {
             match order {
                 Order::Delay(_) => {}
@@ -99,7 +106,7 @@ impl<'a> Operator<'a> {
                     *leader = Leader::elected(Arc::clone(&leader.fleet), leader.now);
                     self.world.hosts.iter_mut().for_each(Host::end_session);
                 }
-                Order::Foreign(why) => return Err(ScenarioError::Foreign(why.clone())),
+                Order::Foreign(why) => return Err(ScenarioError::Unsupported(why.clone())),
             }
         }
         self.set_policy()
@@ -108,10 +115,10 @@ impl<'a> Operator<'a> {
     /// Advances the world by one tick, and performs any deferred operator actions.
     pub fn tick(&mut self) -> Result<(), ScenarioError> {
         self.switch_hosts();
-        self.world.let_hosts_work()?;
+        self.world.tick_hosts()?;
         self.create()?;
         self.start()?;
-        self.world.let_leader_work()?;
+        self.world.tick_leader()?;
         self.follow_events()
     }
 
@@ -133,19 +140,21 @@ impl<'a> Operator<'a> {
     }
 
     fn follow_events(&mut self) -> Result<(), ScenarioError> {
-        let seen = std::mem::replace(&mut self.seen, self.world.events.len());
-        for event in &self.world.events[seen..] {
-            let Some((name, one)) = self.services.iter_mut().find(|(name, _)| event.is_of(name))
+        let events_processed =
+            std::mem::replace(&mut self.events_processed, self.world.events.len());
+        for event in &self.world.events[events_processed..] {
+            let Some((name, one)) =
+                self.services.iter_mut().find(|(name, _)| event.has_subject(name))
             else {
                 continue;
             };
             if let Some(host) = event.started_on() {
                 one.service.node.clone_from(host);
             }
-            let is_unasked =
-                event.what == "recover" || event.is_move() && !std::mem::take(&mut one.named);
-            if is_unasked && one.service.state == State::Ignored {
-                return Err(ScenarioError::Foreign(format!(
+            let is_unrequested = event.what == "recover"
+                || event.is_move() && !std::mem::take(&mut one.move_requested);
+            if is_unrequested && one.service.state == State::Ignored {
+                return Err(ScenarioError::Unsupported(format!(
                     "{name} is ignored or deleted while it runs; berth.ha=off can be set only \
                      when a container is created"
                 )));
@@ -160,7 +169,7 @@ impl<'a> Operator<'a> {
             hosts.iter_mut().find(|host| host.facts.name == name).ok_or_else(|| unknown(name))?;
         let host = found.id;
         match order {
-            HostOrder::Power(on) => found.switch(on, leader.now),
+            HostOrder::Power(on) => found.set_power(on, leader.now),
             HostOrder::Network(on) => found.network = on,
             HostOrder::Datastore(on) => found.reaches_datastore = on,
             HostOrder::RestartNode => found.end_session(),
@@ -171,7 +180,7 @@ impl<'a> Operator<'a> {
             HostOrder::ShutDown { reboot } => {
                 // The fleet refuses to shut down an unresponsive host.
                 if leader.apply(CommandBody::ShutDownHost { host, reboot, policy: None }).is_ok() {
-                    self.closing.insert(host, reboot);
+                    self.shutting_down.insert(host, reboot);
                 }
             }
         }
@@ -182,33 +191,34 @@ impl<'a> Operator<'a> {
         let ScenarioWorld { hosts, leader, .. } = &mut self.world;
         for host in hosts {
             let is_empty = |_: &&bool| leader.fleet.placed_on(host.id).next().is_none();
-            if let Some(&reboot) = self.closing.get(&host.id).filter(is_empty) {
-                self.closing.remove(&host.id);
+            if let Some(&reboot) = self.shutting_down.get(&host.id).filter(is_empty) {
+                self.shutting_down.remove(&host.id);
                 self.booting.extend(reboot.then_some((host.id, leader.now + REBOOT_MS)));
-                host.switch(false, leader.now);
+                host.set_power(false, leader.now);
             } else if self.booting.get(&host.id) == Some(&leader.now) {
-                host.switch(true, leader.now);
+                host.set_power(true, leader.now);
             }
         }
     }
 
-    fn add(&mut self, name: &str, service: &Service, found: bool) {
+    fn add(&mut self, name: &str, service: &Service, already_running: bool) {
         let mut id = [0; 32];
         id[..8].copy_from_slice(&(self.services.len() as u64 + 1).to_be_bytes());
-        let told = |sizes: &BTreeMap<String, Size>| sizes.get(name).copied().unwrap_or_default();
-        let (size, used) = (told(&self.scenario.static_usage), told(&self.scenario.measured_usage));
+        let size_in = |sizes: &BTreeMap<String, Size>| sizes.get(name).copied().unwrap_or_default();
+        let (size, used) =
+            (size_in(&self.scenario.static_usage), size_in(&self.scenario.measured_usage));
         let (id, service) = (ContainerId::from_bytes(id), service.clone());
-        let new = Managed {
+        let new = ManagedService {
             id,
             service: Service::default(),
             size,
             used,
-            due: false,
-            found,
-            named: false,
+            start_pending: false,
+            already_running,
+            move_requested: false,
         };
         let one = self.services.entry(name.to_owned()).or_insert(new);
-        (one.due, one.service) = (service.state == State::Started, service);
+        (one.start_pending, one.service) = (service.state == State::Started, service);
     }
 
     fn command_service(&mut self, name: &str, order: &ServiceOrder) -> Result<(), ScenarioError> {
@@ -217,11 +227,11 @@ impl<'a> Operator<'a> {
         }
         let one = self.services.get_mut(name).ok_or_else(|| unknown(name))?;
         let (id, leader) = (one.id, &mut self.world.leader);
-        let is_made = leader.fleet.container(id).is_some();
+        let is_created = leader.fleet.container(id).is_some();
         match order {
             ServiceOrder::Add { .. } => {}
             ServiceOrder::Become(state @ (State::Started | State::Ignored)) => {
-                (one.service.state, one.due) = (*state, *state == State::Started);
+                (one.service.state, one.start_pending) = (*state, *state == State::Started);
             }
             ServiceOrder::Become(State::Stopped) => one.stop(leader, None)?,
             ServiceOrder::Stop { grace_seconds } => {
@@ -241,17 +251,17 @@ impl<'a> Operator<'a> {
                         moves,
                         reason: MigrationReason::new(Cause::Operator, ""),
                     })?;
-                    one.named = true;
+                    one.move_requested = true;
                 } else if one.service.state == State::Stopped {
                     one.service.node.clone_from(to);
                 }
             }
-            ServiceOrder::Resize(_) if is_made => {
+            ServiceOrder::Resize(_) if is_created => {
                 let why = format!(
                     "`service {name} set-static-stats` resizes an existing VM; container VMs keep \
                      their memory"
                 );
-                return Err(ScenarioError::Foreign(why));
+                return Err(ScenarioError::Unsupported(why));
             }
             ServiceOrder::Resize(size) => one.size = size.or(one.size),
             ServiceOrder::Use(used) => {
@@ -263,7 +273,7 @@ impl<'a> Operator<'a> {
     }
 
     fn create(&mut self) -> Result<(), ScenarioError> {
-        let ScenarioWorld { leader, habits, used, .. } = &mut self.world;
+        let ScenarioWorld { leader, misbehaviours, used, .. } = &mut self.world;
         if leader.fleet.containers().count() == self.services.len() {
             return Ok(());
         }
@@ -278,7 +288,7 @@ impl<'a> Operator<'a> {
                     reservation: None,
                 };
                 leader.apply(CommandBody::CreateContainer(Box::new(new)))?;
-                habits.insert(id, translate::misbehaviour(name));
+                misbehaviours.insert(id, translate::misbehaviour(name));
                 used.insert(id, translate::resources(one.used, Resources::default()));
             }
         }
@@ -288,7 +298,7 @@ impl<'a> Operator<'a> {
     fn start(&mut self) -> Result<(), ScenarioError> {
         let leader = &mut self.world.leader;
         let mut starting = Layout::new();
-        for (name, one) in self.services.iter_mut().filter(|(_, one)| one.due) {
+        for (name, one) in self.services.iter_mut().filter(|(_, one)| one.start_pending) {
             match leader.fleet.container(one.id).map(|vm| &vm.state) {
                 Some(VmState::Pending { .. }) | None => continue,
                 Some(
@@ -297,7 +307,8 @@ impl<'a> Operator<'a> {
                 ) => continue,
                 Some(VmState::Created | VmState::Exited { .. }) => {
                     leader.apply(CommandBody::StartContainer { id: one.id })?;
-                    if std::mem::take(&mut one.found) || !translate::chooses_at_start(self.scenario)
+                    if std::mem::take(&mut one.already_running)
+                        || !translate::chooses_at_start(self.scenario)
                     {
                         starting.insert(name.clone(), one.service.node.clone());
                     }
@@ -309,14 +320,14 @@ impl<'a> Operator<'a> {
                     | VmState::Removing { .. },
                 ) => {}
             }
-            one.due = false;
+            one.start_pending = false;
         }
-        if starting.is_empty() { Ok(()) } else { self.start_at_home(&starting) }
+        if starting.is_empty() { Ok(()) } else { self.start_on_named_hosts(&starting) }
     }
 
     /// Places each starting service on the host that the scenario names. If the fleet refuses, the
     /// container VM keeps waiting for the planner.
-    fn start_at_home(&mut self, starting: &Layout) -> Result<(), ScenarioError> {
+    fn start_on_named_hosts(&mut self, starting: &Layout) -> Result<(), ScenarioError> {
         let mut layout = self.world.layout();
         layout.extend(starting.clone());
         let misplaced = misplaced(self.scenario, &layout);
@@ -339,9 +350,9 @@ impl<'a> Operator<'a> {
     }
 }
 
-impl Managed {
+impl ManagedService {
     fn stop(&mut self, leader: &mut Leader, order: Option<StopOrder>) -> Result<(), ScenarioError> {
-        (self.service.state, self.due) = (State::Stopped, false);
+        (self.service.state, self.start_pending) = (State::Stopped, false);
         if leader.fleet.container(self.id).is_some() {
             leader.apply(CommandBody::StopContainer { id: self.id, order })?;
         }

@@ -233,7 +233,7 @@ impl Size {
 }
 
 impl Event {
-    pub fn is_of(&self, name: &str) -> bool {
+    pub fn has_subject(&self, name: &str) -> bool {
         self.names.first().is_some_and(|first| first == name)
     }
 
@@ -286,7 +286,7 @@ fn count<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::E
 fn order(text: &str) -> Option<Order> {
     let words: Vec<&str> = text.split_whitespace().collect();
     let of_host = |host: &str, order| Order::Host(host.to_owned(), order);
-    let foreign = |why: &str| Order::Foreign(format!("`{text}` {why}"));
+    let unsupported = |why: &str| Order::Foreign(format!("`{text}` {why}"));
     Some(match words[..] {
         ["delay", seconds] => Order::Delay(seconds.parse::<u16>().ok()?.into()),
         ["power", host, to @ ("on" | "off")] => of_host(host, HostOrder::Power(to == "on")),
@@ -295,7 +295,7 @@ fn order(text: &str) -> Option<Order> {
             of_host(host, HostOrder::Datastore(to == "work"))
         }
         ["cfs", _, "update", _] => {
-            foreign("changes the peer's per-host copy of its settings; nodes have no such copy")
+            unsupported("changes the peer's per-host copy of its settings; nodes have no such copy")
         }
         [how @ ("reboot" | "shutdown"), host] => {
             of_host(host, HostOrder::ShutDown { reboot: how == "reboot" })
@@ -306,12 +306,12 @@ fn order(text: &str) -> Option<Order> {
         ["crm", _, "stop" | "start"] => Order::Election,
         ["crm", _, "disarm-ha", ..] => Order::Arm(false),
         ["crm", _, "arm-ha"] => Order::Arm(true),
-        ["skip-round", ..] => foreign(
+        ["skip-round", ..] => unsupported(
             "skips rounds of the peer's daemons; the leader and nodes do not work in rounds",
         ),
-        ["service", _, "lock" | "unlock", ..] => {
-            foreign("uses the peer's lock on a guest's settings; a container VM has no such lock")
-        }
+        ["service", _, "lock" | "unlock", ..] => unsupported(
+            "uses the peer's lock on a guest's settings; a container VM has no such lock",
+        ),
         ["service", name, ref rest @ ..] => Order::Service(name.to_owned(), service_order(rest)?),
         _ => return None,
     })
@@ -346,4 +346,12 @@ fn size(words: &[&str]) -> Option<Size> {
         }
         _ => None,
     })
+}
+
+// Released names.
+#[doc(hidden)]
+impl Event {
+    pub fn is_of(&self, name: &str) -> bool {
+        self.has_subject(name)
+    }
 }

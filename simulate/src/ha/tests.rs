@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 const SCENARIOS: &str = include_str!("../../scenarios/availability.json");
 
 #[test]
-fn every_scenario_of_the_availability_guide_passes() {
+fn all_availability_guide_scenarios_pass() {
     let reports: Vec<ScenarioReport> = read(SCENARIOS).unwrap().iter().map(run).collect();
     let count = |verdict| reports.iter().filter(|report| report.verdict == verdict).count();
     let counts =
@@ -16,7 +16,7 @@ fn every_scenario_of_the_availability_guide_passes() {
 
 /// Ensures that no scenario would pass on a cell that ignores all faults and commands.
 #[test]
-fn no_scenario_passes_before_its_first_command() {
+fn no_scenario_passes_before_first_command() {
     for scenario in read(SCENARIOS).unwrap() {
         let mut operator = Operator::new(&scenario).unwrap();
         while operator.world.leader.now < scenario.timetable()[0].0 * 1000 {
@@ -28,7 +28,7 @@ fn no_scenario_passes_before_its_first_command() {
 }
 
 #[test]
-fn a_scenario_needs_exactly_one_outcome() {
+fn scenario_needs_exactly_one_of_expect_and_peer() {
     let bare = json!({"name": "s", "hosts": {}, "rounds": []});
     let mut both = bare.clone();
     both["expect"] = json!({"events": {}, "running": {}});
@@ -40,7 +40,7 @@ fn a_scenario_needs_exactly_one_outcome() {
 }
 
 #[test]
-fn an_expectation_excuses_neither_a_missing_fence_nor_a_broken_rule() {
+fn matching_expectation_still_fails_on_missing_fence_or_violated_rule() {
     let rule = json!({"kind": "node-affinity", "name": "r", "services": ["vm-1"], "nodes": {"a": 1}, "strict": 1});
     let mut scenario = scenario(&[], &json!([rule]));
     let events = json!({"a": ["fenced"], "vm-1": ["started a", "started b"]});
@@ -56,7 +56,7 @@ fn an_expectation_excuses_neither_a_missing_fence_nor_a_broken_rule() {
 }
 
 #[test]
-fn the_table_names_a_peer_only_where_there_is_one() {
+fn report_shows_peer_figures_only_for_peer_scenarios() {
     let compared = text(&[check(&["", "power a off"])]);
     assert!(compared.contains("pass, moves 0 (peer 0)\n"), "{compared}");
     assert!(compared.contains(" s (peer 121 s)\n"), "{compared}");
@@ -95,7 +95,7 @@ fn check(rounds: &[&str]) -> ScenarioReport {
 }
 
 #[test]
-fn what_a_lost_host_ran_is_back_within_fifteen_seconds() {
+fn services_of_lost_host_restart_within_fifteen_seconds() {
     for fault in ["power a off", "network a off"] {
         let report = check(&["", fault, "power a on"]);
         assert_eq!((report.verdict, report.fences.len()), (ScenarioVerdict::Pass, 1), "{report:?}");
@@ -105,7 +105,7 @@ fn what_a_lost_host_ran_is_back_within_fifteen_seconds() {
 }
 
 #[test]
-fn a_reboot_freezes_and_neither_a_new_leader_nor_a_new_node_moves_anything() {
+fn reboot_election_and_node_restart_do_not_move_services() {
     let report = check(&["crm a stop", "reboot a", "restart-lrm a"]);
     let events: Vec<&str> = report.events.iter().map(|event| event.what.as_str()).collect();
     assert_eq!(events, ["started", "freeze", "stopped", "started"]);
@@ -113,13 +113,13 @@ fn a_reboot_freezes_and_neither_a_new_leader_nor_a_new_node_moves_anything() {
 }
 
 #[test]
-fn a_line_has_the_agreed_keys() {
+fn report_serializes_with_documented_json_keys() {
     let line = r#"{"scenario":"made-up","verdict":"pass","reason":"","final":{"vm-1":"a"},"fences":[],"moves":0,"recovery_seconds":{},"events":[[1,"started","vm-1","a"]]}"#;
     assert_eq!(serde_json::to_string(&check(&[])).unwrap(), line);
 }
 
 #[test]
-fn a_command_without_counterpart_is_named_and_an_unknown_one_is_an_error() {
+fn unsupported_command_is_reported_and_unknown_command_is_rejected() {
     let report = check(&["skip-round crm 2"]);
     assert_eq!(report.verdict, ScenarioVerdict::NotApplicable);
     assert!(report.reason.contains("skip-round crm 2"), "{report:?}");
@@ -128,7 +128,7 @@ fn a_command_without_counterpart_is_named_and_an_unknown_one_is_an_error() {
 }
 
 #[test]
-fn each_rule_of_the_verdict_can_fail() {
+fn each_verdict_rule_can_fail() {
     let rules = json!([{"kind": "node-affinity", "name": "r", "services": ["vm-1"], "nodes": {"a": 1, "b": 2}}]);
     let scenario = scenario(&["", "power a off"], &rules);
     let judge = |events: Value, host: Option<&str>| {
@@ -153,7 +153,7 @@ fn each_rule_of_the_verdict_can_fail() {
 }
 
 #[test]
-fn rounds_come_when_the_peer_had_them() {
+fn round_start_times_match_peer_timetable() {
     let scenario = scenario(&["", "delay 0", "delay 100", "delay 200", ""], &json!([]));
     let seconds: Vec<u64> = scenario.timetable().into_iter().map(|(second, _)| second).collect();
     assert_eq!(seconds, [20, 120, 220, 400, 680]);

@@ -21,26 +21,26 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The label that rules select by.
 const SERVICE: &str = "service";
-const USUAL_HOST: Resources = Resources { cpu: MilliCpus(24_000), memory: Bytes::gib(128) };
-const USUAL_SERVICE: Resources = Resources { cpu: MilliCpus(1000), memory: Bytes::gib(1) };
+const DEFAULT_HOST: Resources = Resources { cpu: MilliCpus(24_000), memory: Bytes::gib(128) };
+const DEFAULT_SERVICE: Resources = Resources { cpu: MilliCpus(1000), memory: Bytes::gib(1) };
 const PREFERRED: Strength = Strength::Preferred { weight: 100 };
 
 /// Returns a policy with enough overcommit for any one host to hold all services, up to the maximum
 /// ratios, because the peer never refuses a service for its size.
 pub fn cluster_policy(scenario: &Scenario) -> ClusterPolicy {
-    let sizes = scenario.static_usage.values().map(|size| resources(*size, USUAL_SERVICE));
+    let sizes = scenario.static_usage.values().map(|size| resources(*size, DEFAULT_SERVICE));
     let all = sizes.fold(Resources::default(), |sum, size| sum + size);
-    let over = |all: u64, own: u64, most: u32| {
+    let overcommit = |all: u64, own: u64, max: u32| {
         Permille(
             u32::try_from(all.saturating_mul(1000).div_ceil(own))
-                .map_or(most, |over| over.min(most)),
+                .map_or(max, |overcommit| overcommit.min(max)),
         )
     };
     let mut policy = ClusterPolicy::default();
-    for own in scenario.hosts.values().map(|host| resources(host.size, USUAL_HOST)) {
-        policy.cpu_overcommit = policy.cpu_overcommit.max(over(all.cpu.0, own.cpu.0, 16_000));
+    for own in scenario.hosts.values().map(|host| resources(host.size, DEFAULT_HOST)) {
+        policy.cpu_overcommit = policy.cpu_overcommit.max(overcommit(all.cpu.0, own.cpu.0, 16_000));
         policy.memory_overcommit =
-            policy.memory_overcommit.max(over(all.memory.0, own.memory.0, 4000));
+            policy.memory_overcommit.max(overcommit(all.memory.0, own.memory.0, 4000));
     }
     policy
 }
@@ -86,7 +86,7 @@ fn is_on(scenario: &Scenario, name: &str) -> bool {
 }
 
 pub fn facts(name: &str, size: Size) -> HostFacts {
-    let mut facts = cell::facts(name.to_owned(), resources(size, USUAL_HOST), Bytes::ZERO);
+    let mut facts = cell::facts(name.to_owned(), resources(size, DEFAULT_HOST), Bytes::ZERO);
     let (capacity, class, labels) = (Bytes::gib(1 << 20), String::new(), BTreeMap::new());
     let shared =
         DatastoreFacts { name: "shared".to_owned(), capacity, free: capacity, class, labels };
@@ -98,7 +98,7 @@ pub fn facts(name: &str, size: Size) -> HostFacts {
 
 /// Returns the container spec of a service. The peer's defaults are one restart and one relocation.
 pub fn spec(name: &str, service: &Service, size: Size) -> ContainerSpec {
-    let Resources { cpu, memory } = resources(size, USUAL_SERVICE);
+    let Resources { cpu, memory } = resources(size, DEFAULT_SERVICE);
     let demand = Demand {
         cpu,
         memory,
@@ -131,11 +131,12 @@ pub fn misbehaviour(name: &str) -> Misbehaviour {
 
 /// Converts a size to resources. A value that is missing or zero ("no limit") is taken from
 /// `default`.
-pub fn resources(size: Size, usual: Resources) -> Resources {
-    let told = |amount: Option<f64>| amount.filter(|amount| *amount > 0.0);
+pub fn resources(size: Size, default: Resources) -> Resources {
+    let positive = |amount: Option<f64>| amount.filter(|amount| *amount > 0.0);
     Resources {
-        cpu: told(size.cpu).map_or(usual.cpu, |cpus| MilliCpus((cpus * 1000.0).ceil() as u64)),
-        memory: told(size.memory).map_or(usual.memory, |bytes| Bytes(bytes.ceil() as u64)),
+        cpu: positive(size.cpu)
+            .map_or(default.cpu, |cpus| MilliCpus((cpus * 1000.0).ceil() as u64)),
+        memory: positive(size.memory).map_or(default.memory, |bytes| Bytes(bytes.ceil() as u64)),
     }
 }
 

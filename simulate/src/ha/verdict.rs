@@ -20,7 +20,7 @@ pub struct Loss {
 /// Returns an error that names the first violated verdict rule. `layout` lists the services that
 /// run at the end.
 pub fn judge(scenario: &Scenario, events: &[Event], layout: &Layout) -> Result<(), String> {
-    fenced_first(events).map_err(|why| format!("(a) {why}"))?;
+    check_fenced_before_restart(events).map_err(|why| format!("(a) {why}"))?;
     if let Some(expectation) = &scenario.expect {
         let mut required = scenario.enabled_rules().filter(|rule| rule.is_required());
         if let Some(rule) = required.find(|rule| !rule.holds(layout)) {
@@ -34,18 +34,18 @@ pub fn judge(scenario: &Scenario, events: &[Event], layout: &Layout) -> Result<(
     {
         return Err(format!("(b) rule {} is violated, but the peer satisfies it", rule.name));
     }
-    runs_alike(scenario, layout, &theirs).map_err(|why| format!("(c) {why}"))?;
-    let (moves, most) = (moves(events), scenario.peer.moves);
-    if moves > most {
-        return Err(format!("(d) {moves} moves, but the peer needs only {most}"));
+    check_same_services_run(scenario, layout, &theirs).map_err(|why| format!("(c) {why}"))?;
+    let (moves, peer_moves) = (moves(events), scenario.peer.moves);
+    if moves > peer_moves {
+        return Err(format!("(d) {moves} moves, but the peer needs only {peer_moves}"));
     }
     let theirs = losses(scenario, &scenario.peer.events);
     for loss in losses(scenario, events) {
-        let Some(bar) = peer_time(&loss, &theirs) else { continue };
-        if loss.seconds.is_none_or(|seconds| seconds > bar) {
+        let Some(peer_seconds) = peer_time(&loss, &theirs) else { continue };
+        if loss.seconds.is_none_or(|seconds| seconds > peer_seconds) {
             let Loss { service, fault: (second, host), .. } = loss;
             return Err(format!(
-                "(e) {service} is not back {bar} s after {host} was lost at second {second}"
+                "(e) {service} is not back {peer_seconds} s after {host} was lost at second {second}"
             ));
         }
     }
@@ -66,8 +66,8 @@ pub fn losses(scenario: &Scenario, events: &[Event]) -> Vec<Loss> {
             else {
                 continue;
             };
-            let mut since = after.iter().filter(|event| event.is_of(service)).peekable();
-            let was_there = !before[position + 1..].iter().any(|event| event.is_of(service));
+            let mut since = after.iter().filter(|event| event.has_subject(service)).peekable();
+            let was_there = !before[position + 1..].iter().any(|event| event.has_subject(service));
             if was_there && !since.peek().is_some_and(|next| next.is_move()) {
                 let again = since.find(|event| event.started_on().is_some());
                 let seconds = again.map(|event| event.second - second);
@@ -85,10 +85,10 @@ pub fn losses(scenario: &Scenario, events: &[Event]) -> Vec<Loss> {
 /// Returns the peer's recovery time for the same loss. If the peer ran the service on another host,
 /// returns its longest recovery time for that fault.
 pub fn peer_time(loss: &Loss, theirs: &[Loss]) -> Option<u64> {
-    let at_once = || theirs.iter().filter(|one| one.fault == loss.fault);
-    match at_once().find(|one| one.service == loss.service) {
+    let same_fault = || theirs.iter().filter(|one| one.fault == loss.fault);
+    match same_fault().find(|one| one.service == loss.service) {
         Some(same) => same.seconds,
-        None => at_once().filter_map(|one| one.seconds).max().filter(|_| loss.seconds.is_some()),
+        None => same_fault().filter_map(|one| one.seconds).max().filter(|_| loss.seconds.is_some()),
     }
 }
 
@@ -111,21 +111,21 @@ fn faults(scenario: &Scenario) -> Vec<(u64, &String)> {
 
 /// Checks that between two starts on different hosts, the service was stopped or migrated, or the
 /// first host was fenced.
-fn fenced_first(events: &[Event]) -> Result<(), String> {
+fn check_fenced_before_restart(events: &[Event]) -> Result<(), String> {
     for (position, start) in events.iter().enumerate() {
         let (Some(service), Some(new)) = (start.names.first(), start.started_on()) else {
             continue;
         };
-        let is_start = |event: &Event| event.is_of(service) && event.started_on().is_some();
+        let is_start = |event: &Event| event.has_subject(service) && event.started_on().is_some();
         let Some(earlier) = events[..position].iter().rposition(is_start) else { continue };
         let Some(old) = events[earlier].started_on().filter(|old| *old != new) else { continue };
-        let ends_it = |event: &Event| match event.what.as_str() {
-            "fenced" => event.is_of(old),
+        let ends_old_run = |event: &Event| match event.what.as_str() {
+            "fenced" => event.has_subject(old),
             "stopped" => event.names.iter().eq([service, old]),
             "migrate" => event.names.iter().eq([service, old, new]),
             _ => false,
         };
-        if !events[earlier..position].iter().any(ends_it) {
+        if !events[earlier..position].iter().any(ends_old_run) {
             return Err(format!(
                 "{service} starts on {new} at second {}, but {old} is not fenced",
                 start.second
@@ -144,7 +144,7 @@ fn peer_layout(scenario: &Scenario) -> Layout {
         None => peer
             .events
             .iter()
-            .rfind(|event| event.is_of(service))
+            .rfind(|event| event.has_subject(service))
             .and_then(Event::started_on)
             .is_some(),
     };
@@ -153,7 +153,11 @@ fn peer_layout(scenario: &Scenario) -> Layout {
 
 /// Checks that each service that the peer runs also runs in berth, on a host of equal priority. If
 /// rules or priorities leave only one host, this check and rule (b) require exactly that host.
-fn runs_alike(scenario: &Scenario, ours: &Layout, theirs: &Layout) -> Result<(), String> {
+fn check_same_services_run(
+    scenario: &Scenario,
+    ours: &Layout,
+    theirs: &Layout,
+) -> Result<(), String> {
     for (service, their_host) in theirs {
         let host = ours.get(service).ok_or_else(|| format!("{service} is not running"))?;
         for rule in scenario.enabled_rules().filter(|rule| rule.services.contains(service)) {

@@ -28,7 +28,7 @@ const USAGE_MS: Millis = 5000;
 pub struct ScenarioWorld {
     pub leader: Leader,
     pub hosts: Vec<Host>,
-    pub habits: Misbehaviours,
+    pub misbehaviours: Misbehaviours,
     /// Measured resource usage of each container VM.
     pub used: BTreeMap<ContainerId, Resources>,
     pub events: Vec<Event>,
@@ -36,7 +36,7 @@ pub struct ScenarioWorld {
     /// Migrations whose outcome the hosts have already decided.
     decided: BTreeSet<MigrationNumber>,
     /// The fleet state from which events and assignments were last derived.
-    told: Arc<Fleet>,
+    dispatched: Arc<Fleet>,
 }
 
 impl ScenarioWorld {
@@ -48,14 +48,14 @@ impl ScenarioWorld {
                 facts: Box::new(host.facts.clone()),
             })?;
         }
-        for host in hosts.iter().filter(|host| !host.is_heard()) {
+        for host in hosts.iter().filter(|host| !host.is_reachable()) {
             leader.apply(CommandBody::HostSilent { host: host.id })?;
         }
         Ok(ScenarioWorld {
-            told: Arc::clone(&leader.fleet),
+            dispatched: Arc::clone(&leader.fleet),
             leader,
             hosts,
-            habits: Misbehaviours::new(),
+            misbehaviours: Misbehaviours::new(),
             used: BTreeMap::new(),
             events: Vec::new(),
             datastore: Datastore::default(),
@@ -64,45 +64,45 @@ impl ScenarioWorld {
     }
 
     /// Advances the hosts by one tick. Reachable hosts report to the leader.
-    pub fn let_hosts_work(&mut self) -> Result<(), ScenarioError> {
+    pub fn tick_hosts(&mut self) -> Result<(), ScenarioError> {
         let now = self.leader.now;
         self.settle_migrations();
         for position in 0..self.hosts.len() {
             let host = &mut self.hosts[position];
-            host.keep(&mut self.datastore, now);
+            host.run_keeper(&mut self.datastore, now);
             let id = host.id;
-            for (run, deed) in host.run(&mut self.habits, now) {
-                match deed {
-                    ObservedAction::Started => self.note("started", run.container, &[id]),
-                    ObservedAction::Stopped => self.note("stopped", run.container, &[id]),
+            for (run, action) in host.run(&mut self.misbehaviours, now) {
+                match action {
+                    ObservedAction::Started => self.record_event("started", run.container, &[id]),
+                    ObservedAction::Stopped => self.record_event("stopped", run.container, &[id]),
                     // A failed start produces no event, which matches the peer.
                     ObservedAction::Failed => {}
                 }
             }
             self.report(position)?;
         }
-        self.check_once()
+        self.check_single_instance()
     }
 
     /// Runs one leader tick, and sends updates to the hosts that have a session.
-    pub fn let_leader_work(&mut self) -> Result<(), ScenarioError> {
+    pub fn tick_leader(&mut self) -> Result<(), ScenarioError> {
         let hosts = &self.hosts;
         self.leader.lead(|id| hosts.iter().any(|host| host.id == id && host.in_session))?;
         let (fleet, now) = (Arc::clone(&self.leader.fleet), self.leader.now);
-        let is_news = fleet.index() > self.told.index();
-        let uninformed = self.leader.detector.take_uninformed();
+        let has_changed = fleet.index() > self.dispatched.index();
+        let uninformed = self.leader.detector.take_changed_witnesses();
         for host in self.hosts.iter_mut().filter(|host| host.in_session) {
-            if is_news {
-                host.obey(&assignment_for(&fleet, host.id), &self.habits, now);
+            if has_changed {
+                host.apply_assignment(&assignment_for(&fleet, host.id), &self.misbehaviours, now);
             }
-            if is_news || uninformed.contains(&host.id) {
+            if has_changed || uninformed.contains(&host.id) {
                 let watched = self.leader.detector.watched_by(host.id);
                 host.watch = watch_for(&fleet, host.id, watched).unwrap_or_default();
             }
         }
-        if is_news {
-            let before = std::mem::replace(&mut self.told, Arc::clone(&fleet));
-            self.note_decisions(&before, &fleet);
+        if has_changed {
+            let before = std::mem::replace(&mut self.dispatched, Arc::clone(&fleet));
+            self.record_decisions(&before, &fleet);
         }
         self.leader.now += TICK_MS;
         Ok(())
@@ -123,7 +123,7 @@ impl ScenarioWorld {
     fn report(&mut self, position: usize) -> Result<(), ScenarioError> {
         let ScenarioWorld { leader, hosts, datastore, used, .. } = self;
         let (host, now) = (&mut hosts[position], leader.now);
-        if !host.is_heard() {
+        if !host.is_reachable() {
             host.end_session();
             return Ok(());
         }
@@ -133,15 +133,15 @@ impl ScenarioWorld {
                 facts: Box::new(host.facts.clone()),
             })?;
         }
-        leader.liveness.heard(host.id);
+        leader.liveness.record_heartbeat(host.id);
         if !host.outbox.is_empty() {
             leader.apply(CommandBody::Observe {
                 host: host.id,
                 facts: std::mem::take(&mut host.outbox),
             })?;
         }
-        let sightings = host.witness(datastore, now);
-        leader.detector.sighted(host.id, &sightings, now);
+        let observations = host.witness(datastore, now);
+        leader.detector.record_observations(host.id, &observations, now);
         if now.is_multiple_of(USAGE_MS) {
             let serving = host.runs.iter().filter(|(_, run)| run.serves());
             let samples =
@@ -165,10 +165,12 @@ impl ScenarioWorld {
                 self.hosts.iter_mut().filter(|host| host.id == from || host.id == to).collect();
             ends.sort_by_key(|host| host.id == to);
             let [source, target] = &mut ends[..] else { continue };
-            let can = migration.cancelled.is_none() && source.is_heard() && target.is_heard();
-            let habits = self.habits.entry(container).or_default();
-            let run = source.runs.get(&id).copied().filter(|run| can && run.serves());
-            if let Some(run) = run.filter(|_| !habits.fails(Attempt::Migration, &source.facts.name))
+            let can_migrate =
+                migration.cancelled.is_none() && source.is_reachable() && target.is_reachable();
+            let misbehaviours = self.misbehaviours.entry(container).or_default();
+            let run = source.runs.get(&id).copied().filter(|run| can_migrate && run.serves());
+            if let Some(run) =
+                run.filter(|_| !misbehaviours.fails(Attempt::Migration, &source.facts.name))
             {
                 source.runs.remove(&id);
                 target.runs.insert(id, run);
@@ -177,7 +179,7 @@ impl ScenarioWorld {
                     number,
                     cost: MigrationCost::default(),
                 });
-                self.note("started", container, &[to]);
+                self.record_event("started", container, &[to]);
             } else {
                 let stayed = Fact::VmStayed { container, number, reason: "it failed".to_owned() };
                 ends.iter_mut().for_each(|host| host.outbox.insert(0, stayed.clone()));
@@ -185,7 +187,7 @@ impl ScenarioWorld {
         }
     }
 
-    fn check_once(&self) -> Result<(), ScenarioError> {
+    fn check_single_instance(&self) -> Result<(), ScenarioError> {
         let mut executing = BTreeMap::new();
         for host in &self.hosts {
             for (id, _) in host.runs.iter().filter(|(_, run)| run.executes()) {
@@ -201,7 +203,7 @@ impl ScenarioWorld {
         Ok(())
     }
 
-    fn note_decisions(&mut self, before: &Fleet, fleet: &Fleet) {
+    fn record_decisions(&mut self, before: &Fleet, fleet: &Fleet) {
         let proved = |fleet: &Fleet, number| {
             let casualties =
                 fleet.incident(number).into_iter().flat_map(|one| one.casualties.values());
@@ -215,41 +217,41 @@ impl ScenarioWorld {
         }
         for one in fleet.migrations().filter(|one| before.migration(one.number).is_none()) {
             let what = if one.manner == Manner::Live { "migrate" } else { "relocate" };
-            self.note(what, one.container, &[one.from, one.to]);
+            self.record_event(what, one.container, &[one.from, one.to]);
         }
         for vm in fleet.containers() {
             if let Some(older) = before.container(vm.id) {
-                self.note_change(fleet, older, vm);
+                self.record_change(fleet, older, vm);
             }
         }
         for (host, _) in fleet.drains() {
             for id in
                 fleet.frozen_on(host).filter(|id| before.frozen_on(host).all(|other| other != *id))
             {
-                self.note("freeze", id, &[]);
+                self.record_event("freeze", id, &[]);
             }
         }
     }
 
-    fn note_change(&mut self, fleet: &Fleet, older: &ContainerVm, vm: &ContainerVm) {
+    fn record_change(&mut self, fleet: &Fleet, older: &ContainerVm, vm: &ContainerVm) {
         if let (Some(from), Some(to)) = (older.last_host, vm.last_host)
             && from != to
             && vm.epoch != older.epoch
         {
             let fate = fleet.casualty(vm.id).map(|(_, casualty)| casualty.fate);
             if matches!(fate, Some(RecoveryState::Restarting { .. })) {
-                self.note("recover", vm.id, &[from, to]);
+                self.record_event("recover", vm.id, &[from, to]);
             } else if !vm.failed_on.is_empty() {
-                self.note("relocate", vm.id, &[from, to]);
+                self.record_event("relocate", vm.id, &[from, to]);
             }
         }
         let has_failed = matches!(&vm.state, VmState::Exited { exit, .. } if exit.code == 1);
         if has_failed && vm.restarts.due.is_none() && vm.state != older.state {
-            self.note("error", vm.id, &[]);
+            self.record_event("error", vm.id, &[]);
         }
     }
 
-    fn note(&mut self, what: &str, id: ContainerId, hosts: &[HostId]) {
+    fn record_event(&mut self, what: &str, id: ContainerId, hosts: &[HostId]) {
         let hosts = hosts.iter().filter_map(|id| self.leader.fleet.host(*id));
         let names =
             std::iter::once(self.name_of(id)).chain(hosts.map(|host| host.facts.name.clone()));

@@ -97,8 +97,8 @@ where
     V: Ord + Clone + std::fmt::Debug,
 {
     /// Adds one operation. Operations may be recorded in any order.
-    pub fn record(&mut self, key: K, span: Span, deed: RegisterAction<V>) {
-        self.keys.entry(key).or_default().push(Operation { span, deed });
+    pub fn record(&mut self, key: K, span: Span, action: RegisterAction<V>) {
+        self.keys.entry(key).or_default().push(Operation { span, deed: action });
     }
 
     /// Merges another client's history into this history.
@@ -148,8 +148,8 @@ fn steps<V: Ord>(operations: &[Operation<V>]) -> Vec<SearchStep> {
         *numbers.entry(value).or_insert(next)
     };
     let mut steps = Vec::with_capacity(operations.len());
-    for Operation { span, deed } in operations {
-        let (sight, leaves) = match deed {
+    for Operation { span, deed: action } in operations {
+        let (observed, writes) = match action {
             RegisterAction::Read(None) => (ObservedValue::Is(NOTHING), None),
             RegisterAction::Read(Some(value)) => (ObservedValue::Is(number(value)), None),
             RegisterAction::Occupied => (ObservedValue::IsNot(NOTHING), None),
@@ -161,7 +161,7 @@ fn steps<V: Ord>(operations: &[Operation<V>]) -> Vec<SearchStep> {
             }
             RegisterAction::Remove => (ObservedValue::IsNot(NOTHING), Some(NOTHING)),
         };
-        steps.push(SearchStep { called: span.called, answered: span.answered, sight, leaves });
+        steps.push(SearchStep { called: span.called, answered: span.answered, observed, writes });
     }
     steps
 }

@@ -34,16 +34,16 @@ use std::collections::BTreeSet;
 pub const NOTHING: usize = 0;
 
 /// Maximum number of states visited before the search gives up. They take about 50 MB.
-const POSITIONS_MAX: usize = 1 << 18;
+const STATES_MAX: usize = 1 << 18;
 
 /// An operation on a key whose values are numbered from 1.
 #[derive(Clone, Copy, Debug)]
 pub struct SearchStep {
     pub called: u64,
     pub answered: Option<u64>,
-    pub sight: ObservedValue,
+    pub observed: ObservedValue,
     /// The value that the operation writes, or `None` for a read-only operation.
-    pub leaves: Option<usize>,
+    pub writes: Option<usize>,
 }
 
 /// The value that an operation observed.
@@ -63,7 +63,7 @@ pub enum SearchOutcome {
 }
 
 impl ObservedValue {
-    fn fits(self, value: usize) -> bool {
+    fn matches(self, value: usize) -> bool {
         match self {
             ObservedValue::Unseen => true,
             ObservedValue::Is(seen) => seen == value,
@@ -74,8 +74,8 @@ impl ObservedValue {
 
 /// Searches for a linearization of `steps`, starting from an empty key.
 pub fn search(steps: &[SearchStep]) -> SearchOutcome {
-    let mut at = SearchState::new(steps);
-    if at.has_value_from_nowhere() {
+    let mut state = SearchState::new(steps);
+    if state.reads_unwritten_value() {
         return SearchOutcome::Broken;
     }
     let mut seen = BTreeSet::new();
@@ -83,25 +83,26 @@ pub fn search(steps: &[SearchStep]) -> SearchOutcome {
     // alternatives to that step.
     let mut forks: Vec<(usize, Vec<usize>)> = Vec::new();
     loop {
-        let open = at.look();
-        if at.to_come == 0 {
+        let open = state.apply_reads();
+        if state.remaining == 0 {
             return SearchOutcome::Linearizable;
         }
-        if at.is_settled()
+        if state.is_settled()
             && let Some((_, others)) = forks.last_mut()
         {
             others.clear();
         }
-        let choices = if seen.insert(at.fingerprint()) { at.choices(&open) } else { Vec::new() };
-        if seen.len() > POSITIONS_MAX {
+        let choices =
+            if seen.insert(state.fingerprint()) { state.choices(&open) } else { Vec::new() };
+        if seen.len() > STATES_MAX {
             return SearchOutcome::Undecided;
         }
-        forks.push((at.trail.len(), choices));
+        forks.push((state.trail.len(), choices));
         loop {
             let Some((length, choices)) = forks.last_mut() else { return SearchOutcome::Broken };
-            at.go_back(*length);
+            state.backtrack(*length);
             if let Some(step) = choices.pop() {
-                at.take(step);
+                state.take(step);
                 break;
             }
             forks.pop();
@@ -120,10 +121,10 @@ struct SearchState {
     /// Index of the first answered step that is not yet linearized.
     first: usize,
     /// Number of answered steps that are not yet linearized.
-    to_come: u32,
+    remaining: u32,
     value: usize,
     /// Whether the last applied step was unanswered, so that the next step must observe its result.
-    is_owed: bool,
+    must_observe: bool,
     /// Indexed by value. `readers` counts the remaining answered steps that must observe the value,
     /// and `writers` the remaining steps that write it.
     readers: Vec<u32>,
@@ -138,7 +139,7 @@ struct UndoStep {
     step: usize,
     first: usize,
     value: usize,
-    is_owed: bool,
+    must_observe: bool,
 }
 
 /// The answered steps that may be linearized next, and the earliest response time among the
@@ -152,32 +153,32 @@ impl SearchState {
     fn new(steps: &[SearchStep]) -> Self {
         let mut steps = steps.to_vec();
         // Drop unanswered reads: their result is unknown.
-        steps.retain(|step| step.answered.is_some() || step.leaves.is_some());
+        steps.retain(|step| step.answered.is_some() || step.writes.is_some());
         steps.sort_by_key(|step| (step.answered.is_none(), step.called));
         let answered = steps.iter().filter(|step| step.answered.is_some()).count();
-        let values = steps.iter().map(|step| step.values()).max().unwrap_or_default() + 1;
+        let values = steps.iter().map(|step| step.max_value()).max().unwrap_or_default() + 1;
         let (mut readers, mut writers) = (vec![0; values], vec![0; values]);
         for step in &steps {
-            if let (ObservedValue::Is(value), Some(_)) = (step.sight, step.answered) {
+            if let (ObservedValue::Is(value), Some(_)) = (step.observed, step.answered) {
                 readers[value] += 1;
             }
-            if let Some(value) = step.leaves {
+            if let Some(value) = step.writes {
                 writers[value] += 1;
             }
         }
-        let is_plain = steps.iter().all(|step| match step.sight {
-            ObservedValue::Unseen => step.leaves.is_some(),
-            ObservedValue::Is(_) => step.leaves.is_none(),
+        let is_plain = steps.iter().all(|step| match step.observed {
+            ObservedValue::Unseen => step.writes.is_some(),
+            ObservedValue::Is(_) => step.writes.is_none(),
             ObservedValue::IsNot(_) => false,
         });
         Self {
             done: vec![0; steps.len().div_ceil(64)],
-            to_come: steps.iter().map(|step| u32::from(step.answered.is_some())).sum(),
+            remaining: steps.iter().map(|step| u32::from(step.answered.is_some())).sum(),
             steps,
             answered,
             first: 0,
             value: NOTHING,
-            is_owed: false,
+            must_observe: false,
             readers,
             writers,
             is_plain,
@@ -185,7 +186,7 @@ impl SearchState {
         }
     }
 
-    fn has_value_from_nowhere(&self) -> bool {
+    fn reads_unwritten_value(&self) -> bool {
         let mut values = self.readers.iter().zip(&self.writers).skip(NOTHING + 1);
         values.any(|(readers, writers)| *readers > 0 && *writers == 0)
     }
@@ -195,13 +196,13 @@ impl SearchState {
     }
 
     /// Applies every read that matches the current value, and returns the resulting frontier.
-    fn look(&mut self) -> Frontier {
+    fn apply_reads(&mut self) -> Frontier {
         loop {
             let open = self.open();
             let before = self.trail.len();
             for at in &open.steps {
                 let step = self.steps[*at];
-                if step.leaves.is_none() && step.sight.fits(self.value) {
+                if step.writes.is_none() && step.observed.matches(self.value) {
                     self.take(*at);
                 }
             }
@@ -232,15 +233,15 @@ impl SearchState {
         let mut choices: Vec<usize> = Vec::new();
         let mut answered = open.steps.clone();
         answered.sort_by_key(|at| self.steps[*at].answered);
-        let without = (self.answered..self.steps.len())
+        let unanswered = (self.answered..self.steps.len())
             .filter(|at| !self.is_done(*at))
             .take_while(|at| self.steps[*at].called <= open.until)
-            .filter(|at| self.steps[*at].leaves != Some(self.value));
-        for at in answered.into_iter().chain(without) {
+            .filter(|at| self.steps[*at].writes != Some(self.value));
+        for at in answered.into_iter().chain(unanswered) {
             let step = self.steps[at];
             let does_same = |other: &usize| {
                 let other = self.steps[*other];
-                (other.sight, other.leaves) == (step.sight, step.leaves)
+                (other.observed, other.writes) == (step.observed, step.writes)
             };
             if self.may_follow(step) && !choices.iter().any(does_same) {
                 choices.push(at);
@@ -251,56 +252,62 @@ impl SearchState {
     }
 
     fn may_follow(&self, step: SearchStep) -> bool {
-        let Some(left) = step.leaves else { return false };
+        let Some(written) = step.writes else { return false };
         let keeps_readers =
-            left == self.value || self.readers_left(step) == 0 || self.writers[self.value] > 0;
-        step.sight.fits(self.value)
-            && !(self.is_owed && step.sight == ObservedValue::Unseen)
+            written == self.value || self.readers_left(step) == 0 || self.writers[self.value] > 0;
+        step.observed.matches(self.value)
+            && !(self.must_observe && step.observed == ObservedValue::Unseen)
             && keeps_readers
     }
 
     /// Returns the number of steps other than `step` that must still observe the current value.
     fn readers_left(&self, step: SearchStep) -> u32 {
-        let itself = step.answered.is_some() && step.sight == ObservedValue::Is(self.value);
+        let itself = step.answered.is_some() && step.observed == ObservedValue::Is(self.value);
         self.readers[self.value] - u32::from(itself)
     }
 
     /// Returns whether the last write needs no backtracking, because all its readers have been
     /// applied.
     fn is_settled(&self) -> bool {
-        self.is_plain && !self.is_owed && self.readers[self.value] == 0
+        self.is_plain && !self.must_observe && self.readers[self.value] == 0
     }
 
     fn take(&mut self, at: usize) {
         let (step, first) = (self.steps[at], self.first);
-        self.trail.push(UndoStep { step: at, first, value: self.value, is_owed: self.is_owed });
+        self.trail.push(UndoStep {
+            step: at,
+            first,
+            value: self.value,
+            must_observe: self.must_observe,
+        });
         self.done[at / 64] |= 1 << (at % 64);
         self.count(step, |count| count - 1);
-        self.is_owed = step.answered.is_none();
-        self.value = step.leaves.unwrap_or(self.value);
+        self.must_observe = step.answered.is_none();
+        self.value = step.writes.unwrap_or(self.value);
         while self.first < self.answered && self.is_done(self.first) {
             self.first += 1;
         }
     }
 
     /// Undoes steps until the trail has `length` entries.
-    fn go_back(&mut self, length: usize) {
+    fn backtrack(&mut self, length: usize) {
         while self.trail.len() > length {
             let Some(taken) = self.trail.pop() else { return };
             self.done[taken.step / 64] &= !(1 << (taken.step % 64));
             self.count(self.steps[taken.step], |count| count + 1);
-            (self.first, self.value, self.is_owed) = (taken.first, taken.value, taken.is_owed);
+            (self.first, self.value, self.must_observe) =
+                (taken.first, taken.value, taken.must_observe);
         }
     }
 
     fn count(&mut self, step: SearchStep, change: fn(u32) -> u32) {
         if step.answered.is_some() {
-            self.to_come = change(self.to_come);
-            if let ObservedValue::Is(value) = step.sight {
+            self.remaining = change(self.remaining);
+            if let ObservedValue::Is(value) = step.observed {
                 self.readers[value] = change(self.readers[value]);
             }
         }
-        if let Some(value) = step.leaves {
+        if let Some(value) = step.writes {
             self.writers[value] = change(self.writers[value]);
         }
     }
@@ -308,17 +315,17 @@ impl SearchState {
     /// Returns the cache key of this state. States with equal keys have identical continuations.
     fn fingerprint(&self) -> (usize, Vec<u64>, usize, bool) {
         let word = self.first / 64;
-        (word, self.done[word..].to_vec(), self.value, self.is_owed)
+        (word, self.done[word..].to_vec(), self.value, self.must_observe)
     }
 }
 
 impl SearchStep {
     /// Returns the highest value number that this step reads or writes.
-    fn values(&self) -> usize {
-        let seen = match self.sight {
+    fn max_value(&self) -> usize {
+        let seen = match self.observed {
             ObservedValue::Unseen => NOTHING,
             ObservedValue::Is(value) | ObservedValue::IsNot(value) => value,
         };
-        seen.max(self.leaves.unwrap_or_default())
+        seen.max(self.writes.unwrap_or_default())
     }
 }

@@ -4,27 +4,27 @@ use super::search::{NOTHING, ObservedValue, SearchOutcome, SearchStep, search};
 use super::{History, HistoryError, RegisterAction, Span, steps};
 use proptest::prelude::*;
 
-type Told = (u64, Option<u64>, RegisterAction<u32>);
+type TimedAction = (u64, Option<u64>, RegisterAction<u32>);
 
 /// Checks the history of one key.
-fn check(told: &[Told]) -> Result<(), HistoryError<&'static str, u32>> {
+fn check(timed_actions: &[TimedAction]) -> Result<(), HistoryError<&'static str, u32>> {
     let mut history = History::default();
-    for (called, answered, deed) in told {
-        history.record("x", Span { called: *called, answered: *answered }, deed.clone());
+    for (called, answered, action) in timed_actions {
+        history.record("x", Span { called: *called, answered: *answered }, action.clone());
     }
     history.check()
 }
 
 /// Returns the first operation that makes the history non-linearizable.
-fn violation(told: &[Told]) -> RegisterAction<u32> {
-    match check(told) {
+fn violation(timed_actions: &[TimedAction]) -> RegisterAction<u32> {
+    match check(timed_actions) {
         Err(HistoryError::Violation(violation)) => violation.answer.deed,
         other => panic!("a broken history was taken for {other:?}"),
     }
 }
 
 #[test]
-fn what_was_under_way_at_once_may_have_come_in_any_order() {
+fn concurrent_operations_may_take_effect_in_any_order() {
     let history = [
         (0, Some(10), RegisterAction::Write(1)),
         (1, Some(9), RegisterAction::Write(2)),
@@ -36,7 +36,7 @@ fn what_was_under_way_at_once_may_have_come_in_any_order() {
 }
 
 #[test]
-fn a_stale_read_is_found() {
+fn stale_read_is_detected() {
     let history = [
         (0, Some(1), RegisterAction::Write(1)),
         (2, Some(3), RegisterAction::Write(2)),
@@ -47,7 +47,7 @@ fn a_stale_read_is_found() {
 }
 
 #[test]
-fn a_read_that_goes_back_behind_another_is_found() {
+fn non_monotonic_read_is_detected() {
     let history = [
         (0, Some(1), RegisterAction::Write(1)),
         (2, Some(20), RegisterAction::Write(2)),
@@ -58,14 +58,14 @@ fn a_read_that_goes_back_behind_another_is_found() {
 }
 
 #[test]
-fn a_lost_write_is_found() {
+fn lost_write_is_detected() {
     let history =
         [(0, Some(1), RegisterAction::Create(1)), (2, Some(3), RegisterAction::Read(None))];
     assert_eq!(violation(&history), RegisterAction::Read(None));
 }
 
 #[test]
-fn a_write_that_happened_twice_is_found() {
+fn write_applied_twice_is_detected() {
     let history = [
         (0, None, RegisterAction::Write(1)),
         (2, Some(3), RegisterAction::Read(Some(1))),
@@ -76,21 +76,21 @@ fn a_write_that_happened_twice_is_found() {
 }
 
 #[test]
-fn a_value_from_nowhere_is_found() {
+fn read_of_unwritten_value_is_detected() {
     let history =
         [(0, Some(1), RegisterAction::Write(1)), (0, Some(3), RegisterAction::Read(Some(7)))];
     assert_eq!(violation(&history), RegisterAction::Read(Some(7)));
 }
 
 #[test]
-fn a_name_given_away_twice_is_found() {
+fn duplicate_create_of_one_key_is_detected() {
     let history =
         [(0, Some(9), RegisterAction::Create(1)), (0, Some(9), RegisterAction::Create(2))];
     assert!(matches!(violation(&history), RegisterAction::Create(_)));
 }
 
 #[test]
-fn an_update_lost_between_two_that_saw_the_same_is_found() {
+fn lost_update_between_concurrent_replaces_is_detected() {
     let history = [
         (0, Some(1), RegisterAction::Create(1)),
         (2, Some(9), RegisterAction::Replace { from: 1, to: 2 }),
@@ -100,7 +100,7 @@ fn an_update_lost_between_two_that_saw_the_same_is_found() {
 }
 
 #[test]
-fn a_write_of_unknown_outcome_may_come_late_or_never() {
+fn unanswered_write_may_take_effect_late_or_never() {
     let late = [
         (0, None, RegisterAction::Write(1)),
         (2, Some(3), RegisterAction::Write(2)),
@@ -114,7 +114,7 @@ fn a_write_of_unknown_outcome_may_come_late_or_never() {
 }
 
 #[test]
-fn each_key_is_a_history_of_its_own() {
+fn keys_are_checked_independently() {
     let span = |called| Span { called, answered: Some(called + 1) };
     let (mut one, mut other) = (History::default(), History::default());
     one.record("a", span(0), RegisterAction::Write(1));
@@ -122,7 +122,7 @@ fn each_key_is_a_history_of_its_own() {
     one.extend(other);
     assert_eq!(one.check(), Ok(()));
     one.record("b", span(4), RegisterAction::Read(Some(1)));
-    let fault = one.check().expect_err("the value is that of another key");
+    let fault = one.check().expect_err("the value was written to another key");
     let expected =
         "no order explains what \"b\" answered: Read(Some(1)), called at 4, answered at 5";
     assert_eq!(fault.to_string(), expected);
@@ -130,57 +130,63 @@ fn each_key_is_a_history_of_its_own() {
 
 /// Generates a linearizable history with about `clients` concurrent operations. One in
 /// `loss_one_in` responses is lost.
-fn of_a_register(operations: u32, clients: u64, deaf: u32, conditional: bool) -> Vec<Told> {
+fn linearizable_history(
+    operations: u32,
+    clients: u64,
+    loss_one_in: u32,
+    conditional: bool,
+) -> Vec<TimedAction> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut draw = |below: u64| {
+    let mut random_below = |below: u64| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
         (state >> 33) % below
     };
-    let (mut value, mut told) = (None, Vec::new());
+    let (mut value, mut timed_actions) = (None, Vec::new());
     for instant in 0..operations {
         let at = 10 * u64::from(instant);
-        let span = (at.saturating_sub(draw(10 * clients)), at + draw(10 * clients));
-        let deed = match (draw(4), value) {
+        let span = (at.saturating_sub(random_below(10 * clients)), at + random_below(10 * clients));
+        let action = match (random_below(4), value) {
             (0 | 1, _) => RegisterAction::Read(value),
             (2, Some(_)) if conditional => RegisterAction::Remove,
             (_, Some(from)) if conditional => RegisterAction::Replace { from, to: instant },
             (_, None) if conditional => RegisterAction::Create(instant),
             _ => RegisterAction::Write(instant),
         };
-        match &deed {
+        match &action {
             RegisterAction::Read(_) | RegisterAction::Occupied | RegisterAction::Differs(_) => {}
             RegisterAction::Remove => value = None,
             RegisterAction::Write(to)
             | RegisterAction::Create(to)
             | RegisterAction::Replace { to, .. } => value = Some(*to),
         }
-        let heard = draw(u64::from(deaf)) > 0;
-        told.push((span.0, heard.then_some(span.1), deed));
+        let is_answered = random_below(u64::from(loss_one_in)) > 0;
+        timed_actions.push((span.0, is_answered.then_some(span.1), action));
     }
-    told
+    timed_actions
 }
 
 #[test]
-fn thousands_of_operations_on_one_key_are_decided() {
+fn long_single_key_histories_are_decided() {
     for (clients, conditional) in [(4, false), (64, false), (16, true)] {
-        let mut told = of_a_register(4000, clients, 40, conditional);
-        assert_eq!(check(&told), Ok(()), "{clients} clients, conditional: {conditional}");
-        let end = told.iter().filter_map(|(_, answered, _)| *answered).max().unwrap_or_default();
-        told.push((end + 1, Some(end + 2), RegisterAction::Write(9999)));
-        told.push((end + 3, Some(end + 4), RegisterAction::Read(Some(1))));
-        assert_eq!(violation(&told), RegisterAction::Read(Some(1)));
+        let mut timed_actions = linearizable_history(4000, clients, 40, conditional);
+        assert_eq!(check(&timed_actions), Ok(()), "{clients} clients, conditional: {conditional}");
+        let end =
+            timed_actions.iter().filter_map(|(_, answered, _)| *answered).max().unwrap_or_default();
+        timed_actions.push((end + 1, Some(end + 2), RegisterAction::Write(9999)));
+        timed_actions.push((end + 3, Some(end + 4), RegisterAction::Read(Some(1))));
+        assert_eq!(violation(&timed_actions), RegisterAction::Read(Some(1)));
     }
 }
 
 /// Checks linearizability by brute force, trying every order of the steps in `left`.
-fn tried_out(left: &[SearchStep], value: usize) -> bool {
+fn brute_force(left: &[SearchStep], value: usize) -> bool {
     if left.iter().all(|step| step.answered.is_none()) {
         return true;
     }
     let may_come_first = |step: &SearchStep| {
         left.iter().all(|other| other.answered.is_none_or(|answered| step.called <= answered))
     };
-    let fits = |step: &SearchStep| match step.sight {
+    let fits = |step: &SearchStep| match step.observed {
         ObservedValue::Unseen => true,
         ObservedValue::Is(seen) => seen == value,
         ObservedValue::IsNot(other) => other != value,
@@ -188,11 +194,11 @@ fn tried_out(left: &[SearchStep], value: usize) -> bool {
     (0..left.len()).any(|at| {
         let mut rest = left.to_vec();
         let step = rest.remove(at);
-        may_come_first(&step) && fits(&step) && tried_out(&rest, step.leaves.unwrap_or(value))
+        may_come_first(&step) && fits(&step) && brute_force(&rest, step.writes.unwrap_or(value))
     })
 }
 
-fn deeds() -> impl Strategy<Value = RegisterAction<u32>> {
+fn actions() -> impl Strategy<Value = RegisterAction<u32>> {
     let value = 1..4_u32;
     prop_oneof![
         4 => prop::option::of(value.clone()).prop_map(RegisterAction::Read),
@@ -205,7 +211,7 @@ fn deeds() -> impl Strategy<Value = RegisterAction<u32>> {
     ]
 }
 
-fn plain_deeds() -> impl Strategy<Value = RegisterAction<u32>> {
+fn plain_actions() -> impl Strategy<Value = RegisterAction<u32>> {
     let value = 1..5_u32;
     prop_oneof![
         prop::option::of(value.clone()).prop_map(RegisterAction::Read),
@@ -213,22 +219,27 @@ fn plain_deeds() -> impl Strategy<Value = RegisterAction<u32>> {
     ]
 }
 
-fn histories(deed: impl Strategy<Value = RegisterAction<u32>>) -> impl Strategy<Value = Vec<Told>> {
-    let told = (0..12_u64, 0..8_u64, prop::bool::weighted(0.8), deed)
-        .prop_map(|(called, length, heard, deed)| (called, heard.then_some(called + length), deed));
-    prop::collection::vec(told, 1..8)
+fn histories(
+    action: impl Strategy<Value = RegisterAction<u32>>,
+) -> impl Strategy<Value = Vec<TimedAction>> {
+    let timed_action = (0..12_u64, 0..8_u64, prop::bool::weighted(0.8), action).prop_map(
+        |(called, length, is_answered, action)| {
+            (called, is_answered.then_some(called + length), action)
+        },
+    );
+    prop::collection::vec(timed_action, 1..8)
 }
 
-fn agrees(told: &[Told]) -> Result<(), TestCaseError> {
-    let operations: Vec<_> = told
+fn agrees(timed_actions: &[TimedAction]) -> Result<(), TestCaseError> {
+    let operations: Vec<_> = timed_actions
         .iter()
-        .map(|(called, answered, deed)| super::Operation {
+        .map(|(called, answered, action)| super::Operation {
             span: Span { called: *called, answered: *answered },
-            deed: deed.clone(),
+            deed: action.clone(),
         })
         .collect();
     let steps = steps(&operations);
-    let expected = if tried_out(&steps, NOTHING) {
+    let expected = if brute_force(&steps, NOTHING) {
         SearchOutcome::Linearizable
     } else {
         SearchOutcome::Broken
@@ -241,12 +252,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
     #[test]
-    fn agrees_with_trying_every_order(told in histories(deeds())) {
+    fn search_agrees_with_brute_force(told in histories(actions())) {
         agrees(&told)?;
     }
 
     #[test]
-    fn agrees_with_trying_every_order_of_plain_ones(told in histories(plain_deeds())) {
+    fn search_agrees_with_brute_force_on_plain_reads_and_writes(told in histories(plain_actions())) {
         agrees(&told)?;
     }
 }

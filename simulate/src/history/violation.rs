@@ -8,7 +8,7 @@ use super::{Operation, RegisterAction, steps};
 use std::fmt;
 
 /// Maximum number of preceding changes included in a violation.
-const SHOWN: usize = 8;
+const CHANGES_SHOWN_MAX: usize = 8;
 
 /// A response that no order of the preceding and concurrent operations can produce.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,18 +26,18 @@ pub fn first<K: Clone, V: Ord + Clone>(key: &K, operations: &[Operation<V>]) -> 
     answered.sort_by_key(|operation| operation.span.answered);
     let explained = answered.partition_point(|operation| {
         let end = operation.span.answered.unwrap_or_default();
-        search::search(&steps(&until(operations, end))) != SearchOutcome::Broken
+        search::search(&steps(&prefix_until(operations, end))) != SearchOutcome::Broken
     });
     let answer = answered[explained.min(answered.len() - 1)].clone();
-    let mut changes = until(operations, answer.span.answered.unwrap_or_default());
+    let mut changes = prefix_until(operations, answer.span.answered.unwrap_or_default());
     changes.retain(|operation| operation.deed.is_change() && *operation != answer);
     changes.sort_by_key(|operation| operation.span.called);
-    changes.drain(..changes.len().saturating_sub(SHOWN));
+    changes.drain(..changes.len().saturating_sub(CHANGES_SHOWN_MAX));
     Violation { key: key.clone(), answer, changes }
 }
 
 /// Returns the history as it was known at time `end`.
-fn until<V: Clone>(operations: &[Operation<V>], end: u64) -> Vec<Operation<V>> {
+fn prefix_until<V: Clone>(operations: &[Operation<V>], end: u64) -> Vec<Operation<V>> {
     let mut known = operations.to_vec();
     known.retain(|operation| operation.span.called <= end);
     for operation in &mut known {

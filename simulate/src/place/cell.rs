@@ -21,11 +21,11 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 /// Timeout for one command sent to a replica.
-const ORDER_LIMIT: Duration = Duration::from_secs(1800);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Name of the configuration file in a replica's directory.
 const CONFIGURATION: &str = "replica.json";
 /// Time allowed for a replica to exit before it is killed.
-const END_LIMIT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// `statfs` types of the in-memory file systems: `TMPFS_MAGIC` and `RAMFS_MAGIC`.
 const IN_MEMORY: [i64; 2] = [0x0102_1994, 0x8584_58f6];
 
@@ -81,7 +81,7 @@ impl Cell {
         let tally = Rc::new(NodeTotals::default());
         if options.has_sessions() {
             start_nodes(
-                options.made_up().hosts(),
+                options.synthetic_cell().hosts(),
                 NodeStreams::None,
                 &authority,
                 directory,
@@ -103,9 +103,9 @@ impl Cell {
     ) -> Result<ReplicaResponse, PlaceError> {
         let replica = self.replicas.get_mut(&replica).ok_or(PlaceError::NoLeader)?;
         match replica.order(order).await {
-            Ok(ReplicaResponse::Failed(trouble)) => Err(replica.replica_error(trouble)),
-            Ok(told) => Ok(told),
-            Err(trouble) => Err(replica.replica_error(trouble)),
+            Ok(ReplicaResponse::Failed(failure)) => Err(replica.replica_error(failure)),
+            Ok(response) => Ok(response),
+            Err(failure) => Err(replica.replica_error(failure)),
         }
     }
 
@@ -142,7 +142,7 @@ impl Cell {
     }
 
     /// Restarts a killed replica on its existing directory.
-    pub fn start_again(&mut self, id: u64) -> Result<(), PlaceError> {
+    pub fn restart(&mut self, id: u64) -> Result<(), PlaceError> {
         let replica = self.replicas.get_mut(&id).ok_or(PlaceError::NoLeader)?;
         *replica = Replica::start(id, &replica.folder, &replica.program)?;
         Ok(())
@@ -153,7 +153,7 @@ impl Cell {
         for (id, replica) in self.replicas {
             let Replica { mut child, orders, answers, .. } = replica;
             drop((orders, answers));
-            if tokio::time::timeout(END_LIMIT, child.wait()).await.is_err() {
+            if tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.is_err() {
                 tracing::warn!(replica = id, "the replica did not exit in time");
                 // An error means that the process has already exited.
                 let _ = child.kill().await;
@@ -188,26 +188,26 @@ impl Replica {
         let exchange = async {
             let mut line = serde_json::to_string(order).map_err(|error| error.to_string())?;
             line.push('\n');
-            let told = |error: std::io::Error| format!("does not accept commands: {error}");
-            self.orders.write_all(line.as_bytes()).await.map_err(told)?;
-            self.orders.flush().await.map_err(told)?;
+            let response = |error: std::io::Error| format!("does not accept commands: {error}");
+            self.orders.write_all(line.as_bytes()).await.map_err(response)?;
+            self.orders.flush().await.map_err(response)?;
             match self.answers.next_line().await {
                 Ok(Some(line)) => serde_json::from_str(&line).map_err(|error| error.to_string()),
                 Ok(None) => Err("ended".to_owned()),
                 Err(error) => Err(error.to_string()),
             }
         };
-        match tokio::time::timeout(ORDER_LIMIT, exchange).await {
+        match tokio::time::timeout(COMMAND_TIMEOUT, exchange).await {
             Ok(outcome) => outcome,
             Err(_) => Err(format!("timed out on the command {order:?}")),
         }
     }
 
-    fn replica_error(&self, trouble: String) -> PlaceError {
+    fn replica_error(&self, failure: String) -> PlaceError {
         let text = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let log = lines[lines.len().saturating_sub(5)..].join("\n");
-        PlaceError::Replica { replica: self.id, trouble, log }
+        PlaceError::Replica { replica: self.id, trouble: failure, log }
     }
 }
 
@@ -251,13 +251,13 @@ pub fn is_on_disk(path: &Path) -> Result<String, String> {
 pub fn free_addresses<const KINDS: usize>(
     count: u64,
 ) -> Result<[BTreeMap<u64, SocketAddr>; KINDS], PlaceError> {
-    let mut held = Vec::new();
+    let mut listeners = Vec::new();
     let mut kinds: [BTreeMap<u64, SocketAddr>; KINDS] = std::array::from_fn(|_| BTreeMap::new());
     for addresses in &mut kinds {
         for id in 1..=count {
             let listener = TcpListener::bind("127.0.0.1:0").map_err(PlaceError::Port)?;
             addresses.insert(id, listener.local_addr().map_err(PlaceError::Port)?);
-            held.push(listener);
+            listeners.push(listener);
         }
     }
     Ok(kinds)
@@ -272,9 +272,9 @@ pub fn raise_open_files(needed: u64) -> Result<(), PlaceError> {
         return Ok(());
     }
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    let held = limit.maximum.unwrap_or(u64::MAX);
-    if held < needed || setrlimit(Resource::Nofile, raised).is_err() {
-        return Err(PlaceError::OpenFiles { limit: held, needed });
+    let hard_limit = limit.maximum.unwrap_or(u64::MAX);
+    if hard_limit < needed || setrlimit(Resource::Nofile, raised).is_err() {
+        return Err(PlaceError::OpenFiles { limit: hard_limit, needed });
     }
     Ok(())
 }

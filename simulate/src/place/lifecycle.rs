@@ -14,53 +14,55 @@ pub struct LifecycleResults {
     pub failed: BTreeMap<String, u64>,
 }
 
-pub async fn live(
+pub async fn run_cases(
     options: Options,
     cell: &mut Cell,
     leader: u64,
-    sheet: &mut BenchReport,
+    report: &mut BenchReport,
 ) -> Result<LifecycleResults, PlaceError> {
-    let vms = options.lives();
+    let vms = options.lifecycle_vms();
     cell.order(leader, &ReplicaCommand::RecordImages).await?;
-    let flooded = vms - options.alone();
-    let create = step(cell.order(leader, &ReplicaCommand::Create { from: 0, to: flooded }).await?)?;
-    let start = step(cell.order(leader, &ReplicaCommand::Start { from: 0, to: flooded }).await?)?;
-    let ReplicaResponse::WentAlone(alone) =
-        cell.order(leader, &ReplicaCommand::OneAtATime { from: flooded, to: vms }).await?
+    let concurrent = vms - options.sequential_vms();
+    let create =
+        step(cell.order(leader, &ReplicaCommand::Create { from: 0, to: concurrent }).await?)?;
+    let start =
+        step(cell.order(leader, &ReplicaCommand::Start { from: 0, to: concurrent }).await?)?;
+    let ReplicaResponse::WentAlone(sequential) =
+        cell.order(leader, &ReplicaCommand::OneAtATime { from: concurrent, to: vms }).await?
     else {
         return Err(PlaceError::OddAnswer);
     };
-    commits(sheet, "create", &create);
-    reached(sheet, "placed", &create);
-    commits(sheet, "start", &start);
-    reached(sheet, "running", &start);
-    for (what, samples) in [
-        (["commit_p50_ms", "commit_p99_ms"], &alone.commit_ms),
-        (["placed_p50_ms", "placed_p99_ms"], &alone.placed_ms),
-        (["running_p50_ms", "running_p99_ms"], &alone.running_ms),
+    commits(report, "create", &create);
+    reached(report, "placed", &create);
+    commits(report, "start", &start);
+    reached(report, "running", &start);
+    for (figures, samples) in [
+        (["commit_p50_ms", "commit_p99_ms"], &sequential.commit_ms),
+        (["placed_p50_ms", "placed_p99_ms"], &sequential.placed_ms),
+        (["running_p50_ms", "running_p99_ms"], &sequential.running_ms),
     ] {
-        quantiles(sheet, "alone", what, samples);
+        quantiles(report, "alone", figures, samples);
     }
     let mut failed: BTreeMap<String, u64> = BTreeMap::new();
-    for (reason, count) in [create.failed, start.failed, alone.failed].into_iter().flatten() {
+    for (reason, count) in [create.failed, start.failed, sequential.failed].into_iter().flatten() {
         *failed.entry(reason).or_default() += count;
     }
     Ok(LifecycleResults { vms, failed })
 }
 
-fn step(told: ReplicaResponse) -> Result<LoadResult, PlaceError> {
-    let ReplicaResponse::Stepped(step) = told else { return Err(PlaceError::OddAnswer) };
+fn step(response: ReplicaResponse) -> Result<LoadResult, PlaceError> {
+    let ReplicaResponse::Stepped(step) = response else { return Err(PlaceError::OddAnswer) };
     Ok(step)
 }
 
-fn commits(sheet: &mut BenchReport, case: &str, step: &LoadResult) {
+fn commits(report: &mut BenchReport, case: &str, step: &LoadResult) {
     let per_second = step.commit_ms.len() as f64 / step.commit_seconds.max(1e-9);
-    sheet.figure(case, "commands_per_second", per_second, "1/s");
-    quantiles(sheet, case, ["p50_ms", "p99_ms"], &step.commit_ms);
+    report.figure(case, "commands_per_second", per_second, "1/s");
+    quantiles(report, case, ["p50_ms", "p99_ms"], &step.commit_ms);
 }
 
-fn reached(sheet: &mut BenchReport, case: &str, step: &LoadResult) {
+fn reached(report: &mut BenchReport, case: &str, step: &LoadResult) {
     let per_second = step.reached_ms.len() as f64 / step.reached_seconds.max(1e-9);
-    sheet.figure(case, "placements_per_second", per_second, "1/s");
-    quantiles(sheet, case, ["p50_ms", "p99_ms"], &step.reached_ms);
+    report.figure(case, "placements_per_second", per_second, "1/s");
+    quantiles(report, case, ["p50_ms", "p99_ms"], &step.reached_ms);
 }

@@ -1,7 +1,7 @@
 //! Generates load on a scheduler. Each client waits for its response, and every published fleet is
 //! examined to find when a container VM reached the requested state.
 
-use super::{LIFE_IN_FLIGHT_MAX, Options, STALL};
+use super::{LIFECYCLE_IN_FLIGHT_MAX, Options, STALL_TIMEOUT};
 use crate::clock::{self, milliseconds};
 use crate::synthetic::SyntheticCell;
 use berth_model::command::{CommandBody, Principal};
@@ -43,13 +43,13 @@ pub struct SingleVmTimes {
 
 pub struct Load {
     pub scheduler: Scheduler,
-    pub made_up: SyntheticCell,
+    pub synthetic: SyntheticCell,
     pub options: Options,
 }
 
 impl Load {
     pub async fn record_images(&self) -> Result<(), String> {
-        for image in self.made_up.images() {
+        for image in self.synthetic.images() {
             self.submit(CommandBody::RecordImage(Box::new(image))).await?;
         }
         Ok(())
@@ -57,7 +57,7 @@ impl Load {
 
     pub async fn create(&self, from: u32, to: u32) -> LoadResult {
         let body = |number| {
-            let new = self.made_up.container(number);
+            let new = self.synthetic.container(number);
             (new.id, CommandBody::CreateContainer(Box::new(new)))
         };
         self.flood(from, to, body, is_placed).await
@@ -65,45 +65,45 @@ impl Load {
 
     pub async fn start(&self, from: u32, to: u32) -> LoadResult {
         let body = |number| {
-            let id = self.made_up.container_id(number);
+            let id = self.synthetic.container_id(number);
             (id, CommandBody::StartContainer { id })
         };
         self.flood(from, to, body, is_running).await
     }
 
     pub async fn one_at_a_time(&self, from: u32, to: u32) -> SingleVmTimes {
-        let mut alone = SingleVmTimes::default();
+        let mut times = SingleVmTimes::default();
         for number in from..to {
-            if let Err(reason) = self.one(number, &mut alone).await {
-                *alone.failed.entry(reason).or_default() += 1;
+            if let Err(reason) = self.create_and_start(number, &mut times).await {
+                *times.failed.entry(reason).or_default() += 1;
             }
         }
-        alone
+        times
     }
 
-    async fn one(&self, number: u32, alone: &mut SingleVmTimes) -> Result<(), String> {
-        let new = self.made_up.container(number);
+    async fn create_and_start(&self, number: u32, times: &mut SingleVmTimes) -> Result<(), String> {
+        let new = self.synthetic.container(number);
         let id = new.id;
-        let began = clock::now();
+        let started = clock::now();
         self.submit(CommandBody::CreateContainer(Box::new(new))).await?;
-        alone.commit_ms.push(milliseconds(began.elapsed()));
+        times.commit_ms.push(milliseconds(started.elapsed()));
         self.reached(id, is_placed).await?;
-        alone.placed_ms.push(milliseconds(began.elapsed()));
+        times.placed_ms.push(milliseconds(started.elapsed()));
         let starting = clock::now();
         self.submit(CommandBody::StartContainer { id }).await?;
-        alone.commit_ms.push(milliseconds(starting.elapsed()));
+        times.commit_ms.push(milliseconds(starting.elapsed()));
         self.reached(id, is_running).await?;
-        alone.running_ms.push(milliseconds(began.elapsed()));
+        times.running_ms.push(milliseconds(started.elapsed()));
         Ok(())
     }
 
     /// Creates a container VM, retrying on failure, because the command may have been lost with the
     /// leader.
-    pub async fn insist(&self, number: u32) -> Result<(), String> {
+    pub async fn create_with_retries(&self, number: u32) -> Result<(), String> {
         const PAUSE: Duration = Duration::from_millis(5);
-        let began = clock::now();
+        let started = clock::now();
         loop {
-            let new = self.made_up.container(number);
+            let new = self.synthetic.container(number);
             let id = new.id;
             let Err(reason) = self.submit(CommandBody::CreateContainer(Box::new(new))).await else {
                 return Ok(());
@@ -112,7 +112,7 @@ impl Load {
             if self.scheduler.watch().borrow().container(id).is_some() {
                 return Ok(());
             }
-            if began.elapsed() > STALL {
+            if started.elapsed() > STALL_TIMEOUT {
                 return Err(reason);
             }
             tokio::time::sleep(PAUSE).await;
@@ -122,11 +122,11 @@ impl Load {
     async fn reached(
         &self,
         id: ContainerId,
-        is_so: fn(&ContainerVm) -> bool,
+        condition: fn(&ContainerVm) -> bool,
     ) -> Result<(), String> {
         let mut fleets = self.scheduler.watch();
-        let reached = fleets.wait_for(|fleet| fleet.container(id).is_some_and(is_so));
-        match tokio::time::timeout(STALL, reached).await {
+        let reached = fleets.wait_for(|fleet| fleet.container(id).is_some_and(condition));
+        match tokio::time::timeout(STALL_TIMEOUT, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err("the replica stopped".to_owned()),
             Err(_) => Err("it was not placed or did not run in time".to_owned()),
@@ -142,16 +142,16 @@ impl Load {
         from: u32,
         to: u32,
         body: impl Fn(u32) -> (ContainerId, CommandBody),
-        is_so: fn(&ContainerVm) -> bool,
+        condition: fn(&ContainerVm) -> bool,
     ) -> LoadResult {
         let tracker = Tracker::default();
         tracker.seen.set(self.scheduler.watch().borrow().index());
-        let began = clock::now();
+        let started = clock::now();
         let (tracker, body) = (&tracker, &body);
         let load = async {
             stream::iter(from..to)
                 .for_each_concurrent(
-                    LIFE_IN_FLIGHT_MAX.min(self.options.in_flight as usize),
+                    LIFECYCLE_IN_FLIGHT_MAX.min(self.options.in_flight as usize),
                     |number| async move {
                         let (id, body) = body(number);
                         let submitted = clock::now();
@@ -163,13 +163,13 @@ impl Load {
                     },
                 )
                 .await;
-            tracker.step.borrow_mut().commit_seconds = began.elapsed().as_secs_f64();
+            tracker.step.borrow_mut().commit_seconds = started.elapsed().as_secs_f64();
             tracker.all_answered();
         };
-        tokio::join!(load, tracker.follow(self.scheduler.watch(), is_so));
+        tokio::join!(load, tracker.follow(self.scheduler.watch(), condition));
         let mut step = tracker.step.borrow().clone();
         step.reached_seconds =
-            tracker.last_reached.borrow().map_or(0.0, |at| (at - began).as_secs_f64());
+            tracker.last_reached.borrow().map_or(0.0, |at| (at - started).as_secs_f64());
         step
     }
 }
@@ -222,17 +222,21 @@ impl Tracker {
     }
 
     /// Watches the fleet until all container VMs reach the requested state or progress stalls.
-    async fn follow(&self, mut fleets: berth_scheduler::Fleets, is_so: fn(&ContainerVm) -> bool) {
+    async fn follow(
+        &self,
+        mut fleets: berth_scheduler::Fleets,
+        condition: fn(&ContainerVm) -> bool,
+    ) {
         let mut progress = clock::now();
         loop {
             let fleet = Arc::clone(&fleets.borrow_and_update());
-            if self.look(&fleet, is_so) {
+            if self.record_progress(&fleet, condition) {
                 progress = clock::now();
             }
             if *self.answered.borrow() && self.waiting.borrow().is_empty() {
                 return;
             }
-            let left = STALL.saturating_sub(progress.elapsed());
+            let left = STALL_TIMEOUT.saturating_sub(progress.elapsed());
             tokio::select! {
                 changed = fleets.changed() => if changed.is_err() { break },
                 () = self.changed.notified() => {}
@@ -246,7 +250,7 @@ impl Tracker {
 
     /// Records the container VMs that reached the requested state since the last call. Returns
     /// whether there were any.
-    fn look(&self, fleet: &Fleet, is_so: fn(&ContainerVm) -> bool) -> bool {
+    fn record_progress(&self, fleet: &Fleet, condition: fn(&ContainerVm) -> bool) -> bool {
         let now = clock::now();
         let (mut waiting, mut step) = (self.waiting.borrow_mut(), self.step.borrow_mut());
         let changed: Vec<Subject> = match fleet.events_after(self.seen.replace(fleet.index())) {
@@ -256,7 +260,7 @@ impl Tracker {
         let before = step.reached_ms.len();
         for subject in changed {
             if let Subject::ContainerVm(id) = subject
-                && fleet.container(id).is_some_and(is_so)
+                && fleet.container(id).is_some_and(condition)
                 && let Some(submitted) = waiting.remove(&id)
             {
                 step.reached_ms.push(milliseconds(now.saturating_duration_since(submitted)));

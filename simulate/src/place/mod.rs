@@ -24,7 +24,7 @@ mod http;
 mod image_streams;
 mod lifecycle;
 mod load;
-mod many;
+mod multi_cell;
 mod node;
 mod orders;
 mod phases;
@@ -50,12 +50,12 @@ pub const ITEMS_MAX: u64 = 1 << 16;
 /// one in the leader.
 pub const SESSIONS_MAX: u32 = 10_000;
 /// Maximum number of container VMs in the lifecycle cases.
-const LIVES_MAX: u32 = 5_000;
+const LIFECYCLE_VMS_MAX: u32 = 5_000;
 /// Maximum number of hosts for which the lifecycle cases run.
-const LIVES_HOSTS_MAX: u32 = 2_000;
+const LIFECYCLE_HOSTS_MAX: u32 = 2_000;
 /// Maximum number of concurrent creates or starts. A replica rejects proposals beyond 4,096,
 /// reports included.
-const LIFE_IN_FLIGHT_MAX: usize = 1000;
+const LIFECYCLE_IN_FLIGHT_MAX: usize = 1000;
 /// Number of placements in flight in the batch cases.
 const BATCH_ITEMS: u32 = 16_384;
 /// Number of placements in the sequential case.
@@ -65,7 +65,7 @@ const SINGLES_MAX: u32 = 100_000;
 /// Timeout for one client command.
 const COMMAND_DEADLINE: Duration = Duration::from_secs(30);
 /// A benchmark step ends if it makes no progress for this long.
-const STALL: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const ENDPOINT: &str = "bench";
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -178,17 +178,17 @@ impl Options {
     }
 
     /// Returns the number of container VMs in the lifecycle cases, both concurrent and sequential.
-    fn lives(&self) -> u32 {
-        if self.has_sessions() && self.hosts <= LIVES_HOSTS_MAX {
-            self.vms.min(LIVES_MAX)
+    fn lifecycle_vms(&self) -> u32 {
+        if self.has_sessions() && self.hosts <= LIFECYCLE_HOSTS_MAX {
+            self.vms.min(LIFECYCLE_VMS_MAX)
         } else {
             0
         }
     }
 
     /// Returns the number of container VMs that are created and started sequentially at the end.
-    fn alone(&self) -> u32 {
-        (self.lives() / 10).clamp(1, 200)
+    fn sequential_vms(&self) -> u32 {
+        (self.lifecycle_vms() / 10).clamp(1, 200)
     }
 
     /// Returns the number of batches in flight at once.
@@ -196,7 +196,7 @@ impl Options {
         (BATCH_ITEMS / self.batch.max(1)).clamp(1, 64)
     }
 
-    fn made_up(&self) -> SyntheticCell {
+    fn synthetic_cell(&self) -> SyntheticCell {
         SyntheticCell::new(self.hosts, self.vms, berth_model::Permille(500), self.seed)
     }
 }
@@ -209,13 +209,13 @@ pub async fn run(
     directory: &Path,
 ) -> Result<BenchReport, PlaceError> {
     options.validate()?;
-    within(directory, async |own| {
+    in_temp_dir(directory, async |work_dir| {
         if options.cells > 1 {
-            many::run_bench(options, program, own).await
+            multi_cell::run_bench(options, program, work_dir).await
         } else if options.http {
-            http::run_bench(options, program, own).await
+            http::run_bench(options, program, work_dir).await
         } else {
-            let cell = cell::Cell::start(options, program, own).await?;
+            let cell = cell::Cell::start(options, program, work_dir).await?;
             phases::run_bench(options, cell).await
         }
     })
@@ -231,8 +231,8 @@ pub async fn run_restart(
     directory: &Path,
 ) -> Result<BenchReport, PlaceError> {
     options.validate()?;
-    within(directory, async |own| {
-        let cell = cell::Cell::start(options, program, own).await?;
+    in_temp_dir(directory, async |work_dir| {
+        let cell = cell::Cell::start(options, program, work_dir).await?;
         restart::run_bench(options, rounds, cell).await
     })
     .await
@@ -246,8 +246,10 @@ pub async fn run_beside_etcd(
     etcd: &Path,
     directory: &Path,
 ) -> Result<BenchReport, PlaceError> {
-    within(directory, async |own| http::comparison::run_bench(writes, program, etcd, own).await)
-        .await
+    in_temp_dir(directory, async |work_dir| {
+        http::comparison::run_bench(writes, program, etcd, work_dir).await
+    })
+    .await
 }
 
 /// Compares a tenant's latencies in a cell of many endpoints and clusters with a cell of one each.
@@ -256,24 +258,27 @@ pub async fn run_tenants(
     program: &Path,
     directory: &Path,
 ) -> Result<BenchReport, PlaceError> {
-    within(directory, async |own| http::tenants::run_bench(options, program, own).await).await
+    in_temp_dir(directory, async |work_dir| {
+        http::tenants::run_bench(options, program, work_dir).await
+    })
+    .await
 }
 
 /// Runs `work` in a new temporary directory under `directory`. The directory and all child
 /// processes are gone afterwards, however the work ends, even after SIGINT or SIGTERM.
-async fn within(
+async fn in_temp_dir(
     directory: &Path,
     work: impl AsyncFnOnce(&Path) -> Result<BenchReport, PlaceError>,
 ) -> Result<BenchReport, PlaceError> {
     let listen = |kind| signal(kind).map_err(PlaceError::Signals);
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
-    let own = tempfile::Builder::new()
+    let work_dir = tempfile::Builder::new()
         .prefix("berth-bench-")
         .tempdir_in(directory)
         .map_err(PlaceError::file_error("create a directory in", directory))?;
     let outcome = tokio::select! {
-        outcome = work(own.path()) => outcome,
+        outcome = work(work_dir.path()) => outcome,
         _ = interrupt.recv() => Err(PlaceError::Interrupted),
         _ = terminate.recv() => Err(PlaceError::Interrupted),
     };
@@ -291,8 +296,10 @@ pub async fn run_fleet(
     directory: &Path,
     ready: impl FnOnce(std::net::SocketAddr),
 ) -> Result<(), PlaceError> {
-    match within(directory, async |own| Err(http::fleet::run(options, program, own, ready).await))
-        .await
+    match in_temp_dir(directory, async |work_dir| {
+        Err(http::fleet::run(options, program, work_dir, ready).await)
+    })
+    .await
     {
         Ok(_) | Err(PlaceError::Interrupted) => Ok(()),
         Err(error) => Err(error),
@@ -316,7 +323,7 @@ mod tests {
     };
 
     #[test]
-    fn what_cannot_be_measured_is_refused() {
+    fn invalid_options_are_rejected() {
         GOOD.validate().unwrap();
         let refused = |options: Options| options.validate().unwrap_err();
         assert!(matches!(refused(Options { replicas: 2, ..GOOD }), PlaceError::Replicas(2)));
@@ -328,12 +335,12 @@ mod tests {
     }
 
     #[test]
-    fn large_cells_and_many_have_no_sessions_and_no_lives() {
+    fn large_or_multiple_cells_skip_sessions_and_lifecycle_cases() {
         let small = Options { hosts: 100, vms: 1000, ..GOOD };
-        assert!(small.has_sessions() && small.lives() == 1000);
+        assert!(small.has_sessions() && small.lifecycle_vms() == 1000);
         let large = Options { hosts: 20_000, ..small };
-        assert!(!large.has_sessions() && large.lives() == 0);
+        assert!(!large.has_sessions() && large.lifecycle_vms() == 0);
         assert!(!Options { cells: 10, ..small }.has_sessions());
-        assert_eq!(Options { hosts: 10_000, ..small }.lives(), 0);
+        assert_eq!(Options { hosts: 10_000, ..small }.lifecycle_vms(), 0);
     }
 }

@@ -25,7 +25,7 @@ use tokio::time::MissedTickBehavior;
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of nodes that connect at once. Unlike real nodes, these share one machine's CPUs.
-const DIALS: usize = 64;
+const CONCURRENT_DIALS_MAX: usize = 64;
 
 /// The totals over all nodes.
 pub struct NodeTotals {
@@ -41,7 +41,7 @@ pub struct NodeTotals {
 impl Default for NodeTotals {
     fn default() -> Self {
         let (lost, sessions, running) = Default::default();
-        NodeTotals { dials: Semaphore::new(DIALS), lost, sessions, running }
+        NodeTotals { dials: Semaphore::new(CONCURRENT_DIALS_MAX), lost, sessions, running }
     }
 }
 
@@ -52,7 +52,7 @@ pub struct Node {
     /// Index of the scheduler to connect to next.
     next: usize,
     tally: Rc<NodeTotals>,
-    held: Assignment,
+    assignment: Assignment,
     runs: Runs,
 }
 
@@ -61,13 +61,13 @@ pub struct Node {
 struct Runs {
     running: BTreeMap<ContainerId, Epoch>,
     ended: BTreeMap<ContainerId, Epoch>,
-    unkept: VecDeque<Report>,
+    unacknowledged: VecDeque<Report>,
     last: u64,
 }
 
 impl Runs {
     /// Applies an assignment. Returns a new report if anything changed.
-    fn obey(&mut self, assignment: &Assignment) -> Option<Report> {
+    fn apply_assignment(&mut self, assignment: &Assignment) -> Option<Report> {
         let mut facts = Vec::new();
         self.running.retain(|id, _| assignment.vms.contains_key(id));
         self.ended.retain(|id, _| assignment.vms.contains_key(id));
@@ -102,13 +102,13 @@ impl Runs {
         }
         self.last += facts.len() as u64;
         let report = Report { last: self.last, facts };
-        self.unkept.push_back(report.clone());
+        self.unacknowledged.push_back(report.clone());
         Some(report)
     }
 
-    fn kept(&mut self, last: u64) {
-        while self.unkept.front().is_some_and(|report| report.last <= last) {
-            self.unkept.pop_front();
+    fn acknowledge(&mut self, last: u64) {
+        while self.unacknowledged.front().is_some_and(|report| report.last <= last) {
+            self.unacknowledged.pop_front();
         }
     }
 }
@@ -134,7 +134,7 @@ impl Node {
     ) -> Node {
         let schedulers = schedulers.into_iter().collect();
         let (held, runs) = (Assignment::default(), Runs::default());
-        Node { tls, facts, schedulers, next: 0, tally, held, runs }
+        Node { tls, facts, schedulers, next: 0, tally, assignment: held, runs }
     }
 
     /// Maintains a session with the leader until this process exits.
@@ -190,7 +190,7 @@ impl Node {
             features: Vec::new(),
         })
         .await?;
-        let held = Some(self.held.generation);
+        let held = Some(self.assignment.generation);
         link.send(&FromNode::Register { facts: Box::new(self.facts.clone()), held }).await?;
         let mut answer = link.receive::<FromScheduler>().await?;
         while let Some(FromScheduler::Schedulers(_)) = answer {
@@ -219,7 +219,7 @@ impl Node {
         mut sender: LinkSender,
         mut receiver: LinkReceiver,
     ) -> Result<SimulatedSessionEnd, SimulatedSessionEnd> {
-        for report in &self.runs.unkept {
+        for report in &self.runs.unacknowledged {
             sender.send(&FromNode::Report(report.clone())).await?;
         }
         let mut beat = tokio::time::interval(HEARTBEAT);
@@ -249,11 +249,11 @@ impl Node {
                     | FromScheduler::Directory(_)
                     | FromScheduler::Watch(_),
                 ) => {}
-                Some(FromScheduler::ReportKept { last }) => self.runs.kept(last),
+                Some(FromScheduler::ReportKept { last }) => self.runs.acknowledge(last),
                 Some(FromScheduler::Assignment(update)) => {
                     let encode = |id: &_, order: &_| codec::encode(&(id, order));
-                    match self.held.updated(&update, encode) {
-                        Ok(next) => self.obey(next, &mut sender).await?,
+                    match self.assignment.updated(&update, encode) {
+                        Ok(next) => self.apply_assignment(next, &mut sender).await?,
                         Err(UpdateError::Older { .. }) => {}
                         Err(error @ (UpdateError::OtherBase { .. } | UpdateError::Digest(_))) => {
                             let reason = error.to_string();
@@ -265,15 +265,15 @@ impl Node {
         }
     }
 
-    async fn obey(
+    async fn apply_assignment(
         &mut self,
         next: Assignment,
         sender: &mut LinkSender,
     ) -> Result<(), SimulatedSessionEnd> {
         let generation = next.generation;
-        self.held = next;
+        self.assignment = next;
         let before = self.runs.running.len() as u64;
-        let report = self.runs.obey(&self.held);
+        let report = self.runs.apply_assignment(&self.assignment);
         let running = self.tally.running.get() + self.runs.running.len() as u64;
         self.tally.running.set(running.saturating_sub(before));
         sender.send(&FromNode::Obeyed { generation }).await?;
@@ -308,16 +308,16 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_reported_once_and_until_it_is_kept() {
+    fn started_run_is_reported_once_and_queued_until_acknowledged() {
         let mut runs = Runs::default();
         let run = assignment(Want::Run);
-        let report = runs.obey(&run).unwrap();
+        let report = runs.apply_assignment(&run).unwrap();
         assert!(matches!(report.facts[..], [Fact::VmStarted { .. }]));
-        assert_eq!(runs.obey(&run), None);
-        assert_eq!(runs.unkept.len(), 1);
-        runs.kept(report.last);
-        assert!(runs.unkept.is_empty());
-        let discarded = runs.obey(&assignment(|_| Want::Discard)).unwrap();
+        assert_eq!(runs.apply_assignment(&run), None);
+        assert_eq!(runs.unacknowledged.len(), 1);
+        runs.acknowledge(report.last);
+        assert!(runs.unacknowledged.is_empty());
+        let discarded = runs.apply_assignment(&assignment(|_| Want::Discard)).unwrap();
         assert!(matches!(discarded.facts[..], [Fact::Discarded { .. }]));
         assert!(runs.running.is_empty());
     }

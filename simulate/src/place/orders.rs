@@ -3,7 +3,7 @@
 
 use super::Options;
 use super::load::{LoadResult, SingleVmTimes};
-use super::placing::{Placings, Wave};
+use super::placing::{Wave, WaveResults};
 use berth_wire::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -70,7 +70,7 @@ pub enum ReplicaResponse {
     Done,
     Ready { leader: u64, term: u64 },
     Stepped(LoadResult),
-    Placed(Placings),
+    Placed(WaveResults),
     WentAlone(SingleVmTimes),
     Checked(Checked),
     Snapshot { bytes: u64, encode_ms: f64, decode_ms: f64 },

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of reservations in one `Release` command.
-const RELEASED: usize = 1000;
+const RELEASE_BATCH: usize = 1000;
 
 /// A range of placement numbers, with the batch size and concurrency for requesting them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub struct Wave {
 
 /// The results of a wave of placements.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Placings {
+pub struct WaveResults {
     /// Latency of each request.
     pub each_ms: Vec<f64>,
     /// Time from the first request to the last response.
@@ -48,34 +48,34 @@ pub struct Placings {
 }
 
 impl Load {
-    pub async fn place(&self, wave: Wave) -> Placings {
+    pub async fn place(&self, wave: Wave) -> WaveResults {
         let requests = self.requests(wave);
-        let found = RefCell::new(Placings::default());
+        let results = RefCell::new(WaveResults::default());
         let clients = usize::try_from(wave.in_flight.max(1)).unwrap_or(1);
-        let began = clock::now();
+        let started = clock::now();
         stream::iter(requests)
             .for_each_concurrent(clients, |request| async {
-                let asked = clock::now();
+                let sent_at = clock::now();
                 let answer = self.scheduler.place(request).await;
-                let mut found = found.borrow_mut();
+                let mut results = results.borrow_mut();
                 match answer {
                     Ok(answer) => {
-                        found.each_ms.push(milliseconds(asked.elapsed()));
+                        results.each_ms.push(milliseconds(sent_at.elapsed()));
                         let placed = answer.items.iter().filter(|item| item.is_ok()).count() as u64;
-                        found.placed += placed;
-                        found.refused += answer.items.len() as u64 - placed;
+                        results.placed += placed;
+                        results.refused += answer.items.len() as u64 - placed;
                     }
-                    Err(error) => *found.failed.entry(error.to_string()).or_default() += 1,
+                    Err(error) => *results.failed.entry(error.to_string()).or_default() += 1,
                 }
             })
             .await;
-        let mut found = found.into_inner();
-        found.seconds = began.elapsed().as_secs_f64();
-        found
+        let mut results = results.into_inner();
+        results.seconds = started.elapsed().as_secs_f64();
+        results
     }
 
     fn requests(&self, wave: Wave) -> Vec<PlaceRequest> {
-        let (mix, endpoint) = (Mix::made_up(), self.endpoint());
+        let (mix, endpoint) = (Mix::synthetic(), self.endpoint());
         let numbers: Vec<u32> = (wave.from..wave.to).collect();
         let batches = numbers.chunks(usize::try_from(wave.batch.max(1)).unwrap_or(1));
         batches.map(|numbers| self.request(&mix, endpoint, numbers, wave.batch)).collect()
@@ -89,12 +89,12 @@ impl Load {
         batch: u32,
     ) -> PlaceRequest {
         let mut positions: BTreeMap<*const PlacementSpec, u32> = BTreeMap::new();
-        let mut wishes = Vec::new();
+        let mut specs = Vec::new();
         let items = numbers.iter().map(|number| {
-            let wish = mix.wish(u64::from(*number));
-            let position = *positions.entry(Arc::as_ptr(&wish)).or_insert_with(|| {
-                wishes.push(wish);
-                u32::try_from(wishes.len() - 1).unwrap_or(u32::MAX)
+            let spec = mix.spec(u64::from(*number));
+            let position = *positions.entry(Arc::as_ptr(&spec)).or_insert_with(|| {
+                specs.push(spec);
+                u32::try_from(specs.len() - 1).unwrap_or(u32::MAX)
             });
             PlaceItemRequest { wish: position, endpoint, id: self.reservation_id(*number, batch) }
         });
@@ -104,7 +104,7 @@ impl Load {
             request_id: RequestId::random(&mut rand::rng()),
             traceparent: None,
             deadline: COMMAND_DEADLINE,
-            wishes,
+            wishes: specs,
             items,
             gang: None,
             mode: PlaceMode::Hold { hold_ms: None },
@@ -126,7 +126,7 @@ impl Load {
     pub async fn release(&self, wave: Wave) -> Result<(), String> {
         let ids: Vec<ReservationId> =
             (wave.from..wave.to).map(|number| self.reservation_id(number, wave.batch)).collect();
-        for ids in ids.chunks(RELEASED) {
+        for ids in ids.chunks(RELEASE_BATCH) {
             self.submit(CommandBody::Release { ids: ids.to_vec() }).await?;
         }
         Ok(())
@@ -135,7 +135,7 @@ impl Load {
     /// Registers the hosts in the fleet without opening sessions for them.
     pub async fn register_hosts(&self) -> Result<(), String> {
         const AT_ONCE: usize = 256;
-        let hosts: Vec<_> = self.made_up.hosts().collect();
+        let hosts: Vec<_> = self.synthetic.hosts().collect();
         stream::iter(hosts)
             .map(|(host, facts)| {
                 let body = CommandBody::HostSeen { host, facts: Box::new(facts) };

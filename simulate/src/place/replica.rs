@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Timeout when waiting for a leader, for all nodes to connect, or for a lagging replica.
-const WAIT: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest heartbeat timeout that a scheduler accepts.
 const SILENT_AFTER_MAX: Duration = Duration::from_secs(600);
 
@@ -31,9 +31,9 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
     let tls = Tls::load(&configuration.tls_files())?;
     let Configuration { options, replica, peers, nodes_listen, data, .. } = configuration;
     let listen = peers.get(&replica).copied().ok_or(PlaceError::Replicas(options.replicas))?;
-    let made_up = options.made_up();
+    let synthetic = options.synthetic_cell();
     let bootstrap = BootstrapOptions {
-        clusters: made_up.clusters(),
+        clusters: synthetic.clusters(),
         endpoints: vec![(ENDPOINT.to_owned(), Default::default())],
     };
     let raft = berth_raft::Options::new(replica, peers, listen, data);
@@ -45,7 +45,7 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
         settings.silent_after = SILENT_AFTER_MAX;
     }
     let scheduler = berth_scheduler::start(settings, tls, &Registry::new()).await?;
-    let load = Load { scheduler: scheduler.clone(), made_up, options };
+    let load = Load { scheduler: scheduler.clone(), synthetic, options };
 
     let mut orders = orders();
     let ended = loop {
@@ -54,14 +54,14 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
             reason = scheduler.stopped() => break Err(PlaceError::Stopped(format!("{reason}"))),
         };
         let Some(order) = order else { break Ok(()) };
-        let told = tokio::select! {
-            told = carry_out(&load, order?) => told,
+        let response = tokio::select! {
+            response = execute(&load, order?) => response,
             reason = scheduler.stopped() => break Err(PlaceError::Stopped(format!("{reason}"))),
             // The benchmark sends no command before it has the previous response, so this can only
             // be the end of input.
             _ = orders.recv() => break Ok(()),
         };
-        answer(&told)?;
+        write_response(&response)?;
     };
     scheduler.shutdown().await;
     ended
@@ -83,8 +83,8 @@ fn orders() -> mpsc::UnboundedReceiver<Result<ReplicaCommand, PlaceError>> {
     receiver
 }
 
-fn answer(told: &ReplicaResponse) -> Result<(), PlaceError> {
-    let mut line = serde_json::to_string(told).map_err(PlaceError::Order)?;
+fn write_response(response: &ReplicaResponse) -> Result<(), PlaceError> {
+    let mut line = serde_json::to_string(response).map_err(PlaceError::Order)?;
     line.push('\n');
     let mut out = std::io::stdout().lock();
     out.write_all(line.as_bytes())
@@ -92,7 +92,7 @@ fn answer(told: &ReplicaResponse) -> Result<(), PlaceError> {
         .map_err(PlaceError::file_error("write to", Path::new("standard output")))
 }
 
-async fn carry_out(load: &Load, order: ReplicaCommand) -> ReplicaResponse {
+async fn execute(load: &Load, order: ReplicaCommand) -> ReplicaResponse {
     let outcome = match order {
         ReplicaCommand::Ready => ready(&load.scheduler).await,
         ReplicaCommand::AwaitHosts(count) => hosts_connected(&load.scheduler, count).await,
@@ -116,7 +116,7 @@ async fn carry_out(load: &Load, order: ReplicaCommand) -> ReplicaResponse {
             applied(&load.scheduler, index).await.map(|()| ReplicaResponse::Done)
         }
         ReplicaCommand::Insist { number } => {
-            load.insist(number).await.map(|()| ReplicaResponse::Done)
+            load.create_with_retries(number).await.map(|()| ReplicaResponse::Done)
         }
         ReplicaCommand::Snapshot => snapshot(&load.scheduler),
     };
@@ -126,7 +126,7 @@ async fn carry_out(load: &Load, order: ReplicaCommand) -> ReplicaResponse {
 async fn ready(scheduler: &Scheduler) -> Result<ReplicaResponse, String> {
     let mut fleets = scheduler.watch();
     let set_up = fleets.wait_for(|fleet| fleet.cell().is_some());
-    in_time("the cell is not set up", set_up).await?;
+    with_timeout("the cell is not set up", set_up).await?;
     let status = scheduler.replica();
     let leader = status.leader.ok_or("no leader is known")?;
     Ok(ReplicaResponse::Ready { leader, term: status.term })
@@ -135,24 +135,24 @@ async fn ready(scheduler: &Scheduler) -> Result<ReplicaResponse, String> {
 async fn hosts_connected(scheduler: &Scheduler, count: u64) -> Result<ReplicaResponse, String> {
     let mut fleets = scheduler.watch();
     let connected = fleets.wait_for(|fleet| fleet.host_counts().connected >= count);
-    in_time("not all hosts are connected", connected).await?;
+    with_timeout("not all hosts are connected", connected).await?;
     Ok(ReplicaResponse::Done)
 }
 
 async fn applied(scheduler: &Scheduler, index: u64) -> Result<(), String> {
     let mut fleets = scheduler.watch();
     let applied = fleets.wait_for(|fleet| fleet.index() >= index);
-    in_time("the replica lags behind", applied).await
+    with_timeout("the replica lags behind", applied).await
 }
 
 fn snapshot(scheduler: &Scheduler) -> Result<ReplicaResponse, String> {
     let fleet = scheduler.watch().borrow().clone();
-    let began = clock::now();
+    let started = clock::now();
     let bytes = fleet.encode();
-    let encode_ms = milliseconds(began.elapsed());
-    let began = clock::now();
+    let encode_ms = milliseconds(started.elapsed());
+    let started = clock::now();
     let read = Fleet::decode(&bytes).map_err(|error| error.to_string())?;
-    let decode_ms = milliseconds(began.elapsed());
+    let decode_ms = milliseconds(started.elapsed());
     if read.state_hash() != fleet.state_hash() {
         return Err("the snapshot decodes to a different state".to_owned());
     }
@@ -175,13 +175,13 @@ async fn checked(scheduler: &Scheduler, index: u64) -> Result<ReplicaResponse, S
     }))
 }
 
-async fn in_time<T, E>(
-    otherwise: &str,
+async fn with_timeout<T, E>(
+    timeout_message: &str,
     waiting: impl Future<Output = Result<T, E>>,
 ) -> Result<(), String> {
-    match tokio::time::timeout(WAIT, waiting).await {
+    match tokio::time::timeout(WAIT_TIMEOUT, waiting).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) => Err("the replica stopped".to_owned()),
-        Err(_) => Err(otherwise.to_owned()),
+        Err(_) => Err(timeout_message.to_owned()),
     }
 }

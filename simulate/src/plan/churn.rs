@@ -27,7 +27,7 @@ const ROUNDS_MAX: u64 = 400;
 /// Limits on recounting all hosts during the rounds: the number of recounts, and the total number
 /// of placements that they visit.
 const RECOUNTS: u64 = 16;
-const RECOUNTED: u64 = 2_000_000;
+const RECOUNTED_PLACEMENTS_MAX: u64 = 2_000_000;
 /// Maximum number of refusals that are verified with a full scan.
 const REFUSALS_CHECKED: usize = 64;
 /// How often a worker retries an item before it refuses it regardless of pending decisions.
@@ -44,13 +44,13 @@ pub struct Load {
 }
 
 pub struct Churn<W> {
-    watch: W,
+    observer: W,
     engine: Engine,
     mix: Mix,
     /// The number of the next spec.
     next: u64,
     placed: Vec<ReservationId>,
-    source: StdRng,
+    rng: StdRng,
     batch: u64,
     /// Number of placements once the cell is filled.
     population: u64,
@@ -65,9 +65,9 @@ pub struct ChurnResults {
     pub population: u64,
     pub bytes_per_host: f64,
     pub bytes_per_vm: f64,
-    over: Vec<String>,
+    overloaded: Vec<String>,
     recounts: u64,
-    wrong: Vec<String>,
+    wrong_refusals: Vec<String>,
     refusals_checked: usize,
     broken: Option<String>,
 }
@@ -75,17 +75,17 @@ pub struct ChurnResults {
 impl Churn<()> {
     /// Fills the cell, then measures.
     pub fn run(workload: Workload, load: Load) -> Result<ChurnResults, EngineError> {
-        Ok(Churn::run_watched(workload, load, &[], |_| ())?.0)
+        Ok(Churn::run_observed(workload, load, &[], |_| ())?.0)
     }
 }
 
 impl<W: PlacementObserver> Churn<W> {
     /// Like `run`, but with placement rules and an observer.
-    pub fn run_watched(
+    pub fn run_observed(
         workload: Workload,
         load: Load,
         rules: &[(&str, RuleSpec)],
-        watch: impl FnOnce(&Fleet) -> W,
+        observer: impl FnOnce(&Fleet) -> W,
     ) -> Result<(ChurnResults, W), EngineError> {
         let (hosts, at_start) = (workload.cell.hosts.len(), memory::own());
         let mut engine = Engine::new(workload.cell, load.seed)?;
@@ -94,12 +94,12 @@ impl<W: PlacementObserver> Churn<W> {
         }
         let with_hosts = memory::own();
         let mut churn = Churn {
-            watch: watch(engine.fleet()),
+            observer: observer(engine.fleet()),
             engine,
             mix: workload.mix,
             next: 0,
             placed: Vec::new(),
-            source: StdRng::seed_from_u64(load.seed),
+            rng: StdRng::seed_from_u64(load.seed),
             batch: load.batch.max(1),
             population: 0,
         };
@@ -117,7 +117,7 @@ impl<W: PlacementObserver> Churn<W> {
         measured.spent = churn.engine.spent;
         let broken = churn.engine.fleet().check_invariants().err();
         measured.broken = measured.broken.or(broken);
-        Ok((measured, churn.watch))
+        Ok((measured, churn.observer))
     }
 
     fn fill(&mut self, vms: u64) -> Result<(), EngineError> {
@@ -125,10 +125,10 @@ impl<W: PlacementObserver> Churn<W> {
         while left > 0 {
             let count = self.batch.min(left);
             left -= count;
-            let wishes = self.mix.batch(self.next, count);
+            let specs = self.mix.batch(self.next, count);
             self.next += count;
-            let held = self.engine.place(&wishes)?;
-            self.keep(&wishes, &held);
+            let held = self.engine.place(&specs)?;
+            self.record_placements(&specs, &held);
             // Check the fill level only every 16 batches, because summing all hosts takes longer
             // than placing a batch.
             if self.next.is_multiple_of(self.batch * 16)
@@ -145,42 +145,42 @@ impl<W: PlacementObserver> Churn<W> {
     fn rounds(&mut self, measured: &mut ChurnResults) -> Result<(), EngineError> {
         let batch = self.batch.min(self.population.max(1));
         let rounds = self.population.div_ceil(batch).clamp(ROUNDS_MIN, ROUNDS_MAX);
-        let recounts = (RECOUNTED / self.population.max(1)).clamp(1, RECOUNTS);
+        let recounts = (RECOUNTED_PLACEMENTS_MAX / self.population.max(1)).clamp(1, RECOUNTS);
         for round in 0..rounds {
             let leaving = self.leaving(batch);
             let missing = self.population.saturating_sub(self.placed.len() as u64).min(2 * batch);
-            let wishes = self.mix.batch(self.next, missing);
-            let began = clock::now();
+            let specs = self.mix.batch(self.next, missing);
+            let started = clock::now();
             self.engine.release(leaving)?;
             let free = self.engine.commits().snapshot();
             let before = self.engine.spent.refused;
-            let held = self.engine.place(&wishes)?;
-            measured.wall += began.elapsed();
+            let held = self.engine.place(&specs)?;
+            measured.wall += started.elapsed();
             self.next += missing;
             if self.engine.spent.refused > before {
                 let trial = Commits::from_fleet(Arc::unwrap_or_clone(free));
-                check_refusals(measured, trial, self.engine.fleet(), &wishes, &held)?;
+                check_refusals(measured, trial, self.engine.fleet(), &specs, &held)?;
             }
-            self.keep(&wishes, &held);
+            self.record_placements(&specs, &held);
             if round.is_multiple_of(rounds.div_ceil(recounts)) {
-                measured.over.extend(over_capacity(self.engine.fleet()));
+                measured.overloaded.extend(over_capacity(self.engine.fleet()));
                 measured.recounts += 1;
             }
         }
-        measured.over.extend(over_capacity(self.engine.fleet()));
+        measured.overloaded.extend(over_capacity(self.engine.fleet()));
         measured.recounts += 1;
         Ok(())
     }
 
-    fn keep(&mut self, wishes: &[Arc<PlacementSpec>], held: &[Option<HeldPlacement>]) {
+    fn record_placements(&mut self, specs: &[Arc<PlacementSpec>], held: &[Option<HeldPlacement>]) {
         let fleet = self.engine.fleet();
-        let both = wishes.iter().zip(held).filter_map(|(wish, held)| Some((wish, held.as_ref()?)));
+        let both = specs.iter().zip(held).filter_map(|(spec, held)| Some((spec, held.as_ref()?)));
         // Notify the observer in commit order: an item that was refused at first may have been
         // placed by a later command.
         let mut in_order: Vec<_> = both.collect();
         in_order.sort_by_key(|(_, held)| command_of(fleet, held));
-        for (wish, held) in in_order {
-            self.watch.held(wish, held);
+        for (spec, held) in in_order {
+            self.observer.held(spec, held);
         }
         self.placed.extend(held.iter().flatten().map(|held| held.id));
     }
@@ -188,9 +188,9 @@ impl<W: PlacementObserver> Churn<W> {
     fn leaving(&mut self, count: u64) -> Vec<ReservationId> {
         let mut leaving = Vec::new();
         for _ in 0..count.min(self.placed.len() as u64) {
-            let position = self.source.random_range(0..self.placed.len());
+            let position = self.rng.random_range(0..self.placed.len());
             let id = self.placed.swap_remove(position);
-            self.watch.ended(id);
+            self.observer.ended(id);
             leaving.push(id);
         }
         leaving
@@ -212,7 +212,7 @@ fn check_refusals(
     measured: &mut ChurnResults,
     mut trial: Commits,
     after: &Fleet,
-    wishes: &[Arc<PlacementSpec>],
+    specs: &[Arc<PlacementSpec>],
     held: &[Option<HeldPlacement>],
 ) -> Result<(), EngineError> {
     let command = |held: &HeldPlacement| command_of(after, held);
@@ -221,30 +221,30 @@ fn check_refusals(
     commands.dedup();
     let left = REFUSALS_CHECKED.saturating_sub(measured.refusals_checked);
     let refused = held.iter().enumerate().filter(|(_, held)| held.is_none());
-    let mut doubted: BTreeMap<usize, Option<HostId>> =
+    let mut unconfirmed: BTreeMap<usize, Option<HostId>> =
         refused.map(|(position, _)| (position, None)).take(left).collect();
-    measured.refusals_checked += doubted.len();
+    measured.refusals_checked += unconfirmed.len();
     let rounds = commands.iter().copied().map(Some).chain([None]);
     for (round, command_now) in rounds.enumerate() {
         let mut alone = true;
-        for (position, (wish, held)) in wishes.iter().zip(held).enumerate() {
+        for (position, (spec, held)) in specs.iter().zip(held).enumerate() {
             if let Some(held) = held.as_ref().filter(|held| command(held) == command_now) {
-                trial.hold(wish, held)?;
+                trial.hold(spec, held)?;
                 alone = false;
-            } else if (alone || round >= REFUSALS_MAX) && doubted.contains_key(&position) {
+            } else if (alone || round >= REFUSALS_MAX) && unconfirmed.contains_key(&position) {
                 // Only the existence of a host matters here, not which host is best.
-                let ask = PlacementQuery::hold(ENDPOINT, wish);
-                match scan::decide(trial.fleet(), &Guides::default(), &ask) {
-                    Some(place) => drop(doubted.insert(position, Some(place.host))),
-                    None => drop(doubted.remove(&position)),
+                let query = PlacementQuery::hold(ENDPOINT, spec);
+                match scan::decide(trial.fleet(), &Guides::default(), &query) {
+                    Some(place) => drop(unconfirmed.insert(position, Some(place.host))),
+                    None => drop(unconfirmed.remove(&position)),
                 }
             }
         }
     }
-    let would_do = doubted.into_values().flatten();
+    let feasible_hosts = unconfirmed.into_values().flatten();
     measured
-        .wrong
-        .extend(would_do.map(|host| format!("{host} could have taken a refused request")));
+        .wrong_refusals
+        .extend(feasible_hosts.map(|host| format!("{host} could have taken a refused request")));
     Ok(())
 }
 
@@ -253,37 +253,57 @@ impl ChurnResults {
         self.spent.cpu().as_secs_f64() * 1e6 / self.spent.decisions.max(1) as f64
     }
 
-    pub fn tell(&self, sheet: &mut BenchReport, case: &str) {
+    pub fn add_figures(&self, report: &mut BenchReport, case: &str) {
         let ChurnResults { spent, .. } = self;
         let decisions = spent.decisions.max(1) as f64;
         let each = |time: Duration| time.as_secs_f64() * 1e6 / decisions;
-        sheet.figure(case, "cpu_us_per_decision", self.cpu_us_per_decision(), "us");
-        sheet.figure(case, "decide_us", each(spent.decide), "us");
-        sheet.figure(case, "apply_us", each(spent.apply), "us");
-        sheet.figure(case, "sync_us", each(spent.sync), "us");
+        report.figure(case, "cpu_us_per_decision", self.cpu_us_per_decision(), "us");
+        report.figure(case, "decide_us", each(spent.decide), "us");
+        report.figure(case, "apply_us", each(spent.apply), "us");
+        report.figure(case, "sync_us", each(spent.sync), "us");
         let explaining = spent.explain.as_secs_f64() * 1e6 / spent.refused.max(1) as f64;
-        sheet.figure(case, "explain_us_per_refusal", explaining, "us");
+        report.figure(case, "explain_us_per_refusal", explaining, "us");
         let per_second = spent.decisions as f64 / self.wall.as_secs_f64().max(1e-9);
-        sheet.figure(case, "decisions_per_second", per_second, "1/s");
-        sheet.figure(case, "decisions", spent.decisions as f64, "count");
-        sheet.figure(case, "refused", spent.refused as f64, "count");
-        sheet.figure(case, "conflicts", spent.conflicts as f64, "count");
-        sheet.figure(case, "vms", self.population as f64, "count");
-        sheet.figure(case, "fill", self.fill, "percent");
-        sheet.figure(case, "bytes_per_host", self.bytes_per_host, "bytes");
-        sheet.figure(case, "bytes_per_vm", self.bytes_per_vm, "bytes");
+        report.figure(case, "decisions_per_second", per_second, "1/s");
+        report.figure(case, "decisions", spent.decisions as f64, "count");
+        report.figure(case, "refused", spent.refused as f64, "count");
+        report.figure(case, "conflicts", spent.conflicts as f64, "count");
+        report.figure(case, "vms", self.population as f64, "count");
+        report.figure(case, "fill", self.fill, "percent");
+        report.figure(case, "bytes_per_host", self.bytes_per_host, "bytes");
+        report.figure(case, "bytes_per_vm", self.bytes_per_vm, "bytes");
     }
 
-    pub fn check(&self, sheet: &mut BenchReport, case: &str) {
+    pub fn check(&self, report: &mut BenchReport, case: &str) {
         let detail = format!("all hosts and datastores recounted {} times", self.recounts);
-        sheet.check(case, "nothing_over_capacity", none_of(&self.over, detail));
+        report.check(case, "nothing_over_capacity", none_of(&self.overloaded, detail));
         let detail = "sums, references and indexes, when full and at the end".to_owned();
         let invariants = self.broken.clone().map_or(Ok(detail), Err);
-        sheet.check(case, "invariants", invariants);
+        report.check(case, "invariants", invariants);
         let detail = format!(
             "{} of {} refusals compared with a full scan, which also found no host",
             self.refusals_checked, self.spent.refused
         );
-        sheet.check(case, "refusals_are_right", none_of(&self.wrong, detail));
+        report.check(case, "refusals_are_right", none_of(&self.wrong_refusals, detail));
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl ChurnResults {
+    pub fn tell(&self, report: &mut BenchReport, case: &str) {
+        self.add_figures(report, case)
+    }
+}
+
+#[doc(hidden)]
+impl<W: PlacementObserver> Churn<W> {
+    pub fn run_watched(
+        workload: Workload,
+        load: Load,
+        rules: &[(&str, RuleSpec)],
+        observer: impl FnOnce(&Fleet) -> W,
+    ) -> Result<(ChurnResults, W), EngineError> {
+        Self::run_observed(workload, load, rules, observer)
     }
 }

@@ -34,7 +34,7 @@ const RECOUNTS: u32 = 8;
 /// Number of waiting VMs that are verified at each recount.
 const WAITING_CHECKED: usize = 16;
 
-pub fn run(sheet: &mut BenchReport, hosts: u32, vms: u32, seed: u64) -> Result<(), EngineError> {
+pub fn run(report: &mut BenchReport, hosts: u32, vms: u32, seed: u64) -> Result<(), EngineError> {
     let mut bench = ContainerBench::new(SyntheticCell::new(hosts, vms, FILL, seed))?;
     while bench.next < vms {
         bench.arrive(ROUND.min(vms - bench.next))?;
@@ -43,44 +43,44 @@ pub fn run(sheet: &mut BenchReport, hosts: u32, vms: u32, seed: u64) -> Result<(
     let fill = fill_percent(bench.commits.fleet());
     (bench.planning, bench.decided, bench.refused) = (Duration::ZERO, 0, 0);
 
-    let mut source = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let rounds = vms.div_ceil(ROUND).clamp(ROUNDS_MIN, ROUNDS_MAX);
     let (mut cpu, mut wall) = (Duration::ZERO, Duration::ZERO);
-    let (mut over, mut wrong): (Vec<String>, Vec<String>) = Default::default();
+    let (mut over, mut wrong_refusals): (Vec<String>, Vec<String>) = Default::default();
     for round in 0..rounds {
-        let (cpu_before, began) = (clock::process_cpu(), clock::now());
-        bench.depart(ROUND.min(vms), &mut source)?;
+        let (cpu_before, started) = (clock::process_cpu(), clock::now());
+        bench.depart(ROUND.min(vms), &mut rng)?;
         bench.arrive(ROUND.min(vms))?;
         cpu += clock::process_cpu().saturating_sub(cpu_before);
-        wall += began.elapsed();
+        wall += started.elapsed();
         if round.is_multiple_of(rounds.div_ceil(RECOUNTS)) {
             over.extend(over_capacity(bench.commits.fleet()));
-            wrong.extend(bench.wrongly_refused());
+            wrong_refusals.extend(bench.wrongly_refused());
         }
     }
 
     let decisions = bench.decided.max(1) as f64;
     let each = |time: Duration| time.as_secs_f64() * 1e6 / decisions;
-    sheet.figure(CASE, "cpu_us_per_decision", each(cpu), "us");
-    sheet.figure(CASE, "planner_us_per_decision", each(bench.planning), "us");
+    report.figure(CASE, "cpu_us_per_decision", each(cpu), "us");
+    report.figure(CASE, "planner_us_per_decision", each(bench.planning), "us");
     let per_second = bench.decided as f64 / wall.as_secs_f64().max(1e-9);
-    sheet.figure(CASE, "decisions_per_second", per_second, "1/s");
-    sheet.figure(CASE, "decisions", bench.decided as f64, "count");
-    sheet.figure(CASE, "refused", bench.refused as f64, "count");
-    sheet.figure(CASE, "fill", fill, "percent");
+    report.figure(CASE, "decisions_per_second", per_second, "1/s");
+    report.figure(CASE, "decisions", bench.decided as f64, "count");
+    report.figure(CASE, "refused", bench.refused as f64, "count");
+    report.figure(CASE, "fill", fill, "percent");
     let detail = format!("all recounted about {RECOUNTS} times");
-    sheet.check(CASE, "nothing_over_capacity", none_of(&over, detail));
+    report.check(CASE, "nothing_over_capacity", none_of(&over, detail));
     let broken = broken.or(bench.commits.fleet().check_invariants().err());
     let detail = "sums, references and indexes, when full and at the end".to_owned();
-    sheet.check(CASE, "invariants", broken.map_or(Ok(detail), Err));
+    report.check(CASE, "invariants", broken.map_or(Ok(detail), Err));
     let detail = "a full scan also found no host for the waiting container VMs";
-    sheet.check(CASE, "refusals_are_right", none_of(&wrong, detail));
+    report.check(CASE, "refusals_are_right", none_of(&wrong_refusals, detail));
     Ok(())
 }
 
 /// The state of the benchmark.
 struct ContainerBench {
-    made_up: SyntheticCell,
+    synthetic: SyntheticCell,
     commits: Commits,
     planner: Planner,
     /// Number of the next container VM that is created.
@@ -93,13 +93,13 @@ struct ContainerBench {
 }
 
 impl ContainerBench {
-    fn new(made_up: SyntheticCell) -> Result<Self, EngineError> {
-        let mut commits = Commits::new(made_up.cell(Strategy::Spread))?;
-        for image in made_up.images() {
+    fn new(synthetic: SyntheticCell) -> Result<Self, EngineError> {
+        let mut commits = Commits::new(synthetic.cell(Strategy::Spread))?;
+        for image in synthetic.images() {
             commits.apply(CommandBody::RecordImage(Box::new(image)))?;
         }
         Ok(ContainerBench {
-            made_up,
+            synthetic,
             commits,
             planner: Planner::default(),
             next: 0,
@@ -112,15 +112,15 @@ impl ContainerBench {
 
     /// Creates, places and starts `count` new container VMs.
     fn arrive(&mut self, count: u32) -> Result<(), EngineError> {
-        let mut fresh = Vec::new();
+        let mut created = Vec::new();
         for _ in 0..count {
-            let new = self.made_up.container(self.next);
+            let new = self.synthetic.container(self.next);
             self.next += 1;
-            fresh.push(new.id);
+            created.push(new.id);
             self.commits.apply(CommandBody::CreateContainer(Box::new(new)))?;
         }
         self.decide()?;
-        for id in fresh {
+        for id in created {
             // A VM without a datastore cannot start yet. The next plan retries it.
             let vm = self.commits.fleet().container(id);
             if vm.is_some_and(|vm| vm.datastore.is_some()) {
@@ -186,12 +186,12 @@ impl ContainerBench {
     }
 
     /// Force-removes `count` random running VMs, and reports their disks as discarded.
-    fn depart(&mut self, count: u32, source: &mut StdRng) -> Result<(), EngineError> {
+    fn depart(&mut self, count: u32, rng: &mut StdRng) -> Result<(), EngineError> {
         for _ in 0..count {
             if self.running.is_empty() {
                 return Ok(());
             }
-            let id = self.running.swap_remove(source.random_range(0..self.running.len()));
+            let id = self.running.swap_remove(rng.random_range(0..self.running.len()));
             self.commits.apply(CommandBody::RemoveContainer { id, force: true })?;
             let vm = self.commits.fleet().container(id);
             let host = vm.and_then(|vm| match &vm.state {

@@ -31,7 +31,7 @@ pub fn run(
         SIZES[0],
         SIZES[SIZES.len() - 1]
     );
-    let mut sheet = BenchReport::new(BENCH, about);
+    let mut report = BenchReport::new(BENCH, about);
     let mut cases = Vec::new();
     for hosts in SIZES {
         let case = format!("hosts-{hosts}");
@@ -43,15 +43,15 @@ pub fn run(
             .output()
             .map_err(|source| PlanError::Process { case: case.clone(), source })?;
         let text = String::from_utf8_lossy(&output.stdout);
-        sheet.append(&text, &case).map_err(|_| PlanError::Output {
+        report.append(&text, &case).map_err(|_| PlanError::Output {
             case: case.clone(),
             said: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         })?;
         let ended = if output.status.success() { Ok("0".to_owned()) } else { Err(text.into()) };
-        sheet.check(&case, "ended_well", ended);
+        report.check(&case, "ended_well", ended);
         cases.push(case);
     }
-    let table = sheet.table(&cases, &COLUMNS);
-    sheet.note(&table);
-    Ok(sheet)
+    let table = report.table(&cases, &COLUMNS);
+    report.note(&table);
+    Ok(report)
 }

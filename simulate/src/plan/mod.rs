@@ -97,32 +97,32 @@ pub fn run(options: &Options) -> Result<BenchReport, PlanError> {
          in memory, no log, no network",
         workload.about, options.batch
     );
-    let mut sheet = BenchReport::new(BENCH, about);
+    let mut report = BenchReport::new(BENCH, about);
     let wanted = |case: &str| options.only.is_empty() || options.only == case;
     if wanted(CHURN) {
         let measured =
             Churn::run(workload.clone(), Load { vms: vms.into(), batch: batch.0, seed })?;
-        measured.tell(&mut sheet, CHURN);
-        measured.check(&mut sheet, CHURN);
+        measured.add_figures(&mut report, CHURN);
+        measured.check(&mut report, CHURN);
     }
     if wanted("planners") && options.planners > 1 {
-        let ground = parallel::ParallelFixture::fill(workload, vms.into(), batch.0, seed)?;
-        parallel::run(&mut sheet, ground, batch.0, options.planners, seed)?;
+        let fixture = parallel::ParallelFixture::fill(workload, vms.into(), batch.0, seed)?;
+        parallel::run(&mut report, fixture, batch.0, options.planners, seed)?;
     }
     if wanted(CONTAINERS) {
         let fewer = hosts.min(CONTAINER_HOSTS_MAX);
         let vms = u64::from(vms) * u64::from(fewer) / u64::from(hosts.max(1));
-        containers::run(&mut sheet, fewer, u32::try_from(vms).unwrap_or(u32::MAX), seed)?;
+        containers::run(&mut report, fewer, u32::try_from(vms).unwrap_or(u32::MAX), seed)?;
     }
     if wanted("quality") {
-        quality::run(&mut sheet, trace.as_ref(), hosts, seed)?;
+        quality::run(&mut report, trace.as_ref(), hosts, seed)?;
     }
     if wanted("replay")
         && let Some(Trace::Azure(azure)) = &trace
     {
-        replay::run(&mut sheet, azure, options.host, batch, seed)?;
+        replay::run(&mut report, azure, options.host, batch, seed)?;
     }
-    Ok(sheet)
+    Ok(report)
 }
 
 /// Measures how the cost grows with the cell. `program` with `arguments` must call [`run`] and
@@ -156,24 +156,24 @@ mod tests {
     }
 
     #[test]
-    fn a_small_fleet_is_planned_within_capacity() {
+    fn small_fleet_is_planned_within_capacity() {
         for strategy in [Strategy::Pack, Strategy::Spread, Strategy::Balance] {
-            let sheet = run(&Options { strategy, ..options() }).unwrap();
-            assert_eq!(sheet.failed(), 0, "{}", sheet.text());
-            let decisions = sheet.value(CHURN, "decisions").unwrap();
-            assert!(decisions >= 200.0, "{}", sheet.text());
+            let report = run(&Options { strategy, ..options() }).unwrap();
+            assert_eq!(report.failed(), 0, "{}", report.text());
+            let decisions = report.value(CHURN, "decisions").unwrap();
+            assert!(decisions >= 200.0, "{}", report.text());
         }
     }
 
     #[test]
-    fn traces_are_planned_and_the_azure_one_replayed() {
+    fn all_traces_are_planned_and_azure_trace_is_replayed() {
         let at = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("traces").join(name);
         let (nodes, pods) = (at("alibaba-nodes-made-up.csv"), at("alibaba-pods-made-up.csv"));
         let (azure, huawei) = (generated::azure(1), generated::huawei(1));
         for source in [&azure.source, &huawei.source, &Source::Alibaba { nodes, pods }] {
             let trace = Some(source.clone());
-            let sheet = run(&Options { trace, planners: 1, ..options() }).unwrap();
-            let failed: Vec<_> = sheet
+            let report = run(&Options { trace, planners: 1, ..options() }).unwrap();
+            let failed: Vec<_> = report
                 .lines()
                 .iter()
                 .filter(|line| matches!(line, Line::Check(check) if !check.ok))
@@ -184,13 +184,13 @@ mod tests {
                     line, Line::Check(check) if check.check == "nothing_rejected"
                 )
             };
-            assert_eq!(failed.iter().find(rejected), None, "{}", sheet.text());
-            assert_eq!(sheet.value("replay", "bound").is_some(), *source == azure.source);
+            assert_eq!(failed.iter().find(rejected), None, "{}", report.text());
+            assert_eq!(report.value("replay", "bound").is_some(), *source == azure.source);
         }
     }
 
     #[test]
-    fn a_case_that_is_not_there_is_refused() {
+    fn unknown_case_is_rejected() {
         let only = "chrun".to_owned();
         assert!(matches!(run(&Options { only, ..options() }), Err(PlanError::NoCase(_))));
     }

@@ -12,7 +12,7 @@
 
 use crate::checks::{none_of, over_capacity};
 use crate::clock;
-use crate::engine::{Commits, Engine, EngineError, NOW, held, limits, wanted};
+use crate::engine::{Commits, Engine, EngineError, NOW, limits, place_batch, placements};
 use crate::mix::{Mix, Workload};
 use crate::report::BenchReport;
 use berth_model::change::Answer;
@@ -32,7 +32,7 @@ const BATCHES_MAX: u64 = 400;
 
 /// A message to a planner.
 enum PlannerInput {
-    Place { fleet: Arc<Fleet>, wishes: Vec<Arc<PlacementSpec>> },
+    Place { fleet: Arc<Fleet>, specs: Vec<Arc<PlacementSpec>> },
     Applied { fleet: Arc<Fleet>, number: u64, index: u64, answer: Answer },
 }
 
@@ -76,8 +76,8 @@ struct ParallelResults {
 
 /// Measures 1, 2, 4 … up to `planners` threads in turn, on the same fixture.
 pub fn run(
-    sheet: &mut BenchReport,
-    mut ground: ParallelFixture,
+    report: &mut BenchReport,
+    mut fixture: ParallelFixture,
     batch: u64,
     planners: u32,
     seed: u64,
@@ -88,76 +88,76 @@ pub fn run(
     let mut cases = Vec::new();
     for count in counts {
         let case = format!("planners-{count}");
-        let found = measure(&mut ground, batch.max(1), count, seed)?;
-        let decisions = found.decisions.max(1) as f64;
-        let each = found.cpu.as_secs_f64() * 1e6 / decisions;
-        sheet.figure(&case, "cpu_us_per_decision", each, "us");
-        let per_second = found.decisions as f64 / found.wall.as_secs_f64().max(1e-9);
-        sheet.figure(&case, "decisions_per_second", per_second, "1/s");
-        sheet.figure(&case, "decisions", found.decisions as f64, "count");
-        sheet.figure(&case, "conflicts", found.conflicts as f64, "count");
-        sheet.figure(&case, "refused", found.refused as f64, "count");
-        let over = over_capacity(ground.commits.fleet());
-        sheet.check(&case, "nothing_over_capacity", none_of(&over, "all recounted at the end"));
-        let broken = ground.commits.fleet().check_invariants();
-        sheet.check(&case, "invariants", broken.map(|()| "at the end".to_owned()));
+        let results = measure(&mut fixture, batch.max(1), count, seed)?;
+        let decisions = results.decisions.max(1) as f64;
+        let each = results.cpu.as_secs_f64() * 1e6 / decisions;
+        report.figure(&case, "cpu_us_per_decision", each, "us");
+        let per_second = results.decisions as f64 / results.wall.as_secs_f64().max(1e-9);
+        report.figure(&case, "decisions_per_second", per_second, "1/s");
+        report.figure(&case, "decisions", results.decisions as f64, "count");
+        report.figure(&case, "conflicts", results.conflicts as f64, "count");
+        report.figure(&case, "refused", results.refused as f64, "count");
+        let over = over_capacity(fixture.commits.fleet());
+        report.check(&case, "nothing_over_capacity", none_of(&over, "all recounted at the end"));
+        let broken = fixture.commits.fleet().check_invariants();
+        report.check(&case, "invariants", broken.map(|()| "at the end".to_owned()));
         cases.push(case);
     }
-    let table = sheet.table(&cases, &["decisions_per_second", "cpu_us_per_decision", "conflicts"]);
-    sheet.note(&table);
+    let table = report.table(&cases, &["decisions_per_second", "cpu_us_per_decision", "conflicts"]);
+    report.note(&table);
     Ok(())
 }
 
 fn measure(
-    ground: &mut ParallelFixture,
+    fixture: &mut ParallelFixture,
     batch: u64,
     planners: u32,
     seed: u64,
 ) -> Result<ParallelResults, EngineError> {
-    let (sender, told) = channel();
+    let (sender, outputs) = channel();
     std::thread::scope(|scope| {
         let orders: Vec<Sender<PlannerInput>> = (0..planners)
             .map(|number| {
-                let (orders, given) = channel();
+                let (orders, inputs) = channel();
                 let sender = sender.clone();
-                let seed = seed ^ (u64::from(number) << 32) ^ ground.next;
-                scope.spawn(move || Planner::new(number as usize, seed, sender).run(&given));
+                let seed = seed ^ (u64::from(number) << 32) ^ fixture.next;
+                scope.spawn(move || Planner::new(number as usize, seed, sender).run(&inputs));
                 orders
             })
             .collect();
         drop(sender);
-        let source = StdRng::seed_from_u64(seed);
-        let mut committer = Committer { ground, batch, source, found: ParallelResults::default() };
-        committer.run(&orders, &told)?;
-        Ok(committer.found)
+        let rng = StdRng::seed_from_u64(seed);
+        let mut committer = Committer { fixture, batch, rng, results: ParallelResults::default() };
+        committer.run(&orders, &outputs)?;
+        Ok(committer.results)
     })
 }
 
 struct Planner {
     number: usize,
-    desk: PlacementWorker<()>,
-    source: StdRng,
-    told: Sender<PlannerOutput>,
+    worker: PlacementWorker<()>,
+    rng: StdRng,
+    outputs: Sender<PlannerOutput>,
 }
 
 impl Planner {
-    fn new(number: usize, seed: u64, told: Sender<PlannerOutput>) -> Planner {
-        let source = StdRng::seed_from_u64(seed);
-        Planner { number, desk: PlacementWorker::new(limits()), source, told }
+    fn new(number: usize, seed: u64, outputs: Sender<PlannerOutput>) -> Planner {
+        let rng = StdRng::seed_from_u64(seed);
+        Planner { number, worker: PlacementWorker::new(limits()), rng, outputs }
     }
 
     /// Processes inputs until either channel is closed.
     fn run(mut self, orders: &Receiver<PlannerInput>) {
         for order in orders {
             let fleet = match order {
-                PlannerInput::Place { fleet, wishes } => {
-                    let wanted = wanted(&wishes, &mut self.source);
-                    self.desk.submit(wanted, (), u64::MAX / 2, 0);
+                PlannerInput::Place { fleet, specs } => {
+                    let wanted = place_batch(&specs, &mut self.rng);
+                    self.worker.submit(wanted, (), u64::MAX / 2, 0);
                     fleet
                 }
                 PlannerInput::Applied { fleet, number, index, answer } => {
                     let outcome = ReserveOutcome::Answered { index, answer };
-                    self.desk.settle(number, outcome, &fleet, NOW);
+                    self.worker.settle(number, outcome, &fleet, NOW);
                     fleet
                 }
             };
@@ -169,49 +169,49 @@ impl Planner {
 
     /// Runs one worker turn and sends its output. Returns `None` if the output channel is closed.
     fn turn(&mut self, fleet: &Arc<Fleet>) -> Option<()> {
-        self.desk.turn(fleet, NOW);
-        while let Some(task) = self.desk.next_explanation() {
-            self.desk.explained(&task.run());
+        self.worker.turn(fleet, NOW);
+        while let Some(task) = self.worker.next_explanation() {
+            self.worker.explained(&task.run());
         }
-        for proposal in self.desk.take_proposals() {
-            let told = PlannerOutput::Proposed(self.number, proposal.number, proposal.bytes);
-            self.told.send(told).ok()?;
+        for proposal in self.worker.take_proposals() {
+            let output = PlannerOutput::Proposed(self.number, proposal.number, proposal.bytes);
+            self.outputs.send(output).ok()?;
         }
-        for ((), answer) in self.desk.take_done() {
-            let conflicts = self.desk.take_counts().conflicts;
-            self.told.send(PlannerOutput::Done(self.number, answer, conflicts)).ok()?;
+        for ((), answer) in self.worker.take_done() {
+            let conflicts = self.worker.take_counts().conflicts;
+            self.outputs.send(PlannerOutput::Done(self.number, answer, conflicts)).ok()?;
         }
         Some(())
     }
 }
 
 struct Committer<'a> {
-    ground: &'a mut ParallelFixture,
+    fixture: &'a mut ParallelFixture,
     batch: u64,
-    source: StdRng,
-    found: ParallelResults,
+    rng: StdRng,
+    results: ParallelResults,
 }
 
 impl Committer<'_> {
     fn run(
         &mut self,
         orders: &[Sender<PlannerInput>],
-        told: &Receiver<PlannerOutput>,
+        output: &Receiver<PlannerOutput>,
     ) -> Result<(), EngineError> {
-        let batches = (self.ground.placed.len() as u64 / self.batch).clamp(8, BATCHES_MAX);
-        let (cpu, began) = (clock::process_cpu(), clock::now());
+        let batches = (self.fixture.placed.len() as u64 / self.batch).clamp(8, BATCHES_MAX);
+        let (cpu, started) = (clock::process_cpu(), clock::now());
         for planner in orders {
-            self.give(planner)?;
+            self.send_batch(planner)?;
         }
-        let (mut given, mut owed) = (orders.len() as u64, orders.len());
-        while owed > 0 {
+        let (mut batches_sent, mut in_flight) = (orders.len() as u64, orders.len());
+        while in_flight > 0 {
             // The channel closes only if the planners panicked. Leaving the thread scope propagates
             // the panic.
-            let Ok(told) = told.recv() else { break };
-            match told {
+            let Ok(output) = output.recv() else { break };
+            match output {
                 PlannerOutput::Proposed(planner, number, bytes) => {
-                    let (index, answer) = self.ground.commits.apply_bytes(&bytes)?;
-                    let fleet = self.ground.commits.snapshot();
+                    let (index, answer) = self.fixture.commits.apply_bytes(&bytes)?;
+                    let fleet = self.fixture.commits.snapshot();
                     if let Some(planner) = orders.get(planner) {
                         // A send fails only if the planner has exited, which is safe to ignore.
                         let _ =
@@ -220,47 +220,47 @@ impl Committer<'_> {
                 }
                 PlannerOutput::Done(planner, answer, conflicts) => {
                     self.count(answer.map_err(EngineError::Trouble)?, conflicts);
-                    owed -= 1;
-                    if given < batches
+                    in_flight -= 1;
+                    if batches_sent < batches
                         && let Some(planner) = orders.get(planner)
                     {
-                        self.give(planner)?;
-                        given += 1;
-                        owed += 1;
+                        self.send_batch(planner)?;
+                        batches_sent += 1;
+                        in_flight += 1;
                     }
                 }
             }
         }
-        self.found.cpu = clock::process_cpu().saturating_sub(cpu);
-        self.found.wall = began.elapsed();
+        self.results.cpu = clock::process_cpu().saturating_sub(cpu);
+        self.results.wall = started.elapsed();
         Ok(())
     }
 
     fn count(&mut self, answer: PlaceAnswer, conflicts: u64) {
-        self.found.conflicts += conflicts;
-        for held in held(answer) {
+        self.results.conflicts += conflicts;
+        for held in placements(answer) {
             match held {
                 Some(held) => {
-                    self.found.decisions += 1;
-                    self.ground.placed.push(held.id);
+                    self.results.decisions += 1;
+                    self.fixture.placed.push(held.id);
                 }
-                None => self.found.refused += 1,
+                None => self.results.refused += 1,
             }
         }
     }
 
     /// Releases one batch of random reservations, and sends the planner a new batch to place.
-    fn give(&mut self, planner: &Sender<PlannerInput>) -> Result<(), EngineError> {
-        let ground = &mut *self.ground;
+    fn send_batch(&mut self, planner: &Sender<PlannerInput>) -> Result<(), EngineError> {
+        let fixture = &mut *self.fixture;
         let mut leaving = Vec::new();
-        for _ in 0..self.batch.min(ground.placed.len() as u64) {
-            let position = self.source.random_range(0..ground.placed.len());
-            leaving.push(ground.placed.swap_remove(position));
+        for _ in 0..self.batch.min(fixture.placed.len() as u64) {
+            let position = self.rng.random_range(0..fixture.placed.len());
+            leaving.push(fixture.placed.swap_remove(position));
         }
-        ground.commits.release(leaving)?;
-        let wishes = ground.mix.batch(ground.next, self.batch);
-        ground.next += self.batch;
-        let _ = planner.send(PlannerInput::Place { fleet: ground.commits.snapshot(), wishes });
+        fixture.commits.release(leaving)?;
+        let specs = fixture.mix.batch(fixture.next, self.batch);
+        fixture.next += self.batch;
+        let _ = planner.send(PlannerInput::Place { fleet: fixture.commits.snapshot(), specs });
         Ok(())
     }
 }

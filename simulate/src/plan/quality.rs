@@ -25,11 +25,11 @@ const HOSTS_MAX: u32 = 200;
 const VMS_PER_HOST: u32 = 10;
 /// Steady-state VM count, in percent of the count that the cell is sized for. The slack leaves the
 /// strategies a choice of hosts.
-const FILLED: u64 = 70;
+const FILL_PERCENT: u64 = 70;
 const BATCH: u64 = 50;
 
 pub fn run(
-    sheet: &mut BenchReport,
+    report: &mut BenchReport,
     trace: Option<&Trace>,
     hosts: u32,
     seed: u64,
@@ -42,27 +42,27 @@ pub fn run(
     ] {
         let workload = Workload::new(trace, hosts, hosts * VMS_PER_HOST, Permille(850), strategy);
         let pair = Pair::run(workload, hosts, seed)?;
-        let (ours, theirs) = (pair.engine.fleet(), pair.plain.fleet());
+        let (ours, theirs) = (pair.engine.fleet(), pair.scan_commits.fleet());
         let (reached, unit, bound) = match strategy {
             Strategy::Pack => ("hosts_used", "hosts", lower_bound(ours)),
-            Strategy::Spread => ("vms_apart", "count", uneven(ours)),
-            Strategy::Balance => ("imbalance", "permille", whole_imbalance(ours)),
+            Strategy::Spread => ("vms_apart", "count", spread_bound(ours)),
+            Strategy::Balance => ("imbalance", "permille", imbalance_bound(ours)),
         };
         let measure = |fleet: &Fleet| match strategy {
             Strategy::Pack => Some(hosts_used(fleet)),
-            Strategy::Spread => Some(vms_apart(fleet)),
+            Strategy::Spread => Some(vm_count_range(fleet)),
             Strategy::Balance => Some(imbalance(fleet)),
         };
-        sheet.figure(case, reached, measure(ours).unwrap_or_default(), unit);
+        report.figure(case, reached, measure(ours).unwrap_or_default(), unit);
         let scanned = format!("{reached}_by_scan");
-        sheet.figure(case, scanned, measure(theirs).unwrap_or_default(), unit);
+        report.figure(case, scanned, measure(theirs).unwrap_or_default(), unit);
         if let Some(bound) = bound {
-            sheet.figure(case, format!("{reached}_bound"), bound, unit);
+            report.figure(case, format!("{reached}_bound"), bound, unit);
         }
-        sheet.figure(case, "hosts", f64::from(hosts), "hosts");
-        sheet.figure(case, "vms", ours.reservations().count() as f64, "count");
+        report.figure(case, "hosts", f64::from(hosts), "hosts");
+        report.figure(case, "vms", ours.reservations().count() as f64, "count");
         let same = pair.same as f64 * 100.0 / pair.decided.max(1) as f64;
-        sheet.figure(case, "same_place_as_scan", same, "percent");
+        report.figure(case, "same_place_as_scan", same, "percent");
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ pub fn run(
 /// The production engine and a full scan, given the same arrivals and departures.
 struct Pair {
     engine: Engine,
-    plain: Commits,
+    scan_commits: Commits,
     /// Each request's reservation in the engine's fleet and in the scan's fleet. `None` if it was
     /// refused.
     placed: Vec<[Option<ReservationId>; 2]>,
@@ -81,32 +81,32 @@ struct Pair {
 impl Pair {
     fn run(workload: Workload, hosts: u32, seed: u64) -> Result<Pair, EngineError> {
         let mut pair = Pair {
-            plain: Commits::new(workload.cell.clone())?,
+            scan_commits: Commits::new(workload.cell.clone())?,
             engine: Engine::new(workload.cell, seed)?,
             placed: Vec::new(),
             decided: 0,
             same: 0,
         };
-        let mut source = StdRng::seed_from_u64(seed);
-        let wanted = u64::from(hosts) * u64::from(VMS_PER_HOST) * FILLED / 100;
+        let mut rng = StdRng::seed_from_u64(seed);
+        let wanted = u64::from(hosts) * u64::from(VMS_PER_HOST) * FILL_PERCENT / 100;
         let (mut next, mut guides) = (0, Guides::default());
         // Fill the cell once, then replace half of the VMs.
         while next < wanted + wanted / 2 {
             for _ in 0..(pair.placed.len() as u64 + BATCH).saturating_sub(wanted) {
-                let position = source.random_range(0..pair.placed.len());
+                let position = rng.random_range(0..pair.placed.len());
                 let [ours, theirs] = pair.placed.swap_remove(position);
                 pair.engine.release(ours.into_iter().collect())?;
                 if let Some(id) = theirs {
-                    pair.plain.release(vec![id])?;
+                    pair.scan_commits.release(vec![id])?;
                 }
             }
-            let wishes = workload.mix.batch(next, BATCH);
+            let specs = workload.mix.batch(next, BATCH);
             next += BATCH;
-            let held = pair.engine.place(&wishes)?;
-            guides = guides.learn_again(pair.plain.fleet());
-            for (wish, ours) in wishes.iter().zip(held) {
-                let ask = PlacementQuery::hold(ENDPOINT, wish);
-                let place = scan::decide(pair.plain.fleet(), &guides, &ask);
+            let held = pair.engine.place(&specs)?;
+            guides = guides.learn_again(pair.scan_commits.fleet());
+            for (spec, ours) in specs.iter().zip(held) {
+                let query = PlacementQuery::hold(ENDPOINT, spec);
+                let place = scan::decide(pair.scan_commits.fleet(), &guides, &query);
                 let mut id = None;
                 if let Some(place) = place {
                     // The scan has a separate fleet, so its IDs need not match the engine's.
@@ -115,7 +115,7 @@ impl Pair {
                         id: ReservationId::from_bytes(number.to_be_bytes()),
                         place,
                     };
-                    pair.plain.hold(wish, &held)?;
+                    pair.scan_commits.hold(spec, &held)?;
                     let same = ours.as_ref().is_some_and(|ours| ours.place == held.place);
                     pair.same += u64::from(same);
                     id = Some(held.id);
@@ -143,18 +143,18 @@ fn lower_bound(fleet: &Fleet) -> Option<f64> {
     Some(packing::lower_bound(size, &charges) as f64)
 }
 
-fn vms_apart(fleet: &Fleet) -> f64 {
+fn vm_count_range(fleet: &Fleet) -> f64 {
     let placed = || fleet.hosts().map(|host| fleet.load_of_host(host).placed);
     let (most, fewest) = (placed().max().unwrap_or(0), placed().min().unwrap_or(0));
     f64::from(most - fewest)
 }
 
-fn uneven(fleet: &Fleet) -> Option<f64> {
+fn spread_bound(fleet: &Fleet) -> Option<f64> {
     let (vms, hosts) = (fleet.reservations().count(), fleet.hosts().len());
     Some(f64::from(u8::from(!vms.is_multiple_of(hosts.max(1)))))
 }
 
-fn shares(fleet: &Fleet, host: &Host) -> f64 {
+fn utilization_difference(fleet: &Fleet, host: &Host) -> f64 {
     let (limit, charged) = (fleet.limit_of_host(host), fleet.load_of_host(host).charged);
     let cpu = charged.cpu.0 as f64 / limit.cpu.0.max(1) as f64;
     let memory = charged.memory.0 as f64 / limit.memory.0.max(1) as f64;
@@ -162,11 +162,11 @@ fn shares(fleet: &Fleet, host: &Host) -> f64 {
 }
 
 fn imbalance(fleet: &Fleet) -> f64 {
-    let all: f64 = fleet.hosts().map(|host| shares(fleet, host).abs()).sum();
+    let all: f64 = fleet.hosts().map(|host| utilization_difference(fleet, host).abs()).sum();
     all / fleet.hosts().len().max(1) as f64
 }
 
-fn whole_imbalance(fleet: &Fleet) -> Option<f64> {
-    let all: f64 = fleet.hosts().map(|host| shares(fleet, host)).sum();
+fn imbalance_bound(fleet: &Fleet) -> Option<f64> {
+    let all: f64 = fleet.hosts().map(|host| utilization_difference(fleet, host)).sum();
     Some(all.abs() / fleet.hosts().len().max(1) as f64)
 }

@@ -10,7 +10,7 @@ use crate::cell::{self, Cell};
 use crate::checks::{none_of, over_capacity};
 use crate::clock;
 use crate::engine::{Engine, EngineError};
-use crate::mix::{Mix, sized};
+use crate::mix::{Mix, host_facts};
 use crate::report::BenchReport;
 use crate::trace::azure::{Azure, Event};
 use berth_model::{ReservationId, Resources, Strategy};
@@ -19,11 +19,11 @@ use std::time::Duration;
 
 const CASE: &str = "replay";
 /// Extra hosts above the lower bound, in thousandths.
-const BEYOND: u64 = 50;
+const EXTRA_HOSTS_PERMILLE: u64 = 50;
 /// Number of instants at which the linear programme is solved.
 const PROGRAMMES: usize = 8;
 /// Minimum number of events between two instants at which the linear programme is solved.
-const APART: usize = 2_000;
+const MIN_EVENT_DISTANCE: usize = 2_000;
 const RECOUNTS: usize = 16;
 
 /// The lower bound on the hosts needed at a trace's peak, and its two components.
@@ -37,7 +37,7 @@ pub struct Peak {
 }
 
 pub fn run(
-    sheet: &mut BenchReport,
+    report: &mut BenchReport,
     azure: &Azure,
     size: Resources,
     batch: BatchSize,
@@ -45,44 +45,45 @@ pub fn run(
 ) -> Result<(), PlanError> {
     let events = azure.events();
     let peak = peak(azure, &events, size);
-    let hosts = (peak.bound * (1000 + BEYOND)).div_ceil(1000);
-    sheet.figure(CASE, "bound_by_volume", peak.by_volume as f64, "hosts");
-    sheet.figure(CASE, "bound_by_patterns", peak.by_patterns as f64, "hosts");
-    sheet.figure(CASE, "bound", peak.bound as f64, "hosts");
-    sheet.figure(CASE, "hosts", hosts as f64, "hosts");
-    sheet.figure(CASE, "vms_at_peak", peak.vms as f64, "count");
+    let hosts = (peak.bound * (1000 + EXTRA_HOSTS_PERMILLE)).div_ceil(1000);
+    report.figure(CASE, "bound_by_volume", peak.by_volume as f64, "hosts");
+    report.figure(CASE, "bound_by_patterns", peak.by_patterns as f64, "hosts");
+    report.figure(CASE, "bound", peak.bound as f64, "hosts");
+    report.figure(CASE, "hosts", hosts as f64, "hosts");
+    report.figure(CASE, "vms_at_peak", peak.vms as f64, "count");
     let replayed = replay(azure, &events, size, hosts, batch.0, seed)?;
-    replayed.report(sheet, hosts);
+    replayed.report(report, hosts);
     Ok(())
 }
 
 #[derive(Debug, Default)]
-struct Replayed {
+struct ReplayResults {
     wall: Duration,
     cpu: Duration,
     decisions: u64,
     rejected: u64,
-    first: Option<String>,
+    first_rejection: Option<String>,
     over: Vec<String>,
     broken: Option<String>,
 }
 
-impl Replayed {
-    fn report(&self, sheet: &mut BenchReport, hosts: u64) {
+impl ReplayResults {
+    fn report(&self, report: &mut BenchReport, hosts: u64) {
         let each = self.cpu.as_secs_f64() * 1e6 / self.decisions.max(1) as f64;
-        sheet.figure(CASE, "cpu_us_per_decision", each, "us");
+        report.figure(CASE, "cpu_us_per_decision", each, "us");
         let per_second = self.decisions as f64 / self.wall.as_secs_f64().max(1e-9);
-        sheet.figure(CASE, "decisions_per_second", per_second, "1/s");
-        sheet.figure(CASE, "decisions", self.decisions as f64, "count");
-        sheet.figure(CASE, "rejected", self.rejected as f64, "count");
+        report.figure(CASE, "decisions_per_second", per_second, "1/s");
+        report.figure(CASE, "decisions", self.decisions as f64, "count");
+        report.figure(CASE, "rejected", self.rejected as f64, "count");
         let none = format!("{} arrivals on {hosts} hosts", self.decisions);
-        let first = self.first.iter().map(|at| format!("{} rejected, first {at}", self.rejected));
+        let first =
+            self.first_rejection.iter().map(|at| format!("{} rejected, first {at}", self.rejected));
         let rejected: Vec<String> = first.collect();
-        sheet.check(CASE, "nothing_rejected", none_of(&rejected, none));
+        report.check(CASE, "nothing_rejected", none_of(&rejected, none));
         let detail = format!("all hosts recounted {RECOUNTS} times during the replay");
-        sheet.check(CASE, "nothing_over_capacity", none_of(&self.over, detail));
+        report.check(CASE, "nothing_over_capacity", none_of(&self.over, detail));
         let invariants = self.broken.clone().map_or(Ok("at the end".to_owned()), Err);
-        sheet.check(CASE, "invariants", invariants);
+        report.check(CASE, "invariants", invariants);
     }
 }
 
@@ -93,16 +94,16 @@ fn replay(
     hosts: u64,
     batch: u64,
     seed: u64,
-) -> Result<Replayed, EngineError> {
+) -> Result<ReplayResults, EngineError> {
     let hosts = usize::try_from(hosts).unwrap_or(usize::MAX);
-    let facts = (0..hosts).map(|number| sized(number, size));
+    let facts = (0..hosts).map(|number| host_facts(number, size));
     let mut engine = Engine::new(Cell::of(facts, cell::policy(Strategy::Pack)), seed)?;
     let mut run = Run {
         mix: Mix::of(azure.requests.iter().map(|request| request.demand())),
         held: vec![None; azure.requests.len()],
         arriving: Vec::new(),
         leaving: Vec::new(),
-        replayed: Replayed::default(),
+        replayed: ReplayResults::default(),
     };
     let batch = usize::try_from(batch.max(1)).unwrap_or(usize::MAX);
     let recount = events.len().div_ceil(RECOUNTS).max(1);
@@ -139,7 +140,7 @@ struct Run {
     held: Vec<Option<ReservationId>>,
     arriving: Vec<usize>,
     leaving: Vec<ReservationId>,
-    replayed: Replayed,
+    replayed: ReplayResults,
 }
 
 impl Run {
@@ -147,15 +148,15 @@ impl Run {
         if self.arriving.is_empty() {
             return Ok(());
         }
-        let wishes: Vec<_> =
-            self.arriving.iter().map(|request| self.mix.wish(*request as u64)).collect();
-        let began = clock::now();
-        let held = engine.place(&wishes)?;
-        self.replayed.wall += began.elapsed();
+        let specs: Vec<_> =
+            self.arriving.iter().map(|request| self.mix.spec(*request as u64)).collect();
+        let started = clock::now();
+        let held = engine.place(&specs)?;
+        self.replayed.wall += started.elapsed();
         for (request, held) in self.arriving.drain(..).zip(held) {
             if held.is_none() {
                 self.replayed.rejected += 1;
-                let first = &mut self.replayed.first;
+                let first = &mut self.replayed.first_rejection;
                 first.get_or_insert_with(|| format!("request {request}"));
             }
             self.held[request] = held.map(|held| held.id);
@@ -167,9 +168,9 @@ impl Run {
         if self.leaving.is_empty() {
             return Ok(());
         }
-        let began = clock::now();
+        let started = clock::now();
         engine.release(std::mem::take(&mut self.leaving))?;
-        self.replayed.wall += began.elapsed();
+        self.replayed.wall += started.elapsed();
         Ok(())
     }
 }
@@ -201,7 +202,7 @@ pub fn peak(azure: &Azure, events: &[Event], size: Resources) -> Peak {
         if chosen.len() == PROGRAMMES {
             break;
         }
-        if chosen.iter().all(|other| position.abs_diff(*other) >= APART) {
+        if chosen.iter().all(|other| position.abs_diff(*other) >= MIN_EVENT_DISTANCE) {
             chosen.push(position);
         }
     }
@@ -245,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn the_peak_is_what_is_there_at_once() {
+    fn peak_counts_only_concurrently_alive_vms() {
         let azure = azure(&[(0, 6, Some(5)), (0, 6, Some(10)), (5, 6, None), (20, 6, None)]);
         let peak = peak(&azure, &azure.events(), host_size(10, 10));
         // Two VMs are alive at a time, and no two fit on one host.
@@ -253,13 +254,13 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_is_replayed_without_a_rejection_where_there_is_room() {
+    fn replay_rejects_requests_only_when_hosts_are_too_few() {
         let rows: Vec<_> = (0..300).map(|at| (at, 1 + at % 4, Some(20 + at % 7))).collect();
         let azure = azure(&rows);
         let replayed = replay(&azure, &azure.events(), host_size(8, 64), 20, 8, 1).unwrap();
         assert_eq!((replayed.rejected, replayed.decisions), (0, 300));
         assert!(replayed.over.is_empty() && replayed.broken.is_none());
         let replayed = replay(&azure, &azure.events(), host_size(8, 64), 2, 8, 1).unwrap();
-        assert!(replayed.rejected > 0 && replayed.first.is_some());
+        assert!(replayed.rejected > 0 && replayed.first_rejection.is_some());
     }
 }

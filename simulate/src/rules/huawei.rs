@@ -48,15 +48,15 @@ pub fn run(trace: &Huawei, batch: u32, seed: u64) -> Result<BenchReport, EngineE
         trace.requests.len(),
         trace.hosts.len()
     );
-    let mut sheet = BenchReport::new(BENCH, about);
+    let mut report = BenchReport::new(BENCH, about);
     for (strategy, case) in [
         (Strategy::Pack, "huawei-pack"),
         (Strategy::Spread, "huawei-spread"),
         (Strategy::Balance, "huawei-balance"),
     ] {
-        Replay::new(trace, strategy, seed)?.run(batch)?.report(&mut sheet, case);
+        Replay::new(trace, strategy, seed)?.run(batch)?.report(&mut report, case);
     }
-    Ok(sheet)
+    Ok(report)
 }
 
 struct Replay<'a> {
@@ -65,7 +65,7 @@ struct Replay<'a> {
     /// The placed requests and their hosts, in file order.
     placed: Vec<(Request, HostId)>,
     reasons: BTreeMap<Reason, u64>,
-    wrong: Vec<String>,
+    wrong_refusals: Vec<String>,
 }
 
 impl<'a> Replay<'a> {
@@ -75,82 +75,84 @@ impl<'a> Replay<'a> {
         for (name, spec) in rules() {
             engine.commits().add_rule(name, spec)?;
         }
-        let (placed, reasons, wrong) = Default::default();
-        Ok(Replay { trace, engine, placed, reasons, wrong })
+        let (placed, reasons, wrong_refusals) = Default::default();
+        Ok(Replay { trace, engine, placed, reasons, wrong_refusals })
     }
 
     fn run(mut self, batch: u32) -> Result<Self, EngineError> {
         let batch = usize::try_from(batch.max(1)).unwrap_or(1);
         let trace = self.trace;
         for requests in trace.requests.chunks(batch) {
-            let wishes: Vec<_> = requests.iter().map(placement_spec).collect();
+            let specs: Vec<_> = requests.iter().map(placement_spec).collect();
             let before = self.engine.commits().snapshot();
-            let held = self.engine.place(&wishes)?;
+            let held = self.engine.place(&specs)?;
             let hosts = held.iter().map(|held| held.as_ref().map(|held| held.place.host));
             let places = requests.iter().zip(hosts);
             self.placed.extend(places.filter_map(|(request, host)| Some((*request, host?))));
             if held.iter().any(Option::is_none) {
                 let trial = Commits::from_fleet(Arc::unwrap_or_clone(before));
-                self.sort_refusals(trial, &wishes, &held)?;
+                self.classify_refusals(trial, &specs, &held)?;
             }
         }
         Ok(self)
     }
 
-    fn sort_refusals(
+    fn classify_refusals(
         &mut self,
         mut trial: Commits,
-        wishes: &[Arc<PlacementSpec>],
+        specs: &[Arc<PlacementSpec>],
         held: &[Option<HeldPlacement>],
     ) -> Result<(), EngineError> {
-        for (wish, held) in wishes.iter().zip(held) {
+        for (spec, held) in specs.iter().zip(held) {
             if let Some(held) = held {
-                trial.hold(wish, held)?;
+                trial.hold(spec, held)?;
                 continue;
             }
-            let fits = |wish: &PlacementSpec| {
-                let ask = PlacementQuery::hold(ENDPOINT, wish);
-                scan::decide(trial.fleet(), &Guides::default(), &ask)
+            let fits = |spec: &PlacementSpec| {
+                let query = PlacementQuery::hold(ENDPOINT, spec);
+                scan::decide(trial.fleet(), &Guides::default(), &query)
             };
-            if let Some(place) = fits(wish) {
-                self.wrong.push(format!("{} could have taken a refused request", place.host));
+            if let Some(place) = fits(spec) {
+                self.wrong_refusals
+                    .push(format!("{} could have taken a refused request", place.host));
             }
-            let mut free = PlacementSpec { demand: wish.demand.clone(), labels: BTreeMap::new() };
-            let reason = if fits(&free).is_some() {
+            let mut unconstrained =
+                PlacementSpec { demand: spec.demand.clone(), labels: BTreeMap::new() };
+            let reason = if fits(&unconstrained).is_some() {
                 Reason::Rule
             } else {
-                free.demand = Demand { numa: None, ..free.demand };
-                if fits(&free).is_some() { Reason::Numa } else { Reason::Room }
+                unconstrained.demand = Demand { numa: None, ..unconstrained.demand };
+                if fits(&unconstrained).is_some() { Reason::Numa } else { Reason::Room }
             };
             *self.reasons.entry(reason).or_default() += 1;
         }
         Ok(())
     }
 
-    fn report(&self, sheet: &mut BenchReport, case: &str) {
+    fn report(&self, report: &mut BenchReport, case: &str) {
         let (fleet, spent) = (self.engine.fleet(), self.engine.spent);
         let each = spent.cpu().as_secs_f64() * 1e6 / spent.decisions.max(1) as f64;
-        sheet.figure(case, "cpu_us_per_decision", each, "us");
-        sheet.figure(case, "placed", spent.decisions as f64, "count");
-        sheet.figure(case, "refused", spent.refused as f64, "count");
+        report.figure(case, "cpu_us_per_decision", each, "us");
+        report.figure(case, "placed", spent.decisions as f64, "count");
+        report.figure(case, "refused", spent.refused as f64, "count");
         for (reason, name) in Reason::ALL {
             let count = self.reasons.get(&reason).copied().unwrap_or(0);
-            sheet.figure(case, name, count as f64, "count");
+            report.figure(case, name, count as f64, "count");
         }
         let violations = violations(fleet, &self.placed);
-        sheet.figure(case, "violations", violations.len() as f64, "count");
+        report.figure(case, "violations", violations.len() as f64, "count");
         let detail = "groups recounted from the placements";
-        sheet.check(case, "no_violation", none_of(&violations, detail));
+        report.check(case, "no_violation", none_of(&violations, detail));
         let over = over_capacity(fleet);
         let detail = "hosts and their NUMA nodes recounted at the end";
-        sheet.check(case, "nothing_over_capacity", none_of(&over, detail));
+        report.check(case, "nothing_over_capacity", none_of(&over, detail));
         let invariants = fleet.check_invariants();
-        sheet.check(case, "invariants", invariants.map(|()| "at the end".to_owned()));
+        report.check(case, "invariants", invariants.map(|()| "at the end".to_owned()));
         let detail = "a full scan also found no host for any refused request";
-        sheet.check(case, "refusals_are_right", none_of(&self.wrong, detail));
+        report.check(case, "refusals_are_right", none_of(&self.wrong_refusals, detail));
         let answered = spent.decisions + spent.refused == self.trace.requests.len() as u64;
         let detail = format!("{} placed, {} refused", spent.decisions, spent.refused);
-        sheet.check(case, "all_answered", if answered { Ok(detail) } else { Err(detail) });
+        report.check(case, "all_answered", if answered { Ok(detail) } else { Err(detail) });
     }
 }
 
@@ -236,7 +238,7 @@ mod tests {
     use crate::trace::generated;
 
     #[test]
-    fn violations_are_seen() {
+    fn each_kind_of_violation_is_detected() {
         let trace = generated::huawei(1).records;
         let replay = Replay::new(&trace, Strategy::Pack, 1).unwrap();
         let fleet = replay.engine.fleet();

@@ -1,13 +1,13 @@
 //! `berth bench rules`: the cost of placement rules, and whether they are satisfied.
 //!
 //! For each kind of rule, the churn of `bench plan` runs on a separate cell with the same requests,
-//! labels and departures, and one rule that covers all groups. A [`referee::Referee`] that shares
+//! labels and departures, and one rule that covers all groups. A [`checker::Referee`] that shares
 //! no code with the scheduler checks every placement. With `--trace huawei:…`, all requests of that
 //! trace run in file order, with its NUMA widths and its three rules.
 
+mod checker;
 mod huawei;
 mod kinds;
-mod referee;
 
 use crate::engine::EngineError;
 use crate::mix::Workload;
@@ -15,8 +15,8 @@ use crate::plan::{Churn, Load};
 use crate::report::BenchReport;
 use crate::trace::{Source, Trace, TraceError};
 use berth_model::{Permille, Strategy};
+use checker::Referee;
 use kinds::Kind;
-use referee::Referee;
 
 const BENCH: &str = "rules";
 const FILL: Permille = Permille(850);
@@ -63,7 +63,7 @@ fn by_kind(options: &Options) -> Result<BenchReport, RulesError> {
          churn; strategy {strategy:?}, {batch} decisions per command; in memory, no log, no \
          network"
     );
-    let mut sheet = BenchReport::new(BENCH, about);
+    let mut report = BenchReport::new(BENCH, about);
     let mut plain = None;
     for kind in Kind::ALL {
         let case = kind.name();
@@ -72,25 +72,25 @@ fn by_kind(options: &Options) -> Result<BenchReport, RulesError> {
         let load = Load { vms: vms.into(), batch: batch.into(), seed };
         let rules: Vec<_> = kind.rule().map(|rule| (case, rule)).into_iter().collect();
         let (measured, referee) =
-            Churn::run_watched(workload, load, &rules, |fleet| Referee::new(kind, fleet))?;
-        measured.tell(&mut sheet, case);
+            Churn::run_observed(workload, load, &rules, |fleet| Referee::new(kind, fleet))?;
+        measured.add_figures(&mut report, case);
         let each = measured.cpu_us_per_decision();
         let plain = *plain.get_or_insert(each);
-        sheet.figure(case, "ratio_to_plain", each / f64::max(plain, 1e-9), "times");
-        sheet.figure(case, "placed", measured.spent.decisions as f64, "count");
-        sheet.figure(case, "violations", referee.violations.len() as f64, "count");
+        report.figure(case, "ratio_to_plain", each / f64::max(plain, 1e-9), "times");
+        report.figure(case, "placed", measured.spent.decisions as f64, "count");
+        report.figure(case, "violations", referee.violations.len() as f64, "count");
         if kind == Kind::PreferredApart {
-            sheet.figure(case, "unwanted_pairs", referee.unwanted as f64, "count");
+            report.figure(case, "unwanted_pairs", referee.unwanted as f64, "count");
         }
-        measured.check(&mut sheet, case);
+        measured.check(&mut report, case);
         let detail =
             "every placement checked when it was made, by code independent of the scheduler";
-        sheet.check(case, "no_violation", crate::checks::none_of(&referee.violations, detail));
+        report.check(case, "no_violation", crate::checks::none_of(&referee.violations, detail));
     }
     let cases: Vec<String> = Kind::ALL.iter().map(|kind| kind.name().to_owned()).collect();
-    let table = sheet.table(&cases, &COLUMNS);
-    sheet.note(&table);
-    Ok(sheet)
+    let table = report.table(&cases, &COLUMNS);
+    report.note(&table);
+    Ok(report)
 }
 
 #[cfg(test)]
@@ -104,12 +104,12 @@ mod tests {
     }
 
     #[test]
-    fn no_kind_of_rule_is_broken_in_a_small_fleet() {
+    fn no_rule_kind_is_violated_in_small_fleet() {
         for strategy in [Strategy::Pack, Strategy::Spread] {
-            let sheet = run(&Options { strategy, ..options() }).unwrap();
-            assert_eq!(sheet.failed(), 0, "{}", sheet.text());
+            let report = run(&Options { strategy, ..options() }).unwrap();
+            assert_eq!(report.failed(), 0, "{}", report.text());
             for kind in Kind::ALL {
-                assert!(sheet.value(kind.name(), "placed").unwrap() > 300.0, "{}", sheet.text());
+                assert!(report.value(kind.name(), "placed").unwrap() > 300.0, "{}", report.text());
             }
         }
     }
@@ -117,22 +117,22 @@ mod tests {
     /// The racks differ in size, so not every VM fits. A request that is refused at first may be
     /// placed later.
     #[test]
-    fn a_cell_whose_racks_differ_is_judged_by_what_stood_when() {
-        let sheet = run(&Options { hosts: 20, vms: 100, batch: 256, ..options() }).unwrap();
-        assert_eq!(sheet.failed(), 0, "{}", sheet.text());
-        assert!(sheet.value("spread", "refused").unwrap() > 0.0, "{}", sheet.text());
+    fn unequal_racks_are_checked_against_state_at_placement_time() {
+        let report = run(&Options { hosts: 20, vms: 100, batch: 256, ..options() }).unwrap();
+        assert_eq!(report.failed(), 0, "{}", report.text());
+        assert!(report.value("spread", "refused").unwrap() > 0.0, "{}", report.text());
     }
 
     #[test]
-    fn the_rules_of_a_trace_are_kept() {
+    fn huawei_trace_rules_are_satisfied() {
         let huawei = generated::huawei(1);
         let trace = Some(huawei.source.clone());
-        let sheet = run(&Options { trace, ..options() }).unwrap();
-        assert_eq!(sheet.failed(), 0, "{}", sheet.text());
+        let report = run(&Options { trace, ..options() }).unwrap();
+        assert_eq!(report.failed(), 0, "{}", report.text());
         for case in ["huawei-pack", "huawei-spread", "huawei-balance"] {
-            let value = |figure| sheet.value(case, figure).unwrap();
-            assert!(value("placed") > 100.0, "{}", sheet.text());
-            assert!(value("refused_for_its_rule") > 0.0, "{}", sheet.text());
+            let value = |figure| report.value(case, figure).unwrap();
+            assert!(value("placed") > 100.0, "{}", report.text());
+            assert!(value("refused_for_its_rule") > 0.0, "{}", report.text());
         }
         let azure = generated::azure(1);
         let trace = Some(azure.source.clone());

@@ -14,17 +14,17 @@ use berth_scheduler::Fleet;
 
 /// Returns a random change to the cell's settings, or `None` until the clients have set the cell
 /// up.
-pub fn of_cell(fleet: &Fleet, dice: &mut SimRng) -> Option<CommandBody> {
+pub fn random_cell_change(fleet: &Fleet, rng: &mut SimRng) -> Option<CommandBody> {
     fleet.images_of(ENDPOINT).next()?;
     let to = FeatureLevel::NEWEST;
-    if fleet.feature_level() < to && dice.permille(300) {
+    if fleet.feature_level() < to && rng.permille(300) {
         return Some(CommandBody::RaiseLevel { to, replicas: vec![fixture::REPORTING_REPLICA] });
     }
-    Some(match dice.within(0..3) {
-        0 => of_policy(dice),
-        1 => of_quota(dice),
+    Some(match rng.within(0..3) {
+        0 => random_policy_change(rng),
+        1 => random_quota_change(rng),
         _ => {
-            let rule = fixture::rule(dice.within(0..RULES) as u8);
+            let rule = fixture::rule(rng.within(0..RULES) as u8);
             match fleet.rule(rule.id) {
                 Some(rule) => CommandBody::RemoveRule { id: rule.id },
                 None => CommandBody::CreateRule(Box::new(rule)),
@@ -33,24 +33,24 @@ pub fn of_cell(fleet: &Fleet, dice: &mut SimRng) -> Option<CommandBody> {
     })
 }
 
-fn of_policy(dice: &mut SimRng) -> CommandBody {
+fn random_policy_change(rng: &mut SimRng) -> CommandBody {
     let mut policy = fixture::policy();
-    if dice.permille(500) {
-        policy.cpu_overcommit = Permille(1000 * dice.within(1..3) as u32);
-        policy.cpu_reserve = Permille(250 * dice.within(0..4) as u32);
-        policy.memory_reserve = Permille(250 * dice.within(0..4) as u32);
+    if rng.permille(500) {
+        policy.cpu_overcommit = Permille(1000 * rng.within(1..3) as u32);
+        policy.cpu_reserve = Permille(250 * rng.within(0..4) as u32);
+        policy.memory_reserve = Permille(250 * rng.within(0..4) as u32);
         // Each container VM uses a hundredth of the datastore, so only a large reserve has an
         // effect.
-        policy.disk_reserve = Permille(*dice.pick(&[0, 850, 900]).unwrap_or(&0));
+        policy.disk_reserve = Permille(*rng.pick(&[0, 850, 900]).unwrap_or(&0));
     }
     CommandBody::SetPolicy { cluster: fixture::CLUSTER_ID, policy }
 }
 
-fn of_quota(dice: &mut SimRng) -> CommandBody {
+fn random_quota_change(rng: &mut SimRng) -> CommandBody {
     let mut quota = fixture::quota();
-    if dice.permille(500) {
-        let count = dice.within(1..u64::from(fixture::QUOTA));
-        match dice.within(0..4) {
+    if rng.permille(500) {
+        let count = rng.within(1..u64::from(fixture::QUOTA));
+        match rng.within(0..4) {
             0 => quota.containers = Some(count as u32),
             1 => quota.cpu = Some(MilliCpus::whole(count)),
             2 => quota.memory = Some(Bytes::gib(count)),
@@ -61,10 +61,10 @@ fn of_quota(dice: &mut SimRng) -> CommandBody {
 }
 
 /// Returns a host's facts: either the initial facts, or a random capacity and no labels.
-pub fn of_host(number: u32, dice: &mut SimRng) -> HostFacts {
+pub fn random_host_facts(number: u32, rng: &mut SimRng) -> HostFacts {
     let mut facts = fixture::host(number);
-    if dice.permille(500) {
-        let size = dice.within(1..5);
+    if rng.permille(500) {
+        let size = rng.within(1..5);
         facts.capacity = Resources { cpu: MilliCpus::whole(size), memory: Bytes::gib(size) };
         facts.labels.clear();
     }

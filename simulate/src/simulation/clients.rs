@@ -43,7 +43,7 @@ enum PendingCall {
     /// A linearizable read. `acknowledged` is the highest index acknowledged to any client before
     /// the read started.
     Read {
-        told: u64,
+        acknowledged: u64,
         called: Micros,
         answer: PendingAnswer<Result<u64, ReadError>>,
     },
@@ -51,9 +51,9 @@ enum PendingCall {
 
 #[derive(Default)]
 struct Client {
-    wish: Option<ClientRequest>,
+    request: Option<ClientRequest>,
     waiting: Option<(u64, PendingCall)>,
-    made: OwnedObjects,
+    owned: OwnedObjects,
     /// Number of events that the client's watch has consumed.
     watched: usize,
 }
@@ -62,7 +62,7 @@ struct Client {
 pub struct Clients {
     clients: Vec<Client>,
     /// The highest index at which a command was acknowledged.
-    told: u64,
+    acknowledged: u64,
     pub answered: u64,
     pub register: Register,
     /// The commands that set up the cell, in reverse order. Client 0 sends them before any other
@@ -73,7 +73,7 @@ pub struct Clients {
 /// Whether a request succeeded or must be retried.
 enum RequestOutcome {
     Done,
-    Again,
+    Retry,
 }
 
 fn command(
@@ -81,12 +81,12 @@ fn command(
     key: Option<IdempotencyKey>,
     endpoint: EndpointId,
     body: CommandBody,
-    dice: &mut SimRng,
+    rng: &mut SimRng,
 ) -> Command {
     Command {
-        principal: shown_by(client),
+        principal: principal_of(client),
         endpoint,
-        request: RequestId::random(dice.source()),
+        request: RequestId::random(rng.source()),
         traceparent: None,
         key,
         deadline: None,
@@ -103,7 +103,7 @@ fn send(
     scheduler.replica.propose(format::encode_command(command), REQUEST_TIMEOUT, urgency)
 }
 
-fn shown_by(client: usize) -> Principal {
+fn principal_of(client: usize) -> Principal {
     let holder = CertificateSubject::new("client", client.to_string());
     Principal::Certificate(Certificate { holder, issued_at: Timestamp(0) })
 }
@@ -113,12 +113,12 @@ impl Clients {
         let mut setup = fixture::commands(seed);
         setup.reverse();
         let clients = std::iter::repeat_with(Client::default).take(count).collect();
-        Self { clients, told: 0, answered: 0, register: Register::default(), setup }
+        Self { clients, acknowledged: 0, answered: 0, register: Register::default(), setup }
     }
 
     /// Returns whether the cell is set up and no client has an outstanding request.
-    pub fn are_quiet(&self) -> bool {
-        self.setup.is_empty() && self.clients.iter().all(|client| client.wish.is_none())
+    pub fn are_idle(&self) -> bool {
+        self.setup.is_empty() && self.clients.iter().all(|client| client.request.is_none())
     }
 
     /// Makes a client send a request to this replica: a retry of its unfinished request, or else a
@@ -127,47 +127,51 @@ impl Clients {
         &mut self,
         number: usize,
         scheduler: &mut Scheduler,
-        witness: &LogOracle,
+        oracle: &LogOracle,
         now: Micros,
         calm: bool,
-        dice: &mut SimRng,
+        rng: &mut SimRng,
     ) -> bool {
         let client = &mut self.clients[number];
         if client.waiting.is_some() {
             return true;
         }
-        if client.wish.is_none() {
+        if client.request.is_none() {
             // In a short run the faults end before the cell is set up. Setup must continue, because
             // healing needs a cell.
             if calm && (number != 0 || self.setup.is_empty()) {
                 return false;
             }
-            client.wish = match self.setup.last().cloned() {
+            client.request = match self.setup.last().cloned() {
                 Some(body) if number == 0 => {
-                    let key = IdempotencyKey::random(dice.source());
+                    let key = IdempotencyKey::random(rng.source());
                     Some(ClientRequest::Command { key, endpoint: EndpointId::SYSTEM, body })
                 }
                 // The cell is not ready yet.
                 Some(_) => return false,
-                None => client.made.wish(&witness.truth().fleet, &mut self.register, dice),
+                None => client.owned.next_request(
+                    &oracle.reference_log().fleet,
+                    &mut self.register,
+                    rng,
+                ),
             };
         }
-        let Some(wish) = &client.wish else { return false };
-        let waiting = match wish.clone() {
+        let Some(request) = &client.request else { return false };
+        let waiting = match request.clone() {
             ClientRequest::Command { key, endpoint, body } => {
-                let command = command(number, Some(key), endpoint, body, dice);
+                let command = command(number, Some(key), endpoint, body, rng);
                 let answer = send(scheduler, &command);
                 PendingCall::Command { request: command.request, answer }
             }
             ClientRequest::Write { value } => {
                 let body = register::write(value);
-                let command = command(number, None, EndpointId::SYSTEM, body, dice);
+                let command = command(number, None, EndpointId::SYSTEM, body, rng);
                 PendingCall::Write { value, called: now, answer: send(scheduler, &command) }
             }
             ClientRequest::Place { id, alone, hold_ms } => {
                 let wanted = PlaceBatch {
-                    principal: shown_by(number),
-                    request_id: RequestId::random(dice.source()),
+                    principal: principal_of(number),
+                    request_id: RequestId::random(rng.source()),
                     traceparent: None,
                     wishes: vec![Arc::new(fixture::placement_spec(alone))],
                     items: vec![PlaceItemRequest { wish: 0, endpoint: ENDPOINT, id }],
@@ -176,12 +180,12 @@ impl Clients {
                     explain_hosts: 0,
                 };
                 let ms = now / 1000;
-                scheduler.desk.submit(wanted, number as u64, ms + 2000, 0);
+                scheduler.placement_worker.submit(wanted, number as u64, ms + 2000, 0);
                 PendingCall::Place
             }
             ClientRequest::Read => {
                 let answer = scheduler.replica.read_index(REQUEST_TIMEOUT);
-                PendingCall::Read { told: self.told, called: now, answer }
+                PendingCall::Read { acknowledged: self.acknowledged, called: now, answer }
             }
         };
         client.waiting = Some((scheduler.id, waiting));
@@ -189,40 +193,40 @@ impl Clients {
     }
 
     /// Collects the responses of a replica after its turn. Returns the clients that may send again.
-    pub fn listen(
+    pub fn collect_responses(
         &mut self,
         scheduler: &Scheduler,
-        witness: &LogOracle,
+        oracle: &LogOracle,
         now: Micros,
     ) -> Vec<usize> {
         let mut free = Vec::new();
         for number in 0..self.clients.len() {
             let waits = self.clients[number].waiting.take_if(|(at, _)| *at == scheduler.id);
             let Some((at, waiting)) = waits else { continue };
-            let heard = match waiting {
+            let polled = match waiting {
                 PendingCall::Command { request, mut answer } => match answer.try_recv() {
-                    Ok(Ok(applied)) => Ok(self.command_applied(number, request, &applied, witness)),
-                    Ok(Err(_)) => Ok(RequestOutcome::Again),
+                    Ok(Ok(applied)) => Ok(self.command_applied(number, request, &applied, oracle)),
+                    Ok(Err(_)) => Ok(RequestOutcome::Retry),
                     Err(_) => Err(PendingCall::Command { request, answer }),
                 },
                 PendingCall::Write { value, called, mut answer } => match answer.try_recv() {
-                    Ok(outcome) => Ok(self.wrote(value, called, outcome, now)),
+                    Ok(outcome) => Ok(self.finish_write(value, called, outcome, now)),
                     Err(_) => Err(PendingCall::Write { value, called, answer }),
                 },
-                PendingCall::Read { told, called, mut answer } => match answer.try_recv() {
+                PendingCall::Read { acknowledged, called, mut answer } => match answer.try_recv() {
                     Ok(Ok(index)) => {
-                        self.register.seen(&scheduler.fleet(), called, now);
-                        Ok(self.read(number, told, index, scheduler, witness))
+                        self.register.record_read(&scheduler.fleet(), called, now);
+                        Ok(self.read(number, acknowledged, index, scheduler, oracle))
                     }
-                    Ok(Err(_)) => Ok(RequestOutcome::Again),
-                    Err(_) => Err(PendingCall::Read { told, called, answer }),
+                    Ok(Err(_)) => Ok(RequestOutcome::Retry),
+                    Err(_) => Err(PendingCall::Read { acknowledged, called, answer }),
                 },
                 PendingCall::Place => Err(PendingCall::Place),
             };
-            match heard {
+            match polled {
                 Err(waiting) => self.clients[number].waiting = Some((at, waiting)),
-                Ok(heard) => {
-                    self.finish(number, heard);
+                Ok(polled) => {
+                    self.finish(number, polled);
                     free.push(number);
                 }
             }
@@ -237,7 +241,7 @@ impl Clients {
         number: usize,
         replica: u64,
         answer: Result<PlaceAnswer, PlaceFailure>,
-        witness: &LogOracle,
+        oracle: &LogOracle,
     ) -> bool {
         let client = &mut self.clients[number];
         let waits = |(at, waiting): &mut (u64, PendingCall)| {
@@ -246,21 +250,21 @@ impl Clients {
         if client.waiting.take_if(waits).is_none() {
             return false;
         }
-        let heard = match answer {
+        let outcome = match answer {
             Ok(PlaceAnswer { items, .. }) => {
                 for id in items.into_iter().flatten().filter_map(|placed| placed.reservation) {
-                    let truth = witness.truth();
+                    let truth = oracle.reference_log();
                     let mut events = truth.events.iter().rev();
                     let held = events.any(|event| event.subject == Subject::Reservation(id));
                     drop(truth);
                     if !held {
-                        witness.object(|| {
+                        oracle.report_violation(|| {
                             format!(
                                 "client {number} was acknowledged {id}, which was never reserved"
                             )
                         });
                     }
-                    client.made.reservations.push(id);
+                    client.owned.reservations.push(id);
                 }
                 RequestOutcome::Done
             }
@@ -272,9 +276,9 @@ impl Clients {
                 | PlaceFailure::TooLarge
                 | PlaceFailure::Stopped
                 | PlaceFailure::LowSpace,
-            ) => RequestOutcome::Again,
+            ) => RequestOutcome::Retry,
         };
-        self.finish(number, heard);
+        self.finish(number, outcome);
         true
     }
 
@@ -287,8 +291,8 @@ impl Clients {
                 continue;
             };
             if let PendingCall::Write { value, called, .. } = waiting {
-                self.register.wrote(value, called, None);
-                client.wish = None;
+                self.register.record_write(value, called, None);
+                client.request = None;
             }
             free.push(number);
         }
@@ -296,24 +300,24 @@ impl Clients {
     }
 
     /// Returns a client's think time before its next request or retry.
-    pub fn pause(&self, number: usize, dice: &mut SimRng) -> Micros {
-        match self.clients[number].wish {
-            Some(_) => dice.within(10 * MILLISECOND..500 * MILLISECOND),
-            None => dice.within(MILLISECOND..SECOND),
+    pub fn think_time(&self, number: usize, rng: &mut SimRng) -> Micros {
+        match self.clients[number].request {
+            Some(_) => rng.within(10 * MILLISECOND..500 * MILLISECOND),
+            None => rng.within(MILLISECOND..SECOND),
         }
     }
 
-    fn finish(&mut self, number: usize, heard: RequestOutcome) {
-        match heard {
-            RequestOutcome::Again => {}
+    fn finish(&mut self, number: usize, outcome: RequestOutcome) {
+        match outcome {
+            RequestOutcome::Retry => {}
             RequestOutcome::Done => {
                 self.answered += 1;
-                self.clients[number].wish = None;
+                self.clients[number].request = None;
             }
         }
     }
 
-    fn wrote(
+    fn finish_write(
         &mut self,
         value: u64,
         called: Micros,
@@ -322,9 +326,9 @@ impl Clients {
     ) -> RequestOutcome {
         match outcome {
             Ok(applied) if super::scheduler::decode(&applied.answer).is_ok() => {
-                self.register.wrote(value, called, Some(now));
+                self.register.record_write(value, called, Some(now));
             }
-            Err(ProposeError::Unknown) => self.register.wrote(value, called, None),
+            Err(ProposeError::Unknown) => self.register.record_write(value, called, None),
             // The write was not applied. A read that returns its value is reported as a violation.
             Ok(_)
             | Err(
@@ -343,17 +347,17 @@ impl Clients {
         number: usize,
         request: RequestId,
         applied: &Applied,
-        witness: &LogOracle,
+        oracle: &LogOracle,
     ) -> RequestOutcome {
         let index = applied.index;
-        self.told = self.told.max(index);
-        let truth = witness.truth();
-        let mut lines = truth.lines.range((index, 0)..=(index, u32::MAX));
-        let stands =
+        self.acknowledged = self.acknowledged.max(index);
+        let truth = oracle.reference_log();
+        let mut lines = truth.commands.range((index, 0)..=(index, u32::MAX));
+        let is_in_log =
             lines.any(|(_, line)| line.request == request && line.answer == applied.answer);
         drop(truth);
-        if !stands {
-            witness.object(|| {
+        if !is_in_log {
+            oracle.report_violation(|| {
                 format!(
                     "client {number} was acknowledged at index {index}, which holds a different \
                      command"
@@ -362,17 +366,17 @@ impl Clients {
         }
         let client = &mut self.clients[number];
         if super::scheduler::decode(&applied.answer).is_ok() {
-            match &client.wish {
+            match &client.request {
                 Some(ClientRequest::Command {
                     body: CommandBody::CreateContainer(new), ..
                 }) => {
-                    client.made.containers.push(new.id);
+                    client.owned.containers.push(new.id);
                 }
                 Some(ClientRequest::Command {
                     body: CommandBody::RemoveContainer { id, .. },
                     ..
                 }) => {
-                    client.made.containers.retain(|one| one != id);
+                    client.owned.containers.retain(|one| one != id);
                 }
                 Some(
                     ClientRequest::Command { .. }
@@ -394,21 +398,21 @@ impl Clients {
     fn read(
         &mut self,
         number: usize,
-        told: u64,
+        acknowledged: u64,
         index: u64,
         scheduler: &Scheduler,
-        witness: &LogOracle,
+        oracle: &LogOracle,
     ) -> RequestOutcome {
         let applied = *scheduler.published.applied.borrow();
-        if index < told || applied < told {
-            witness.object(|| {
+        if index < acknowledged || applied < acknowledged {
+            oracle.report_violation(|| {
                 let id = scheduler.id;
-                format!("a read on replica {id} shows {index} when {told} was acknowledged")
+                format!("a read on replica {id} shows {index} when {acknowledged} was acknowledged")
             });
         }
         let fleet = scheduler.fleet();
         let watched = &mut self.clients[number].watched;
-        let truth = witness.truth();
+        let truth = oracle.reference_log();
         let since = watched.checked_sub(1).map_or(0, |last| truth.events[last].index);
         let expected = truth.events[*watched..].iter().take_while(|e| e.index <= fleet.index());
         let same = match fleet.events_after(since) {
@@ -419,7 +423,7 @@ impl Clients {
         drop(truth);
         if !same {
             let id = scheduler.id;
-            witness.object(|| {
+            oracle.report_violation(|| {
                 format!("a watch on replica {id} after {since} misses or repeats events")
             });
         }

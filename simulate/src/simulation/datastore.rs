@@ -38,7 +38,7 @@ pub enum RunState {
         started: bool,
     },
     /// The VM is gone, and no exit status has been recorded.
-    Cut,
+    Interrupted,
     Over {
         code: i32,
     },
@@ -49,7 +49,7 @@ impl Datastore {
     pub fn live(&self) -> impl Iterator<Item = (ContainerId, HostId)> {
         self.runs.iter().filter_map(|(container, run)| match run.state {
             RunState::Live { host, .. } => Some((*container, host)),
-            RunState::Cut | RunState::Over { .. } => None,
+            RunState::Interrupted | RunState::Over { .. } => None,
         })
     }
 
@@ -61,13 +61,13 @@ impl Datastore {
         epoch: Epoch,
         host: HostId,
         spec: &ContainerSpec,
-        witness: &LogOracle,
+        oracle: &LogOracle,
     ) {
         for mount in spec.mounts() {
             let Mount::Volume(mount) = mount else { continue };
-            if let Some(fault) = self.fault(container, &mount) {
-                witness.object(|| {
-                    format!("{} starts with {}: {fault}", container.short(), mount.volume)
+            if let Some(violation) = self.mount_violation(container, &mount) {
+                oracle.report_violation(|| {
+                    format!("{} starts with {}: {violation}", container.short(), mount.volume)
                 });
             }
             let written = self.disks.entry(mount.volume).or_default();
@@ -83,7 +83,7 @@ impl Datastore {
     }
 
     /// Returns the reason why this mount is a violation, if it is.
-    fn fault(&self, container: ContainerId, mount: &VolumeMount) -> Option<String> {
+    fn mount_violation(&self, container: ContainerId, mount: &VolumeMount) -> Option<String> {
         let id = mount.volume;
         let mut others = self.users(id).filter(|(other, _)| *other != container);
         if let Some((other, _)) = others.find(|(_, writes)| *writes || !mount.read_only) {
@@ -106,15 +106,18 @@ impl Datastore {
     }
 
     /// Deletes the disk of a removed volume, as a node does.
-    pub fn delete(&mut self, volume: &Volume, witness: &LogOracle) {
+    pub fn delete(&mut self, volume: &Volume, oracle: &LogOracle) {
         let id = volume.id;
         if let Some((user, _)) = self.users(id).next() {
-            witness.object(|| format!("{id} was deleted while {} ran with it", user.short()));
+            oracle.report_violation(|| {
+                format!("{id} was deleted while {} ran with it", user.short())
+            });
         }
         if let Some(written) = self.disks.remove(&id).filter(|written| *written > volume.epoch) {
             let known = volume.epoch;
-            witness
-                .object(|| format!("{id} was written under {written}, and the cell knows {known}"));
+            oracle.report_violation(|| {
+                format!("{id} was written under {written}, and the cell knows {known}")
+            });
         }
     }
 
@@ -137,9 +140,9 @@ mod tests {
     const VOLUME: VolumeId = VolumeId::from_bytes([7; 16]);
 
     #[derive(Default)]
-    struct Bench {
+    struct Fixture {
         datastore: Datastore,
-        witness: LogOracle,
+        oracle: LogOracle,
     }
 
     fn volume(state: VolumeState, epoch: u64) -> Volume {
@@ -166,7 +169,7 @@ mod tests {
         }
     }
 
-    impl Bench {
+    impl Fixture {
         /// Starts container VM `n` with `volume` mounted. Returns the first violation so far, or an
         /// empty string.
         fn start(&mut self, n: u8, read_only: bool, volume: Volume) -> String {
@@ -182,8 +185,8 @@ mod tests {
             };
             let spec = fixture::spec(false, vec![mount], RestartPolicy::No);
             let id = ContainerId::from_bytes([n; 32]);
-            self.datastore.begin(id, Epoch(1), host_id(n.into()), &spec, &self.witness);
-            self.objection()
+            self.datastore.begin(id, Epoch(1), host_id(n.into()), &spec, &self.oracle);
+            self.violation()
         }
 
         fn end(&mut self, n: u8) {
@@ -192,45 +195,47 @@ mod tests {
         }
 
         fn delete(&mut self, epoch: u64) -> String {
-            self.datastore.delete(&volume(VolumeState::Removing, epoch), &self.witness);
-            self.objection()
+            self.datastore.delete(&volume(VolumeState::Removing, epoch), &self.oracle);
+            self.violation()
         }
 
-        fn objection(&self) -> String {
-            self.witness.truth().broken.clone().unwrap_or_default()
+        fn violation(&self) -> String {
+            self.oracle.reference_log().violation.clone().unwrap_or_default()
         }
     }
 
     #[test]
-    fn one_run_writes_a_volume_or_several_read_it() {
+    fn volume_allows_one_writer_or_many_readers() {
         for (first, second) in [(true, true), (true, false), (false, true), (false, false)] {
-            let mut bench = Bench::default();
+            let mut bench = Fixture::default();
             assert_eq!(bench.start(1, first, volume(VolumeState::Planned, 1)), "");
-            let objection = bench.start(2, second, volume(VolumeState::Ready, 2));
-            assert_eq!(objection.contains("one of them writes"), !(first && second), "{objection}");
+            let violation = bench.start(2, second, volume(VolumeState::Ready, 2));
+            assert_eq!(violation.contains("one of them writes"), !(first && second), "{violation}");
         }
     }
 
     #[test]
-    fn a_writer_comes_under_a_higher_epoch_and_finds_the_disk() {
-        let mut bench = Bench::default();
+    fn writer_needs_higher_epoch_and_disk_must_exist() {
+        let mut bench = Fixture::default();
         assert_eq!(bench.start(1, false, volume(VolumeState::Planned, 1)), "");
         bench.end(1);
         assert_eq!(bench.start(2, false, volume(VolumeState::Ready, 2)), "");
         bench.end(2);
         assert!(bench.start(3, false, volume(VolumeState::Ready, 2)).contains("written under"));
-        assert!(Bench::default().start(1, true, volume(VolumeState::Ready, 1)).contains("missing"));
+        assert!(
+            Fixture::default().start(1, true, volume(VolumeState::Ready, 1)).contains("missing")
+        );
     }
 
     #[test]
-    fn what_is_deleted_is_used_by_nobody_and_known_to_the_cell() {
-        let mut bench = Bench::default();
+    fn deleting_volume_in_use_or_with_stale_epoch_is_violation() {
+        let mut bench = Fixture::default();
         bench.start(1, false, volume(VolumeState::Planned, 3));
         bench.end(1);
         assert_eq!(bench.delete(3), "");
         bench.start(1, false, volume(VolumeState::Planned, 4));
         assert!(bench.delete(4).contains("was deleted while"));
-        let mut bench = Bench::default();
+        let mut bench = Fixture::default();
         bench.start(1, false, volume(VolumeState::Planned, 3));
         bench.end(1);
         assert!(bench.delete(2).contains("the cell knows"));

@@ -17,7 +17,7 @@ use std::error::Error;
 use tempfile::TempDir;
 
 /// One in this many seeds uses raft-engine, which is slightly slower.
-const SHARE: u64 = 2;
+const RAFT_ENGINE_ONE_IN: u64 = 2;
 /// Approximate number of disk steps that one write takes.
 const WRITE_STEPS: u64 = 8;
 /// Free space in bytes below which a scheduler refuses non-urgent commands.
@@ -27,7 +27,7 @@ pub struct Drive {
     disk: SimulatedDisk,
     log: Log,
     /// Limit on the total size of all files, while a full disk is simulated.
-    room: Option<u64>,
+    capacity: Option<u64>,
 }
 
 enum Log {
@@ -41,12 +41,12 @@ enum Log {
 impl Drive {
     /// Creates a replica's storage. `seed` is the seed of the whole run.
     pub fn new(seed: u64, replica: u64) -> Self {
-        let log = if seed.is_multiple_of(SHARE) {
+        let log = if seed.is_multiple_of(RAFT_ENGINE_ONE_IN) {
             Log::Files { names: None }
         } else {
             Log::Memory(MemoryLog::default())
         };
-        Self { disk: SimulatedDisk::new(seed ^ replica << 32), log, room: None }
+        Self { disk: SimulatedDisk::new(seed ^ replica << 32), log, capacity: None }
     }
 
     /// Opens the storage for a starting process. No other process may be using it.
@@ -71,51 +71,51 @@ impl Drive {
 
     /// Makes the next write fail. With the in-memory log and `persisted` set, the data is stored
     /// despite the error.
-    pub fn fail_write(&self, whole: bool) {
+    pub fn fail_write(&self, persisted: bool) {
         match &self.log {
-            Log::Memory(log) if whole => log.fail_once(Failing::Everything),
+            Log::Memory(log) if persisted => log.fail_once(Failing::Everything),
             Log::Memory(log) => log.fail_once(Failing::Nothing),
             Log::Files { .. } => self.disk.fail_sync(),
         }
     }
 
     /// Limits the free space to `bytes`. `None` removes the limit.
-    pub fn leave_room(&mut self, bytes: Option<u64>) {
-        self.room = bytes.map(|bytes| self.disk.used() + bytes);
-        self.disk.set_room(self.room);
+    pub fn limit_free_space(&mut self, bytes: Option<u64>) {
+        self.capacity = bytes.map(|bytes| self.disk.used() + bytes);
+        self.disk.set_room(self.capacity);
     }
 
     /// Returns whether a scheduler's free-space check would report low space.
     pub fn is_low(&self) -> bool {
-        self.room.is_some_and(|room| room < self.disk.used() + LOW_WATER)
+        self.capacity.is_some_and(|capacity| capacity < self.disk.used() + LOW_WATER)
     }
 
     /// Returns whether an I/O operation of the current process has failed, which may make the
     /// process exit.
     pub fn has_failed(&self) -> bool {
-        let log_has = match &self.log {
+        let log_failed = match &self.log {
             Log::Memory(log) => log.has_failed(),
             Log::Files { .. } => false,
         };
-        log_has || self.disk.has_failed()
+        log_failed || self.disk.has_failed()
     }
 
     /// Clears all injected write failures and the space limit.
-    pub fn mend(&mut self) {
+    pub fn repair(&mut self) {
         if let Log::Memory(log) = &self.log {
             log.mend();
         }
         self.disk.mend();
-        self.leave_room(None);
+        self.limit_free_space(None);
     }
 
     /// Crashes the process, possibly in the middle of the writes in `work`. Half of the crashes are
     /// power cuts.
-    pub fn end(&self, dice: &mut SimRng, work: impl FnOnce()) {
-        self.disk.lose_power_after(dice.within(0..WRITE_STEPS));
+    pub fn crash(&self, rng: &mut SimRng, work: impl FnOnce()) {
+        self.disk.lose_power_after(rng.within(0..WRITE_STEPS));
         work();
         self.disk.kill();
-        if dice.permille(500) {
+        if rng.permille(500) {
             self.lose_power();
         }
     }

@@ -13,52 +13,54 @@ use berth_scheduler::Fleet;
 
 /// Returns a false or outdated fact about a current or former container VM, or `None` if there is
 /// no candidate.
-pub fn false_report(host: &Host, fleet: &Fleet, dice: &mut SimRng) -> Option<Fact> {
-    let said = dice.within(0..host.said.len() as u64 + 1) as usize;
-    match (dice.within(0..10), host.said.get(said)) {
+pub fn false_report(host: &Host, fleet: &Fleet, rng: &mut SimRng) -> Option<Fact> {
+    let sent_index = rng.within(0..host.sent_facts.len() as u64 + 1) as usize;
+    match (rng.within(0..10), host.sent_facts.get(sent_index)) {
         (0..3, Some(fact)) => Some(fact.clone()),
-        (3..5, Some(Fact::VmExited { container, epoch, .. })) if !runs(host, fleet, *container) => {
-            Some(about(*container, *epoch, dice))
+        (3..5, Some(Fact::VmExited { container, epoch, .. }))
+            if !may_run_on(host, fleet, *container) =>
+        {
+            Some(random_fact_or_discard(*container, *epoch, rng))
         }
         (5, _) => Some(Fact::RollAnswered),
         _ => {
             let vms: Vec<&ContainerVm> = fleet.containers().collect();
-            let vm = *dice.pick(&vms)?;
+            let vm = *rng.pick(&vms)?;
             // An epoch so far ahead that the VM cannot reach it while the report is in transit.
-            let never = Epoch(vm.epoch.0 + dice.within(10..14));
-            if !runs(host, fleet, vm.id) && dice.permille(500) {
-                return Some(about(vm.id, vm.epoch, dice));
+            let future_epoch = Epoch(vm.epoch.0 + rng.within(10..14));
+            if !may_run_on(host, fleet, vm.id) && rng.permille(500) {
+                return Some(random_fact_or_discard(vm.id, vm.epoch, rng));
             }
             let has_run = vm.epoch > Epoch(0);
-            Some(if has_run && dice.permille(300) {
-                found(vm, never)
+            Some(if has_run && rng.permille(300) {
+                vm_found(vm, future_epoch)
             } else {
-                random_fact(vm.id, never, dice)
+                random_fact(vm.id, future_epoch, rng)
             })
         }
     }
 }
 
 /// Returns whether the container VM runs on this host, or may do so soon.
-fn runs(host: &Host, fleet: &Fleet, container: ContainerId) -> bool {
+fn may_run_on(host: &Host, fleet: &Fleet, container: ContainerId) -> bool {
     fleet.container(container).is_some_and(|vm| match vm.state.charged() {
         Some((charged, _)) => charged == host.id,
         None => !matches!(vm.state, VmState::Removing { .. }),
     })
 }
 
-fn about(container: ContainerId, epoch: Epoch, dice: &mut SimRng) -> Fact {
-    if dice.permille(250) {
+fn random_fact_or_discard(container: ContainerId, epoch: Epoch, rng: &mut SimRng) -> Fact {
+    if rng.permille(250) {
         Fact::Discarded { container }
     } else {
-        random_fact(container, epoch, dice)
+        random_fact(container, epoch, rng)
     }
 }
 
-fn random_fact(container: ContainerId, epoch: Epoch, dice: &mut SimRng) -> Fact {
-    let exit = Exit { code: dice.within(0..256) as i32, oom_killed: false, error: String::new() };
-    let at = Timestamp(dice.within(0..u64::MAX));
-    match dice.within(0..3) {
+fn random_fact(container: ContainerId, epoch: Epoch, rng: &mut SimRng) -> Fact {
+    let exit = Exit { code: rng.within(0..256) as i32, oom_killed: false, error: String::new() };
+    let at = Timestamp(rng.within(0..u64::MAX));
+    match rng.within(0..3) {
         0 => Fact::VmStarted { container, epoch, started_at: at },
         1 => Fact::VmExited { container, epoch, exit, finished_at: at },
         _ => Fact::VmStartFailed { container, epoch, exit, finished_at: at },
@@ -66,7 +68,7 @@ fn random_fact(container: ContainerId, epoch: Epoch, dice: &mut SimRng) -> Fact 
 }
 
 /// Returns a `VmFound` fact, which a host normally sends only during a roll call.
-fn found(vm: &ContainerVm, epoch: Epoch) -> Fact {
+fn vm_found(vm: &ContainerVm, epoch: Epoch) -> Fact {
     let datastore = vm.datastore.unwrap_or(super::fixture::DATASTORE);
     let run = RunOrder {
         name: vm.name.clone(),

@@ -224,8 +224,8 @@ pub struct Targets {
 }
 
 impl Faults {
-    pub fn new(dice: &mut SimRng) -> Self {
-        let weights = KINDS.map(|(kind, weight)| match dice.within(0..4) {
+    pub fn new(rng: &mut SimRng) -> Self {
+        let weights = KINDS.map(|(kind, weight)| match rng.within(0..4) {
             // Crashes are never disabled, so the total weight is never zero.
             0 if kind != Kind::Crash => 0,
             3 => 5 * weight,
@@ -234,46 +234,46 @@ impl Faults {
         Self { count: 0, weights }
     }
 
-    pub fn draw(&self, targets: &Targets, dice: &mut SimRng) -> Fault {
-        let mut left = dice.within(0..self.weights.iter().sum());
-        let drawn = KINDS.iter().zip(self.weights).find(|(_, weight)| {
+    pub fn sample(&self, targets: &Targets, rng: &mut SimRng) -> Fault {
+        let mut left = rng.within(0..self.weights.iter().sum());
+        let sampled = KINDS.iter().zip(self.weights).find(|(_, weight)| {
             let found = left < *weight;
             left = left.saturating_sub(*weight);
             found
         });
-        let kind = drawn.map_or(Kind::Crash, |((kind, _), _)| *kind);
+        let kind = sampled.map_or(Kind::Crash, |((kind, _), _)| *kind);
         // Faults on the leader have the most effect.
-        let leader = targets.leader.filter(|_| dice.permille(400));
-        let replica = leader.or_else(|| dice.pick(&targets.replicas).copied()).unwrap_or(1);
-        let other = dice.pick(&targets.replicas).copied().unwrap_or(1);
-        let host = dice.within(0..u64::from(super::fixture::HOSTS)) as usize;
-        let longest = if dice.permille(300) { 10 * SECOND } else { 2 * SECOND };
-        let time = dice.within(50 * MILLISECOND..longest);
+        let leader = targets.leader.filter(|_| rng.permille(400));
+        let replica = leader.or_else(|| rng.pick(&targets.replicas).copied()).unwrap_or(1);
+        let other = rng.pick(&targets.replicas).copied().unwrap_or(1);
+        let host = rng.within(0..u64::from(super::fixture::HOSTS)) as usize;
+        let longest = if rng.permille(300) { 10 * SECOND } else { 2 * SECOND };
+        let time = rng.within(50 * MILLISECOND..longest);
         match kind {
-            Kind::Crash => Fault::Crash { replica, written: dice.within(0..3) },
-            Kind::Blackout => Fault::Blackout { written: dice.within(0..3) },
+            Kind::Crash => Fault::Crash { replica, written: rng.within(0..3) },
+            Kind::Blackout => Fault::Blackout { written: rng.within(0..3) },
             Kind::Pause => Fault::Pause { replica, time },
             Kind::Cut => Fault::Cut { from: replica, to: other, time },
             Kind::Isolate => Fault::Isolate { replica, time },
             Kind::Weather => Fault::Weather {
-                lost: dice.within(0..200) as u32,
-                doubled: dice.within(0..200) as u32,
-                slow: dice.within(0..200 * MILLISECOND),
+                lost: rng.within(0..200) as u32,
+                doubled: rng.within(0..200) as u32,
+                slow: rng.within(0..200 * MILLISECOND),
             },
             Kind::SlowDisk => {
-                let write_time = MILLISECOND << dice.within(0..9);
+                let write_time = MILLISECOND << rng.within(0..9);
                 Fault::SlowDisk { replica, write_time }
             }
             Kind::FullDisk => {
-                let left = dice.within(0..512 << 10);
+                let left = rng.within(0..512 << 10);
                 Fault::FullDisk { replica, left, time: 3 * time }
             }
-            Kind::BadWrite => Fault::BadWrite { replica, whole: dice.permille(500) },
+            Kind::BadWrite => Fault::BadWrite { replica, whole: rng.permille(500) },
             Kind::ClockJump => {
-                let off_ms = if dice.permille(400) {
-                    dice.within(1..48) as i64 * HOUR_MS - 24 * HOUR_MS
+                let off_ms = if rng.permille(400) {
+                    rng.within(1..48) as i64 * HOUR_MS - 24 * HOUR_MS
                 } else {
-                    dice.within(0..2 * CLOCK_NEAR_MS) as i64 - CLOCK_NEAR_MS as i64
+                    rng.within(0..2 * CLOCK_NEAR_MS) as i64 - CLOCK_NEAR_MS as i64
                 };
                 Fault::ClockJump { replica, off_ms }
             }
@@ -287,20 +287,20 @@ impl Faults {
             }
             Kind::Relapse => {
                 let leader = targets.leader.unwrap_or(replica);
-                Fault::Relapse { leader, time: dice.within(3 * SECOND..8 * SECOND) }
+                Fault::Relapse { leader, time: rng.within(3 * SECOND..8 * SECOND) }
             }
             Kind::Transfer => Fault::Transfer { to: replica },
             Kind::ChangeGroup => Fault::ChangeGroup,
             Kind::DiskLoss => Fault::DiskLoss { replica },
             Kind::EmptyDisk => Fault::EmptyDisk { replica, away: other },
-            Kind::Maintenance => Fault::Maintenance { host, maintenance: dice.permille(500) },
+            Kind::Maintenance => Fault::Maintenance { host, maintenance: rng.permille(500) },
             Kind::Reconfigure => Fault::Reconfigure,
             Kind::Refit => Fault::Refit { host },
             Kind::NodeRestart => Fault::NodeRestart { host },
             Kind::HostPowerLoss => Fault::HostPowerLoss { host },
             Kind::Unplug => Fault::Unplug { host },
             Kind::SlowHost => {
-                let slow = MILLISECOND << dice.within(5..13);
+                let slow = MILLISECOND << rng.within(5..13);
                 Fault::SlowHost { host, slow, time: 3 * time }
             }
             Kind::Liar => Fault::Liar { host, time: 3 * time },

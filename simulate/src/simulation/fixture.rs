@@ -47,7 +47,7 @@ pub const NETWORKS: [&str; 3] = ["front", "back", UPLINK];
 /// The uplink that every host is connected to.
 const UPLINK: &str = "lan";
 /// One in this many cells starts at the first release's feature level, until an operator raises it.
-const OLD_SHARE: u64 = 4;
+const OLD_LEVEL_ONE_IN: u64 = 4;
 /// The replica that reports its feature level. One report is enough, because all replicas have the
 /// same build.
 pub const REPORTING_REPLICA: u64 = 1;
@@ -131,7 +131,7 @@ pub fn commands(seed: u64) -> Vec<CommandBody> {
     let level = FeatureLevel::NEWEST;
     // The seed's parity selects the log backend. Dividing by 2 makes the feature level independent
     // of that choice.
-    let founding = if (seed / 2).is_multiple_of(OLD_SHARE) {
+    let founding = if (seed / 2).is_multiple_of(OLD_LEVEL_ONE_IN) {
         CommandBody::Bootstrap(bootstrap)
     } else {
         CommandBody::FoundCell { bootstrap, level }
@@ -190,14 +190,14 @@ pub fn volume(id: VolumeId, name: &str) -> CommandBody {
 
 /// Returns the command that creates network `index` of [`NETWORKS`]. The ID selects the trust level
 /// and whether an external DHCP server assigns the addresses.
-pub fn network(id: NetworkId, place: usize) -> CommandBody {
-    let [drawn, server, ..] = *id.as_bytes();
-    let uplink = NETWORKS[place].to_owned();
-    let outer = ExternalNetwork { uplink, dhcp: server.is_multiple_of(2), dns: Vec::new() };
+pub fn network(id: NetworkId, index: usize) -> CommandBody {
+    let [trust_byte, dhcp_byte, ..] = *id.as_bytes();
+    let uplink = NETWORKS[index].to_owned();
+    let external = ExternalNetwork { uplink, dhcp: dhcp_byte.is_multiple_of(2), dns: Vec::new() };
     CommandBody::CreateNetwork(Box::new(NewNetwork {
         id,
-        name: NETWORKS[place].to_owned(),
-        subnet: Some(Subnet { address: Ipv4Addr::new(10, place as u8, 0, 0), prefix: 29 }),
+        name: NETWORKS[index].to_owned(),
+        subnet: Some(Subnet { address: Ipv4Addr::new(10, index as u8, 0, 0), prefix: 29 }),
         gateway: None,
         range: None,
         reserved: BTreeMap::new(),
@@ -205,9 +205,9 @@ pub fn network(id: NetworkId, place: usize) -> CommandBody {
         mtu: MTU,
         options: BTreeMap::new(),
         labels: BTreeMap::new(),
-        trust: Trust::ALL[usize::from(drawn) % Trust::ALL.len()],
+        trust: Trust::ALL[usize::from(trust_byte) % Trust::ALL.len()],
         subnet6: None,
-        outer: Some(outer).filter(|outer| outer.uplink == UPLINK),
+        outer: Some(external).filter(|external| external.uplink == UPLINK),
     }))
 }
 
@@ -232,7 +232,7 @@ pub fn nic(network: NetworkId) -> Nic {
 /// addresses, and may give the same address to two NICs.
 pub fn leased(nic: &Nic) -> Option<Ipv4Addr> {
     let network = nic.found.as_deref()?;
-    let is_served = network.outer.as_ref().is_some_and(|outer| outer.dhcp);
+    let is_served = network.outer.as_ref().is_some_and(|external| external.dhcp);
     let first = u32::from(network.gateway) + 1;
     is_served.then(|| Ipv4Addr::from(first + u32::from(nic.mac[1] % 5)))
 }

@@ -51,29 +51,29 @@ pub struct Host {
     /// ID of the scheduler to connect to next.
     pub next_scheduler: u64,
     floor: Option<GenerationFloor>,
-    obedience: GenerationCheck,
+    generation_check: GenerationCheck,
     /// Sequence number of the unacknowledged fact that completes the roll call.
-    roll: Option<u64>,
+    roll_call_fact: Option<u64>,
     outbox: Outbox,
     assignment: Option<Assignment>,
-    first: bool,
+    is_first_assignment: bool,
     local: BTreeMap<ContainerId, LocalVm>,
     ends: BTreeMap<ContainerId, Fact>,
     /// Maximum extra delay of this host's messages and VM operations.
     pub slow: Micros,
     /// Whether the host sends false reports in addition to its true reports.
-    pub lies: bool,
+    pub sends_false_reports: bool,
     /// Recently reported facts, including facts from earlier sessions.
-    pub said: VecDeque<Fact>,
+    pub sent_facts: VecDeque<Fact>,
     /// The previous session.
-    pub session_before: Option<(u64, u64)>,
+    pub previous_session: Option<(u64, u64)>,
 }
 
 /// The parts of the simulation that a host interacts with.
 pub struct HostEnvironment<'a> {
     pub datastore: &'a mut Datastore,
-    pub witness: &'a LogOracle,
-    pub dice: &'a mut SimRng,
+    pub oracle: &'a LogOracle,
+    pub rng: &'a mut SimRng,
     pub now: Micros,
     pub calm: bool,
 }
@@ -89,23 +89,23 @@ impl Host {
             sequence: 0,
             next_scheduler: 1,
             floor: None,
-            obedience: GenerationCheck::new(None),
-            roll: None,
+            generation_check: GenerationCheck::new(None),
+            roll_call_fact: None,
             outbox: Outbox::default(),
             assignment: None,
-            first: true,
+            is_first_assignment: true,
             local: BTreeMap::new(),
             ends: BTreeMap::new(),
             slow: 0,
-            lies: false,
-            said: VecDeque::new(),
-            session_before: None,
+            sends_false_reports: false,
+            sent_facts: VecDeque::new(),
+            previous_session: None,
         }
     }
 
     /// Ends the host's delays and false reports.
     pub fn recover(&mut self) {
-        (self.slow, self.lies) = (0, false);
+        (self.slow, self.sends_false_reports) = (0, false);
     }
 
     /// Restarts the node process. Running VMs survive, and the new process adopts them.
@@ -113,12 +113,12 @@ impl Host {
         let fresh = Host::new(self.id, self.facts.clone());
         *self = Host {
             floor: self.floor,
-            obedience: GenerationCheck::new(self.floor),
+            generation_check: GenerationCheck::new(self.floor),
             next_scheduler: self.next_scheduler,
             slow: self.slow,
-            lies: self.lies,
-            said: std::mem::take(&mut self.said),
-            session_before: self.session.or(self.session_before),
+            sends_false_reports: self.sends_false_reports,
+            sent_facts: std::mem::take(&mut self.sent_facts),
+            previous_session: self.session.or(self.previous_session),
             ..fresh
         };
         for (container, run) in &datastore.runs {
@@ -145,21 +145,21 @@ impl Host {
     pub fn lose_power(&mut self, datastore: &mut Datastore) {
         for run in datastore.runs.values_mut() {
             if matches!(run.state, RunState::Live { host, .. } if host == self.id) {
-                run.state = RunState::Cut;
+                run.state = RunState::Interrupted;
             }
         }
         self.restart_node(datastore);
     }
 
     /// Drops the current session, and connects to `scheduler` next.
-    pub fn look_for(&mut self, scheduler: u64) {
+    pub fn reconnect_to(&mut self, scheduler: u64) {
         self.lose_session();
         self.next_scheduler = scheduler;
     }
 
     /// Forgets the current session on the node's side.
     fn lose_session(&mut self) {
-        self.session_before = self.session.take();
+        self.previous_session = self.session.take();
         self.welcomed = false;
         self.assignment = None;
         self.next_scheduler += 1;
@@ -167,7 +167,7 @@ impl Host {
 
     /// Sends a heartbeat or opens a session; called once per second. `dial` returns the new
     /// session's scheduler and number.
-    pub fn beat(&mut self, dial: impl FnOnce(u64) -> (u64, u64), output: &mut NodeOutput) {
+    pub fn heartbeat(&mut self, dial: impl FnOnce(u64) -> (u64, u64), output: &mut NodeOutput) {
         self.silent_beats += 1;
         if self.session.is_some() && self.silent_beats > TIMEOUT_BEATS {
             self.lose_session();
@@ -175,10 +175,10 @@ impl Host {
         if self.session.is_none() {
             let session = dial(self.next_scheduler);
             (self.session, self.next_scheduler) = (Some(session), session.0);
-            (self.silent_beats, self.first) = (0, true);
+            (self.silent_beats, self.is_first_assignment) = (0, true);
             self.outbox.rewind();
             let facts = Box::new(self.facts.clone());
-            output.messages.push(FromNode::Register { facts, held: self.obedience.held() });
+            output.messages.push(FromNode::Register { facts, held: self.generation_check.held() });
         } else if self.welcomed {
             self.sequence += 1;
             output.messages.push(FromNode::Heartbeat { sequence: self.sequence });
@@ -186,20 +186,20 @@ impl Host {
         }
     }
 
-    pub fn hear(
+    pub fn receive(
         &mut self,
         message: FromScheduler,
-        around: &mut HostEnvironment<'_>,
+        env: &mut HostEnvironment<'_>,
         output: &mut NodeOutput,
     ) {
         self.silent_beats = 0;
         match message {
             FromScheduler::Welcome { cell, incarnation, .. } => {
                 self.welcomed = true;
-                self.obedience.welcomed(cell, incarnation);
-                if self.obedience.floor().is_none() && self.roll.is_none() {
+                self.generation_check.welcomed(cell, incarnation);
+                if self.generation_check.floor().is_none() && self.roll_call_fact.is_none() {
                     // A node that never applied an assignment runs nothing.
-                    self.roll = Some(self.outbox.post([Fact::RollAnswered]));
+                    self.roll_call_fact = Some(self.outbox.post([Fact::RollAnswered]));
                 }
             }
             FromScheduler::Redirect { leader } => {
@@ -213,15 +213,17 @@ impl Host {
             | FromScheduler::Directory(_)
             | FromScheduler::Watch(_) => {}
             FromScheduler::ReportKept { last } => {
-                self.outbox.keep(last);
-                if self.roll.take_if(|roll| *roll <= last).is_some() {
-                    self.obedience.told();
+                self.outbox.acknowledge(last);
+                if self.roll_call_fact.take_if(|roll| *roll <= last).is_some() {
+                    self.generation_check.roll_call_committed();
                     let reason = "the running VMs had to be reported first".to_owned();
                     output.messages.push(FromNode::WholeWanted { reason });
                 }
             }
-            FromScheduler::Assignment(update) => match self.obedience.update(&update) {
-                AssignmentVerdict::Obey(assignment) => self.obey(assignment, around, output),
+            FromScheduler::Assignment(update) => match self.generation_check.update(&update) {
+                AssignmentVerdict::Obey(assignment) => {
+                    self.apply_assignment(assignment, env, output)
+                }
                 AssignmentVerdict::Older { .. } => self.lose_session(),
                 // The node requests the assignment again once its roll call is acknowledged.
                 AssignmentVerdict::Untold => {}
@@ -233,71 +235,66 @@ impl Host {
         self.report(output);
     }
 
-    fn obey(
+    fn apply_assignment(
         &mut self,
         assignment: Assignment,
-        around: &mut HostEnvironment<'_>,
+        env: &mut HostEnvironment<'_>,
         output: &mut NodeOutput,
     ) {
-        let (generation, floor) = (assignment.generation, self.obedience.floor());
-        if self.floor.is_some_and(|kept| generation < kept.generation) {
+        let (generation, floor) = (assignment.generation, self.generation_check.floor());
+        if self.floor.is_some_and(|saved| generation < saved.generation) {
             let id = self.id;
-            around.witness.object(|| format!("{id} applies {generation:?} after a newer one"));
+            env.oracle
+                .report_violation(|| format!("{id} applies {generation:?} after a newer one"));
         }
         self.floor = floor;
-        if std::mem::take(&mut self.first) {
+        if std::mem::take(&mut self.is_first_assignment) {
             // Report again in a new session, because a new leader may lack the reports sent to the
             // old leader.
             for local in self.local.values_mut() {
                 match local {
-                    LocalVm::Ended { told, .. } | LocalVm::Discarded { told } => *told = false,
+                    LocalVm::Ended { told: reported, .. }
+                    | LocalVm::Discarded { told: reported } => *reported = false,
                     LocalVm::Run { .. } | LocalVm::Discarding => {}
                 }
             }
         }
         self.assignment = Some(assignment);
-        self.settle(around, output);
+        self.settle(env, output);
     }
 
-    fn settle(&mut self, around: &mut HostEnvironment<'_>, output: &mut NodeOutput) {
+    fn settle(&mut self, env: &mut HostEnvironment<'_>, output: &mut NodeOutput) {
         loop {
             let steps = diff(&self.local, self.assignment.as_ref());
             if steps.is_empty() {
                 return;
             }
             for step in steps {
-                self.carry_out(step, around, output);
+                self.execute(step, env, output);
             }
         }
     }
 
-    fn carry_out(
-        &mut self,
-        step: DiffStep,
-        around: &mut HostEnvironment<'_>,
-        output: &mut NodeOutput,
-    ) {
+    fn execute(&mut self, step: DiffStep, env: &mut HostEnvironment<'_>, output: &mut NodeOutput) {
         match step {
             DiffStep::Start { container, epoch, order, .. } => {
                 self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
                 self.ends.remove(&container);
-                self.start(container, epoch, &order.spec, around, output);
+                self.start(container, epoch, &order.spec, env, output);
             }
             DiffStep::Stop { container, order } => {
-                self.end(container, StopSent::Stopping(order), 143, around, output);
+                self.end(container, StopSent::Stopping(order), 143, env, output);
             }
             DiffStep::Freeze { container, frozen } => {
                 if let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) {
                     *ending = if frozen { StopSent::Frozen } else { StopSent::NotAsked };
                 }
             }
-            DiffStep::Kill { container } => {
-                self.end(container, StopSent::Killed, 137, around, output)
-            }
+            DiffStep::Kill { container } => self.end(container, StopSent::Killed, 137, env, output),
             DiffStep::Discard { container, .. } => {
-                let runs = around.datastore.runs.remove(&container);
+                let runs = env.datastore.runs.remove(&container);
                 if let Some(Run { state: RunState::Live { host, .. }, .. }) = runs {
-                    around.witness.object(|| {
+                    env.oracle.report_violation(|| {
                         format!("disk of {} was deleted while it ran on {host}", container.short())
                     });
                 }
@@ -326,54 +323,54 @@ impl Host {
         container: ContainerId,
         epoch: Epoch,
         spec: &ContainerSpec,
-        around: &mut HostEnvironment<'_>,
+        env: &mut HostEnvironment<'_>,
         output: &mut NodeOutput,
     ) {
         // A stale assignment may arrive for a run whose exit an earlier node process has already
         // reported.
-        if let Some(code) = around.datastore.earlier.get(&(container, epoch)).copied() {
-            return self.ended(container, epoch, code, around.now);
+        if let Some(code) = env.datastore.earlier.get(&(container, epoch)).copied() {
+            return self.ended(container, epoch, code, env.now);
         }
-        let known = around.datastore.runs.get(&container).cloned();
+        let known = env.datastore.runs.get(&container).cloned();
         if let Some(Run { epoch: before, state, mounted }) = known {
             match state {
                 RunState::Over { code } if before == epoch => {
-                    return self.ended(container, epoch, code, around.now);
+                    return self.ended(container, epoch, code, env.now);
                 }
-                RunState::Cut if before == epoch => {
+                RunState::Interrupted if before == epoch => {
                     let state = RunState::Over { code: 255 };
-                    around.datastore.runs.insert(container, Run { epoch, state, mounted });
-                    return self.ended(container, epoch, 255, around.now);
+                    env.datastore.runs.insert(container, Run { epoch, state, mounted });
+                    return self.ended(container, epoch, 255, env.now);
                 }
                 RunState::Live { host, .. } => {
                     let id = self.id;
-                    around.witness.object(|| {
+                    env.oracle.report_violation(|| {
                         let name = container.short();
                         format!(
                             "{name} runs on {host} under {before} and starts on {id} under {epoch}"
                         )
                     });
                 }
-                RunState::Over { .. } | RunState::Cut if before > epoch => {
-                    around.witness.object(|| {
+                RunState::Over { .. } | RunState::Interrupted if before > epoch => {
+                    env.oracle.report_violation(|| {
                         format!("{} starts under {epoch} after {before}", container.short())
                     });
                 }
-                RunState::Over { .. } | RunState::Cut => {}
+                RunState::Over { .. } | RunState::Interrupted => {}
             }
         }
-        around.datastore.begin(container, epoch, self.id, spec, around.witness);
+        env.datastore.begin(container, epoch, self.id, spec, env.oracle);
         let nics = spec.network.attachments().into_iter().flat_map(|own| &own.nics);
         let leased = nics.filter_map(|nic| {
             let (network, address) = (nic.network, fixture::leased(nic)?);
             Some(Fact::NicLeased { container, epoch, network, address })
         });
         self.outbox.post(leased);
-        let boots = around.now + around.dice.within(100 * MILLISECOND..3 * SECOND + self.slow);
+        let boots = env.now + env.rng.within(100 * MILLISECOND..3 * SECOND + self.slow);
         output.later.push((boots, RunEvent { container, epoch, ends: None }));
         // Some VMs run forever. None exits by itself after the faults end.
-        if !around.calm && around.dice.permille(300) {
-            let ends = boots + around.dice.within(SECOND..20 * SECOND);
+        if !env.calm && env.rng.permille(300) {
+            let ends = boots + env.rng.within(SECOND..20 * SECOND);
             output.later.push((ends, RunEvent { container, epoch, ends: Some(0) }));
         }
     }
@@ -381,27 +378,27 @@ impl Host {
     fn end(
         &mut self,
         container: ContainerId,
-        said: StopSent,
+        stop_sent: StopSent,
         code: i32,
-        around: &mut HostEnvironment<'_>,
+        env: &mut HostEnvironment<'_>,
         output: &mut NodeOutput,
     ) {
         let Some(LocalVm::Run { epoch, ending }) = self.local.get_mut(&container) else { return };
-        *ending = said;
-        let takes = around.dice.within(10 * MILLISECOND..2 * SECOND + self.slow);
+        *ending = stop_sent;
+        let delay = env.rng.within(10 * MILLISECOND..2 * SECOND + self.slow);
         let event = RunEvent { container, epoch: *epoch, ends: Some(code) };
-        output.later.push((around.now + takes, event));
+        output.later.push((env.now + delay, event));
     }
 
     /// Handles a run's scheduled boot or exit.
-    pub fn ran(
+    pub fn on_run_event(
         &mut self,
         event: RunEvent,
-        around: &mut HostEnvironment<'_>,
+        env: &mut HostEnvironment<'_>,
         output: &mut NodeOutput,
     ) {
         let RunEvent { container, epoch, ends } = event;
-        let run = around.datastore.runs.get_mut(&container).filter(|run| run.epoch == epoch);
+        let run = env.datastore.runs.get_mut(&container).filter(|run| run.epoch == epoch);
         let Some(run) = run else { return };
         if !matches!(run.state, RunState::Live { host, .. } if host == self.id) {
             return;
@@ -409,15 +406,15 @@ impl Host {
         match ends {
             None => {
                 run.state = RunState::Live { host: self.id, started: true };
-                let started_at = Timestamp(around.now / 1000);
+                let started_at = Timestamp(env.now / 1000);
                 self.outbox.post([Fact::VmStarted { container, epoch, started_at }]);
             }
             Some(code) => {
                 run.state = RunState::Over { code };
-                self.ended(container, epoch, code, around.now);
+                self.ended(container, epoch, code, env.now);
             }
         }
-        self.settle(around, output);
+        self.settle(env, output);
         self.report(output);
     }
 
@@ -433,8 +430,8 @@ impl Host {
     fn report(&mut self, output: &mut NodeOutput) {
         if self.welcomed {
             while let Some(report) = self.outbox.next_report() {
-                self.said.extend(report.facts.iter().cloned());
-                self.said.drain(..self.said.len().saturating_sub(SENT_FACTS_MAX));
+                self.sent_facts.extend(report.facts.iter().cloned());
+                self.sent_facts.drain(..self.sent_facts.len().saturating_sub(SENT_FACTS_MAX));
                 output.messages.push(FromNode::Report(report));
             }
         }

@@ -32,10 +32,10 @@ mod faults;
 mod fixture;
 mod hosts;
 mod invariants;
-mod many;
 mod network;
 mod oracle;
 pub mod outage;
+mod parallel;
 mod register;
 mod requests;
 mod rng;
@@ -46,7 +46,7 @@ mod time;
 mod trace;
 mod world;
 
-pub use many::run_many;
+pub use parallel::run_many;
 pub use trace::Trace;
 
 use crate::checks::has_place;
@@ -126,13 +126,13 @@ fn run_group(options: Options, trace: Trace) -> Result<SimulationReport, berth_m
     let passed =
         catch_unwind(AssertUnwindSafe(|| run_until_healed(&mut world, options.steps, &mut steps)));
     if let Err(panic) = passed {
-        world.witness.object(|| format!("panicked: {}", panic_message(panic.as_ref())));
+        world.oracle.report_violation(|| format!("panicked: {}", panic_message(panic.as_ref())));
     }
-    if let Some(trouble) = world.clients.register.trouble() {
-        world.witness.object(|| trouble);
+    if let Some(problem) = world.clients.register.violation() {
+        world.oracle.report_violation(|| problem);
     }
-    let truth = world.witness.truth();
-    let reason = truth.broken.clone();
+    let truth = world.oracle.reference_log();
+    let reason = truth.violation.clone();
     Ok(SimulationReport {
         seed: options.seed,
         verdict: if reason.is_none() { SimulationVerdict::Pass } else { SimulationVerdict::Fail },
@@ -145,8 +145,8 @@ fn run_group(options: Options, trace: Trace) -> Result<SimulationReport, berth_m
 
 /// Returns the message of a panic. The panic hook has already printed its location.
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
-    let said = panic.downcast_ref::<String>().map(String::as_str);
-    said.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default()
+    let message = panic.downcast_ref::<String>().map(String::as_str);
+    message.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default()
 }
 
 /// Runs the fault phase and then the calm phase, until the cell has healed or a check fails. Counts
@@ -156,23 +156,24 @@ fn run_until_healed(world: &mut World, until_calm: u64, steps: &mut u64) {
         world.step();
         *steps += 1;
     }
-    world.calm_down();
-    let calm_since = world.witness.truth().last_index();
-    let (mut until, mut look_at, mut made_room) = (world.now + HEALED_AFTER, world.now, false);
+    world.end_faults();
+    let calm_since = world.oracle.reference_log().last_index();
+    let (mut until, mut next_check, mut freed_capacity) =
+        (world.now + HEALED_AFTER, world.now, false);
     while !is_broken(world) {
         world.step();
         *steps += 1;
-        if world.now < look_at {
+        if world.now < next_check {
             continue;
         }
-        look_at = world.now + SECOND / 2;
+        next_check = world.now + SECOND / 2;
         match unhealed_reason(world, calm_since) {
-            None if !made_room && make_room(world) => {
-                (made_room, until) = (true, world.now + HEALED_AFTER);
+            None if !freed_capacity && free_capacity(world) => {
+                (freed_capacity, until) = (true, world.now + HEALED_AFTER);
             }
             None => break,
-            Some(sickness) if world.now >= until => {
-                world.witness.object(|| format!("has not healed in time: {sickness}"));
+            Some(reason) if world.now >= until => {
+                world.oracle.report_violation(|| format!("has not healed in time: {reason}"));
             }
             Some(_) => end_maintenance(world),
         }
@@ -180,14 +181,14 @@ fn run_until_healed(world: &mut World, until_calm: u64, steps: &mut u64) {
 }
 
 fn is_broken(world: &World) -> bool {
-    world.witness.truth().broken.is_some()
+    world.oracle.reference_log().violation.is_some()
 }
 
 /// Returns hosts to service after the faults, as operators would. Always sends at least one
 /// command, to detect a cell that accepts no commands.
 fn end_maintenance(world: &mut World) {
     world.tidy_group();
-    let fleet = world.witness.truth().fleet.clone();
+    let fleet = world.oracle.reference_log().fleet.clone();
     let out = fleet.hosts().find(|host| host.maintenance).or_else(|| fleet.hosts().next());
     if let Some(host) = out {
         world.operate(CommandBody::SetMaintenance { host: host.id, maintenance: false });
@@ -196,8 +197,8 @@ fn end_maintenance(world: &mut World) {
 
 /// Stops the VMs on one host if any VM is unplaced, to check that waiting VMs get the freed
 /// capacity. Returns false if no VM is unplaced or none is running.
-fn make_room(world: &mut World) -> bool {
-    let fleet = world.witness.truth().fleet.clone();
+fn free_capacity(world: &mut World) -> bool {
+    let fleet = world.oracle.reference_log().fleet.clone();
     let busy = fleet.containers().find_map(|vm| vm.state.charged());
     let Some((host, _)) = busy.filter(|_| fleet.unplaced_count() > 0) else { return false };
     for vm in fleet.containers_on(host) {
@@ -208,18 +209,18 @@ fn make_room(world: &mut World) -> bool {
 
 /// Returns the reason why the cell has not healed yet, or `None` if it has.
 fn unhealed_reason(world: &World, calm_since: u64) -> Option<String> {
-    if let Some(trouble) = world.group_trouble() {
-        return Some(trouble);
+    if let Some(problem) = world.pending_group_work() {
+        return Some(problem);
     }
-    let truth = world.witness.truth();
+    let truth = world.oracle.reference_log();
     let fleet = &truth.fleet;
     let last = truth.last_index();
     if last <= calm_since {
         return Some("no command was accepted since the faults ended".to_owned());
     }
     let mut leaders = 0;
-    for (replica, seat) in &world.seats {
-        let Some(process) = &seat.process else {
+    for (replica, slot) in &world.slots {
+        let Some(process) = &slot.process else {
             return Some(format!("replica {replica} is down"));
         };
         leaders += u32::from(process.leads());
@@ -230,7 +231,7 @@ fn unhealed_reason(world: &World, calm_since: u64) -> Option<String> {
     if leaders != 1 {
         return Some(format!("{leaders} replicas lead"));
     }
-    if !world.clients.are_quiet() {
+    if !world.clients.are_idle() {
         return Some("a client has no response".to_owned());
     }
     let absent = fleet.hosts().find(|host| match host.state {
@@ -242,7 +243,7 @@ fn unhealed_reason(world: &World, calm_since: u64) -> Option<String> {
     }
     let mut should_run = BTreeSet::new();
     for vm in fleet.containers() {
-        let open = match &vm.state {
+        let is_unsettled = match &vm.state {
             VmState::Pending { refused } | VmState::Waiting { refused, .. } => refused.is_none(),
             VmState::Created | VmState::Exited { .. } => false,
             VmState::Starting { .. } | VmState::Removing { .. } => true,
@@ -251,7 +252,7 @@ fn unhealed_reason(world: &World, calm_since: u64) -> Option<String> {
                 stop.is_some()
             }
         };
-        if open {
+        if is_unsettled {
             return Some(format!("container VM {} is still {}", vm.id.short(), vm.state.name()));
         }
     }

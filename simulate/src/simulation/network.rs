@@ -28,28 +28,28 @@ pub struct Network {
 
 impl Network {
     /// Returns the arrival times of a packet: none if it is lost, and two if it is duplicated.
-    pub fn carry(
+    pub fn arrival_times(
         &mut self,
-        way: ReplicaPath,
-        letter: &SteppedPacket,
+        path: ReplicaPath,
+        packet: &SteppedPacket,
         now: Micros,
-        dice: &mut SimRng,
+        rng: &mut SimRng,
     ) -> Vec<Micros> {
-        if self.cut.contains(&way) {
+        if self.cut.contains(&path) {
             return Vec::new();
         }
-        let mut arrive = |slow: Micros| now + dice.within(100..1000) + dice.within(0..slow + 1);
-        if !letter.may_stray() {
-            let last = self.last.entry(way).or_default();
+        let mut arrive = |slow: Micros| now + rng.within(100..1000) + rng.within(0..slow + 1);
+        if !packet.tolerates_unreliable_delivery() {
+            let last = self.last.entry(path).or_default();
             *last = arrive(self.slow).max(*last + 1);
             return vec![*last];
         }
         let (first, second) = (arrive(self.slow), arrive(self.slow + 20 * MILLISECOND));
         let mut arrivals = Vec::new();
-        if !dice.permille(self.lost) {
+        if !rng.permille(self.lost) {
             arrivals.push(first);
         }
-        if dice.permille(self.doubled) {
+        if rng.permille(self.doubled) {
             arrivals.push(second);
         }
         arrivals

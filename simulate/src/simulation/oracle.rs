@@ -31,7 +31,7 @@ pub struct AppliedCommand {
 /// The reference log. See the module documentation.
 #[derive(Default)]
 pub struct ReferenceLog {
-    pub lines: BTreeMap<CommandPosition, AppliedCommand>,
+    pub commands: BTreeMap<CommandPosition, AppliedCommand>,
     /// The newest state that any replica has reached.
     pub fleet: Arc<Fleet>,
     pub events: Vec<Event>,
@@ -39,9 +39,9 @@ pub struct ReferenceLog {
     /// The leaders and memberships that the replicas have reported.
     pub group: invariants::Group,
     /// The names of the commands applied since the last read, and whether each had an effect.
-    pub news: Vec<(u64, &'static str, bool)>,
+    pub recent_commands: Vec<(u64, &'static str, bool)>,
     /// The first violation found.
-    pub broken: Option<String>,
+    pub violation: Option<String>,
 }
 
 /// The oracle that all replicas of a run share. A run uses one thread.
@@ -49,14 +49,14 @@ pub struct ReferenceLog {
 pub struct LogOracle(Arc<Mutex<ReferenceLog>>);
 
 impl LogOracle {
-    pub fn truth(&self) -> MutexGuard<'_, ReferenceLog> {
+    pub fn reference_log(&self) -> MutexGuard<'_, ReferenceLog> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn object(&self, objection: impl FnOnce() -> String) {
-        let mut truth = self.truth();
-        if truth.broken.is_none() {
-            truth.broken = Some(objection());
+    pub fn report_violation(&self, describe: impl FnOnce() -> String) {
+        let mut reference_log = self.reference_log();
+        if reference_log.violation.is_none() {
+            reference_log.violation = Some(describe());
         }
     }
 }
@@ -64,15 +64,15 @@ impl LogOracle {
 /// The production state machine, checked by the oracle.
 pub struct CheckedMachine {
     machine: SchedulerMachine,
-    witness: LogOracle,
+    oracle: LogOracle,
     replica: u64,
     /// Position of the last applied command.
     at: CommandPosition,
 }
 
 impl CheckedMachine {
-    pub fn new(machine: SchedulerMachine, witness: LogOracle, replica: u64) -> Self {
-        Self { machine, witness, replica, at: (0, 0) }
+    pub fn new(machine: SchedulerMachine, oracle: LogOracle, replica: u64) -> Self {
+        Self { machine, oracle, replica, at: (0, 0) }
     }
 }
 
@@ -80,35 +80,40 @@ impl StateMachine for CheckedMachine {
     fn apply(&mut self, index: u64, time_ms: u64, bytes: &[u8]) -> Vec<u8> {
         let (replica, (last, number)) = (self.replica, self.at);
         if index < last || (index == last && number == u32::MAX) {
-            self.witness.object(|| format!("replica {replica} applies entry {index} after {last}"));
+            self.oracle.report_violation(|| {
+                format!("replica {replica} applies entry {index} after {last}")
+            });
         }
         self.at = if index == last { (index, number.saturating_add(1)) } else { (index, 0) };
         let before = Arc::new(self.machine.fleet().clone());
         let answer = self.machine.apply(index, time_ms, bytes);
         let hash = self.machine.state_hash();
-        let mut truth = self.witness.truth();
-        if let Some(line) = truth.lines.get(&self.at) {
-            let same = line.bytes == bytes && line.time_ms == time_ms;
-            let alike = line.answer == answer && line.hash == hash;
-            if truth.broken.is_none() && !(same && alike) {
+        let mut reference_log = self.oracle.reference_log();
+        if let Some(applied_command) = reference_log.commands.get(&self.at) {
+            let same = applied_command.bytes == bytes && applied_command.time_ms == time_ms;
+            let alike = applied_command.answer == answer && applied_command.hash == hash;
+            if reference_log.violation.is_none() && !(same && alike) {
                 let what =
                     if same { "a command with a different result" } else { "another command" };
-                truth.broken = Some(format!("replica {replica} applied {what} at {:?}", self.at));
+                reference_log.violation =
+                    Some(format!("replica {replica} applied {what} at {:?}", self.at));
             }
             return answer;
         }
-        let command = format::decode_command(bytes).expect("the machine has read it");
-        let decoded = berth_wire::codec::decode(&answer, answer.len()).expect("an answer");
+        let command =
+            format::decode_command(bytes).expect("the state machine already decoded this command");
+        let decoded = berth_wire::codec::decode(&answer, answer.len())
+            .expect("the state machine's response must decode");
         let request = command.request;
-        let line = AppliedCommand {
+        let applied_command = AppliedCommand {
             request,
             bytes: bytes.to_vec(),
             time_ms,
             answer: answer.clone(),
             hash,
         };
-        truth.lines.insert(self.at, line);
-        truth.follow(&before, self.machine.fleet(), index, &command, &decoded);
+        reference_log.commands.insert(self.at, applied_command);
+        reference_log.record_step(&before, self.machine.fleet(), index, &command, &decoded);
         answer
     }
 
@@ -129,16 +134,17 @@ impl StateMachine for CheckedMachine {
         // The snapshot already contains every command with this index.
         self.at = (index, u32::MAX);
         let hash = self.machine.state_hash();
-        let truth = self.witness.truth();
+        let reference_log = self.oracle.reference_log();
         // An entry without commands leaves the state unchanged, so compare with the last command up
         // to this index.
-        let line = truth.lines.range(..=self.at).next_back();
-        let same = line.is_none_or(|(_, line)| line.hash == hash);
-        drop(truth);
+        let applied_command = reference_log.commands.range(..=self.at).next_back();
+        let same = applied_command.is_none_or(|(_, applied_command)| applied_command.hash == hash);
+        drop(reference_log);
         if !same {
             let replica = self.replica;
-            self.witness
-                .object(|| format!("replica {replica}: snapshot {index} has a different state"));
+            self.oracle.report_violation(|| {
+                format!("replica {replica}: snapshot {index} has a different state")
+            });
         }
         Ok(())
     }
@@ -151,16 +157,16 @@ impl StateMachine for CheckedMachine {
 impl ReferenceLog {
     /// Returns the index of the newest command that any replica has applied.
     pub fn last_index(&self) -> u64 {
-        self.lines.last_key_value().map_or(0, |((index, _), _)| *index)
+        self.commands.last_key_value().map_or(0, |((index, _), _)| *index)
     }
 
     /// Checks the status and membership that a replica reports after a turn.
-    pub fn look_at_group(&mut self, status: &Status, members: &Members) {
-        let broken = self.group.check(status, members);
-        self.broken = self.broken.take().or(broken);
+    pub fn check_group(&mut self, status: &Status, members: &Members) {
+        let violation = self.group.check(status, members);
+        self.violation = self.violation.take().or(violation);
     }
 
-    fn follow(
+    fn record_step(
         &mut self,
         before: &Fleet,
         after: &Fleet,
@@ -169,7 +175,7 @@ impl ReferenceLog {
         answer: &Answer,
     ) {
         self.fleet = Arc::new(after.clone());
-        self.news.push((index, command.body.name(), answer.is_ok()));
+        self.recent_commands.push((index, command.body.name(), answer.is_ok()));
         let known = self.events.len();
         let since = self.events.last().map_or(0, |event| event.index);
         let same = self.events.iter().rev().take_while(|event| event.index == since).count();
@@ -179,9 +185,9 @@ impl ReferenceLog {
             self.events.extend(events.skip(same).cloned());
         }
         let step = Step { before, after, index, command, answer, events: &self.events[known..] };
-        let broken = invariants::check(&step, &mut self.memory);
-        if self.broken.is_none() {
-            self.broken = broken.map(|broken| format!("at index {index}: {broken}"));
+        let violation = invariants::check(&step, &mut self.memory);
+        if self.violation.is_none() {
+            self.violation = violation.map(|violation| format!("at index {index}: {violation}"));
         }
     }
 }

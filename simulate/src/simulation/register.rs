@@ -30,12 +30,12 @@ impl Register {
     }
 
     /// Records a write. `answered` is `None` if its outcome is unknown.
-    pub fn wrote(&mut self, value: u64, called: Micros, answered: Option<Micros>) {
+    pub fn record_write(&mut self, value: u64, called: Micros, answered: Option<Micros>) {
         self.history.record(REGISTER, Span { called, answered }, RegisterAction::Write(value));
     }
 
     /// Records a read that ran from `called` to `answered` and was served from `fleet`.
-    pub fn seen(&mut self, fleet: &Fleet, called: Micros, answered: Micros) {
+    pub fn record_read(&mut self, fleet: &Fleet, called: Micros, answered: Micros) {
         let held = fleet.endpoint(REGISTER).map(|endpoint| endpoint.defaults.memory);
         let value = held.filter(|held| *held != EndpointDefaults::default().memory);
         let span = Span { called, answered: Some(answered) };
@@ -43,7 +43,7 @@ impl Register {
     }
 
     /// Returns the linearizability violation in the history, if any.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn violation(&self) -> Option<String> {
         self.history.check().err().map(|fault| fault.to_string())
     }
 }

@@ -11,26 +11,26 @@ fn check(seed: u64) {
 
 /// Replica 4 restarts from a snapshot in which it is a learner, and replica 5, which joined later, leads.
 #[test]
-fn a_replica_with_a_stale_membership_catches_up() {
+fn replica_with_stale_membership_catches_up() {
     check(279_820_944);
 }
 
 /// The keeper killed an overlapping run before its node could, so the exit had no status.
 #[test]
-fn the_overlap_of_a_fenced_run_is_recorded() {
+fn overlap_of_fenced_run_is_recorded() {
     check(771_001_770);
 }
 
 /// A learner's ID was removed and reused. The learner received a snapshot from its first
 /// membership, and then trusted a peer that had only seen its removal.
 #[test]
-fn a_learner_that_is_added_again_stays() {
+fn re_added_learner_stays_in_group() {
     check(795_573);
 }
 
 /// The target of a migration reboots after the decision and before reporting it.
 #[test]
-fn a_run_that_has_just_moved_restarts_after_a_reboot() {
+fn just_migrated_run_restarts_after_target_reboot() {
     check(795_004);
 }
 
@@ -38,6 +38,6 @@ fn a_run_that_has_just_moved_restarts_after_a_reboot() {
 /// disk, and the two bootstrapped a new cell. That is a limit of the design, which docs/replicas.md
 /// states.
 #[test]
-fn two_founders_are_never_empty_at_once() {
+fn two_founders_never_have_empty_disks_at_once() {
     check(618_288_896);
 }

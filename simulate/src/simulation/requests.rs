@@ -42,13 +42,13 @@ pub struct OwnedObjects {
 
 impl OwnedObjects {
     /// Returns a random new request, or `None` if the cell is not ready for requests yet.
-    pub fn wish(
+    pub fn next_request(
         &mut self,
         fleet: &Fleet,
         register: &mut Register,
-        dice: &mut SimRng,
+        rng: &mut SimRng,
     ) -> Option<ClientRequest> {
-        let key = IdempotencyKey::random(dice.source());
+        let key = IdempotencyKey::random(rng.source());
         let command = |body| Some(ClientRequest::Command { key, endpoint: ENDPOINT, body });
         if fleet.images_of(ENDPOINT).next().is_none() {
             let ready = fleet.datastores().len() > 0;
@@ -60,41 +60,42 @@ impl OwnedObjects {
             return Some(ClientRequest::Command { key, endpoint: EndpointId::SYSTEM, body });
         }
         if has_volumes
-            && dice.permille(300)
-            && let Some(body) = renewal(fleet, &self.containers, dice)
+            && rng.permille(300)
+            && let Some(body) = recycle_volume(fleet, &self.containers, rng)
         {
             return command(body);
         }
-        let one = dice.pick(&self.containers).copied();
-        if fleet.feature_level() >= FeatureLevel::NETWORKS && dice.permille(100) {
-            return command(of_network(fleet, one, dice));
+        let container = rng.pick(&self.containers).copied();
+        if fleet.feature_level() >= FeatureLevel::NETWORKS && rng.permille(100) {
+            return command(random_network_command(fleet, container, rng));
         }
-        match (dice.within(0..100), one) {
+        match (rng.within(0..100), container) {
             (0..17, _) => Some(ClientRequest::Read),
             (17..24, _) => Some(ClientRequest::Write { value: register.next() }),
             (24..38, _) => {
-                let id = ReservationId::random(dice.source());
-                let hold_ms = dice.within(500..20_000);
-                Some(ClientRequest::Place { id, alone: dice.permille(300), hold_ms })
+                let id = ReservationId::random(rng.source());
+                let hold_ms = rng.within(500..20_000);
+                Some(ClientRequest::Place { id, alone: rng.permille(300), hold_ms })
             }
             (38..44, _) => {
                 let id = self.reservations.pop();
                 command(CommandBody::Release { ids: id.into_iter().collect() })
             }
-            (44..49, _) if has_volumes => command(of_volume(fleet, dice)),
+            (44..49, _) if has_volumes => command(random_volume_command(fleet, rng)),
             (44..70, Some(id)) => command(CommandBody::StartContainer { id }),
             (70..75, Some(id)) => command(CommandBody::StopContainer { id, order: None }),
             (75..78, Some(id)) => command(CommandBody::RestartContainer { id, order: None }),
             (78..88, Some(id)) => command(CommandBody::RemoveContainer { id, force: true }),
             _ => {
-                let id = ContainerId::random(dice.source());
-                let (alone, mounts) = (dice.permille(300), mounts(fleet, dice));
+                let id = ContainerId::random(rng.source());
+                let (alone, mounts) = (rng.permille(300), mounts(fleet, rng));
                 // With `--restart always`, the VM needs its volumes again on restart, when other
                 // VMs may have taken them.
-                let returns = !mounts.is_empty() && dice.permille(300);
-                let restart = if returns { RestartPolicy::Always } else { RestartPolicy::No };
+                let always_restarts = !mounts.is_empty() && rng.permille(300);
+                let restart =
+                    if always_restarts { RestartPolicy::Always } else { RestartPolicy::No };
                 let spec = fixture::spec(alone, mounts, restart);
-                let network = network(fleet, dice);
+                let network = network(fleet, rng);
                 command(fixture::container(id, ContainerSpec { network, ..spec }))
             }
         }
@@ -107,7 +108,7 @@ impl OwnedObjects {
 ///
 /// Purely random requests would rarely delete a disk, because such volumes are almost always in
 /// use.
-fn renewal(fleet: &Fleet, own: &[ContainerId], dice: &mut SimRng) -> Option<CommandBody> {
+fn recycle_volume(fleet: &Fleet, own: &[ContainerId], rng: &mut SimRng) -> Option<CommandBody> {
     let unused = fleet.volumes_of(ENDPOINT).filter(|volume| is_unused(fleet, volume));
     let unused = unused.max_by_key(|volume| volume.state == VolumeState::Ready);
     let name = VOLUMES.into_iter().find(|name| fleet.volume_named(ENDPOINT, name).is_none());
@@ -115,23 +116,23 @@ fn renewal(fleet: &Fleet, own: &[ContainerId], dice: &mut SimRng) -> Option<Comm
         (Some(volume), _) if volume.state == VolumeState::Ready => {
             Some(CommandBody::RemoveVolume { id: volume.id, keep: false })
         }
-        (None, Some(name)) => Some(fixture::volume(VolumeId::random(dice.source()), name)),
+        (None, Some(name)) => Some(fixture::volume(VolumeId::random(rng.source()), name)),
         (Some(_), _) | (None, None) => {
-            let id = last_user(fleet, own)?;
+            let id = sole_user(fleet, own)?;
             Some(CommandBody::RemoveContainer { id, force: true })
         }
     }
 }
 
 /// Returns a VM from `own` that is the only user of a volume with a disk.
-fn last_user(fleet: &Fleet, own: &[ContainerId]) -> Option<ContainerId> {
+fn sole_user(fleet: &Fleet, own: &[ContainerId]) -> Option<ContainerId> {
     let ran = fleet.volumes_of(ENDPOINT).filter(|volume| volume.state == VolumeState::Ready);
-    let mut alone = ran.filter_map(|volume| {
+    let mut sole_users = ran.filter_map(|volume| {
         let mut users = fleet.volume_users(volume.id);
         let user = users.next()?;
         users.next().is_none().then_some(user.id)
     });
-    alone.find(|id| own.contains(id))
+    sole_users.find(|id| own.contains(id))
 }
 
 fn is_unused(fleet: &Fleet, volume: &Volume) -> bool {
@@ -140,58 +141,62 @@ fn is_unused(fleet: &Fleet, volume: &Volume) -> bool {
 
 /// Picks a volume name, and creates the volume if it does not exist. Otherwise removes or resizes
 /// it.
-fn of_volume(fleet: &Fleet, dice: &mut SimRng) -> CommandBody {
-    let name = VOLUMES[dice.within(0..VOLUMES.len() as u64) as usize];
+fn random_volume_command(fleet: &Fleet, rng: &mut SimRng) -> CommandBody {
+    let name = VOLUMES[rng.within(0..VOLUMES.len() as u64) as usize];
     match fleet.volume_named(ENDPOINT, name) {
-        None => fixture::volume(VolumeId::random(dice.source()), name),
-        Some(volume) if dice.permille(500) => {
+        None => fixture::volume(VolumeId::random(rng.source()), name),
+        Some(volume) if rng.permille(500) => {
             CommandBody::RemoveVolume { id: volume.id, keep: false }
         }
         // The fleet refuses a size below the current size.
         Some(volume) => {
-            CommandBody::ResizeVolume { id: volume.id, size: Bytes::gib(dice.within(1..4)) }
+            CommandBody::ResizeVolume { id: volume.id, size: Bytes::gib(rng.within(1..4)) }
         }
     }
 }
 
 /// Picks a network name, and creates the network if it does not exist. Otherwise connects or
 /// disconnects a container VM, or removes the network.
-fn of_network(fleet: &Fleet, one: Option<ContainerId>, dice: &mut SimRng) -> CommandBody {
-    let place = dice.within(0..NETWORKS.len() as u64) as usize;
-    let Some(network) = fleet.network_named(ENDPOINT, NETWORKS[place]) else {
-        return fixture::network(NetworkId::random(dice.source()), place);
+fn random_network_command(
+    fleet: &Fleet,
+    container: Option<ContainerId>,
+    rng: &mut SimRng,
+) -> CommandBody {
+    let index = rng.within(0..NETWORKS.len() as u64) as usize;
+    let Some(network) = fleet.network_named(ENDPOINT, NETWORKS[index]) else {
+        return fixture::network(NetworkId::random(rng.source()), index);
     };
     let network = network.id;
-    match one {
-        Some(id) if dice.permille(400) => {
+    match container {
+        Some(id) if rng.permille(400) => {
             CommandBody::ConnectContainer { id, nic: Box::new(fixture::nic(network)) }
         }
-        Some(id) if dice.permille(600) => CommandBody::DisconnectContainer { id, network },
+        Some(id) if rng.permille(600) => CommandBody::DisconnectContainer { id, network },
         Some(_) | None => CommandBody::RemoveNetwork { id: network },
     }
 }
 
 /// Returns a random subset of the existing networks, possibly with a published port. If the subset
 /// is empty, returns egress-only networking.
-fn network(fleet: &Fleet, dice: &mut SimRng) -> NetworkMode {
-    let networks = fleet.networks_of(ENDPOINT).filter(|_| dice.permille(600));
+fn network(fleet: &Fleet, rng: &mut SimRng) -> NetworkMode {
+    let networks = fleet.networks_of(ENDPOINT).filter(|_| rng.permille(600));
     let nics: Vec<Nic> = networks.map(|network| fixture::nic(network.id)).collect();
     if nics.is_empty() {
         return NetworkMode::Egress;
     }
-    let ports = dice.permille(400).then(fixture::port).into_iter().collect();
+    let ports = rng.permille(400).then(fixture::port).into_iter().collect();
     NetworkMode::Attached(Box::new(Attachments { nics, ports, ..Attachments::default() }))
 }
 
 /// Returns mounts for a random subset of the existing volumes, preferring unused volumes.
-fn mounts(fleet: &Fleet, dice: &mut SimRng) -> Vec<VolumeMount> {
+fn mounts(fleet: &Fleet, rng: &mut SimRng) -> Vec<VolumeMount> {
     let mount = |volume: &Volume| {
         let share = if is_unused(fleet, volume) { 500 } else { 100 };
-        dice.permille(share).then(|| VolumeMount {
+        rng.permille(share).then(|| VolumeMount {
             link: None,
             volume: volume.id,
             path: format!("/{}", volume.name),
-            read_only: dice.permille(300),
+            read_only: rng.permille(300),
             copy: true,
             keep: false,
             subpath: String::new(),

@@ -42,8 +42,8 @@ pub struct Metrics {
 /// The component that waits for a command's result.
 enum Purpose {
     Plan { number: u64 },
-    Desk { number: u64 },
-    Session { host: HostId, number: u64, kept: Option<u64> },
+    Placement { number: u64 },
+    Session { host: HostId, number: u64, last_fact: Option<u64> },
     Silence { host: HostId },
     Time,
     Operator,
@@ -63,12 +63,12 @@ pub struct Scheduler {
     pub id: u64,
     pub replica: Stepped<CheckedMachine>,
     pub published: PublishedState,
-    pub desk: PlacementWorker<u64>,
+    pub placement_worker: PlacementWorker<u64>,
     pub sessions: Sessions,
     planner: Planner,
-    reign: Leadership,
+    leadership: Leadership,
     waiting: Vec<(PendingAnswer<Result<berth_raft::Applied, ProposeError>>, Purpose)>,
-    bringing_time: bool,
+    is_advancing_time: bool,
     /// Earliest time for the next no-op command that advances the cell's time.
     next_stamp_ms: u64,
     /// Keeps a watcher registered, so that each fleet is published immediately regardless of the
@@ -80,7 +80,7 @@ impl Scheduler {
     pub fn start(
         options: Options,
         disk: &SteppedDisk,
-        witness: &LogOracle,
+        oracle: &LogOracle,
         metrics: &Metrics,
         seed: u64,
         (clock, now): (&Clock, Micros),
@@ -88,19 +88,19 @@ impl Scheduler {
         let (id, command_limit) = (options.id, options.command_limit);
         let (machine, published) = SchedulerMachine::new(metrics.scheduler.clone());
         let watching = published.watchers.enter();
-        let machine = CheckedMachine::new(machine, witness.clone(), id);
+        let machine = CheckedMachine::new(machine, oracle.clone(), id);
         let (raft, now) = (metrics.raft.clone(), clock.at(now));
         let replica = Stepped::start(options, "storm", disk, machine, raft, seed, now)?;
         Ok(Self {
             id,
             replica,
             published,
-            desk: PlacementWorker::new(WorkerLimits::new(id, command_limit, None)),
+            placement_worker: PlacementWorker::new(WorkerLimits::new(id, command_limit, None)),
             sessions: Sessions::default(),
             planner: Planner::new(Share::WHOLE),
-            reign: Leadership::Other { leader: None },
+            leadership: Leadership::Other { leader: None },
             waiting: Vec::new(),
-            bringing_time: false,
+            is_advancing_time: false,
             next_stamp_ms: 0,
             _watching: watching,
         })
@@ -111,7 +111,7 @@ impl Scheduler {
     }
 
     pub fn leads(&self) -> bool {
-        self.reign.is_ours()
+        self.leadership.is_ours()
     }
 
     /// Runs one turn of the replica, and then the components that react to the published state.
@@ -119,7 +119,7 @@ impl Scheduler {
         &mut self,
         clock: &Clock,
         now: Micros,
-        dice: &mut SimRng,
+        rng: &mut SimRng,
     ) -> Result<Output, SteppedExit> {
         let moment = clock.at(now);
         self.replica.turn(moment)?;
@@ -127,35 +127,40 @@ impl Scheduler {
         let fleet = self.fleet();
         let ms = now / 1000;
         self.receive_outcomes(&fleet, ms, &mut output);
-        let reign = *self.published.reign.borrow();
-        if reign != self.reign {
-            self.reign = reign;
+        let leadership = *self.published.reign.borrow();
+        if leadership != self.leadership {
+            self.leadership = leadership;
             self.planner = Planner::new(Share::WHOLE);
-            self.sessions.new_reign(self.leads(), &fleet, reign_leader(reign), &mut output);
+            self.sessions.on_leadership_change(
+                self.leads(),
+                &fleet,
+                other_leader(leadership),
+                &mut output,
+            );
         }
         if self.leads() {
-            self.plan(&fleet, ms, dice);
+            self.plan(&fleet, ms, rng);
             self.sessions.refresh(&fleet, ms, &mut output);
-            for (host, number, kept, body) in self.sessions.take_commands() {
+            for (host, number, last_fact, body) in self.sessions.take_commands() {
                 let principal = Principal::Node(host);
                 self.propose(
                     principal,
                     body,
                     Urgency::Urgent,
-                    Purpose::Session { host, number, kept },
-                    dice,
+                    Purpose::Session { host, number, last_fact },
+                    rng,
                 );
             }
             for host in self.sessions.tick(ms) {
                 let body = CommandBody::HostSilent { host };
                 let principal = Principal::Scheduler(self.id);
-                self.propose(principal, body, Urgency::Urgent, Purpose::Silence { host }, dice);
+                self.propose(principal, body, Urgency::Urgent, Purpose::Silence { host }, rng);
             }
             let due = fleet.next_expiry().is_some_and(|until| self.sessions.is_due(until, ms));
             // At most once per tick, because the cell's time does not advance while its timestamps
             // are ahead of the clocks.
-            if due && !self.bringing_time && ms >= self.next_stamp_ms {
-                self.bringing_time = true;
+            if due && !self.is_advancing_time && ms >= self.next_stamp_ms {
+                self.is_advancing_time = true;
                 self.next_stamp_ms = ms + TICK_MS;
                 let stamp = CommandBody::Release { ids: Vec::new() };
                 self.propose(
@@ -163,7 +168,7 @@ impl Scheduler {
                     stamp,
                     Urgency::Need,
                     Purpose::Time,
-                    dice,
+                    rng,
                 );
             }
         }
@@ -174,11 +179,11 @@ impl Scheduler {
 
     /// Proposes an operator's command once and ignores the response. The fleet shows whether it
     /// took effect.
-    pub fn operate(&mut self, body: CommandBody, dice: &mut SimRng) {
-        self.propose(Principal::Local, body, Urgency::Need, Purpose::Operator, dice);
+    pub fn operate(&mut self, body: CommandBody, rng: &mut SimRng) {
+        self.propose(Principal::Local, body, Urgency::Need, Purpose::Operator, rng);
     }
 
-    fn plan(&mut self, fleet: &Arc<Fleet>, ms: u64, dice: &mut SimRng) {
+    fn plan(&mut self, fleet: &Arc<Fleet>, ms: u64, rng: &mut SimRng) {
         while self.planner.open_plans() < OPEN_PLANS {
             let plan = self.planner.plan(fleet, ms);
             if plan.items.is_empty() {
@@ -187,21 +192,21 @@ impl Scheduler {
             let planned = Planned { at: plan.planned_at, by: self.id };
             let body = CommandBody::Place { planned, items: plan.items };
             let purpose = Purpose::Plan { number: plan.number };
-            self.propose(Principal::Scheduler(self.id), body, Urgency::Need, purpose, dice);
+            self.propose(Principal::Scheduler(self.id), body, Urgency::Need, purpose, rng);
         }
     }
 
     fn place(&mut self, fleet: &Arc<Fleet>, now: Now, output: &mut Output) {
-        self.desk.turn(fleet, now);
-        for proposal in self.desk.take_proposals() {
-            let patience = PROPOSE_TIMEOUT.min(Duration::from_millis(proposal.left.max(1)));
-            let answer = self.replica.propose(proposal.bytes, patience, Urgency::Wish);
-            self.waiting.push((answer, Purpose::Desk { number: proposal.number }));
+        self.placement_worker.turn(fleet, now);
+        for proposal in self.placement_worker.take_proposals() {
+            let timeout = PROPOSE_TIMEOUT.min(Duration::from_millis(proposal.left.max(1)));
+            let answer = self.replica.propose(proposal.bytes, timeout, Urgency::Wish);
+            self.waiting.push((answer, Purpose::Placement { number: proposal.number }));
         }
-        while let Some(task) = self.desk.next_explanation() {
-            self.desk.explained(&ExplainTask::run(task));
+        while let Some(task) = self.placement_worker.next_explanation() {
+            self.placement_worker.explained(&ExplainTask::run(task));
         }
-        output.placed.extend(self.desk.take_done());
+        output.placed.extend(self.placement_worker.take_done());
     }
 
     fn propose(
@@ -210,10 +215,10 @@ impl Scheduler {
         body: CommandBody,
         urgency: Urgency,
         purpose: Purpose,
-        dice: &mut SimRng,
+        rng: &mut SimRng,
     ) {
         let command =
-            Command::new(principal, EndpointId::SYSTEM, RequestId::random(dice.source()), body);
+            Command::new(principal, EndpointId::SYSTEM, RequestId::random(rng.source()), body);
         let bytes = format::encode_command(&command);
         self.waiting.push((self.replica.propose(bytes, PROPOSE_TIMEOUT, urgency), purpose));
     }
@@ -221,18 +226,18 @@ impl Scheduler {
     fn receive_outcomes(&mut self, fleet: &Arc<Fleet>, ms: u64, output: &mut Output) {
         for (mut answer, purpose) in std::mem::take(&mut self.waiting) {
             match answer.try_recv() {
-                Ok(outcome) => self.hear(purpose, outcome, fleet, ms, output),
+                Ok(outcome) => self.on_outcome(purpose, outcome, fleet, ms, output),
                 Err(tokio::sync::oneshot::error::TryRecvError::Empty) => {
                     self.waiting.push((answer, purpose));
                 }
                 Err(tokio::sync::oneshot::error::TryRecvError::Closed) => {
-                    self.hear(purpose, Err(ProposeError::Unknown), fleet, ms, output);
+                    self.on_outcome(purpose, Err(ProposeError::Unknown), fleet, ms, output);
                 }
             }
         }
     }
 
-    fn hear(
+    fn on_outcome(
         &mut self,
         purpose: Purpose,
         outcome: Result<berth_raft::Applied, ProposeError>,
@@ -249,7 +254,7 @@ impl Scheduler {
                 };
                 self.planner.settle(number, &outcome, fleet, ms);
             }
-            Purpose::Desk { number } => {
+            Purpose::Placement { number } => {
                 let outcome = match decoded {
                     Ok((index, answer)) => DeskOutcome::Answered { index, answer },
                     Err(ProposeError::Unknown) => DeskOutcome::Unknown,
@@ -260,25 +265,25 @@ impl Scheduler {
                     Err(ProposeError::LowSpace) => DeskOutcome::Refused(PlaceFailure::LowSpace),
                 };
                 let now = Now { ms, leader: fleet.time() };
-                self.desk.settle(number, outcome, fleet, now);
+                self.placement_worker.settle(number, outcome, fleet, now);
             }
-            Purpose::Session { host, number, kept } => {
+            Purpose::Session { host, number, last_fact } => {
                 let done = decoded.is_ok_and(|(_, answer)| answer.is_ok());
-                self.sessions.committed(host, number, kept, done, fleet, output);
+                self.sessions.committed(host, number, last_fact, done, fleet, output);
             }
             Purpose::Silence { host } => {
                 if decoded.is_ok() {
                     self.sessions.silenced(host);
                 }
             }
-            Purpose::Time => self.bringing_time = false,
+            Purpose::Time => self.is_advancing_time = false,
             Purpose::Operator => {}
         }
     }
 }
 
-fn reign_leader(reign: Leadership) -> Option<u64> {
-    match reign {
+fn other_leader(leadership: Leadership) -> Option<u64> {
+    match leadership {
         Leadership::Ours { .. } => None,
         Leadership::Other { leader } => leader,
     }

@@ -28,14 +28,14 @@ struct Session {
 
 /// A command to propose: the host, the session number, the last fact number if it carries a report,
 /// and the command.
-type ToLog = (HostId, u64, Option<u64>, CommandBody);
+type SessionCommand = (HostId, u64, Option<u64>, CommandBody);
 
 pub struct Sessions {
     leads: bool,
     leader: Option<u64>,
     liveness: Liveness,
     sessions: BTreeMap<HostId, Session>,
-    commands: Vec<ToLog>,
+    commands: Vec<SessionCommand>,
     seen: u64,
     /// The cell's time at the newest command of this leadership, and the local time at which that
     /// command was observed.
@@ -59,7 +59,7 @@ impl Default for Sessions {
 }
 
 impl Sessions {
-    pub fn new_reign(
+    pub fn on_leadership_change(
         &mut self,
         leads: bool,
         fleet: &Fleet,
@@ -77,7 +77,7 @@ impl Sessions {
     }
 
     /// Handles a message from a node on session `number`.
-    pub fn hear(
+    pub fn receive(
         &mut self,
         host: HostId,
         number: u64,
@@ -91,13 +91,13 @@ impl Sessions {
                 output.to_nodes.push((host, number, redirect));
                 return;
             }
-            return self.admit(host, number, *facts, fleet, output);
+            return self.open_session(host, number, *facts, fleet, output);
         }
         let Some(session) = self.sessions.get_mut(&host) else { return };
         if session.number != number {
             return;
         }
-        self.liveness.heard(host);
+        self.liveness.record_heartbeat(host);
         match message {
             FromNode::Heartbeat { sequence } if session.registered => {
                 output.to_nodes.push((host, number, FromScheduler::Heard { sequence }));
@@ -119,7 +119,7 @@ impl Sessions {
         }
     }
 
-    fn admit(
+    fn open_session(
         &mut self,
         host: HostId,
         number: u64,
@@ -136,7 +136,7 @@ impl Sessions {
             reporting: false,
         };
         self.sessions.insert(host, session);
-        self.liveness.heard(host);
+        self.liveness.record_heartbeat(host);
         if known && !is_silent(fleet, host) {
             return self.welcome(host, fleet, output);
         }
@@ -207,7 +207,7 @@ impl Sessions {
         self.stamped.is_none_or(|(time, at)| until.0 <= time.0.saturating_add(ms - at))
     }
 
-    pub fn take_commands(&mut self) -> Vec<ToLog> {
+    pub fn take_commands(&mut self) -> Vec<SessionCommand> {
         std::mem::take(&mut self.commands)
     }
 
@@ -216,8 +216,8 @@ impl Sessions {
         &mut self,
         host: HostId,
         number: u64,
-        kept: Option<u64>,
-        done: bool,
+        last_fact: Option<u64>,
+        succeeded: bool,
         fleet: &Fleet,
         output: &mut Output,
     ) {
@@ -225,11 +225,11 @@ impl Sessions {
         if session.number != number {
             return;
         }
-        if !done {
+        if !succeeded {
             self.sessions.remove(&host);
             return;
         }
-        match kept {
+        match last_fact {
             None => self.welcome(host, fleet, output),
             Some(last) => {
                 session.reporting = false;

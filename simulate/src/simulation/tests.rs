@@ -1,6 +1,6 @@
 //! Group simulations pass, are reproducible, and find injected bugs.
 
-use super::many::run_many_of;
+use super::parallel::run_many_of;
 use super::*;
 use berth_model::FeatureLevel;
 use berth_wire::planted::{self, Bug};
@@ -19,15 +19,15 @@ fn simulate(seed: u64) -> SimulationReport {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Paper(Arc<Mutex<Vec<u8>>>);
+pub(super) struct TraceBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl Paper {
+impl TraceBuffer {
     pub fn text(&self) -> String {
         String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
     }
 }
 
-impl std::io::Write for Paper {
+impl std::io::Write for TraceBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().unwrap().write(bytes)
     }
@@ -38,17 +38,17 @@ impl std::io::Write for Paper {
 }
 
 /// Runs one simulation, and returns its report and trace.
-fn told(seed: u64) -> (SimulationReport, String) {
-    let paper = Paper::default();
-    let report = run_group(Options { seed, steps: STEPS }, Trace::to(paper.clone())).unwrap();
-    (report, paper.text())
+fn traced_run(seed: u64) -> (SimulationReport, String) {
+    let buffer = TraceBuffer::default();
+    let report = run_group(Options { seed, steps: STEPS }, Trace::to(buffer.clone())).unwrap();
+    (report, buffer.text())
 }
 
 #[test]
-fn one_seed_is_one_run_to_the_last_byte() {
+fn same_seed_gives_identical_group_trace() {
     // Seed 7 keeps the Raft log in memory, and seed 8 uses raft-engine.
     for seed in [7, 8] {
-        let (first, second) = (told(seed), told(seed));
+        let (first, second) = (traced_run(seed), traced_run(seed));
         assert!(first.1.lines().count() > 1000);
         let differ = first.1.lines().zip(second.1.lines()).find(|(one, other)| one != other);
         assert_eq!(differ, None);
@@ -58,7 +58,7 @@ fn one_seed_is_one_run_to_the_last_byte() {
 }
 
 #[test]
-fn volumes_and_networks_come_and_go_in_storms() {
+fn simulations_exercise_all_volume_and_network_commands() {
     let mut wanted = vec![
         "create_volume",
         "resize_volume",
@@ -70,7 +70,7 @@ fn volumes_and_networks_come_and_go_in_storms() {
         "disconnect_container",
     ];
     for seed in 1..50 {
-        let (_, text) = told(seed);
+        let (_, text) = traced_run(seed);
         wanted.retain(|name| !text.contains(&format!(": {name} done")));
         if wanted.is_empty() {
             return;
@@ -80,7 +80,7 @@ fn volumes_and_networks_come_and_go_in_storms() {
 }
 
 #[test]
-fn most_cells_begin_as_this_build_founds_them() {
+fn most_cells_bootstrap_at_newest_feature_level() {
     let founded = |seed: &u64| {
         let first = &fixture::commands(*seed)[0];
         matches!(first, CommandBody::FoundCell { level, .. } if *level == FeatureLevel::NEWEST)
@@ -92,7 +92,7 @@ fn most_cells_begin_as_this_build_founds_them() {
 }
 
 #[test]
-fn a_cell_is_set_up_after_a_storm_that_was_too_short_for_it() {
+fn cell_setup_completes_after_very_short_fault_phase() {
     // Seed 1 bootstraps as the first release did, and seed 2 as this build does.
     for seed in [1, 2] {
         let report = run(Options { seed, steps: 100 }, Trace::default()).unwrap();
@@ -101,9 +101,9 @@ fn a_cell_is_set_up_after_a_storm_that_was_too_short_for_it() {
 }
 
 #[test]
-fn a_panic_is_a_run_that_failed() {
-    struct Rock;
-    impl std::io::Write for Rock {
+fn panic_is_reported_as_failed_run() {
+    struct PanickingWriter;
+    impl std::io::Write for PanickingWriter {
         fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
             panic!("a rock takes no ink")
         }
@@ -111,7 +111,7 @@ fn a_panic_is_a_run_that_failed() {
             Ok(())
         }
     }
-    let report = run_group(Options { seed: 1, steps: STEPS }, Trace::to(Rock)).unwrap();
+    let report = run_group(Options { seed: 1, steps: STEPS }, Trace::to(PanickingWriter)).unwrap();
     assert_eq!(report.verdict, SimulationVerdict::Fail);
     assert_eq!(report.reason.as_deref(), Some("panicked: a rock takes no ink"));
 }
@@ -129,25 +129,27 @@ pub(super) fn first_seed(long: bool) -> u64 {
 
 /// Runs 128 seeds, or with `BERTH_LONG=1` as many as fit into 18 minutes on all cores.
 #[test]
-fn cells_come_through_every_seed() {
+fn simulated_cells_pass_every_seed() {
     let long = std::env::var_os("BERTH_LONG").is_some();
     let first = first_seed(long);
-    tell(&format!("simulations begin with seed {first}"));
-    let (began, mut seeds, mut steps) = (crate::clock::now(), 0, 0);
+    print_uncaptured(&format!("simulations begin with seed {first}"));
+    let (started, mut seeds, mut steps) = (crate::clock::now(), 0, 0);
     let took = run_many_of(run_group, first..u64::MAX, STEPS, |report| {
         let seed = report.seed;
         assert_eq!(
             report.verdict,
             SimulationVerdict::Pass,
-            "{report:?}\nagain: BERTH_SEED={seed} cargo xtask test cells_come_through\n\
+            "{report:?}\nagain: BERTH_SEED={seed} cargo xtask test simulated_cells_pass\n\
              its trace: cargo run -p berth-simulate --example seed -- {seed} {STEPS} > trace"
         );
         (seeds, steps) = (seeds + 1, steps + report.steps);
-        if long { began.elapsed() < Duration::from_secs(18 * 60) } else { seeds < 128 }
+        if long { started.elapsed() < Duration::from_secs(18 * 60) } else { seeds < 128 }
     });
     let minutes = took.unwrap().as_secs_f64() / 60.0;
     let (pace, millions) = (seeds as f64 / minutes, steps as f64 / minutes * 60.0 / 1e6);
-    tell(&format!("{seeds} seeds, {pace:.0} a minute, {millions:.0} million steps an hour"));
+    print_uncaptured(&format!(
+        "{seeds} seeds, {pace:.0} a minute, {millions:.0} million steps an hour"
+    ));
     assert!(seeds >= 128, "simulations take too long to mean anything");
 }
 
@@ -172,7 +174,7 @@ fn every_planted_bug_is_found() {
         planted::plant(None);
         match found {
             Some(SimulationReport { seed, reason, .. }) => {
-                tell(&format!("{bug:?}: seed {seed}: {}", reason.unwrap_or_default()));
+                print_uncaptured(&format!("{bug:?}: seed {seed}: {}", reason.unwrap_or_default()));
             }
             None => missed.push(bug),
         }
@@ -182,7 +184,7 @@ fn every_planted_bug_is_found() {
 
 /// Writes directly to stderr, bypassing output capture, so that passing tests show their figures
 /// too.
-pub(super) fn tell(line: &str) {
+pub(super) fn print_uncaptured(line: &str) {
     use std::io::Write as _;
     writeln!(std::io::stderr(), "{line}").unwrap();
 }

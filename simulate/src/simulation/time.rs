@@ -38,9 +38,9 @@ impl Clock {
     }
 
     pub fn at(&self, now: Micros) -> Moment {
-        let own = now * self.rate / 1000;
-        let wall_ms = (EPOCH_MS + own / 1000).saturating_add_signed(self.off_ms);
-        Moment { at: self.origin + Duration::from_micros(own), wall_ms }
+        let local = now * self.rate / 1000;
+        let wall_ms = (EPOCH_MS + local / 1000).saturating_add_signed(self.off_ms);
+        Moment { at: self.origin + Duration::from_micros(local), wall_ms }
     }
 
     /// Sets the clock's offset.
@@ -52,7 +52,7 @@ impl Clock {
     }
 
     /// Resets the offset to zero if it is large.
-    pub fn set_right(&mut self, now: Micros) {
+    pub fn correct(&mut self, now: Micros) {
         if !self.is_near() {
             self.set(0, now);
         }
@@ -70,8 +70,8 @@ impl Clock {
 
     /// Returns the earliest true time at which this clock shows `instant` or later.
     pub fn when(&self, instant: Instant) -> Micros {
-        let own = instant.saturating_duration_since(self.origin).as_micros();
-        u64::try_from(own).unwrap_or(u64::MAX / 1000).saturating_mul(1000).div_ceil(self.rate)
+        let local = instant.saturating_duration_since(self.origin).as_micros();
+        u64::try_from(local).unwrap_or(u64::MAX / 1000).saturating_mul(1000).div_ceil(self.rate)
     }
 }
 
@@ -80,11 +80,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_shows_an_instant_when_it_says_so() {
+    fn when_returns_first_true_time_reaching_instant() {
         for rate in [900, 1000, 1111] {
             let clock = Clock::new(crate::clock::now(), rate);
-            for own in [1, 50_000, 1_234_567] {
-                let instant = clock.origin + Duration::from_micros(own);
+            for local in [1, 50_000, 1_234_567] {
+                let instant = clock.origin + Duration::from_micros(local);
                 let when = clock.when(instant);
                 assert!(clock.at(when).at >= instant);
                 assert!(clock.at(when - 1).at < instant);

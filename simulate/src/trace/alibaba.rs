@@ -62,7 +62,7 @@ fn size(row: &Row<'_>, cpu: usize, memory: usize) -> Result<Resources, TraceErro
     let cpus: u32 = row.number(cpu)?;
     let mib: u64 = row.number(memory)?;
     if mib > MEMORY_MIB_MAX {
-        return Err(row.not(memory, "a plausible memory size in MiB"));
+        return Err(row.invalid_value(memory, "a plausible memory size in MiB"));
     }
     Ok(Resources { cpu: MilliCpus(cpus.into()), memory: Bytes::mib(mib) })
 }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn made_up_lines_in_the_format_are_read() {
+    fn synthetic_alibaba_files_are_parsed() {
         let at = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("traces").join(name);
         let nodes = at("alibaba-nodes-made-up.csv");
         let alibaba = Alibaba::read(&nodes, &at("alibaba-pods-made-up.csv")).unwrap();

@@ -85,7 +85,7 @@ impl Request {
         let lives = match row.number::<u8>(6) {
             Ok(0) => Some(least.midpoint(most)),
             Ok(1) => None,
-            _ => return Err(row.not(6, "0 or 1")),
+            _ => return Err(row.invalid_value(6, "0 or 1")),
         };
         Ok(Request {
             arrives: row.number(0)?,
@@ -112,7 +112,7 @@ mod tests {
     use crate::trace::{Trace, generated};
 
     #[test]
-    fn a_trace_reads_as_it_is_written() {
+    fn generated_azure_trace_round_trips() {
         let written = generated::azure(1);
         let Trace::Azure(azure) = written.source.read().unwrap() else { panic!("another kind") };
         assert_eq!(azure.requests.len(), 200);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_comes_once_and_leaves_after_it_came() {
+    fn each_request_arrives_once_and_departs_afterwards() {
         let azure = generated::azure(1).records;
         let events = azure.events();
         let mut here = vec![false; azure.requests.len()];
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_alive_are_those_whose_end_has_not_come() {
+    fn alive_after_excludes_ended_vms() {
         let one = |arrives, lives| Request {
             arrives,
             batch: 0,

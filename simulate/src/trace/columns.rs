@@ -53,12 +53,12 @@ impl Table {
     /// Opens a file and finds its header. `names` lists the required columns.
     pub fn open(path: &Path, names: &[&'static str]) -> Result<Table, TraceError> {
         let unreadable = |source| TraceError::Open { path: path.to_owned(), source };
-        let mut file = File::open(path).and_then(unpacked).map_err(unreadable)?;
+        let mut file = File::open(path).and_then(decoded).map_err(unreadable)?;
         let mut head = Vec::new();
         file.by_ref().take(HEAD_BYTES).read_to_end(&mut head).map_err(unreadable)?;
         let header = find_header(path, &head, names)?;
-        let whole: Box<dyn Read> = Box::new(Cursor::new(head).chain(file));
-        Ok(Table { path: path.to_owned(), reader: reader(header.delimiter, whole), header })
+        let input: Box<dyn Read> = Box::new(Cursor::new(head).chain(file));
+        Ok(Table { path: path.to_owned(), reader: reader(header.delimiter, input), header })
     }
 
     /// Maps every row with `read`. A file without rows is an error.
@@ -77,9 +77,9 @@ impl Table {
                 continue;
             }
             if width > header.width || record.len() < header.width {
-                let trouble =
+                let problem =
                     format!("it has {} fields, but the header has {}", record.len(), header.width);
-                return Err(TraceError::Line { path, line, trouble });
+                return Err(TraceError::Line { path, line, trouble: problem });
             }
             let record = StringRecord::from_byte_record_lossy(record);
             rows.push(read(Row { path: &path, header: &header, record: &record, line })?);
@@ -153,7 +153,7 @@ impl Row<'_> {
             self.text(column).parse().ok().or_else(|| decimal().map(|number| number as u64));
         let whole = whole.and_then(|whole| T::try_from(whole).ok());
         whole.ok_or_else(|| {
-            self.not(column, "a whole number in range, without thousands separators")
+            self.invalid_value(column, "a whole number in range, without thousands separators")
         })
     }
 
@@ -170,7 +170,8 @@ impl Row<'_> {
     /// Parses an amount of GiB, which may have decimals.
     pub fn gib(&self, column: usize) -> Result<Bytes, TraceError> {
         let amount = self.decimal(column).filter(|amount| (0.0..=GIB_MAX).contains(amount));
-        let amount = amount.ok_or_else(|| self.not(column, "an amount of GiB up to a million"))?;
+        let amount =
+            amount.ok_or_else(|| self.invalid_value(column, "an amount of GiB up to a million"))?;
         Ok(Bytes((amount * (1_u64 << 30) as f64).round() as u64))
     }
 
@@ -180,7 +181,7 @@ impl Row<'_> {
     }
 
     /// Returns an error stating that the column's value is not `wanted`.
-    pub fn not(&self, column: usize, wanted: &'static str) -> TraceError {
+    pub fn invalid_value(&self, column: usize, wanted: &'static str) -> TraceError {
         TraceError::Value {
             path: self.path.to_owned(),
             line: self.line,
@@ -191,11 +192,11 @@ impl Row<'_> {
     }
 }
 
-fn unpacked(file: File) -> std::io::Result<Box<dyn Read>> {
+fn decoded(file: File) -> std::io::Result<Box<dyn Read>> {
     let mut file = BufReader::new(file);
-    let packed = file.fill_buf()?.starts_with(&GZIP);
+    let is_gzip = file.fill_buf()?.starts_with(&GZIP);
     let mut file: Box<dyn BufRead> =
-        if packed { Box::new(BufReader::new(MultiGzDecoder::new(file))) } else { Box::new(file) };
+        if is_gzip { Box::new(BufReader::new(MultiGzDecoder::new(file))) } else { Box::new(file) };
     let unit = match file.fill_buf()? {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn files_as_spreadsheets_save_them_give_the_same_rows() {
+    fn spreadsheet_export_formats_give_same_rows() {
         let utf16 = "\u{feff}cpu\tram\tgroup\r\n2\t1.5\t7\r\n".encode_utf16();
         for file in [
             utf16.flat_map(u16::to_le_bytes).collect(),
@@ -246,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ambiguous_number_is_refused() {
+    fn ambiguous_number_is_rejected() {
         for row in ["1.000;1;", "1,000;1;", "1.5;1;", "1;1,024;"] {
             let outcome = check(&format!("cpu;ram;group\n{row}\n"));
             assert!(matches!(outcome, Err(TraceError::Value { .. })), "{row}");
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_line_and_column() {
+    fn errors_name_line_and_column() {
         for end in ["\n", "\r\n", "\r"] {
             let text =
                 check(&["cpu,ram,group", "1,1,", "1,lots,"].join(end)).unwrap_err().to_string();
@@ -274,11 +275,11 @@ mod tests {
     }
 
     #[test]
-    fn a_packed_file_is_read_like_a_plain_one() {
+    fn gzip_file_is_read_transparently() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        let mut packer = flate2::write::GzEncoder::new(&mut file, flate2::Compression::fast());
-        packer.write_all(b"cpu\n3\n").unwrap();
-        packer.finish().unwrap();
+        let mut encoder = flate2::write::GzEncoder::new(&mut file, flate2::Compression::fast());
+        encoder.write_all(b"cpu\n3\n").unwrap();
+        encoder.finish().unwrap();
         let table = Table::open(file.path(), &["cpu"]).unwrap();
         assert_eq!(table.rows(|row| row.number::<u8>(0)).unwrap(), [3]);
     }

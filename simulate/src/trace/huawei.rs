@@ -71,7 +71,7 @@ impl Host {
     fn read(row: &Row<'_>, racks: &BTreeMap<String, String>) -> Result<Host, TraceError> {
         let id = row.number(0)?;
         let rack = racks.get(&format!("host-{id}"));
-        let rack = rack.ok_or_else(|| row.not(0, "a host listed in the racks file"))?;
+        let rack = rack.ok_or_else(|| row.invalid_value(0, "a host listed in the racks file"))?;
         let node = |cores, memory| -> Result<Resources, TraceError> {
             let cores: u32 = row.number(cores)?;
             Ok(Resources { cpu: MilliCpus::whole(cores.into()), memory: row.gib(memory)? })
@@ -98,18 +98,18 @@ impl Request {
         let cpus: u32 = row.number(0)?;
         let numa = match row.number(2)? {
             numa @ 1..=2 => numa,
-            _ => return Err(row.not(2, "1 or 2")),
+            _ => return Err(row.invalid_value(2, "1 or 2")),
         };
-        let group = || row.label(4)?.ok_or_else(|| row.not(4, "a group"));
+        let group = || row.label(4)?.ok_or_else(|| row.invalid_value(4, "a group"));
         let rule = match row.text(3) {
             "" => None,
             "affinity" => Some(Grouped::Affinity { group: group()? }),
             "anti-affinity" => Some(Grouped::AntiAffinity { group: group()? }),
             "fault_domain" => {
-                let domain = row.label(5)?.ok_or_else(|| row.not(5, "a domain"))?;
+                let domain = row.label(5)?.ok_or_else(|| row.invalid_value(5, "a domain"))?;
                 Some(Grouped::FaultDomain { group: group()?, domain })
             }
-            _ => return Err(row.not(3, "affinity, anti-affinity, fault_domain or empty")),
+            _ => return Err(row.invalid_value(3, "affinity, anti-affinity, fault_domain or empty")),
         };
         let size = Resources { cpu: MilliCpus::whole(cpus.into()), memory: row.gib(1)? };
         Ok(Request { size, numa, rule })
@@ -126,7 +126,7 @@ mod tests {
     use crate::trace::{Trace, generated};
 
     #[test]
-    fn a_trace_reads_as_it_is_written() {
+    fn generated_huawei_trace_round_trips() {
         let written = generated::huawei(1);
         let Trace::Huawei(huawei) = written.source.read().unwrap() else { panic!("another kind") };
         assert_eq!((huawei.hosts.len(), huawei.requests.len()), (60, 200));

@@ -70,11 +70,11 @@ impl FromStr for Source {
     type Err = TraceError;
 
     fn from_str(text: &str) -> Result<Self, TraceError> {
-        let wrong = || TraceError::Source(text.to_owned());
-        let (kind, files) = text.split_once(':').ok_or_else(wrong)?;
+        let invalid = || TraceError::Source(text.to_owned());
+        let (kind, files) = text.split_once(':').ok_or_else(invalid)?;
         let files: Vec<PathBuf> = files.split(',').map(PathBuf::from).collect();
         if files.iter().any(|file| file.as_os_str().is_empty()) {
-            return Err(wrong());
+            return Err(invalid());
         }
         match (kind, files.as_slice()) {
             ("azure", [file]) => Ok(Source::Azure(file.clone())),
@@ -86,7 +86,7 @@ impl FromStr for Source {
             ("alibaba", [nodes, pods]) => {
                 Ok(Source::Alibaba { nodes: nodes.clone(), pods: pods.clone() })
             }
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 }
@@ -136,14 +136,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_is_a_kind_and_its_files() {
+    fn source_parses_kind_and_file_list() {
         assert_eq!("azure:a.csv".parse::<Source>().unwrap(), Source::Azure("a.csv".into()));
         let huawei = Source::Huawei { hosts: "h".into(), racks: "r".into(), requests: "q".into() };
         assert_eq!("huawei:h,r,q".parse::<Source>().unwrap(), huawei);
         let alibaba = Source::Alibaba { nodes: "n".into(), pods: "p.gz".into() };
         assert_eq!("alibaba:n,p.gz".parse::<Source>().unwrap(), alibaba);
-        for wrong in ["", "azure", "azure:", "azure:a,b", "huawei:a,b", "alibaba:a,", "google:a"] {
-            assert!(wrong.parse::<Source>().is_err(), "{wrong}");
+        for invalid in ["", "azure", "azure:", "azure:a,b", "huawei:a,b", "alibaba:a,", "google:a"]
+        {
+            assert!(invalid.parse::<Source>().is_err(), "{invalid}");
         }
     }
 }

@@ -12,7 +12,7 @@ use berth_tests::docker::{self, Docker, Outcome, finish};
 use berth_tests::wait;
 use serde_json::{Value, json};
 
-use super::LIMIT;
+use super::TIMEOUT;
 
 /// A client whose output goes to a file.
 pub struct Reader {
@@ -50,9 +50,9 @@ impl Reader {
     }
 
     pub fn await_line(&self, line: &str) {
-        wait::until(LIMIT, &format!("the container says `{line}`"), || {
+        wait::until(TIMEOUT, &format!("the container says `{line}`"), || {
             let text = fs::read_to_string(&self.file).map_err(|error| error.to_string())?;
-            if text.lines().any(|said| said == line) { Ok(()) } else { Err(text) }
+            if text.lines().any(|output_line| output_line == line) { Ok(()) } else { Err(text) }
         });
     }
 
@@ -60,7 +60,7 @@ impl Reader {
     /// output.
     pub fn finish(self) -> String {
         finish(self.client, "a client that reads output");
-        fs::read_to_string(&self.file).expect("what the client wrote")
+        fs::read_to_string(&self.file).expect("the client's output file")
     }
 }
 
@@ -73,44 +73,46 @@ impl Echo {
         command.stdin(Stdio::piped()).stdout(out).stderr(err);
         let mut client = command.spawn().expect("the `docker` client is on PATH");
         let mut input = client.stdin.take().expect("stdin is piped");
-        let (wanted, is_wanted) = mpsc::channel();
+        let (keep_running, stop_signal) = mpsc::channel();
         let writer = std::thread::spawn(move || {
-            let mut said = String::new();
-            for number in (0_u64..).take_while(|_| is_wanted.try_recv() == Err(TryRecvError::Empty))
+            let mut sent = String::new();
+            for number in
+                (0_u64..).take_while(|_| stop_signal.try_recv() == Err(TryRecvError::Empty))
             {
                 let line = format!("line {number}\n");
                 input.write_all(line.as_bytes()).expect("the exec is attached");
-                said += &line;
+                sent += &line;
                 wait::pause();
             }
-            said
+            sent
         });
-        Echo { client, files, writer: (wanted, writer) }
+        Echo { client, files, writer: (keep_running, writer) }
     }
 
     pub fn await_more(&self) {
         let length = || fs::metadata(&self.files[0]).expect("a file").len();
         let before = length();
-        wait::until(LIMIT, "the exec says more", || {
-            if length() > before { Ok(()) } else { Err(self.last_words()) }
+        wait::until(TIMEOUT, "the exec says more", || {
+            if length() > before { Ok(()) } else { Err(self.last_stderr_line()) }
         });
     }
 
     pub fn finish(self) {
-        let last_words = self.last_words();
-        let (wanted, writer) = self.writer;
-        drop(wanted);
-        let said = writer.join().expect("the exec takes all");
-        assert_eq!(finish(self.client, "an attached exec").code, Some(7), "{last_words}");
+        let last_stderr_line = self.last_stderr_line();
+        let (keep_running, writer) = self.writer;
+        drop(keep_running);
+        let sent = writer.join().expect("the exec accepts all input");
+        assert_eq!(finish(self.client, "an attached exec").code, Some(7), "{last_stderr_line}");
         for file in self.files {
-            let heard = fs::read_to_string(&file).expect("what the client wrote");
-            let differs = heard.lines().zip(said.lines()).find(|(heard, said)| heard != said);
-            assert_eq!((differs, heard.len()), (None, said.len()), "{}", file.display());
+            let received = fs::read_to_string(&file).expect("the client's output file");
+            let differs =
+                received.lines().zip(sent.lines()).find(|(received, sent)| received != sent);
+            assert_eq!((differs, received.len()), (None, sent.len()), "{}", file.display());
         }
-        eprintln!("through an exec: {} lines", said.lines().count());
+        eprintln!("through an exec: {} lines", sent.lines().count());
     }
 
-    fn last_words(&self) -> String {
+    fn last_stderr_line(&self) -> String {
         let text = fs::read_to_string(&self.files[1]).unwrap_or_default();
         text.lines().last().unwrap_or_default().to_owned()
     }
@@ -128,17 +130,17 @@ impl Terminal {
         Terminal { url }
     }
 
-    pub fn resize_and_await_its_end(self) {
+    pub fn resize_and_await_exit(self) {
         let inspect = || {
-            let shown =
-                berth_tests::cell::fetch(&format!("{}/json", self.url)).expect("it is known");
-            serde_json::from_str::<Value>(&shown).expect("JSON")
+            let view =
+                berth_tests::cell::fetch(&format!("{}/json", self.url)).expect("the exec exists");
+            serde_json::from_str::<Value>(&view).expect("JSON")
         };
         assert_eq!(inspect()["Running"], true);
         post(&format!("{}/resize?h=33&w=101", self.url), &json!({}));
-        wait::until(LIMIT, "it sees its size and ends", || match inspect() {
-            shown if shown["ExitCode"] == 9 => Ok(()),
-            shown => Err(shown.to_string()),
+        wait::until(TIMEOUT, "it sees its size and ends", || match inspect() {
+            view if view["ExitCode"] == 9 => Ok(()),
+            view => Err(view.to_string()),
         });
     }
 }
@@ -172,33 +174,33 @@ impl Download {
 
 /// Runs short execs in a loop during `work`. Each must return its output and exit code, even while
 /// the container migrates.
-pub fn while_execs_come_and_go(docker: &Docker, container: &str, work: impl FnOnce()) {
-    let (wanted, is_wanted) = mpsc::channel::<()>();
+pub fn with_concurrent_execs(docker: &Docker, container: &str, work: impl FnOnce()) {
+    let (keep_running, stop_signal) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            while is_wanted.try_recv() == Err(TryRecvError::Empty) {
+            while stop_signal.try_recv() == Err(TryRecvError::Empty) {
                 let outcome = docker.run(&["exec", container, "sh", "-c", "echo short; exit 3"]);
                 assert_eq!((outcome.code, &*outcome.stdout), (Some(3), "short\n"), "{outcome:?}");
             }
         });
         work();
-        drop(wanted);
+        drop(keep_running);
     });
 }
 
 /// Starts a `docker cp` into the container that has received only the start of an archive and waits
 /// for the rest.
-pub fn begin_to_copy(docker: &Docker, container: &str) -> Child {
+pub fn start_upload(docker: &Docker, container: &str) -> Child {
     docker.ok(&["exec", container, "mkdir", "/copied"]);
     let mut command = docker.command(&["cp", "-", &format!("{container}:/copied")]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut client = command.spawn().expect("the `docker` client is on PATH");
     let archive = File::open(Cell::image_archive("redis")).expect("an archive");
     let input = client.stdin.as_mut().expect("stdin is piped");
-    std::io::copy(&mut archive.take(1 << 20), input).expect("it is taken");
-    wait::until(LIMIT, "the copy has begun", || {
-        let there = docker.ok(&["exec", container, "ls", "-A", "/copied"]);
-        if there.is_empty() { Err("nothing is there".to_owned()) } else { Ok(()) }
+    std::io::copy(&mut archive.take(1 << 20), input).expect("docker cp accepts the data");
+    wait::until(TIMEOUT, "the copy has begun", || {
+        let listing = docker.ok(&["exec", container, "ls", "-A", "/copied"]);
+        if listing.is_empty() { Err("nothing is there".to_owned()) } else { Ok(()) }
     });
     client
 }

@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 use super::TENANTS;
 use super::user::User;
 
-const LIMIT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const ID_DIGITS: usize = 64;
 const NONE: Value = Value::Null;
 
 /// Polls until both APIs agree. A difference can be transient, because restarts and failovers
 /// happen between requests.
 pub fn await_agreement(user: &mut User<'_>) {
-    wait::until(LIMIT, "both APIs agree", || {
+    wait::until(TIMEOUT, "both APIs agree", || {
         compare_containers(user)?;
         let docker = user.docker("GET /volumes", NONE).ok()?;
         same(
@@ -74,7 +74,7 @@ fn compare_containers(user: &User<'_>) -> Result<(), String> {
 
 /// Deletes all of the tenant's objects through the tenant's own APIs.
 pub fn delete_everything(user: &mut User<'_>) {
-    wait::until(LIMIT, "the tenant has deleted everything", || {
+    wait::until(TIMEOUT, "the tenant has deleted everything", || {
         let mut refusals = Vec::new();
         let mut delete = |response: super::user::Response| refusals.push(response.ok().err());
         for path in ["/rules", "/placements"] {
@@ -102,7 +102,7 @@ pub fn delete_everything(user: &mut User<'_>) {
 }
 
 pub fn await_nothing_left(operator: &User<'_>) {
-    wait::until(LIMIT, "no object and no allocation is left", || {
+    wait::until(TIMEOUT, "no object and no allocation is left", || {
         for path in ["/container-vms", "/placements", "/rules", "/volumes", "/images"] {
             same(operator.list(path)?, Vec::new())?;
         }
@@ -123,7 +123,7 @@ pub fn await_nothing_left(operator: &User<'_>) {
     });
     leftovers::await_none(operator.cell);
     let description = operator.cell.description();
-    wait::until(LIMIT, "no image and no run directory is left", || {
+    wait::until(TIMEOUT, "no image and no run directory is left", || {
         let stores =
             array(&description["datastores"]).iter().map(|it| Path::new(text(&it["path"])));
         let runs = array(&description["hosts"]).iter().map(|it| Path::new(text(&it["run"])));

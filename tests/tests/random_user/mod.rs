@@ -28,7 +28,7 @@ const DATASTORES: [&str; 4] = ["shared", "shared-west", "h1-local", "h2-local"];
 const TENANTS: [&str; 3] = ["red", "green", "blue"];
 
 #[test]
-fn random_requests_and_faults_leave_both_apis_in_agreement_and_nothing_behind() {
+fn random_requests_and_faults_keep_apis_consistent_and_leak_nothing() {
     let _claims = Claims::begin();
     let seed = match std::env::var("BERTH_SEED") {
         Ok(seed) => seed.parse().expect("BERTH_SEED is a number"),
@@ -58,7 +58,7 @@ fn random_requests_and_faults_leave_both_apis_in_agreement_and_nothing_behind() 
         all.partition(|name| users.iter().any(|user| user.succeeded.contains(name)));
     assert!(succeeded.len() > 2 * others.len(), "these actions never succeeded: {others:?}");
 
-    claim("nothing is left after the deletion of everything");
+    claim("deleting all objects leaves no allocation or file");
     let operator = &mut users.pop().expect("the operator");
     operator::end_faults(operator);
     users[..TENANTS.len()].iter_mut().for_each(checks::delete_everything);

@@ -68,8 +68,8 @@ pub fn end_faults(operator: &mut User<'_>) {
             .try_for_each(|it| operator.cli(&format!("cluster undrain {it}")).map(drop))?;
         HOSTS.iter().try_for_each(|it| operator.cli(&format!("host undrain {it}")).map(drop))?;
         let hosts = operator.list("/hosts")?;
-        let unwell = hosts.iter().find(|host| host["condition"] != "connected");
-        unwell.map_or(Ok(()), |host| Err(host.to_string()))
+        let disconnected = hosts.iter().find(|host| host["condition"] != "connected");
+        disconnected.map_or(Ok(()), |host| Err(host.to_string()))
     });
 }
 

@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::tenant::Tenant;
 
 /// A request that takes longer than this counts as hung.
-const HANG: Duration = Duration::from_secs(150);
+const HANG_TIMEOUT: Duration = Duration::from_secs(150);
 /// Number of polling intervals to sleep between actions, to leave CPU time for concurrent tests.
 const PAUSES: u32 = 4;
 
@@ -105,10 +105,13 @@ impl<'a> User<'a> {
         let mut command = Command::new(from_environment("BERTH_BIN"));
         command.args(line.split_whitespace()).env("BERTH_API", self.cell.api(self.replica));
         command.envs(self.tenant.map(|tenant| ("BERTH_TOKEN", &tenant.token)));
-        let outcome = finish_within(spawn(command), &format!("berth {line}"), HANG);
+        let outcome = finish_within(spawn(command), &format!("berth {line}"), HANG_TIMEOUT);
         // Exit code 2 is a usage error, which would be a bug in this test.
-        let is_orderly = matches!(outcome.code, Some(0 | 1));
-        assert!(is_orderly && !outcome.stderr.contains("internal"), "berth {line}: {outcome:?}");
+        let is_expected_code = matches!(outcome.code, Some(0 | 1));
+        assert!(
+            is_expected_code && !outcome.stderr.contains("internal"),
+            "berth {line}: {outcome:?}"
+        );
         if outcome.code == Some(0) { Ok(outcome.stdout) } else { Err(outcome.stderr) }
     }
 
@@ -124,7 +127,7 @@ impl<'a> User<'a> {
         }
         curl.arg(format!("{base}{path}"));
         let what = format!("{request} {body}");
-        let output = finish_within(spawn(curl), &what, HANG).stdout;
+        let output = finish_within(spawn(curl), &what, HANG_TIMEOUT).stdout;
         let (text, status) = output.rsplit_once('\n').expect("curl prints the status");
         assert_ne!(status, "500", "{what}: {text}");
         let body = serde_json::from_str(text).unwrap_or_else(|_| text.into());

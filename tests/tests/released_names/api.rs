@@ -12,10 +12,10 @@ use super::simulated_cell;
 const KIND: &str = "api";
 
 #[test]
-fn no_route_parameter_or_field_is_gone() {
+fn released_api_routes_parameters_and_fields_still_exist() {
     let cell = simulated_cell("rn-api", 29300);
     let text = fetch(&format!("{}/v1/openapi.json", cell.api(1))).expect("the OpenAPI document");
-    let mut document: Value = serde_json::from_str(&text).expect("it is JSON");
+    let mut document: Value = serde_json::from_str(&text).expect("the document is JSON");
     let before = listed(&document);
     list::record(KIND, &before);
     let released = list::released(KIND);
@@ -25,15 +25,15 @@ fn no_route_parameter_or_field_is_gone() {
     let fields = document["components"]["schemas"]["HostView"]["properties"].as_object_mut();
     fields.and_then(|fields| fields.remove("state_since_ms")).expect("hosts have this field");
     let after = listed(&document);
-    let gone = list::check(&released, |item| after.contains(item)).expect_err("a field is gone");
+    let missing = list::check(&released, |item| after.contains(item)).expect_err("a field is gone");
     assert!(
-        gone.contains("PATCH /v1/hosts/{host} response") && gone.contains("state_since_ms"),
-        "{gone}"
+        missing.contains("PATCH /v1/hosts/{host} response") && missing.contains("state_since_ms"),
+        "{missing}"
     );
 }
 
 fn listed(document: &Value) -> Items {
-    let mut walk = Walk { document, open: Vec::new(), items: Items::new() };
+    let mut walk = Walk { document, ref_stack: Vec::new(), items: Items::new() };
     for (path, operations) in entries(&document["paths"]) {
         for (method, operation) in entries(operations).filter(|(_, o)| o["responses"].is_object()) {
             let method = method.to_uppercase();
@@ -47,7 +47,7 @@ fn listed(document: &Value) -> Items {
 struct Walk<'a> {
     document: &'a Value,
     /// The stack of `$ref`s being followed, which stops the recursion in self-referential schemas.
-    open: Vec<&'a str>,
+    ref_stack: Vec<&'a str>,
     items: Items,
 }
 
@@ -75,10 +75,10 @@ impl<'a> Walk<'a> {
 
     /// Adds `path.field` for each field, and `path=value` for each enumerated value.
     fn schema(&mut self, scope: &str, path: &str, schema: &'a Value) {
-        if let Some(reference) = schema["$ref"].as_str().filter(|r| !self.open.contains(r)) {
-            self.open.push(reference);
+        if let Some(reference) = schema["$ref"].as_str().filter(|r| !self.ref_stack.contains(r)) {
+            self.ref_stack.push(reference);
             self.schema(scope, path, self.resolve(schema));
-            self.open.pop();
+            self.ref_stack.pop();
         }
         for value in elements(&schema["enum"]).chain(schema.get("const")) {
             self.items.insert(item(scope, &format!("{path}={}", text(value))));

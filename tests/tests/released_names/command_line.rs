@@ -9,7 +9,7 @@ use super::list::{self, Item, Items, item};
 const KIND: &str = "command-line";
 
 #[test]
-fn no_subcommand_flag_or_value_is_gone() {
+fn released_subcommands_flags_and_values_still_exist() {
     let listed = listed("berth");
     list::record(KIND, &listed);
     let absent = [

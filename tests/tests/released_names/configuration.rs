@@ -17,7 +17,7 @@ const ROLES: [&str; 4] = ["scheduler", "node", "keeper", "switch"];
 const ABSENT: &str = "absent = [{ key = [] }]";
 
 #[test]
-fn no_configuration_key_is_gone() {
+fn released_configuration_keys_are_still_accepted() {
     if let Some(release) = list::recording() {
         record(&release.join("config"));
     }
@@ -33,10 +33,10 @@ fn no_configuration_key_is_gone() {
 }
 
 fn assert_kept(role: &str, file: &Path) {
-    let shown = file.display();
-    let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{shown}: {error}"));
+    let path = file.display();
+    let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{path}: {error}"));
     if let Err(refusal) = check(role, &text) {
-        panic!("{shown} is refused; keep its keys, as aliases if need be:\n{refusal}");
+        panic!("{path} is refused; keep its keys, as aliases if need be:\n{refusal}");
     }
     // Acceptance proves something only if every table rejects unknown keys, so check that too.
     let lines: Vec<&str> = text.lines().collect();
@@ -44,13 +44,13 @@ fn assert_kept(role: &str, file: &Path) {
     for at in [0].into_iter().chain(headers) {
         let changed = [&lines[..at], &[ABSENT], &lines[at..]].concat().join("\n");
         let refused = check(role, &changed).is_err_and(|refusal| refusal.contains("absent"));
-        assert!(refused, "{shown}: an unknown key after line {at} is not refused");
+        assert!(refused, "{path}: an unknown key after line {at} is not refused");
     }
 }
 
 fn check(role: &str, text: &str) -> Result<(), String> {
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    fs::write(&file, text).expect("it can be written");
+    fs::write(&file, text).expect("the file is writable");
     let path = file.path().to_str().expect("a text path");
     let outcome = berth(&["config", "check", "--role", role, path]);
     if outcome.code == Some(0) { Ok(()) } else { Err(outcome.stderr) }
@@ -65,6 +65,6 @@ fn record(directory: &Path) {
         let lines: Vec<&str> = lines.map(|line| line.trim_start_matches('#')).collect();
         let file = directory.join(format!("{role}.toml"));
         assert!(!file.exists(), "{} is recorded already", file.display());
-        fs::write(file, format!("{}\n", lines.join("\n").trim())).expect("it can be written");
+        fs::write(file, format!("{}\n", lines.join("\n").trim())).expect("the file is writable");
     }
 }

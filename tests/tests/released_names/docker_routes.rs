@@ -9,7 +9,7 @@ use super::simulated_cell;
 const KIND: &str = "docker-routes";
 
 #[test]
-fn no_docker_route_is_gone() {
+fn released_docker_routes_are_still_served() {
     let cell = simulated_cell("rn-docker", 29400);
     let host = cell.docker(1).host;
     let is_served = |route: &Item| is_served(host.trim_start_matches("tcp://"), route);
@@ -31,7 +31,7 @@ fn is_served(address: &str, (path, method): &Item) -> bool {
     );
     stream.write_all(request.as_bytes()).expect("a request can be sent");
     let mut status = String::new();
-    BufReader::new(stream).read_line(&mut status).expect("it is answered");
+    BufReader::new(stream).read_line(&mut status).expect("the server sends a status line");
     match status.split(' ').nth(1) {
         Some("401") => true,
         Some("404" | "501") => false,

@@ -12,7 +12,7 @@ use super::simulated_cell;
 const EMPTY_TAR: [u8; 1024] = [0; 1024];
 
 #[test]
-fn no_label_or_label_value_is_gone() {
+fn released_labels_and_values_are_still_honoured() {
     let cell = simulated_cell("rn-labels", 29600);
     let docker = cell.docker(1);
     docker.run_with_input(&["import", "-", "empty"], Some(&EMPTY_TAR)).expect_success("import");

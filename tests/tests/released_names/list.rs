@@ -67,18 +67,18 @@ pub fn hidden(kind: &str) -> Items {
 
 /// Returns an error that lists the released items that are missing.
 pub fn check(released: &Items, is_present: impl Fn(&Item) -> bool) -> Result<(), String> {
-    let gone: Items = released.iter().filter(|item| !is_present(item)).cloned().collect();
-    if gone.is_empty() {
+    let missing: Items = released.iter().filter(|item| !is_present(item)).cloned().collect();
+    if missing.is_empty() {
         return Ok(());
     }
-    Err(format!("released names are gone; keep them, as aliases if need be:\n{}", format(&gone)))
+    Err(format!("released names are gone; keep them, as aliases if need be:\n{}", format(&missing)))
 }
 
 /// Asserts that every item of `released` is present. As a control, also asserts that `is_present`
 /// rejects each item of `absent`, which no release had.
 pub fn assert_kept(released: &Items, absent: &[(&str, &str)], is_present: impl Fn(&Item) -> bool) {
-    if let Err(gone) = check(released, &is_present) {
-        panic!("{gone}");
+    if let Err(missing) = check(released, &is_present) {
+        panic!("{missing}");
     }
     for (scope, name) in absent {
         assert!(!is_present(&item(scope, name)), "`{scope}` `{name}` counts as present");
@@ -125,7 +125,7 @@ fn wrap(names: &[&str]) -> String {
 }
 
 #[test]
-fn a_list_is_read_as_it_was_written() {
+fn list_format_round_trips() {
     let mut items: Items = (0..99).map(|number| item("a b", &format!("name-{number}"))).collect();
     items.extend([item("a b", "shared"), item("c", "shared"), item("c", "own")]);
     assert_eq!(parse(&format(&items)), items);
@@ -133,8 +133,8 @@ fn a_list_is_read_as_it_was_written() {
 
 #[test]
 #[should_panic(expected = "as aliases if need be:\nberth stop\n    --force\n")]
-fn a_name_that_is_gone_from_one_scope_fails_the_test() {
+fn name_missing_from_one_scope_fails_check() {
     let released = parse("berth delete\nberth stop\n    --api --force\n");
-    let today = parse("berth delete\n    --api --force\n\nberth stop\n    --api --new\n");
-    assert_kept(&released, &[], |item| today.contains(item));
+    let current = parse("berth delete\n    --api --force\n\nberth stop\n    --api --new\n");
+    assert_kept(&released, &[], |item| current.contains(item));
 }

@@ -20,7 +20,7 @@ const KIND: &str = "metrics";
 const REGISTERED: &str = "registered";
 
 #[test]
-fn no_metric_or_metric_label_is_gone() {
+fn released_metrics_and_labels_still_exist() {
     let cell = simulated_cell("rn-metrics", 29500);
     let targets = Targets::of(&cell);
     if list::recording().is_some() {

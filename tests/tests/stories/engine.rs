@@ -10,16 +10,16 @@ use berth_tests::wait;
 
 pub fn story(cell: &Cell) {
     let docker = cell.docker(1);
-    independently(|| the_kernel_obeys(&docker));
-    independently(|| an_init_reaps(&docker));
-    independently(|| health_is_checked(&docker));
-    independently(|| what_runs_is_updated(&docker));
-    independently(|| policies_hold(&docker, cell));
-    independently(|| files_of_stopped_ones_are_there(&docker));
+    independently(|| check_kernel_options(&docker));
+    independently(|| check_init(&docker));
+    independently(|| check_health(&docker));
+    independently(|| check_update(&docker));
+    independently(|| check_restart_policies(&docker, cell));
+    independently(|| check_stopped_container_files(&docker));
 }
 
-fn the_kernel_obeys(docker: &Docker) {
-    claim("capabilities, limits, settings and mounts are those that were asked for");
+fn check_kernel_options(docker: &Docker) {
+    claim("the requested capabilities, limits, sysctls and mounts are applied");
     let script = "grep -E 'CapEff|NoNewPrivs' /proc/self/status; ulimit -n; cat /proc/sys/net/core/somaxconn; \
                   cat /proc/self/oom_score_adj; id -G; cat /sys/fs/cgroup/pids.max; touch /x; \
                   df -k /scratch | tail -1; cat /sys/fs/cgroup/cpuset.cpus; grep options /etc/resolv.conf; \
@@ -74,22 +74,20 @@ fn the_kernel_obeys(docker: &Docker) {
     }
     assert!(outcome.stderr.contains("Read-only file system"), "{outcome:?}");
 
-    claim("a setting that the kernel does not have is refused with its name");
+    claim("an unknown sysctl is refused, and the error names it");
     let outcome = docker.run(&["run", "--rm", "--sysctl", "net.no.such=1", "busybox", "true"]);
     assert_eq!(outcome.code, Some(127), "the client takes the text for a missing program");
     assert!(outcome.stderr.contains("net.no.such"), "{outcome:?}");
 }
 
-fn an_init_reaps(docker: &Docker) {
-    claim(
-        "--init is process 1, passes the container's stop signal on and reaps what is left behind",
-    );
+fn check_init(docker: &Docker) {
+    claim("--init runs as PID 1, forwards the stop signal and reaps orphaned processes");
     let script = "trap 'exit 7' USR1; (sleep 0.1 &); echo set; while :; do sleep 0.2; done";
     let run = ["run", "-d", "--init", "--stop-signal", "USR1", "--name", "init", "busybox"];
     docker.ok(&[&run[..], &["sh", "-c", script]].concat());
     wait::until(Duration::from_secs(30), "its trap is set", || {
-        let said = docker.ok(&["logs", "init"]);
-        if said == "set" { Ok(()) } else { Err(said) }
+        let logs = docker.ok(&["logs", "init"]);
+        if logs == "set" { Ok(()) } else { Err(logs) }
     });
     wait::until(Duration::from_secs(30), "nothing is left unreaped", || {
         let states = docker.ok(&["top", "init", "-o", "pid,stat,args"]);
@@ -102,8 +100,8 @@ fn an_init_reaps(docker: &Docker) {
     docker.ok(&["rm", "init"]);
 }
 
-fn health_is_checked(docker: &Docker) {
-    claim("a health check follows the container's state, and keeps what it said");
+fn check_health(docker: &Docker) {
+    claim("the health status follows the check's result, and the check's output is logged");
     docker.ok(&[
         "run",
         "-d",
@@ -119,15 +117,15 @@ fn health_is_checked(docker: &Docker) {
         "sleep",
         "1000",
     ]);
-    let becomes = |wanted: &str| {
+    let await_health = |wanted: &str| {
         wait::until(Duration::from_secs(60), wanted, || {
             let health = docker.ok(&["inspect", "-f", "{{.State.Health.Status}}", "well"]);
             if health == wanted { Ok(()) } else { Err(health) }
         });
     };
-    becomes("unhealthy");
+    await_health("unhealthy");
     docker.ok(&["exec", "well", "touch", "/tmp/ok"]);
-    becomes("healthy");
+    await_health("healthy");
     let log =
         docker.ok(&["inspect", "-f", "{{range .State.Health.Log}}{{.Output}}{{end}}", "well"]);
     assert!(log.contains("looked"), "{log}");
@@ -138,26 +136,26 @@ fn health_is_checked(docker: &Docker) {
     });
 }
 
-fn what_runs_is_updated(docker: &Docker) {
-    claim("docker update changes limits of what runs, as far as its machine goes");
+fn check_update(docker: &Docker) {
+    claim("docker update changes a running container's limits, up to the size of its VM");
     docker.ok(&["update", "--pids-limit", "33", "--cpus", "0.5", "well"]);
     wait::until(Duration::from_secs(30), "the guest has its new limits", || {
-        let seen = docker.ok(&[
+        let limits = docker.ok(&[
             "exec",
             "well",
             "cat",
             "/sys/fs/cgroup/pids.max",
             "/sys/fs/cgroup/cpu.max",
         ]);
-        if seen == "33\n50000 100000" { Ok(()) } else { Err(seen) }
+        if limits == "33\n50000 100000" { Ok(()) } else { Err(limits) }
     });
     let refused = docker.run(&["update", "-m", "8g", "--memory-swap", "8g", "well"]);
     assert!(refused.stderr.contains("stop it first"), "{refused:?}");
     docker.ok(&["rm", "-f", "well"]);
 }
 
-fn policies_hold(docker: &Docker, cell: &Cell) {
-    claim("a restart policy brings a container back, whoever answers for it");
+fn check_restart_policies(docker: &Docker, cell: &Cell) {
+    claim("a restart policy restarts a container even if the leader is killed");
     let script = "while ! rm /fall 2>/dev/null; do sleep 0.2; done; exit 1";
     let run = ["run", "-d", "--restart", "always", "--name", "back", "busybox", "sh", "-c", script];
     docker.ok(&run);
@@ -166,13 +164,13 @@ fn policies_hold(docker: &Docker, cell: &Cell) {
     cell.kill_scheduler(leader);
     let other = cell.docker(leader % 3 + 1);
     wait::until(Duration::from_secs(120), "it runs again", || {
-        let shown = other.run(&["inspect", "-f", "{{.RestartCount}} {{.State.Status}}", "back"]);
-        if shown.stdout.trim() == "1 running" { Ok(()) } else { Err(format!("{shown:?}")) }
+        let state = other.run(&["inspect", "-f", "{{.RestartCount}} {{.State.Status}}", "back"]);
+        if state.stdout.trim() == "1 running" { Ok(()) } else { Err(format!("{state:?}")) }
     });
     cell.await_scheduler(leader);
     other.ok(&["rm", "-f", "back"]);
 
-    claim("on-failure tries as often as it says, and docker logs has every run");
+    claim("on-failure stops at its retry limit, and docker logs shows every run");
     docker.ok(&[
         "run",
         "-d",
@@ -186,15 +184,15 @@ fn policies_hold(docker: &Docker, cell: &Cell) {
         "echo run; exit 3",
     ]);
     wait::until(Duration::from_secs(120), "it was tried three times", || {
-        let shown = docker.ok(&["inspect", "-f", "{{.RestartCount}} {{.State.Status}}", "fails"]);
-        if shown == "2 exited" { Ok(()) } else { Err(shown) }
+        let state = docker.ok(&["inspect", "-f", "{{.RestartCount}} {{.State.Status}}", "fails"]);
+        if state == "2 exited" { Ok(()) } else { Err(state) }
     });
     assert_eq!(docker.ok(&["logs", "fails"]), "run\nrun\nrun");
     docker.ok(&["rm", "fails"]);
 }
 
-fn files_of_stopped_ones_are_there(docker: &Docker) {
-    claim("docker cp and diff work on what does not run, before and after its first start");
+fn check_stopped_container_files(docker: &Docker) {
+    claim("docker cp and diff work on a stopped container, before and after its first start");
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("file");
     std::fs::write(&file, "text\n").expect("a file can be written");
@@ -203,7 +201,7 @@ fn files_of_stopped_ones_are_there(docker: &Docker) {
     assert_eq!(docker.ok(&["start", "-a", "still"]), "text");
     let back = directory.path().join("back");
     docker.ok(&["cp", "still:/put/file", back.to_str().expect("a text path")]);
-    assert_eq!(std::fs::read_to_string(back).expect("the file came back"), "text\n");
+    assert_eq!(std::fs::read_to_string(back).expect("the file was copied back"), "text\n");
     assert!(docker.ok(&["diff", "still"]).contains("A /put/file"));
     docker.ok(&["rm", "still"]);
 }

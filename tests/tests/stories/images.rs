@@ -10,19 +10,19 @@ pub fn story(cell: &Cell) {
     let docker = cell.docker(1);
     let registry = Registry::start(cell, 5000);
 
-    independently(|| they_have_names(&docker));
-    independently(|| they_go_to_a_registry_and_come_back(&docker, &registry));
-    independently(|| they_are_saved_and_loaded(&docker, cell));
-    independently(|| they_are_made_of_containers(&docker));
-    independently(|| they_are_removed(&docker, &registry));
+    independently(|| check_tags(&docker));
+    independently(|| check_push_and_pull(&docker, &registry));
+    independently(|| check_save_and_load(&docker, cell));
+    independently(|| check_commit_and_import(&docker));
+    independently(|| check_removal(&docker, &registry));
 }
 
 fn id_of(docker: &Docker, name: &str) -> String {
     docker.ok(&["image", "inspect", "-f", "{{.Id}}", name])
 }
 
-fn they_have_names(docker: &Docker) {
-    claim("docker tag, images with filters, history");
+fn check_tags(docker: &Docker) {
+    claim("docker tag, images with filters, and history work");
     docker.ok(&["tag", "busybox", "team/box:2"]);
     let list = |filter: &str| {
         docker.ok(&["images", "--format", "{{.Repository}}:{{.Tag}}", "--filter", filter])
@@ -34,8 +34,8 @@ fn they_have_names(docker: &Docker) {
     assert_eq!(docker.ok(&["rmi", "team/box:2"]), "Untagged: team/box:2");
 }
 
-fn they_go_to_a_registry_and_come_back(docker: &Docker, registry: &Registry) {
-    claim("a registry that asks who is there is answered after docker login");
+fn check_push_and_pull(docker: &Docker, registry: &Registry) {
+    claim("a push to a registry with authentication requires docker login");
     let name = registry.name("box:1");
     docker.ok(&["tag", "busybox", &name]);
     let refused = docker.run(&["push", &name]);
@@ -44,17 +44,17 @@ fn they_go_to_a_registry_and_come_back(docker: &Docker, registry: &Registry) {
         |password: &str| docker.run(&["login", "-u", "ann", "-p", password, &registry.address]);
     let refused = login("wrong");
     assert!(refused.code == Some(1) && refused.stderr.contains("unauthorized"), "{refused:?}");
-    let taken = login("secret");
-    assert!(taken.stdout.contains("Login Succeeded"), "{taken:?}");
+    let accepted = login("secret");
+    assert!(accepted.stdout.contains("Login Succeeded"), "{accepted:?}");
 
-    claim("docker push, and again without sending anything");
+    claim("docker push uploads the layers, and a second push uploads nothing");
     let pushed = docker.ok(&["push", &name]);
     assert!(pushed.contains("Pushed") && pushed.contains("1: digest: sha256:"), "{pushed}");
     let again = docker.ok(&["push", &name]);
     assert!(again.contains("Layer already exists") && !again.contains("Pushed"), "{again}");
     assert_eq!(pushed.lines().last(), again.lines().last());
 
-    claim("docker pull by tag, by digest, all tags");
+    claim("docker pull works by tag, by digest and for all tags");
     let id = id_of(docker, "busybox");
     let digest = docker.ok(&["image", "inspect", "-f", "{{index .RepoDigests 0}}", &name]);
     assert!(digest.starts_with(&format!("{}@sha256:", registry.name("box"))), "{digest}");
@@ -71,7 +71,7 @@ fn they_go_to_a_registry_and_come_back(docker: &Docker, registry: &Registry) {
     let none = docker.run(&["pull", &registry.name("box:none")]);
     assert!(none.stderr.contains("manifest unknown"), "{none:?}");
 
-    claim("docker run pulls what is not there, always or never, as it is told");
+    claim("docker run follows the pull policies missing, always and never");
     docker.ok(&["rmi", &name, &registry.name("box:2")]);
     let never = docker.run(&["run", "--rm", "--pull", "never", &name, "true"]);
     assert!(never.stderr.contains("No such image"), "{never:?}");
@@ -80,8 +80,8 @@ fn they_go_to_a_registry_and_come_back(docker: &Docker, registry: &Registry) {
     assert!(always.code == Some(0) && always.stderr.contains("up to date"), "{always:?}");
 }
 
-fn they_are_saved_and_loaded(docker: &Docker, cell: &Cell) {
-    claim("docker save, and load of it, give the same image");
+fn check_save_and_load(docker: &Docker, cell: &Cell) {
+    claim("docker save and load preserve the image id");
     let id = id_of(docker, "busybox");
     let file = cell.state.path().join("saved.tar");
     let file = file.to_str().expect("a text path");
@@ -93,8 +93,8 @@ fn they_are_saved_and_loaded(docker: &Docker, cell: &Cell) {
     assert_eq!(id_of(docker, "saved:1"), id);
 }
 
-fn they_are_made_of_containers(docker: &Docker) {
-    claim("docker commit of a running container, with what it changed");
+fn check_commit_and_import(docker: &Docker) {
+    claim("docker commit of a running container captures its changes");
     // The script does not rewrite the file on a second start.
     let script =
         "[ -e /deep ] || echo new > /made; rm -f /bin/vi; mkdir -p /deep/er; exec sleep 1000";
@@ -104,13 +104,13 @@ fn they_are_made_of_containers(docker: &Docker) {
         ["commit", "-m", "why", "-a", "ann", "-c", "CMD [\"cat\", \"/made\"]", "work", "made:1"];
     assert!(docker.ok(&commit).starts_with("sha256:"));
     assert_eq!(docker.ok(&["run", "--rm", "made:1"]), "new");
-    let look = "ls /bin/vi /deep; echo $A";
-    let seen = docker.run(&["run", "--rm", "made:1", "sh", "-c", look]);
-    assert_eq!(seen.stdout, "/deep:\ner\n1\n", "{seen:?}");
+    let inspect_script = "ls /bin/vi /deep; echo $A";
+    let outcome = docker.run(&["run", "--rm", "made:1", "sh", "-c", inspect_script]);
+    assert_eq!(outcome.stdout, "/deep:\ner\n1\n", "{outcome:?}");
     assert!(docker.ok(&["history", "made:1"]).contains("why"));
     assert_eq!(docker.ok(&["inspect", "-f", "{{.State.Status}}", "work"]), "running");
 
-    claim("docker export and import");
+    claim("docker export and import produce a runnable image");
     let exported = docker.command(&["export", "work"]).output().expect("the client runs");
     assert!(exported.status.success(), "{}", String::from_utf8_lossy(&exported.stderr));
     let import = ["import", "-c", "CMD [\"cat\", \"/made\"]", "-", "flat:1"];
@@ -119,8 +119,8 @@ fn they_are_made_of_containers(docker: &Docker) {
     assert_eq!(docker.ok(&["run", "--rm", "flat:1"]), "new");
 }
 
-fn they_are_removed(docker: &Docker, registry: &Registry) {
-    claim("docker rmi minds containers, by force it does not");
+fn check_removal(docker: &Docker, registry: &Registry) {
+    claim("docker rmi refuses an image that a container uses, unless forced");
     docker.ok(&["rmi", &registry.name("box:1"), "saved:1"]);
     let used = docker.run(&["rmi", "busybox"]);
     assert!(used.code == Some(1) && used.stderr.contains("must force"), "{used:?}");
@@ -136,7 +136,7 @@ fn they_are_removed(docker: &Docker, registry: &Registry) {
     assert_eq!(docker.ok(&["exec", "work", "cat", "/made"]), "new");
     docker.ok(&["rm", "-f", "work"]);
 
-    claim("docker image prune -a leaves none");
+    claim("docker image prune -a removes all images");
     let pruned = docker.ok(&["image", "prune", "-a", "-f"]);
     assert!(pruned.contains("deleted: sha256:"), "{pruned}");
     assert_eq!(docker.ok(&["images", "-q"]), "");

@@ -15,7 +15,7 @@ pub fn migration_and_drain(cell: &Cell) {
     assert_eq!(host_of(cell, "mover"), target);
     assert_eq!(docker(cell, "exec mover ls /memory"), "kept");
 
-    claim("a drain moves it on");
+    claim("a drain live-migrates the container to another host");
     berth(cell, &format!("host drain {target}"));
     assert_ne!(host_of(cell, "mover"), target);
     assert_eq!(docker(cell, "exec mover ls /memory"), "kept");

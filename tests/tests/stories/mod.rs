@@ -6,18 +6,18 @@
 
 mod engine;
 mod images;
-mod inside;
 mod mobility;
 mod networks;
 mod pods;
 mod projects;
+mod running_container;
 mod volumes;
 
 use std::time::Duration;
 
 use berth_tests::cell::Cell;
 use berth_tests::claims::{Claims, independently};
-use berth_tests::islands::ran_as_root;
+use berth_tests::namespaces::ran_as_root;
 use berth_tests::{command_line, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 #[test]
 fn images_and_containers() {
     let cell = || Cell::up_with_defaults("sc", 23000, &["--insecure-registry", "10.83.0.0/16"]);
-    run(cell, &[images::story, inside::story, engine::story]);
+    run(cell, &[images::story, running_container::story, engine::story]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use super::{await_output, berth, docker};
 
 const PUBLISHED: u16 = 17280;
 /// An address of the external machine that guests reach through their gateway.
-const BEYOND: &str = "203.0.113.9";
+const REMOTE_ADDRESS: &str = "203.0.113.9";
 
 /// Starts a container that serves a shell, and returns its address.
 fn start(cell: &Cell, name: &str, options: &str) -> String {
@@ -28,7 +28,7 @@ fn hostname_of(server: &str) -> String {
 }
 
 pub fn bridge_networks(cell: &Cell) {
-    claim("containers on two hosts reach each other by name, and a published port answers");
+    claim("containers on two hosts reach each other by name, and a published port works");
     docker(cell, "network create front");
     docker(cell, "network create back");
     start(cell, "web", &format!("--network front -l host=h1 -p {PUBLISHED}:{}", shell::PORT));
@@ -40,18 +40,18 @@ pub fn bridge_networks(cell: &Cell) {
     claim("another network is unreachable until the container is connected to it");
     // Before the connect, `web` treats the address as external. The route keeps that connection on
     // the test machine.
-    let outside = Outside::make(cell);
-    outside.answer();
-    outside.pass_for(cell, &address);
+    let outside = Outside::create(cell);
+    outside.serve();
+    outside.add_routed_address(cell, &address);
     await_output(cell, "web", &hostname_of(&address), "outside");
     docker(cell, "network connect back web");
     await_output(cell, "web", &hostname_of(&address), "db");
 }
 
 pub fn trust_levels(cell: &Cell) {
-    let outside = Outside::make(cell);
-    outside.answer();
-    outside.ip(&["addr", "add", &format!("{BEYOND}/32"), "dev", "lo"]);
+    let outside = Outside::create(cell);
+    outside.serve();
+    outside.ip(&["addr", "add", &format!("{REMOTE_ADDRESS}/32"), "dev", "lo"]);
     // Like a real router, the external machine must send ARP requests from its on-link address.
     let announce = "echo 2 > /proc/sys/net/ipv4/conf/all/arp_announce";
     assert!(outside.command("sh").args(["-c", announce]).status().expect("sh").success());
@@ -59,11 +59,11 @@ pub fn trust_levels(cell: &Cell) {
         claim(&format!("a container network with the trust level {level}"));
         let (range, gateway) = (format!("{subnet}.0/24"), format!("{subnet}.1"));
         outside.ip(&["addr", "add", &format!("{gateway}/24"), "dev", "eth0"]);
-        outside.ip(&["route", "replace", &range, "dev", "eth0", "src", BEYOND]);
+        outside.ip(&["route", "replace", &range, "dev", "eth0", "src", REMOTE_ADDRESS]);
         let settings = format!("--uplink lan --subnet {range} --gateway {gateway} --trust {level}");
         berth(cell, &format!("network set {level} --endpoint default {settings}"));
         let address = start(cell, level, &format!("--network {level}"));
-        await_output(cell, level, &hostname_of(BEYOND), "outside");
+        await_output(cell, level, &hostname_of(REMOTE_ADDRESS), "outside");
         let address = SocketAddr::new(address.parse().expect("an address"), shell::PORT);
         let connect =
             || outside.within(|| TcpStream::connect_timeout(&address, Duration::from_secs(2)));

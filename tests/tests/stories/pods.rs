@@ -13,9 +13,7 @@ pub fn story(cell: &Cell) {
     let berth = |line: &str| run(&from_environment("BERTH_BIN"), line);
     let in_pod = |line: &str| run("docker", &format!("--context shop {line}")).expect_success(line);
 
-    claim(
-        "a pod needs the endpoint's setting, and the refusals of shared namespaces point to pods",
-    );
+    claim("a pod needs a privileged endpoint, and shared-namespace errors suggest pods");
     let create = "pod create shop --image dockerd --capacity 1GB";
     let refused = berth(create);
     assert!(refused.stderr.contains("--privileged true"), "{refused:?}");
@@ -26,7 +24,7 @@ pub fn story(cell: &Cell) {
     command_line::ok(cell, 1, &["endpoint", "set", "default", "--privileged", "true"]);
     berth(create).expect_success(create);
 
-    claim("its engine needs TLS");
+    claim("the pod's Docker Engine requires TLS");
     let address = in_pod("context inspect -f {{.Endpoints.docker.Host}} shop");
     assert_ne!(docker.run(&["-H", &address, "ps"]).code, Some(0));
 
@@ -40,20 +38,20 @@ pub fn story(cell: &Cell) {
 
     claim("the pod migrates live");
     let started = in_pod("inspect -f {{.State.StartedAt}} web");
-    let away = if command_line::host_of(cell, "shop") == "h1" { "h2" } else { "h1" };
-    command_line::ok(cell, 1, &["migrate", "shop", "--to", away]);
-    assert_eq!(command_line::host_of(cell, "shop"), away);
+    let other_host = if command_line::host_of(cell, "shop") == "h1" { "h2" } else { "h1" };
+    command_line::ok(cell, 1, &["migrate", "shop", "--to", other_host]);
+    assert_eq!(command_line::host_of(cell, "shop"), other_host);
     assert_eq!(in_pod("exec side wget -qO- http://127.0.0.1/page"), page);
     assert_eq!(in_pod("inspect -f {{.State.StartedAt}} web"), started);
 
-    claim("its images and containers outlive a restart");
+    claim("the pod's images and containers survive a restart");
     docker.ok(&["restart", "shop"]);
     wait::until(Duration::from_secs(300), "the engine answers", || {
         let listed = run("docker", "--context shop ps -aq");
         if listed.stdout.lines().count() == 2 { Ok(()) } else { Err(listed.stderr) }
     });
 
-    claim("removing it leaves nothing");
+    claim("removing the pod leaves no container, volume or context");
     berth("pod rm shop --volume").expect_success("pod rm");
     assert_eq!([docker.ok(&["ps", "-aq"]), docker.ok(&["volume", "ls", "-q"])], ["", ""]);
     assert_eq!(docker.ok(&["context", "ls", "-q"]), "default");

@@ -48,7 +48,7 @@ pub fn story(cell: &Cell) {
     run("files push site");
     await_page("site/page", "changed");
 
-    claim("another tenant sees nothing of the project, and may use its names");
+    claim("another tenant cannot see the project and can reuse its container names");
     let config = cell.state.path().join("tenant");
     berth(cell, &format!("endpoint create red --directory {}", config.display()));
     let tenant = Docker { config, ..cell.docker(3) };

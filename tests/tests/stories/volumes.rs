@@ -14,7 +14,7 @@ pub fn snapshots_and_backups(cell: &Cell) {
     berth(cell, "volume snapshot data early");
     assert_eq!(run("-v data:/data -l host=h2", "mv -v first second"), "'first' -> 'second'");
 
-    claim("a backup and a snapshot restore the files of their time");
+    claim("a backup and a snapshot each restore the files as they were when it was taken");
     berth(cell, "volume backup data --to backups");
     let backups = berth(cell, "volume backups --endpoint default --from backups");
     let backup = backups.split_whitespace().find(|word| word.starts_with("data/"));

@@ -77,7 +77,7 @@ pub(super) enum Frame {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     /// Expect consecutive frames. Anything else is corruption.
-    InStep,
+    InSync,
     /// Skip everything except a complete, valid Hello.
     SeekHello,
     /// Skip everything except a complete, valid HelloReply with this nonce.
@@ -277,7 +277,7 @@ impl Decoder {
     }
 
     #[cfg(test)]
-    pub fn held(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }
 
@@ -301,15 +301,15 @@ impl Decoder {
                     return Ok(None);
                 }
                 self.start += 1;
-                if mode == Mode::InStep {
+                if mode == Mode::InSync {
                     return Err(Damaged);
                 }
                 continue;
             };
-            let Some(header) = FrameHeader::read(first).filter(|header| wanted(header, mode))
+            let Some(header) = FrameHeader::read(first).filter(|header| is_accepted(header, mode))
             else {
                 self.start += 1;
-                if mode == Mode::InStep {
+                if mode == Mode::InSync {
                     return Err(Damaged);
                 }
                 continue;
@@ -317,10 +317,11 @@ impl Decoder {
             let Some(payload) = bytes.get(HEADER..HEADER + header.length) else {
                 return Ok(None);
             };
-            let sound = checksum(header.flags, &first[4..28], payload) == header.checksum;
-            let frame = if sound { header.frame(payload) } else { None };
+            let is_checksum_valid =
+                checksum(header.flags, &first[4..28], payload) == header.checksum;
+            let frame = if is_checksum_valid { header.frame(payload) } else { None };
             match (frame, mode) {
-                (Some(frame), Mode::InStep | Mode::SeekHello) => {
+                (Some(frame), Mode::InSync | Mode::SeekHello) => {
                     self.start += HEADER + header.length;
                     return Ok(Some(frame));
                 }
@@ -330,7 +331,7 @@ impl Decoder {
                     self.start += HEADER + header.length;
                     return Ok(Some(Frame::HelloReply(reply)));
                 }
-                (None, Mode::InStep) => {
+                (None, Mode::InSync) => {
                     self.start += HEADER + header.length;
                     return Err(Damaged);
                 }
@@ -340,9 +341,9 @@ impl Decoder {
     }
 }
 
-fn wanted(header: &FrameHeader, mode: Mode) -> bool {
+fn is_accepted(header: &FrameHeader, mode: Mode) -> bool {
     match mode {
-        Mode::InStep => true,
+        Mode::InSync => true,
         Mode::SeekHello => header.kind == KIND_HELLO,
         Mode::SeekReply(_) => header.kind == KIND_HELLO_REPLY,
     }

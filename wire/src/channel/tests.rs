@@ -17,10 +17,10 @@ struct Wire {
 
 impl Wire {
     fn new() -> Wire {
-        Wire::speaking(1)
+        Wire::with_protocol(1)
     }
 
-    fn speaking(protocol: u16) -> Wire {
+    fn with_protocol(protocol: u16) -> Wire {
         Wire {
             host: Endpoint::host(1..=protocol),
             guest: Endpoint::guest(1..=protocol),
@@ -74,7 +74,7 @@ impl Wire {
         Self::write(&mut self.guest, &mut self.to_host, most);
         let count = self.to_guest.len().min(most);
         let bytes: Vec<u8> = self.to_guest.drain(..count).collect();
-        let _out_of_step_is_told_to_the_host = self.guest.receive(&bytes);
+        let _guest_reports_lost_sync_to_host = self.guest.receive(&bytes);
         let count = self.to_host.len().min(most);
         let bytes: Vec<u8> = self.to_host.drain(..count).collect();
         match self.host.receive(&bytes) {
@@ -117,7 +117,7 @@ fn finish(wire: &mut Wire, at_guest: &mut Vec<Vec<u8>>, at_host: &mut Vec<Vec<u8
 }
 
 #[test]
-fn messages_go_both_ways() {
+fn messages_are_delivered_in_both_directions() {
     let mut wire = Wire::connected();
     wire.host.send(b"run").unwrap();
     wire.guest.send(b"ready").unwrap();
@@ -130,7 +130,7 @@ fn messages_go_both_ways() {
 }
 
 #[test]
-fn a_message_of_the_largest_size_arrives() {
+fn maximum_size_message_is_delivered() {
     let mut wire = Wire::connected();
     let (large, small) = (vec![7; TO_GUEST_MESSAGE_MAX], vec![9; TO_HOST_MESSAGE_MAX]);
     wire.host.send(&large).unwrap();
@@ -141,14 +141,14 @@ fn a_message_of_the_largest_size_arrives() {
 }
 
 #[test]
-fn a_message_over_the_limit_is_refused() {
+fn oversized_message_is_rejected() {
     let mut wire = Wire::connected();
     let refused = wire.host.send(&vec![0; TO_GUEST_MESSAGE_MAX + 1]);
     assert!(matches!(refused, Err(Full::TooLong { .. })));
 }
 
 #[test]
-fn a_full_window_pushes_back_until_the_peer_takes() {
+fn full_window_blocks_sender_until_peer_pops() {
     let mut wire = Wire::connected();
     let mut sent = 0;
     while wire.guest.send(&[1; 1000]).is_ok() {
@@ -162,7 +162,7 @@ fn a_full_window_pushes_back_until_the_peer_takes() {
 }
 
 #[test]
-fn what_a_dead_host_had_not_taken_goes_to_the_next() {
+fn unacknowledged_messages_are_resent_to_new_host() {
     let mut wire = Wire::connected();
     for message in [b"one", b"two", b"six"] {
         wire.guest.send(message).unwrap();
@@ -184,7 +184,7 @@ fn what_a_dead_host_had_not_taken_goes_to_the_next() {
 }
 
 #[test]
-fn a_host_that_is_restored_elsewhere_loses_and_repeats_nothing() {
+fn restored_host_neither_loses_nor_duplicates_messages() {
     assert_eq!(Wire::new().host.save(), None);
     let mut wire = Wire::connected();
     for message in [b"one", b"two"] {
@@ -209,7 +209,7 @@ fn a_host_that_is_restored_elsewhere_loses_and_repeats_nothing() {
 }
 
 #[test]
-fn a_guest_that_forgot_is_seen() {
+fn host_detects_guest_that_lost_its_state() {
     let mut wire = Wire::connected();
     wire.guest = Endpoint::guest(1..=1);
     wire.reconnect();
@@ -224,7 +224,7 @@ fn a_guest_that_forgot_is_seen() {
 }
 
 #[test]
-fn without_a_common_protocol_the_host_hears_what_the_guest_speaks() {
+fn protocol_mismatch_error_reports_guest_version_range() {
     let (mut host, mut guest) = (Endpoint::host(2..=3), Endpoint::guest(1..=1));
     host.reconnected(7);
     guest.receive(host.outgoing()).unwrap();
@@ -233,7 +233,7 @@ fn without_a_common_protocol_the_host_hears_what_the_guest_speaks() {
 }
 
 #[test]
-fn the_highest_common_protocol_is_agreed() {
+fn highest_common_protocol_version_is_negotiated() {
     let (mut host, mut guest) = (Endpoint::host(1..=5), Endpoint::guest(2..=3));
     host.reconnected(7);
     guest.receive(host.outgoing()).unwrap();
@@ -242,7 +242,7 @@ fn the_highest_common_protocol_is_agreed() {
 }
 
 #[test]
-fn a_hello_inside_a_payload_that_was_cut_is_not_heard() {
+fn hello_embedded_in_truncated_payload_is_ignored() {
     let mut wire = Wire::connected();
     let mut forged = Vec::new();
     let hello = frame::Hello {
@@ -265,15 +265,15 @@ fn a_hello_inside_a_payload_that_was_cut_is_not_heard() {
 }
 
 /// Returns a host endpoint that has completed the handshake, for feeding with hand-built frames.
-fn host_in_step() -> Endpoint {
+fn synced_host() -> Endpoint {
     let mut wire = Wire::connected();
-    assert!(wire.host.in_step());
+    assert!(wire.host.is_in_sync());
     std::mem::replace(&mut wire.host, Endpoint::host(1..=1))
 }
 
 #[test]
-fn a_frame_that_comes_twice_is_not_taken_twice() {
-    let mut host = host_in_step();
+fn duplicate_frame_is_not_delivered_twice() {
+    let mut host = synced_host();
     let mut out = Vec::new();
     frame::write_data(0, 0, true, b"once", &mut out);
     host.receive(&out).unwrap();
@@ -282,21 +282,21 @@ fn a_frame_that_comes_twice_is_not_taken_twice() {
 }
 
 #[test]
-fn a_peer_that_ignores_the_window_is_out_of_step() {
-    let mut host = host_in_step();
+fn peer_exceeding_window_loses_sync() {
+    let mut host = synced_host();
     let mut refused = None;
     for sequence in 0..10_000 {
         let mut out = Vec::new();
         frame::write_data(sequence, 0, true, &[], &mut out);
         refused = refused.or(host.receive(&out).err());
-        assert!(host.held() <= 300 << 10);
+        assert!(host.buffered_bytes() <= 300 << 10);
     }
     assert_eq!(refused, Some(ChannelError::OutOfStep));
 }
 
 #[test]
-fn a_message_without_end_is_out_of_step() {
-    let mut host = host_in_step();
+fn unterminated_message_over_size_limit_loses_sync() {
+    let mut host = synced_host();
     let mut refused = None;
     for sequence in 0..10 {
         let mut out = Vec::new();
@@ -304,21 +304,21 @@ fn a_message_without_end_is_out_of_step() {
         refused = refused.or(host.receive(&out).err());
     }
     assert_eq!(refused, Some(ChannelError::OutOfStep));
-    assert!(host.held() <= TO_HOST_MESSAGE_MAX + (64 << 10));
+    assert!(host.buffered_bytes() <= TO_HOST_MESSAGE_MAX + (64 << 10));
 }
 
 #[test]
-fn an_acknowledgement_of_what_was_never_sent_is_out_of_step() {
-    let mut host = host_in_step();
+fn acknowledgement_of_unsent_data_loses_sync() {
+    let mut host = synced_host();
     let mut out = Vec::new();
     frame::write_ack(1, &mut out);
     assert_eq!(host.receive(&out), Err(ChannelError::OutOfStep));
 }
 
 #[test]
-fn data_is_summed_only_for_peers_that_know_it() {
+fn summed_frames_are_used_only_if_peer_supports_them() {
     for (newest, flags) in [(SUMS_SINCE - 1, 1), (SUMS_SINCE, 3)] {
-        let mut wire = Wire::speaking(SUMS_SINCE);
+        let mut wire = Wire::with_protocol(SUMS_SINCE);
         wire.guest = Endpoint::guest(1..=newest);
         wire.reconnect();
         wire.settle();
@@ -332,27 +332,27 @@ fn data_is_summed_only_for_peers_that_know_it() {
 }
 
 #[test]
-fn summed_data_that_lost_its_end_or_its_order_is_damage() {
+fn summed_frame_detects_truncation_and_reordering() {
     let payload: Vec<u8> = (1..=101).collect();
-    let mut whole = Vec::new();
-    frame::write_summed_data(1, 2, false, &payload, &mut whole);
-    let mut exchanged = whole.clone();
-    exchanged[frame::HEADER..].rotate_left(8);
-    let mut cases = vec![exchanged];
-    for end in frame::HEADER..whole.len() {
-        let mut cut = whole[..end].to_vec();
-        cut.resize(whole.len(), 0);
+    let mut intact = Vec::new();
+    frame::write_summed_data(1, 2, false, &payload, &mut intact);
+    let mut reordered = intact.clone();
+    reordered[frame::HEADER..].rotate_left(8);
+    let mut cases = vec![reordered];
+    for end in frame::HEADER..intact.len() {
+        let mut cut = intact[..end].to_vec();
+        cut.resize(intact.len(), 0);
         cases.push(cut);
     }
     for bytes in cases {
         let mut decoder = Decoder::default();
         decoder.push(&bytes);
-        assert!(decoder.next(Mode::InStep).is_err(), "{bytes:?}");
+        assert!(decoder.next(Mode::InSync).is_err(), "{bytes:?}");
     }
 }
 
 #[test]
-fn the_bytes_of_summed_data_never_change() {
+fn summed_frame_encoding_is_stable() {
     let payload = b"a word, hi";
     let mut out = Vec::new();
     frame::write_summed_data(1, 2, true, payload, &mut out);
@@ -368,7 +368,7 @@ fn the_bytes_of_summed_data_never_change() {
 }
 
 #[test]
-fn the_bytes_of_a_frame_never_change() {
+fn data_frame_encoding_is_stable() {
     let mut out = Vec::new();
     frame::write_data(1, 2, true, b"hi", &mut out);
     let mut expected = vec![0xb7, b'c', b'h', 0x1a, 3, 1, 0, 0, 2, 0, 0, 0];
@@ -380,5 +380,5 @@ fn the_bytes_of_a_frame_never_change() {
     let mut decoder = Decoder::default();
     decoder.push(&out);
     let frame = Frame::Data { sequence: 1, taken: 2, last: true, payload: b"hi".to_vec() };
-    assert_eq!(decoder.next(Mode::InStep), Ok(Some(frame)));
+    assert_eq!(decoder.next(Mode::InSync), Ok(Some(frame)));
 }

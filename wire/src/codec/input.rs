@@ -53,7 +53,7 @@ macro_rules! scalars {
 macro_rules! items {
     ($($method:ident($($name:ident: $kind:ty),*) => $left:expr,)*) => {$(
         fn $method<V: Visitor<'de>>(self, $($name: $kind,)* visitor: V) -> Result<V::Value> {
-            visitor.visit_seq(Items { input: self, left: $left })
+            visitor.visit_seq(Items { input: self, remaining: $left })
         }
     )*};
 }
@@ -89,11 +89,11 @@ impl<'de> Deserializer<'de> for &mut Input<'de> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_seq(Items { left: self.take()?, input: self })
+        visitor.visit_seq(Items { remaining: self.take()?, input: self })
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_map(Items { left: self.take()?, input: self })
+        visitor.visit_map(Items { remaining: self.take()?, input: self })
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -170,15 +170,15 @@ impl<'de> VariantAccess<'de> for &mut Input<'de> {
 /// The elements of a sequence, or the entries of a map.
 struct Items<'a, 'de> {
     input: &'a mut Input<'de>,
-    left: usize,
+    remaining: usize,
 }
 
 impl Items<'_, '_> {
     /// Returns a size hint capped at the remaining input length, so that a false length cannot
     /// cause a large allocation.
     #[inline]
-    fn expected(&self) -> Option<usize> {
-        Some(self.left.min(self.input.0.len()))
+    fn capped_size_hint(&self) -> Option<usize> {
+        Some(self.remaining.min(self.input.0.len()))
     }
 }
 
@@ -187,10 +187,10 @@ impl<'de> SeqAccess<'de> for Items<'_, 'de> {
 
     #[inline]
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Ok(None);
         }
-        self.left -= 1;
+        self.remaining -= 1;
         // Use `match`, because `map` and `?` would be monomorphized once more for each field type.
         match seed.deserialize(&mut *self.input) {
             Ok(value) => Ok(Some(value)),
@@ -199,7 +199,7 @@ impl<'de> SeqAccess<'de> for Items<'_, 'de> {
     }
 
     fn size_hint(&self) -> Option<usize> {
-        self.expected()
+        self.capped_size_hint()
     }
 }
 
@@ -215,7 +215,7 @@ impl<'de> MapAccess<'de> for Items<'_, 'de> {
     }
 
     fn size_hint(&self) -> Option<usize> {
-        self.expected()
+        self.capped_size_hint()
     }
 }
 

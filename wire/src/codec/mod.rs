@@ -65,12 +65,12 @@ mod tests {
     }
 
     #[test]
-    fn a_value_survives_the_trip() {
+    fn value_round_trips() {
         assert_eq!(decode::<Sample>(&encode(&sample()), 100).unwrap(), sample());
     }
 
     #[test]
-    fn every_shorter_prefix_is_refused() {
+    fn every_truncated_encoding_is_rejected() {
         let bytes = encode(&sample());
         for end in 0..bytes.len() {
             assert!(decode::<Sample>(&bytes[..end], 100).is_err(), "prefix of {end} bytes");
@@ -78,21 +78,21 @@ mod tests {
     }
 
     #[test]
-    fn trailing_bytes_are_refused() {
+    fn trailing_bytes_are_rejected() {
         let mut bytes = encode(&sample());
         bytes.push(0);
         assert!(matches!(decode::<Sample>(&bytes, 100), Err(CodecError::TrailingBytes(1))));
     }
 
     #[test]
-    fn input_over_the_limit_is_refused() {
+    fn input_over_limit_is_rejected() {
         let bytes = encode(&sample());
         let refused = decode::<Sample>(&bytes, bytes.len() - 1);
         assert!(matches!(refused, Err(CodecError::TooLong { .. })));
     }
 
     #[test]
-    fn a_length_prefix_that_lies_is_refused_without_the_memory() {
+    fn huge_length_prefix_is_rejected_without_allocating() {
         let mut bytes = vec![253];
         bytes.extend_from_slice(&u64::MAX.to_le_bytes());
         assert!(matches!(decode::<String>(&bytes, 100), Err(CodecError::Malformed(_))));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_lies_in_a_long_message_claims_little() {
+    fn false_string_length_in_large_message_is_rejected() {
         let mut bytes = encode(&["a".repeat(1 << 20), String::new()].to_vec());
         // Replace the length of the last string with 100 MiB.
         bytes.pop();
@@ -113,7 +113,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_are_a_value_or_an_error(bytes: Vec<u8>) {
+        fn arbitrary_bytes_decode_or_fail_without_panic(bytes: Vec<u8>) {
             if let Ok(value) = decode::<Sample>(&bytes, 1000) {
                 // bincode accepts several encodings of the same number, so compare values instead
                 // of bytes.
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn megabytes_of_small_numbers_are_within_the_bound() {
+    fn large_vector_of_varints_decodes_within_input_limit() {
         let many: Vec<u128> = vec![1; 5 << 20];
         assert_eq!(decode::<Vec<u128>>(&encode(&many), 8 << 20).unwrap(), many);
     }

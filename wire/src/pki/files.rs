@@ -19,7 +19,7 @@ pub fn read(path: &Path) -> Result<String, PkiError> {
 }
 
 /// Reads a file, or returns `None` if it does not exist.
-pub fn read_if_there(path: &Path) -> Result<Option<String>, PkiError> {
+pub fn read_if_exists(path: &Path) -> Result<Option<String>, PkiError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

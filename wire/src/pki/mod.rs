@@ -135,10 +135,11 @@ impl Authority {
         let key = KeyPair::from_pem(&files::read(&dir.join(KEY_FILE))?)?;
         let cell = cell_of(&trusted_pem);
         let cell = cell.ok_or_else(|| PkiError::NotOurs(certificate_path.clone()))?;
-        let own = certificates(&trusted_pem).into_iter().find(|pem| is_of(pem, &key));
+        let own = certificates(&trusted_pem).into_iter().find(|pem| matches_key(pem, &key));
         let own_pem =
             own.ok_or_else(|| PkiError::KeyMismatch(certificate_path.clone()))?.to_owned();
-        let cross_pem = files::read_if_there(&dir.join(CROSS_FILE))?.filter(|pem| is_of(pem, &key));
+        let cross_pem =
+            files::read_if_exists(&dir.join(CROSS_FILE))?.filter(|pem| matches_key(pem, &key));
         let issuer = Issuer::from_ca_cert_pem(&own_pem, key)?;
         let issued_days = ISSUED_DAYS;
         Ok(Self { cell, trusted_pem, own_pem, cross_pem, certificate_path, issuer, issued_days })
@@ -257,14 +258,14 @@ pub fn request() -> Result<(String, String), PkiError> {
 /// token on a certificate to be stored there.
 pub fn prepare(dir: &Path) -> Result<(), PkiError> {
     files::create_folder(dir)?;
-    let trial = dir.join("trial");
-    files::replace(&trial, b"", files::PRIVATE)?;
-    files::remove(&trial)
+    let probe_file = dir.join("trial");
+    files::replace(&probe_file, b"", files::PRIVATE)?;
+    files::remove(&probe_file)
 }
 
 /// Writes the credentials from a join to `dir` as `ca.pem`, `<stem>.pem` and `<stem>.key`,
 /// replacing the files of an earlier join.
-pub fn keep(
+pub fn store_credentials(
     dir: &Path,
     stem: &str,
     authorities: &str,
@@ -283,13 +284,13 @@ pub fn keep(
 
 /// Returns the parameters of a CA certificate. `path_length` is the number of intermediate CAs
 /// allowed below it; a rotation needs one.
-fn authority_params(cell: &str, below: u8) -> CertificateParams {
+fn authority_params(cell: &str, path_length: u8) -> CertificateParams {
     let mut params = CertificateParams::default();
     let mut name = DistinguishedName::new();
     name.push(DnType::OrganizationName, cell);
     name.push(DnType::CommonName, "berth cell authority");
     params.distinguished_name = name;
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(below));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_length));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     set_validity(&mut params, AUTHORITY_DAYS);
     params
@@ -307,7 +308,7 @@ fn certificates(pem: &str) -> Vec<&str> {
 }
 
 /// Returns whether the certificate's public key matches `key`.
-fn is_of(pem: &str, key: &KeyPair) -> bool {
+fn matches_key(pem: &str, key: &KeyPair) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(pem.as_bytes()) else { return false };
     X509Certificate::from_der(&pem.contents).is_ok_and(|(_, certificate)| {
         certificate.public_key().subject_public_key.data.as_ref() == key.public_key_raw()
@@ -344,10 +345,14 @@ fn set_validity(params: &mut CertificateParams, days: u32) {
     params.not_after = epoch + now + DAY * days;
 }
 
-#[expect(clippy::disallowed_methods, reason = "a certificate says from when to when it is valid")]
+#[expect(clippy::disallowed_methods, reason = "certificate validity is in wall-clock time")]
 fn since_epoch() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::store_credentials as keep;
 
 #[cfg(test)]
 mod tests {
@@ -358,16 +363,16 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn an_authority_is_loaded_as_it_was_made() {
+    fn created_ca_can_be_loaded() {
         let dir = tempfile::tempdir().unwrap();
-        let made = Authority::create("cell-1", dir.path()).unwrap();
+        let created = Authority::create("cell-1", dir.path()).unwrap();
         let loaded = Authority::load(dir.path()).unwrap();
         assert_eq!(loaded.cell(), "cell-1");
-        assert_eq!(loaded.certificate_pem(), made.certificate_pem());
+        assert_eq!(loaded.certificate_pem(), created.certificate_pem());
     }
 
     #[test]
-    fn an_authority_is_never_overwritten() {
+    fn existing_ca_is_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         Authority::create("cell-1", dir.path()).unwrap();
         let refused =
@@ -379,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_readable_by_their_owner_alone() {
+    fn key_files_are_readable_only_by_owner() {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create("cell-1", dir.path()).unwrap();
         let identity = Identity::new("cell-1", Role::Node, "n1");
@@ -391,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_joins_again_keeps_what_it_got_last() {
+    fn rejoin_replaces_stored_credentials() {
         let (authority, machine) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let authority = Authority::create("cell-1", authority.path()).unwrap();
         let identity = Identity::new("cell-1", Role::Node, "n1");
@@ -400,8 +405,10 @@ mod tests {
             let (request, key) = request().unwrap();
             let certificate = authority.sign(&identity, &[], &request).unwrap();
             let authorities = authority.certificate_pem();
-            let files = keep(machine.path(), "node-n1", authorities, &certificate, &key).unwrap();
-            Tls::load(&files).expect("a certificate and its key");
+            let files =
+                store_credentials(machine.path(), "node-n1", authorities, &certificate, &key)
+                    .unwrap();
+            Tls::load(&files).expect("the stored certificate matches the stored key");
             fs::read_to_string(&files.key).unwrap()
         };
         assert_ne!(join(), join());
@@ -409,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_can_keep_nothing_is_known_beforehand() {
+    fn prepare_rejects_unusable_directory() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("file");
         fs::write(&file, "").unwrap();
@@ -418,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_do_not_belong_in_a_certificate_are_refused() {
+    fn invalid_names_and_foreign_cell_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         assert!(Authority::create("a/b", dir.path()).is_err());
         let authority = Authority::create("cell-1", dir.path()).unwrap();

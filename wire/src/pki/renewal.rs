@@ -56,7 +56,7 @@ mod tests {
     use crate::tls::{Tls, read_peer};
 
     #[test]
-    fn a_renewed_certificate_is_stored_and_shown_and_keeps_what_the_earlier_said() {
+    fn renewal_replaces_certificate_and_preserves_names_and_lifetime() {
         let directory = tempfile::tempdir().unwrap();
         let authority = Authority::create("cell-1", directory.path()).unwrap().issuing_for(7);
         let issue = |id: &str| {
@@ -71,8 +71,8 @@ mod tests {
 
         let foreign = full.renew(&Tls::load(&other).unwrap().certificate(), &request).unwrap();
         let for_other_key = full.renew(&earlier, &request_for(&other.key).unwrap()).unwrap();
-        for wrong in [foreign.as_str(), &for_other_key, ""] {
-            tls.replace_certificate(&own, wrong).unwrap_err();
+        for invalid in [foreign.as_str(), &for_other_key, ""] {
+            tls.replace_certificate(&own, invalid).unwrap_err();
             assert_eq!(Tls::load(&own).unwrap().certificate(), earlier);
         }
 
@@ -80,13 +80,13 @@ mod tests {
         let renewed = tls.certificate();
         assert!(renewed != earlier && renewed == Tls::load(&own).unwrap().certificate());
         assert_eq!(read_peer(&own.certificate).unwrap(), peer);
-        let said = |der: &CertificateDer<'_>| {
+        let names_and_days = |der: &CertificateDer<'_>| {
             let (_, parsed) = X509Certificate::from_der(der).unwrap();
             let names = &parsed.subject_alternative_name().unwrap().unwrap().value.general_names;
             let validity = parsed.validity();
             let seconds = validity.not_after.timestamp() - validity.not_before.timestamp();
             (names.iter().filter_map(name).collect::<Vec<_>>(), seconds / 86_400)
         };
-        assert_eq!(said(&renewed), (vec!["h.example".to_owned(), "::1".to_owned()], 8));
+        assert_eq!(names_and_days(&renewed), (vec!["h.example".to_owned(), "::1".to_owned()], 8));
     }
 }

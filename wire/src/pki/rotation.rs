@@ -97,48 +97,48 @@ mod tests {
         }
     }
 
-    async fn meet(node: &Machine, scheduler: &Machine) -> bool {
+    async fn can_connect(node: &Machine, scheduler: &Machine) -> bool {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (node, scheduler) = (node.tls(), scheduler.tls());
-        let answer = async {
+        let accept = async {
             let (tcp, _) = listener.accept().await.unwrap();
             scheduler.accept(tcp, &[Role::Node]).await
         };
-        let (dialled, answered) = tokio::join!(node.connect(address, Role::Scheduler), answer);
-        dialled.is_ok() && answered.is_ok()
+        let (dialled, accepted) = tokio::join!(node.connect(address, Role::Scheduler), accept);
+        dialled.is_ok() && accepted.is_ok()
     }
 
     #[tokio::test]
-    async fn processes_trust_each_other_at_every_step_and_the_old_authority_only_until_the_end() {
+    async fn peers_connect_throughout_rotation_and_old_ca_is_rejected_afterwards() {
         let dir = tempfile::tempdir().unwrap();
         let old = Authority::create("cell-1", dir.path()).unwrap();
         let (node, scheduler) =
             (Machine::new(&old, Role::Node), Machine::new(&old, Role::Scheduler));
-        let left_behind = Machine::new(&old, Role::Node);
+        let stale_node = Machine::new(&old, Role::Node);
 
         let new = begin(dir.path()).unwrap();
-        assert!(meet(&node, &scheduler).await);
+        assert!(can_connect(&node, &scheduler).await);
         // A new certificate, before any peer knows the new CA.
         scheduler.certify(&new);
-        assert!(meet(&node, &scheduler).await);
+        assert!(can_connect(&node, &scheduler).await);
         scheduler.trust(&new);
-        assert!(meet(&node, &scheduler).await);
+        assert!(can_connect(&node, &scheduler).await);
         node.trust(&new);
         node.certify(&new);
-        assert!(meet(&node, &scheduler).await);
+        assert!(can_connect(&node, &scheduler).await);
 
         let last = finish(dir.path()).unwrap();
         scheduler.trust(&last);
-        assert!(meet(&node, &scheduler).await);
+        assert!(can_connect(&node, &scheduler).await);
         scheduler.certify(&last);
         node.trust(&last);
-        assert!(meet(&node, &scheduler).await);
-        assert!(!meet(&left_behind, &scheduler).await, "a certificate of the old authority");
+        assert!(can_connect(&node, &scheduler).await);
+        assert!(!can_connect(&stale_node, &scheduler).await, "a certificate of the old authority");
     }
 
     #[test]
-    fn steps_come_in_their_order() {
+    fn rotation_steps_out_of_order_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         Authority::create("cell-1", dir.path()).unwrap();
         assert!(matches!(finish(dir.path()), Err(PkiError::NotRotating(_))));
@@ -149,14 +149,14 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_that_was_cut_off_before_its_key_is_begun_again() {
+    fn rotation_interrupted_before_key_write_can_be_restarted() {
         let dir = tempfile::tempdir().unwrap();
         let old = Authority::create("cell-1", dir.path()).unwrap();
         let key = fs::read(dir.path().join(KEY_FILE)).unwrap();
         begin(dir.path()).unwrap();
         fs::write(dir.path().join(KEY_FILE), key).unwrap();
-        let cut_off = Authority::load(dir.path()).unwrap();
-        assert_eq!(cut_off.own_pem, old.own_pem);
+        let interrupted = Authority::load(dir.path()).unwrap();
+        assert_eq!(interrupted.own_pem, old.own_pem);
         assert!(matches!(finish(dir.path()), Err(PkiError::CutOff(_))));
         let new = begin(dir.path()).unwrap();
         assert_eq!(certificates(&new.trusted_pem), [old.own_pem.as_str(), new.own_pem.as_str()]);

@@ -127,10 +127,10 @@ pub struct RecordReader {
     offset: u64,
     /// Sequence number of the next record. `None` until the first record if the reader started
     /// mid-log.
-    expected: Option<u64>,
+    expected_sequence: Option<u64>,
     /// Corruption at `buffer[start]` that more input may still reveal to be a torn and repeated
     /// write.
-    suspect: Option<Damage>,
+    suspected_damage: Option<Damage>,
     failed: Option<RecordError>,
 }
 
@@ -139,7 +139,14 @@ impl RecordReader {
     /// [`Self::offset`].
     pub fn starting_at(offset: u64) -> RecordReader {
         let expected = (offset == 0).then_some(0);
-        RecordReader { buffer: Vec::new(), start: 0, offset, expected, suspect: None, failed: None }
+        RecordReader {
+            buffer: Vec::new(),
+            start: 0,
+            offset,
+            expected_sequence: expected,
+            suspected_damage: None,
+            failed: None,
+        }
     }
 
     /// Appends the next bytes of the log. After an error, input is discarded.
@@ -153,12 +160,15 @@ impl RecordReader {
 
     /// Returns the next record, or `None` if more bytes are needed to complete it or to distinguish
     /// corruption from a torn and repeated write. Errors are permanent.
-    #[expect(clippy::should_implement_trait, reason = "an iterator would end at None, this waits")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "None means that more input is needed, not the end"
+    )]
     pub fn next(&mut self) -> Result<Option<Record>, RecordError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
-        self.suspect = None;
+        self.suspected_damage = None;
         self.read().map_err(|damage| {
             let error = RecordError { offset: self.offset, damage };
             self.failed = Some(error.clone());
@@ -187,13 +197,14 @@ impl RecordReader {
         if next.is_some() {
             return Ok(next);
         }
-        if let Some(damage) = self.suspect {
+        if let Some(damage) = self.suspected_damage {
             return Err(RecordError { offset: self.offset, damage });
         }
         // A torn header may have a length that exceeds the remaining input, so look for the
         // repeated record after it.
-        let mended = self.expected.map(|expected| repair(&self.buffer[self.start..], expected));
-        if let Some(Repaired::Behind(repeated)) = mended {
+        let repaired =
+            self.expected_sequence.map(|expected| repair(&self.buffer[self.start..], expected));
+        if let Some(Repaired::Behind(repeated)) = repaired {
             self.skip(repeated);
             return self.next();
         }
@@ -207,15 +218,18 @@ impl RecordReader {
 
     fn read(&mut self) -> Result<Option<Record>, Damage> {
         let bytes = &self.buffer[self.start..];
-        let (damage, expected) = match (first(bytes, self.expected), self.expected) {
-            (Ok(None), _) => return Ok(None),
-            (Ok(Some(header)), _) => {
-                let payload = bytes[HEADER..header.whole()].to_vec();
-                return self.take(&header, payload, header.whole()).map(Some);
-            }
-            (Err(damage), Some(expected)) if damage.may_be_a_repeated_write() => (damage, expected),
-            (Err(damage), _) => return Err(damage),
-        };
+        let (damage, expected) =
+            match (first_record_header(bytes, self.expected_sequence), self.expected_sequence) {
+                (Ok(None), _) => return Ok(None),
+                (Ok(Some(header)), _) => {
+                    let payload = bytes[HEADER..header.total_length()].to_vec();
+                    return self.take(&header, payload, header.total_length()).map(Some);
+                }
+                (Err(damage), Some(expected)) if damage.may_be_a_repeated_write() => {
+                    (damage, expected)
+                }
+                (Err(damage), _) => return Err(damage),
+            };
         match repair(bytes, expected) {
             Repaired::Behind(repeated) => {
                 self.skip(repeated);
@@ -223,12 +237,12 @@ impl RecordReader {
             }
             Repaired::Within { at, repeated } => {
                 let header = RecordHeader::of(bytes).ok_or(damage)?;
-                let behind = at + repeated..header.whole() + repeated;
-                let payload = [&bytes[HEADER..at], &bytes[behind]].concat();
-                self.take(&header, payload, header.whole() + repeated).map(Some)
+                let tail = at + repeated..header.total_length() + repeated;
+                let payload = [&bytes[HEADER..at], &bytes[tail]].concat();
+                self.take(&header, payload, header.total_length() + repeated).map(Some)
             }
             Repaired::NotYet => {
-                self.suspect = Some(damage);
+                self.suspected_damage = Some(damage);
                 Ok(None)
             }
             Repaired::Never => Err(damage),
@@ -247,14 +261,17 @@ impl RecordReader {
         let (sequence, time_ns) = (header.sequence, u64_at(&header.bytes, 20));
         let record = Record { stream, sequence, time_ns, payload, offset: self.offset };
         self.skip(length);
-        self.expected = Some(sequence.wrapping_add(1));
+        self.expected_sequence = Some(sequence.wrapping_add(1));
         Ok(record)
     }
 }
 
 /// Validates the record at the start of `bytes` and returns its header, or `None` if the record is
 /// incomplete.
-fn first(bytes: &[u8], expected: Option<u64>) -> Result<Option<RecordHeader>, Damage> {
+fn first_record_header(
+    bytes: &[u8],
+    expected: Option<u64>,
+) -> Result<Option<RecordHeader>, Damage> {
     let known = bytes.len().min(MAGIC.len());
     if bytes[..known] != MAGIC[..known] {
         return Err(Damage::NoMagic);
@@ -263,8 +280,8 @@ fn first(bytes: &[u8], expected: Option<u64>) -> Result<Option<RecordHeader>, Da
         let Some(header) = bytes.first_chunk::<HEADER>() else { return Ok(None) };
         return Err(Damage::TooLong(u32_at(header, 8)));
     };
-    let Some(payload) = bytes.get(HEADER..header.whole()) else { return Ok(None) };
-    if !header.fits(&[payload]) {
+    let Some(payload) = bytes.get(HEADER..header.total_length()) else { return Ok(None) };
+    if !header.matches_checksum(&[payload]) {
         return Err(Damage::Checksum);
     }
     match expected {
@@ -309,12 +326,12 @@ impl RecordHeader {
     }
 
     /// Returns the length of the record, including the header.
-    fn whole(&self) -> usize {
+    fn total_length(&self) -> usize {
         HEADER + self.length
     }
 
     /// Returns whether the concatenated `payload` slices match the header's checksum.
-    fn fits(&self, payload: &[&[u8]]) -> bool {
+    fn matches_checksum(&self, payload: &[&[u8]]) -> bool {
         checksum(&self.bytes[4..28], payload) == u32_at(&self.bytes, 28)
     }
 }

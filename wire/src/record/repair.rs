@@ -25,7 +25,7 @@ pub const REPEATED_MAX: usize = 64 << 10;
 const WINDOW: usize = REPEATED_MAX + 2 * (HEADER + PAYLOAD_MAX);
 /// Budget of bytes to checksum per repair attempt. A hostile guest can create any number of false
 /// candidates.
-const CHECKED_MAX: usize = 8 << 20;
+const CHECKSUM_BUDGET: usize = 8 << 20;
 
 /// The result of a repair attempt.
 #[derive(Debug, PartialEq, Eq)]
@@ -45,17 +45,17 @@ pub enum Repaired {
 /// Searches for the record with sequence number `expected`, which should begin at the start of
 /// `bytes` but is not intact there.
 pub fn repair(bytes: &[u8], expected: u64) -> Repaired {
-    let mut budget = CHECKED_MAX;
-    let found =
-        behind(bytes, expected, &mut budget).or_else(|| within(bytes, expected, &mut budget));
+    let mut budget = CHECKSUM_BUDGET;
+    let found = find_after_duplicate(bytes, expected, &mut budget)
+        .or_else(|| find_around_duplicate(bytes, expected, &mut budget));
     match found {
-        Some(mended) => mended,
+        Some(repaired) => repaired,
         None if budget > 0 && bytes.len() < WINDOW => Repaired::NotYet,
         None => Repaired::Never,
     }
 }
 
-fn behind(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
+fn find_after_duplicate(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
     for skip in 1..=REPEATED_MAX {
         let rest = bytes.get(skip..)?;
         if !rest.starts_with(&MAGIC) {
@@ -67,27 +67,27 @@ fn behind(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
         };
         // Skip an incomplete candidate: either more input will complete it, or it is torn too and
         // another copy follows.
-        let Some(payload) = rest.get(HEADER..header.whole()) else { continue };
-        spend(budget, header.whole())?;
-        if header.fits(&[payload]) {
+        let Some(payload) = rest.get(HEADER..header.total_length()) else { continue };
+        spend(budget, header.total_length())?;
+        if header.matches_checksum(&[payload]) {
             return Some(Repaired::Behind(skip));
         }
     }
     None
 }
 
-fn within(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
+fn find_around_duplicate(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
     let header = RecordHeader::of(bytes).filter(|header| header.sequence == expected)?;
-    let whole = header.whole();
+    let record_length = header.total_length();
     // The position of the next record's header gives the number of duplicated bytes.
     let repeated = (1..=REPEATED_MAX).find(|repeated| {
-        let next = bytes.get(whole + repeated..).and_then(RecordHeader::of);
+        let next = bytes.get(record_length + repeated..).and_then(RecordHeader::of);
         next.is_some_and(|next| next.sequence == expected.wrapping_add(1))
     })?;
     // The tear is within a run of bytes that equal the bytes `repeated` positions later. Removing
     // the duplicate anywhere in such a run gives the same payload, so try each run once.
     let (mut run, mut tried) = (0, false);
-    for at in HEADER..=whole {
+    for at in HEADER..=record_length {
         if bytes[at - 1] != bytes[at - 1 + repeated] {
             (run, tried) = (0, false);
             continue;
@@ -96,9 +96,12 @@ fn within(bytes: &[u8], expected: u64, budget: &mut usize) -> Option<Repaired> {
         if tried || run < repeated.min(at - HEADER) {
             continue;
         }
-        spend(budget, whole)?;
+        spend(budget, record_length)?;
         tried = true;
-        if header.fits(&[&bytes[HEADER..at], &bytes[at + repeated..whole + repeated]]) {
+        if header.matches_checksum(&[
+            &bytes[HEADER..at],
+            &bytes[at + repeated..record_length + repeated],
+        ]) {
             return Some(Repaired::Within { at, repeated });
         }
     }

@@ -36,13 +36,13 @@ impl RevocationCheck {
 
     /// Returns whether a revocation since the last check covers the peer. Very cheap if the
     /// revocations have not changed.
-    pub fn has_ended(&mut self) -> bool {
+    pub fn is_newly_revoked(&mut self) -> bool {
         self.revoked.has_changed().unwrap_or(false)
             && is_revoked(&self.revoked.borrow_and_update(), &self.peer)
     }
 
     /// Resolves once the peer's certificate is revoked. Cancel-safe.
-    pub async fn ended(&mut self) {
+    pub async fn wait_until_revoked(&mut self) {
         while self.revoked.changed().await.is_ok() {
             if is_revoked(&self.revoked.borrow_and_update(), &self.peer) {
                 return;

@@ -37,11 +37,16 @@ fn hello() -> Hello {
     Hello { protocol_min: 1, protocol_max: 1, build: "test".into(), features: vec![] }
 }
 
-type Met = Result<(Link, Identity), LinkError>;
+type LinkResult = Result<(Link, Identity), LinkError>;
 
 /// Connects a client to a server and exchanges Hellos. The exchange is needed because a TLS 1.3
 /// client learns of a rejected certificate only after the handshake.
-async fn meet(client: &Tls, expect: Role, server: &Tls, allow: &[Role]) -> (Met, Met) {
+async fn connect_pair(
+    client: &Tls,
+    expect: Role,
+    server: &Tls,
+    allow: &[Role],
+) -> (LinkResult, LinkResult) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let dial = async {
@@ -49,22 +54,23 @@ async fn meet(client: &Tls, expect: Role, server: &Tls, allow: &[Role]) -> (Met,
         link.hello(&hello()).await?;
         Ok((link, peer))
     };
-    let answer = async {
+    let accept = async {
         let (tcp, _) = listener.accept().await.unwrap();
         let (mut link, peer) = server.accept(tcp, allow).await?;
         link.hello(&hello()).await?;
         Ok((link, peer))
     };
-    tokio::join!(dial, answer)
+    tokio::join!(dial, accept)
 }
 
 #[tokio::test]
-async fn peers_of_one_cell_learn_who_the_other_is() {
+async fn peers_authenticate_each_other_and_exchange_messages() {
     let pki = pki("cell-1");
     let (node, scheduler) = (pki.tls(Role::Node, "n1"), pki.tls(Role::Scheduler, "1"));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    let (mut client, server_identity) = dialled.unwrap();
-    let (mut server, client_identity) = answered.unwrap();
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    let (mut client, server_identity) = client_result.unwrap();
+    let (mut server, client_identity) = server_result.unwrap();
     assert_eq!(&server_identity, scheduler.identity());
     assert_eq!(&client_identity, node.identity());
     client.send(&("ping".to_owned(), 7u64)).await.unwrap();
@@ -74,12 +80,13 @@ async fn peers_of_one_cell_learn_who_the_other_is() {
 }
 
 #[tokio::test]
-async fn both_ends_notice_a_peer_that_lost_its_power() {
+async fn both_ends_enable_tcp_keepalive() {
     let pki = pki("cell-1");
     let (node, scheduler) = (pki.tls(Role::Node, "n1"), pki.tls(Role::Scheduler, "1"));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    for met in [dialled, answered] {
-        let stream = met.unwrap().0.into_stream();
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    for link_result in [client_result, server_result] {
+        let stream = link_result.unwrap().0.into_stream();
         let (tcp, _) = stream.get_ref();
         assert!(sockopt::socket_keepalive(tcp).unwrap());
         assert_eq!(sockopt::tcp_keepidle(tcp).unwrap(), Duration::from_secs(10));
@@ -89,7 +96,7 @@ async fn both_ends_notice_a_peer_that_lost_its_power() {
 }
 
 #[test]
-fn a_certificate_is_to_be_renewed_in_its_last_month() {
+fn certificate_is_due_for_renewal_in_last_30_days() {
     const DAY: u64 = 24 * 60 * 60 * 1000;
     let mut pki = pki("cell-1");
     pki.authority = pki.authority.issuing_for(40);
@@ -102,38 +109,41 @@ fn a_certificate_is_to_be_renewed_in_its_last_month() {
 }
 
 #[tokio::test]
-async fn a_peer_of_another_authority_is_refused_by_both_sides() {
+async fn peer_from_another_ca_is_rejected_by_both_sides() {
     let (ours, theirs) = (pki("cell-1"), pki("cell-1"));
     let (node, scheduler) = (theirs.tls(Role::Node, "n1"), ours.tls(Role::Scheduler, "1"));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    assert!(matches!(dialled, Err(LinkError::Handshake(_))), "{dialled:?}");
-    assert!(matches!(answered, Err(LinkError::Handshake(_))), "{answered:?}");
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    assert!(matches!(client_result, Err(LinkError::Handshake(_))), "{client_result:?}");
+    assert!(matches!(server_result, Err(LinkError::Handshake(_))), "{server_result:?}");
 }
 
 #[tokio::test]
-async fn a_server_of_another_role_is_refused_in_the_handshake() {
+async fn server_with_wrong_role_is_rejected_in_handshake() {
     let pki = pki("cell-1");
     let (node, switch) = (pki.tls(Role::Node, "n1"), pki.tls(Role::Switch, "s1"));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &switch, &[Role::Node]).await;
-    let refused = dialled.unwrap_err();
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &switch, &[Role::Node]).await;
+    let refused = client_result.unwrap_err();
     let LinkError::Handshake(error) = &refused else { panic!("{refused:?}") };
     assert!(error.to_string().contains("WrongRole"), "{error}");
-    assert!(answered.is_err());
+    assert!(server_result.is_err());
 }
 
 #[tokio::test]
-async fn a_client_of_another_role_is_refused() {
+async fn client_with_wrong_role_is_rejected() {
     let pki = pki("cell-1");
     let (node, scheduler) = (pki.tls(Role::Node, "n1"), pki.tls(Role::Scheduler, "1"));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Scheduler]).await;
-    let refused = answered.unwrap_err();
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Scheduler]).await;
+    let refused = server_result.unwrap_err();
     assert!(matches!(refused, LinkError::Identity(IdentityError::WrongRole { .. })), "{refused:?}");
-    assert!(dialled.is_err());
+    assert!(client_result.is_err());
 }
 
 /// The CA is the same, so only the cell in the identity distinguishes the peers.
 #[tokio::test]
-async fn a_peer_of_another_cell_is_refused_even_under_our_authority() {
+async fn peer_from_another_cell_is_rejected_despite_same_ca() {
     let pki = pki("cell-1");
     let scheduler = pki.tls(Role::Scheduler, "1");
     let mut foreign = Material::load(&pki.files(Role::Node, "n1")).unwrap();
@@ -148,7 +158,7 @@ async fn a_peer_of_another_cell_is_refused_even_under_our_authority() {
 }
 
 #[tokio::test]
-async fn a_client_without_a_certificate_is_refused() {
+async fn client_without_certificate_is_rejected() {
     let pki = pki("cell-1");
     let scheduler = pki.tls(Role::Scheduler, "1");
     let material = &scheduler.inner.material;
@@ -166,32 +176,33 @@ async fn a_client_without_a_certificate_is_refused() {
         // certificates.
         tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap()
     };
-    let answer = async {
+    let accept = async {
         let (tcp, _) = listener.accept().await.unwrap();
         scheduler.accept(tcp, &Role::ALL).await
     };
-    let (_stream, answered) = tokio::join!(dial, answer);
-    assert!(matches!(answered, Err(LinkError::Handshake(_))), "{answered:?}");
+    let (_stream, server_result) = tokio::join!(dial, accept);
+    assert!(matches!(server_result, Err(LinkError::Handshake(_))), "{server_result:?}");
 }
 
 #[tokio::test]
-async fn plain_bytes_are_refused() {
+async fn plaintext_connection_is_rejected() {
     let pki = pki("cell-1");
     let scheduler = pki.tls(Role::Scheduler, "1");
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     tcp.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let (accepted, _) = listener.accept().await.unwrap();
-    let answered = scheduler.accept(accepted, &Role::ALL).await;
-    assert!(matches!(answered, Err(LinkError::Handshake(_))), "{answered:?}");
+    let server_result = scheduler.accept(accepted, &Role::ALL).await;
+    assert!(matches!(server_result, Err(LinkError::Handshake(_))), "{server_result:?}");
 }
 
 #[tokio::test]
-async fn messages_over_the_limit_are_refused_by_both_sides() {
+async fn oversized_message_is_rejected_by_sender_and_receiver() {
     let pki = pki("cell-1");
     let (node, scheduler) = (pki.tls(Role::Node, "n1"), pki.tls(Role::Scheduler, "1"));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    let (mut client, mut server) = (dialled.unwrap().0, answered.unwrap().0);
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    let (mut client, mut server) = (client_result.unwrap().0, server_result.unwrap().0);
     server.set_limit(100);
     let refused = server.send(&vec![0u8; 200]).await;
     assert!(matches!(refused, Err(LinkError::TooLong { .. })));
@@ -201,21 +212,23 @@ async fn messages_over_the_limit_are_refused_by_both_sides() {
 }
 
 #[tokio::test]
-async fn a_link_that_was_cut_ends_with_an_error() {
+async fn abrupt_disconnect_fails_receive() {
     let pki = pki("cell-1");
     let (node, scheduler) = (pki.tls(Role::Node, "n1"), pki.tls(Role::Scheduler, "1"));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    let (client, mut server) = (dialled.unwrap().0, answered.unwrap().0);
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    let (client, mut server) = (client_result.unwrap().0, server_result.unwrap().0);
     drop(client);
     assert!(server.receive::<u64>().await.is_err());
 }
 
 #[tokio::test]
-async fn a_cancelled_receive_loses_nothing() {
+async fn cancelled_receive_loses_no_message() {
     let pki = pki("cell-1");
     let (node, scheduler) = (pki.tls(Role::Node, "n1"), pki.tls(Role::Scheduler, "1"));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    let (client, server) = (dialled.unwrap().0, answered.unwrap().0);
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    let (client, server) = (client_result.unwrap().0, server_result.unwrap().0);
     let (mut sender, _keep) = client.split();
     let (_keep, mut receiver) = server.split();
     let sending = async {
@@ -239,7 +252,7 @@ async fn a_cancelled_receive_loses_nothing() {
 }
 
 #[test]
-fn files_that_do_not_belong_together_are_refused_at_start() {
+fn load_rejects_mismatched_ca_certificate_and_key() {
     let (ours, theirs) = (pki("cell-1"), pki("cell-1"));
     let mut files = ours.files(Role::Node, "n1");
     files.ca = theirs.files(Role::Node, "n1").ca;
@@ -252,61 +265,64 @@ fn files_that_do_not_belong_together_are_refused_at_start() {
 }
 
 #[tokio::test]
-async fn a_server_that_asks_takes_clients_without_a_certificate_and_no_wrong_one() {
+async fn optional_client_auth_accepts_no_certificate_but_rejects_wrong_role() {
     let pki = pki("cell-1");
     let scheduler = pki.tls(Role::Scheduler, "1");
     let config = scheduler.server_config_asking(&[Role::Client]).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let meets = async |client: Arc<rustls::ClientConfig>| {
+    let can_connect = async |client: Arc<rustls::ClientConfig>| {
         let dial = async {
             let tcp = TcpStream::connect(address).await.unwrap();
             let name = ServerName::IpAddress(address.ip().into());
             tokio_rustls::TlsConnector::from(client).connect(name, tcp).await.is_ok()
         };
-        let answer = async {
+        let accept = async {
             let (tcp, _) = listener.accept().await.unwrap();
             tokio_rustls::TlsAcceptor::from(config.clone()).accept(tcp).await.is_ok()
         };
-        let (dialled, answered) = tokio::join!(dial, answer);
-        dialled && answered
+        let (client_result, server_result) = tokio::join!(dial, accept);
+        client_result && server_result
     };
     let ca = pki.files(Role::Scheduler, "1").ca;
-    assert!(meets(Trust::load(&ca).unwrap().client_config()).await);
-    assert!(meets(pki.tls(Role::Client, "alice").client_config()).await);
-    assert!(!meets(pki.tls(Role::Node, "n1").client_config()).await);
+    assert!(can_connect(Trust::load(&ca).unwrap().client_config()).await);
+    assert!(can_connect(pki.tls(Role::Client, "alice").client_config()).await);
+    assert!(!can_connect(pki.tls(Role::Node, "n1").client_config()).await);
 
     let pem = std::fs::read(&ca).unwrap();
-    assert!(meets(Trust::pinned(&pem, scheduler.pin()).unwrap().client_config()).await);
+    assert!(can_connect(Trust::pinned(&pem, scheduler.pin()).unwrap().client_config()).await);
     let other = Trust::pinned(&pem, Pin([0; 32]));
     assert!(matches!(other, Err(TlsError::OtherAuthority)));
 }
 
 #[tokio::test]
-async fn a_revoked_certificate_opens_nothing_and_what_it_opened_ends() {
+async fn revocation_closes_open_links_and_rejects_new_handshakes() {
     let pki = pki("cell-1");
     let (node, scheduler) = (pki.tls(Role::Node, "h1"), pki.tls(Role::Scheduler, "1"));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    let (mut at_node, mut at_scheduler) = (dialled.unwrap().0, answered.unwrap().0);
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    let (mut at_node, mut at_scheduler) = (client_result.unwrap().0, server_result.unwrap().0);
     let old = node.issued_at_ms();
     assert!(old > 0);
 
     let other = scheduler.clone();
-    let hearing = tokio::spawn(async move { at_scheduler.receive::<u8>().await });
+    let receive_task = tokio::spawn(async move { at_scheduler.receive::<u8>().await });
     other.revoke([("node/h2".to_owned(), u64::MAX), ("node/h1".to_owned(), old - 1)].into());
     at_node.send(&1_u8).await.unwrap();
-    assert_eq!(hearing.await.unwrap().unwrap(), Some(1), "neither concerns it");
+    assert_eq!(receive_task.await.unwrap().unwrap(), Some(1), "neither concerns it");
 
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    let (_kept, mut at_scheduler) = (dialled.unwrap().0, answered.unwrap().0);
-    let hearing = tokio::spawn(async move { at_scheduler.receive::<u8>().await });
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    let (_kept, mut at_scheduler) = (client_result.unwrap().0, server_result.unwrap().0);
+    let receive_task = tokio::spawn(async move { at_scheduler.receive::<u8>().await });
     tokio::task::yield_now().await;
     scheduler.revoke([("node/h1".to_owned(), old)].into());
-    assert!(matches!(hearing.await.unwrap(), Err(LinkError::Revoked)));
-    let (dialled, answered) = meet(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    assert!(dialled.is_err() && matches!(answered, Err(LinkError::Handshake(_))));
-    let (dialled, _) = meet(&scheduler, Role::Node, &node, &[Role::Scheduler]).await;
-    assert!(dialled.is_err(), "nor where it is dialled");
+    assert!(matches!(receive_task.await.unwrap(), Err(LinkError::Revoked)));
+    let (client_result, server_result) =
+        connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    assert!(client_result.is_err() && matches!(server_result, Err(LinkError::Handshake(_))));
+    let (client_result, _) = connect_pair(&scheduler, Role::Node, &node, &[Role::Scheduler]).await;
+    assert!(client_result.is_err(), "nor where it is dialled");
 
     let renewed = loop {
         let renewed = pki.tls(Role::Node, "h1");
@@ -314,6 +330,7 @@ async fn a_revoked_certificate_opens_nothing_and_what_it_opened_ends() {
             break renewed;
         }
     };
-    let (dialled, answered) = meet(&renewed, Role::Scheduler, &scheduler, &[Role::Node]).await;
-    assert!(dialled.is_ok() && answered.is_ok());
+    let (client_result, server_result) =
+        connect_pair(&renewed, Role::Scheduler, &scheduler, &[Role::Node]).await;
+    assert!(client_result.is_ok() && server_result.is_ok());
 }

@@ -27,7 +27,7 @@ pub struct Trust {
 impl Trust {
     /// Loads a cell's `ca.pem`.
     pub fn load(ca: &Path) -> Result<Self, TlsError> {
-        Self::of(read_certificates(ca)?, ca)
+        Self::from_certificates(read_certificates(ca)?, ca)
     }
 
     /// Trusts only the certificates in `pem` that match the pin, because `pem` is untrusted.
@@ -38,11 +38,11 @@ impl Trust {
         if all.is_empty() {
             return Err(TlsError::OtherAuthority);
         }
-        Self::of(all, Path::new("the pinned authority"))
+        Self::from_certificates(all, Path::new("the pinned authority"))
     }
 
     /// Accepts any server. Only for the one request whose response is checked against a pin.
-    pub fn anybody() -> Result<Self, rustls::Error> {
+    pub fn accept_any_server() -> Result<Self, rustls::Error> {
         let provider = Arc::new(ring::default_provider());
         let verifier = Arc::new(ServerVerifier::new(&provider, AnyCertificate));
         let config = ClientConfig::builder_with_provider(provider)
@@ -55,7 +55,10 @@ impl Trust {
 
     /// Builds a client configuration that trusts `certificates`. `from` names their source in
     /// errors.
-    fn of(certificates: Vec<CertificateDer<'static>>, from: &Path) -> Result<Self, TlsError> {
+    fn from_certificates(
+        certificates: Vec<CertificateDer<'static>>,
+        from: &Path,
+    ) -> Result<Self, TlsError> {
         let refused = |source| TlsError::Refused { path: from.to_owned(), source };
         let first =
             certificates.first().ok_or_else(|| TlsError::Empty { path: from.to_owned() })?;
@@ -102,5 +105,13 @@ pub struct Pin(pub [u8; 32]);
 impl Pin {
     pub fn of(certificate: &CertificateDer<'_>) -> Self {
         Self(Sha256::digest(certificate).into())
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Trust {
+    pub fn anybody() -> Result<Self, rustls::Error> {
+        Self::accept_any_server()
     }
 }

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_the_digests_of_what_they_hold() {
+    fn file_names_are_content_digests() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("redis.tar");
         let (mut base, mut upper) = (Tree::default(), Tree::default());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_is_that_of_the_recipe() {
+    fn image_config_matches_recipe() {
         let redis = config(recipe("redis"), &[])["config"].clone();
         assert_eq!(redis["Volumes"], json!({ "/data": {} }));
         assert_eq!(redis["ExposedPorts"], json!({ "6379/tcp": {} }));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_used_twice_is_stored_once() {
+    fn duplicate_layer_is_stored_once() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("twice.tar");
         let empty = Tree::default();

@@ -47,8 +47,8 @@ const DIRECTORIES: [(&str, u32, u64); 17] = [
 
 /// Builds the file tree from the unpacked package.
 pub fn tree(package: &Path) -> Result<Tree> {
-    let places = ["bin/busybox", "usr/bin/busybox"].map(|place| package.join(place));
-    let program = places.iter().find(|place| place.is_file()).with_context(|| {
+    let candidates = ["bin/busybox", "usr/bin/busybox"].map(|place| package.join(place));
+    let program = candidates.iter().find(|place| place.is_file()).with_context(|| {
         format!("no busybox in {}; delete that directory and try again", package.display())
     })?;
     let bytes = fs::read(program).with_context(|| format!("cannot read {}", program.display()))?;
@@ -82,7 +82,7 @@ mod tests {
     use crate::images::tree::Kind;
 
     #[test]
-    fn every_command_is_a_name_of_one_file() {
+    fn all_commands_are_hard_links_to_one_file() {
         let tree = with_commands(b"program".to_vec(), "sh\nls\n[\nbusybox\nenv\n");
         let in_bin = tree.nodes().filter(|(path, _)| path.parent() == Some(Path::new("bin")));
         let (files, links): (Vec<_>, Vec<_>) =
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_belong_to_whom_they_should() {
+    fn directories_have_expected_owners_and_modes() {
         let tree = with_commands(Vec::new(), "");
         let find = |name: &str| tree.nodes().find(|(path, _)| *path == Path::new(name)).unwrap().1;
         assert_eq!((find("tmp").mode, find("tmp").uid), (0o1777, 0));

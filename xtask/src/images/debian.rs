@@ -11,10 +11,10 @@ use anyhow::{Context, Result};
 use crate::images::recipes::EPOCH;
 use crate::images::tree::Tree;
 use crate::process::{command, succeed};
-use crate::steps::say;
+use crate::steps::print_progress;
 
 /// dpkg options that drop all documentation except licences, like Debian's slim images.
-const LEAN: [&str; 5] = [
+const SLIM_OPTIONS: [&str; 5] = [
     "path-exclude=/usr/share/man/*",
     "path-exclude=/usr/share/locale/*",
     "path-exclude=/usr/share/info/*",
@@ -24,10 +24,11 @@ const LEAN: [&str; 5] = [
 
 /// Creates man page directories that are otherwise excluded. Some packages put symlinks there and
 /// fail to install without them.
-const LINKED: &str = r#"mkdir -p "$1/usr/share/man/man1" "$1/usr/share/man/man7""#;
+const MAN_DIRECTORIES_HOOK: &str = r#"mkdir -p "$1/usr/share/man/man1" "$1/usr/share/man/man7""#;
 
 /// Files that depend on the build host or the build time. They are removed for reproducibility.
-const TRACES: [&str; 3] = ["etc/hostname", "etc/resolv.conf", "var/cache/ldconfig/aux-cache"];
+const HOST_SPECIFIC_FILES: [&str; 3] =
+    ["etc/hostname", "etc/resolv.conf", "var/cache/ldconfig/aux-cache"];
 
 /// Builds a Debian file system with `packages` and their dependencies.
 pub fn bootstrap(work: &Path, suite: &str, packages: &[&str]) -> Result<Tree> {
@@ -37,19 +38,19 @@ pub fn bootstrap(work: &Path, suite: &str, packages: &[&str]) -> Result<Tree> {
     let mut run = command("mmdebstrap");
     run.args(["--variant=apt", "--architectures=amd64", "--format=tar"]);
     run.arg("--aptopt=Acquire::Languages \"none\"");
-    run.args(LEAN.map(|option| format!("--dpkgopt={option}")));
+    run.args(SLIM_OPTIONS.map(|option| format!("--dpkgopt={option}")));
     if !packages.is_empty() {
         run.arg(format!("--include={}", packages.join(",")));
-        run.arg(format!("--essential-hook={LINKED}"));
+        run.arg(format!("--essential-hook={MAN_DIRECTORIES_HOOK}"));
     }
     run.arg(suite).arg(&tar).env("SOURCE_DATE_EPOCH", EPOCH.to_string());
     let out = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
-    say(&format!("building a Debian file system ({name})"));
+    print_progress(&format!("building a Debian file system ({name})"));
     succeed(run.stdin(std::process::Stdio::null()).stdout(out.try_clone()?).stderr(out))
         .with_context(|| format!("mmdebstrap failed with:\n{}", tail(&log)))?;
     let mut tree = Tree::from_tar(&tar)?;
-    for trace in TRACES {
-        tree.remove(trace);
+    for path in HOST_SPECIFIC_FILES {
+        tree.remove(path);
     }
     Ok(tree)
 }

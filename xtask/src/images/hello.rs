@@ -67,7 +67,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn the_program_says_its_text_and_ends_well() {
+    fn hello_program_prints_text_and_exits_successfully() {
         let bytes = program(TEXT.as_bytes());
         assert!(elf::is_static_program(&bytes));
         let folder = tempfile::tempdir().unwrap();

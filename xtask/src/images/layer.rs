@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
-use crate::images::tree::{ATTRIBUTE, Kind, Node, Tree};
+use crate::images::tree::{Kind, Node, Tree, XATTR_PREFIX};
 
 /// Writes the tar file and returns its digest in hex.
 pub fn write(file: &Path, tree: &Tree) -> Result<String> {
@@ -28,7 +28,8 @@ pub fn write(file: &Path, tree: &Tree) -> Result<String> {
 
 fn append<W: Write>(builder: &mut Builder<W>, path: &Path, node: &Node) -> Result<()> {
     if !node.attributes.is_empty() {
-        let named = node.attributes.iter().map(|(key, value)| (format!("{ATTRIBUTE}{key}"), value));
+        let named =
+            node.attributes.iter().map(|(key, value)| (format!("{XATTR_PREFIX}{key}"), value));
         let named: Vec<_> = named.collect();
         let extensions = named.iter().map(|(key, value)| (key.as_str(), value.as_slice()));
         builder.append_pax_extensions(extensions)?;
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_modes_and_links_survive() {
+    fn owners_modes_and_links_survive_round_trip() {
         let mut tree = Tree::default();
         tree.directory("tmp", 0o1777, 0, 0);
         tree.directory("var/lib/redis", 0o2750, 101, 4_000_000);
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn long_paths_and_targets_survive() {
+    fn long_paths_and_link_targets_survive_round_trip() {
         let long = format!("usr/share/{}/{}", "d".repeat(120), "f".repeat(200));
         let mut tree = Tree::default();
         tree.file(&long, 0o644, vec![7; 1000]);
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn device_nodes_are_left_out_and_the_first_name_holds_the_content() {
+    fn device_nodes_are_skipped_and_first_hard_link_holds_content() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("foreign.tar");
         let mut builder = Builder::new(File::create(&file).unwrap());
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn extended_attributes_survive() {
+    fn extended_attributes_survive_round_trip() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("ping.tar");
         let mut builder = Builder::new(File::create(&file).unwrap());

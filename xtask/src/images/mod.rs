@@ -25,7 +25,7 @@ use crate::cache::Cache;
 use crate::images::recipes::{Content, NEWER_SUITE, RECIPES, Recipe, SUITE};
 use crate::images::tree::Tree;
 use crate::packages::Apt;
-use crate::steps::say;
+use crate::steps::print_progress;
 
 /// The source files that define the images. Their hash, excluding test modules, is the cache key.
 const SOURCES: [&str; 7] = [
@@ -97,7 +97,7 @@ pub fn prepare(cache: &Cache, apt: &Apt, set: ImageSet) -> Result<PathBuf> {
                 .and_then(|layers| archive::write(&file, &work, recipe, &layers))
                 .with_context(|| format!("cannot build the image {}", recipe.name))?;
             let size = file.metadata()?.len().div_ceil(1 << 20);
-            say(&format!("image {}: {layers} layer(s), {size} MiB", recipe.name));
+            print_progress(&format!("image {}: {layers} layer(s), {size} MiB", recipe.name));
         }
         fs::remove_dir_all(&work).with_context(|| format!("cannot remove {}", work.display()))
     })
@@ -106,7 +106,7 @@ pub fn prepare(cache: &Cache, apt: &Apt, set: ImageSet) -> Result<PathBuf> {
 /// The Debian file systems that the recipes are based on. They are built in parallel, because each
 /// takes about 20 seconds.
 struct Bootstraps {
-    made: Vec<(&'static [&'static str], Tree)>,
+    trees: Vec<(&'static [&'static str], Tree)>,
 }
 
 impl Bootstraps {
@@ -119,7 +119,7 @@ impl Bootstraps {
                 wanted.insert((NEWER_SUITE, packages));
             }
         }
-        let made = thread::scope(|scope| {
+        let trees = thread::scope(|scope| {
             let runs: Vec<_> = wanted
                 .into_iter()
                 .map(|(suite, packages)| {
@@ -136,11 +136,11 @@ impl Bootstraps {
                 })
                 .collect::<Result<Vec<_>>>()
         })?;
-        Ok(Bootstraps { made })
+        Ok(Bootstraps { trees })
     }
 
     fn with(&self, packages: &[&str]) -> Result<&Tree> {
-        let made = self.made.iter().find(|(made, _)| *made == packages);
+        let made = self.trees.iter().find(|(made, _)| *made == packages);
         made.map(|(_, tree)| tree).context("this file system was not bootstrapped")
     }
 }
@@ -155,9 +155,9 @@ fn layers(recipe: &Recipe, bootstraps: &Bootstraps, busybox: &Path) -> Result<Ve
             let base = bootstraps.with(&[])?;
             let mut layers = vec![base.clone()];
             if !packages.is_empty() {
-                let mut whole = bootstraps.with(packages)?.clone();
-                adjust(&mut whole);
-                layers.push(whole.above(base));
+                let mut full_tree = bootstraps.with(packages)?.clone();
+                adjust(&mut full_tree);
+                layers.push(full_tree.layer_over(base));
             }
             layers
         }

@@ -107,7 +107,7 @@ impl Tree {
             if let Some(extensions) = entry.pax_extensions()? {
                 for extension in extensions {
                     let extension = extension?;
-                    if let Some(key) = extension.key()?.strip_prefix(ATTRIBUTE) {
+                    if let Some(key) = extension.key()?.strip_prefix(XATTR_PREFIX) {
                         attributes.insert(key.to_owned(), extension.value_bytes().to_vec());
                     }
                 }
@@ -169,9 +169,9 @@ impl Tree {
     /// Returns the layer that turns `base` into this tree: new and changed entries, their parent
     /// directories, and whiteouts for deleted entries. If one name of a hard-linked file is
     /// included, all are, because a hard link cannot refer to a lower layer.
-    pub fn above(&self, base: &Tree) -> Tree {
+    pub fn layer_over(&self, base: &Tree) -> Tree {
         let differs = |path: &Path, node: &Node| {
-            base.nodes.get(path).is_none_or(|below| !node.same_to_a_user(below))
+            base.nodes.get(path).is_none_or(|below| !node.is_equivalent(below))
         };
         let mut paths: BTreeSet<PathBuf> = self
             .nodes
@@ -207,20 +207,21 @@ impl Tree {
             path.as_os_str().is_empty()
                 || self.nodes.get(path).is_some_and(|node| node.kind == Kind::Directory)
         };
-        let gone = base.nodes.keys().filter(|path| !self.nodes.contains_key(*path));
-        gone.filter_map(|path| {
-            let (parent, name) = (path.parent()?, path.file_name()?);
-            let whiteout = parent.join(format!(".wh.{}", name.to_string_lossy()));
-            is_directory(parent).then(|| (path.clone(), whiteout))
-        })
-        .collect()
+        let deleted = base.nodes.keys().filter(|path| !self.nodes.contains_key(*path));
+        deleted
+            .filter_map(|path| {
+                let (parent, name) = (path.parent()?, path.file_name()?);
+                let whiteout = parent.join(format!(".wh.{}", name.to_string_lossy()));
+                is_directory(parent).then(|| (path.clone(), whiteout))
+            })
+            .collect()
     }
 }
 
 impl Node {
     /// Compares two nodes, ignoring a directory's modification time, which changes whenever its
     /// contents do.
-    fn same_to_a_user(&self, other: &Node) -> bool {
+    fn is_equivalent(&self, other: &Node) -> bool {
         let modified = match self.kind {
             Kind::Directory => self.modified,
             Kind::File(_) | Kind::Symlink(_) | Kind::HardLink(_) => other.modified,
@@ -270,7 +271,7 @@ impl PartialEq for Content {
 impl Eq for Content {}
 
 /// The PAX record prefix for extended attributes.
-pub const ATTRIBUTE: &str = "SCHILY.xattr.";
+pub const XATTR_PREFIX: &str = "SCHILY.xattr.";
 
 fn relative(path: &Path) -> Result<PathBuf> {
     let mut clean = PathBuf::new();
@@ -301,68 +302,68 @@ mod tests {
         tree
     }
 
-    fn check(base: &Tree, whole: &Tree) -> String {
-        let layer = whole.above(base);
+    fn check(base: &Tree, changed: &Tree) -> String {
+        let layer = changed.layer_over(base);
         let paths: Vec<_> = layer.nodes().map(|(path, _)| path.display().to_string()).collect();
         paths.join(" ")
     }
 
     #[test]
-    fn an_unchanged_tree_is_an_empty_layer() {
+    fn unchanged_tree_gives_empty_layer() {
         assert_eq!(check(&sample(), &sample()), "");
     }
 
     #[test]
-    fn a_layer_holds_what_changed_and_the_directories_on_the_way() {
-        let mut whole = sample();
-        whole.file("etc/passwd", 0o644, *b"root redis");
-        whole.directory("tmp/deep", 0o700, 1, 1);
-        assert_eq!(check(&sample(), &whole), "etc etc/passwd tmp tmp/deep");
-        let layer = whole.above(&sample());
+    fn layer_contains_changed_entries_and_parent_directories() {
+        let mut changed = sample();
+        changed.file("etc/passwd", 0o644, *b"root redis");
+        changed.directory("tmp/deep", 0o700, 1, 1);
+        assert_eq!(check(&sample(), &changed), "etc etc/passwd tmp tmp/deep");
+        let layer = changed.layer_over(&sample());
         assert_eq!(layer.nodes[Path::new("tmp")].mode, 0o1777);
     }
 
     #[test]
-    fn a_change_of_mode_or_owner_alone_is_a_change() {
-        let mut whole = sample();
-        whole.file("etc/passwd", 0o4644, *b"root");
-        assert_eq!(check(&sample(), &whole), "etc etc/passwd");
-        let mut whole = sample();
-        whole.directory("etc", 0o755, 0, 5);
-        assert_eq!(check(&sample(), &whole), "etc");
+    fn mode_or_owner_change_is_included_in_layer() {
+        let mut changed = sample();
+        changed.file("etc/passwd", 0o4644, *b"root");
+        assert_eq!(check(&sample(), &changed), "etc etc/passwd");
+        let mut changed = sample();
+        changed.directory("etc", 0o755, 0, 5);
+        assert_eq!(check(&sample(), &changed), "etc");
     }
 
     #[test]
-    fn the_date_of_a_file_is_a_change_but_that_of_a_directory_is_not() {
+    fn mtime_change_counts_for_files_but_not_directories() {
         for (path, layer) in [("etc/passwd", "etc etc/passwd"), ("etc", "")] {
-            let mut whole = sample();
-            whole.nodes.get_mut(Path::new(path)).unwrap().modified += 1;
-            assert_eq!(check(&sample(), &whole), layer);
+            let mut changed = sample();
+            changed.nodes.get_mut(Path::new(path)).unwrap().modified += 1;
+            assert_eq!(check(&sample(), &changed), layer);
         }
     }
 
     #[test]
-    fn all_names_of_a_file_are_in_one_layer() {
-        let mut whole = sample();
-        whole.hard_link("bin/perl6", "bin/perl");
-        assert_eq!(check(&sample(), &whole), "bin bin/perl bin/perl5 bin/perl6");
+    fn all_hard_links_of_changed_file_are_in_layer() {
+        let mut changed = sample();
+        changed.hard_link("bin/perl6", "bin/perl");
+        assert_eq!(check(&sample(), &changed), "bin bin/perl bin/perl5 bin/perl6");
     }
 
     #[test]
-    fn what_is_gone_gets_one_whiteout_for_all_below() {
-        let mut whole = sample();
+    fn deleted_directory_gets_single_whiteout() {
+        let mut changed = sample();
         for path in ["bin", "bin/perl", "bin/perl5", "etc/passwd"] {
-            whole.remove(path);
+            changed.remove(path);
         }
-        assert_eq!(check(&sample(), &whole), ".wh.bin etc etc/.wh.passwd");
+        assert_eq!(check(&sample(), &changed), ".wh.bin etc etc/.wh.passwd");
     }
 
     #[test]
-    fn a_directory_that_became_a_file_needs_no_whiteout() {
-        let mut whole = sample();
-        whole.remove("etc/passwd");
-        whole.remove("etc");
-        whole.symlink("etc", "usr/etc");
-        assert_eq!(check(&sample(), &whole), "etc");
+    fn directory_replaced_by_symlink_needs_no_whiteout() {
+        let mut changed = sample();
+        changed.remove("etc/passwd");
+        changed.remove("etc");
+        changed.symlink("etc", "usr/etc");
+        assert_eq!(check(&sample(), &changed), "etc");
     }
 }

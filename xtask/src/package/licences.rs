@@ -79,8 +79,9 @@ fn shipped_crates(metadata: &Value) -> Vec<&Value> {
             waiting.extend(list(&node["deps"]).filter(is_linked).map(|it| it["pkg"].as_str()));
         }
     }
-    let is_foreign = |it: &&Value| found.contains(&it["id"].as_str()) && !it["source"].is_null();
-    list(&metadata["packages"]).filter(is_foreign).collect()
+    let is_third_party =
+        |it: &&Value| found.contains(&it["id"].as_str()) && !it["source"].is_null();
+    list(&metadata["packages"]).filter(is_third_party).collect()
 }
 
 /// Lists each crate with its licence files. A text that several crates share is printed once.
@@ -125,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_notices_cover_linked_crates_and_the_console() {
+    fn notices_cover_linked_crates_and_console() {
         let workspace = Workspace::find().unwrap();
         let notices = crate_notices(&metadata(&workspace).unwrap()).unwrap();
         for (name, is_shipped) in

@@ -1,4 +1,4 @@
-//! `cargo xtask suites --data DIR`: runs the external data sets of `docs/data-sets.md`.
+//! `cargo xtask suites --data DIR`: runs the external data sets of `CONTRIBUTING.md`.
 //!
 //! Missing files are reported before anything is built. Every set runs even if an earlier set
 //! fails, and prints one line on standard output. The command downloads nothing and needs no
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::cargo::{Profile, Workspace};
 use crate::process::{command, succeed};
-use crate::steps::{Steps, say};
+use crate::steps::{Steps, print_progress};
 
 pub const OPTION: &str = "--data";
 
@@ -75,7 +75,7 @@ pub fn run(arguments: &[OsString]) -> Result<()> {
     };
     // Relative paths keep a comma in the directory's name out of `--trace`.
     let berth = |arguments: &str| {
-        say(&format!("berth {arguments}"));
+        print_progress(&format!("berth {arguments}"));
         let mut berth = command(&berth);
         berth.args(arguments.split(' ')).arg("--json").current_dir(&directory);
         json_lines(&mut berth)
@@ -90,10 +90,10 @@ pub fn run(arguments: &[OsString]) -> Result<()> {
             report(name, trace.run(berth));
         }
     }
-    let walked = workspace
+    let checked = workspace
         .build_example("check_api_document")
         .and_then(|check| succeed(command(check).arg(directory.join(API_DOCUMENT))));
-    report(API_DOCUMENT, walked.map(|()| "pass".to_owned()));
+    report(API_DOCUMENT, checked.map(|()| "pass".to_owned()));
     ensure!(failed.is_empty(), "these data sets failed: {}", failed.join(", "));
     Ok(())
 }
@@ -138,7 +138,7 @@ fn directory(arguments: &[OsString]) -> Result<PathBuf> {
     missing.dedup();
     ensure!(
         missing.is_empty(),
-        "{} {} {}; docs/data-sets.md says where to get them",
+        "{} {} {}; CONTRIBUTING.md says where to get them",
         directory.display(),
         if directory.is_dir() { "lacks" } else { "is not a directory; expected one with" },
         missing.join(", ")
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_files_are_named_and_an_optional_set_is_whole_or_absent() {
+    fn missing_files_are_listed_and_partial_optional_set_is_rejected() {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path();
         let error = check(&root.join("absent")).unwrap_err();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_fails_or_checks_nothing_fails_its_set() {
+    fn set_fails_if_run_fails_or_checks_nothing() {
         let shell = |script: &str| json_lines(command("sh").args(["-c", script]));
         let passing = TRACES[0].run(|_| shell(r#"echo '{"value":1}'; echo '{"ok":true}'"#));
         assert_eq!(passing.unwrap(), "3 checks pass");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn scenarios_that_are_not_applicable_are_limited() {
+    fn at_most_one_scenario_may_be_not_applicable() {
         let judge = |verdicts: &[&str]| {
             let reports: Vec<Value> = verdicts.iter().map(|one| json!({"verdict": one})).collect();
             judge_scenarios(&reports).is_ok()

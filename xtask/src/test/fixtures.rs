@@ -38,7 +38,7 @@ pub fn prepare(
 ) -> Result<Environment> {
     let apt = Apt::new(install);
     let cache = Cache::open()?;
-    let borrowed = steps.step("borrowed programs", "Debian's archive must be reachable", || {
+    let programs = steps.step("borrowed programs", "Debian's archive must be reachable", || {
         TestProgram::prepare(&cache, &apt)
     })?;
     let schemathesis =
@@ -57,16 +57,16 @@ pub fn prepare(
     let mut environment = vec![
         ("BERTH_ASSETS".to_owned(), assets.into()),
         ("BERTH_IMAGES".to_owned(), images.into()),
-        ("PROMETHEUS".to_owned(), borrowed.prometheus.into()),
-        ("PROMTOOL".to_owned(), borrowed.promtool.into()),
-        ("DOCKER_REGISTRY".to_owned(), borrowed.registry.into()),
+        ("PROMETHEUS".to_owned(), programs.prometheus.into()),
+        ("PROMTOOL".to_owned(), programs.promtool.into()),
+        ("DOCKER_REGISTRY".to_owned(), programs.registry.into()),
         ("DOCKER_COMPOSE".to_owned(), compose.into()),
-        ("NFS_GANESHA".to_owned(), borrowed.nfs_server),
+        ("NFS_GANESHA".to_owned(), programs.nfs_server),
         ("SCHEMATHESIS".to_owned(), schemathesis.into()),
-        ("PATH".to_owned(), borrowed.path),
+        ("PATH".to_owned(), programs.path),
     ];
-    let processor = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    if std::env::var_os(ACCELERATOR).is_none() && !can_virtualise(&processor) {
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    if std::env::var_os(ACCELERATOR).is_none() && !can_virtualise(&cpuinfo) {
         // Otherwise every host of every cell would probe KVM and wait for the probe guest to time
         // out.
         environment.push((ACCELERATOR.to_owned(), "tcg".into()));
@@ -75,8 +75,8 @@ pub fn prepare(
 }
 
 /// Whether the text of `/proc/cpuinfo` has Intel's or AMD's virtualisation flag.
-fn can_virtualise(processor: &str) -> bool {
-    processor.split_whitespace().any(|word| ["vmx", "svm"].contains(&word))
+fn can_virtualise(cpuinfo: &str) -> bool {
+    cpuinfo.split_whitespace().any(|word| ["vmx", "svm"].contains(&word))
 }
 
 /// Paths of programs that only tests run. Their Debian packages would start services, so the

@@ -28,7 +28,7 @@ use crate::process::{command, succeed};
 use crate::python;
 use crate::release;
 use crate::seaweedfs;
-use crate::steps::{Steps, say};
+use crate::steps::{Steps, print_progress};
 use crate::tools;
 use parts::{Part, Work};
 use runs::{Runner, Tests};
@@ -41,17 +41,17 @@ const SEE_CARGO: &str = "see Cargo's messages above";
 
 pub fn test(install: bool, options: &TestOptions) -> Result<()> {
     let mut steps = Steps::new();
-    let name_share = || {
+    let print_share_hint = || {
         if let Length::Share(number) = options.length {
-            say(&format!("to repeat this share: cargo xtask test --share {number}"));
+            print_progress(&format!("to repeat this share: cargo xtask test --share {number}"));
         }
     };
-    name_share();
+    print_share_hint();
     let outcome = all(&mut steps, install, options);
     eprintln!("\n{}", steps.table());
-    name_share();
+    print_share_hint();
     if outcome.is_ok() {
-        say("everything passed");
+        print_progress("everything passed");
     }
     outcome
 }
@@ -69,7 +69,7 @@ pub fn print_environment(install: bool) -> Result<()> {
 
 fn all(steps: &mut Steps, install: bool, options: &TestOptions) -> Result<()> {
     let workspace = Workspace::find()?;
-    workspace.tell_of_little_room()?;
+    workspace.warn_if_low_disk_space()?;
     steps.step("format", "`cargo fmt --all` fixes it", || workspace.check_format())?;
     let parts = parts::selected(options)?;
     let images = parts.iter().filter_map(|part| part.work.images()).max();

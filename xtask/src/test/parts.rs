@@ -58,7 +58,7 @@ pub const LONG: &[Part] = &[
     cells(
         "replicas",
         "scheduler faults; the upgrade from the previous release",
-        &["chaos::", "loss_of_processes::", "replicas::", "restore::", "rolling_upgrade::"],
+        &["chaos::", "process_kills::", "replicas::", "restore::", "rolling_upgrade::"],
     ),
     cells("availability", "five rounds of host failures", &["availability::"]),
     cells("migration", "100 live migrations", &["migration::", "migration_with_disks::"]),
@@ -78,7 +78,7 @@ pub const LONG: &[Part] = &[
     cells(
         "random",
         "random requests, faults and file operations",
-        &["file_laws::", "random_user::"],
+        &["pushed_files::", "random_user::"],
     ),
     cells(
         "stories",
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_part_is_refused_with_the_known_ones() {
+    fn unknown_part_error_lists_known_parts() {
         let parts = vec!["api".to_owned(), "apl".to_owned()];
         let options = TestOptions { length: Length::Long, parts, filters: vec![] };
         let error = selected(&options).unwrap_err().to_string();

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn every_test_is_in_the_ordinary_run_or_in_one_share_and_in_one_long_part() {
+    fn each_test_runs_exactly_once_in_full_and_long_runs() {
         let workspace = Workspace::find().unwrap();
         let runner = Runner::new(&workspace, &[]).unwrap();
         let all = runner.list(Tests::Named).unwrap();

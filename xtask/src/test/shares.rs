@@ -23,25 +23,25 @@ pub const SHARES: [&[Part]; 4] = [
 ];
 
 const STORAGE: &[&str] = &[
-    "bench::a_bench_of_storage",
+    "bench::storage_bench",
     "databases::",
     "durability::",
-    "file_laws::",
+    "pushed_files::",
     "full_disk::",
     "migration_with_disks::",
-    "released_state::a_cell_goes_on",
+    "released_state::cell_starts_from",
     "shared_volumes::",
     "volume_jobs::",
-    "volumes::a_volume_is_adopted",
-    "volumes::what_is_on_a_volume",
+    "volumes::volume_is_adopted",
+    "volumes::volume_data_survives",
     "volumes_on_nfs::",
 ];
 
 const FLEET: &[&str] = &[
     "availability::",
-    "bench::a_bench_of_networks",
+    "bench::network_bench",
     "container_networks::",
-    "loss_of_processes::",
+    "process_kills::",
     "many_networks::",
     "metrics::prometheus_discovers",
     "migration::",
@@ -56,7 +56,7 @@ const WORKLOADS: &[&str] = &[
     "builds::",
     "compose::",
     "crowds::",
-    "first_light::",
+    "smoke::",
     "guest_environment::",
     "out_of_memory::",
     "programs::",
@@ -68,7 +68,7 @@ const WORKLOADS: &[&str] = &[
 pub const INTERFACES: &[&str] = &[
     "berth-node::power_cut",
     "berth-node::real_guest",
-    "placement_api::each_bound",
+    "placement_api::field_boundary",
     "rolling_upgrade::",
     seaweedfs::TEST,
 ];
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commits_select_each_share_in_turn() {
+    fn commit_hashes_map_to_all_shares() {
         let shares = ["0000f", "0001f", "abcef", "fffff", "0004f"].map(of_commit);
         assert_eq!(shares, [1, 2, 3, 4, 1].map(Some));
         assert_eq!(of_commit("HEAD"), None);

@@ -16,19 +16,19 @@ fn verify(store: &str) -> VolumeWork {
     VolumeWork::Verify { store: store.to_owned(), backup: "data-1/a".to_owned() }
 }
 
-fn ordered(cell: &Cell) -> Option<JobOrder> {
+fn current_order(cell: &Cell) -> Option<JobOrder> {
     order(&cell.fleet, cell.volume(), None)
 }
 
 fn host_of(cell: &Cell) -> Option<HostId> {
-    ordered(cell).map(|order| order.host)
+    current_order(cell).map(|order| order.host)
 }
 
 #[test]
-fn a_volume_at_rest_is_worked_on_by_any_host_that_has_what_it_takes() {
+fn idle_volume_job_runs_on_any_qualifying_host() {
     let mut cell = Cell::new(3);
-    assert_eq!(ordered(&cell), None, "nothing goes on");
-    cell.begin(snapshot());
+    assert_eq!(current_order(&cell), None, "nothing goes on");
+    cell.start_job(snapshot());
     for host in [1, 2, 3].map(host_id) {
         let order = order(&cell.fleet, cell.volume(), Some(host)).unwrap();
         assert_eq!((order.host, order.holder, order.cancelled), (host, None, false));
@@ -36,119 +36,119 @@ fn a_volume_at_rest_is_worked_on_by_any_host_that_has_what_it_takes() {
     cell.apply(CommandBody::HostSilent { host: host_id(2) });
     let other = order(&cell.fleet, cell.volume(), Some(host_id(2))).unwrap().host;
     assert_ne!(other, host_id(2));
-    cell.tell(JobState::Cancelled);
-    assert!(ordered(&cell).unwrap().cancelled);
+    cell.report_job(JobState::Cancelled);
+    assert!(current_order(&cell).unwrap().cancelled);
     cell.done();
 
-    cell.begin(back_up());
+    cell.start_job(back_up());
     assert_eq!(host_of(&cell), Some(host_id(3)), "the one that has the store");
     cell.done();
-    cell.begin(VolumeWork::Move { to: store_id(101) });
+    cell.start_job(VolumeWork::Move { to: store_id(101) });
     assert_eq!(host_of(&cell), Some(host_id(1)), "the one that reaches both");
     cell.done();
     // The files left by a move may be on a datastore whose hosts cannot reach the volume's current
     // datastore.
-    let left = ordered(&cell).unwrap();
-    assert_eq!((left.work.name(), left.epoch), ("clean-up", Epoch(0)));
-    cell.fleet.begin_anew(cell.fleet.index() + 1, Incarnation(9));
-    assert_eq!(ordered(&cell), None, "nothing is deleted during a roll call");
+    let cleanup = current_order(&cell).unwrap();
+    assert_eq!((cleanup.work.name(), cleanup.epoch), ("clean-up", Epoch(0)));
+    cell.fleet.start_new_incarnation(cell.fleet.index() + 1, Incarnation(9));
+    assert_eq!(current_order(&cell), None, "nothing is deleted during a roll call");
 }
 
 #[test]
-fn the_machine_that_writes_a_volume_works_on_it_and_no_start_waits() {
+fn job_runs_on_writer_host_and_yields_to_starting_vms() {
     let mut cell = Cell::new(2);
-    cell.begin(snapshot());
+    cell.start_job(snapshot());
     cell.wait_with_volume(1, true);
-    assert_eq!(ordered(&cell), None);
+    assert_eq!(current_order(&cell), None);
     cell.run(1, 1);
-    let order = ordered(&cell).unwrap();
+    let order = current_order(&cell).unwrap();
     let epoch = cell.fleet.container(vm_id(1)).unwrap().epoch;
     assert_eq!((order.host, order.holder), (host_id(1), Some((vm_id(1), epoch))));
     assert_eq!(order.epoch, cell.volume().epoch);
     cell.apply(CommandBody::HostSilent { host: host_id(1) });
-    assert_eq!(ordered(&cell), None);
+    assert_eq!(current_order(&cell), None);
 }
 
 #[test]
-fn what_readers_have_can_be_backed_up_and_no_more() {
+fn volume_with_readers_allows_backup_but_not_snapshot() {
     let mut cell = Cell::new(2);
-    cell.begin(snapshot());
+    cell.start_job(snapshot());
     cell.wait_with_volume(1, false);
     cell.run(1, 1);
-    assert_eq!(ordered(&cell), None);
+    assert_eq!(current_order(&cell), None);
     cell.done();
-    cell.begin(back_up());
-    let order = ordered(&cell).unwrap();
+    cell.start_job(back_up());
+    let order = current_order(&cell).unwrap();
     assert_eq!((order.host, order.holder), (host_id(2), None));
     cell.wait_with_volume(2, false);
-    assert_eq!(ordered(&cell), None, "one more reader starts");
+    assert_eq!(current_order(&cell), None, "one more reader starts");
 }
 
 #[test]
-fn a_backup_is_verified_and_deleted_whoever_has_the_volume() {
+fn backup_verification_and_removal_ignore_attached_vms() {
     let mut cell = Cell::new(2);
-    cell.begin(verify("vault"));
+    cell.start_job(verify("vault"));
     cell.wait_with_volume(1, true);
-    let order = ordered(&cell).unwrap();
+    let order = current_order(&cell).unwrap();
     assert_eq!((order.host, order.holder, order.epoch), (host_id(2), None, Epoch(0)));
     cell.done();
-    cell.begin(verify("other"));
-    assert_eq!(ordered(&cell), None, "no host has it");
-    cell.tell(JobState::Failed { why: String::new() });
+    cell.start_job(verify("other"));
+    assert_eq!(current_order(&cell), None, "no host has it");
+    cell.report_job(JobState::Failed { why: String::new() });
     let (store, backup) = ("vault".to_owned(), "data-1/a".to_owned());
-    cell.begin(VolumeWork::DropBackup { store, backup });
-    let order = ordered(&cell).unwrap();
+    cell.start_job(VolumeWork::DropBackup { store, backup });
+    let order = current_order(&cell).unwrap();
     assert_eq!((order.host, order.holder, order.epoch), (host_id(2), None, Epoch(0)));
 }
 
 #[test]
-fn what_is_cancelled_ends_though_what_it_needed_is_gone() {
+fn cancelled_job_ends_without_destination_or_backup_store() {
     let mut cell = Cell::new(2);
-    cell.begin(verify("other"));
-    assert_eq!(ordered(&cell), None);
-    cell.tell(JobState::Cancelled);
-    let order = ordered(&cell).unwrap();
+    cell.start_job(verify("other"));
+    assert_eq!(current_order(&cell), None);
+    cell.report_job(JobState::Cancelled);
+    let order = current_order(&cell).unwrap();
     assert!(order.cancelled && !needs_slot(&order));
     cell.done();
 
-    cell.begin(VolumeWork::Move { to: store_id(102) });
-    assert!(needs_slot(&ordered(&cell).unwrap()));
+    cell.start_job(VolumeWork::Move { to: store_id(102) });
+    assert!(needs_slot(&current_order(&cell).unwrap()));
     cell.apply(CommandBody::HostSilent { host: host_id(2) });
-    assert_eq!(ordered(&cell), None, "no host reaches both");
-    cell.tell(JobState::Cancelled);
+    assert_eq!(current_order(&cell), None, "no host reaches both");
+    cell.report_job(JobState::Cancelled);
     assert_eq!(host_of(&cell), Some(host_id(1)));
 }
 
 #[test]
-fn a_move_that_a_reader_holds_up_can_be_ended() {
+fn move_blocked_by_reader_can_be_cancelled() {
     let mut cell = Cell::new(1);
-    cell.begin(VolumeWork::Move { to: store_id(101) });
+    cell.start_job(VolumeWork::Move { to: store_id(101) });
     cell.wait_with_volume(1, false);
     cell.run(1, 1);
-    assert_eq!(ordered(&cell), None);
-    cell.tell(JobState::Cancelled);
-    assert_eq!(ordered(&cell).unwrap().holder, None);
+    assert_eq!(current_order(&cell), None);
+    cell.report_job(JobState::Cancelled);
+    assert_eq!(current_order(&cell).unwrap().holder, None);
 }
 
 #[test]
-fn the_end_of_a_move_is_not_that_of_what_follows_it() {
+fn move_and_cleanup_results_have_different_idempotency_keys() {
     let mut cell = Cell::new(1);
-    cell.begin(VolumeWork::Move { to: store_id(101) });
-    let moved = ordered(&cell).unwrap();
+    cell.start_job(VolumeWork::Move { to: store_id(101) });
+    let moved = current_order(&cell).unwrap();
     cell.done();
-    let cleared = ordered(&cell).unwrap();
+    let cleared = current_order(&cell).unwrap();
     assert_eq!(moved.since, cleared.since);
-    let key = |order: &JobOrder| key_of_end(volume_id(1), order);
+    let key = |order: &JobOrder| result_key(volume_id(1), order);
     assert_eq!(key(&moved), key(&JobOrder { host: host_id(2), ..moved.clone() }));
     assert_ne!(key(&moved), key(&cleared));
 }
 
 #[test]
-fn progress_is_told_seldom_and_in_steps() {
+fn progress_updates_are_limited_by_interval_and_step() {
     let mut progress = Progress::begin();
-    let begun = progress.at;
+    let started = progress.at;
     let mut next = |done: u64, all: u64, seconds: u64| {
-        progress.next(Bytes(done), Bytes(all), begun + Duration::from_secs(seconds))
+        progress.next(Bytes(done), Bytes(all), started + Duration::from_secs(seconds))
     };
     assert_eq!(next(0, 0, 10), None);
     assert_eq!(next(500, 1000, 9), None);

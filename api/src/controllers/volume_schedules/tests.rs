@@ -36,8 +36,8 @@ fn check(cell: &Cell, later: u64) -> Vec<(VolumeId, String)> {
 }
 
 /// Like `check`, but with earlier start attempts recorded in `attempts`.
-fn check_after(cell: &Cell, asked: &LastAttempts, later: u64) -> Vec<(VolumeId, String)> {
-    let due = due(&cell.fleet, asked, Timestamp(cell.time + later)).into_iter();
+fn check_after(cell: &Cell, attempts: &LastAttempts, later: u64) -> Vec<(VolumeId, String)> {
+    let due = due(&cell.fleet, attempts, Timestamp(cell.time + later)).into_iter();
     due.map(|((id, schedule), work)| {
         let (VolumeWork::Snapshot { name, keep: 2 } | VolumeWork::BackUp { name, keep: 2, .. }) =
             work
@@ -51,14 +51,14 @@ fn check_after(cell: &Cell, asked: &LastAttempts, later: u64) -> Vec<(VolumeId, 
 }
 
 #[test]
-fn names_tell_the_series_and_the_time() {
+fn name_contains_series_and_timestamp() {
     let name = name_at("nightly", Timestamp(1_797_496_883_999));
     assert_eq!(name, "nightly-20261217T084123Z");
     assert_eq!(series(&name), Some("nightly"));
 }
 
 #[test]
-fn what_is_selected_and_idle_is_due_once_the_time_is_over() {
+fn selected_idle_volume_is_due_after_interval() {
     let mut cell = cell();
     hourly(&mut cell, "hourly", "db", None);
     hourly(&mut cell, "others", "web", None);
@@ -80,51 +80,51 @@ fn what_is_selected_and_idle_is_due_once_the_time_is_over() {
 }
 
 #[test]
-fn a_volume_is_served_for_as_long_as_it_has_the_labels() {
+fn schedule_applies_only_while_labels_match() {
     let mut cell = cell();
     hourly(&mut cell, "a", "web", None);
     assert!(check(&cell, 0).is_empty());
-    for (app, served) in [("web", 1), ("db", 0)] {
+    for (app, expected) in [("web", 1), ("db", 0)] {
         let labels = BTreeMap::from([("app".to_owned(), app.to_owned())]);
         cell.apply(CommandBody::LabelVolume { id: volume_id(1), labels });
-        assert_eq!(check(&cell, 0).len(), served, "{app}");
+        assert_eq!(check(&cell, 0).len(), expected, "{app}");
     }
 }
 
 #[test]
-fn after_a_failure_there_is_a_pause_and_of_several_the_oldest_wish_is_next() {
+fn failure_delays_retry_and_longest_waiting_schedule_runs_first() {
     let mut cell = cell();
     hourly(&mut cell, "a", "db", None);
     hourly(&mut cell, "b", "db", Some("vault"));
     assert_eq!(check(&cell, 0), [(volume_id(1), "a".to_owned())]);
     let name = name_at("b", Timestamp(cell.time));
-    cell.begin(VolumeWork::BackUp { store: "vault".to_owned(), name, keep: 2 });
-    cell.tell(JobState::Failed { why: "the store is full".to_owned() });
+    cell.start_job(VolumeWork::BackUp { store: "vault".to_owned(), name, keep: 2 });
+    cell.report_job(JobState::Failed { why: "the store is full".to_owned() });
     assert!(check(&cell, 0).is_empty());
     assert_eq!(check(&cell, AFTER_FAILURE_MS).len(), 1);
 
     let name = name_at("b", Timestamp(cell.time));
-    cell.begin(VolumeWork::BackUp { store: "vault".to_owned(), name, keep: 2 });
+    cell.start_job(VolumeWork::BackUp { store: "vault".to_owned(), name, keep: 2 });
     cell.done();
     // Schedule `a` has not taken any snapshot yet.
     assert_eq!(check(&cell, 2 * HOUR), [(volume_id(1), "a".to_owned())]);
 }
 
 #[test]
-fn a_wish_that_comes_to_nothing_holds_up_no_other() {
+fn unsuccessful_attempt_does_not_block_other_schedules() {
     let mut cell = cell();
     hourly(&mut cell, "a", "db", None);
     hourly(&mut cell, "b", "db", Some("vault"));
-    let wish = |name: &str| (volume_id(1), name.to_owned());
-    let mut asked = LastAttempts::from([(wish("a"), Timestamp(cell.time))]);
-    assert_eq!(check_after(&cell, &asked, 1), [wish("b")]);
-    asked.insert(wish("b"), Timestamp(cell.time + 1));
-    assert!(check_after(&cell, &asked, 2).is_empty(), "both have a pause");
-    assert_eq!(check_after(&cell, &asked, AFTER_FAILURE_MS + 1), [wish("a")]);
+    let key = |name: &str| (volume_id(1), name.to_owned());
+    let mut attempts = LastAttempts::from([(key("a"), Timestamp(cell.time))]);
+    assert_eq!(check_after(&cell, &attempts, 1), [key("b")]);
+    attempts.insert(key("b"), Timestamp(cell.time + 1));
+    assert!(check_after(&cell, &attempts, 2).is_empty(), "both have a pause");
+    assert_eq!(check_after(&cell, &attempts, AFTER_FAILURE_MS + 1), [key("a")]);
 }
 
 #[test]
-fn nothing_is_begun_that_nobody_could_do() {
+fn job_is_not_started_without_capable_host() {
     let mut cell = Cell::new(1);
     cell.wait_with_volume(1, false);
     cell.run(1, 1);

@@ -7,7 +7,7 @@
 //! The upgrade is accepted before the builder starts. buildx interprets a refused upgrade as an
 //! engine without BuildKit, and would hide the reason.
 
-use super::engine::{ANSWER_MAX, Engine, lost};
+use super::engine::{Engine, RESPONSE_MAX, connection_error};
 use super::images::{self, Sourcing};
 use super::messages::{self, ControlSolve, ControlSolved, FrontendSolve, FrontendSolved, Options};
 use super::{builder, expect_upgrade, has_cache};
@@ -124,7 +124,7 @@ impl Upstream {
         let io = TokioIo::new(engine.upgrade("/grpc", &HeaderMap::new()).await?);
         let mut client = http2::Builder::new(TokioExecutor::new());
         let handshake = client.max_header_list_size(HEADERS_MAX).handshake(io);
-        let (sender, connection) = handshake.await.map_err(lost)?;
+        let (sender, connection) = handshake.await.map_err(connection_error)?;
         tokio::spawn(connection);
         Ok(Upstream { engine, sender })
     }
@@ -136,7 +136,7 @@ impl Upstream {
     ) -> Result<Response<Incoming>, DockerError> {
         let mut request = Request::from_parts(head.clone(), body);
         request.headers_mut().remove(CONTENT_LENGTH);
-        self.sender.clone().send_request(request).await.map_err(lost)
+        self.sender.clone().send_request(request).await.map_err(connection_error)
     }
 
     async fn unary(&self, head: &request::Parts, body: Vec<u8>) -> Result<Reply, DockerError> {
@@ -229,7 +229,7 @@ impl From<Reply> for Answer {
 }
 
 async fn read(body: Incoming) -> Result<(Bytes, Option<HeaderMap>), DockerError> {
-    let collected = Limited::new(body, ANSWER_MAX).collect().await.map_err(lost)?;
+    let collected = Limited::new(body, RESPONSE_MAX).collect().await.map_err(connection_error)?;
     let trailers = collected.trailers().cloned();
     Ok((collected.to_bytes(), trailers))
 }
@@ -260,7 +260,7 @@ fn sourcing(options: &Options) -> Sourcing<'static> {
 }
 
 fn build_options(options: &Options) -> BuildOptions {
-    let under = |prefix: &str| {
+    let with_prefix = |prefix: &str| {
         let strip = |(name, value): (&String, &String)| {
             let name = name.strip_prefix(prefix)?;
             // A context may be given for one platform, as `NAME::PLATFORM`.
@@ -269,9 +269,9 @@ fn build_options(options: &Options) -> BuildOptions {
         options.iter().filter_map(strip).collect()
     };
     BuildOptions {
-        arguments: under("build-arg:"),
+        arguments: with_prefix("build-arg:"),
         target: options.get("target").cloned().unwrap_or_default(),
-        contexts: under("context:"),
+        contexts: with_prefix("context:"),
         is_buildkit: true,
     }
 }

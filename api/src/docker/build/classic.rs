@@ -32,7 +32,7 @@ pub async fn build(mut call: Call) -> Result<Answer, DockerError> {
         Some(network) => Some(Attachment::new(engine.clone(), network).await?),
         None => None,
     };
-    let progress = begin(&call, &engine, upload, options, attachment.is_some()).await?;
+    let progress = start_build(&call, &engine, upload, options, attachment.is_some()).await?;
     let (mut answer, client) = answer::stream("application/json");
     let (outcome, succeeded) = tokio::sync::watch::channel(None);
     answer.extensions_mut().insert(LateOutcome(succeeded));
@@ -85,15 +85,15 @@ fn tags(call: &Call) -> Vec<String> {
 }
 
 /// Sends the build context and the required images to the builder, and returns the progress stream.
-async fn begin(
+async fn start_build(
     call: &Call,
     engine: &Engine,
     upload: Upload,
     options: BuildOptions,
     uses_builder_network: bool,
 ) -> Result<Incoming, DockerError> {
-    let given = call.request.uri().query().unwrap_or_default();
-    let mut pairs: Vec<_> = form_urlencoded::parse(given.as_bytes()).into_owned().collect();
+    let client_query = call.request.uri().query().unwrap_or_default();
+    let mut pairs: Vec<_> = form_urlencoded::parse(client_query.as_bytes()).into_owned().collect();
     pairs.retain(|(name, _)| name != "pull" && !(uses_builder_network && name == "networkmode"));
     pairs.extend(uses_builder_network.then(|| ("networkmode".into(), "host".into())));
     let target = format!("/build?{}", query(pairs.iter().map(|(name, value)| (&**name, &**value))));

@@ -56,8 +56,8 @@ impl Context {
     /// Sends the remainder of the context to the builder, which lets the build begin.
     pub async fn release(mut self) -> Result<(), DockerError> {
         loop {
-            for piece in std::mem::take(&mut self.held) {
-                if self.builder.send(Ok(piece)).await.is_err() {
+            for chunk in std::mem::take(&mut self.held) {
+                if self.builder.send(Ok(chunk)).await.is_err() {
                     // The builder stopped reading, and its response will report the reason.
                     return Ok(());
                 }
@@ -71,16 +71,16 @@ impl Context {
     /// false at the end of the upload, or if the builder stopped reading.
     async fn receive(&mut self) -> Result<bool, DockerError> {
         while self.held.front().is_some_and(|first| self.held_bytes - first.len() >= HELD_MIN) {
-            let piece = self.held.pop_front().unwrap_or_default();
-            self.held_bytes -= piece.len();
-            if self.builder.send(Ok(piece)).await.is_err() {
+            let chunk = self.held.pop_front().unwrap_or_default();
+            self.held_bytes -= chunk.len();
+            if self.builder.send(Ok(chunk)).await.is_err() {
                 return Ok(false);
             }
         }
         let Some(frame) = self.client.frame().await else { return Ok(false) };
         self.unread = frame.map_err(unreadable)?.into_data().unwrap_or_default();
         self.held_bytes += self.unread.len();
-        self.held.extend(Some(self.unread.clone()).filter(|piece| !piece.is_empty()));
+        self.held.extend(Some(self.unread.clone()).filter(|chunk| !chunk.is_empty()));
         Ok(true)
     }
 }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dockerfile_is_found_as_docker_engine_finds_it() {
+    fn dockerfile_lookup_matches_docker_engine() {
         let files: &[(&str, &[u8])] =
             &[("dockerfile", b"lower"), ("a/b", b"old"), ("a/b", b"new"), ("Dockerfile", b"upper")];
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
@@ -201,9 +201,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_end_of_a_context_waits_until_it_is_released() {
-        let whole = archive(&[("Dockerfile", b"FROM a"), ("large", &vec![7; 2 << 20])]);
-        let frames = whole.chunks(64 << 10).map(|piece| Frame::data(Bytes::copy_from_slice(piece)));
+    async fn context_tail_is_withheld_until_release() {
+        let context_bytes = archive(&[("Dockerfile", b"FROM a"), ("large", &vec![7; 2 << 20])]);
+        let frames =
+            context_bytes.chunks(64 << 10).map(|chunk| Frame::data(Bytes::copy_from_slice(chunk)));
         let frames: Vec<io::Result<_>> = frames.map(Ok).collect();
         let (builder, mut received) = tokio::sync::mpsc::channel(100);
         let context =
@@ -214,9 +215,13 @@ mod tests {
             std::iter::from_fn(|| received.try_recv().ok()).flat_map(Result::unwrap).collect()
         };
         let early = take();
-        assert!((1 << 20..=whole.len() - HELD_MIN).contains(&early.len()), "{}", early.len());
+        assert!(
+            (1 << 20..=context_bytes.len() - HELD_MIN).contains(&early.len()),
+            "{}",
+            early.len()
+        );
         context.release().await.unwrap();
-        assert!([early, take()].concat() == whole);
+        assert!([early, take()].concat() == context_bytes);
     }
 }
 

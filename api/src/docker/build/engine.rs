@@ -27,7 +27,7 @@ pub const SOCKET: &str = "/run/builder.sock";
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const BUFFER: usize = 256 << 10;
 /// Maximum size of a response that is buffered in full.
-pub const ANSWER_MAX: usize = 16 << 20;
+pub const RESPONSE_MAX: usize = 16 << 20;
 
 pub struct Engine {
     /// An internal call for the client's endpoint.
@@ -45,7 +45,9 @@ impl Engine {
     /// migrated nor stopped as idle, even if a build has no connection to it for minutes. Returns
     /// `None` if the builder is stopping.
     pub async fn reserve(call: &Call, vm: &ContainerVm) -> Result<Option<Engine>, DockerError> {
-        let Some(mut lease) = Lease::take(&call.bringing(), vm).await? else { return Ok(None) };
+        let Some(mut lease) = Lease::take(&call.image_prefetcher(), vm).await? else {
+            return Ok(None);
+        };
         let pinger = Engine::of(call, vm.id);
         lease.run(async move {
             loop {
@@ -78,9 +80,9 @@ impl Engine {
         request.headers_mut().insert(HOST, HeaderValue::from_static("builder"));
         let io = TokioIo::new(self.connect().await?);
         let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(io).await.map_err(lost)?;
+            hyper::client::conn::http1::handshake(io).await.map_err(connection_error)?;
         tokio::spawn(connection.with_upgrades());
-        let response = sender.send_request(request).await.map_err(lost)?;
+        let response = sender.send_request(request).await.map_err(connection_error)?;
         let status = response.status();
         if status.as_u16() < 400 {
             return Ok(response);
@@ -98,7 +100,11 @@ impl Engine {
     pub async fn json(&self, method: Method, target: &str) -> Result<Value, DockerError> {
         let response = self.send((method, target), HeaderMap::new(), Body::default()).await?;
         let text = read(response.into_body()).await?;
-        if text.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(&text).map_err(lost) }
+        if text.is_empty() {
+            Ok(Value::Null)
+        } else {
+            serde_json::from_slice(&text).map_err(connection_error)
+        }
     }
 
     /// Opens a connection to the engine and upgrades it to HTTP/2.
@@ -111,7 +117,7 @@ impl Engine {
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(UPGRADE, HeaderValue::from_static("h2c"));
         let response = self.send((Method::POST, target), headers, Body::default()).await?;
-        Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(lost)?))
+        Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(connection_error)?))
     }
 
     /// Returns a tar archive of a small file in the builder.
@@ -124,8 +130,8 @@ impl Engine {
         let view = self.call.view().await?;
         let vm = view.fleet.container(self.id);
         let vm = vm.filter(|vm| matches!(vm.state, VmState::Running { .. }));
-        let vm = vm.ok_or_else(|| lost("it has stopped"))?;
-        guest_operations::open(&self.call, &view, vm, operation).await.map_err(lost)
+        let vm = vm.ok_or_else(|| connection_error("it has stopped"))?;
+        guest_operations::open(&self.call, &view, vm, operation).await.map_err(connection_error)
     }
 
     async fn connect(&self) -> Result<DuplexStream, DockerError> {
@@ -163,19 +169,19 @@ async fn relay(stream: NodeStream, io: DuplexStream) {
 /// Returns only the headers whose names start with `prefix`, so that the client's berth credentials
 /// never reach the builder.
 pub fn forwarded(headers: &HeaderMap, prefix: &str) -> HeaderMap {
-    let is_wanted = |(name, _): &(&HeaderName, _)| name.as_str().starts_with(prefix);
-    headers.iter().filter(is_wanted).map(|(name, value)| (name.clone(), value.clone())).collect()
+    let has_prefix = |(name, _): &(&HeaderName, _)| name.as_str().starts_with(prefix);
+    headers.iter().filter(has_prefix).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 pub async fn read(body: Incoming) -> Result<Bytes, DockerError> {
-    Ok(Limited::new(body, ANSWER_MAX).collect().await.map_err(lost)?.to_bytes())
+    Ok(Limited::new(body, RESPONSE_MAX).collect().await.map_err(connection_error)?.to_bytes())
 }
 
 pub fn query<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish()
 }
 
-pub fn lost(error: impl Display) -> DockerError {
+pub fn connection_error(error: impl Display) -> DockerError {
     DockerError::internal(format!(
         "the connection to the builder failed: {error}; if it was moved or stopped, build again"
     ))

@@ -1,7 +1,7 @@
 //! Copies images between an endpoint and its builder. The builder's images are only a cache: before
 //! a build uses a tag, the tag is updated to match the endpoint.
 
-use super::engine::{ANSWER_MAX, Engine, lost, query};
+use super::engine::{Engine, RESPONSE_MAX, connection_error, query};
 use crate::docker::call::Call;
 use crate::docker::error::DockerError;
 use crate::docker::images::{format_id, load, pull, registry, remove, save};
@@ -92,23 +92,27 @@ async fn find_or_pull(
     sourcing: Sourcing<'_>,
 ) -> Result<Option<(ImageId, bool)>, DockerError> {
     let find = async || {
-        let (Reference::Tag(whole) | Reference::Digest(whole) | Reference::Id(whole)) = reference;
+        let (Reference::Tag(full_reference)
+        | Reference::Digest(full_reference)
+        | Reference::Id(full_reference)) = reference;
         let view = call.view().await?;
-        view.image(name).map(|image| Some((image.id, image.references.contains(whole))))
+        view.image(name).map(|image| Some((image.id, image.references.contains(full_reference))))
     };
     let found = find().await;
-    let (Reference::Tag(whole) | Reference::Digest(whole)) = reference else { return found };
+    let (Reference::Tag(full_reference) | Reference::Digest(full_reference)) = reference else {
+        return found;
+    };
     if found.is_ok() && !sourcing.pulls {
         return found;
     }
-    let host = reference::repository(name_of(whole)).registry;
-    let named = |error: DockerError| DockerError::new(error.status, format!("{name}: {error}"));
-    registry::check_allowed(&call.registries().await?, &host).map_err(named)?;
+    let host = reference::repository(name_of(full_reference)).registry;
+    let with_name = |error: DockerError| DockerError::new(error.status, format!("{name}: {error}"));
+    registry::check_allowed(&call.registries().await?, &host).map_err(with_name)?;
     let credentials = sourcing.credentials.and_then(|all| registry::credentials_for(all, &host));
-    match pull(call, whole, credentials).await {
+    match pull(call, full_reference, credentials).await {
         Ok(()) => find().await,
         Err(error) if matches!(error.status.as_u16(), 401 | 404) => Ok(None),
-        Err(error) => Err(named(error)),
+        Err(error) => Err(with_name(error)),
     }
 }
 
@@ -141,7 +145,7 @@ pub async fn copy_to_builder(engine: &Engine, id: ImageId) -> Result<(), DockerE
 pub async fn publish(engine: &Engine, id: &str, tags: &[String]) -> Result<(), DockerError> {
     let call = &engine.call;
     let Ok(Reference::Id(digits)) = reference::parse(id) else {
-        return Err(lost("it reported an invalid image ID"));
+        return Err(connection_error("it reported an invalid image ID"));
     };
     let id = format!("sha256:{digits}");
     if call.view().await?.image(&id).is_err() {
@@ -174,7 +178,9 @@ async fn export(engine: &Engine, id: &str) -> Result<Upload, DockerError> {
     header.set_size(manifest.len() as u64);
     header.set_mode(0o644);
     let mut start = tar::Builder::new(Vec::new());
-    start.append_data(&mut header, "manifest.json", manifest.as_bytes()).map_err(lost)?;
+    start
+        .append_data(&mut header, "manifest.json", manifest.as_bytes())
+        .map_err(connection_error)?;
     let rest = engine.pack(format!("{CONFIGS}/{id}")).await?;
     Ok(Upload::new(Full::from([&start.get_ref()[..], &rest].concat())))
 }
@@ -238,13 +244,13 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Display> + Unpin> Lines<B> {
                 return Ok(Some(self.buffer.drain(..=searched + end).collect()));
             }
             searched = self.buffer.len();
-            if searched > ANSWER_MAX {
-                return Err(lost("a line of its output is too long"));
+            if searched > RESPONSE_MAX {
+                return Err(connection_error("a line of its output is too long"));
             }
             let Some(frame) = self.body.frame().await else {
                 return Ok((searched > 0).then(|| std::mem::take(&mut self.buffer)));
             };
-            self.buffer.extend(frame.map_err(lost)?.into_data().unwrap_or_default());
+            self.buffer.extend(frame.map_err(connection_error)?.into_data().unwrap_or_default());
         }
     }
 }

@@ -13,7 +13,7 @@
 //! client closes it immediately when it has no stdin.
 
 use super::awaited_run::{self, AwaitedRun, RunPhase};
-use super::hijack::{AtEof, SessionEnd, Stdin, feed, gone, hijack};
+use super::hijack::{AtEof, SessionEnd, Stdin, client_gone, feed, hijack};
 use super::output::{ClientGone, Output, OutputOptions};
 use super::{follow_migration, logs, websocket};
 use crate::docker::answer::{self, Answer, BodySender};
@@ -53,31 +53,31 @@ struct Attach {
 }
 
 pub async fn attach(call: Call) -> Result<Answer, DockerError> {
-    let way = if wants_upgrade(call.request.headers()) {
+    let transport = if wants_upgrade(call.request.headers()) {
         AttachTransport::Upgrade
     } else {
         AttachTransport::Plain
     };
-    attach_by(way, call).await
+    attach_by(transport, call).await
 }
 
 pub async fn attach_websocket(call: Call) -> Result<Answer, DockerError> {
     attach_by(AttachTransport::WebSocket, call).await
 }
 
-async fn attach_by(way: AttachTransport, mut call: Call) -> Result<Answer, DockerError> {
+async fn attach_by(transport: AttachTransport, mut call: Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
     check_can_attach(vm, &call.name)?;
-    let attach = read(way, &call, vm, view.fleet.index())?;
-    let answer = match way {
+    let attach = read(transport, &call, vm, view.fleet.index())?;
+    let answer = match transport {
         AttachTransport::Upgrade => {
             answer::upgraded(call.version.output_type(attach.output_options.raw))
         }
         AttachTransport::Plain => answer::raw(),
         AttachTransport::WebSocket => websocket::accept(call.request.headers())?,
     };
-    if way == AttachTransport::Plain
+    if transport == AttachTransport::Plain
         && attach.stdin
         && call.request.body().size_hint().exact().is_none()
     {
@@ -87,16 +87,16 @@ async fn attach_by(way: AttachTransport, mut call: Call) -> Result<Answer, Docke
         ));
     }
     call.body(BODY_MAX).await?;
-    call.tell(vm, DockerAction::Attached).await;
-    let taking = takeover::request_takeover(&call.request);
+    call.publish_event(vm, DockerAction::Attached).await;
+    let pending_takeover = takeover::request_takeover(&call.request);
     tokio::spawn(async move {
-        let Some(taken) = taking.done().await else { return };
+        let Some(connection) = pending_takeover.done().await else { return };
         let (call, keys) = (&call, attach.keys.clone());
         let session = |output, stdin| run(call, attach, output, stdin);
-        let serve = |taken| hijack(call, taken, keys, session);
-        match way {
-            AttachTransport::Upgrade | AttachTransport::Plain => serve(taken).await,
-            AttachTransport::WebSocket => websocket::serve(call, taken, serve).await,
+        let serve = |connection| hijack(call, connection, keys, session);
+        match transport {
+            AttachTransport::Upgrade | AttachTransport::Plain => serve(connection).await,
+            AttachTransport::WebSocket => websocket::serve(call, connection, serve).await,
         }
     });
     Ok(answer)
@@ -117,7 +117,7 @@ fn check_can_attach(vm: &ContainerVm, name: &str) -> Result<(), DockerError> {
 }
 
 fn read(
-    way: AttachTransport,
+    transport: AttachTransport,
     call: &Call,
     vm: &ContainerVm,
     index: u64,
@@ -125,7 +125,7 @@ fn read(
     let query = &call.query;
     let keys = DetachKeys::parse(query.text("detachKeys"))?;
     // Before API 1.42, a websocket attach always includes stdin, stdout and stderr.
-    let all = way == AttachTransport::WebSocket && call.version.is_before(42);
+    let all = transport == AttachTransport::WebSocket && call.version.is_before(42);
     let wants = |stream: &str| all || query.truth(stream);
     let stdin = wants("stdin") && vm.spec.open_stdin;
     let closes_stdin = vm.spec.stdin_once && !vm.spec.tty;
@@ -134,12 +134,12 @@ fn read(
         logs: query.truth("logs"),
         stream: query.truth("stream"),
         stdin,
-        at_eof: AtEof::of(way == AttachTransport::Upgrade, stdin, closes_stdin),
+        at_eof: AtEof::of(transport == AttachTransport::Upgrade, stdin, closes_stdin),
         keys: vm.spec.tty.then_some(keys),
         output_options: OutputOptions {
             stdout: wants("stdout"),
             stderr: wants("stderr"),
-            raw: vm.spec.tty || way == AttachTransport::WebSocket,
+            raw: vm.spec.tty || transport == AttachTransport::WebSocket,
             by_line: query.truth("logs") && !query.truth("stream"),
             ..OutputOptions::default()
         },
@@ -180,7 +180,7 @@ async fn forward(
     let stream = tokio::select! {
         stream = opening => stream,
         () = output.closed() => return Err(ClientGone),
-        () = gone(&mut stdin, attach.at_eof), if !attach.stdin => return Err(ClientGone),
+        () = client_gone(&mut stdin, attach.at_eof), if !attach.stdin => return Err(ClientGone),
         () = call.peer.lost() => return Err(ClientGone),
     };
     let (stream, epoch) = match stream {
@@ -195,15 +195,15 @@ async fn forward(
         StreamRequest::Attach { container, epoch, from, stdin: attach.stdin }
     };
     let forwarding = follow_migration::attached(call, container, from, (&sender, receiver), output);
-    let left = tokio::select! {
+    let session_end = tokio::select! {
         forwarded = forwarding => return forwarded,
-        left = feed(&sender, &mut stdin, attach.stdin, attach.at_eof, &call.peer) => left,
+        session_end = feed(&sender, &mut stdin, attach.stdin, attach.at_eof, &call.peer) => session_end,
     };
     let fleet = call.docker.scheduler.watch().borrow().clone();
-    if left == SessionEnd::Detached
+    if session_end == SessionEnd::Detached
         && let Some(vm) = fleet.container(attach.run.container)
     {
-        call.tell(vm, DockerAction::Detached).await;
+        call.publish_event(vm, DockerAction::Detached).await;
     }
     Ok(Ok(()))
 }
@@ -214,7 +214,7 @@ async fn forward_history(call: &Call, attach: &Attach, output: &mut Output) -> F
     let fleet = call.docker.scheduler.watch().borrow().clone();
     let Some(vm) = fleet.container(attach.run.container) else { return Ok(Ok(())) };
     let epoch = attach.run.epoch;
-    let upto = match attach.run.present {
+    let upto = match attach.run.phase {
         RunPhase::Running | RunPhase::Starting if attach.stream => Epoch(epoch.0.saturating_sub(1)),
         RunPhase::Running | RunPhase::Starting | RunPhase::Down => epoch,
     };

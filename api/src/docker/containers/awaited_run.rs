@@ -32,7 +32,7 @@ pub struct AwaitedRun {
     /// The container's epoch when the client attached.
     pub epoch: Epoch,
     /// Whether the run was starting, running or absent when the client attached.
-    pub present: RunPhase,
+    pub phase: RunPhase,
     datastore: Option<DatastoreId>,
 }
 
@@ -47,7 +47,7 @@ pub enum RunPhase {
 
 impl AwaitedRun {
     pub fn new(vm: &ContainerVm, index: u64) -> Self {
-        let present = match &vm.state {
+        let phase = match &vm.state {
             VmState::Running { .. } => RunPhase::Running,
             VmState::Starting { .. } => RunPhase::Starting,
             VmState::Pending { .. }
@@ -56,7 +56,7 @@ impl AwaitedRun {
             | VmState::Exited { .. }
             | VmState::Removing { .. } => RunPhase::Down,
         };
-        Self { container: vm.id, index, epoch: vm.epoch, present, datastore: vm.datastore }
+        Self { container: vm.id, index, epoch: vm.epoch, phase, datastore: vm.datastore }
     }
 }
 
@@ -73,24 +73,24 @@ enum RunLocation {
 
 /// Locates the awaited run, or returns `None` to keep waiting. The run is known not to have ended
 /// up to log index `seen`.
-fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation> {
-    let wanted = match run.present {
+fn locate_run(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation> {
+    let awaited_epoch = match run.phase {
         RunPhase::Running | RunPhase::Starting => run.epoch,
         RunPhase::Down => fleet.incarnation().epoch_after(run.epoch),
     };
     let Some(vm) = fleet.container(run.container) else {
-        let missed = match fleet.happenings_after(seen) {
-            Ok(happenings) => first_end(happenings, run.container, wanted),
+        let missed = match fleet.all_docker_events_after(seen) {
+            Ok(events) => first_end(events, run.container, awaited_epoch),
             // The event history no longer reaches back to `seen`, so assume that the run was
             // missed.
-            Err(_) => Some(wanted),
+            Err(_) => Some(awaited_epoch),
         };
         return Some(missed.map_or(RunLocation::Nothing, RunLocation::Missed));
     };
     let on = |host: HostId, up, started_at| {
         Some(RunLocation::On { host, epoch: vm.epoch, up, started_at })
     };
-    if vm.epoch < wanted {
+    if vm.epoch < awaited_epoch {
         let removed = matches!(vm.state, VmState::Removing { .. });
         return removed.then_some(RunLocation::Nothing);
     }
@@ -120,18 +120,18 @@ fn target(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation> {
 pub async fn open(
     call: &Call,
     run: &AwaitedRun,
-    whole: bool,
+    from_start: bool,
     stdin: bool,
 ) -> Result<Option<(NodeStream, Epoch)>, StreamError> {
-    let from = match run.present {
-        RunPhase::Running if !whole => OutputFrom::Now,
+    let from = match run.phase {
+        RunPhase::Running if !from_start => OutputFrom::Now,
         RunPhase::Running | RunPhase::Starting | RunPhase::Down => OutputFrom::Start,
     };
     let mut fleets = call.docker.scheduler.watch();
     let mut seen = run.index;
     loop {
         let found = outcome::settled(&mut fleets, run.index, |fleet| {
-            let found = target(fleet, run, seen);
+            let found = locate_run(fleet, run, seen);
             seen = fleet.index();
             found
         });
@@ -211,10 +211,10 @@ async fn query_all_hosts(
     };
     let request = StreamRequest::Attach { container: run.container, epoch, from, stdin: false };
     let hosts = fleet.hosts().filter(may_know).take(QUERIED_HOSTS_MAX);
-    let mut answers: FuturesUnordered<_> =
+    let mut responses: FuturesUnordered<_> =
         hosts.map(|host| call.docker.streams.open(host, request.clone())).collect();
-    while let Some(answer) = answers.next().await {
-        if let Ok(stream) = answer {
+    while let Some(response) = responses.next().await {
+        if let Ok(stream) = response {
             return Ok(stream);
         }
     }
@@ -227,15 +227,15 @@ fn removed() -> StreamError {
 
 /// Returns the epoch of the container's first ended run with an epoch of at least `awaited_epoch`.
 fn first_end<'a>(
-    mut happenings: impl Iterator<Item = &'a DockerEvent>,
+    mut events: impl Iterator<Item = &'a DockerEvent>,
     container: ContainerId,
-    wanted: Epoch,
+    awaited_epoch: Epoch,
 ) -> Option<Epoch> {
-    happenings.find_map(|happening| {
-        let DockerAction::Died { epoch, .. } = happening.told.deed else { return None };
-        let own =
-            matches!(&happening.told.subject, DockerEventSubject::Container { id, .. } if *id == container);
-        (own && epoch >= wanted).then_some(epoch)
+    events.find_map(|event| {
+        let DockerAction::Died { epoch, .. } = event.told.deed else { return None };
+        let is_same_container =
+            matches!(&event.told.subject, DockerEventSubject::Container { id, .. } if *id == container);
+        (is_same_container && epoch >= awaited_epoch).then_some(epoch)
     })
 }
 
@@ -246,8 +246,8 @@ mod tests {
     use berth_model::{DockerEventBody, EndpointId};
 
     #[test]
-    fn a_run_that_came_and_went_unseen_is_no_run_that_never_was() {
-        let happening = |container: u8, deed| {
+    fn missed_run_is_found_in_die_events() {
+        let event = |container: u8, action| {
             let subject = DockerEventSubject::Container {
                 id: ContainerId::from_bytes([container; 32]),
                 name: "web".to_owned(),
@@ -260,18 +260,20 @@ mod tests {
                 index: 5,
                 at: Timestamp(7),
                 endpoint,
-                told: DockerEventBody { subject, deed },
+                told: DockerEventBody { subject, deed: action },
             }
         };
         let died = |epoch| DockerAction::Died { epoch: Epoch(epoch), code: 0, lasted_ms: 1 };
         let all = [
-            happening(1, died(1)),
-            happening(2, died(2)),
-            happening(1, DockerAction::Started),
-            happening(1, died(2)),
-            happening(1, DockerAction::Removed),
+            event(1, died(1)),
+            event(2, died(2)),
+            event(1, DockerAction::Started),
+            event(1, died(2)),
+            event(1, DockerAction::Removed),
         ];
-        let check = |wanted| first_end(all.iter(), ContainerId::from_bytes([1; 32]), Epoch(wanted));
+        let check = |awaited_epoch| {
+            first_end(all.iter(), ContainerId::from_bytes([1; 32]), Epoch(awaited_epoch))
+        };
         assert_eq!((check(1), check(2), check(3)), (Some(Epoch(1)), Some(Epoch(2)), None));
     }
 }

@@ -17,8 +17,8 @@ pub async fn pause(call: &Call, paused: bool) -> Result<Answer, DockerError> {
     let vm = view.container(&call.name)?;
     let host = running_on(&view, vm, &call.name)?;
     if vm.is_paused() == paused {
-        let so = if paused { "is already paused" } else { "is not paused" };
-        return Err(DockerError::conflict(format!("Container {} {so}", vm.id)));
+        let complaint = if paused { "is already paused" } else { "is not paused" };
+        return Err(DockerError::conflict(format!("Container {} {complaint}", vm.id)));
     }
     call.submit(view.endpoint, CommandBody::PauseContainer { id: vm.id, paused }).await?;
     let request = StreamRequest::AwaitFrozen { container: vm.id, epoch: vm.epoch, frozen: paused };
@@ -27,18 +27,18 @@ pub async fn pause(call: &Call, paused: bool) -> Result<Answer, DockerError> {
 }
 
 pub async fn rename(call: &Call) -> Result<Answer, DockerError> {
-    let wanted = match call.query.text("name").trim_start_matches('/') {
+    let new_name = match call.query.text("name").trim_start_matches('/') {
         "" => return Err(DockerError::bad("Neither old nor new names may be empty")),
         text => name::checked(text).map_err(|invalid| not_allocated(invalid.into()))?.to_owned(),
     };
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
-    if vm.name == wanted {
+    if vm.name == new_name {
         return Err(DockerError::bad(
             "Renaming a container with the same name as its current name",
         ));
     }
-    let rename = CommandBody::RenameContainer { id: vm.id, name: wanted };
+    let rename = CommandBody::RenameContainer { id: vm.id, name: new_name };
     match call.submit(view.endpoint, rename).await {
         Ok(_) => Ok(answer::empty(StatusCode::NO_CONTENT)),
         Err(taken @ SubmitError::Rejected(Rejection::NameTaken { .. })) => {

@@ -6,15 +6,15 @@ use flate2::write::MultiGzDecoder;
 use std::io::Write as _;
 
 /// Number of compressed bytes to decode at once. The output is at most about 1,000 times as large.
-const PIECE: usize = 4 << 10;
+const CHUNK_SIZE: usize = 4 << 10;
 const GZIP: &[u8] = b"\x1f\x8b\x08";
 /// Magic numbers of bzip2, xz and zstd. A tar archive begins with a file name, which is not
 /// expected to match these.
-const OTHERS: [&[u8]; 3] = [b"BZh9", b"\xfd7zXZ\0", b"\x28\xb5\x2f\xfd"];
+const UNSUPPORTED_MAGIC: [&[u8]; 3] = [b"BZh9", b"\xfd7zXZ\0", b"\x28\xb5\x2f\xfd"];
 
 /// Detects gzip from the first bytes of an archive. Fails for unsupported compression formats.
 pub fn is_gzip(start: &[u8]) -> Result<bool, DockerError> {
-    if OTHERS.iter().any(|magic| start.starts_with(magic)) {
+    if UNSUPPORTED_MAGIC.iter().any(|magic| start.starts_with(magic)) {
         return Err(DockerError::bad(
             "archives compressed with bzip2, xz or zstd are not supported; send a plain or \
              gzip-compressed tar archive",
@@ -47,13 +47,13 @@ impl ArchiveCompression {
             };
         }
         let ArchiveCompression::Gzip(decoder) = self else { return Ok(vec![data.to_vec()]) };
-        let mut pieces = Vec::new();
-        for part in data.chunks(PIECE) {
+        let mut chunks = Vec::new();
+        for part in data.chunks(CHUNK_SIZE) {
             decoder.write_all(part).map_err(|error| broken(&error))?;
-            pieces.push(std::mem::take(decoder.get_mut()));
+            chunks.push(std::mem::take(decoder.get_mut()));
         }
-        pieces.retain(|piece| !piece.is_empty());
-        Ok(pieces)
+        chunks.retain(|chunk| !chunk.is_empty());
+        Ok(chunks)
     }
 
     /// Returns the remaining decompressed bytes. Fails if the gzip stream is truncated.
@@ -73,29 +73,29 @@ fn broken(error: &std::io::Error) -> DockerError {
 mod tests {
     use super::*;
 
-    fn check(pieces: &[&[u8]]) -> Result<Vec<u8>, String> {
-        let mut packing = ArchiveCompression::default();
+    fn check(chunks: &[&[u8]]) -> Result<Vec<u8>, String> {
+        let mut compression = ArchiveCompression::default();
         let mut out = Vec::new();
-        for piece in pieces {
-            out.extend(packing.unpack(piece).map_err(|error| error.message)?.concat());
+        for chunk in chunks {
+            out.extend(compression.unpack(chunk).map_err(|error| error.message)?.concat());
         }
-        out.extend(packing.finish().map_err(|error| error.message)?);
+        out.extend(compression.finish().map_err(|error| error.message)?);
         Ok(out)
     }
 
     #[test]
-    fn gzip_is_unpacked_wherever_its_pieces_end() {
+    fn gzip_is_decompressed_across_chunk_boundaries() {
         let text: Vec<u8> = (0..100_000).map(|n| (n % 251) as u8).collect();
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         encoder.write_all(&text).unwrap();
-        let packed = encoder.finish().unwrap();
-        let pieces: Vec<&[u8]> = packed.chunks(777).collect();
-        assert!(check(&pieces).unwrap() == text);
-        assert!(check(&pieces[..pieces.len() / 2]).unwrap_err().contains("corrupt"));
+        let compressed = encoder.finish().unwrap();
+        let chunks: Vec<&[u8]> = compressed.chunks(777).collect();
+        assert!(check(&chunks).unwrap() == text);
+        assert!(check(&chunks[..chunks.len() / 2]).unwrap_err().contains("corrupt"));
     }
 
     #[test]
-    fn what_is_plain_stays_and_what_is_unknown_is_refused() {
+    fn plain_archive_passes_through_and_bzip2_is_refused() {
         assert_eq!(check(&[b"name", b"\x1f\x8b\x08"]).unwrap(), b"name\x1f\x8b\x08");
         assert!(check(&[b"BZh9..."]).unwrap_err().contains("gzip"));
         assert_eq!(check(&[]).unwrap(), b"");

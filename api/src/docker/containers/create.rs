@@ -27,14 +27,14 @@ use std::time::Duration;
 const BODY_MAX: usize = 768 << 10;
 /// A body larger than this is stored without its environment and arguments, which the spec also
 /// contains.
-const KEPT_BODY_MAX: usize = 384 << 10;
+const STORED_BODY_MAX: usize = 384 << 10;
 /// How long the planner may take to choose a datastore.
 const PLACE_DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum number of retries when a generated container name is already taken.
 const NAMES_MAX: u32 = 5;
 
 pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
-    let wanted_name = match call.query.text("name") {
+    let requested_name = match call.query.text("name") {
         "" => None,
         text => Some(name::checked(text)?.to_owned()),
     };
@@ -46,9 +46,9 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     if !document.is_object() {
         return Err(DockerError::bad("config cannot be empty in order to create a container"));
     }
-    let body = body_to_keep(body, &document)?;
+    let body = body_to_store(body, &document)?;
     let request = CreateRequest::read(fields::check_container_create(document)?)?;
-    let mut wanted = request.wanted()?;
+    let mut options = request.options()?;
     let reference = request.image.as_deref().unwrap_or_default();
     if reference.is_empty() {
         return Err(DockerError::bad("no image specified"));
@@ -64,17 +64,17 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         .endpoint(view.endpoint)
         .map(|endpoint| endpoint.defaults.clone())
         .unwrap_or_default();
-    if wanted.network != Some(NetworkMode::None) {
+    if options.network != Some(NetworkMode::None) {
         let network = attaching::plan(&view, &request, image, call.version);
-        wanted.network = Some(network.map_err(not_of_the_image)?);
+        options.network = Some(network.map_err(not_found_as_bad_request)?);
     }
-    let mut mounting =
-        MountPlan::plan(&call, &view, &request, image).await.map_err(not_of_the_image)?;
-    wanted.volumes = mounting.texts();
+    let mut mount_plan =
+        MountPlan::plan(&call, &view, &request, image).await.map_err(not_found_as_bad_request)?;
+    options.volumes = mount_plan.texts();
     let id = ContainerId::random(&mut rand::rng());
-    let cluster = mounting.cluster(&view, &wanted.labels)?;
+    let cluster = mount_plan.cluster(&view, &options.labels)?;
     let within = spec::PlacementScope { cluster, ..spec::PlacementScope::default() };
-    let mut merged = spec::merge(id, wanted, image, reference, &defaults, within, body)?;
+    let mut merged = spec::merge(id, options, image, reference, &defaults, within, body)?;
     if !call.is_internal {
         spec::check_not_builder(&merged.spec)?;
     }
@@ -87,9 +87,9 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         reservation: None,
     };
     if let Err(error) =
-        create_with_dependencies(&call, &view, image, new, wanted_name, &mut mounting).await
+        create_with_dependencies(&call, &view, image, new, requested_name, &mut mount_plan).await
     {
-        mounting.take_back(&call, &view).await;
+        mount_plan.roll_back(&call, &view).await;
         return Err(error);
     }
     // Check after the commit, so that the later of two concurrent creates sees the earlier
@@ -113,8 +113,8 @@ fn check_privileged(view: &View) -> Result<(), DockerError> {
 }
 
 /// Returns the request body to store in the spec for `docker inspect`.
-fn body_to_keep(body: &str, document: &Value) -> Result<String, DockerError> {
-    if body.len() <= KEPT_BODY_MAX {
+fn body_to_store(body: &str, document: &Value) -> Result<String, DockerError> {
+    if body.len() <= STORED_BODY_MAX {
         return Ok(body.to_owned());
     }
     let mut members = document.as_object().cloned().unwrap_or_default();
@@ -138,23 +138,23 @@ async fn create_with_dependencies(
     view: &View,
     image: &Image,
     mut new: NewContainer,
-    wanted_name: Option<String>,
-    mounting: &mut MountPlan,
+    requested_name: Option<String>,
+    mount_plan: &mut MountPlan,
 ) -> Result<(), DockerError> {
-    mounting.make(call, view, &new.spec).await.map_err(not_of_the_image)?;
-    new.spec.volumes = mounting.texts();
+    mount_plan.create_volumes(call, view, &new.spec).await.map_err(not_found_as_bad_request)?;
+    new.spec.volumes = mount_plan.texts();
     attaching::ensure_default(call, view, &new.spec.network).await?;
     let (id, fleet) = (new.id, call.newest());
     let demand = place::demand(&fleet, &new.spec);
-    let ask = PlacementQuery::create(view.endpoint, &demand, &new.spec.labels, None);
-    call.bringing().before_create(&fleet, image, &ask).await;
-    let index = commit(call, view, new, wanted_name).await?;
-    settle(call, view, id, index).await
+    let query = PlacementQuery::create(view.endpoint, &demand, &new.spec.labels, None);
+    call.image_prefetcher().before_create(&fleet, image, &query).await;
+    let index = commit(call, view, new, requested_name).await?;
+    await_placement(call, view, id, index).await
 }
 
 /// Converts a 404 into a 400. Clients interpret a 404 from create as a missing image, and would
 /// pull the image and retry.
-fn not_of_the_image(error: DockerError) -> DockerError {
+fn not_found_as_bad_request(error: DockerError) -> DockerError {
     match error.status {
         StatusCode::NOT_FOUND => DockerError::bad(error.message),
         _ => error,
@@ -167,19 +167,19 @@ async fn commit(
     call: &Call,
     view: &View,
     new: NewContainer,
-    wanted_name: Option<String>,
+    requested_name: Option<String>,
 ) -> Result<u64, DockerError> {
     let create = |name: String| {
         let new = NewContainer { name, ..new.clone() };
         call.submit(view.endpoint, CommandBody::CreateContainer(Box::new(new)))
     };
-    if let Some(name) = wanted_name {
+    if let Some(name) = requested_name {
         return Ok(create(name).await?.revision.index);
     }
     let mut attempt = 0;
     loop {
-        let draw = rand::rng().random();
-        match create(name::generate(draw, attempt)).await {
+        let seed = rand::rng().random();
+        match create(name::generate(seed, attempt)).await {
             Ok(accepted) => return Ok(accepted.revision.index),
             Err(SubmitError::Rejected(Rejection::NameTaken { .. })) if attempt < NAMES_MAX => {
                 attempt += 1;
@@ -190,7 +190,12 @@ async fn commit(
 }
 
 /// Waits until a datastore is chosen for the container. Removes the container if placement fails.
-async fn settle(call: &Call, view: &View, id: ContainerId, index: u64) -> Result<(), DockerError> {
+async fn await_placement(
+    call: &Call,
+    view: &View,
+    id: ContainerId,
+    index: u64,
+) -> Result<(), DockerError> {
     let mut fleets = call.docker.scheduler.watch();
     let placed = outcome::settled(&mut fleets, index, |fleet| outcome::created(fleet, id));
     let error = match tokio::time::timeout(PLACE_DEADLINE, placed).await {
@@ -203,10 +208,15 @@ async fn settle(call: &Call, view: &View, id: ContainerId, index: u64) -> Result
         }
         Ok(Ok(CreateOutcome::Refused(explanation))) => {
             let fleet = call.newest();
-            let lie = fleet.container(id).map(|vm| place::location_hint(&fleet, &vm.spec));
-            DockerError::no_room("take the container", &explanation, &lie.unwrap_or_default())
+            let location_hint =
+                fleet.container(id).map(|vm| place::location_hint(&fleet, &vm.spec));
+            DockerError::no_room(
+                "take the container",
+                &explanation,
+                &location_hint.unwrap_or_default(),
+            )
         }
-        Ok(Err(ending)) => ending.into(),
+        Ok(Err(stopping)) => stopping.into(),
         Err(_) => DockerError::unavailable(
             "timed out waiting for the container to be placed; try \
              again",

@@ -29,7 +29,7 @@ struct Sent {
     all: ArchivePrefix,
     /// Prefix of the archive being regenerated after a migration. `Some` until that prefix is as
     /// long as the part already sent.
-    again: Option<ArchivePrefix>,
+    replayed: Option<ArchivePrefix>,
 }
 
 /// The length and digest of a prefix of an archive.
@@ -69,24 +69,24 @@ pub fn send_until(
 pub fn send_following(
     call: Call,
     vm: &ContainerVm,
-    errand: GuestOperation,
+    operation: GuestOperation,
     mut stream: NodeStream,
 ) -> Answer {
     let (answer, sender) = answer::stream(TAR);
     let container = vm.id;
-    let request = StreamRequest::Errand { container, epoch: vm.epoch, errand };
+    let request = StreamRequest::Errand { container, epoch: vm.epoch, errand: operation };
     tokio::spawn(async move {
         let mut sent = Sent::default();
         let sending = async {
             loop {
-                let forwarded = forward(stream, &sender, |data| sent.news(data)).await;
+                let forwarded = forward(stream, &sender, |data| sent.skip_sent(data)).await;
                 let Err(StreamError::Moved { to, .. }) = forwarded else {
                     forwarded?;
                     return sent.end().map_err(StreamError::from);
                 };
                 tracing::info!(%container, sent = sent.all.length, "resuming an archive download \
                      after a migration");
-                sent.again = Some(ArchivePrefix::default());
+                sent.replayed = Some(ArchivePrefix::default());
                 stream = follow_migration::open(&call, container, to, &request).await?;
             }
         };
@@ -115,12 +115,12 @@ async fn send_while_connected(
 async fn forward(
     stream: NodeStream,
     sender: &BodySender,
-    mut news: impl FnMut(Bytes) -> Result<Bytes, ArchiveChanged>,
+    mut filter: impl FnMut(Bytes) -> Result<Bytes, ArchiveChanged>,
 ) -> Result<(), StreamError> {
-    let (_kept, mut receiver) = stream.split();
+    let (_sender, mut receiver) = stream.split();
     loop {
         let data = match receiver.next().await? {
-            Some(StreamChunk::Output { data, .. }) => news(data)?,
+            Some(StreamChunk::Output { data, .. }) => filter(data)?,
             Some(StreamChunk::NotStarted(failure)) => {
                 return Err(StreamError::Failed(failure.text));
             }
@@ -136,15 +136,15 @@ async fn forward(
 
 impl Sent {
     /// Returns the part of the next chunk that the client has not received yet.
-    fn news(&mut self, mut data: Bytes) -> Result<Bytes, ArchiveChanged> {
-        if let Some(again) = &mut self.again {
-            let behind = usize::try_from(self.all.length - again.length).unwrap_or(usize::MAX);
-            again.add(&data.split_to(behind.min(data.len())));
-            if again.length == self.all.length {
-                if again.digest.clone().finalize() != self.all.digest.clone().finalize() {
+    fn skip_sent(&mut self, mut data: Bytes) -> Result<Bytes, ArchiveChanged> {
+        if let Some(replayed) = &mut self.replayed {
+            let behind = usize::try_from(self.all.length - replayed.length).unwrap_or(usize::MAX);
+            replayed.add(&data.split_to(behind.min(data.len())));
+            if replayed.length == self.all.length {
+                if replayed.digest.clone().finalize() != self.all.digest.clone().finalize() {
                     return Err(ArchiveChanged);
                 }
-                self.again = None;
+                self.replayed = None;
             }
         }
         self.all.add(&data);
@@ -152,7 +152,7 @@ impl Sent {
     }
 
     fn end(&self) -> Result<(), ArchiveChanged> {
-        if self.again.is_some() { Err(ArchiveChanged) } else { Ok(()) }
+        if self.replayed.is_some() { Err(ArchiveChanged) } else { Ok(()) }
     }
 }
 
@@ -178,27 +178,27 @@ mod tests {
     /// Returns the bytes that the client receives when each host in turn sends the given chunks, or
     /// `None` if the download is aborted.
     fn check(hosts: &[&[&'static str]]) -> Option<String> {
-        let (mut sent, mut got) = (Sent::default(), Vec::new());
-        for (moves, pieces) in hosts.iter().enumerate() {
-            sent.again = (moves > 0).then(ArchivePrefix::default);
-            for piece in *pieces {
-                got.extend(sent.news(Bytes::from_static(piece.as_bytes())).ok()?);
+        let (mut sent, mut received) = (Sent::default(), Vec::new());
+        for (moves, chunks) in hosts.iter().enumerate() {
+            sent.replayed = (moves > 0).then(ArchivePrefix::default);
+            for chunk in *chunks {
+                received.extend(sent.skip_sent(Bytes::from_static(chunk.as_bytes())).ok()?);
             }
         }
-        sent.end().ok().map(|()| String::from_utf8(got).unwrap())
+        sent.end().ok().map(|()| String::from_utf8(received).unwrap())
     }
 
     #[test]
-    fn each_byte_is_sent_once_however_the_pieces_are_cut_and_whenever_the_run_moves() {
-        let whole = Some("abcdef".to_owned());
-        assert_eq!(check(&[&["ab", "c"], &["a", "bcde", "f"]]), whole);
-        assert_eq!(check(&[&[], &["abcdef"]]), whole);
-        assert_eq!(check(&[&["abcdef"], &["abc", "def"]]), whole);
-        assert_eq!(check(&[&["abc"], &["a"], &["abcd"], &["abcdef"]]), whole);
+    fn each_byte_is_sent_once_across_migrations() {
+        let expected = Some("abcdef".to_owned());
+        assert_eq!(check(&[&["ab", "c"], &["a", "bcde", "f"]]), expected);
+        assert_eq!(check(&[&[], &["abcdef"]]), expected);
+        assert_eq!(check(&[&["abcdef"], &["abc", "def"]]), expected);
+        assert_eq!(check(&[&["abc"], &["a"], &["abcd"], &["abcdef"]]), expected);
     }
 
     #[test]
-    fn an_archive_that_begins_otherwise_or_is_shorter_is_cut_off() {
+    fn changed_or_shorter_archive_aborts_download() {
         assert_eq!(check(&[&["abc"], &["aXcdef"]]), None);
         assert_eq!(check(&[&["abc"], &["ab"]]), None);
     }

@@ -41,16 +41,16 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     DetachKeys::parse(create.detach_keys.as_deref().unwrap_or_default())?;
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
-    let host = takes_execs(&view, vm, &call.name)?;
+    let host = host_for_exec(&view, vm, &call.name)?;
     let spec = Box::new(exec::spec(create, vm)?);
     let exec = ExecId::within(vm.id, &mut rand::rng());
     let command = exec::command(&spec);
-    let ask = ExecRequest::Create { epoch: vm.epoch, spec };
-    match follow_migration::exec(&call, host, (vm.id, exec), ask).await {
+    let request = ExecRequest::Create { epoch: vm.epoch, spec };
+    match follow_migration::exec(&call, host, (vm.id, exec), request).await {
         Ok(stream) => {
             let (_sender, mut receiver) = stream.split();
             while receiver.next().await?.is_some() {}
-            call.tell(vm, DockerAction::ExecCreated { exec, command }).await;
+            call.publish_event(vm, DockerAction::ExecCreated { exec, command }).await;
             Ok(created(exec.to_string(), &json!({"Id": exec.to_string()})))
         }
         // The container stopped after the check above and before the node received the request.
@@ -62,7 +62,11 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
 }
 
 /// Returns the container's host, or an error if the container is not running or is paused.
-fn takes_execs<'a>(view: &'a View, vm: &ContainerVm, name: &str) -> Result<&'a Host, DockerError> {
+fn host_for_exec<'a>(
+    view: &'a View,
+    vm: &ContainerVm,
+    name: &str,
+) -> Result<&'a Host, DockerError> {
     let host = running_on(view, vm, name)?;
     if vm.is_paused() {
         return Err(DockerError::conflict(format!(
@@ -78,20 +82,20 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
     let start: ExecStart = exec::read(fields::check_exec_start(body)?)?;
     let view = call.view().await?;
     let subject = subject(&view, &call.name)?;
-    takes_execs(&view, subject.vm, &subject.vm.id.to_string())?;
-    let ExecState { spec, standing } = state(&call, &subject).await?;
+    host_for_exec(&view, subject.vm, &subject.vm.id.to_string())?;
+    let ExecState { spec, standing: status } = state(&call, &subject).await?;
     // The start request decides whether output is multiplexed, regardless of whether the process
     // has a terminal.
     let raw = start.tty.unwrap_or(false);
     let attach = !start.detach.unwrap_or(false);
     let size = start.console_size.map(|[rows, columns]| (rows, columns));
-    let ask = ExecRequest::Start { attach, size };
+    let request = ExecRequest::Start { attach, size };
     if !attach {
-        let stream = open(&call, &subject, ask).await?;
+        let stream = open(&call, &subject, request).await?;
         publish_started(&call, &subject, &spec).await;
         return detached(stream).await;
     }
-    if standing != ExecStatus::Created {
+    if status != ExecStatus::Created {
         return Err(StreamError::Refused(StreamRefusal::ExecStarted(subject.exec)).into());
     }
     let terminal = exec::has_terminal(&spec);
@@ -100,20 +104,21 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
     let at_eof = AtEof::of(upgrade, spec.stdin, !terminal);
     let answer =
         if upgrade { answer::upgraded(call.version.output_type(raw)) } else { answer::raw() };
-    let taking = takeover::request_takeover(&call.request);
+    let pending_takeover = takeover::request_takeover(&call.request);
     tokio::spawn(async move {
-        let Some(taken) = taking.done().await else { return };
+        let Some(connection) = pending_takeover.done().await else { return };
         let (call, view) = (&call, &view);
-        let session = |output, stdin| serve(call, view, ask, &spec, raw, at_eof, (output, stdin));
+        let session =
+            |output, stdin| serve(call, view, request, &spec, raw, at_eof, (output, stdin));
         // The client's connection slot is held until the session ends.
-        hijack(call, taken, keys, session).await;
+        hijack(call, connection, keys, session).await;
     });
     Ok(answer)
 }
 
 async fn publish_started(call: &Call, subject: &ExecTarget<'_>, spec: &ExecSpec) {
     let command = exec::command(spec);
-    call.tell(subject.vm, DockerAction::ExecStarted { exec: subject.exec, command }).await;
+    call.publish_event(subject.vm, DockerAction::ExecStarted { exec: subject.exec, command }).await;
 }
 
 /// Starts the process and relays its streams. Called only after the HTTP response was sent, because
@@ -121,7 +126,7 @@ async fn publish_started(call: &Call, subject: &ExecTarget<'_>, spec: &ExecSpec)
 async fn serve(
     call: &Call,
     view: &View,
-    ask: ExecRequest,
+    request: ExecRequest,
     spec: &ExecSpec,
     raw: bool,
     at_eof: AtEof,
@@ -133,7 +138,8 @@ async fn serve(
     let output_options =
         OutputOptions { stdout: true, stderr: true, raw, ..OutputOptions::default() };
     let mut output = Output::new(output_options, output);
-    let stream = match follow_migration::exec(call, subject.host, (container, exec), ask).await {
+    let stream = match follow_migration::exec(call, subject.host, (container, exec), request).await
+    {
         Ok(stream) => stream,
         Err(error) => return output.fail(&error).await,
     };
@@ -141,20 +147,20 @@ async fn serve(
     let (sender, receiver) = stream.split();
     let sender = Mutex::new(sender);
     let from = |leg| {
-        let ask = ExecRequest::Follow { attach: true, leg };
-        StreamRequest::Exec { container, exec, ask }
+        let request = ExecRequest::Follow { attach: true, leg };
+        StreamRequest::Exec { container, exec, ask: request }
     };
-    let left = tokio::select! {
+    let session_end = tokio::select! {
         forwarded = follow_migration::attached(call, container, from, (&sender, receiver), &mut output) => {
             if let Ok(Err(error)) = forwarded {
                 output.fail(&error).await;
             }
             return;
         }
-        left = feed(&sender, &mut stdin, spec.stdin, at_eof, &call.peer) => left,
+        session_end = feed(&sender, &mut stdin, spec.stdin, at_eof, &call.peer) => session_end,
     };
-    if left == SessionEnd::Detached {
-        call.tell(subject.vm, DockerAction::ExecDetached { exec: subject.exec }).await;
+    if session_end == SessionEnd::Detached {
+        call.publish_event(subject.vm, DockerAction::ExecDetached { exec: subject.exec }).await;
     }
 }
 
@@ -162,8 +168,8 @@ async fn serve(
 /// start.
 async fn detached(stream: NodeStream) -> Result<Answer, DockerError> {
     let (_sender, mut receiver) = stream.split();
-    while let Some(piece) = receiver.next().await? {
-        if let StreamChunk::NotStarted(failure) = piece {
+    while let Some(chunk) = receiver.next().await? {
+        if let StreamChunk::NotStarted(failure) = chunk {
             return Err(DockerError::bad(exec::not_started(&failure)));
         }
     }
@@ -174,8 +180,8 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let subject = subject(&view, &call.name)?;
     let state = state(call, &subject).await?;
-    let shown = exec::inspect(subject.vm.id, subject.exec, &state, call.version.is_before(44));
-    Ok(answer::json(StatusCode::OK, &shown))
+    let body = exec::inspect(subject.vm.id, subject.exec, &state, call.version.is_before(44));
+    Ok(answer::json(StatusCode::OK, &body))
 }
 
 pub async fn resize(call: &Call) -> Result<Answer, DockerError> {
@@ -210,15 +216,15 @@ fn subject<'a>(view: &'a View, name: &str) -> Result<ExecTarget<'a>, DockerError
 async fn open(
     call: &Call,
     subject: &ExecTarget<'_>,
-    ask: ExecRequest,
+    request: ExecRequest,
 ) -> Result<NodeStream, DockerError> {
-    Ok(follow_migration::exec(call, subject.host, (subject.vm.id, subject.exec), ask).await?)
+    Ok(follow_migration::exec(call, subject.host, (subject.vm.id, subject.exec), request).await?)
 }
 
 async fn state(call: &Call, subject: &ExecTarget<'_>) -> Result<ExecState, DockerError> {
     let (_sender, mut receiver) = open(call, subject, ExecRequest::Inspect).await?.split();
-    while let Some(piece) = receiver.next().await? {
-        if let StreamChunk::Exec(state) = piece {
+    while let Some(chunk) = receiver.next().await? {
+        if let StreamChunk::Exec(state) = chunk {
             return Ok(*state);
         }
     }

@@ -23,7 +23,7 @@ use tokio::sync::Mutex;
 const ATTEMPTS: usize = 5;
 const RETRY: Duration = Duration::from_millis(500);
 /// Maximum number of migration redirects that an exec request follows.
-const MOVES: usize = 8;
+const REDIRECTS_MAX: usize = 8;
 
 type Forwarded = Result<Result<(), StreamError>, ClientGone>;
 
@@ -87,7 +87,7 @@ async fn follow_redirects(
     mut opened: Result<NodeStream, StreamError>,
     mut request: StreamRequest,
 ) -> Result<NodeStream, StreamError> {
-    for _ in 0..MOVES {
+    for _ in 0..REDIRECTS_MAX {
         let Err(StreamError::Moved { to, offset: leg }) = opened else { break };
         if let StreamRequest::Exec { ask, .. } = &mut request
             && let ExecRequest::Start { attach, .. } | ExecRequest::Follow { attach, .. } = *ask
@@ -130,15 +130,15 @@ pub async fn attached(
     (sender, mut receiver): (&Mutex<StreamSender>, StreamReceiver),
     output: &mut Output,
 ) -> Forwarded {
-    let mut owed: Option<(tokio::sync::MutexGuard<'_, StreamSender>, Vec<ToNode>)> = None;
+    let mut pending_stdin: Option<(tokio::sync::MutexGuard<'_, StreamSender>, Vec<ToNode>)> = None;
     loop {
         // Resend stdin concurrently with forwarding output: the process may block on writing output
         // before it reads more input.
-        let repeating = owed.take();
-        let repeat = async move {
-            if let Some((mut sender, untaken)) = repeating {
-                for said in &untaken {
-                    if sender.send(said).await.is_err() {
+        let to_resend = pending_stdin.take();
+        let resend = async move {
+            if let Some((mut sender, untaken)) = to_resend {
+                for message in &untaken {
+                    if sender.send(message).await.is_err() {
                         // The receiving half of the stream reports the error.
                         break;
                     }
@@ -146,7 +146,7 @@ pub async fn attached(
             }
             std::future::pending::<std::convert::Infallible>().await
         };
-        let hear = async {
+        let receive = async {
             let forwarded = output.forward(&mut receiver).await;
             let Ok(Err(StreamError::Moved { to, offset })) = forwarded else {
                 return Err(forwarded);
@@ -158,19 +158,19 @@ pub async fn attached(
             let closed = tokio::try_join!(closing, receiver.untaken());
             closed.map(|closed| (to, offset, closed)).map_err(|error| Ok(Err(error)))
         };
-        let heard = tokio::select! {
-            heard = hear => heard,
-            never = repeat => match never {},
+        let received = tokio::select! {
+            received = receive => received,
+            never = resend => match never {},
         };
-        let (to, offset, (mut held, untaken)) = match heard {
+        let (to, offset, (mut guard, untaken)) = match received {
             Ok(moved) => moved,
             Err(forwarded) => return forwarded,
         };
         let opened = open(call, container, to, &from(offset)).await;
-        (*held, receiver) = match follow_redirects(call, container, opened, from(offset)).await {
+        (*guard, receiver) = match follow_redirects(call, container, opened, from(offset)).await {
             Ok(stream) => stream.split(),
             Err(error) => return Ok(Err(error)),
         };
-        owed = Some((held, untaken));
+        pending_stdin = Some((guard, untaken));
     }
 }

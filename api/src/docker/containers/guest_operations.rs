@@ -39,19 +39,19 @@ pub async fn top(call: &Call) -> Result<Answer, DockerError> {
     let vm = view.container(&call.name)?;
     running_on(&view, vm, &call.name)?;
     let processes: Processes = request_reply(call, &view, vm, GuestOperation::Processes).await?;
-    let around = top::ColumnContext { now: clock::now(), memory: vm.spec.demand.memory };
+    let context = top::ColumnContext { now: clock::now(), memory: vm.spec.demand.memory };
     // Docker Engine reports invalid `ps` arguments as an internal error.
-    let shown = top::show(call.query.text("ps_args"), &processes.0, around)
+    let body = top::show(call.query.text("ps_args"), &processes.0, context)
         .map_err(|refused| DockerError::internal(refused.to_string()))?;
-    call.tell(vm, DockerAction::ProcessesListed).await;
-    Ok(answer::json(StatusCode::OK, &shown))
+    call.publish_event(vm, DockerAction::ProcessesListed).await;
+    Ok(answer::json(StatusCode::OK, &body))
 }
 
 pub async fn changes(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
     let changes: Changes = request_reply(call, &view, vm, GuestOperation::Changes).await?;
-    let shown = changes.0.iter().map(|change| {
+    let body = changes.0.iter().map(|change| {
         let kind = match change.kind {
             ChangeKind::Modified => 0,
             ChangeKind::Added => 1,
@@ -59,10 +59,10 @@ pub async fn changes(call: &Call) -> Result<Answer, DockerError> {
         };
         json!({"Path": change.path, "Kind": kind})
     });
-    let shown: Vec<Value> = shown.collect();
+    let body: Vec<Value> = body.collect();
     // Like Docker Engine, return `null` instead of an empty list.
-    let shown = if shown.is_empty() { Value::Null } else { Value::Array(shown) };
-    Ok(answer::json(StatusCode::OK, &shown))
+    let body = if body.is_empty() { Value::Null } else { Value::Array(body) };
+    Ok(answer::json(StatusCode::OK, &body))
 }
 
 /// Serves `/containers/{id}/archive`. `HEAD` returns only the path's stat header; `GET` also sends
@@ -71,17 +71,17 @@ pub async fn read_archive(call: Call) -> Result<Answer, DockerError> {
     let path = path(&call)?;
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
-    let look = GuestOperation::Look { path: path.clone() };
-    let info: PathInfo = request_reply(&call, &view, vm, look).await?;
+    let stat_operation = GuestOperation::Look { path: path.clone() };
+    let info: PathInfo = request_reply(&call, &view, vm, stat_operation).await?;
     let stat = HeaderValue::try_from(archive::path_stat(&info))
         .map_err(|error| DockerError::internal(error.to_string()))?;
     let mut answer = if call.is_head() {
         answer::empty(StatusCode::OK)
     } else {
-        let errand = GuestOperation::Pack { path: path.clone() };
-        let stream = open(&call, &view, vm, errand.clone()).await?;
-        call.tell(vm, DockerAction::PathRead { path }).await;
-        download::send_following(call, vm, errand, stream)
+        let operation = GuestOperation::Pack { path: path.clone() };
+        let stream = open(&call, &view, vm, operation.clone()).await?;
+        call.publish_event(vm, DockerAction::PathRead { path }).await;
+        download::send_following(call, vm, operation, stream)
     };
     answer.headers_mut().insert(PATH_STAT, stat);
     Ok(answer)
@@ -91,7 +91,7 @@ pub async fn export(call: Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
     let stream = open(&call, &view, vm, GuestOperation::Export).await?;
-    call.tell(vm, DockerAction::Exported).await;
+    call.publish_event(vm, DockerAction::Exported).await;
     Ok(download::send_following(call, vm, GuestOperation::Export, stream))
 }
 
@@ -108,27 +108,27 @@ pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {
     let name = call.name.clone();
     let body = call.request.body_mut();
     let sending = async {
-        let mut packing = ArchiveCompression::default();
-        let mut gathered = Vec::new();
+        let mut compression = ArchiveCompression::default();
+        let mut buffer = Vec::new();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(unreadable)?;
             let Some(data) = frame.data_ref() else { continue };
-            for piece in packing.unpack(data)? {
-                gathered.extend_from_slice(&piece);
-                let whole = gathered.len() - gathered.len() % UPLOAD_BATCH;
+            for chunk in compression.unpack(data)? {
+                buffer.extend_from_slice(&chunk);
+                let batch_end = buffer.len() - buffer.len() % UPLOAD_BATCH;
                 // Ignore send errors: the receiving half of the stream reports the cause.
-                let _ = sender.data(&gathered[..whole]).await;
-                gathered.drain(..whole);
+                let _ = sender.data(&buffer[..batch_end]).await;
+                buffer.drain(..batch_end);
             }
         }
-        gathered.extend(packing.finish()?);
+        buffer.extend(compression.finish()?);
         // Send errors are reported by the receiving half of the stream.
-        let _ = sender.data(&gathered).await;
+        let _ = sender.data(&buffer).await;
         let _ = sender.eof().await;
         std::future::pending::<Result<(), DockerError>>().await
     };
     let mut reply = Vec::new();
-    let hearing = async {
+    let receiving = async {
         loop {
             match receiver.next().await {
                 Ok(None) => return Ok(()),
@@ -147,12 +147,12 @@ pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {
         }
     };
     tokio::select! {
-        heard = hearing => heard?,
+        received = receiving => received?,
         sent = sending => sent?,
     }
     drop((sender, receiver));
     copy.forward(&call, &view, vm, reply.into()).await?;
-    call.tell(vm, DockerAction::PathWritten { path }).await;
+    call.publish_event(vm, DockerAction::PathWritten { path }).await;
     Ok(answer::empty(StatusCode::OK))
 }
 
@@ -167,11 +167,11 @@ pub async fn open(
     call: &Call,
     view: &View,
     vm: &ContainerVm,
-    errand: GuestOperation,
+    operation: GuestOperation,
 ) -> Result<NodeStream, DockerError> {
     let host = match &vm.state {
         VmState::Created | VmState::Exited { .. } if !vm.is_restarting() => {
-            return inspect_offline(&call.bringing(), &view.fleet, vm, errand).await;
+            return inspect_offline(&call.image_prefetcher(), &view.fleet, vm, operation).await;
         }
         VmState::Created
         | VmState::Exited { .. }
@@ -181,7 +181,7 @@ pub async fn open(
         | VmState::Running { .. }
         | VmState::Removing { .. } => running_on(view, vm, &call.name)?,
     };
-    let request = StreamRequest::Errand { container: vm.id, epoch: vm.epoch, errand };
+    let request = StreamRequest::Errand { container: vm.id, epoch: vm.epoch, errand: operation };
     open_on_host(call, host, request).await
 }
 
@@ -191,10 +191,11 @@ pub async fn open_halted(
     call: &Call,
     view: &View,
     vm: &ContainerVm,
-    errand: GuestOperation,
+    operation: GuestOperation,
 ) -> Result<NodeStream, DockerError> {
     let host = running_on(view, vm, &call.name)?;
-    let request = StreamRequest::HaltedErrand { container: vm.id, epoch: vm.epoch, errand };
+    let request =
+        StreamRequest::HaltedErrand { container: vm.id, epoch: vm.epoch, errand: operation };
     open_on_host(call, host, request).await
 }
 
@@ -220,9 +221,9 @@ pub async fn inspect_offline(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,
     vm: &ContainerVm,
-    errand: GuestOperation,
+    operation: GuestOperation,
 ) -> Result<NodeStream, DockerError> {
-    sharing::check_offline_access(fleet, vm, &errand)?;
+    sharing::check_offline_access(fleet, vm, &operation)?;
     if !vm.spec.mounted().is_empty() || vm.epoch.0 == 0 && !vm.visited {
         let command = CommandBody::VisitContainer { id: vm.id };
         cell.scheduler.submit(cell.request(vm.endpoint(), None, command)).await?;
@@ -236,8 +237,12 @@ pub async fn inspect_offline(
     let mut order = run_order(&fleet, host.id, vm)
         .ok_or_else(|| DockerError::internal("the container's cluster is unknown"))?;
     order.spec = sharing::without_shared_volumes(&order.spec).into();
-    let request =
-        StreamRequest::Visit { container: vm.id, datastore, order: Box::new(order), errand };
+    let request = StreamRequest::Visit {
+        container: vm.id,
+        datastore,
+        order: Box::new(order),
+        errand: operation,
+    };
     Ok(cell.streams.open(host, request).await?)
 }
 
@@ -246,9 +251,9 @@ async fn request_reply<T: guest_replies::GuestReply>(
     call: &Call,
     view: &View,
     vm: &ContainerVm,
-    errand: GuestOperation,
+    operation: GuestOperation,
 ) -> Result<T, DockerError> {
-    let path = match &errand {
+    let path = match &operation {
         GuestOperation::Look { path }
         | GuestOperation::Pack { path }
         | GuestOperation::Unpack { path, .. }
@@ -260,11 +265,11 @@ async fn request_reply<T: guest_replies::GuestReply>(
         | GuestOperation::Connect { .. }
         | GuestOperation::PackChanges => String::new(),
     };
-    let (_kept, mut receiver) = open(call, view, vm, errand).await?.split();
+    let (_sender, mut receiver) = open(call, view, vm, operation).await?.split();
     let mut bytes = Vec::new();
-    while let Some(piece) = receiver.next().await? {
-        match piece {
-            StreamChunk::Output { data, .. } if bytes.len() + data.len() <= T::LONGEST => {
+    while let Some(chunk) = receiver.next().await? {
+        match chunk {
+            StreamChunk::Output { data, .. } if bytes.len() + data.len() <= T::SIZE_MAX => {
                 bytes.extend_from_slice(&data);
             }
             StreamChunk::Output { .. } => {

@@ -12,10 +12,10 @@ use std::marker::PhantomData;
 
 /// A reply to a guest operation, with its size limit in bytes.
 pub trait GuestReply: DeserializeOwned {
-    const LONGEST: usize;
+    const SIZE_MAX: usize;
 
     fn read(bytes: &[u8]) -> Result<Self, CodecError> {
-        codec::decode(bytes, Self::LONGEST)
+        codec::decode(bytes, Self::SIZE_MAX)
     }
 }
 
@@ -23,16 +23,16 @@ pub type Processes = AtMost<ProcessInfo, 65_536>;
 pub type Changes = AtMost<FileChange, 1_000_000>;
 
 impl GuestReply for Processes {
-    const LONGEST: usize = 32 << 20;
+    const SIZE_MAX: usize = 32 << 20;
 }
 
 impl GuestReply for Changes {
-    const LONGEST: usize = 64 << 20;
+    const SIZE_MAX: usize = 64 << 20;
 }
 
 impl GuestReply for PathInfo {
     /// The reply holds two paths and must fit in an HTTP header.
-    const LONGEST: usize = 16 << 10;
+    const SIZE_MAX: usize = 16 << 10;
 }
 
 /// A list whose deserialization fails as soon as it exceeds `MOST` entries.
@@ -55,14 +55,14 @@ impl<'de, T: Deserialize<'de>, const MOST: usize> Visitor<'de> for Entries<T, MO
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
-        let mut taken = Vec::new();
+        let mut items = Vec::new();
         while let Some(entry) = entries.next_element()? {
-            if taken.len() == MOST {
+            if items.len() == MOST {
                 return Err(A::Error::custom(format_args!("more than {MOST} entries")));
             }
-            taken.push(entry);
+            items.push(entry);
         }
-        Ok(AtMost(taken))
+        Ok(AtMost(items))
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_is_read_up_to_its_bound() {
+    fn list_longer_than_limit_fails_to_decode() {
         let read = |count: u8| {
             let list: Vec<u8> = (0..count).collect();
             codec::decode::<AtMost<u8, 3>>(&codec::encode(&list), 100).map(|read| read.0)

@@ -18,8 +18,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{Mutex, mpsc};
 
 /// Maximum number of stdin chunks buffered for the node.
-const STDIN_PIECES: usize = 8;
-const STDIN_PIECE_MAX: usize = 64 << 10;
+const STDIN_CHUNKS: usize = 8;
+const STDIN_CHUNK_MAX: usize = 64 << 10;
 
 /// Input events from the client of a hijacked connection.
 pub enum Stdin {
@@ -70,17 +70,17 @@ pub enum SessionEnd {
 /// receiver for the client's input. `keys` is the detach key sequence.
 pub async fn hijack<S: Future<Output = ()>>(
     call: &Call,
-    taken: RawConnection,
+    connection: RawConnection,
     keys: Option<DetachKeys>,
     session: impl FnOnce(BodySender, mpsc::Receiver<Stdin>) -> S,
 ) {
     let docker = &call.docker;
     docker.metrics.hijacked.inc();
-    let (reader, writer) = taken.split();
-    let (output, pieces) = mpsc::channel(STDIN_PIECES);
-    let (stdin_sender, stdin) = mpsc::channel(STDIN_PIECES);
+    let (reader, writer) = connection.split();
+    let (output, chunks) = mpsc::channel(STDIN_CHUNKS);
+    let (stdin_sender, stdin) = mpsc::channel(STDIN_CHUNKS);
     let reading = tokio::spawn(read_client(reader, keys, stdin_sender, call.peer.clone()));
-    let writing = write_client(writer, pieces);
+    let writing = write_client(writer, chunks);
     let both = async { tokio::join!(session(output, stdin), writing) };
     tokio::select! {
         ((), written) = both => {
@@ -99,14 +99,14 @@ pub async fn hijack<S: Future<Output = ()>>(
 pub async fn cut_off(call: &Call) {
     tokio::select! {
         () = stopped(call.docker.stop.clone()) => {}
-        () = call.dismissed() => {}
+        () = call.credential_invalidated() => {}
     }
 }
 
 /// Resolves when a client that sends no stdin has disconnected or detached.
-pub async fn gone(stdin: &mut mpsc::Receiver<Stdin>, at_eof: AtEof) {
-    while let Some(said) = stdin.recv().await {
-        match said {
+pub async fn client_gone(stdin: &mut mpsc::Receiver<Stdin>, at_eof: AtEof) {
+    while let Some(input) = stdin.recv().await {
+        match input {
             Stdin::Detached | Stdin::Gone => return,
             Stdin::Eof if at_eof == AtEof::Leave => return,
             Stdin::Eof | Stdin::Data(_) => {}
@@ -121,14 +121,14 @@ pub async fn gone(stdin: &mut mpsc::Receiver<Stdin>, at_eof: AtEof) {
 pub async fn feed(
     sender: &Mutex<StreamSender>,
     stdin: &mut mpsc::Receiver<Stdin>,
-    wanted: bool,
+    forward_stdin: bool,
     at_eof: AtEof,
     peer: &Peer,
 ) -> SessionEnd {
     loop {
         let sent = match stdin.recv().await {
             Some(Stdin::Detached) => return SessionEnd::Detached,
-            Some(Stdin::Data(data)) if wanted => {
+            Some(Stdin::Data(data)) if forward_stdin => {
                 unless_gone(async { sender.lock().await.data(&data).await }, peer.lost()).await
             }
             Some(Stdin::Data(_)) => Some(Ok(())),
@@ -165,9 +165,9 @@ async fn read_client(
     stdin: mpsc::Sender<Stdin>,
     peer: Arc<Peer>,
 ) {
-    let mut wanted = true;
+    let mut forward_stdin = true;
     loop {
-        let mut buffer = BytesMut::with_capacity(STDIN_PIECE_MAX);
+        let mut buffer = BytesMut::with_capacity(STDIN_CHUNK_MAX);
         let read = reader.read_buf(&mut buffer).await;
         if !matches!(read, Ok(1..)) {
             if stdin.send(Stdin::Eof).await.is_err() {
@@ -180,7 +180,7 @@ async fn read_client(
             let _ = stdin.send(Stdin::Gone).await;
             return;
         }
-        if !wanted {
+        if !forward_stdin {
             continue;
         }
         let (data, detached) = match &mut keys {
@@ -188,23 +188,23 @@ async fn read_client(
             None => (buffer.to_vec(), false),
         };
         if !data.is_empty() {
-            wanted = stdin.send(Stdin::Data(data.into())).await.is_ok();
+            forward_stdin = stdin.send(Stdin::Data(data.into())).await.is_ok();
         }
         if detached {
-            wanted = stdin.send(Stdin::Detached).await.is_ok() && wanted;
+            forward_stdin = stdin.send(Stdin::Detached).await.is_ok() && forward_stdin;
         }
     }
 }
 
 async fn write_client(
     mut writer: Writer,
-    mut pieces: mpsc::Receiver<Result<Bytes, io::Error>>,
+    mut chunks: mpsc::Receiver<Result<Bytes, io::Error>>,
 ) -> io::Result<()> {
-    while let Some(piece) = pieces.recv().await {
+    while let Some(chunk) = chunks.recv().await {
         // The error was already reported to the client in the stream, so just close the connection.
-        let Ok(piece) = piece else { break };
-        writer.write_all(&piece).await?;
-        if pieces.is_empty() {
+        let Ok(chunk) = chunk else { break };
+        writer.write_all(&chunk).await?;
+        if chunks.is_empty() {
             writer.flush().await?;
         }
     }
@@ -221,7 +221,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     #[tokio::test]
-    async fn who_is_lost_waits_for_no_process_that_takes_no_stdin() {
+    async fn lost_client_ends_session_while_stdin_is_blocked() {
         let directory = tempfile::tempdir().unwrap();
         let authority = Authority::create("cell", directory.path()).unwrap();
         let tls = |role, id: &str| {
@@ -251,7 +251,7 @@ mod tests {
         tokio::time::pause();
         let sender = Mutex::new(StreamSender::to("host-2", sender));
         let feeding = feed(&sender, &mut stdin, true, AtEof::CloseStdin, &peer);
-        let left = tokio::time::timeout(Duration::from_secs(100), feeding).await;
-        assert_eq!(left.expect("it is let go"), SessionEnd::Over);
+        let session_end = tokio::time::timeout(Duration::from_secs(100), feeding).await;
+        assert_eq!(session_end.expect("the session ends before the timeout"), SessionEnd::Over);
     }
 }

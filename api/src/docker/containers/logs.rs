@@ -30,7 +30,7 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     let vm = view.container(&call.name)?;
     if vm.spec.log == LogDriver::None {
         let text = "configured logging driver does not support reading";
-        return Err(DockerError::not_yet(text));
+        return Err(DockerError::not_implemented(text));
     }
     let raw = vm.spec.tty;
     let (answer, sender) = answer::stream(call.version.output_type(raw));
@@ -70,7 +70,7 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
         let forwarded = tokio::select! {
             forwarded = follow_migration::logs(&call, container, stream, &mut output, from) => forwarded,
             () = call.peer.hung_up() => return,
-            () = call.dismissed() => Ok(Err(
+            () = call.credential_invalidated() => Ok(Err(
                 crate::streams::StreamError::Failed("your token has expired or was \
                      revoked".to_owned()),
             )),

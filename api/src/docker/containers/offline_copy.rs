@@ -74,7 +74,7 @@ impl Copy {
                     is_files_volume: volume.is_some_and(|volume| volume.name == FILES_VOLUME),
                     keep_kinds: self.keep_kinds,
                 };
-                store::change(&call.bringing(), mount.volume, request, archive).await?;
+                store::change(&call.image_prefetcher(), mount.volume, request, archive).await?;
             }
         }
         Ok(())

@@ -68,7 +68,7 @@ impl Output {
         &mut self,
         receiver: &mut StreamReceiver,
     ) -> Result<Result<(), StreamError>, ClientGone> {
-        let forwarded = self.forward_pieces(receiver).await?;
+        let forwarded = self.forward_chunks(receiver).await?;
         // After a migration, do not flush: a partial line continues on the target host.
         if !matches!(forwarded, Err(StreamError::Moved { .. })) {
             self.flush().await?;
@@ -76,17 +76,17 @@ impl Output {
         Ok(forwarded)
     }
 
-    async fn forward_pieces(
+    async fn forward_chunks(
         &mut self,
         receiver: &mut StreamReceiver,
     ) -> Result<Result<(), StreamError>, ClientGone> {
         loop {
             let sender = self.sender.clone();
-            let piece = tokio::select! {
-                piece = receiver.next() => piece,
+            let chunk = tokio::select! {
+                chunk = receiver.next() => chunk,
                 () = sender.closed() => return Err(ClientGone),
             };
-            match piece {
+            match chunk {
                 Ok(Some(StreamChunk::Output { stream, time_ns, data })) => {
                     self.write(stream, time_ns, data).await?;
                 }
@@ -122,23 +122,23 @@ impl Output {
         time_ns: u64,
         data: Bytes,
     ) -> Result<(), ClientGone> {
-        let (wanted, lines) = match stream {
+        let (is_selected, lines) = match stream {
             OutputStream::Stdout => (self.output_options.stdout, &mut self.stdout),
             OutputStream::Stderr => (self.output_options.stderr, &mut self.stderr),
         };
         let early = self.output_options.since_ns.is_some_and(|since| time_ns < since);
         let late = self.output_options.until_ns.is_some_and(|until| time_ns > until);
-        if !wanted || early || late {
+        if !is_selected || early || late {
             return Ok(());
         }
         let at = || time::show_ns(time_ns);
-        let before_line = match (self.output_options.timestamps, self.output_options.details) {
+        let prefix = match (self.output_options.timestamps, self.output_options.details) {
             (false, false) => None,
             (false, true) => Some(String::new()),
             (true, false) => Some(at()),
             (true, true) => Some(at() + " "),
         };
-        let data = match before_line {
+        let data = match prefix {
             Some(text) => lines.times.stamp(&text, &data).into(),
             None => data,
         };
@@ -168,18 +168,18 @@ impl Output {
     /// Reports to the client that the output was interrupted, then aborts the stream.
     pub async fn fail(self, error: &StreamError) {
         let text = format!("the container's output was interrupted: {error}");
-        let told = if self.output_options.raw {
+        let notice = if self.output_options.raw {
             format!("\r\nberth: {text}\r\n").into_bytes()
         } else {
             frame::frames(Channel::System, text.as_bytes())
         };
-        if self.send(told.into()).await.is_err() {
+        if self.send(notice.into()).await.is_err() {
             return;
         }
         // The HTTP server discards unwritten data when a body fails, so wait for the channel to
         // drain first.
         match self.sender.reserve_many(self.sender.max_capacity()).await {
-            Ok(places) => drop(places),
+            Ok(permits) => drop(permits),
             Err(_) => return,
         }
         tokio::task::yield_now().await;

@@ -38,10 +38,10 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
             Err(error) => return Err(error.into()),
         }
     }
-    let told = event_publisher::of_prune(Bytes(reclaimed));
-    call.docker.teller.tell_all(&call.caller, view.endpoint, told).await;
-    let shown = json!({"ContainersDeleted": removed, "SpaceReclaimed": reclaimed});
-    Ok(answer::json(StatusCode::OK, &shown))
+    let events = event_publisher::of_prune(Bytes(reclaimed));
+    call.docker.event_publisher.publish_and_wait(&call.caller, view.endpoint, events).await;
+    let body = json!({"ContainersDeleted": removed, "SpaceReclaimed": reclaimed});
+    Ok(answer::json(StatusCode::OK, &body))
 }
 
 fn is_down(vm: &ContainerVm) -> bool {

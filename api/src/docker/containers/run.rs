@@ -56,11 +56,11 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
         return Ok(answer::empty(StatusCode::NOT_MODIFIED));
     }
     let start = CommandBody::StartContainer { id: vm.id };
-    start_and_settle(&call, &view, vm, (start, START_DEADLINE)).await
+    start_and_wait(&call, &view, vm, (start, START_DEADLINE)).await
 }
 
 /// Submits `command`, which starts a run, and waits up to `deadline` for the outcome.
-async fn start_and_settle(
+async fn start_and_wait(
     call: &Call,
     view: &View,
     vm: &ContainerVm,
@@ -73,7 +73,7 @@ async fn start_and_settle(
         auto_remove: vm.spec.auto_remove,
     };
     volumes::sharing::share_within_project(call, view, vm).await?;
-    let starter = call.bringing();
+    let starter = call.image_prefetcher();
     let turn = starter.prepare_start(&call.docker.shared, &view.fleet, vm, true).await;
     if let Err(refusal) = files::prepare_start(&starter, vm.id).await {
         let cancelled =
@@ -91,7 +91,7 @@ async fn start_and_settle(
         // As in Docker Engine, remove an auto-remove container whose start is refused. The client
         // waits for that removal.
         Err(SubmitError::Rejected(
-            held @ (Rejection::VolumeHeld { .. }
+            rejection @ (Rejection::VolumeHeld { .. }
             | Rejection::VolumeBusy { .. }
             | Rejection::QuotaExceeded { .. }
             | Rejection::Invalid { .. }
@@ -99,27 +99,31 @@ async fn start_and_settle(
             | Rejection::AddressTaken { .. }
             | Rejection::NoSuchNetwork(_)),
         )) if subject.auto_remove => {
-            let refusal = refused(SubmitError::Rejected(held), &vm.name);
+            let refusal = refusal_error(SubmitError::Rejected(rejection), &vm.name);
             return Err(start_error(refusal, cancel_start(call, view, &subject).await));
         }
-        Err(error) => return Err(refused(error, &vm.name)),
+        Err(error) => return Err(refusal_error(error, &vm.name)),
     };
     let started = starter.await_start(subject.id, index, turn, |fleet| {
         // On a restart, wait for the previous run to end first.
-        let ends = fleet.container(subject.id).is_some_and(|vm| {
+        let previous_run_active = fleet.container(subject.id).is_some_and(|vm| {
             vm.comes_back || outcome::is_up(&vm.state) && vm.epoch == subject.epoch
         });
-        if ends { None } else { outcome::started(fleet, subject.id, index, Some(subject.epoch)) }
+        if previous_run_active {
+            None
+        } else {
+            outcome::started(fleet, subject.id, index, Some(subject.epoch))
+        }
     });
-    let started = unless_stranded(call, (subject.id, index), true, started);
+    let started = unless_host_is_down(call, (subject.id, index), true, started);
     match tokio::time::timeout(deadline, started).await {
         Ok(Ok(StartOutcome::Ran)) => {
             set_console_size(call, subject.id, vm).await;
             Ok(answer::empty(StatusCode::NO_CONTENT))
         }
         Ok(Ok(StartOutcome::Refused(explanation))) => {
-            let lie = place::location_hint(&call.newest(), &vm.spec);
-            let refusal = DockerError::no_room("run the container", &explanation, &lie);
+            let location_hint = place::location_hint(&call.newest(), &vm.spec);
+            let refusal = DockerError::no_room("run the container", &explanation, &location_hint);
             Err(start_error(refusal, cancel_start(call, view, &subject).await))
         }
         Ok(Ok(StartOutcome::Failed(exit))) => Err(failed(&exit)),
@@ -141,7 +145,7 @@ async fn start_and_settle(
 
 /// Waits for the outcome of the command at `index`, but fails early if the container depends on a
 /// host that is down.
-async fn unless_stranded<T>(
+async fn unless_host_is_down<T>(
     call: &Call,
     (id, index): (ContainerId, u64),
     with_file_servers: bool,
@@ -163,12 +167,12 @@ async fn unless_stranded<T>(
 
 /// Converts a refused start into a Docker error. Port conflicts get Docker Engine's message prefix,
 /// which clients match on.
-fn refused(error: SubmitError, name: &str) -> DockerError {
+fn refusal_error(error: SubmitError, name: &str) -> DockerError {
     let is_port = matches!(&error, SubmitError::Rejected(Rejection::PortTaken { .. }));
     let mut refusal = DockerError::from(error);
     if is_port {
-        let before = format!("driver failed programming external connectivity on endpoint {name}");
-        refusal.message = format!("{before}: {}", refusal.message);
+        let prefix = format!("driver failed programming external connectivity on endpoint {name}");
+        refusal.message = format!("{prefix}: {}", refusal.message);
     }
     refusal
 }
@@ -183,15 +187,15 @@ async fn cancel_start(call: &Call, view: &View, subject: &StartTarget) -> Result
     let body = CommandBody::RemoveContainer { id: subject.id, force: true };
     call.submit(view.endpoint, body).await?;
     if let Some(vm) = view.fleet.container(subject.id) {
-        volumes::remove_own(call, view, &vm.spec).await;
+        volumes::remove_anonymous(call, view, &vm.spec).await;
     }
     Ok(())
 }
 
 /// Returns the client's error for a refused start. If the cancellation is unconfirmed, the error
 /// warns that the container may still start.
-fn start_error(refusal: DockerError, taken_back: Result<(), SubmitError>) -> DockerError {
-    match taken_back {
+fn start_error(refusal: DockerError, cancelled: Result<(), SubmitError>) -> DockerError {
+    match cancelled {
         Ok(())
         | Err(SubmitError::Rejected(Rejection::NoSuchContainer(_) | Rejection::BeingRemoved(_))) => {
             refusal
@@ -209,23 +213,23 @@ fn start_error(refusal: DockerError, taken_back: Result<(), SubmitError>) -> Doc
 /// Returns the error for a process that failed to start. Clients derive exit codes from the text:
 /// 127 from `executable file not found` and 126 from `permission denied`.
 fn failed(exit: &Exit) -> DockerError {
-    let said = |words: &[&str]| words.iter().any(|word| exit.error.contains(word));
+    let mentions = |words: &[&str]| words.iter().any(|word| exit.error.contains(word));
     let error = &exit.error;
     let reason = match exit.code {
-        127 if !said(&["executable file not found", "no such file or directory"]) => {
+        127 if !mentions(&["executable file not found", "no such file or directory"]) => {
             format!("{error}: executable file not found in $PATH")
         }
-        126 if !said(&["permission denied", "is a directory"]) => {
+        126 if !mentions(&["permission denied", "is a directory"]) => {
             format!("{error}: permission denied")
         }
         _ => error.clone(),
     };
     let status = match exit.code {
         126 | 127 => StatusCode::BAD_REQUEST,
-        _ if exit.is_lost_with_host() || said(&["berth incident show"]) => {
+        _ if exit.is_lost_with_host() || mentions(&["berth incident show"]) => {
             StatusCode::SERVICE_UNAVAILABLE
         }
-        _ if said(&["was stopped before"]) => StatusCode::CONFLICT,
+        _ if mentions(&["was stopped before"]) => StatusCode::CONFLICT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
     DockerError::new(status, format!("the container could not be started: {reason}"))
@@ -242,7 +246,7 @@ async fn set_console_size(call: &Call, id: ContainerId, before: &ContainerVm) {
     let VmState::Running { host, .. } = &vm.state else { return };
     let Some(host) = fleet.host(*host) else { return };
     let request = StreamRequest::Resize { container: id, epoch: vm.epoch, rows, columns };
-    if let Err(error) = call.docker.streams.carry_out(host, request).await {
+    if let Err(error) = call.docker.streams.execute(host, request).await {
         // Not fatal: the client sets the size again once it is attached.
         tracing::debug!(%error, container = %id.short(), "cannot set the initial terminal size");
     }
@@ -268,7 +272,8 @@ pub async fn restart(call: &Call) -> Result<Answer, DockerError> {
     // Fall back to separate stop and start commands if a replica does not support
     // `RestartContainer` yet, or if mounts must change while the container is stopped.
     if view.fleet.feature_level() < FeatureLevel::RESTARTS
-        || !vm.spec.auto_remove && files::needs_live_mounts(&call.bringing(), &view.fleet, vm).await
+        || !vm.spec.auto_remove
+            && files::needs_live_mounts(&call.image_prefetcher(), &view.fleet, vm).await
     {
         if can_stop(vm) {
             stop_and_wait(call, &view, vm, order).await?;
@@ -280,8 +285,8 @@ pub async fn restart(call: &Call) -> Result<Answer, DockerError> {
     let down = order.grace_seconds.map(|grace| Duration::from_secs(grace.into()) + STOP_SLACK);
     let deadline =
         down.map_or(Duration::MAX, |down| down + outcome::flush_time(vm) + START_DEADLINE);
-    let answer = start_and_settle(call, &view, vm, (command, deadline)).await?;
-    call.tell(vm, DockerAction::Restarted).await;
+    let answer = start_and_wait(call, &view, vm, (command, deadline)).await?;
+    call.publish_event(vm, DockerAction::Restarted).await;
     Ok(answer)
 }
 
@@ -323,7 +328,7 @@ pub async fn stop_and_wait(
         Err(error) => return Err(error.into()),
     };
     let down = outcome::settled(&mut fleets, index, |fleet| outcome::stopped(fleet, id));
-    let down = unless_stranded(call, (id, index), false, down);
+    let down = unless_host_is_down(call, (id, index), false, down);
     let Some(grace) = order.grace_seconds else { return down.await };
     let deadline = Duration::from_secs(u64::from(grace)) + STOP_SLACK + outcome::flush_time(vm);
     match tokio::time::timeout(deadline, down).await {
@@ -341,11 +346,11 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     let vm = view.container(&call.name)?;
     let force = call.query.truth("force");
     if (outcome::is_up(&vm.state) || vm.is_restarting()) && !force {
-        let does = match container::status(vm) {
-            does @ ("paused" | "restarting") => does,
+        let status = match container::status(vm) {
+            status @ ("paused" | "restarting") => status,
             _ => "running",
         };
-        return Err(DockerError::cannot_remove(vm.id, does));
+        return Err(DockerError::cannot_remove(vm.id, status));
     }
     let id = vm.id;
     let mut fleets = call.docker.scheduler.watch();
@@ -366,13 +371,13 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     // The container's name is already free. Also wait for the run to end, so that the next
     // container can use the freed capacity and sees this container's writes.
     let released = outcome::settled(&mut fleets, index, |fleet| outcome::released(fleet, id));
-    if let Ok(Err(ending)) =
+    if let Ok(Err(stopping)) =
         tokio::time::timeout(RELEASE_DEADLINE + outcome::flush_time(vm), released).await
     {
-        return Err(ending.into());
+        return Err(stopping.into());
     }
     if call.query.truth("v") {
-        volumes::remove_own(call, &view, &vm.spec).await;
+        volumes::remove_anonymous(call, &view, &vm.spec).await;
     }
     Ok(answer::empty(StatusCode::NO_CONTENT))
 }
@@ -382,7 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_start_that_may_yet_run_is_told_as_one() {
+    fn refused_start_warns_if_cancellation_is_unconfirmed() {
         let refusal = || DockerError::unavailable("no host has room");
         let id = ContainerId::from_bytes([1; 32]);
         let gone = SubmitError::Rejected(Rejection::NoSuchContainer(id));

@@ -21,31 +21,31 @@ use serde_json::Value;
 pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
-    let around = view.around(vm);
-    let mut shown = container::inspect(vm, &around);
-    shown["Berth"]["ClusterReason"] = cluster_reason(&view.fleet, vm).into();
+    let context = view.inspect_context(vm);
+    let mut body = container::inspect(vm, &context);
+    body["Berth"]["ClusterReason"] = cluster_reason(&view.fleet, vm).into();
     if call.version.is_before(45) {
-        let networks = &mut shown["NetworkSettings"]["Networks"];
+        let networks = &mut body["NetworkSettings"]["Networks"];
         nic::show_to_older(networks, vm.id, !call.version.is_before(44));
     }
     if let Some(health) = health(call, &view, vm).await {
-        shown["State"]["Health"] = health::show(&health);
+        body["State"]["Health"] = health::show(&health);
     }
     if matches!(vm.state, VmState::Running { .. }) {
-        shown["ExecIDs"] = exec::running(vm.id, view.fleet.docker_events_of(view.endpoint));
+        body["ExecIDs"] = exec::running(vm.id, view.fleet.docker_events_of(view.endpoint));
     }
     if let Some(incident) = delta_replaced(&view, vm) {
         let text = Value::from(format!("incident {incident}"));
-        if !around.hides_placement_labels {
-            shown["Config"]["Labels"]["berth.delta-replaced"] = text.clone();
+        if !context.hides_placement_labels {
+            body["Config"]["Labels"]["berth.delta-replaced"] = text.clone();
         }
-        shown["Berth"]["DeltaReplaced"] = text;
+        body["Berth"]["DeltaReplaced"] = text;
     }
     if call.query.truth("size") {
         let sizes = disk_use::sizes(call, &view, std::iter::once(vm)).await;
-        disk_use::add_sizes(&mut shown, &view, vm, &sizes);
+        disk_use::add_sizes(&mut body, &view, vm, &sizes);
     }
-    Ok(answer::json(StatusCode::OK, &shown))
+    Ok(answer::json(StatusCode::OK, &body))
 }
 
 /// Returns the number of the latest incident in which the container's delta disk was replaced.
@@ -58,34 +58,34 @@ fn delta_replaced(view: &View, vm: &ContainerVm) -> Option<u64> {
 /// Returns the container's health. The status is stored in the fleet, but recent check results must
 /// be fetched from the container's host.
 async fn health(call: &Call, view: &View, vm: &ContainerVm) -> Option<HealthReport> {
-    let known = HealthReport { health: vm.health?, ..HealthReport::default() };
-    let VmState::Running { host, .. } = &vm.state else { return Some(known) };
+    let status_only = HealthReport { health: vm.health?, ..HealthReport::default() };
+    let VmState::Running { host, .. } = &vm.state else { return Some(status_only) };
     let request = StreamRequest::Health { container: vm.id, epoch: vm.epoch };
     let host = view.fleet.host(*host)?;
     match call.docker.streams.ask(host, request).await {
         Ok(Some(StreamChunk::Health(report))) => Some(*report),
-        Ok(_) => Some(known),
+        Ok(_) => Some(status_only),
         Err(error) => {
             tracing::debug!(%error, "cannot get health check results from the host");
-            Some(known)
+            Some(status_only)
         }
     }
 }
 
 /// Whether the container's image is the image `filter` or a descendant of that image.
-fn has_ancestor(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
-    let Ok(wanted) = view.image(wanted) else { return false };
-    let below = |id: &ImageId| view.fleet.image(view.endpoint, *id).and_then(image::parent);
-    std::iter::successors(Some(vm.spec.image), below).any(|id| id == wanted.id)
+fn has_ancestor(view: &View, filter: &str, vm: &ContainerVm) -> bool {
+    let Ok(filter) = view.image(filter) else { return false };
+    let parent = |id: &ImageId| view.fleet.image(view.endpoint, *id).and_then(image::parent);
+    std::iter::successors(Some(vm.spec.image), parent).any(|id| id == filter.id)
 }
 
 /// Whether the container mounts a volume named `filter`, or has a mount at the path `filter`.
-fn mounts(view: &View, wanted: &str, vm: &ContainerVm) -> bool {
-    let named = view.fleet.volume_named(view.endpoint, wanted).map(|volume| volume.id);
+fn mounts(view: &View, filter: &str, vm: &ContainerVm) -> bool {
+    let named = view.fleet.volume_named(view.endpoint, filter).map(|volume| volume.id);
     vm.spec.mounts().any(|mount| match mount {
-        Mount::Own(path) => path == wanted,
-        Mount::Volume(mount) => mount.path == wanted || Some(mount.volume) == named,
-        Mount::Copy(copy) => copy.path == wanted || copy.source == wanted,
+        Mount::Own(path) => path == filter,
+        Mount::Volume(mount) => mount.path == filter || Some(mount.volume) == named,
+        Mount::Copy(copy) => copy.path == filter || copy.source == filter,
         Mount::Device(_) => false,
     })
 }
@@ -104,27 +104,27 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
     .checked()?;
     let view = call.view().await?;
     let networks = view.networks();
-    let is_on = |wanted: &str, vm: &ContainerVm| {
-        let mut own = networks.iter().filter(|network| network.has(vm));
-        own.any(|network| network.name == wanted || network.id.to_string().starts_with(wanted))
+    let is_on = |filter: &str, vm: &ContainerVm| {
+        let mut attached = networks.iter().filter(|network| network.has(vm));
+        attached.any(|network| network.name == filter || network.id.to_string().starts_with(filter))
     };
-    let shown = listing.select(
+    let selected = listing.select(
         view.containers(),
         |name| view.container(name).ok(),
-        |wanted, vm| has_ancestor(&view, wanted, vm),
-        |wanted, vm| mounts(&view, wanted, vm),
+        |filter, vm| has_ancestor(&view, filter, vm),
+        |filter, vm| mounts(&view, filter, vm),
         is_on,
     );
     let now = clock::now();
-    match shown {
-        Ok(shown) => {
+    match selected {
+        Ok(selected) => {
             let sizes = if call.query.truth("size") {
-                disk_use::sizes(call, &view, shown.iter().copied()).await
+                disk_use::sizes(call, &view, selected.iter().copied()).await
             } else {
                 disk_use::Sizes::new()
             };
-            let lines = shown.iter().map(|vm| {
-                let mut line = listing::summary(vm, &view.around(vm), now);
+            let lines = selected.iter().map(|vm| {
+                let mut line = listing::summary(vm, &view.inspect_context(vm), now);
                 disk_use::add_sizes(&mut line, &view, vm, &sizes);
                 line
             });

@@ -52,7 +52,7 @@ pub async fn resize(call: &Call) -> Result<Answer, DockerError> {
     let host = running_on(&view, vm, &call.name)?;
     let request = StreamRequest::Resize { container: vm.id, epoch: vm.epoch, rows, columns };
     send_to_host(call, host, request).await?;
-    call.tell(vm, DockerAction::Resized { rows, columns }).await;
+    call.publish_event(vm, DockerAction::Resized { rows, columns }).await;
     Ok(answer::empty(StatusCode::OK))
 }
 
@@ -69,7 +69,7 @@ pub async fn send_to_host(
     host: &Host,
     request: StreamRequest,
 ) -> Result<(), DockerError> {
-    match call.docker.streams.carry_out(host, request).await {
+    match call.docker.streams.execute(host, request).await {
         Ok(()) => Ok(()),
         // The container stopped after the state check and before the node received the request.
         Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {

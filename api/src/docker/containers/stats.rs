@@ -36,14 +36,14 @@ pub async fn stats(call: Call) -> Result<Answer, DockerError> {
             tokio::select! {
                 () = stream_samples(&call, vm, &sender) => {}
                 () = call.peer.hung_up() => {}
-                () = call.dismissed() => {}
+                () = call.credential_invalidated() => {}
                 () = sender.closed() => {}
             }
         });
         return Ok(answer);
     }
     if !matches!(vm.state, VmState::Running { .. }) {
-        return Ok(answer::json(StatusCode::OK, &stats::nothing(&vm)));
+        return Ok(answer::json(StatusCode::OK, &stats::empty_stats(&vm)));
     }
     let host = running_on(&view, &vm, &call.name)?;
     let request = StreamRequest::Stats { container: vm.id, epoch: vm.epoch, follow: !once };
@@ -51,12 +51,12 @@ pub async fn stats(call: Call) -> Result<Answer, DockerError> {
     let first = samples.next().await?;
     // CPU usage can only be computed from two samples.
     let second = if once { None } else { samples.next().await? };
-    let shown = match (first, second) {
+    let body = match (first, second) {
         (Some(first), Some(second)) => stats::show(&vm, Some(&first), &second),
         (Some(only), None) => stats::show(&vm, None, &only),
-        (None, _) => stats::nothing(&vm),
+        (None, _) => stats::empty_stats(&vm),
     };
-    Ok(answer::json(StatusCode::OK, &shown))
+    Ok(answer::json(StatusCode::OK, &body))
 }
 
 /// The resource samples of one run, followed across migrations.
@@ -151,13 +151,13 @@ async fn next_run(
         tokio::select! {
             biased;
             found = &mut running => return found.ok().flatten(),
-            _ = pauses.tick() => send_sample(&stats::nothing(vm), sender).await.ok()?,
+            _ = pauses.tick() => send_sample(&stats::empty_stats(vm), sender).await.ok()?,
         }
     }
 }
 
-async fn send_sample(shown: &Value, sender: &BodySender) -> Result<(), ClientGone> {
-    sender.send(Ok(Bytes::from(format!("{shown}\n")))).await.map_err(|_| ClientGone)
+async fn send_sample(body: &Value, sender: &BodySender) -> Result<(), ClientGone> {
+    sender.send(Ok(Bytes::from(format!("{body}\n")))).await.map_err(|_| ClientGone)
 }
 
 async fn samples(
@@ -168,12 +168,12 @@ async fn samples(
     sender: &BodySender,
 ) -> Result<(), StreamError> {
     let mut samples = Samples::open(call, host, vm.id, request).await?;
-    let mut before: Option<Sample> = None;
+    let mut previous: Option<Sample> = None;
     while let Some(sample) = samples.next().await? {
-        if send_sample(&stats::show(vm, before.as_ref(), &sample), sender).await.is_err() {
+        if send_sample(&stats::show(vm, previous.as_ref(), &sample), sender).await.is_err() {
             return Ok(());
         }
-        before = Some(sample);
+        previous = Some(sample);
     }
     Ok(())
 }

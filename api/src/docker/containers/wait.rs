@@ -22,7 +22,7 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
     let (id, awaited) = (vm.id, awaited(condition, vm, view.fleet.incarnation())?);
     let index = view.fleet.index();
     // If the condition already holds, respond with the last exit status.
-    let at_once = match awaited {
+    let immediate_result = match awaited {
         Some(_) => None,
         None => Some(
             outcome::last_exit(vm)
@@ -33,10 +33,10 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
     tokio::spawn(async move {
         let mut fleets = call.docker.scheduler.watch();
         let end = async {
-            match (awaited, at_once) {
+            match (awaited, immediate_result) {
                 (Some(awaited), _) => {
-                    let question = |fleet: &Fleet| outcome::ended(fleet, id, awaited);
-                    outcome::settled(&mut fleets, index, question).await
+                    let check_ended = |fleet: &Fleet| outcome::ended(fleet, id, awaited);
+                    outcome::settled(&mut fleets, index, check_ended).await
                 }
                 (None, end) => Ok(end.unwrap_or(WaitResult::Unseen)),
             }
@@ -47,12 +47,12 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
             () = sender.closed() => return,
             () = stopped(call.docker.stop.clone()) => Err(outcome::SchedulerStopping),
         };
-        let piece = match end {
+        let chunk = match end {
             Ok(end) => Ok(Bytes::from(format!("{}\n", exit_body(&end)))),
             // Abort the response so that the client does not read an empty body as an exit code.
-            Err(ending) => Err(io::Error::other(ending)),
+            Err(stopping) => Err(io::Error::other(stopping)),
         };
-        if sender.send(piece).await.is_err() {
+        if sender.send(chunk).await.is_err() {
             tracing::debug!(container = %id.short(), "client disconnected before it received the \
                  exit code");
         }
@@ -105,7 +105,7 @@ mod tests {
     use berth_model::{Epoch, VmState};
 
     #[test]
-    fn each_condition_waits_for_its_own() {
+    fn each_wait_condition_selects_its_event() {
         let first = Incarnation(0);
         let check = |condition, state| {
             awaited(condition, &vm(state, ContainerOptions::default()), first).unwrap()
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_was_not_seen_is_no_success() {
+    fn unobserved_exit_is_reported_as_failure() {
         assert_eq!(exit_body(&WaitResult::Unseen)["StatusCode"], 125);
         let exit = Exit { code: 3, oom_killed: false, error: String::new() };
         assert_eq!(exit_body(&WaitResult::Exit(exit)), json!({"StatusCode": 3}));

@@ -22,17 +22,18 @@ const VERSION: &[u8] = b"13";
 /// Maximum size of a message from a client, in bytes. Each message is buffered in full.
 const MESSAGE_MAX: usize = 4 << 20;
 /// Maximum size of a message to a client, in bytes.
-const PIECE_MAX: usize = 64 << 10;
+const CHUNK_MAX: usize = 64 << 10;
 /// How long to wait for the client to complete the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Validates the websocket handshake and returns the upgrade response.
 pub fn accept(headers: &HeaderMap) -> Result<Answer, DockerError> {
-    let says = |name: HeaderName, wanted: &[u8]| {
-        headers.get(name).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(wanted))
+    let header_is = |name: HeaderName, expected: &[u8]| {
+        headers.get(name).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(expected))
     };
-    let asked = says(header::UPGRADE, b"websocket") && says(header::SEC_WEBSOCKET_VERSION, VERSION);
-    let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| asked).ok_or_else(|| {
+    let is_handshake = header_is(header::UPGRADE, b"websocket")
+        && header_is(header::SEC_WEBSOCKET_VERSION, VERSION);
+    let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| is_handshake).ok_or_else(|| {
         DockerError::bad(
             "this route requires a websocket of version 13; without one, use POST \
              /containers/{id}/attach",
@@ -47,18 +48,18 @@ pub fn accept(headers: &HeaderMap) -> Result<Answer, DockerError> {
 /// raw byte stream, like a hijacked connection.
 pub async fn serve<S: Future<Output = ()>>(
     call: &Call,
-    taken: RawConnection,
+    raw_connection: RawConnection,
     session: impl FnOnce(RawConnection) -> S,
 ) {
-    let (reader, writer) = taken.split();
+    let (reader, writer) = raw_connection.split();
     let config = WebSocketConfig::default()
         .max_message_size(Some(MESSAGE_MAX))
         .max_frame_size(Some(MESSAGE_MAX));
     let connection = tokio::io::join(reader, writer);
     let socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
-    let (inside, outside) = tokio::io::duplex(PIECE_MAX);
+    let (inside, outside) = tokio::io::duplex(CHUNK_MAX);
     let inside = RawConnection { early: Bytes::new(), io: Box::new(inside) };
-    let passing = async {
+    let relaying = async {
         tokio::select! {
             // Check `cut_off` first: it also ends the session, and the client must not see that as
             // a clean close.
@@ -67,7 +68,7 @@ pub async fn serve<S: Future<Output = ()>>(
             () = relay(socket, outside) => {}
         }
     };
-    tokio::join!(session(inside), passing);
+    tokio::join!(session(inside), relaying);
 }
 
 /// Relays in both directions until the client closes the websocket or the output ends.
@@ -77,7 +78,7 @@ where
 {
     let (mut client, mut messages) = socket.split();
     let (mut output, mut stdin) = tokio::io::split(stream);
-    let mut hearing = std::pin::pin!(async {
+    let mut receiving = std::pin::pin!(async {
         // The websocket library answers pings automatically.
         while let Some(Ok(message)) = messages.next().await {
             if message.is_binary() || message.is_text() {
@@ -87,23 +88,23 @@ where
             }
         }
     });
-    let telling = async {
+    let sending = async {
         loop {
-            let mut piece = BytesMut::with_capacity(PIECE_MAX);
-            match output.read_buf(&mut piece).await {
+            let mut chunk = BytesMut::with_capacity(CHUNK_MAX);
+            match output.read_buf(&mut chunk).await {
                 Ok(0) | Err(_) => return client.close().await,
-                Ok(_) => client.send(Message::Binary(piece.freeze())).await?,
+                Ok(_) => client.send(Message::Binary(chunk.freeze())).await?,
             }
         }
     };
-    let told = tokio::select! {
-        () = &mut hearing => return,
-        told = telling => told,
+    let sent = tokio::select! {
+        () = &mut receiving => return,
+        sent = sending => sent,
     };
-    match told {
+    match sent {
         Ok(()) => {
             // Wait for the client's close frame, but give up after the timeout.
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, hearing).await;
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, receiving).await;
         }
         Err(error) => tracing::debug!(%error, "websocket client disconnected"),
     }

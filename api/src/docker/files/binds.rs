@@ -75,7 +75,8 @@ pub(in crate::docker) async fn resolve(
     if let Some((_, first)) = pushed.first() {
         let volume = super::volume(call, view).await?.ok_or_else(|| not_pushed(&first.source))?;
         let paths = pushed.iter().map(|(_, bind)| (bind.source.clone(), bind.create)).collect();
-        let reply = store::ask(&call.bringing(), volume, StoreRequest::Resolve { paths }).await?;
+        let reply =
+            store::ask(&call.image_prefetcher(), volume, StoreRequest::Resolve { paths }).await?;
         let mut sources = store::decode::<Vec<BindSource>>(&reply)?.into_iter();
         // The guest resolves symlinks at each start. A guest agent from an earlier release resolves
         // only relative symlinks.

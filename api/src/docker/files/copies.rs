@@ -64,15 +64,15 @@ async fn classify(
     volume: VolumeId,
     vm: &ContainerVm,
 ) -> Result<Sources, DockerError> {
-    let own: BTreeSet<String> = vm.spec.file_copies().map(|copy| copy.source).collect();
+    let copy_sources: BTreeSet<String> = vm.spec.file_copies().map(|copy| copy.source).collect();
     let mut sources = Sources::default();
-    if own.is_empty() {
+    if copy_sources.is_empty() {
         return Ok(sources);
     }
     let others = fleet.volume_users(volume).flat_map(|vm| binds::of(&vm.spec, Some(volume)));
     let written: BTreeSet<String> = others.filter(|it| it.writes).map(|it| it.source).collect();
-    let found = binds::follow(cell, volume, &own | &written).await?;
-    for source in own {
+    let found = binds::follow(cell, volume, &copy_sources | &written).await?;
+    for source in copy_sources {
         let is_time_zone = TIME_ZONE_FILES.contains(&source.as_str());
         let mut writers = written.iter().flat_map(|it| binds::names(&found, it));
         match found.get(&source) {
@@ -141,16 +141,18 @@ async fn update(
     let once = || async {
         let fleet = cell.scheduler.watch().borrow().clone();
         let Some(vm) = fleet.container(id) else { return Ok(()) };
-        let errand = GuestOperation::Files(FilesOperation::UpdateCopies { paths: paths.clone() });
+        let operation =
+            GuestOperation::Files(FilesOperation::UpdateCopies { paths: paths.clone() });
         // Read the small archive into memory first, so that the volume is not held while a VM
         // boots.
         let archive = store::ask(cell, volume, StoreRequest::Pack { paths: paths.clone() }).await?;
         let target = if let VmState::Running { host, .. } = vm.state {
             let host = fleet.host(host).ok_or(StreamError::HostUnknown(host))?;
-            let request = StreamRequest::Errand { container: id, epoch: vm.epoch, errand };
+            let request =
+                StreamRequest::Errand { container: id, epoch: vm.epoch, errand: operation };
             cell.streams.open(host, request).await?
         } else if matches!(vm.state, VmState::Created | VmState::Exited { .. }) {
-            guest_operations::inspect_offline(cell, &fleet, vm, errand).await?
+            guest_operations::inspect_offline(cell, &fleet, vm, operation).await?
         } else {
             return Err(DockerError::conflict("it is starting"));
         };

@@ -41,7 +41,7 @@ pub(super) async fn list(call: Call) -> Result<Answer, DockerError> {
         return Ok(answer::text(StatusCode::OK, ""));
     };
     let request = StoreRequest::List { paths, pushed_only: call.query.truth("pushed") };
-    let (stream, claim) = store::open(&call.bringing(), volume, request).await?;
+    let (stream, claim) = store::open(&call.image_prefetcher(), volume, request).await?;
     let mut answer = download::send_until(stream, claim.revoked());
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     Ok(answer)
@@ -50,7 +50,7 @@ pub(super) async fn list(call: Call) -> Result<Answer, DockerError> {
 pub(super) async fn pull(call: Call) -> Result<Answer, DockerError> {
     let (paths, view) = (paths(&call)?, call.view().await?);
     let (volume, request) = (existing(&call, &view).await?, StoreRequest::Pack { paths });
-    let (stream, claim) = store::open(&call.bringing(), volume, request).await?;
+    let (stream, claim) = store::open(&call.image_prefetcher(), volume, request).await?;
     Ok(download::send_until(stream, claim.revoked()))
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn push(mut call: Call) -> Result<Answer, DockerError> {
     }
     let view = call.view().await?;
     let volume = ensure_volume(&call, &view).await?;
-    let (stream, claim) = store::open(&call.bringing(), volume, StoreRequest::Push).await?;
+    let (stream, claim) = store::open(&call.image_prefetcher(), volume, StoreRequest::Push).await?;
     let body = call.request.body_mut().into_data_stream().map_err(unreadable);
     let reply = tokio::select! {
         reply = store::exchange(stream, body) => reply?,
@@ -69,13 +69,13 @@ pub(super) async fn push(mut call: Call) -> Result<Answer, DockerError> {
     let mut report: PushReport = store::decode(&reply)?;
     // A guest agent of an earlier release reports no roots.
     let paths = [&report.roots[..], &report.changed].concat();
-    report.warnings = copies::refresh(&call.bringing(), view.endpoint, &paths).await;
+    report.warnings = copies::refresh(&call.image_prefetcher(), view.endpoint, &paths).await;
     Ok(answer::json(StatusCode::OK, &json!(report)))
 }
 
 pub(super) async fn remove(call: Call) -> Result<Answer, DockerError> {
     let (paths, view) = (paths(&call)?, call.view().await?);
-    let (volume, cell) = (existing(&call, &view).await?, call.bringing());
+    let (volume, cell) = (existing(&call, &view).await?, call.image_prefetcher());
     let mounts_of = |vm| binds::of(vm, Some(volume)).into_iter().map(|bind| bind.source);
     let sources = view.containers().flat_map(|vm| mounts_of(&vm.spec)).collect();
     let found = binds::follow(&cell, volume, sources).await?;
@@ -105,7 +105,7 @@ pub(super) async fn check_empty(
     let is_unwritten = found.state == VolumeState::Planned && found.epoch == Epoch(0);
     let Some(volume) = volume(call, view).await?.filter(|_| !is_unwritten) else { return Ok(()) };
     let roots = StoreRequest::List { paths: Vec::new(), pushed_only: true };
-    let reason = match store::ask(&call.bringing(), volume, roots).await {
+    let reason = match store::ask(&call.image_prefetcher(), volume, roots).await {
         Ok(roots) if roots.is_empty() => return Ok(()),
         Ok(_) => "it holds the endpoint's bind-mounted files; see berth files ls, and remove them \
                   with berth files rm"
@@ -163,7 +163,7 @@ pub(super) fn check_level(view: &View) -> Result<(), DockerError> {
 
 async fn ensure_volume(call: &Call, view: &View) -> Result<VolumeId, DockerError> {
     check_level(view)?;
-    let by_hand = format!(
+    let manual_steps = format!(
         "create it in a store on a datastore with docker volume create --opt {SHARED_OPTION}=true \
          --opt VolumeStore=STORE {FILES_VOLUME}"
     );
@@ -173,7 +173,7 @@ async fn ensure_volume(call: &Call, view: &View) -> Result<VolumeId, DockerError
             driver_opts: Some([(SHARED_OPTION.to_owned(), true.to_string())].into()),
             ..VolumeRequest::default()
         };
-        let settings = request.wish()?;
+        let settings = request.validate()?;
         let mut large = settings.clone();
         let default = create::any_default_store(view)
             .and_then(|label| view.fleet.volume_store(view.endpoint, label));
@@ -194,7 +194,7 @@ async fn ensure_volume(call: &Call, view: &View) -> Result<VolumeId, DockerError
     volume(call, view).await?.ok_or_else(|| {
         DockerError::conflict(format!(
             "volume {FILES_VOLUME} is on NFS, and cannot hold pushed files; remove it, and \
-             {by_hand}"
+             {manual_steps}"
         ))
     })
 }

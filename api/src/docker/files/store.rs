@@ -191,11 +191,11 @@ pub async fn exchange(
     let sending = async {
         let (mut input, mut batch) = (std::pin::pin!(input), Vec::new());
         // Ignore send errors: the receiving half of the stream reports the cause.
-        while let Some(piece) = input.try_next().await? {
-            batch.extend_from_slice(&piece);
-            let whole = batch.len() - batch.len() % BATCH;
-            let _ = sender.data(&batch[..whole]).await;
-            batch.drain(..whole);
+        while let Some(chunk) = input.try_next().await? {
+            batch.extend_from_slice(&chunk);
+            let batch_end = batch.len() - batch.len() % BATCH;
+            let _ = sender.data(&batch[..batch_end]).await;
+            batch.drain(..batch_end);
         }
         let _ = sender.data(&batch).await;
         let _ = sender.eof().await;
@@ -203,8 +203,8 @@ pub async fn exchange(
     };
     let receiving = async {
         let mut reply = Vec::new();
-        while let Some(piece) = next_output(&mut receiver).await? {
-            reply.extend_from_slice(&piece);
+        while let Some(chunk) = next_output(&mut receiver).await? {
+            reply.extend_from_slice(&chunk);
             if reply.len() > REPLY_MAX {
                 return Err(DockerError::bad(format!(
                     "the files exceed the limit of {} MiB for copies",

@@ -32,20 +32,20 @@ const BODY_MAX: usize = 384 << 10;
 pub async fn import(mut call: Call) -> Result<Answer, DockerError> {
     let source = call.query.text("fromSrc");
     if source != "-" {
-        return Err(DockerError::not_yet(format!(
+        return Err(DockerError::not_implemented(format!(
             "importing from the URL {source:?} is not supported; download it and pipe it in: curl \
              URL | docker import - NAME"
         )));
     }
     platform::check_incoming(call.query.all("platform"))?;
-    let references = name(call.query.text("repo"), call.query.text("tag"))?;
+    let references = image_references(call.query.text("repo"), call.query.text("tag"))?;
     let comment = match call.query.text("message") {
         "" => "Imported from -",
         text => text,
     };
     let changes = call.query.all("changes").to_vec();
-    let words = ImageMetadata { changes: &changes, author: "", comment, now: clock::now() };
-    let document = image_config::imported(&words)?;
+    let metadata = ImageMetadata { changes: &changes, author: "", comment, now: clock::now() };
+    let document = image_config::imported(&metadata)?;
     let view = call.view().await?;
     let datastore = image_store(&view)?;
     let host = host_on(&view.fleet, &[datastore], &document)?.clone();
@@ -62,17 +62,21 @@ pub async fn import(mut call: Call) -> Result<Answer, DockerError> {
 
 pub async fn commit(mut call: Call) -> Result<Answer, DockerError> {
     let body = call.body(BODY_MAX).await?;
-    let given: Value = match body.iter().all(u8::is_ascii_whitespace) {
+    let requested_config: Value = match body.iter().all(u8::is_ascii_whitespace) {
         true => Value::Null,
         false => serde_json::from_slice(&body)
             .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))?,
     };
-    let given = if given.is_null() { given } else { fields::check_commit(given)? };
-    if !given.is_null() {
+    let requested_config = if requested_config.is_null() {
+        requested_config
+    } else {
+        fields::check_commit(requested_config)?
+    };
+    if !requested_config.is_null() {
         // Validate the field types: wrong types would produce an image that no node can read.
-        CreateRequest::read(given.clone())?;
+        CreateRequest::read(requested_config.clone())?;
     }
-    let references = name(call.query.text("repo"), call.query.text("tag"))?;
+    let references = image_references(call.query.text("repo"), call.query.text("tag"))?;
     // Guest operations take the container's name from `call.name`, but this route passes it in the
     // query.
     call.name = call.query.text("container").to_owned();
@@ -82,44 +86,48 @@ pub async fn commit(mut call: Call) -> Result<Answer, DockerError> {
         DockerError::not_found(format!("No such image: sha256:{}", vm.spec.image))
     })?;
     let changes = call.query.all("changes").to_vec();
-    let words = ImageMetadata {
+    let metadata = ImageMetadata {
         changes: &changes,
         author: call.query.text("author"),
         comment: call.query.text("comment"),
         now: clock::now(),
     };
-    let config = &container::inspect(vm, &view.around(vm))["Config"];
-    let document = image_config::committed(image, (vm.id, config), &given, &words)?;
+    let config = &container::inspect(vm, &view.inspect_context(vm))["Config"];
+    let document = image_config::committed(image, (vm.id, config), &requested_config, &metadata)?;
     let datastore = datastore_of(&view.fleet, image)?;
     let host = host_on(&view.fleet, &[datastore], &call.name)?.clone();
     let recipe = ImageRecipe { datastore, endpoint: view.endpoint, document, references };
     // Freeze the container unless the client opts out, so that no file is captured half-written.
-    let halt = !matches!(call.query.text("pause"), "0" | "false" | "False");
-    let halt = halt && matches!(vm.state, VmState::Running { .. }) && !vm.is_paused();
+    let freeze = !matches!(call.query.text("pause"), "0" | "false" | "False");
+    let freeze = freeze && matches!(vm.state, VmState::Running { .. }) && !vm.is_paused();
     let committer = Committer::new(&call, view.endpoint);
-    let changes = if halt {
+    let changes = if freeze {
         guest_operations::open_halted(&call, &view, vm, GuestOperation::PackChanges).await?
     } else {
         guest_operations::open(&call, &view, vm, GuestOperation::PackChanges).await?
     };
-    if halt {
-        call.tell(vm, DockerAction::Paused).await;
+    if freeze {
+        call.publish_event(vm, DockerAction::Paused).await;
     }
-    let layer = stream::try_unfold(changes.split(), next_piece);
+    let layer = stream::try_unfold(changes.split(), next_chunk);
     let loaded = build_image(&committer, &host, recipe, layer.boxed()).await;
-    if halt {
-        call.tell(vm, DockerAction::Unpaused).await;
+    if freeze {
+        call.publish_event(vm, DockerAction::Unpaused).await;
     }
     let loaded = loaded?;
     let id = loaded.id;
     committer.record(datastore, loaded).await?;
-    call.tell(vm, DockerAction::Committed { comment: call.query.text("comment").to_owned() }).await;
+    call.publish_event(
+        vm,
+        DockerAction::Committed { comment: call.query.text("comment").to_owned() },
+    )
+    .await;
     Ok(answer::json(StatusCode::CREATED, &commit_response(id)))
 }
 
 /// Returns the next chunk of the guest's layer archive. The sender is passed along to keep the
 /// stream open.
-async fn next_piece(
+async fn next_chunk(
     (open, mut receiver): (StreamSender, StreamReceiver),
 ) -> Result<Option<(Bytes, (StreamSender, StreamReceiver))>, DockerError> {
     loop {
@@ -135,15 +143,15 @@ async fn next_piece(
 }
 
 /// Returns the references for the new image, or an empty list if the image is unnamed.
-fn name(repo: &str, tag: &str) -> Result<Vec<String>, DockerError> {
+fn image_references(repo: &str, tag: &str) -> Result<Vec<String>, DockerError> {
     if repo.is_empty() {
         return Ok(Vec::new());
     }
-    let whole = if tag.is_empty() { repo.to_owned() } else { format!("{repo}:{tag}") };
-    match reference::parse(&whole)? {
+    let full_name = if tag.is_empty() { repo.to_owned() } else { format!("{repo}:{tag}") };
+    match reference::parse(&full_name)? {
         Reference::Tag(reference) => Ok(vec![reference]),
         Reference::Digest(_) | Reference::Id(_) => Err(DockerError::bad(format!(
-            "invalid reference format: {whole:?} is a digest or an \
+            "invalid reference format: {full_name:?} is a digest or an \
                  id; use NAME[:TAG]"
         ))),
     }
@@ -160,8 +168,8 @@ async fn build_image(
     let (mut sender, mut receiver): (StreamSender, StreamReceiver) =
         committer.docker.streams.open(host, request).await?.split();
     let sending = async {
-        while let Some(piece) = layer.try_next().await? {
-            if sender.data(&piece).await.is_err() {
+        while let Some(chunk) = layer.try_next().await? {
+            if sender.data(&chunk).await.is_err() {
                 // The receiving half of the stream reports the error.
                 break;
             }
@@ -170,14 +178,14 @@ async fn build_image(
         let _ = sender.eof().await;
         std::future::pending::<Result<LoadedImage, DockerError>>().await
     };
-    let hearing = async {
-        let mut made = None;
+    let receiving = async {
+        let mut image = None;
         loop {
             match receiver.next().await {
-                Ok(Some(StreamChunk::Loaded(loaded))) => made = Some(*loaded),
+                Ok(Some(StreamChunk::Loaded(loaded))) => image = Some(*loaded),
                 Ok(Some(_)) => {}
                 Ok(None) => {
-                    return made.ok_or_else(|| {
+                    return image.ok_or_else(|| {
                         DockerError::internal(
                             "the node did not create an \
                          image",
@@ -193,7 +201,7 @@ async fn build_image(
         }
     };
     tokio::select! {
-        made = hearing => made,
+        image = receiving => image,
         sent = sending => sent,
     }
 }

@@ -85,9 +85,9 @@ impl Load {
                     None => std::future::pending().await,
                 }
             };
-            let piece = tokio::select! {
+            let chunk = tokio::select! {
                 biased;
-                piece = self.receiver.next() => piece,
+                chunk = self.receiver.next() => chunk,
                 fed = fed => {
                     self.feeding = None;
                     match fed {
@@ -103,10 +103,10 @@ impl Load {
                     continue;
                 }
             };
-            if let Err(StreamError::Failed(reason)) = &piece {
+            if let Err(StreamError::Failed(reason)) = &chunk {
                 image_gc::collect_if_full(&self.committer.docker.controllers, reason);
             }
-            match piece? {
+            match chunk? {
                 Some(StreamChunk::Progress { .. }) if self.quiet => {}
                 Some(StreamChunk::Progress { layer, current, total }) => {
                     return Ok(ProgressLines::more(vec![transfer::loading(

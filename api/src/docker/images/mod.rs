@@ -49,7 +49,7 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let named = |name: &str| view.image(name).ok();
     let images = view.fleet.images_of(view.endpoint);
-    let shown = image::select(images, &filters, clock::now(), named)?;
+    let selected = image::select(images, &filters, clock::now(), named)?;
     let counts = call
         .query
         .truth("shared-size")
@@ -64,7 +64,7 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
         }
         users
     });
-    let lines = shown.iter().map(|found| {
+    let lines = selected.iter().map(|found| {
         let shared = counts.as_ref().map(|counts| image::shared(found, counts));
         let containers = users.as_ref().map(|users| users.get(&found.id).copied().unwrap_or(0));
         let mut line = image::summary(found, containers, shared);
@@ -82,15 +82,15 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let found = view.image(&call.name)?;
     platform::check_stored(call.query.all("platform"), &call.name)?;
-    let mut shown = image::inspect(found);
+    let mut body = image::inspect(found);
     // Report the parent image only while the endpoint still has that image.
     if let Some(parent) = image::parent(found)
         && view.fleet.image(view.endpoint, parent).is_some_and(|parent| !parent.removed)
     {
-        shown["Parent"] = json!(format_id(parent));
+        body["Parent"] = json!(format_id(parent));
     }
-    if call.version.is_before(50) && shown["Config"].get("OnBuild").is_none() {
-        shown["Config"]["OnBuild"] = Value::Null;
+    if call.version.is_before(50) && body["Config"].get("OnBuild").is_none() {
+        body["Config"]["OnBuild"] = Value::Null;
     }
     // Compose 1 requests the newest API version, but cannot recreate a service without the fields
     // that this version dropped.
@@ -98,10 +98,10 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let is_old_compose =
         client.is_some_and(|name| name.as_bytes().starts_with(b"docker-compose/1."));
     if call.version.is_before(45) || is_old_compose {
-        image::add_container(&mut shown, found);
+        image::add_container(&mut body, found);
     }
-    image::add_virtual_size(&mut shown, call.version);
-    Ok(answer::json(StatusCode::OK, &shown))
+    image::add_virtual_size(&mut body, call.version);
+    Ok(answer::json(StatusCode::OK, &body))
 }
 
 pub async fn history(call: &Call) -> Result<Answer, DockerError> {
@@ -186,11 +186,15 @@ impl Committer {
 
     /// Publishes a Docker event about an image. `id` is the image ID, or the image reference if the
     /// action concerns a reference.
-    async fn publish_event(&self, id: String, name: String, deed: DockerAction) {
+    async fn publish_event(&self, id: String, name: String, action: DockerAction) {
         let subject = DockerEventSubject::Image { id, name, labels: BTreeMap::new() };
         self.docker
-            .teller
-            .tell_all(&self.caller, self.endpoint, DockerEventBody { subject, deed })
+            .event_publisher
+            .publish_and_wait(
+                &self.caller,
+                self.endpoint,
+                DockerEventBody { subject, deed: action },
+            )
             .await;
     }
 

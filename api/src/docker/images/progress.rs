@@ -34,8 +34,8 @@ pub trait ProgressSource: Send + 'static {
 }
 
 /// Returns a streamed response once the first progress lines are available.
-pub async fn stream_progress(mut story: impl ProgressSource) -> Result<Answer, DockerError> {
-    let first = story.next().await?;
+pub async fn stream_progress(mut source: impl ProgressSource) -> Result<Answer, DockerError> {
+    let first = source.next().await?;
     let (mut answer, sender) = answer::stream("application/json");
     let (outcome, succeeded) = watch::channel(None);
     answer.extensions_mut().insert(LateOutcome(succeeded));
@@ -49,12 +49,12 @@ pub async fn stream_progress(mut story: impl ProgressSource) -> Result<Answer, D
             if !send(&sender, &next).await || !next.more {
                 return;
             }
-            let told = tokio::select! {
-                told = story.next() => told,
+            let result = tokio::select! {
+                result = source.next() => result,
                 () = sender.closed() => return,
             };
 
-            next = told.unwrap_or_else(|error| {
+            next = result.unwrap_or_else(|error| {
                 ProgressLines::last(vec![transfer::error_line(&error.message)])
             });
         }

@@ -32,7 +32,7 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
         }
     }
     platform::check_incoming(call.query.all("platform"))?;
-    let (name, wanted) = parse_target(call.query.text("fromImage"), call.query.text("tag"))?;
+    let (name, selector) = parse_target(call.query.text("fromImage"), call.query.text("tag"))?;
     let repository = reference::repository(&name);
     registry::check_allowed(&call.registries().await?, &repository.registry)?;
     // As in Docker Engine, ignore malformed credentials: most images need none.
@@ -49,19 +49,20 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
     }
     // Pulls of the same name go to the same host, which deduplicates the work.
     let host = host_on(&view.fleet, &[datastore], &name)?;
-    let held = view
+    let existing = view
         .fleet
         .images_of(view.endpoint)
         .flat_map(|image| image.references.iter().map(|reference| (reference.clone(), image.id)))
         .filter(|(reference, _)| crate::translate::container::removal::name_of(reference) == name)
         .collect();
-    let shown = match &wanted {
+    let display_name = match &selector {
         PullSelector::Tag(tag) => format!("{name}:{tag}"),
         PullSelector::Digest(digest) => format!("{name}@{digest}"),
         PullSelector::AllTags => name.clone(),
     };
     let path = repository.path.clone();
-    let order = PullOrder { datastore, endpoint: view.endpoint, repository, wanted, credentials };
+    let order =
+        PullOrder { datastore, endpoint: view.endpoint, repository, wanted: selector, credentials };
     let request = StreamRequest::PullImages(Box::new(order.clone()));
     let (sender, receiver) = call.docker.streams.open(host, request).await?.split();
     let pull = Pull {
@@ -69,11 +70,11 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
         datastore,
         receiver,
         _open: sender,
-        again: Some((host.clone(), order)),
+        retry: Some((host.clone(), order)),
         path,
         name,
-        shown,
-        held,
+        display_name,
+        existing,
         newer: false,
     };
     progress::stream_progress(pull).await
@@ -82,19 +83,19 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
 /// Returns the image name in Docker's short form, and the tag or digest to pull. A name without a
 /// tag selects all tags.
 fn parse_target(image: &str, tag: &str) -> Result<(String, PullSelector), DockerError> {
-    let whole = match tag {
+    let full_name = match tag {
         "" => image.to_owned(),
         digest if digest.starts_with("sha256:") => format!("{image}@{digest}"),
         tag => format!("{image}:{tag}"),
     };
-    let last = whole.rsplit('/').next().unwrap_or_default();
+    let last = full_name.rsplit('/').next().unwrap_or_default();
     let all = !last.contains([':', '@']);
-    match reference::parse(&whole)? {
+    match reference::parse(&full_name)? {
         Reference::Tag(found) => {
             let (name, tag) = found.rsplit_once(':').unwrap_or((&found, "latest"));
-            let wanted =
+            let selector =
                 if all { PullSelector::AllTags } else { PullSelector::Tag(tag.to_owned()) };
-            Ok((name.to_owned(), wanted))
+            Ok((name.to_owned(), selector))
         }
         Reference::Digest(found) => {
             let (name, digest) = found.split_once('@').unwrap_or_default();
@@ -114,27 +115,27 @@ struct Pull {
     /// Keeps the stream open. The node treats a dropped sender as a client disconnect.
     _open: StreamSender,
     /// Host and order for one retry, in case the datastore is full on the first attempt.
-    again: Option<(Host, PullOrder)>,
+    retry: Option<(Host, PullOrder)>,
     /// Repository path within the registry.
     path: String,
     name: String,
-    shown: String,
+    display_name: String,
     /// The endpoint's existing references with this image name, and their image IDs.
-    held: BTreeMap<String, ImageId>,
+    existing: BTreeMap<String, ImageId>,
     newer: bool,
 }
 
 impl ProgressSource for Pull {
     async fn next(&mut self) -> Result<ProgressLines, DockerError> {
         loop {
-            let piece = match self.receiver.next().await {
+            let chunk = match self.receiver.next().await {
                 Err(StreamError::Failed(reason)) if image_gc::is_full(&reason) => {
                     self.try_again(reason).await?;
                     continue;
                 }
-                piece => piece?,
+                chunk => chunk?,
             };
-            let line = match piece {
+            let line = match chunk {
                 Some(StreamChunk::Pulling { tag }) => transfer::pulling(&tag, &self.path),
                 Some(StreamChunk::Layer { layer, step }) => {
                     transfer::layer(TransferDirection::Pull, &layer, &step)
@@ -142,9 +143,10 @@ impl ProgressSource for Pull {
                 Some(StreamChunk::Loaded(loaded)) => transfer::status(self.loaded(*loaded).await?),
                 Some(_) => continue,
                 None => {
-                    let what =
+                    let summary =
                         if self.newer { "Downloaded newer image" } else { "Image is up to date" };
-                    let status = transfer::status(format!("Status: {what} for {}", self.shown));
+                    let status =
+                        transfer::status(format!("Status: {summary} for {}", self.display_name));
                     return Ok(ProgressLines::last(vec![status]));
                 }
             };
@@ -156,7 +158,7 @@ impl ProgressSource for Pull {
 impl Pull {
     /// Frees as much datastore space as possible and retries the pull. Retries only once.
     async fn try_again(&mut self, reason: String) -> Result<(), DockerError> {
-        let Some((host, order)) = self.again.take() else {
+        let Some((host, order)) = self.retry.take() else {
             return Err(StreamError::Failed(reason).into());
         };
         tracing::info!(reason, "freeing datastore space for an image pull");
@@ -168,16 +170,16 @@ impl Pull {
     }
 
     async fn loaded(&mut self, loaded: LoadedImage) -> Result<String, DockerError> {
-        let known = |reference: &String| self.held.get(reference) == Some(&loaded.id);
+        let known = |reference: &String| self.existing.get(reference) == Some(&loaded.id);
         self.newer |= !loaded.references.iter().all(known);
         let digest = loaded.references.iter().find(|reference| image::is_digest(reference));
         let digest = digest.and_then(|reference| reference.split_once('@'));
-        let told = format!("Digest: {}", digest.map_or("", |(_, digest)| digest));
+        let digest_line = format!("Digest: {}", digest.map_or("", |(_, digest)| digest));
         // The event names the tag, or the digest if the pull was by digest.
         let reference = loaded.references.first().cloned().unwrap_or_default();
         self.committer.record(self.datastore, loaded).await?;
         self.committer.publish_event(reference, self.name.clone(), DockerAction::Pulled).await;
-        Ok(told)
+        Ok(digest_line)
     }
 }
 
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_say_in_several_ways_what_to_pull() {
+    fn pull_target_is_parsed_from_image_and_tag_parameters() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         assert_eq!(check("busybox", "latest"), "busybox latest");
         assert_eq!(check("docker.io/library/busybox", "1"), "busybox 1");

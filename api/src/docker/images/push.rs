@@ -17,8 +17,11 @@ use berth_model::{DockerAction, Host, Image, ImageId};
 use std::collections::VecDeque;
 
 pub async fn push(call: Call) -> Result<Answer, DockerError> {
-    let wrong = || DockerError::bad(format!("invalid reference format: {:?}", call.name));
-    let Reference::Tag(found) = reference::parse(&call.name)? else { return Err(wrong()) };
+    let invalid_reference =
+        || DockerError::bad(format!("invalid reference format: {:?}", call.name));
+    let Reference::Tag(found) = reference::parse(&call.name)? else {
+        return Err(invalid_reference());
+    };
     let name = name_of(&found).to_owned();
     let repository = reference::repository(&name);
     registry::check_allowed(&call.registries().await?, &repository.registry)?;
@@ -26,19 +29,19 @@ pub async fn push(call: Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let tag = call.query.text("tag");
     let images = view.fleet.images_of(view.endpoint);
-    let wanted = images.flat_map(|image| image.tags().map(move |reference| (reference, image)));
-    let wanted = wanted.filter(|(reference, _)| name_of(reference) == name);
-    let wanted: Vec<(&String, &Image)> = wanted
+    let selected = images.flat_map(|image| image.tags().map(move |reference| (reference, image)));
+    let selected = selected.filter(|(reference, _)| name_of(reference) == name);
+    let selected: Vec<(&String, &Image)> = selected
         .filter(|(reference, _)| tag.is_empty() || **reference == format!("{name}:{tag}"))
         .collect();
     let mut waiting = VecDeque::new();
-    for (reference, image) in wanted {
+    for (reference, image) in selected {
         platform::check_stored(call.query.all("platform"), reference)?;
         let tag = reference.rsplit_once(':').map_or("latest", |(_, tag)| tag).to_owned();
         waiting.push_back(order(&view, &repository, image, tag, &credentials)?);
     }
     let full = format!("{}/{}", repository.registry, repository.path);
-    let greeting = transfer::status(format!("The push refers to repository [{full}]"));
+    let first_line = transfer::status(format!("The push refers to repository [{full}]"));
     let mut references = view.fleet.images_of(view.endpoint).flat_map(|image| &image.references);
     let missing = if tag.is_empty() || !references.any(|reference| name_of(reference) == name) {
         format!("An image does not exist locally with the tag: {name}")
@@ -47,8 +50,8 @@ pub async fn push(call: Call) -> Result<Answer, DockerError> {
     };
     let missing = waiting.is_empty().then_some(missing);
     let committer = Committer::new(&call, view.endpoint);
-    let greeting = Some(greeting);
-    progress::stream_progress(Push { committer, name, greeting, missing, waiting, current: None })
+    let first_line = Some(first_line);
+    progress::stream_progress(Push { committer, name, first_line, missing, waiting, current: None })
         .await
 }
 
@@ -78,11 +81,11 @@ fn related(view: &View, repository: &Repository, image: &Image) -> Vec<String> {
     let shared =
         |other: &Image| image.layers.iter().filter(|layer| other.layers.contains(layer)).count();
     let others = view.fleet.images_of(view.endpoint).map(|other| (shared(other), other));
-    let places = others.filter(|(shared, _)| *shared > 0).flat_map(|(shared, other)| {
-        let place = move |name: &String| (shared, reference::repository(name_of(name)));
-        other.digests().map(place)
+    let candidates = others.filter(|(shared, _)| *shared > 0).flat_map(|(shared, other)| {
+        let candidate = move |name: &String| (shared, reference::repository(name_of(name)));
+        other.digests().map(candidate)
     });
-    places
+    candidates
         .filter(|(_, other)| other.registry == repository.registry && other.path != repository.path)
         .max_by_key(|(shared, _)| *shared)
         .map(|(_, other)| other.path)
@@ -93,7 +96,7 @@ fn related(view: &View, repository: &Repository, image: &Image) -> Vec<String> {
 struct Push {
     committer: Committer,
     name: String,
-    greeting: Option<serde_json::Value>,
+    first_line: Option<serde_json::Value>,
     missing: Option<String>,
     /// Pending pushes, one per tag.
     waiting: VecDeque<(Host, PushOrder)>,
@@ -111,8 +114,8 @@ struct ActivePush {
 
 impl ProgressSource for Push {
     async fn next(&mut self) -> Result<ProgressLines, DockerError> {
-        if let Some(greeting) = self.greeting.take() {
-            return Ok(ProgressLines::more(vec![greeting]));
+        if let Some(first_line) = self.first_line.take() {
+            return Ok(ProgressLines::more(vec![first_line]));
         }
         if let Some(missing) = self.missing.take() {
             return Err(DockerError::not_found(missing));

@@ -92,12 +92,13 @@ fn decode(header: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn read(header: &[u8]) -> Result<AuthConfig, DockerError> {
-    let wrong = || DockerError::bad("invalid X-Registry-Auth header: not base64-encoded JSON");
-    let text = decode(header).ok_or_else(wrong)?;
+    let invalid_header =
+        || DockerError::bad("invalid X-Registry-Auth header: not base64-encoded JSON");
+    let text = decode(header).ok_or_else(invalid_header)?;
     if text.is_empty() {
         return Ok(AuthConfig::default());
     }
-    AuthConfig::read(&text).ok_or_else(wrong)
+    AuthConfig::read(&text).ok_or_else(invalid_header)
 }
 
 /// Fails unless `registry` is in `allowed`. An empty list allows every registry.
@@ -124,12 +125,12 @@ pub async fn login(mut call: Call) -> Result<Answer, DockerError> {
     let repository = Repository { registry: registry.clone(), path, name };
     let request = StreamRequest::AskRegistry { repository, wanted: None, credentials };
     query_registry(&call, &registry, request).await?;
-    let said = json!({"Status": "Login Succeeded", "IdentityToken": ""});
-    Ok(answer::json(StatusCode::OK, &said))
+    let response = json!({"Status": "Login Succeeded", "IdentityToken": ""});
+    Ok(answer::json(StatusCode::OK, &response))
 }
 
 pub async fn distribution(call: &Call) -> Result<Answer, DockerError> {
-    let (name, wanted) = match reference::parse(&call.name)? {
+    let (name, selector) = match reference::parse(&call.name)? {
         Reference::Tag(found) => {
             let (name, tag) = found.rsplit_once(':').unwrap_or((&found, "latest"));
             (name.to_owned(), PullSelector::Tag(tag.to_owned()))
@@ -144,20 +145,20 @@ pub async fn distribution(call: &Call) -> Result<Answer, DockerError> {
     let repository = reference::repository(&name);
     let registry = repository.registry.clone();
     check_allowed(&call.registries().await?, &registry)?;
-    let (wanted, credentials) = (Some(wanted), credentials(call)?);
-    let request = StreamRequest::AskRegistry { repository, wanted, credentials };
+    let (selector, credentials) = (Some(selector), credentials(call)?);
+    let request = StreamRequest::AskRegistry { repository, wanted: selector, credentials };
     let Some(StreamChunk::Distribution(found)) = query_registry(call, &registry, request).await?
     else {
         return Err(DockerError::internal("the node returned no result from the registry"));
     };
     let platforms = found.platforms.iter().map(|platform| {
-        let mut shown = json!({"architecture": platform.architecture, "os": platform.os});
+        let mut entry = json!({"architecture": platform.architecture, "os": platform.os});
         if !platform.variant.is_empty() {
-            shown["variant"] = json!(platform.variant);
+            entry["variant"] = json!(platform.variant);
         }
-        shown
+        entry
     });
-    let said = json!({
+    let response = json!({
         "Descriptor": {
             "mediaType": found.media_type,
             "digest": found.digest.to_string(),
@@ -165,11 +166,11 @@ pub async fn distribution(call: &Call) -> Result<Answer, DockerError> {
         },
         "Platforms": platforms.collect::<Vec<_>>(),
     });
-    Ok(answer::json(StatusCode::OK, &said))
+    Ok(answer::json(StatusCode::OK, &response))
 }
 
 pub async fn search(call: &Call) -> Result<Answer, DockerError> {
-    let wishes = search::SearchFilters::read(call.query.text("filters"))?;
+    let filters = search::SearchFilters::read(call.query.text("filters"))?;
     let limit = search::limit(call.query.number("limit")?)?;
     let (registry, term) = search::split_term(call.query.text("term"))?;
     check_allowed(&call.registries().await?, &registry)?;
@@ -180,7 +181,7 @@ pub async fn search(call: &Call) -> Result<Answer, DockerError> {
     let Some(StreamChunk::Found(found)) = query_registry(call, &registry, request).await? else {
         return Err(DockerError::internal("the node returned no search results"));
     };
-    Ok(answer::json(StatusCode::OK, &wishes.show(&found)))
+    Ok(answer::json(StatusCode::OK, &filters.show(&found)))
 }
 
 /// Asks a node to query `registry`, and returns the result.
@@ -195,7 +196,7 @@ async fn query_registry(
     let mut found = None;
     loop {
         match receiver.next().await {
-            Ok(Some(piece)) => found = Some(piece),
+            Ok(Some(chunk)) => found = Some(chunk),
             Ok(None) => return Ok(found),
             Err(error @ StreamError::Failed(_)) => return Err(DockerError::bad(error.to_string())),
             Err(error) => return Err(error.into()),
@@ -217,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_read_in_every_base64() {
+    fn credentials_are_decoded_from_both_base64_alphabets() {
         // {"username":"a?>","password":"b"} in URL-safe and in standard base64.
         for text in [
             "eyJ1c2VybmFtZSI6ImE_PiIsInBhc3N3b3JkIjoiYiJ9",
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_read_as_go_reads_them() {
+    fn credential_fields_are_case_insensitive_and_nullable() {
         let read = |text: &str| AuthConfig::read(text.as_bytes());
         let stored = r#"{"Username": "ann", "Password": "secret", "ServerAddress": "a.example"}"#;
         let stored = read(stored).unwrap();
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_a_login_is_a_registry() {
+    fn login_address_is_normalized_to_registry_host() {
         assert_eq!(server("https://index.docker.io/v1/"), "docker.io");
         assert_eq!(server(""), "docker.io");
         assert_eq!(server("127.0.0.1:5000"), "127.0.0.1:5000");
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_that_is_not_allowed_is_named_with_those_that_are() {
+    fn disallowed_registry_error_lists_allowed_registries() {
         assert!(check_allowed(&[], "docker.io").is_ok());
         let only = ["registry.example".to_owned()];
         assert!(check_allowed(&only, "registry.example").is_ok());
@@ -274,7 +275,7 @@ mod parsers {
     const WORDS: [&str; 5] = ["null", "://", "/", "\\u0000", "{\"\":"];
 
     #[test]
-    fn bodies_of_login() {
+    fn login_request_bodies() {
         Fuzz::new([LOGIN.as_bytes().to_vec()]).with_words(&WORDS).run(|input| {
             let auth = AuthConfig::read(input).ok_or("not a JSON authentication")?;
             let registry = server(&auth.server_address);
@@ -284,7 +285,7 @@ mod parsers {
     }
 
     #[test]
-    fn headers_with_credentials() {
+    fn registry_auth_headers() {
         let engine = base64::prelude::BASE64_URL_SAFE;
         Fuzz::new([engine.encode(LOGIN).into_bytes()])
             .with_words(&["=", "-", "+", "bnVsbA"])

@@ -19,8 +19,8 @@ const PRUNE_FILTERS: &[&str] = &["dangling", "label", "label!", "until"];
 
 pub async fn tag(call: &Call) -> Result<Answer, DockerError> {
     let (repo, tag) = (call.query.text("repo"), call.query.text("tag"));
-    let whole = if tag.is_empty() { repo.to_owned() } else { format!("{repo}:{tag}") };
-    let reference = match reference::parse(&whole)? {
+    let full_name = if tag.is_empty() { repo.to_owned() } else { format!("{repo}:{tag}") };
+    let reference = match reference::parse(&full_name)? {
         Reference::Tag(reference) => reference,
         Reference::Digest(_) => {
             return Err(DockerError::bad("refusing to create a tag with a digest reference"));
@@ -71,16 +71,16 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
 
 pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), PRUNE_FILTERS)?;
-    let dangling_only = filters.truth("dangling")?.unwrap_or(true);
+    let dangling_only = filters.boolean("dangling")?.unwrap_or(true);
     let until = filters.until(clock::now())?;
     let view = call.view().await?;
-    let goes = |image: &&Image| {
+    let is_prunable = |image: &&Image| {
         (!dangling_only || image.tags().next().is_none())
             && until.is_none_or(|until| show::created(image).0 <= until / 1_000_000)
             && filters.pass_labels(&image.config.labels)
     };
     let ids: Vec<ImageId> =
-        view.fleet.images_of(view.endpoint).filter(goes).map(|image| image.id).collect();
+        view.fleet.images_of(view.endpoint).filter(is_prunable).map(|image| image.id).collect();
     let (mut deleted, mut freed) = (Vec::new(), 0);
     for id in ids {
         // Read a fresh view for each image: a shared layer is freed only with the last image that
@@ -88,7 +88,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         let view = call.view().await?;
         // The image may have been tagged since the list was built.
         let image = view.fleet.image(view.endpoint, id).filter(|image| !image.removed);
-        let Some(image) = image.filter(goes) else { continue };
+        let Some(image) = image.filter(is_prunable) else { continue };
         let is_builder = builder_image(&view).is_some_and(|(_, builder)| builder == id);
         if is_builder || view.containers().any(|vm| vm.spec.image == id) {
             continue;
@@ -111,8 +111,8 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         .publish_event(String::new(), String::new(), DockerAction::Pruned { reclaimed })
         .await;
     let deleted = if deleted.is_empty() { Value::Null } else { Value::Array(deleted) };
-    let said = json!({"ImagesDeleted": deleted, "SpaceReclaimed": freed});
-    Ok(answer::json(StatusCode::OK, &said))
+    let response = json!({"ImagesDeleted": deleted, "SpaceReclaimed": freed});
+    Ok(answer::json(StatusCode::OK, &response))
 }
 
 /// Returns the name and ID of the endpoint's builder image, if the endpoint has that image.
@@ -129,17 +129,17 @@ fn is_same_name(stored: &str, name: &str) -> bool {
 fn plan(
     view: &View,
     image: &Image,
-    asked: &str,
+    requested_name: &str,
     reference: Option<&str>,
     force: bool,
 ) -> Result<Removal, DockerError> {
     let users = view.fleet.containers_of(view.endpoint).filter(|vm| vm.spec.image == image.id);
     let others = view.fleet.images_of(view.endpoint).filter(|other| other.id != image.id);
-    let around = RemovalContext {
+    let context = RemovalContext {
         users: users.collect(),
         shared: others.flat_map(|other| other.layers.iter().map(|layer| layer.id)).collect(),
     };
-    let planned = removal::plan(image, asked, reference, force, &around);
+    let planned = removal::plan(image, requested_name, reference, force, &context);
     planned.map_err(|Conflict(text)| DockerError::conflict(text))
 }
 

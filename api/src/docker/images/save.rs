@@ -32,27 +32,27 @@ pub async fn one(call: Call) -> Result<Answer, DockerError> {
 
 async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
     let view = call.view().await?;
-    let mut wanted: BTreeMap<ImageId, (&Image, BTreeSet<String>)> = BTreeMap::new();
+    let mut selected: BTreeMap<ImageId, (&Image, BTreeSet<String>)> = BTreeMap::new();
     // Image IDs in the order in which the client named them.
     let mut order = Vec::new();
     for name in names {
-        for (image, tags) in named(&view, name)? {
+        for (image, tags) in resolve_name(&view, name)? {
             platform::check_stored(call.query.all("platform"), name)?;
-            if !wanted.contains_key(&image.id) {
+            if !selected.contains_key(&image.id) {
                 order.push(image.id);
             }
-            wanted.entry(image.id).or_insert((image, BTreeSet::new())).1.extend(tags);
+            selected.entry(image.id).or_insert((image, BTreeSet::new())).1.extend(tags);
         }
     }
     let purpose = names.join(" ");
     let (fleet, endpoint) = (&view.fleet, view.endpoint);
-    let (host, datastores) = match reached(fleet, endpoint, &order, &purpose) {
+    let (host, datastores) = match host_reaching_all(fleet, endpoint, &order, &purpose) {
         Some((host, datastores)) => (host.clone(), datastores),
         None => {
-            let images: Vec<&Image> = wanted.values().map(|(image, _)| *image).collect();
+            let images: Vec<&Image> = selected.values().map(|(image, _)| *image).collect();
             copy_to_one_datastore(call, fleet, &images).await?;
             let fleet = call.view().await?.fleet;
-            let found = reached(&fleet, endpoint, &order, &purpose);
+            let found = host_reaching_all(&fleet, endpoint, &order, &purpose);
             let found = found.map(|(host, datastores)| (host.clone(), datastores));
             found.ok_or_else(|| {
                 DockerError::unavailable(
@@ -62,7 +62,7 @@ async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
         }
     };
     let saved = order.iter().zip(datastores).filter_map(|(id, datastore)| {
-        let tags = wanted.get(id)?.1.iter().cloned().collect();
+        let tags = selected.get(id)?.1.iter().cloned().collect();
         Some(SavedImage { id: *id, datastore, tags })
     });
     let images: Vec<SavedImage> = saved.collect();
@@ -77,7 +77,7 @@ async fn save(call: &Call, names: &[String]) -> Result<Answer, DockerError> {
 
 /// Returns a host that can reach all `images`, and the datastore on which that host finds each
 /// image.
-fn reached<'a>(
+fn host_reaching_all<'a>(
     fleet: &'a Fleet,
     endpoint: EndpointId,
     images: &[ImageId],
@@ -103,14 +103,17 @@ async fn copy_to_one_datastore(
     let Some(largest) = images.iter().max_by_key(|image| image.size) else { return Ok(()) };
     let to = datastore_of(fleet, largest)?;
     for image in images {
-        call.bringing().before_start(fleet, image, to).await;
+        call.image_prefetcher().before_start(fleet, image, to).await;
     }
     Ok(())
 }
 
 /// Resolves a name to images and their tags. A name without a tag matches all tags of that
 /// repository.
-fn named<'a>(view: &'a View, name: &str) -> Result<Vec<(&'a Image, Vec<String>)>, DockerError> {
+fn resolve_name<'a>(
+    view: &'a View,
+    name: &str,
+) -> Result<Vec<(&'a Image, Vec<String>)>, DockerError> {
     let last = name.rsplit('/').next().unwrap_or_default();
     if let Reference::Tag(full) = reference::parse(name)? {
         if last.contains(':') {

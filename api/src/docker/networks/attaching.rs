@@ -31,32 +31,32 @@ pub fn plan(
     image: &Image,
     version: ApiVersion,
 ) -> Result<NetworkMode, DockerError> {
-    let wishes = nic::requested_networks(request)?;
+    let requested = nic::requested_networks(request)?;
     let ports = ports::read(request, &image.config.exposed_ports)?;
     if !view.fleet.knows_networks() {
-        return before_networks(&wishes, &ports);
+        return plan_without_network_support(&requested, &ports);
     }
-    if wishes.len() > 1 && version.is_before(44) {
-        let names: Vec<&str> = wishes.iter().map(|(name, _)| name.as_str()).collect();
+    if requested.len() > 1 && version.is_before(44) {
+        let names: Vec<&str> = requested.iter().map(|(name, _)| name.as_str()).collect();
         return Err(DockerError::bad(format!(
             "Container cannot be connected to network endpoints: {}; create it with one network, \
              then connect it to the others",
             names.join(", ")
         )));
     }
-    let nics = wishes.into_iter().map(|(name, wish)| nic(view, &name, wish));
+    let nics = requested.into_iter().map(|(name, options)| nic(view, &name, options));
     let nics = nics.collect::<Result<_, _>>()?;
-    let own = Attachments { nics, ports, ..Attachments::default() };
-    check_ports(view, &own)?;
-    Ok(NetworkMode::Attached(Box::new(own)))
+    let attachments = Attachments { nics, ports, ..Attachments::default() };
+    check_ports(view, &attachments)?;
+    Ok(NetworkMode::Attached(Box::new(attachments)))
 }
 
 /// Rejects a host address on a published port if the container is on a container network, where
 /// ports are published at the container's own address.
-fn check_ports(view: &View, own: &Attachments) -> Result<(), DockerError> {
-    let mut ports = own.ports.iter();
+fn check_ports(view: &View, attachments: &Attachments) -> Result<(), DockerError> {
+    let mut ports = attachments.ports.iter();
     let Some(port) = ports.find(|port| !port.address.is_unspecified()) else { return Ok(()) };
-    match ports::external_address(own, |id| view.fleet.network(id)) {
+    match ports::external_address(attachments, |id| view.fleet.network(id)) {
         None => Ok(()),
         Some((network, _)) => Err(DockerError::bad(format!(
             "on network {} ports are published at the container's own address; leave {} out",
@@ -68,30 +68,30 @@ fn check_ports(view: &View, own: &Attachments) -> Result<(), DockerError> {
 /// Returns a warning for a container that publishes ports but has only internal networks. This is
 /// not an error, because the container may be connected to another network later.
 pub fn warning(view: &View, network: &NetworkMode) -> Option<String> {
-    let own = network.attachments().filter(|own| !own.ports.is_empty())?;
+    let attachments = network.attachments().filter(|attachments| !attachments.ports.is_empty())?;
     let is_internal =
         |nic: &Nic| view.fleet.network(nic.network).is_some_and(|network| network.internal);
-    own.nics.iter().all(is_internal).then(|| {
+    attachments.nics.iter().all(is_internal).then(|| {
         "published ports are served only once the container is on a network that is not internal"
             .to_owned()
     })
 }
 
-fn before_networks(
-    wishes: &[(String, NicOptions)],
+fn plan_without_network_support(
+    requested: &[(String, NicOptions)],
     ports: &[PublishedPort],
 ) -> Result<NetworkMode, DockerError> {
-    let is_default = |(name, wish): &(String, NicOptions)| {
-        name == DEFAULT_NETWORK && *wish == NicOptions::default()
+    let is_default = |(name, options): &(String, NicOptions)| {
+        name == DEFAULT_NETWORK && *options == NicOptions::default()
     };
-    if !wishes.iter().all(is_default) {
-        return Err(DockerError::not_yet(format!(
+    if !requested.iter().all(is_default) {
+        return Err(DockerError::not_implemented(format!(
             "networks other than `bridge` and `none` are not available yet; leave the network \
              options out; {OLDER_HOSTS}"
         )));
     }
     if !ports.is_empty() {
-        return Err(DockerError::not_yet(format!(
+        return Err(DockerError::not_implemented(format!(
             "ports cannot be published yet: -p and -P need network support; leave them out; {OLDER_HOSTS}"
         )));
     }
@@ -100,9 +100,9 @@ fn before_networks(
 
 /// Builds the NIC for the network that the client calls `name`. The fleet allocates any addresses
 /// that the client left unspecified.
-pub fn nic(view: &View, name: &str, wish: NicOptions) -> Result<Nic, DockerError> {
+pub fn nic(view: &View, name: &str, options: NicOptions) -> Result<Nic, DockerError> {
     let network = view.network(name)?;
-    let NicOptions { address, mac, aliases, links, priority, rates, copied } = wish;
+    let NicOptions { address, mac, aliases, links, priority, rates, copied } = options;
     // On a container network, generated MAC addresses begin with 0x06, and clients may not request
     // such an address. Drop it if it was copied from another container.
     let is_external = network.kept.is_some_and(|network| network.outer.is_some());
@@ -125,8 +125,8 @@ pub fn nic(view: &View, name: &str, wish: NicOptions) -> Result<Nic, DockerError
              configured subnets",
         ));
     }
-    let has_server = |network: &Network| network.outer.as_ref().is_some_and(|outer| outer.dhcp);
-    if address.is_some() && network.kept.is_some_and(has_server) {
+    let uses_dhcp = |network: &Network| network.outer.as_ref().is_some_and(|outer| outer.dhcp);
+    if address.is_some() && network.kept.is_some_and(uses_dhcp) {
         return Err(DockerError::bad(format!(
             "addresses on network {} are assigned by a DHCP server; for a fixed address, specify a \
              MAC address that the server has a reservation for",
@@ -169,13 +169,13 @@ pub async fn ensure_default(
     let default = network::predefined_id(view.endpoint, DEFAULT_NETWORK);
     let attached = network.attachments();
     if attached.is_some_and(|attached| attached.nics.iter().any(|nic| nic.network == default)) {
-        make_default(call, view).await?;
+        create_default(call, view).await?;
     }
     Ok(())
 }
 
 /// Creates the default `bridge` network if it does not exist.
-pub async fn make_default(call: &Call, view: &View) -> Result<(), DockerError> {
+pub async fn create_default(call: &Call, view: &View) -> Result<(), DockerError> {
     if view.fleet.network_named(view.endpoint, DEFAULT_NETWORK).is_some() {
         return Ok(());
     }

@@ -4,7 +4,7 @@
 //! change. If the DHCP server of an external network assigns no address, the container is not
 //! connected.
 
-use super::{BODY_MAX, attaching, expect_known};
+use super::{BODY_MAX, attaching, check_supported};
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
 use crate::docker::error::DockerError;
@@ -29,12 +29,12 @@ struct Connection {
 }
 
 pub async fn connect(mut call: Call) -> Result<Answer, DockerError> {
-    let asked = read(&mut call, fields::check_network_connect).await?;
-    let wish = asked.endpoint_config.unwrap_or_default().wish()?;
+    let request = read(&mut call, fields::check_network_connect).await?;
+    let options = request.endpoint_config.unwrap_or_default().validate()?;
     let view = call.view().await?;
-    expect_known(&view)?;
+    check_supported(&view)?;
     let network = view.network(&call.name)?;
-    let vm = view.container(asked.container.as_deref().unwrap_or_default())?;
+    let vm = view.container(request.container.as_deref().unwrap_or_default())?;
     match &vm.spec.network {
         NetworkMode::Attached(_) if network.name != NONE => {}
         NetworkMode::None | NetworkMode::Attached(_) => {
@@ -56,9 +56,9 @@ pub async fn connect(mut call: Call) -> Result<Answer, DockerError> {
             vm.name, network.name
         )));
     }
-    let nic = Box::new(attaching::nic(&view, &call.name, wish)?);
+    let nic = Box::new(attaching::nic(&view, &call.name, options)?);
     if network.kept.is_none() {
-        attaching::make_default(&call, &view).await?;
+        attaching::create_default(&call, &view).await?;
     }
     let command = CommandBody::ConnectContainer { id: vm.id, nic };
     match call.submit(view.endpoint, command).await {
@@ -72,7 +72,7 @@ pub async fn connect(mut call: Call) -> Result<Answer, DockerError> {
         }
         Err(error) => return Err(error.into()),
     }
-    if settle(&call, vm.id).await?.contains(&network.id) {
+    if await_nics(&call, vm.id).await?.contains(&network.id) {
         return Err(roll_back(&call, &view, vm, &network).await);
     }
     Ok(answer::empty(StatusCode::OK))
@@ -101,10 +101,10 @@ async fn roll_back(
 }
 
 pub async fn disconnect(mut call: Call) -> Result<Answer, DockerError> {
-    let asked = read(&mut call, fields::check_network_disconnect).await?;
+    let request = read(&mut call, fields::check_network_disconnect).await?;
     let view = call.view().await?;
-    expect_known(&view)?;
-    let vm = view.container(asked.container.as_deref().unwrap_or_default())?;
+    check_supported(&view)?;
+    let vm = view.container(request.container.as_deref().unwrap_or_default())?;
     let (network, name) = of_container(&view, vm, &call.name)?;
     let nics = vm.spec.network.attachments().map_or(&[][..], |attached| attached.nics.as_slice());
     if !nics.iter().any(|nic| nic.network == network) {
@@ -115,7 +115,7 @@ pub async fn disconnect(mut call: Call) -> Result<Answer, DockerError> {
     }
     let command = CommandBody::DisconnectContainer { id: vm.id, network };
     call.submit(view.endpoint, command).await?;
-    settle(&call, vm.id).await?;
+    await_nics(&call, vm.id).await?;
     Ok(answer::empty(StatusCode::OK))
 }
 
@@ -124,15 +124,15 @@ pub async fn disconnect(mut call: Call) -> Result<Answer, DockerError> {
 fn of_container<'a>(
     view: &'a View,
     vm: &ContainerVm,
-    wanted: &'a str,
+    name_or_id: &'a str,
 ) -> Result<(NetworkId, &'a str), DockerError> {
-    let gone = wanted.parse::<NetworkId>().ok().filter(|id| {
+    let attached_id = name_or_id.parse::<NetworkId>().ok().filter(|id| {
         let attached = vm.spec.network.attachments();
         attached.is_some_and(|attached| attached.nics.iter().any(|nic| nic.network == *id))
     });
-    match gone {
-        Some(id) => Ok((id, wanted)),
-        None => view.network(wanted).map(|network| (network.id, network.name)),
+    match attached_id {
+        Some(id) => Ok((id, name_or_id)),
+        None => view.network(name_or_id).map(|network| (network.id, network.name)),
     }
 }
 
@@ -150,7 +150,7 @@ async fn read(
 /// Waits until a running guest has the networks that the fleet assigns to it. Returns the networks
 /// on which an external DHCP server assigned no address. The node keeps retrying those networks and
 /// configures the others meanwhile.
-async fn settle(call: &Call, id: ContainerId) -> Result<Vec<NetworkId>, DockerError> {
+async fn await_nics(call: &Call, id: ContainerId) -> Result<Vec<NetworkId>, DockerError> {
     let fleet = call.newest();
     // A paused container applies the change when it is unpaused.
     let Some(vm) = fleet.container(id).filter(|vm| !vm.is_paused()) else {
@@ -162,22 +162,22 @@ async fn settle(call: &Call, id: ContainerId) -> Result<Vec<NetworkId>, DockerEr
     };
     let networks = attached.nics.iter().map(|nic| nic.network).collect();
     let request = StreamRequest::AwaitNics { container: id, epoch: vm.epoch, networks };
-    match call.docker.streams.carry_out(host, request).await {
+    match call.docker.streams.execute(host, request).await {
         // If the run has ended meanwhile, the next run starts with the new networks.
         Ok(())
         | Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Ok(Vec::new())
         }
         Err(error) => {
-            let waits = without_address(&call.newest(), id);
-            let is_late = matches!(error, StreamError::Failed(_)) && !waits.is_empty();
-            if is_late { Ok(waits) } else { Err(error.into()) }
+            let unaddressed = without_address(&call.newest(), id);
+            let is_late = matches!(error, StreamError::Failed(_)) && !unaddressed.is_empty();
+            if is_late { Ok(unaddressed) } else { Err(error.into()) }
         }
     }
 }
 
 fn without_address(fleet: &Fleet, id: ContainerId) -> Vec<NetworkId> {
-    let own = fleet.container(id).and_then(|vm| vm.spec.network.attachments());
-    let nics = own.into_iter().flat_map(|own| &own.nics);
+    let attachments = fleet.container(id).and_then(|vm| vm.spec.network.attachments());
+    let nics = attachments.into_iter().flat_map(|attachments| &attachments.nics);
     nics.filter(|nic| nic.address.is_unspecified()).map(|nic| nic.network).collect()
 }

@@ -1,6 +1,6 @@
 //! `docker network create`.
 
-use super::{BODY_MAX, attaching, expect_known};
+use super::{BODY_MAX, attaching, check_supported};
 use crate::docker::answer::Answer;
 use crate::docker::call::{Call, created};
 use crate::docker::error::DockerError;
@@ -26,11 +26,11 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let id = NetworkId::random(&mut rand::rng());
     let new = request.new_network(id)?;
     let view = call.view().await?;
-    expect_known(&view)?;
+    check_supported(&view)?;
     if new.subnet.is_some() {
         // Create `bridge` first, or the new subnet could take the address range intended for
         // `bridge`.
-        attaching::make_default(&call, &view).await?;
+        attaching::create_default(&call, &view).await?;
     }
     let unknown: Vec<&String> = new.labels.keys().filter(|it| it.starts_with("berth.")).collect();
     let warning = if unknown.is_empty() {
@@ -42,8 +42,8 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     };
     match call.submit(view.endpoint, CommandBody::CreateNetwork(Box::new(new))).await {
         Ok(_) => {
-            let shown = json!({"Id": id.to_string(), "Warning": warning});
-            Ok(created(shown["Id"].as_str().unwrap_or_default().to_owned(), &shown))
+            let response = json!({"Id": id.to_string(), "Warning": warning});
+            Ok(created(response["Id"].as_str().unwrap_or_default().to_owned(), &response))
         }
         Err(SubmitError::Rejected(Rejection::NameTaken { .. })) => {
             Err(DockerError::conflict(format!("network with name {name} already exists")))

@@ -24,11 +24,11 @@ const BODY_MAX: usize = 64 << 10;
 const OLDER_HOSTS: &str = "some hosts run an older release";
 
 /// Fails if the cell does not support networks yet.
-fn expect_known(view: &View) -> Result<(), DockerError> {
+fn check_supported(view: &View) -> Result<(), DockerError> {
     if view.fleet.knows_networks() {
         return Ok(());
     }
-    Err(DockerError::not_yet(format!(
+    Err(DockerError::not_implemented(format!(
         "user-defined networks are not supported yet; use bridge or none; {OLDER_HOSTS}"
     )))
 }

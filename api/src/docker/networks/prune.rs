@@ -2,7 +2,7 @@
 //!
 //! Guarantees: container networks are never removed here, because operators manage them.
 
-use super::expect_known;
+use super::check_supported;
 use crate::clock;
 use crate::docker::answer::{self, Answer};
 use crate::docker::call::{Call, View};
@@ -21,17 +21,17 @@ const FILTERS: &[&str] = &["label", "label!", "until"];
 
 pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
-    expect_known(&view)?;
-    let fixed = |name: &str| {
+    check_supported(&view)?;
+    let predefined_error = |name: &str| {
         DockerError::forbidden(format!("{name} is a pre-defined network and cannot be removed"))
     };
     // berth does not list a `host` network, but clients expect it to exist as a predefined network.
     if call.name == "host" {
-        return Err(fixed("host"));
+        return Err(predefined_error("host"));
     }
     let Listed { id, name, kept, .. } = view.network(&call.name)?;
     if network::is_predefined(name) {
-        return Err(fixed(name));
+        return Err(predefined_error(name));
     }
     if kept.is_some_and(|network| network.outer.is_some()) {
         return Err(DockerError::forbidden(format!(
@@ -65,14 +65,15 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), FILTERS)?;
     let until = filters.until(clock::now())?;
     let view = call.view().await?;
-    let goes = |network: &&Network| {
+    let is_prunable = |network: &&Network| {
         !network.is_default()
             && network.outer.is_none()
             && view.fleet.network_users(network.id).next().is_none()
             && until.is_none_or(|until| network.meta.created_at.0 * 1_000_000 < until)
             && filters.pass_labels(&network.meta.labels)
     };
-    let networks: Vec<&Network> = view.fleet.networks_of(view.endpoint).filter(goes).collect();
+    let networks: Vec<&Network> =
+        view.fleet.networks_of(view.endpoint).filter(is_prunable).collect();
     let mut removed = Vec::new();
     for network in networks {
         let remove = CommandBody::RemoveNetwork { id: network.id };
@@ -97,6 +98,6 @@ async fn publish_prune(call: &Call, view: &View) {
     let id = NetworkId::from_bytes([0; 32]);
     let subject =
         DockerEventSubject::Network { id, name: String::new(), container: None, outer: false };
-    let told = DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed: Bytes::ZERO } };
-    call.docker.teller.tell_all(&call.caller, view.endpoint, told).await;
+    let event = DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed: Bytes::ZERO } };
+    call.docker.event_publisher.publish_and_wait(&call.caller, view.endpoint, event).await;
 }

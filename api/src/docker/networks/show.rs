@@ -12,14 +12,14 @@ use serde_json::Value;
 pub async fn list(call: &Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), network::FILTERS)?;
     let view = call.view().await?;
-    let mut shown = Vec::new();
+    let mut response = Vec::new();
     for network in view.networks() {
         let is_used = view.fleet.network_users(network.id).next().is_some();
         if network.passes(&filters, is_used)? {
-            shown.push(show(&view, &network, std::iter::empty()));
+            response.push(show(&view, &network, std::iter::empty()));
         }
     }
-    Ok(answer::json(StatusCode::OK, &Value::Array(shown)))
+    Ok(answer::json(StatusCode::OK, &Value::Array(response)))
 }
 
 pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
@@ -28,10 +28,10 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
         return Err(DockerError::no_such_network(&call.name));
     }
     let network = view.network(&call.name)?;
-    let runs = |vm: &&ContainerVm| matches!(vm.state, VmState::Running { .. });
-    let running = view.containers().filter(runs);
-    let shown = show(&view, &network, running.filter(|vm| network.has(vm)));
-    Ok(answer::json(StatusCode::OK, &shown))
+    let is_running = |vm: &&ContainerVm| matches!(vm.state, VmState::Running { .. });
+    let running = view.containers().filter(is_running);
+    let response = show(&view, &network, running.filter(|vm| network.has(vm)));
+    Ok(answer::json(StatusCode::OK, &response))
 }
 
 fn show<'a>(

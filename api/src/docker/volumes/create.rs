@@ -38,7 +38,7 @@ pub struct PlannedVolume {
     pub size: Bytes,
     /// Whether the volume is anonymous and is removed with its container.
     pub own: bool,
-    pub wish: VolumeSettings,
+    pub settings: VolumeSettings,
 }
 
 pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
@@ -46,11 +46,11 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
     let body: Map<String, Value> = serde_json::from_slice(&body)
         .map_err(|error| DockerError::bad(format!("invalid JSON: {error}")))?;
     let checked = fields::check_volume_create(Value::Object(body))?;
-    let wish = VolumeRequest::read(checked)?.wish()?;
+    let settings = VolumeRequest::read(checked)?.validate()?;
     let view = call.view().await?;
-    let id = match find(&view, &wish)? {
-        Some(volume) => reuse(&call, volume, &wish).await?,
-        None => standalone(&call, &view, wish).await?,
+    let id = match find(&view, &settings)? {
+        Some(volume) => reuse(&call, volume, &settings).await?,
+        None => standalone(&call, &view, settings).await?,
     };
     let fleet = call.newest();
     let volume = fleet.volume(id).ok_or_else(|| {
@@ -67,7 +67,7 @@ pub async fn standalone(
 ) -> Result<VolumeId, DockerError> {
     let mut new = PlannedVolume::plan(view, settings, false)?;
     let place = place_standalone(call, view, &mut new)?;
-    new.make(call, view.endpoint, place).await
+    new.commit(call, view.endpoint, place).await
 }
 
 /// Reuses an existing volume, sharing or resizing it as requested. The fleet refuses a smaller
@@ -75,13 +75,13 @@ pub async fn standalone(
 pub async fn reuse(
     call: &Call,
     volume: &Volume,
-    wish: &VolumeSettings,
+    settings: &VolumeSettings,
 ) -> Result<VolumeId, DockerError> {
     let id = volume.id;
-    if has_shared_option(&wish.options) && !volume.is_shared() {
+    if has_shared_option(&settings.options) && !volume.is_shared() {
         call.submit(volume.endpoint(), CommandBody::ShareVolume { id }).await?;
     }
-    if let Some(size) = wish.resizes(volume) {
+    if let Some(size) = settings.resizes(volume) {
         call.submit(volume.endpoint(), CommandBody::ResizeVolume { id, size }).await?;
     }
     Ok(id)
@@ -96,33 +96,36 @@ fn place_standalone(
     // An explicit store overrides the endpoint's default cluster.
     let default = cluster::default_of(&view.fleet, view.endpoint);
     let default = default.filter(|id| {
-        new.wish.store() == DEFAULT_STORE || place::serves(&view.fleet, &new.store, *id)
+        new.settings.store() == DEFAULT_STORE || place::serves(&view.fleet, &new.store, *id)
     });
     let mut demand = Demand { cluster: new.cluster.or(default), ..Demand::default() };
     let labels = BTreeMap::new();
     place::choose_stores(view, &mut demand, &labels, &[], std::slice::from_mut(new))?;
-    let wanted = [(new.name.as_str(), &new.store, new.size)];
+    let disks = [(new.name.as_str(), &new.store, new.size)];
     let scheduler = &call.docker.scheduler;
-    place::choose(scheduler, &view.fleet, view.endpoint, &demand, &labels, &[], &wanted)
+    place::choose(scheduler, &view.fleet, view.endpoint, &demand, &labels, &[], &disks)
         .map(|mut places| places.remove(0))
         .map_err(|explanation| DockerError::no_room("hold the volume", &explanation, ""))
 }
 
 /// Returns the existing volume that the client names, if any. Fails if that volume has conflicting
 /// options.
-pub fn find<'a>(view: &'a View, wish: &VolumeSettings) -> Result<Option<&'a Volume>, DockerError> {
-    let named = wish.name.as_ref();
+pub fn find<'a>(
+    view: &'a View,
+    settings: &VolumeSettings,
+) -> Result<Option<&'a Volume>, DockerError> {
+    let named = settings.name.as_ref();
     let found = named.and_then(|name| view.fleet.volume_named(view.endpoint, name));
     match found {
-        Some(volume) if wish.contradicts(volume) => {
-            let wants_more = wish.capacity.is_some_and(|size| size > volume.size);
-            let instead = match volume.datastore() {
+        Some(volume) if settings.contradicts(volume) => {
+            let wants_more = settings.capacity.is_some_and(|size| size > volume.size);
+            let advice = match volume.datastore() {
                 Some(_) if wants_more => format!("grow it with the label {CAPACITY_LABEL}"),
                 Some(_) | None => "choose another name".to_owned(),
             };
             Err(DockerError::conflict(format!(
                 "volume {} already exists with different options; leave them out to use it, or \
-                 {instead}",
+                 {advice}",
                 volume.name
             )))
         }
@@ -135,27 +138,27 @@ impl PlannedVolume {
     /// removed with that container if unnamed.
     pub fn plan(
         view: &View,
-        wish: VolumeSettings,
-        own: bool,
+        settings: VolumeSettings,
+        for_container: bool,
     ) -> Result<PlannedVolume, DockerError> {
-        let cluster = cluster::of_labels(&view.fleet, view.endpoint, &wish.labels)?;
+        let cluster = cluster::of_labels(&view.fleet, view.endpoint, &settings.labels)?;
         // The store is chosen again once the cluster is known.
-        let label = match wish.store() {
+        let label = match settings.store() {
             DEFAULT_STORE => any_default_store(view).unwrap_or(DEFAULT_STORE),
             label => label,
         };
         let (label, store) = (label.to_owned(), store(view, label)?.clone());
-        let size = size_in(&label, &store, &wish)?;
-        let own = own && wish.name.is_none();
+        let size = size_in(&label, &store, &settings)?;
+        let for_container = for_container && settings.name.is_none();
         let id = VolumeId::random(&mut rand::rng());
-        let name = wish.name.clone().unwrap_or_else(anonymous_name);
-        Ok(PlannedVolume { id, name, label, store, cluster, size, own, wish })
+        let name = settings.name.clone().unwrap_or_else(anonymous_name);
+        Ok(PlannedVolume { id, name, label, store, cluster, size, own: for_container, settings })
     }
 
     /// Whether the choice of the volume's store depends on the cluster.
     pub fn needs_cluster(&self, view: &View) -> bool {
         let is_of_cluster = |label| label != DEFAULT_STORE && view.fleet.is_default_store(label);
-        self.wish.store() == DEFAULT_STORE
+        self.settings.store() == DEFAULT_STORE
             && view.fleet.volume_stores(view.endpoint).any(|(label, _)| is_of_cluster(label))
     }
 
@@ -164,7 +167,7 @@ impl PlannedVolume {
     pub fn use_cluster(&mut self, view: &View, cluster: ClusterId) -> Result<(), DockerError> {
         let fleet = &view.fleet;
         let Some(cluster) = fleet.cluster(cluster) else { return Ok(()) };
-        let is_default = self.wish.store() == DEFAULT_STORE;
+        let is_default = self.settings.store() == DEFAULT_STORE;
         let found = match is_default {
             true => fleet.default_volume_store(view.endpoint, cluster),
             false => Some((self.label.clone(), &self.store)),
@@ -172,33 +175,33 @@ impl PlannedVolume {
         let Some((label, store)) =
             found.filter(|(_, store)| place::serves(fleet, store, cluster.id))
         else {
-            let (name, store) = (&cluster.name, self.wish.store());
-            let instead = match is_default {
+            let (name, store) = (&cluster.name, self.settings.store());
+            let advice = match is_default {
                 true => format!(
                     "an admin can add one with berth volume-store set default --cluster {name}"
                 ),
                 false => "choose another store or cluster".to_owned(),
             };
             return Err(DockerError::bad(format!(
-                "volume store {store} is not available in cluster {name}; {instead}"
+                "volume store {store} is not available in cluster {name}; {advice}"
             )));
         };
         (self.size, self.store, self.label) =
-            (size_in(&label, store, &self.wish)?, store.clone(), label);
+            (size_in(&label, store, &self.settings)?, store.clone(), label);
         Ok(())
     }
 
     /// Commits the volume. If a concurrent request created a volume with the same name, reuses that
     /// volume.
-    pub async fn make(
+    pub async fn commit(
         self,
         call: &Call,
         endpoint: EndpointId,
         place: VolumePlace,
     ) -> Result<VolumeId, DockerError> {
-        let PlannedVolume { id, name, label, size, own, wish, .. } = self;
-        let mut labels = wish.labels.clone();
-        if wish.name.is_none() {
+        let PlannedVolume { id, name, label, size, own, settings, .. } = self;
+        let mut labels = settings.labels.clone();
+        if settings.name.is_none() {
             labels.insert(ANONYMOUS.to_owned(), String::new());
         }
         let new = NewVolume {
@@ -207,7 +210,7 @@ impl PlannedVolume {
             store: label,
             place,
             size,
-            options: wish.options.clone(),
+            options: settings.options.clone(),
             labels,
             anonymous: own,
             epoch: None,
@@ -217,15 +220,19 @@ impl PlannedVolume {
             Ok(_) => Ok(id),
             Err(taken @ SubmitError::Rejected(Rejection::NameTaken { .. })) => {
                 let view = call.view().await?;
-                reuse(call, find(&view, &wish)?.ok_or(taken)?, &wish).await
+                reuse(call, find(&view, &settings)?.ok_or(taken)?, &settings).await
             }
             Err(error) => Err(error.into()),
         }
     }
 }
 
-fn size_in(label: &str, store: &VolumeStore, wish: &VolumeSettings) -> Result<Bytes, DockerError> {
-    match (&store.place, wish.capacity) {
+fn size_in(
+    label: &str,
+    store: &VolumeStore,
+    settings: &VolumeSettings,
+) -> Result<Bytes, DockerError> {
+    match (&store.place, settings.capacity) {
         (StorePlace::Nfs(_), None) => Ok(Bytes::ZERO),
         (StorePlace::Nfs(_), Some(_)) => Err(DockerError::bad(format!(
             "volume store {label} is on NFS, where volumes have no Capacity; leave it out"

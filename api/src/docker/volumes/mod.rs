@@ -19,7 +19,7 @@ pub(super) mod show;
 use super::answer::{self, Answer};
 use super::call::{Call, View};
 use super::error::DockerError;
-use crate::controllers::{host_on, is_there};
+use crate::controllers::{can_serve_volumes, host_on};
 use crate::streams::{StreamChunk, StreamError};
 use crate::translate::container::listing;
 use crate::translate::filter::Filters;
@@ -45,17 +45,17 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn list(call: &Call) -> Result<Answer, DockerError> {
     let known = &["dangling", "driver", "label", "name"];
     let filters = Filters::parse(call.query.text("filters"), known)?;
-    let dangling = filters.truth("dangling")?;
+    let dangling = filters.boolean("dangling")?;
     let names = filters.values("name").iter().map(|name| listing::name_pattern(name));
     let names = names.collect::<Result<Vec<_>, _>>()?;
     let view = call.view().await?;
-    let wanted = |volume: &&Volume| {
+    let criterion = |volume: &&Volume| {
         dangling.is_none_or(|dangling| dangling != is_used(&view.fleet, volume))
-            && filters.pass("driver", |wanted| wanted == DRIVER)
+            && filters.pass("driver", |criterion| criterion == DRIVER)
             && (names.is_empty() || names.iter().any(|name| name.is_match(&volume.name)))
             && filters.pass_labels(&volume.meta.labels)
     };
-    let volumes = view.fleet.volumes_of(view.endpoint).filter(wanted);
+    let volumes = view.fleet.volumes_of(view.endpoint).filter(criterion);
     let lines: Vec<Value> = volumes.map(|volume| show::summary(&view.fleet, volume)).collect();
     Ok(answer::json(StatusCode::OK, &json!({"Volumes": lines, "Warnings": []})))
 }
@@ -64,26 +64,26 @@ pub(super) async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let volume = view.fleet.volume_named(view.endpoint, &call.name);
     let volume = volume.ok_or_else(|| no_such_volume(&call.name))?;
-    let mut shown = show::summary(&view.fleet, volume);
+    let mut body = show::summary(&view.fleet, volume);
     let is_untouched = volume.datastore().is_some()
         && volume.state == berth_model::VolumeState::Planned
         && volume.meta.modified == volume.meta.created
         && view.fleet.volume_users(volume.id).next().is_none();
     if !is_untouched {
-        shown["Status"] = json!({"berth": show::status(&view.fleet, volume)});
+        body["Status"] = json!({"berth": show::status(&view.fleet, volume)});
     }
     if let VolumePlace::Nfs { export, .. } = &volume.place {
         let server = nfs_server(call, &view.fleet, export.server).await;
-        shown["Status"]["berth"]["server"] = json!(server);
+        body["Status"]["berth"]["server"] = json!(server);
     }
-    let asked = sizes(call, &view.fleet, std::iter::once(volume));
-    let told = tokio::time::timeout(USAGE_TIMEOUT, asked).await.unwrap_or_default();
+    let query_sizes = sizes(call, &view.fleet, std::iter::once(volume));
+    let usage = tokio::time::timeout(USAGE_TIMEOUT, query_sizes).await.unwrap_or_default();
     // A volume that was never used has no disk, so omit `UsageData`, as the create and list
     // responses do.
-    if told.values().any(|size| *size > Bytes::ZERO) {
-        shown["UsageData"] = show::usage(&view.fleet, volume, &told);
+    if usage.values().any(|size| *size > Bytes::ZERO) {
+        body["UsageData"] = show::usage(&view.fleet, volume, &usage);
     }
-    Ok(answer::json(StatusCode::OK, &shown))
+    Ok(answer::json(StatusCode::OK, &body))
 }
 
 pub(super) async fn delete(call: &Call) -> Result<Answer, DockerError> {
@@ -120,14 +120,14 @@ pub(super) async fn delete(call: &Call) -> Result<Answer, DockerError> {
 pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
     let filters = Filters::parse(call.query.text("filters"), &["all", "label", "label!"])?;
     // Before API 1.42, prune also removes named volumes.
-    let all = filters.truth("all")?.unwrap_or(false) || call.version.is_before(42);
+    let all = filters.boolean("all")?.unwrap_or(false) || call.version.is_before(42);
     let view = call.view().await?;
-    let goes = |volume: &&Volume| {
+    let is_prunable = |volume: &&Volume| {
         (all || volume.meta.labels.contains_key(ANONYMOUS))
             && !is_used(&view.fleet, volume)
             && filters.pass_labels(&volume.meta.labels)
     };
-    let volumes: Vec<&Volume> = view.fleet.volumes_of(view.endpoint).filter(goes).collect();
+    let volumes: Vec<&Volume> = view.fleet.volumes_of(view.endpoint).filter(is_prunable).collect();
     let sizes = sizes(call, &view.fleet, volumes.iter().copied()).await;
     let (mut removed, mut reclaimed) = (Vec::new(), Bytes::ZERO);
     for volume in volumes {
@@ -145,16 +145,16 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
     // volume event.
     if !removed.is_empty() {
         let subject = DockerEventSubject::Volume { name: String::new() };
-        let told = DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed } };
-        call.docker.teller.tell_all(&call.caller, view.endpoint, told).await;
+        let event = DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed } };
+        call.docker.event_publisher.publish_and_wait(&call.caller, view.endpoint, event).await;
     }
-    let shown = json!({"VolumesDeleted": removed, "SpaceReclaimed": reclaimed.0});
-    Ok(answer::json(StatusCode::OK, &shown))
+    let body = json!({"VolumesDeleted": removed, "SpaceReclaimed": reclaimed.0});
+    Ok(answer::json(StatusCode::OK, &body))
 }
 
 /// Removes a container's anonymous volumes, unless other containers use them. Remaining volumes are
 /// left for `docker volume prune`.
-pub(super) async fn remove_own(call: &Call, view: &View, spec: &ContainerSpec) {
+pub(super) async fn remove_anonymous(call: &Call, view: &View, spec: &ContainerSpec) {
     for id in spec.all_volumes() {
         if view.fleet.volume(id).is_some_and(|volume| spec.removes(volume)) {
             remove_unused(call, view, id).await;
@@ -193,7 +193,7 @@ pub(super) async fn sizes<'a>(
             by_folder.entry((*datastore, folder.as_str())).or_default().push(volume.id);
         }
     }
-    let answers = by_folder.into_iter().map(|((datastore, folder), volumes)| async move {
+    let responses = by_folder.into_iter().map(|((datastore, folder), volumes)| async move {
         let host = host_on(fleet, datastore)?;
         let (folder, ask) = (folder.to_owned(), VolumeStreamRequest::Sizes(volumes.clone()));
         let request = StreamRequest::Volumes { datastore, folder, ask };
@@ -206,15 +206,15 @@ pub(super) async fn sizes<'a>(
             }
         }
     });
-    sizes.extend(join_all(answers).await.into_iter().flatten().flatten());
+    sizes.extend(join_all(responses).await.into_iter().flatten().flatten());
     sizes
 }
 
 /// Checks whether an NFS server responds to a host. Containers reach the server from their host's
 /// address, so the result applies to them too. Returns `None` if no host can run the check.
 async fn nfs_server(call: &Call, fleet: &Fleet, server: Ipv4Addr) -> Option<&'static str> {
-    let host = fleet.hosts().find(|host| is_there(host))?;
-    match call.docker.streams.carry_out(host, StreamRequest::NfsServer(server)).await {
+    let host = fleet.hosts().find(|host| can_serve_volumes(host))?;
+    match call.docker.streams.execute(host, StreamRequest::NfsServer(server)).await {
         Ok(()) => Some("answers"),
         Err(StreamError::Failed(_)) => Some("does not answer"),
         Err(error) => {

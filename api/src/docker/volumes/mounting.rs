@@ -43,7 +43,7 @@ pub struct MountPlan {
     /// Mounted volumes that exist but must still be resized or shared.
     growing: Vec<(Volume, VolumeSettings)>,
     /// Anonymous volumes that were created for this container.
-    own: Vec<VolumeId>,
+    anonymous: Vec<VolumeId>,
 }
 
 impl MountPlan {
@@ -53,24 +53,31 @@ impl MountPlan {
         request: &CreateRequest,
         image: &Image,
     ) -> Result<MountPlan, DockerError> {
-        let wishes = mounts::read(request)?;
-        let mounts = binds::resolve(call, view, &wishes.binds).await?;
+        let requested = mounts::read(request)?;
+        let mounts = binds::resolve(call, view, &requested.binds).await?;
         let mut planned = MountPlan { mounts, ..MountPlan::default() };
-        for (path, wish) in wishes.volumes {
-            planned.mount(view, path, wish)?;
+        for (path, mount_request) in requested.volumes {
+            planned.mount(view, path, mount_request)?;
         }
         // As in Docker Engine, if several `--volumes-from` containers mount the same path, the last
         // container wins.
-        for (name, read_only) in wishes.from.iter().rev() {
-            planned.share(&view.fleet, view.container(name)?, name, *read_only, &wishes.memory)?;
+        for (name, read_only) in requested.from.iter().rev() {
+            planned.share(
+                &view.fleet,
+                view.container(name)?,
+                name,
+                *read_only,
+                &requested.memory,
+            )?;
         }
         let knows_volumes = view.fleet.feature_level() >= FeatureLevel::VOLUMES;
         let has_store = create::any_default_store(view).is_some();
         let driver = request.host_config.as_ref().and_then(|host| host.volume_driver.as_deref());
-        let by_client = wishes.declared.into_iter().map(|path| (path, knows_volumes));
+        let by_client = requested.declared.into_iter().map(|path| (path, knows_volumes));
         let by_image = image.config.volumes.iter().map(|path| (mounts::clean(path), has_store));
         for (path, in_store) in by_client.chain(by_image) {
-            if path == "/" || wishes.memory.contains(&path) || planned.mounts.contains_key(&path) {
+            if path == "/" || requested.memory.contains(&path) || planned.mounts.contains_key(&path)
+            {
                 continue;
             }
             check_driver(driver)?;
@@ -99,9 +106,9 @@ impl MountPlan {
         &mut self,
         view: &View,
         path: String,
-        wish: VolumeMountRequest,
+        mount_request: VolumeMountRequest,
     ) -> Result<(), DockerError> {
-        let VolumeMountRequest { volume, read_only, copy, subpath } = wish;
+        let VolumeMountRequest { volume, read_only, copy, subpath } = mount_request;
         let found = create::find(view, &volume)?;
         let shares = has_shared_option(&volume.options);
         if let Some(found) =
@@ -111,10 +118,10 @@ impl MountPlan {
         }
         // A new volume may be mounted at two paths.
         let same = self.new.iter().find(|new| Some(&new.name) == volume.name.as_ref());
-        let differs = |wish: &VolumeSettings| {
-            wish.options != volume.options || wish.capacity != volume.capacity
+        let differs = |mount_request: &VolumeSettings| {
+            mount_request.options != volume.options || mount_request.capacity != volume.capacity
         };
-        if let Some(new) = same.filter(|new| differs(&new.wish)) {
+        if let Some(new) = same.filter(|new| differs(&new.settings)) {
             return Err(DockerError::bad(format!(
                 "volume {} is mounted at two paths with different options; use the same options \
                  for both",
@@ -152,10 +159,10 @@ impl MountPlan {
         other: &ContainerVm,
         name: &str,
         read_only: bool,
-        memory: &BTreeSet<String>,
+        tmpfs_paths: &BTreeSet<String>,
     ) -> Result<(), DockerError> {
         for mount in other.spec.mounts() {
-            if memory.contains(mount.path()) || self.mounts.contains_key(mount.path()) {
+            if tmpfs_paths.contains(mount.path()) || self.mounts.contains_key(mount.path()) {
                 continue;
             }
             let mount = match mount {
@@ -208,7 +215,7 @@ impl MountPlan {
         });
         let fixed = existing.filter(|volume| !relocation::is_movable(fleet, volume));
         let is_reached = |datastore| fleet.clusters_at(datastore).any(|id| id == default);
-        let mut chosen = self.new.iter().filter(|new| new.wish.store() != DEFAULT_STORE);
+        let mut chosen = self.new.iter().filter(|new| new.settings.store() != DEFAULT_STORE);
         let fits = fixed.filter_map(Volume::datastore).all(is_reached)
             && chosen.all(|new| place::serves(fleet, &new.store, default));
         Ok(fits.then_some(default))
@@ -225,7 +232,7 @@ impl MountPlan {
 
     /// Creates the missing volumes in locations that a container with `spec` can reach, and resizes
     /// or shares existing volumes as requested.
-    pub async fn make(
+    pub async fn create_volumes(
         &mut self,
         call: &Call,
         view: &View,
@@ -233,20 +240,20 @@ impl MountPlan {
     ) -> Result<(), DockerError> {
         let demand = place::demand(&view.fleet, spec);
         if let Some(moves) = relocation::for_create(&view.fleet, view.endpoint, spec, &demand) {
-            call.bringing().commit_relocation(view.endpoint, moves).await;
+            call.image_prefetcher().commit_relocation(view.endpoint, moves).await;
         }
         let view = &View { fleet: call.newest(), ..*view };
         let places = self.places(call, view, spec)?;
-        for (volume, wish) in &self.growing {
-            create::reuse(call, volume, wish).await?;
+        for (volume, settings) in &self.growing {
+            create::reuse(call, volume, settings).await?;
         }
         for (new, place) in std::mem::take(&mut self.new).into_iter().zip(places) {
-            let (planned, own) = (new.id, new.own);
-            let made = new.make(call, view.endpoint, place).await?;
-            if own {
-                self.own.push(made);
+            let (planned, is_anonymous) = (new.id, new.own);
+            let created_id = new.commit(call, view.endpoint, place).await?;
+            if is_anonymous {
+                self.anonymous.push(created_id);
             }
-            self.exchange(planned, made);
+            self.replace_volume(planned, created_id);
         }
         Ok(())
     }
@@ -260,25 +267,25 @@ impl MountPlan {
     ) -> Result<Vec<VolumePlace>, DockerError> {
         let (scheduler, fleet) = (&call.docker.scheduler, &view.fleet);
         let mounted = spec.mounted();
-        let there: Vec<&Volume> = mounted.keys().filter_map(|id| fleet.volume(*id)).collect();
-        self.check(&there, has_external_access(fleet, &spec.network))?;
+        let existing: Vec<&Volume> = mounted.keys().filter_map(|id| fleet.volume(*id)).collect();
+        self.check(&existing, has_external_access(fleet, &spec.network))?;
         // A host that reaches the volumes must also reach the container's networks.
         let (mut demand, labels) = (fleet.demand_with_networks(spec), &spec.labels);
-        place::choose_stores(view, &mut demand, labels, &there, &mut self.new)?;
-        let wanted = self.new.iter().map(|new| (new.name.as_str(), &new.store, new.size));
-        let wanted: Vec<_> = wanted.collect();
-        place::choose(scheduler, fleet, view.endpoint, &demand, labels, &there, &wanted).map_err(
+        place::choose_stores(view, &mut demand, labels, &existing, &mut self.new)?;
+        let disks = self.new.iter().map(|new| (new.name.as_str(), &new.store, new.size));
+        let disks: Vec<_> = disks.collect();
+        place::choose(scheduler, fleet, view.endpoint, &demand, labels, &existing, &disks).map_err(
             |explanation| {
-                let lie = place::location_hint(fleet, spec);
-                DockerError::no_room("take the container", &explanation, &lie)
+                let location_hint = place::location_hint(fleet, spec);
+                DockerError::no_room("take the container", &explanation, &location_hint)
             },
         )
     }
 
     /// Rejects too many disk volumes, and NFS volumes in a container without external network
     /// access.
-    fn check(&self, there: &[&Volume], reaches_out: bool) -> Result<(), DockerError> {
-        let found = there.iter().map(|volume| (&volume.name, volume.datastore().is_some()));
+    fn check(&self, existing: &[&Volume], reaches_out: bool) -> Result<(), DockerError> {
+        let found = existing.iter().map(|volume| (&volume.name, volume.datastore().is_some()));
         let new = self.new.iter().map(|new| {
             let is_disk = !matches!(new.store.place, StorePlace::Nfs(_));
             (&new.name, is_disk)
@@ -301,19 +308,19 @@ impl MountPlan {
 
     /// Replaces a planned volume's ID in the mounts, in case a concurrent request created the
     /// volume first.
-    fn exchange(&mut self, planned: VolumeId, made: VolumeId) {
+    fn replace_volume(&mut self, planned: VolumeId, created_id: VolumeId) {
         for mount in self.mounts.values_mut() {
             if let Mount::Volume(mount) = mount
                 && mount.volume == planned
             {
-                mount.volume = made;
+                mount.volume = created_id;
             }
         }
     }
 
     /// Removes the anonymous volumes that were created for a container whose creation failed.
-    pub async fn take_back(&self, call: &Call, view: &View) {
-        for id in &self.own {
+    pub async fn roll_back(&self, call: &Call, view: &View) {
+        for id in &self.anonymous {
             remove_unused(call, view, *id).await;
         }
     }

@@ -31,25 +31,26 @@ pub fn choose(
     endpoint: EndpointId,
     demand: &Demand,
     labels: &BTreeMap<String, String>,
-    beside: &[&Volume],
-    wanted: &[(&str, &VolumeStore, Bytes)],
+    existing: &[&Volume],
+    new_volumes: &[(&str, &VolumeStore, Bytes)],
 ) -> Result<Vec<VolumePlace>, Box<Explanation>> {
     let disk =
         |(name, store, size): &(&str, &VolumeStore, Bytes)| store.place.disk_demand(name, *size);
-    let new: Vec<DiskDemand> = wanted.iter().filter_map(disk).collect();
+    let new: Vec<DiskDemand> = new_volumes.iter().filter_map(disk).collect();
     let mut chosen = Vec::new();
     // Skip the placement query if every disk already has a fixed datastore.
     if new.iter().any(|disk| disk.datastore.is_none()) {
-        let disks = new.into_iter().chain(beside.iter().filter_map(|volume| existing_disk(volume)));
+        let disks =
+            new.into_iter().chain(existing.iter().filter_map(|volume| existing_disk(volume)));
         let demand = Demand { disks: disks.collect(), ..on_capable_hosts(demand) };
-        let ask = PlacementQuery::create(endpoint, &demand, labels, None);
-        chosen = scheduler.explain(fleet, &ask, Explanation::HOSTS_MAX)?.disks;
+        let query = PlacementQuery::create(endpoint, &demand, labels, None);
+        chosen = scheduler.explain(fleet, &query, Explanation::HOSTS_MAX)?.disks;
     }
     let mut chosen = chosen.into_iter();
     let owner = fleet.endpoint(endpoint).map_or("", |found| found.name.as_str());
-    let places = wanted.iter().map(|(name, store, _)| match &store.place {
+    let places = new_volumes.iter().map(|(name, store, _)| match &store.place {
         StorePlace::Class { folder, .. } => {
-            let datastore = chosen.next().expect("a place has a datastore for each disk");
+            let datastore = chosen.next().expect("the placement has a datastore for each disk");
             VolumePlace::Disk { datastore, folder: folder.clone() }
         }
         StorePlace::Datastore { datastore, folder } => {
@@ -69,7 +70,7 @@ pub fn choose_stores(
     view: &View,
     demand: &mut Demand,
     labels: &BTreeMap<String, String>,
-    beside: &[&Volume],
+    existing: &[&Volume],
     new: &mut [PlannedVolume],
 ) -> Result<(), DockerError> {
     let fleet = &view.fleet;
@@ -81,14 +82,14 @@ pub fn choose_stores(
         };
         let clusters = fleet.clusters_of(view.endpoint).map(|cluster| cluster.id);
         let clusters: BTreeSet<ClusterId> = clusters.filter(|id| has_store(*id)).collect();
-        let is_wanted = |id| fleet.host(id).is_some_and(|host| clusters.contains(&host.cluster));
-        let disks = beside.iter().filter_map(|volume| existing_disk(volume)).collect();
+        let is_candidate = |id| fleet.host(id).is_some_and(|host| clusters.contains(&host.cluster));
+        let disks = existing.iter().filter_map(|volume| existing_disk(volume)).collect();
         let with_disks = Demand { disks, ..on_capable_hosts(demand) };
         let now = PlacementQuery::run(view.endpoint, &with_disks, labels, None);
         let ever = PlacementQuery::create(view.endpoint, &with_disks, labels, None);
         let best = [now, ever]
             .into_iter()
-            .find_map(|ask| scan::decide_among(fleet, &Guides::default(), &ask, is_wanted));
+            .find_map(|query| scan::decide_among(fleet, &Guides::default(), &query, is_candidate));
         demand.cluster = best.and_then(|place| fleet.host(place.host)).map(|host| host.cluster);
     }
     match demand.cluster {
@@ -132,7 +133,7 @@ pub fn reaches(fleet: &Fleet, host: &Host, spec: &ContainerSpec) -> bool {
 /// Returns the suffix for a placement refusal that lists where the container's volumes are stored.
 /// Empty if the container has no disk volumes.
 pub fn location_hint(fleet: &Fleet, spec: &ContainerSpec) -> String {
-    let told = spec.all_volumes().filter_map(|id| {
+    let locations = spec.all_volumes().filter_map(|id| {
         let volume = fleet.volume(id)?;
         let datastore = fleet.datastore(volume.datastore()?)?;
         let hosts = datastore.hosts.iter().filter_map(|id| fleet.host(*id));
@@ -140,12 +141,12 @@ pub fn location_hint(fleet: &Fleet, spec: &ContainerSpec) -> String {
         let server = if volume.is_shared() { ", where its file server must fit too" } else { "" };
         Some(format!("{} on {} ({hosts}{server})", volume.name, datastore.name))
     });
-    let mut told: Vec<String> = told.collect();
-    if told.is_empty() {
+    let mut locations: Vec<String> = locations.collect();
+    if locations.is_empty() {
         return String::new();
     }
-    told.sort_unstable();
-    format!("; its volumes are on: {}", told.join(", "))
+    locations.sort_unstable();
+    format!("; its volumes are on: {}", locations.join(", "))
 }
 
 /// Formats host names as `hosts h1, h2`, truncating a long list.
@@ -177,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_many_hosts_the_first_are_named() {
+    fn long_host_list_is_truncated() {
         let names = ["h1", "h2", "h3", "h4", "h5", "h6"];
         let check = |count: usize| list_hosts(names[..count].to_vec());
         assert_eq!((check(0), check(1)), ("no host".to_owned(), "host h1".to_owned()));

@@ -72,7 +72,7 @@ pub fn second_writer_warnings(fleet: &Fleet, vm: &ContainerVm) -> Vec<String> {
                     .any(|it| it.volume == volume.id && overlap(&subpath(&it), &subpath(&mount)))
         };
         let other = fleet.volume_users(volume.id).find(is_writer)?;
-        let what = match mount.pushed_path().filter(|_| volume.name == FILES_VOLUME) {
+        let target = match mount.pushed_path().filter(|_| volume.name == FILES_VOLUME) {
             Some(source) => source.to_owned(),
             None => format!("volume {}", volume.name),
         };
@@ -81,7 +81,7 @@ pub fn second_writer_warnings(fleet: &Fleet, vm: &ContainerVm) -> Vec<String> {
              SQLite in WAL mode, LMDB and other users of shared memory maps lose data, and sockets \
              and inotify do not cross containers; open such files in one container only, or run both in a pod",
             other.name,
-            escape_line(&what)
+            escape_line(&target)
         ))
     };
     written(vm).filter_map(warning).collect()

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// responses.
 pub fn summary(fleet: &Fleet, volume: &Volume) -> Value {
     // Like Docker Engine, render an empty map as `null`.
-    let said = |pairs: &BTreeMap<String, String>| match pairs.is_empty() {
+    let map_or_null = |pairs: &BTreeMap<String, String>| match pairs.is_empty() {
         true => Value::Null,
         false => json!(pairs),
     };
@@ -20,9 +20,9 @@ pub fn summary(fleet: &Fleet, volume: &Volume) -> Value {
         "Driver": DRIVER,
         "Mountpoint": mountpoint(fleet, volume),
         "CreatedAt": time::show(volume.meta.created_at),
-        "Labels": said(&volume.meta.labels),
+        "Labels": map_or_null(&volume.meta.labels),
         "Scope": "global",
-        "Options": said(&volume.options),
+        "Options": map_or_null(&volume.options),
     })
 }
 

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_those_of_go() {
+    fn unix_mode_is_converted_to_go_file_mode() {
         assert_eq!(mode(0o100644), 0o644);
         assert_eq!(mode(0o040755), 1 << 31 | 0o755);
         assert_eq!(mode(0o041777), 1 << 31 | 1 << 20 | 0o777);
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn the_header_is_json_in_base64() {
+    fn path_stat_header_is_base64_json() {
         let path = PathInfo {
             name: "hosts".into(),
             size: 3,

@@ -12,27 +12,27 @@ const HEALTH_MIN: u64 = 1_000_000;
 /// Applies Dockerfile instructions in order to `config`, the `config` object of an image's
 /// document.
 pub fn apply(config: &mut Map<String, Value>, changes: &[String]) -> Result<(), Invalid> {
-    let mut commanded = false;
-    instructions(changes).iter().try_for_each(|one| apply_one(config, one, &mut commanded))
+    let mut has_cmd = false;
+    instructions(changes).iter().try_for_each(|one| apply_one(config, one, &mut has_cmd))
 }
 
 /// Splits changes into instructions as in a Dockerfile: one per line, with a trailing backslash
 /// continuing the line. Skips blank lines and comments.
 fn instructions(changes: &[String]) -> Vec<String> {
     let mut found = Vec::new();
-    let mut begun = String::new();
+    let mut continued = String::new();
     for line in changes.iter().flat_map(|change| change.lines()).map(str::trim_end) {
         if line.is_empty() || line.trim_start().starts_with('#') {
             continue;
         }
         if let Some(part) = line.strip_suffix('\\') {
-            begun.push_str(part);
+            continued.push_str(part);
         } else {
-            found.push(std::mem::take(&mut begun) + line);
+            found.push(std::mem::take(&mut continued) + line);
         }
     }
-    if !begun.is_empty() {
-        found.push(begun);
+    if !continued.is_empty() {
+        found.push(continued);
     }
     found
 }
@@ -41,7 +41,7 @@ fn instructions(changes: &[String]) -> Vec<String> {
 fn apply_one(
     config: &mut Map<String, Value>,
     instruction: &str,
-    commanded: &mut bool,
+    has_cmd: &mut bool,
 ) -> Result<(), Invalid> {
     let text = instruction.trim();
     let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
@@ -56,14 +56,14 @@ fn apply_one(
     let expand = |text: &str| expand(text, &environment);
     match word.as_str() {
         "CMD" => {
-            *commanded = true;
+            *has_cmd = true;
             let command = command(config, rest);
             set(config, "Cmd", command);
         }
         "ENTRYPOINT" => {
             let command = command(config, rest);
             set(config, "Entrypoint", command);
-            if !*commanded {
+            if !*has_cmd {
                 // Drop the inherited command, which was meant for the previous entrypoint.
                 config.remove("Cmd");
             }
@@ -75,7 +75,7 @@ fn apply_one(
                 let is_old = |one: &Value| one.as_str().is_some_and(|one| one.starts_with(&start));
                 let new = json!(format!("{name}={value}"));
                 match env.iter().position(is_old) {
-                    Some(place) => env[place] = new,
+                    Some(index) => env[index] = new,
                     None => env.push(new),
                 }
             }
@@ -103,12 +103,12 @@ fn apply_one(
             }
         }
         "WORKDIR" => {
-            let wanted = expand(rest)?;
+            let directory = expand(rest)?;
             let before = config.get("WorkingDir").and_then(Value::as_str).unwrap_or_default();
-            let path = if wanted.starts_with('/') {
-                wanted
+            let path = if directory.starts_with('/') {
+                directory
             } else {
-                format!("{}/{wanted}", before.trim_end_matches('/'))
+                format!("{}/{directory}", before.trim_end_matches('/'))
             };
             set(config, "WorkingDir", json!(path));
         }
@@ -129,17 +129,17 @@ fn apply_one(
 
 /// Expands an `EXPOSE` argument such as `80`, `53/udp` or `8000-8010` into `port/protocol` entries.
 fn ports(text: &str) -> Result<impl Iterator<Item = String>, Invalid> {
-    let wrong = || Invalid::bad(format!("invalid containerPort: {text}"));
+    let invalid = || Invalid::bad(format!("invalid containerPort: {text}"));
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.to_ascii_lowercase();
     if !["tcp", "udp", "sctp"].contains(&protocol.as_str()) {
         return Err(Invalid::bad(format!("invalid proto: {text}; use tcp, udp or sctp")));
     }
     let (first, last) = range.split_once('-').unwrap_or((range, range));
-    let [first, last] = [first, last].map(|port| port.parse::<u16>().map_err(|_| wrong()));
+    let [first, last] = [first, last].map(|port| port.parse::<u16>().map_err(|_| invalid()));
     let (first, last) = (first?, last?);
     if first > last {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok((first..=last).map(move |port| format!("{port}/{protocol}")))
 }
@@ -157,8 +157,8 @@ fn health_check(text: &str) -> Result<Value, Invalid> {
             "start-period" => ("StartPeriod", duration(flag, value)?),
             "start-interval" => ("StartInterval", duration(flag, value)?),
             "retries" => {
-                let wrong = |_| Invalid::bad(format!("HEALTHCHECK --{flag}: expected a number"));
-                ("Retries", value.parse::<u32>().map_err(wrong)?.into())
+                let invalid = |_| Invalid::bad(format!("HEALTHCHECK --{flag}: expected a number"));
+                ("Retries", value.parse::<u32>().map_err(invalid)?.into())
             }
             _ => return Err(Invalid::bad(format!("HEALTHCHECK has no flag --{name}"))),
         };
@@ -197,19 +197,19 @@ fn set(config: &mut Map<String, Value>, name: &str, value: Value) {
 }
 
 fn list<'a>(config: &'a mut Map<String, Value>, name: &str) -> &'a mut Vec<Value> {
-    let held = config.entry(name).or_insert_with(|| json!([]));
-    if !held.is_array() {
-        *held = json!([]);
+    let value = config.entry(name).or_insert_with(|| json!([]));
+    if !value.is_array() {
+        *value = json!([]);
     }
-    held.as_array_mut().expect("it was just made one")
+    value.as_array_mut().expect("the value was just set to an array")
 }
 
 fn map<'a>(config: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<String, Value> {
-    let held = config.entry(name).or_insert_with(|| json!({}));
-    if !held.is_object() {
-        *held = json!({});
+    let value = config.entry(name).or_insert_with(|| json!({}));
+    if !value.is_object() {
+        *value = json!({});
     }
-    held.as_object_mut().expect("it was just made one")
+    value.as_object_mut().expect("the value was just set to an object")
 }
 
 /// Parses a command in exec form (a JSON array) or in shell form, which runs in the image's shell.
@@ -265,17 +265,17 @@ mod tests {
     }
 
     #[test]
-    fn an_entrypoint_takes_away_only_the_command_of_before() {
+    fn entrypoint_clears_only_inherited_command() {
         let both = r#"{"Cmd":["a"],"Entrypoint":["e"]}"#;
         let [command, entrypoint] = ["CMD [\"a\"]", "ENTRYPOINT [\"e\"]"];
         assert_eq!(check(json!({"Cmd": ["x"]}), &[command, entrypoint]), both);
         assert_eq!(check(json!({"Cmd": ["x"]}), &[entrypoint, command]), both);
-        let shown = check(json!({"Shell": ["b"]}), &["CMD c"]);
-        assert_eq!(shown, r#"{"Cmd":["b","c"],"Shell":["b"]}"#);
+        let config = check(json!({"Shell": ["b"]}), &["CMD c"]);
+        assert_eq!(config, r#"{"Cmd":["b","c"],"Shell":["b"]}"#);
     }
 
     #[test]
-    fn variables_are_those_of_before_the_instruction() {
+    fn expansion_uses_environment_from_before_instruction() {
         let before = json!({"Env": ["PATH=/bin", "A=1"]});
         assert_eq!(
             check(before.clone(), &["ENV PATH=$PATH:/opt/bin A=2 B=$A", "WORKDIR /${B}/$A"]),
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_may_be_ranges_and_health_checks_have_flags() {
+    fn port_ranges_and_health_check_flags_are_parsed() {
         assert_eq!(
             check(json!({}), &["EXPOSE 8000-8001/udp 80"]),
             r#"{"ExposedPorts":{"80/tcp":{},"8000/udp":{},"8001/udp":{}}}"#
@@ -295,14 +295,14 @@ mod tests {
             check(json!({}), &["HEALTHCHECK --interval=1m30s --retries=2 CMD true"]),
             r#"{"Healthcheck":{"Interval":90000000000,"Retries":2,"Test":["CMD-SHELL","true"]}}"#
         );
-        for wrong in ["--interval=5 CMD a", "--timeout=5us CMD a", "--a=1 CMD a", "--retries=1"] {
-            let refused = check(json!({}), &[&format!("HEALTHCHECK {wrong}")]);
+        for invalid in ["--interval=5 CMD a", "--timeout=5us CMD a", "--a=1 CMD a", "--retries=1"] {
+            let refused = check(json!({}), &[&format!("HEALTHCHECK {invalid}")]);
             assert!(refused.starts_with("HEALTHCHECK "), "{refused}");
         }
     }
 
     #[test]
-    fn what_needs_a_build_or_makes_no_sense_is_refused_by_name() {
+    fn build_instructions_and_invalid_arguments_are_refused() {
         assert!(check(json!({}), &["RUN true"]).starts_with("run is not a valid change command"));
         assert!(check(json!({}), &["USER"]).starts_with("USER requires"));
         assert!(check(json!({}), &["EXPOSE http"]).contains("invalid containerPort"));

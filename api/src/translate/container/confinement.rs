@@ -117,17 +117,17 @@ fn security(options: &[String]) -> Result<bool, Invalid> {
     Ok(no_new_privileges)
 }
 
-fn ulimit(wish: &UlimitRequest) -> Result<Ulimit, Invalid> {
-    let known = UlimitResource::ALL.iter().find(|(name, _)| *name == wish.name);
+fn ulimit(request: &UlimitRequest) -> Result<Ulimit, Invalid> {
+    let known = UlimitResource::ALL.iter().find(|(name, _)| *name == request.name);
     let (_, resource) =
-        known.ok_or_else(|| Invalid::bad(format!("invalid ulimit type: {}", wish.name)))?;
+        known.ok_or_else(|| Invalid::bad(format!("invalid ulimit type: {}", request.name)))?;
     // -1 means unlimited.
     let limit = |value: i64| u64::try_from(value).ok();
-    let (soft, hard) = (limit(wish.soft), limit(wish.hard));
+    let (soft, hard) = (limit(request.soft), limit(request.hard));
     if hard.is_some_and(|hard| soft.is_none_or(|soft| soft > hard)) {
         return Err(Invalid::bad(format!(
             "ulimit soft limit must be less than or equal to hard limit: {} > {}",
-            wish.soft, wish.hard
+            request.soft, request.hard
         )));
     }
     Ok(Ulimit { resource: *resource, soft, hard })
@@ -138,11 +138,11 @@ fn ulimit(wish: &UlimitRequest) -> Result<Ulimit, Invalid> {
 const SWAPPINESS: &str = "vm.swappiness";
 
 fn sysctls(host: &HostConfig) -> Result<BTreeMap<String, String>, Invalid> {
-    let mut asked = host.sysctls.clone().unwrap_or_default();
+    let mut sysctls = host.sysctls.clone().unwrap_or_default();
     match host.memory_swappiness {
         None | Some(-1) => {}
         Some(value @ 0..=100) => {
-            asked.entry(SWAPPINESS.to_owned()).or_insert_with(|| value.to_string());
+            sysctls.entry(SWAPPINESS.to_owned()).or_insert_with(|| value.to_string());
         }
         Some(value) => {
             return Err(Invalid::bad(format!(
@@ -150,7 +150,7 @@ fn sysctls(host: &HostConfig) -> Result<BTreeMap<String, String>, Invalid> {
             )));
         }
     }
-    for (name, value) in &asked {
+    for (name, value) in &sysctls {
         let part = |part: &str| {
             !part.is_empty()
                 && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
@@ -161,7 +161,7 @@ fn sysctls(host: &HostConfig) -> Result<BTreeMap<String, String>, Invalid> {
             )));
         }
     }
-    Ok(asked)
+    Ok(sysctls)
 }
 
 /// Validates the syntax of a kernel CPU list such as `0-2,4`. The CPU numbers are checked later,
@@ -173,14 +173,14 @@ pub fn cpus(list: &str) -> Result<String, Invalid> {
 
 /// Returns the highest CPU number in a kernel CPU list, or `None` for an empty list.
 pub fn highest_cpu(list: &str) -> Result<Option<u64>, Invalid> {
-    let wrong = || Invalid::bad(format!("invalid value {list:?} for cpuset cpus"));
+    let invalid = || Invalid::bad(format!("invalid value {list:?} for cpuset cpus"));
     let mut highest = None;
     for part in list.split(',').filter(|_| !list.is_empty()) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let number = |text: &str| text.parse::<u16>().map(u64::from).map_err(|_| wrong());
+        let number = |text: &str| text.parse::<u16>().map(u64::from).map_err(|_| invalid());
         let (first, last) = (number(first)?, number(last)?);
         if first > last {
-            return Err(wrong());
+            return Err(invalid());
         }
         highest = highest.max(Some(last));
     }
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_add_up_as_the_engine_reckons() {
+    fn capability_adds_and_drops_combine_like_docker_engine() {
         let check = |add: &[&str], drop: &[&str]| {
             check(json!({"CapAdd": add, "CapDrop": drop})).unwrap().capabilities
         };
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn security_options_are_true_or_refused() {
+    fn security_options_are_honoured_or_refused() {
         let option = |text: &str| check(json!({"SecurityOpt": [text]}));
         assert!(option("no-new-privileges").unwrap().no_new_privileges);
         assert!(!option("no-new-privileges:false").unwrap().no_new_privileges);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_and_settings_are_read_strictly() {
+    fn ulimits_sysctls_and_cpusets_are_validated() {
         let ulimit = |name: &str, soft: i64, hard: i64| {
             check(json!({"Ulimits": [{"Name": name, "Soft": soft, "Hard": hard}]}))
         };
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_of_hidden_paths_hides_nothing() {
+    fn empty_masked_paths_list_masks_nothing() {
         assert_eq!(check(json!({"MaskedPaths": []})).unwrap().masked_paths, Some(vec![]));
         assert_eq!(check(json!({"MaskedPaths": null})).unwrap(), Confinement::default());
     }

@@ -30,7 +30,7 @@ impl DetachKeys {
     }
 
     fn key(text: &str, key: &str) -> Result<u8, Invalid> {
-        let wrong = || Invalid::bad(format!("Invalid detach keys ({text}): unknown key {key:?}"));
+        let invalid = || Invalid::bad(format!("Invalid detach keys ({text}): unknown key {key:?}"));
         if let [byte] = key.as_bytes() {
             return Ok(*byte);
         }
@@ -38,7 +38,7 @@ impl DetachKeys {
             Some([letter @ b'a'..=b'z']) => Ok(letter - b'a' + 1),
             Some([b'@']) => Ok(0),
             Some([sign @ b'['..=b'_']) => Ok(sign - b'@'),
-            Some(_) | None => Err(wrong()),
+            Some(_) | None => Err(invalid()),
         }
     }
 
@@ -70,21 +70,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sequence_detaches_even_in_pieces() {
+    fn detach_sequence_is_detected_across_reads() {
         let mut keys = DetachKeys::default();
         assert_eq!(keys.filter(b"ab\x10"), (b"ab".to_vec(), false));
         assert_eq!(keys.filter(b"\x11zz"), (Vec::new(), true));
     }
 
     #[test]
-    fn half_a_sequence_is_given_to_the_process_once_it_is_none() {
+    fn failed_partial_sequence_is_passed_to_process() {
         let mut keys = DetachKeys::default();
         assert_eq!(keys.filter(b"\x10x"), (b"\x10x".to_vec(), false));
         assert_eq!(keys.filter(b"\x10\x10\x11"), (b"\x10".to_vec(), true));
     }
 
     #[test]
-    fn keys_are_named_as_docker_names_them() {
+    fn detach_keys_parse_in_docker_notation() {
         assert_eq!(DetachKeys::parse("ctrl-a,x").unwrap().keys, [1, b'x']);
         assert_eq!(DetachKeys::parse("ctrl-@,ctrl-_").unwrap().keys, [0, 31]);
         assert_eq!(DetachKeys::parse("").unwrap(), DetachKeys::default());

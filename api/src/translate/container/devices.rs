@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_and_rules_become_numbers() {
+    fn devices_and_rules_resolve_to_major_and_minor_numbers() {
         let host = json!({
             "Devices": [
                 {"PathOnHost": "/dev/net/tun"},

@@ -46,8 +46,8 @@ pub fn read<T: serde::de::DeserializeOwned>(checked: Value) -> Result<T, Invalid
 
 /// Builds the exec's spec. Settings that the client omits are inherited from the container.
 pub fn spec(create: ExecCreate, vm: &ContainerVm) -> Result<ExecSpec, Invalid> {
-    let own = &vm.spec;
-    let confinement = own.confinement();
+    let container_spec = &vm.spec;
+    let confinement = container_spec.confinement();
     let arguments = create.cmd.unwrap_or_default().0;
     if arguments.is_empty() {
         return Err(Invalid::bad("no exec command specified"));
@@ -59,17 +59,17 @@ pub fn spec(create: ExecCreate, vm: &ContainerVm) -> Result<ExecSpec, Invalid> {
     if arguments.iter().chain(&variables).any(|text| text.contains('\0')) {
         return Err(Invalid::bad("an argument or environment variable contains a zero byte"));
     }
-    let given = |text: Option<String>| text.filter(|text| !text.is_empty());
+    let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
     let privileged = create.privileged.unwrap_or(false);
     let stdin = create.attach_stdin.unwrap_or(false);
     let [rows, columns] = create.console_size.unwrap_or_default();
     Ok(ExecSpec {
         process: ProcessSpec {
             arguments,
-            environment: environment(&own.environment, &variables),
-            working_directory: given(create.working_dir)
-                .unwrap_or_else(|| own.working_directory.clone()),
-            user: given(create.user).unwrap_or_else(|| own.user.clone()),
+            environment: environment(&container_spec.environment, &variables),
+            working_directory: non_empty(create.working_dir)
+                .unwrap_or_else(|| container_spec.working_directory.clone()),
+            user: non_empty(create.user).unwrap_or_else(|| container_spec.user.clone()),
             capabilities: if privileged { Capabilities::ALL } else { confinement.capabilities },
             stdio: if create.tty.unwrap_or(false) {
                 Stdio::Terminal { stdin, rows, columns }
@@ -141,30 +141,27 @@ pub fn inspect(container: ContainerId, exec: ExecId, state: &ExecState, old: boo
 
 /// Returns the IDs of a container's running execs according to the retained events, or `null` if
 /// there are none.
-pub fn running<'a>(
-    container: ContainerId,
-    happenings: impl Iterator<Item = &'a DockerEvent>,
-) -> Value {
-    let (mut begun, mut ended) = (Vec::new(), BTreeSet::new());
-    for DockerEvent { told, .. } in happenings {
-        if !matches!(&told.subject, DockerEventSubject::Container { id, .. } if *id == container) {
+pub fn running<'a>(container: ContainerId, events: impl Iterator<Item = &'a DockerEvent>) -> Value {
+    let (mut started, mut ended) = (Vec::new(), BTreeSet::new());
+    for DockerEvent { told: body, .. } in events {
+        if !matches!(&body.subject, DockerEventSubject::Container { id, .. } if *id == container) {
             continue;
         }
-        if let DockerAction::ExecStarted { exec, .. } = &told.deed {
-            begun.push(*exec);
-        } else if let DockerAction::ExecEnded { exec, .. } = &told.deed {
+        if let DockerAction::ExecStarted { exec, .. } = &body.deed {
+            started.push(*exec);
+        } else if let DockerAction::ExecEnded { exec, .. } = &body.deed {
             // An exec's end event may be recorded before its start event.
             ended.insert(*exec);
-        } else if told.deed == DockerAction::Started {
+        } else if body.deed == DockerAction::Started {
             // A container start means that all execs of the previous run have ended.
-            begun.clear();
+            started.clear();
         }
     }
-    begun.retain(|exec| !ended.contains(exec));
-    if begun.is_empty() {
+    started.retain(|exec| !ended.contains(exec));
+    if started.is_empty() {
         return Value::Null;
     }
-    begun.iter().map(ToString::to_string).collect()
+    started.iter().map(ToString::to_string).collect()
 }
 
 /// Returns the message for an exec that failed to start, in the format that Docker clients
@@ -185,18 +182,18 @@ mod tests {
     use berth_model::{DockerEventBody, EndpointId, Timestamp};
 
     fn check(body: Value) -> Result<ExecSpec, String> {
-        let wanted = ContainerOptions {
+        let options = ContainerOptions {
             environment: vec!["A=1".into(), "B=2".into()],
             user: "app".into(),
             working_directory: "/srv".into(),
             ..ContainerOptions::default()
         };
         let create = read(body).map_err(|invalid| invalid.to_string())?;
-        spec(create, &vm(tests::running(), wanted)).map_err(|invalid| invalid.to_string())
+        spec(create, &vm(tests::running(), options)).map_err(|invalid| invalid.to_string())
     }
 
     #[test]
-    fn an_exec_has_what_its_container_has_unless_it_says_otherwise() {
+    fn exec_inherits_container_settings_unless_overridden() {
         let plain = check(json!({"Cmd": ["id"], "AttachStdout": true})).unwrap();
         assert_eq!(plain.process.user, "app");
         assert_eq!(plain.process.working_directory, "/srv");
@@ -218,16 +215,16 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_run_is_refused() {
+    fn invalid_exec_request_is_refused() {
         assert_eq!(check(json!({})).unwrap_err(), "no exec command specified");
         assert!(check(json!({"Cmd": ["a"], "Env": ["=x"]})).unwrap_err().contains("=x"));
         assert!(check(json!({"Cmd": ["a"], "Tty": "yes"})).unwrap_err().contains("invalid JSON"));
     }
 
     #[test]
-    fn those_go_on_that_began_in_this_run_and_have_not_ended() {
+    fn running_execs_exclude_ended_execs_and_earlier_runs() {
         let (own, exec) = (ContainerId::from_bytes([1; 32]), |n| ExecId::from_bytes([n; 32]));
-        let happening = |id, deed| {
+        let event = |id, action| {
             let subject = DockerEventSubject::Container {
                 id,
                 name: "web".to_owned(),
@@ -240,25 +237,32 @@ mod tests {
                 index: 5,
                 at: Timestamp(7),
                 endpoint,
-                told: DockerEventBody { subject, deed },
+                told: DockerEventBody { subject, deed: action },
             }
         };
-        let began = |n| DockerAction::ExecStarted { exec: exec(n), command: "sh".to_owned() };
+        let started = |n| DockerAction::ExecStarted { exec: exec(n), command: "sh".to_owned() };
         let ended = |n| DockerAction::ExecEnded { exec: exec(n), code: 0 };
-        let deeds =
-            [began(1), DockerAction::Started, began(2), ended(2), ended(3), began(3), began(4)];
+        let actions = [
+            started(1),
+            DockerAction::Started,
+            started(2),
+            ended(2),
+            ended(3),
+            started(3),
+            started(4),
+        ];
         let mut all: Vec<DockerEvent> =
-            deeds.into_iter().map(|deed| happening(own, deed)).collect();
-        all.push(happening(ContainerId::from_bytes([2; 32]), began(5)));
+            actions.into_iter().map(|action| event(own, action)).collect();
+        all.push(event(ContainerId::from_bytes([2; 32]), started(5)));
         assert_eq!(running(own, all.iter()), json!([exec(4).to_string()]));
         assert_eq!(running(own, all[..6].iter()), Value::Null);
     }
 
     #[test]
-    fn an_exit_code_is_null_until_there_is_one() {
+    fn exit_code_is_null_while_exec_is_running() {
         let spec = check(json!({"Cmd": ["sh", "-c", "x"]})).unwrap();
-        let show = |standing| {
-            let state = ExecState { spec: spec.clone(), standing };
+        let show = |status| {
+            let state = ExecState { spec: spec.clone(), standing: status };
             inspect(ContainerId::from_bytes([1; 32]), ExecId::from_bytes([1; 32]), &state, true)
         };
         let running = show(ExecStatus::Running { pid: 7 });

@@ -123,9 +123,9 @@ fn variable(
         }
         inside.push(c);
     }
-    let wrong = || Invalid::bad(format!("${{{name}{}: not a known substitution", short(&inside)));
+    let invalid = || Invalid::bad(format!("${{{name}{}: not a known substitution", short(&inside)));
     if open > 0 || name.is_empty() || depth == DEPTH_MAX {
-        return Err(wrong());
+        return Err(invalid());
     }
     if inside.is_empty() {
         return Ok(value.unwrap_or_default().to_owned());
@@ -141,9 +141,9 @@ fn variable(
             None => expand_within(default, environment, depth + 1),
         };
     }
-    let instead = operation.strip_prefix('+').ok_or_else(wrong)?;
+    let alternative = operation.strip_prefix('+').ok_or_else(invalid)?;
     match value {
-        Some(_) => expand_within(instead, environment, depth + 1),
+        Some(_) => expand_within(alternative, environment, depth + 1),
         None => Ok(String::new()),
     }
 }
@@ -163,13 +163,13 @@ mod tests {
     }
 
     #[test]
-    fn words_are_apart_where_no_quote_says_otherwise() {
+    fn words_are_split_at_unquoted_whitespace() {
         assert_eq!(words(r#" a  "b c"d 'e "f' g\ h "#), ["a", r#""b c"d"#, r#"'e "f'"#, r"g\ h"]);
         assert_eq!(words(""), [""; 0]);
     }
 
     #[test]
-    fn variables_are_put_in_as_a_shell_does() {
+    fn variables_are_substituted_like_in_shell() {
         assert_eq!(check("$A/$AB/${A}B"), "one/two/oneB");
         assert_eq!(check(r#"'$A' "$A" \$A "\$A \n""#), r#"$A one $A $A \n"#);
         assert_eq!(check("${NONE:-x$A} ${EMPTY:-y}${EMPTY-z} ${A:+w}${NONE:+v}"), "xone y w");

@@ -37,11 +37,11 @@ fn append(out: &mut Vec<u8>, channel: Channel, payload: &[u8]) {
         Channel::Stderr => 2,
         Channel::System => 3,
     };
-    for piece in payload.chunks(PAYLOAD_MAX) {
-        let length = u32::try_from(piece.len()).expect("a piece is at most PAYLOAD_MAX");
+    for chunk in payload.chunks(PAYLOAD_MAX) {
+        let length = u32::try_from(chunk.len()).expect("a chunk is at most PAYLOAD_MAX bytes");
         out.extend_from_slice(&[first, 0, 0, 0]);
         out.extend_from_slice(&length.to_be_bytes());
-        out.extend_from_slice(piece);
+        out.extend_from_slice(chunk);
     }
 }
 
@@ -54,25 +54,25 @@ const LINE_MAX: usize = 16 << 10;
 pub struct LineFrames {
     channel: Channel,
     /// The incomplete last line.
-    begun: Vec<u8>,
+    partial_line: Vec<u8>,
 }
 
 impl LineFrames {
     pub fn new(channel: Channel) -> Self {
-        Self { channel, begun: Vec::new() }
+        Self { channel, partial_line: Vec::new() }
     }
 
     /// Returns frames for the lines that `data` completes.
     pub fn push(&mut self, data: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(data.len() + 64);
         for line in data.split_inclusive(|byte| *byte == b'\n') {
-            let over = line.ends_with(b"\n");
-            if over && self.begun.is_empty() {
+            let is_complete = line.ends_with(b"\n");
+            if is_complete && self.partial_line.is_empty() {
                 append(&mut out, self.channel, line);
                 continue;
             }
-            self.begun.extend_from_slice(line);
-            if over || self.begun.len() >= LINE_MAX {
+            self.partial_line.extend_from_slice(line);
+            if is_complete || self.partial_line.len() >= LINE_MAX {
                 out.extend(self.flush());
             }
         }
@@ -81,7 +81,7 @@ impl LineFrames {
 
     /// Returns a frame for the buffered incomplete line, if any.
     pub fn flush(&mut self) -> Vec<u8> {
-        frames(self.channel, &std::mem::take(&mut self.begun))
+        frames(self.channel, &std::mem::take(&mut self.partial_line))
     }
 }
 
@@ -113,13 +113,13 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_frame_says_stream_and_length() {
+    fn frame_header_contains_stream_type_and_length() {
         assert_eq!(frames(Channel::Stderr, b"ab"), [2, 0, 0, 0, 0, 0, 0, 2, b'a', b'b']);
         assert!(frames(Channel::Stdout, b"").is_empty());
     }
 
     #[test]
-    fn each_line_of_a_log_has_a_frame_of_its_own() {
+    fn each_log_line_gets_its_own_frame() {
         let mut lines = LineFrames::new(Channel::Stdout);
         let mut out = lines.push(b"a\nb");
         out.extend(lines.push(b"c\n"));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_comes_in_pieces_has_one_time() {
+    fn line_split_across_chunks_gets_one_timestamp() {
         let mut times = LineTimes::default();
         let mut out = times.stamp("t1", b"a\nb");
         out.extend(times.stamp("t2", b"c\nd\n"));
@@ -144,7 +144,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_hold_the_payload_and_nothing_else(payload in proptest::collection::vec(any::<u8>(), 0..4096)) {
+        fn framed_payload_round_trips(payload in proptest::collection::vec(any::<u8>(), 0..4096)) {
             let mut bytes = &frames(Channel::Stdout, &payload)[..];
             let mut found = Vec::new();
             while !bytes.is_empty() {

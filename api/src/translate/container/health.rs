@@ -133,18 +133,18 @@ pub fn show(report: &HealthReport) -> Value {
 mod tests {
     use super::*;
 
-    fn wish(value: Value) -> HealthcheckRequest {
+    fn request(value: Value) -> HealthcheckRequest {
         serde_json::from_value(value).unwrap()
     }
 
     fn check(client: Value, image: Value) -> Result<Option<HealthCheck>, String> {
         let shell = ["/bin/sh".to_owned(), "-c".to_owned()];
-        let merged = wish(client).over(Some(wish(image)));
+        let merged = request(client).over(Some(request(image)));
         merged.check(&shell).map_err(|invalid| invalid.to_string())
     }
 
     #[test]
-    fn the_client_s_words_go_over_the_image_s() {
+    fn client_health_settings_override_image_settings() {
         let image = json!({"Test": ["CMD-SHELL", "curl x"], "Interval": 5_000_000_000_i64});
         let found = check(json!({"Retries": 7}), image.clone()).unwrap().unwrap();
         assert_eq!(found.command, ["/bin/sh", "-c", "curl x"]);
@@ -157,11 +157,11 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_health_check_is_refused() {
         let test = |more: Value| {
-            let mut wish = json!({"Test": ["CMD", "true"]});
-            wish.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-            check(wish, json!({}))
+            let mut request = json!({"Test": ["CMD", "true"]});
+            request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            check(request, json!({}))
         };
         assert!(test(json!({"Interval": 5})).unwrap_err().contains("Interval"));
         assert!(test(json!({"Retries": -1})).unwrap_err().contains("negative"));
@@ -169,11 +169,11 @@ mod tests {
     }
 
     #[test]
-    fn a_check_of_an_unknown_kind_is_none_and_known_to_be_one() {
-        let odd = wish(json!({"Test": ["FROB", "x"]}));
+    fn unknown_check_type_is_detected_and_disables_check() {
+        let odd = request(json!({"Test": ["FROB", "x"]}));
         assert_eq!((odd.unknown_kind(), odd.check(&[])), (Some("FROB"), Ok(None)));
         for known in [json!({"Test": ["NONE"]}), json!({"Test": []}), json!({})] {
-            assert_eq!(wish(known).unknown_kind(), None);
+            assert_eq!(request(known).unknown_kind(), None);
         }
     }
 }

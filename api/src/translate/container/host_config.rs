@@ -50,88 +50,92 @@ const ECHOED: [&str; 33] = [
 const RUNTIME: &str = "vm";
 
 /// Renders `HostConfig`. `request` is the checked create request, or null.
-pub fn show(vm: &ContainerVm, request: &Value, around: &InspectContext<'_>) -> Value {
-    let asked = &request["HostConfig"];
-    let mut shown = defaults();
+pub fn show(vm: &ContainerVm, request: &Value, context: &InspectContext<'_>) -> Value {
+    let requested = &request["HostConfig"];
+    let mut config = defaults();
     for name in ECHOED {
-        if let Some(value) = asked.get(name).filter(|value| has_value(name, value)) {
-            shown[name] = value.clone();
+        if let Some(value) = requested.get(name).filter(|value| has_value(name, value)) {
+            config[name] = value.clone();
         }
     }
-    if shown["Runtime"] == "" {
-        shown["Runtime"] = json!(RUNTIME);
+    if config["Runtime"] == "" {
+        config["Runtime"] = json!(RUNTIME);
     }
-    if shown["LogConfig"]["Type"].as_str().is_none_or(str::is_empty) {
-        shown["LogConfig"]["Type"] = json!("json-file");
+    if config["LogConfig"]["Type"].as_str().is_none_or(str::is_empty) {
+        config["LogConfig"]["Type"] = json!("json-file");
     }
-    if !shown["LogConfig"]["Config"].is_object() {
-        shown["LogConfig"]["Config"] = json!({});
+    if !config["LogConfig"]["Config"].is_object() {
+        config["LogConfig"]["Config"] = json!({});
     }
     let spec = &vm.spec;
     let confinement = spec.confinement();
-    let paths = |asked: &Option<Vec<String>>, own: &[&str]| match asked {
+    let paths = |requested: &Option<Vec<String>>, own: &[&str]| match requested {
         Some(paths) => json!(paths),
         None => json!(own),
     };
-    if let Some(links) = legacy_links(vm, around) {
-        shown["Links"] = json!(links);
+    if let Some(links) = legacy_links(vm, context) {
+        config["Links"] = json!(links);
     }
     // Limits that come from the endpoint's defaults are shown as 0. A container VM created through
     // `/v1` has no Docker request, so all of its limits are shown.
-    let is_set = |name: &str| request["Image"].is_null() || asked[name].as_i64() > Some(0);
+    let is_set = |name: &str| request["Image"].is_null() || requested[name].as_i64() > Some(0);
     let (nano, quota, period) = if is_set("NanoCpus") || is_set("CpuQuota") {
-        cpu(spec.demand.cpu, asked)
+        cpu(spec.demand.cpu, requested)
     } else {
-        (0, asked["CpuQuota"].as_i64().unwrap_or(0), asked["CpuPeriod"].as_i64().unwrap_or(0))
+        (
+            0,
+            requested["CpuQuota"].as_i64().unwrap_or(0),
+            requested["CpuPeriod"].as_i64().unwrap_or(0),
+        )
     };
     let memory = if is_set("Memory") { spec.demand.memory.0 } else { 0 };
-    let decided = json!({
+    let resolved = json!({
         "AutoRemove": spec.auto_remove,
         "CpuPeriod": period,
         "CpuQuota": quota,
-        "CpuShares": cpu_shares(spec.demand.shares.cpu, asked["CpuShares"].as_u64()),
+        "CpuShares": cpu_shares(spec.demand.shares.cpu, requested["CpuShares"].as_u64()),
         "CpusetCpus": confinement.cpus,
         "Dns": spec.dns,
         "DnsSearch": spec.dns_search,
         "MaskedPaths": paths(&confinement.masked_paths, &MASKED_PATHS),
         "Memory": memory,
         "MemoryReservation": spec.demand.memory_reservation.0,
-        "MemorySwap": memory_swap(memory, asked["MemorySwap"].as_i64()),
+        "MemorySwap": memory_swap(memory, requested["MemorySwap"].as_i64()),
         "NanoCpus": nano,
-        "NetworkMode": network_mode(vm, asked),
+        "NetworkMode": network_mode(vm, requested),
         "PidsLimit": confinement.pids_limit,
         "ReadonlyPaths": paths(&confinement.read_only_paths, &READ_ONLY_PATHS),
         "RestartPolicy": restart::show(spec.restart),
         "ShmSize": spec.shm_size.0,
     });
-    if let (Value::Object(shown), Value::Object(decided)) = (&mut shown, decided) {
-        shown.extend(decided);
+    if let (Value::Object(config), Value::Object(resolved)) = (&mut config, resolved) {
+        config.extend(resolved);
     }
-    shown
+    config
 }
 
 /// Returns the `MemorySwap` to show: the requested value, unless an update has raised the memory
 /// limit above it. Docker Engine's default is twice the memory limit.
-fn memory_swap(memory: u64, asked: Option<i64>) -> i64 {
+fn memory_swap(memory: u64, requested: Option<i64>) -> i64 {
     let memory = i64::try_from(memory).unwrap_or(i64::MAX);
-    let asked = asked.filter(|swap| *swap == -1 || memory > 0 && *swap >= memory);
-    asked.unwrap_or(memory.saturating_mul(2))
+    let requested = requested.filter(|swap| *swap == -1 || memory > 0 && *swap >= memory);
+    requested.unwrap_or(memory.saturating_mul(2))
 }
 
 /// Returns the links on the default network in Docker Engine's format, `/db:/web/alias`, which
 /// Watchtower and Ansible parse.
-fn legacy_links(vm: &ContainerVm, around: &InspectContext<'_>) -> Option<Vec<String>> {
-    let default = around.networks.iter().find(|network| network.is_default())?;
+fn legacy_links(vm: &ContainerVm, context: &InspectContext<'_>) -> Option<Vec<String>> {
+    let default = context.networks.iter().find(|network| network.is_default())?;
     let nic = vm.spec.network.attachments()?.nics.iter().find(|nic| nic.network == default.id)?;
     let links = nic.links.iter().map(|(alias, linked)| {
-        format!("/{}:/{}/{alias}", nic::linked_name(linked, around), vm.name)
+        format!("/{}:/{}/{alias}", nic::linked_name(linked, context), vm.name)
     });
     Some(links.collect::<Vec<_>>()).filter(|links| !links.is_empty())
 }
 
 /// Returns the requested network mode, with `default` replaced by the actual network name.
-fn network_mode<'a>(vm: &ContainerVm, asked: &'a Value) -> &'a str {
-    match asked["NetworkMode"].as_str() {
+fn network_mode<'a>(vm: &ContainerVm, requested: &'a Value) -> &'a str {
+    match requested["NetworkMode"].as_str() {
         None | Some("" | "default") => nic::network_mode(&vm.spec.network),
         Some(mode) => mode,
     }
@@ -144,22 +148,23 @@ fn has_value(name: &str, value: &Value) -> bool {
 
 /// Returns (`NanoCpus`, `CpuQuota`, `CpuPeriod`). Echoes the requested quota and period if they
 /// still equal the effective limit, and otherwise reports the limit in `NanoCpus`.
-fn cpu(ours: MilliCpus, asked: &Value) -> (u64, i64, i64) {
-    let number = |name: &str| asked[name].as_i64();
+fn cpu(effective: MilliCpus, requested: &Value) -> (u64, i64, i64) {
+    let number = |name: &str| requested[name].as_i64();
     let (quota, period) = (number("CpuQuota"), number("CpuPeriod"));
-    let wish = HostConfig { cpu_quota: quota, cpu_period: period, ..HostConfig::default() };
-    if wish.cpu() == Ok(Some(ours)) {
+    let request = HostConfig { cpu_quota: quota, cpu_period: period, ..HostConfig::default() };
+    if request.cpu() == Ok(Some(effective)) {
         (0, quota.unwrap_or(0), period.unwrap_or(0))
     } else {
-        (ours.0.saturating_mul(1_000_000), 0, 0)
+        (effective.0.saturating_mul(1_000_000), 0, 0)
     }
 }
 
 /// Returns the `CpuShares` to show: the requested value if it maps to the stored shares, and
 /// otherwise the stored shares converted to Docker's scale.
-pub fn cpu_shares(ours: Option<u16>, asked: Option<u64>) -> u64 {
-    let own = asked.filter(|asked| request::our_shares(*asked) == ours.map(u64::from));
-    own.unwrap_or_else(|| ours.map_or(0, |ours| u64::from(ours) * 1024 / 100))
+pub fn cpu_shares(effective: Option<u16>, requested: Option<u64>) -> u64 {
+    let own =
+        requested.filter(|requested| request::our_shares(*requested) == effective.map(u64::from));
+    own.unwrap_or_else(|| effective.map_or(0, |effective| u64::from(effective) * 1024 / 100))
 }
 
 /// Fields that Docker Engine shows as null when unset.
@@ -209,7 +214,7 @@ const NO_TEXT: [&str; 9] = [
 ];
 
 fn defaults() -> Value {
-    let mut shown = json!({
+    let mut config = json!({
         "CgroupnsMode": "private",
         "ConsoleSize": [0, 0],
         "IpcMode": "private",
@@ -225,10 +230,10 @@ fn defaults() -> Value {
         [(&NULL[..], json!(null)), (&EMPTY, json!([])), (&ZERO, json!(0)), (&NO_TEXT, json!(""))]
     {
         for name in names {
-            shown[*name] = value.clone();
+            config[*name] = value.clone();
         }
     }
-    shown
+    config
 }
 
 #[cfg(test)]
@@ -236,16 +241,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quota_is_shown_as_it_was_asked_for_while_it_holds() {
-        let asked = json!({"CpuQuota": 50_000, "CpuPeriod": 100_000});
-        assert_eq!(cpu(MilliCpus(500), &asked), (0, 50_000, 100_000));
-        assert_eq!(cpu(MilliCpus(1500), &asked), (1_500_000_000, 0, 0));
+    fn requested_cpu_quota_is_echoed_until_limit_changes() {
+        let requested = json!({"CpuQuota": 50_000, "CpuPeriod": 100_000});
+        assert_eq!(cpu(MilliCpus(500), &requested), (0, 50_000, 100_000));
+        assert_eq!(cpu(MilliCpus(1500), &requested), (1_500_000_000, 0, 0));
         assert_eq!(cpu(MilliCpus(500), &json!({"CpuQuota": 50_000})), (0, 50_000, 0));
         assert_eq!(cpu(MilliCpus(500), &Value::Null), (500_000_000, 0, 0));
     }
 
     #[test]
-    fn shares_are_shown_as_they_were_asked_for_while_they_count_the_same() {
+    fn requested_cpu_shares_are_echoed_while_equivalent() {
         assert_eq!(cpu_shares(Some(98), Some(1000)), 1000);
         assert_eq!(cpu_shares(Some(50), Some(1000)), 512);
         assert_eq!(cpu_shares(Some(1), None), 10);
@@ -253,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn swap_is_never_shown_below_the_memory() {
+    fn memory_swap_is_never_shown_below_memory_limit() {
         assert_eq!(memory_swap(0, None), 0);
         assert_eq!(memory_swap(64, None), 128);
         assert_eq!(memory_swap(64, Some(64)), 64);

@@ -65,7 +65,7 @@ impl Listing {
         for pattern in self.filters.values("name") {
             name_pattern(pattern)?;
         }
-        self.filters.truth("is-task")?;
+        self.filters.boolean("is-task")?;
         Ok(self)
     }
 
@@ -87,25 +87,25 @@ impl Listing {
     ) -> Result<Vec<&'a ContainerVm>, Invalid> {
         let bound = |name: &str| match self.filters.values(name).last() {
             None => Ok(None),
-            Some(wanted) => match named(wanted) {
+            Some(value) => match named(value) {
                 Some(vm) => Ok(Some(age(vm))),
-                None => Err(Invalid::NotFound(format!("No such container: {wanted}"))),
+                None => Err(Invalid::NotFound(format!("No such container: {value}"))),
             },
         };
         let (before, since) = (bound("before")?, bound("since")?);
         let all = self.takes_all();
-        let mut shown: Vec<&ContainerVm> = vms
+        let mut selected: Vec<&ContainerVm> = vms
             .filter(|vm| all || matches!(vm.state, VmState::Running { .. }) || vm.is_restarting())
             .filter(|vm| before.is_none_or(|bound| age(vm) < bound))
             .filter(|vm| since.is_none_or(|bound| age(vm) > bound))
             .filter(|vm| self.fits(vm))
-            .filter(|vm| self.filters.pass("ancestor", |wanted| is_ancestor(wanted, vm)))
-            .filter(|vm| self.filters.pass("volume", |wanted| mounts(wanted, vm)))
-            .filter(|vm| self.filters.pass("network", |wanted| is_on(wanted, vm)))
+            .filter(|vm| self.filters.pass("ancestor", |value| is_ancestor(value, vm)))
+            .filter(|vm| self.filters.pass("volume", |value| mounts(value, vm)))
+            .filter(|vm| self.filters.pass("network", |value| is_on(value, vm)))
             .collect();
-        shown.sort_unstable_by_key(|vm| std::cmp::Reverse(age(vm)));
-        shown.truncate(self.limit.unwrap_or(usize::MAX));
-        Ok(shown)
+        selected.sort_unstable_by_key(|vm| std::cmp::Reverse(age(vm)));
+        selected.truncate(self.limit.unwrap_or(usize::MAX));
+        Ok(selected)
     }
 
     fn fits(&self, vm: &ContainerVm) -> bool {
@@ -113,42 +113,42 @@ impl Listing {
         let end = container::last_end(&vm.state).filter(|_| container::has_run(vm));
         let exit = end.map(|(exit, ..)| exit.code);
         let id = vm.id.to_string();
-        filters.pass("id", |wanted| id.starts_with(wanted))
-            && filters.pass("name", |wanted| {
-                name_pattern(wanted).is_ok_and(|pattern| {
+        filters.pass("id", |value| id.starts_with(value))
+            && filters.pass("name", |value| {
+                name_pattern(value).is_ok_and(|pattern| {
                     pattern.is_match(&vm.name) || pattern.is_match(&format!("/{}", vm.name))
                 })
             })
-            && filters.pass("status", |wanted| wanted == container::status(vm))
+            && filters.pass("status", |value| value == container::status(vm))
             && filters.pass("exited", |code| code.parse().ok() == exit && exit.is_some())
-            && filters.pass("health", |wanted| {
-                wanted == vm.health.map_or("none", Health::name)
+            && filters.pass("health", |value| {
+                value == vm.health.map_or("none", Health::name)
             })
-            && filters.pass("expose", |wanted| exposes(vm, wanted))
-            && filters.pass("publish", |wanted| ports::publishes(vm, wanted))
+            && filters.pass("expose", |value| exposes(vm, value))
+            && filters.pass("publish", |value| ports::publishes(vm, value))
             // No container is a swarm task, and all containers use the default isolation.
-            && filters.truth("is-task").is_ok_and(|wanted| wanted != Some(true))
-            && filters.pass("isolation", |wanted| matches!(wanted, "" | "default"))
+            && filters.boolean("is-task").is_ok_and(|value| value != Some(true))
+            && filters.pass("isolation", |value| matches!(value, "" | "default"))
             && filters.pass_labels(&vm.spec.labels)
     }
 }
 
 /// Compiles a `name` filter as a regular expression. Container names are matched with and without a
 /// leading slash.
-pub fn name_pattern(wanted: &str) -> Result<Regex, Invalid> {
-    Regex::new(wanted)
-        .map_err(|error| Invalid::bad(format!("invalid filter 'name={wanted}': {error}")))
+pub fn name_pattern(value: &str) -> Result<Regex, Invalid> {
+    Regex::new(value)
+        .map_err(|error| Invalid::bad(format!("invalid filter 'name={value}': {error}")))
 }
 
-fn expect_ports(wanted: &str) -> Result<(), Invalid> {
-    match ports::range(wanted) {
+fn expect_ports(value: &str) -> Result<(), Invalid> {
+    match ports::range(value) {
         Some(_) => Ok(()),
-        None => Err(Invalid::bad(format!("invalid filter: {wanted:?} is not a port"))),
+        None => Err(Invalid::bad(format!("invalid filter: {value:?} is not a port"))),
     }
 }
 
-fn exposes(vm: &ContainerVm, wanted: &str) -> bool {
-    let Some((first, last, protocol)) = ports::range(wanted) else { return false };
+fn exposes(vm: &ContainerVm, value: &str) -> bool {
+    let Some((first, last, protocol)) = ports::range(value) else { return false };
     vm.spec
         .exposed_ports
         .iter()
@@ -163,39 +163,39 @@ fn age(vm: &ContainerVm) -> (u64, berth_model::ContainerId) {
 }
 
 /// Renders one entry of the container list.
-pub fn summary(vm: &ContainerVm, around: &InspectContext<'_>, now: Timestamp) -> Value {
+pub fn summary(vm: &ContainerVm, context: &InspectContext<'_>, now: Timestamp) -> Value {
     json!({
         "Id": vm.id.to_string(),
         "Names": [format!("/{}", vm.name)],
-        "Image": image_name(vm, around),
+        "Image": image_name(vm, context),
         "ImageID": format!("sha256:{}", vm.spec.image),
         "Command": command(vm),
         "Created": time::seconds(vm.meta.created_at),
-        "Ports": ports::summary(vm, around),
-        "Labels": container::labels(vm, around),
+        "Ports": ports::summary(vm, context),
+        "Labels": container::labels(vm, context),
         "State": container::status(vm),
         "Status": status_text(vm, now),
-        "HostConfig": {"NetworkMode": nic::first_network(vm, around)},
-        "NetworkSettings": {"Networks": nic::network_settings(vm, around).networks},
-        "Mounts": container::volumes(vm, around),
-        "Berth": container::placement(vm, around),
+        "HostConfig": {"NetworkMode": nic::first_network(vm, context)},
+        "NetworkSettings": {"Networks": nic::network_settings(vm, context).networks},
+        "Mounts": container::volumes(vm, context),
+        "Berth": container::placement(vm, context),
     })
 }
 
 /// Returns the image name that the client used, or the image ID if that name no longer refers to
 /// the container's image.
-fn image_name(vm: &ContainerVm, around: &InspectContext<'_>) -> String {
-    let said = &vm.spec.image_reference;
+fn image_name(vm: &ContainerVm, context: &InspectContext<'_>) -> String {
+    let requested = &vm.spec.image_reference;
     let id = vm.spec.image.to_string();
-    let is_called =
-        |name: &String| around.image.is_some_and(|image| image.references.contains(name));
-    let holds = match reference::parse(said) {
-        Ok(Reference::Tag(name)) => is_called(&name) || id.starts_with(said.as_str()),
-        Ok(Reference::Digest(name)) => is_called(&name),
+    let has_reference =
+        |name: &String| context.image.is_some_and(|image| image.references.contains(name));
+    let is_current = match reference::parse(requested) {
+        Ok(Reference::Tag(name)) => has_reference(&name) || id.starts_with(requested.as_str()),
+        Ok(Reference::Digest(name)) => has_reference(&name),
         Ok(Reference::Id(digits)) => id.starts_with(&digits),
         Err(_) => false,
     };
-    if holds { said.clone() } else { format!("sha256:{id}") }
+    if is_current { requested.clone() } else { format!("sha256:{id}") }
 }
 
 fn command(vm: &ContainerVm) -> String {
@@ -273,9 +273,9 @@ mod tests {
             let filters = Filters::parse(filters, FILTERS)?;
             let listing = Listing { all, limit, filters }.checked()?;
             let named = |name: &str| vms.iter().find(|vm| vm.name == name);
-            let is_ancestor = |wanted: &str, _: &ContainerVm| wanted == "busybox";
-            let mounts = |wanted: &str, vm: &ContainerVm| wanted == "data" && vm.name == "db";
-            let is_on = |wanted: &str, _: &ContainerVm| wanted == "bridge";
+            let is_ancestor = |value: &str, _: &ContainerVm| value == "busybox";
+            let mounts = |value: &str, vm: &ContainerVm| value == "data" && vm.name == "db";
+            let is_on = |value: &str, _: &ContainerVm| value == "bridge";
             let found = listing.select(vms.iter(), named, is_ancestor, mounts, is_on)?;
             Ok(found.iter().map(|vm| vm.name.as_str()).collect::<Vec<_>>().join(" "))
         };
@@ -283,14 +283,14 @@ mod tests {
     }
 
     #[test]
-    fn without_all_only_those_that_run_are_listed() {
+    fn only_running_containers_are_listed_by_default() {
         assert_eq!(check(false, None, ""), "web");
         assert_eq!(check(true, None, ""), "new db-2 db web");
         assert_eq!(check(false, Some(2), ""), "new db-2");
     }
 
     #[test]
-    fn filters_select_and_unknown_ones_are_refused() {
+    fn filters_select_containers_and_invalid_filters_are_refused() {
         assert_eq!(check(true, None, r#"{"name":["db"]}"#), "db-2 db");
         assert_eq!(check(true, None, r#"{"name":["^/db$"]}"#), "db");
         assert_eq!(check(true, None, r#"{"exited":["3"]}"#), "db-2");
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn of_the_filters_only_a_status_brings_those_that_do_not_run() {
+    fn only_status_filter_includes_stopped_containers() {
         for filters in [r#"{"exited":["3"]}"#, r#"{"since":["web"]}"#] {
             assert_eq!(check(false, None, filters), "", "{filters}");
         }
@@ -322,34 +322,34 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_called_by_its_id_once_its_name_has_moved_on() {
+    fn image_is_shown_by_id_after_losing_its_tag() {
         let mut vm = vm(running(), ContainerOptions::default());
         let mut image = image(ImageConfig::default());
         let id = vm.spec.image.to_string();
         assert_eq!(vm.spec.image_reference, "busybox");
-        let shown = |vm: &ContainerVm, image: &Image| {
-            let around = InspectContext { image: Some(image), ..InspectContext::default() };
-            summary(vm, &around, Timestamp(0))["Image"].take()
+        let image_field = |vm: &ContainerVm, image: &Image| {
+            let context = InspectContext { image: Some(image), ..InspectContext::default() };
+            summary(vm, &context, Timestamp(0))["Image"].take()
         };
-        assert_eq!(shown(&vm, &image), "busybox");
+        assert_eq!(image_field(&vm, &image), "busybox");
         image.references.clear();
-        assert_eq!(shown(&vm, &image), format!("sha256:{id}"));
+        assert_eq!(image_field(&vm, &image), format!("sha256:{id}"));
         std::sync::Arc::make_mut(&mut vm.spec).image_reference = id[..12].to_owned();
-        assert_eq!(shown(&vm, &image), id[..12]);
+        assert_eq!(image_field(&vm, &image), id[..12]);
     }
 
     #[test]
-    fn a_network_has_the_id_that_it_is_listed_by() {
+    fn default_network_id_matches_network_list() {
         let vm = vm(running(), ContainerOptions::default());
-        let around = InspectContext::default();
+        let context = InspectContext::default();
         let id = network::predefined_id(vm.endpoint(), "bridge").to_string();
-        for shown in [summary(&vm, &around, Timestamp(0)), container::inspect(&vm, &around)] {
-            assert_eq!(shown["NetworkSettings"]["Networks"]["bridge"]["NetworkID"], id);
+        for rendered in [summary(&vm, &context, Timestamp(0)), container::inspect(&vm, &context)] {
+            assert_eq!(rendered["NetworkSettings"]["Networks"]["bridge"]["NetworkID"], id);
         }
     }
 
     #[test]
-    fn a_line_tells_state_and_span() {
+    fn summary_status_shows_state_and_elapsed_time() {
         let now = Timestamp(1_700_000_061_000);
         let line = |state| {
             summary(&vm(state, ContainerOptions::default()), &InspectContext::default(), now)

@@ -43,7 +43,7 @@ const FACILITIES: [&str; 24] = [
 ];
 const DAEMON: u8 = 3;
 /// Docker Engine log drivers that berth does not support.
-const OTHERS: [&str; 9] = [
+const UNSUPPORTED_DRIVERS: [&str; 9] = [
     "awslogs",
     "etwlogs",
     "fluentd",
@@ -58,9 +58,9 @@ const OTHERS: [&str; 9] = [
 const UNSUPPORTED_FILE_OPTIONS: [&str; 6] =
     ["compress", "env", "env-regex", "labels", "labels-regex", "tag"];
 
-pub fn read(wish: &LogConfigRequest, id: ContainerId) -> Result<LogDriver, Invalid> {
-    let mut options = wish.config.clone().unwrap_or_default();
-    let kind = wish.kind.as_deref().unwrap_or_default();
+pub fn read(request: &LogConfigRequest, id: ContainerId) -> Result<LogDriver, Invalid> {
+    let mut options = request.config.clone().unwrap_or_default();
+    let kind = request.kind.as_deref().unwrap_or_default();
     match options.remove("mode").as_deref() {
         None | Some("" | "blocking") => {}
         Some(mode) => {
@@ -74,7 +74,7 @@ pub fn read(wish: &LogConfigRequest, id: ContainerId) -> Result<LogDriver, Inval
         "" | "json-file" => json_file(&mut options)?,
         "none" => LogDriver::None,
         "syslog" => LogDriver::Syslog(Box::new(syslog(&mut options, id)?)),
-        other if OTHERS.contains(&other) => {
+        other if UNSUPPORTED_DRIVERS.contains(&other) => {
             return Err(Invalid::NotYet(format!(
                 "log driver {other} is not supported yet; use json-file, syslog or none"
             )));
@@ -167,8 +167,8 @@ fn with_port(at: &str) -> Option<String> {
         Some((host, port)) if !port.ends_with(']') => (host, port.parse::<u16>().ok()?),
         Some(_) | None => (at, 514),
     };
-    let whole = !host.is_empty() && (host.starts_with('[') || !host.contains(':'));
-    whole.then(|| format!("{host}:{port}"))
+    let is_valid = !host.is_empty() && (host.starts_with('[') || !host.contains(':'));
+    is_valid.then(|| format!("{host}:{port}"))
 }
 
 #[cfg(test)]
@@ -177,12 +177,12 @@ mod tests {
 
     fn check(kind: &str, options: &[(&str, &str)]) -> Result<LogDriver, String> {
         let config = options.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        let wish = LogConfigRequest { kind: Some(kind.to_owned()), config: Some(config) };
-        read(&wish, ContainerId::from_bytes([7; 32])).map_err(|invalid| invalid.to_string())
+        let request = LogConfigRequest { kind: Some(kind.to_owned()), config: Some(config) };
+        read(&request, ContainerId::from_bytes([7; 32])).map_err(|invalid| invalid.to_string())
     }
 
     #[test]
-    fn sizes_add_up_over_files() {
+    fn json_file_limit_is_max_size_times_max_file() {
         let most = |options| check("json-file", options);
         assert_eq!(most(&[]), Ok(LogDriver::Kept { most: None }));
         let both = most(&[("max-size", "10m"), ("max-file", "3")]);
@@ -199,8 +199,8 @@ mod tests {
     }
 
     #[test]
-    fn a_syslog_server_is_read_whole() {
-        let asked = check(
+    fn syslog_options_and_addresses_are_parsed() {
+        let driver = check(
             "syslog",
             &[
                 ("syslog-address", "tcp://10.0.0.1"),
@@ -209,7 +209,7 @@ mod tests {
                 ("tag", "web/{{.ID}}"),
             ],
         );
-        let LogDriver::Syslog(syslog) = asked.unwrap() else { panic!("another driver") };
+        let LogDriver::Syslog(syslog) = driver.unwrap() else { panic!("another driver") };
         assert_eq!(syslog.server, SyslogServer::Tcp("10.0.0.1:514".to_owned()));
         assert_eq!((syslog.facility, syslog.tag.as_str()), (19, "web/070707070707"));
         let server = |address| match check("syslog", &[("syslog-address", address)]) {
@@ -219,8 +219,8 @@ mod tests {
         let udp = |at: &str| Some(SyslogServer::Udp(at.to_owned()));
         assert_eq!(server("udp://[fd00::1]"), udp("[fd00::1]:514"));
         assert_eq!(server("udp://[fd00::1]:5514"), udp("[fd00::1]:5514"));
-        for wrong in ["ftp://x", "udp://", "udp://:514", "udp://fd00::1", "tcp://x:y"] {
-            assert_eq!(server(wrong), None, "{wrong}");
+        for invalid in ["ftp://x", "udp://", "udp://:514", "udp://fd00::1", "tcp://x:y"] {
+            assert_eq!(server(invalid), None, "{invalid}");
         }
     }
 }

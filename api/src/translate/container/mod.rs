@@ -111,9 +111,9 @@ pub fn has_run(vm: &ContainerVm) -> bool {
 }
 
 /// Returns the spec's labels, plus the `berth.*` labels that show the container VM's placement.
-pub fn labels(vm: &ContainerVm, around: &InspectContext<'_>) -> BTreeMap<String, String> {
+pub fn labels(vm: &ContainerVm, context: &InspectContext<'_>) -> BTreeMap<String, String> {
     let mut labels = vm.spec.labels.clone();
-    if around.hides_placement_labels {
+    if context.hides_placement_labels {
         return labels;
     }
     let mut add = |name: &str, value: Option<&str>| {
@@ -121,20 +121,20 @@ pub fn labels(vm: &ContainerVm, around: &InspectContext<'_>) -> BTreeMap<String,
             labels.insert(name.to_owned(), value.to_owned());
         }
     };
-    add("berth.host", around.host.map(|host| host.facts.name.as_str()));
-    add("berth.cluster", around.cluster);
-    add("berth.datastore", around.datastore);
+    add("berth.host", context.host.map(|host| host.facts.name.as_str()));
+    add("berth.cluster", context.cluster);
+    add("berth.datastore", context.datastore);
     labels
 }
 
 /// Renders the `Berth` field of inspect and list: the container VM's placement and effective
 /// limits. `HostConfig` shows limits only if the client set them.
-pub fn placement(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
+pub fn placement(vm: &ContainerVm, context: &InspectContext<'_>) -> Value {
     let demand = &vm.spec.demand;
     json!({
-        "Host": around.host.map(|host| &host.facts.name),
-        "Cluster": around.cluster,
-        "Datastore": around.datastore,
+        "Host": context.host.map(|host| &host.facts.name),
+        "Cluster": context.cluster,
+        "Datastore": context.datastore,
         "NanoCpus": demand.cpu.0.saturating_mul(1_000_000),
         "Memory": demand.memory.0,
         "Disk": demand.disk.0,
@@ -147,9 +147,9 @@ pub fn command_line(vm: &ContainerVm) -> Vec<String> {
 }
 
 /// Renders the response to `GET /containers/{id}/json`.
-pub fn inspect(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
-    let asked = checked_request(vm);
-    let request = CreateRequest::read(asked.clone()).unwrap_or_default();
+pub fn inspect(vm: &ContainerVm, context: &InspectContext<'_>) -> Value {
+    let stored_request = checked_request(vm);
+    let request = CreateRequest::read(stored_request.clone()).unwrap_or_default();
     let line = command_line(vm);
     let response = ContainerInspectResponse {
         id: Some(vm.id.to_string()),
@@ -169,35 +169,37 @@ pub fn inspect(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
         process_label: Some(String::new()),
         app_armor_profile: Some(String::new()),
         graph_driver: Some(DriverData { name: DRIVER.to_owned(), ..DriverData::default() }),
-        config: Some(config(vm, &request, around)),
-        network_settings: Some(nic::network_settings(vm, around)),
+        config: Some(config(vm, &request, context)),
+        network_settings: Some(nic::network_settings(vm, context)),
         ..ContainerInspectResponse::default()
     };
     let mut value = json!(response);
     show_default_network(&mut value["NetworkSettings"]);
     nic::complete(&mut value["NetworkSettings"]["Networks"], &request);
-    value["HostConfig"] = host_config::show(vm, &asked, around);
-    value["Berth"] = placement(vm, around);
-    let mut mounts = memory(vm, &request);
-    mounts.extend(volumes(vm, around));
+    value["HostConfig"] = host_config::show(vm, &stored_request, context);
+    value["Berth"] = placement(vm, context);
+    let mut mounts = tmpfs_mounts(vm, &request);
+    mounts.extend(volumes(vm, context));
     value["Mounts"] = Value::Array(mounts);
     let config = &mut value["Config"];
-    config["OnBuild"] = asked["OnBuild"].clone();
+    config["OnBuild"] = stored_request["OnBuild"].clone();
     for name in ["Cmd", "Entrypoint", "Volumes"] {
         if config.get(name).is_none() {
             config[name] = Value::Null;
         }
     }
     // The following fields are omitted when empty.
-    if let Some(check) = health_check(&request, around) {
+    if let Some(check) = health_check(&request, context) {
         config["Healthcheck"] = json!(check);
     }
     if let Some(shell) = request.shell.as_ref().filter(|shell| !shell.is_empty()) {
         config["Shell"] = json!(shell);
     }
     for name in ["ArgsEscaped", "MacAddress", "NetworkDisabled"] {
-        if asked[name] == true || asked[name].as_str().is_some_and(|text| !text.is_empty()) {
-            config[name] = asked[name].clone();
+        if stored_request[name] == true
+            || stored_request[name].as_str().is_some_and(|text| !text.is_empty())
+        {
+            config[name] = stored_request[name].clone();
         }
     }
     value["Created"] = json!(time::show(vm.meta.created_at));
@@ -208,7 +210,7 @@ pub fn inspect(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
 /// Copies the default network's settings to the top level of `NetworkSettings`, where scripts look
 /// for them.
 fn show_default_network(settings: &mut Value) {
-    for (member, nothing) in [
+    for (member, default) in [
         ("EndpointID", json!("")),
         ("Gateway", json!("")),
         ("GlobalIPv6Address", json!("")),
@@ -218,8 +220,8 @@ fn show_default_network(settings: &mut Value) {
         ("IPv6Gateway", json!("")),
         ("MacAddress", json!("")),
     ] {
-        let shown = settings["Networks"][DEFAULT_NETWORK].get(member).cloned();
-        settings[member] = shown.filter(|shown| !shown.is_null()).unwrap_or(nothing);
+        let value = settings["Networks"][DEFAULT_NETWORK].get(member).cloned();
+        settings[member] = value.filter(|value| !value.is_null()).unwrap_or(default);
     }
 }
 
@@ -240,16 +242,16 @@ pub fn checked_request(vm: &ContainerVm) -> Value {
 /// Returns the effective health check: the client's settings override the image's.
 fn health_check(
     request: &CreateRequest,
-    around: &InspectContext<'_>,
+    context: &InspectContext<'_>,
 ) -> Option<HealthcheckRequest> {
-    let image = around.image.and_then(|image| health::of_image(&image.document).0);
+    let image = context.image.and_then(|image| health::of_image(&image.document).0);
     let merged = request.healthcheck.clone().unwrap_or_default().over(image);
     (merged != HealthcheckRequest::default()).then_some(merged)
 }
 
 /// Renders the tmpfs entries of `Mounts`. Docker Engine lists tmpfs mounts from `--mount`, but not
 /// from `--tmpfs`.
-fn memory(vm: &ContainerVm, request: &CreateRequest) -> Vec<Value> {
+fn tmpfs_mounts(vm: &ContainerVm, request: &CreateRequest) -> Vec<Value> {
     let by_flag = request.host_config.iter().flat_map(|host| host.tmpfs.iter().flatten());
     let by_flag: Vec<String> = by_flag.map(|(path, _)| mounts::clean(path)).collect();
     let all = vm.spec.confinement().tmpfs.iter();
@@ -270,14 +272,14 @@ fn bind(source: &str, path: &str, read_only: bool) -> Value {
 }
 
 /// Renders the volume and bind mount entries of `Mounts`.
-pub fn volumes(vm: &ContainerVm, around: &InspectContext<'_>) -> Vec<Value> {
-    let shown = vm.spec.mounts().filter_map(|mount| {
+pub fn volumes(vm: &ContainerVm, context: &InspectContext<'_>) -> Vec<Value> {
+    let entries = vm.spec.mounts().filter_map(|mount| {
         let mount = match mount {
             Mount::Volume(mount) => mount,
             Mount::Copy(copy) => return Some(bind(&copy.source, &copy.path, true)),
             Mount::Own(_) | Mount::Device(_) => return None,
         };
-        let (found, source) = around.volumes.iter().find(|(found, _)| found.id == mount.volume)?;
+        let (found, source) = context.volumes.iter().find(|(found, _)| found.id == mount.volume)?;
         if let Some(source) = mount.pushed_path().filter(|_| found.name == FILES_VOLUME) {
             return Some(bind(source, &mount.path, mount.read_only));
         }
@@ -287,14 +289,18 @@ pub fn volumes(vm: &ContainerVm, around: &InspectContext<'_>) -> Vec<Value> {
             "RW": !mount.read_only, "Propagation": "",
         }))
     });
-    shown.collect()
+    entries.collect()
 }
 
 /// Returns the paths for `Config.Volumes`: all paths that the client or the image declares,
 /// whatever is mounted there, and the mounts on the container's delta disk.
-fn declared(vm: &ContainerVm, request: &CreateRequest, around: &InspectContext<'_>) -> Vec<String> {
+fn declared(
+    vm: &ContainerVm,
+    request: &CreateRequest,
+    context: &InspectContext<'_>,
+) -> Vec<String> {
     let by_client = request.volumes.iter().flat_map(|paths| paths.keys());
-    let by_image = around.image.iter().flat_map(|image| &image.config.volumes);
+    let by_image = context.image.iter().flat_map(|image| &image.config.volumes);
     let own = vm.spec.mounts().filter_map(|mount| match mount {
         Mount::Own(path) => Some(path),
         Mount::Volume(_) | Mount::Device(_) | Mount::Copy(_) => None,
@@ -360,7 +366,7 @@ fn state(vm: &ContainerVm) -> ContainerState {
 fn config(
     vm: &ContainerVm,
     request: &CreateRequest,
-    around: &InspectContext<'_>,
+    context: &InspectContext<'_>,
 ) -> ContainerConfig {
     let spec = &vm.spec;
     let some = |list: &[String]| (!list.is_empty()).then(|| list.to_vec());
@@ -378,7 +384,7 @@ fn config(
         env: Some(environment(vm, request)),
         cmd: some(&spec.command),
         image: Some(spec.image_reference.clone()),
-        volumes: some(&declared(vm, request, around)),
+        volumes: some(&declared(vm, request, context)),
         working_dir: Some(spec.working_directory.clone()),
         // An empty list overrides the image's entrypoint, and null does not.
         entrypoint: some(&spec.entrypoint).or(request
@@ -386,8 +392,8 @@ fn config(
             .clone()
             .map(|words| words.0)
             .filter(Vec::is_empty)),
-        labels: Some(labels(vm, around).into_iter().collect()),
-        stop_signal: stop_signal(vm, request, around),
+        labels: Some(labels(vm, context).into_iter().collect()),
+        stop_signal: stop_signal(vm, request, context),
         stop_timeout: request.stop_timeout.or_else(|| stop_timeout(vm)),
         ..ContainerConfig::default()
     }
@@ -398,13 +404,14 @@ fn config(
 fn stop_signal(
     vm: &ContainerVm,
     request: &CreateRequest,
-    around: &InspectContext<'_>,
+    context: &InspectContext<'_>,
 ) -> Option<String> {
     let own = vm.spec.stop_signal;
-    let image = around.image.and_then(|image| image.config.stop_signal.as_ref());
-    let said = [request.stop_signal.as_ref(), image].into_iter().flatten();
-    let said = said.filter(|text| !text.is_empty()).find(|text| signal::parse(text) == Ok(own));
-    said.cloned().or_else(|| (own != signal::SIGTERM).then(|| signal::show(own)))
+    let image = context.image.and_then(|image| image.config.stop_signal.as_ref());
+    let spellings = [request.stop_signal.as_ref(), image].into_iter().flatten();
+    let spellings =
+        spellings.filter(|text| !text.is_empty()).find(|text| signal::parse(text) == Ok(own));
+    spellings.cloned().or_else(|| (own != signal::SIGTERM).then(|| signal::show(own)))
 }
 
 /// Returns the stop timeout of a container VM that was not created through the Docker API. `None`
@@ -420,10 +427,10 @@ fn environment(vm: &ContainerVm, request: &CreateRequest) -> Vec<String> {
     fn name(entry: &str) -> &str {
         entry.split_once('=').map_or(entry, |(name, _)| name)
     }
-    let asked = request.env.as_deref().unwrap_or_default();
-    let names: BTreeSet<&str> = asked.iter().map(|entry| name(entry)).collect();
+    let requested = request.env.as_deref().unwrap_or_default();
+    let names: BTreeSet<&str> = requested.iter().map(|entry| name(entry)).collect();
     let others = vm.spec.environment.iter().filter(|entry| !names.contains(name(entry)));
-    asked.iter().chain(others).cloned().collect()
+    requested.iter().chain(others).cloned().collect()
 }
 
 #[cfg(test)]
@@ -435,7 +442,7 @@ pub mod tests {
     use berth_model::image::ImageConfig;
     use berth_model::{EndpointId, Epoch, Explanation, HostId, Meta, Resources, VolumeMount};
 
-    pub fn vm(state: VmState, wanted: ContainerOptions) -> ContainerVm {
+    pub fn vm(state: VmState, options: ContainerOptions) -> ContainerVm {
         let config = ImageConfig { command: vec!["sh".into()], ..ImageConfig::default() };
         ContainerVm {
             numa: berth_model::NumaNodes::NONE,
@@ -451,7 +458,7 @@ pub mod tests {
             relocated_from: None,
             id: ContainerId::from_bytes([7; 32]),
             name: "web".to_owned(),
-            spec: std::sync::Arc::new(merged(wanted, config).unwrap().spec),
+            spec: std::sync::Arc::new(merged(options, config).unwrap().spec),
             state,
             epoch: Epoch(1),
             datastore: None,
@@ -484,7 +491,7 @@ pub mod tests {
     }
 
     #[test]
-    fn each_state_has_docker_s_word_and_what_belongs_to_it() {
+    fn vm_states_map_to_docker_status_and_fields() {
         let show =
             |state| inspect(&vm(state, ContainerOptions::default()), &InspectContext::default());
         let waiting = show(VmState::Waiting { refused: Some(Explanation::default()), ended: None });
@@ -512,7 +519,7 @@ pub mod tests {
     }
 
     #[test]
-    fn one_whose_process_never_started_is_as_it_was_created() {
+    fn container_that_failed_to_start_shows_as_created() {
         let failed = VmState::Exited {
             exit: Exit { code: 127, oom_killed: false, error: "no such file".to_owned() },
             started_at: None,
@@ -527,7 +534,7 @@ pub mod tests {
     }
 
     #[test]
-    fn what_was_not_said_is_null_or_left_out_as_the_engine_does() {
+    fn unset_config_fields_are_null_or_omitted_like_docker() {
         let show = |body: Value| {
             let mut vm = vm(running(), ContainerOptions::default());
             let spec = std::sync::Arc::make_mut(&mut vm.spec);
@@ -543,13 +550,13 @@ pub mod tests {
             assert_eq!(bare.get(name), None, "{name}");
         }
         assert_eq!(bare["StopSignal"], "SIGKILL");
-        let said = show(json!({"StopSignal": "9", "StopTimeout": 10, "Shell": ["sh"]}));
-        assert_eq!((&said["StopSignal"], &said["StopTimeout"]), (&json!("9"), &json!(10)));
-        assert_eq!(said["Shell"], json!(["sh"]));
+        let explicit = show(json!({"StopSignal": "9", "StopTimeout": 10, "Shell": ["sh"]}));
+        assert_eq!((&explicit["StopSignal"], &explicit["StopTimeout"]), (&json!("9"), &json!(10)));
+        assert_eq!(explicit["Shell"], json!(["sh"]));
     }
 
     #[test]
-    fn a_volume_is_a_mount_and_what_is_declared_stays_so() {
+    fn inspect_shows_volume_mounts_and_declared_volumes() {
         let mount = VolumeMount {
             volume: volume("data").id,
             path: "/var/lib".to_owned(),
@@ -568,18 +575,18 @@ pub mod tests {
         std::sync::Arc::make_mut(&mut vm.spec).docker_request =
             json!({"Volumes": {"/var/lib/": {}}}).to_string();
         let volumes = [volume("data")];
-        let around = InspectContext {
+        let context = InspectContext {
             volumes: volumes.iter().map(|volume| (volume, "ssd:volumes/x".to_owned())).collect(),
             ..InspectContext::default()
         };
-        let shown = inspect(&vm, &around);
+        let inspected = inspect(&vm, &context);
         assert_eq!(
-            shown["Mounts"],
+            inspected["Mounts"],
             json!([{
                 "Type": "volume", "Name": "data", "Source": "ssd:volumes/x", "Destination": "/var/lib",
                 "Driver": "local", "Mode": "ro", "RW": false, "Propagation": "",
             }])
         );
-        assert_eq!(shown["Config"]["Volumes"], json!({"/own": {}, "/var/lib/": {}}));
+        assert_eq!(inspected["Config"]["Volumes"], json!({"/own": {}, "/var/lib/": {}}));
     }
 }

@@ -33,53 +33,55 @@ pub struct RemovalContext<'a> {
 /// `reference` is the normalized reference, or `None` if the client gave an ID.
 pub fn plan(
     image: &Image,
-    asked: &str,
+    requested_name: &str,
     reference: Option<&str>,
     force: bool,
-    around: &RemovalContext<'_>,
+    context: &RemovalContext<'_>,
 ) -> Result<Removal, Conflict> {
     let all = &image.references;
-    let mut taken: Vec<String> = Vec::new();
+    let mut untagged: Vec<String> = Vec::new();
     match reference {
         Some(reference) => {
             if !force
                 && is_single(all)
-                && let Some(user) = around.users.first()
+                && let Some(user) = context.users.first()
             {
                 return Err(Conflict(format!(
-                    "conflict: unable to remove repository reference {asked:?} (must force) - \
+                    "conflict: unable to remove repository reference {requested_name:?} (must force) - \
                      container {} is using its referenced image {}",
                     user.id.short(),
                     image.id.short()
                 )));
             }
-            taken.push(reference.to_owned());
+            untagged.push(reference.to_owned());
             // Removing a repository's last tag also removes its digest references.
             let name = name_of(reference);
             let left = all.iter().filter(|other| *other != reference && name_of(other) == name);
             if !reference.contains('@') && left.clone().all(|other| other.contains('@')) {
-                taken.extend(left.cloned());
+                untagged.extend(left.cloned());
             }
-            if taken.len() < all.len() {
-                return Ok(untag(taken));
+            if untagged.len() < all.len() {
+                return Ok(untag(untagged));
             }
             // No references remain, so delete the image too, unless a container uses it.
-            if conflict(image, 0, force, around).is_err() {
-                return Ok(untag(taken));
+            if conflict(image, 0, force, context).is_err() {
+                return Ok(untag(untagged));
             }
         }
         None => {
             let left = if is_single(all) { 0 } else { all.len() };
-            conflict(image, left, force, around)?;
-            taken.extend(all.iter().cloned());
+            conflict(image, left, force, context)?;
+            untagged.extend(all.iter().cloned());
         }
     }
-    let mut removal = untag(taken);
+    let mut removal = untag(untagged);
     removal.whole = true;
     removal.answer.push(json!({"Deleted": format!("sha256:{}", image.id)}));
-    let own = |layer: &berth_model::image::ImageLayer| !around.shared.contains(&layer.id);
+    let is_unshared = |layer: &berth_model::image::ImageLayer| !context.shared.contains(&layer.id);
     let chains = chain_ids(image.layers.iter().map(|layer| layer.id));
-    for (layer, chain) in image.layers.iter().zip(chains).rev().filter(|(layer, _)| own(layer)) {
+    for (layer, chain) in
+        image.layers.iter().zip(chains).rev().filter(|(layer, _)| is_unshared(layer))
+    {
         removal.answer.push(json!({"Deleted": format!("sha256:{}", hex(&chain))}));
         removal.freed += layer.size.0;
     }
@@ -97,26 +99,26 @@ fn conflict(
     image: &Image,
     references: usize,
     force: bool,
-    around: &RemovalContext<'_>,
+    context: &RemovalContext<'_>,
 ) -> Result<(), Conflict> {
-    let told = |must: &str, why: String| {
+    let refuse = |must: &str, why: String| {
         Err(Conflict(format!("conflict: unable to delete {} ({must}) - {why}", image.id.short())))
     };
-    let runs =
+    let is_running =
         |vm: &&&ContainerVm| matches!(vm.state, VmState::Running { .. } | VmState::Starting { .. });
-    if let Some(user) = around.users.iter().find(runs) {
+    if let Some(user) = context.users.iter().find(is_running) {
         let why = format!("image is being used by running container {}", user.id.short());
-        return told("cannot be forced", why);
+        return refuse("cannot be forced", why);
     }
     if force {
         return Ok(());
     }
     if references > 0 {
-        return told("must be forced", "image is referenced in multiple repositories".to_owned());
+        return refuse("must be forced", "image is referenced in multiple repositories".to_owned());
     }
-    if let Some(user) = around.users.first() {
+    if let Some(user) = context.users.first() {
         let why = format!("image is being used by stopped container {}", user.id.short());
-        return told("must be forced", why);
+        return refuse("must be forced", why);
     }
     Ok(())
 }
@@ -165,7 +167,7 @@ mod tests {
     use berth_model::Bytes;
     use berth_model::image::{ImageConfig, ImageLayer};
 
-    fn called(references: &[&str]) -> Image {
+    fn image_with_references(references: &[&str]) -> Image {
         let mut image = image(ImageConfig::default());
         image.references = references.iter().map(|reference| (*reference).to_owned()).collect();
         let layer =
@@ -176,13 +178,13 @@ mod tests {
 
     /// Plans a removal and returns the untagged references followed by a `D` per deletion, or the
     /// conflict message.
-    fn check(image: &Image, asked: &str, force: bool, users: &[VmState]) -> String {
-        let reference = (!asked.starts_with("0101")).then_some(asked);
+    fn check(image: &Image, requested_name: &str, force: bool, users: &[VmState]) -> String {
+        let reference = (!requested_name.starts_with("0101")).then_some(requested_name);
         let vms: Vec<_> =
             users.iter().map(|state| vm(state.clone(), ContainerOptions::default())).collect();
         let shared = BTreeSet::from([LayerId::from_bytes([1; 32])]);
-        let around = RemovalContext { users: vms.iter().collect(), shared };
-        match plan(image, asked, reference, force, &around) {
+        let context = RemovalContext { users: vms.iter().collect(), shared };
+        match plan(image, requested_name, reference, force, &context) {
             Err(conflict) => conflict.to_string(),
             Ok(removal) => {
                 let word = |line: &Value| line["Untagged"].as_str().unwrap_or("D").to_owned();
@@ -192,34 +194,39 @@ mod tests {
     }
 
     #[test]
-    fn the_last_name_takes_the_image_and_its_own_layers_with_it() {
+    fn removing_last_reference_deletes_image_and_unshared_layers() {
         let digest = format!("a@sha256:{}", "0".repeat(64));
         assert_eq!(
-            check(&called(&["a:1", &digest]), "a:1", false, &[]),
+            check(&image_with_references(&["a:1", &digest]), "a:1", false, &[]),
             format!("a:1 {digest} D D")
         );
-        assert_eq!(check(&called(&["a:1", "a:2"]), "a:1", false, &[]), "a:1");
-        assert_eq!(check(&called(&["a:1", "b:1"]), "0101", true, &[]), "a:1 b:1 D D");
-        assert_eq!(check(&called(&[]), "0101", false, &[]), "D D");
+        assert_eq!(check(&image_with_references(&["a:1", "a:2"]), "a:1", false, &[]), "a:1");
+        assert_eq!(
+            check(&image_with_references(&["a:1", "b:1"]), "0101", true, &[]),
+            "a:1 b:1 D D"
+        );
+        assert_eq!(check(&image_with_references(&[]), "0101", false, &[]), "D D");
     }
 
     #[test]
-    fn what_is_used_stays_and_says_by_whom() {
-        let one = called(&["a:1"]);
-        let said = check(&one, "a:1", false, &[exited(0)]);
-        assert!(said.starts_with("conflict: unable to remove repository reference \"a:1\" (must"));
-        let said = check(&one, "0101", false, &[exited(0)]);
-        assert!(said.contains("(must be forced) - image is being used by stopped container"));
-        let said = check(&one, "0101", true, &[running()]);
-        assert!(said.contains("(cannot be forced) - image is being used by running container"));
+    fn used_or_multiply_tagged_image_reports_conflict() {
+        let one = image_with_references(&["a:1"]);
+        let message = check(&one, "a:1", false, &[exited(0)]);
+        assert!(
+            message.starts_with("conflict: unable to remove repository reference \"a:1\" (must")
+        );
+        let message = check(&one, "0101", false, &[exited(0)]);
+        assert!(message.contains("(must be forced) - image is being used by stopped container"));
+        let message = check(&one, "0101", true, &[running()]);
+        assert!(message.contains("(cannot be forced) - image is being used by running container"));
         assert_eq!(check(&one, "a:1", true, &[running()]), "a:1");
         assert_eq!(check(&one, "a:1", true, &[exited(0)]), "a:1 D D");
-        let said = check(&called(&["a:1", "b:1"]), "0101", false, &[]);
-        assert!(said.contains("image is referenced in multiple repositories"));
+        let message = check(&image_with_references(&["a:1", "b:1"]), "0101", false, &[]);
+        assert!(message.contains("image is referenced in multiple repositories"));
     }
 
     #[test]
-    fn a_chain_of_one_layer_is_that_layer() {
+    fn first_chain_id_equals_layer_id() {
         let chain = chain_ids([[1; 32], [2; 32]].map(LayerId::from_bytes).into_iter());
         assert_eq!(chain[0], [1; 32]);
         assert_ne!(chain[1], [2; 32]);

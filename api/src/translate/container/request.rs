@@ -150,9 +150,9 @@ impl CreateRequest {
 
     /// Converts the request to berth's container options. Excludes volumes, which `mounts` parses,
     /// and the image's settings, which are merged later.
-    pub fn wanted(&self) -> Result<ContainerOptions, Invalid> {
-        let nothing = HostConfig::default();
-        let host = self.host_config.as_ref().unwrap_or(&nothing);
+    pub fn options(&self) -> Result<ContainerOptions, Invalid> {
+        let default_host = HostConfig::default();
+        let host = self.host_config.as_ref().unwrap_or(&default_host);
         let memory = host.memory()?;
         let cpu_shares = host.cpu_shares()?;
         Ok(ContainerOptions {
@@ -275,9 +275,10 @@ impl HostConfig {
     /// Returns a warning if the requested CPU shares differ from `counted`, the value after
     /// rounding.
     pub fn shares_warning(&self, counted: u64) -> Option<String> {
-        let asked = self.cpu_shares.filter(|asked| u64::try_from(*asked) != Ok(counted))?;
+        let requested =
+            self.cpu_shares.filter(|requested| u64::try_from(*requested) != Ok(counted))?;
         Some(format!(
-            "CpuShares {asked} is rounded to {counted}: shares are stored in hundredths \
+            "CpuShares {requested} is rounded to {counted}: shares are stored in hundredths \
              of 1024"
         ))
     }
@@ -291,20 +292,20 @@ impl HostConfig {
 
     /// Whether the request asks for swap in addition to `memory`. Container VMs have no swap.
     pub fn asks_for_swap(&self, memory: Option<Bytes>) -> Result<bool, Invalid> {
-        let both = match self.memory_swap.unwrap_or(0) {
+        let memory_and_swap = match self.memory_swap.unwrap_or(0) {
             0 => return Ok(false),
             // -1 requests unlimited swap.
             -1 => return Ok(true),
-            both => bytes("MemorySwap", both)?,
+            memory_and_swap => bytes("MemorySwap", memory_and_swap)?,
         };
         match memory {
             None => Err(Invalid::bad(
                 "You should always set the Memory limit when using Memoryswap limit, see usage",
             )),
-            Some(memory) if both < memory => Err(Invalid::bad(
+            Some(memory) if memory_and_swap < memory => Err(Invalid::bad(
                 "Minimum memoryswap limit should be larger than memory limit, see usage",
             )),
-            Some(memory) => Ok(both > memory),
+            Some(memory) => Ok(memory_and_swap > memory),
         }
     }
 
@@ -360,15 +361,15 @@ impl HostConfig {
 
 /// Converts Docker's CPU shares to berth's scale, where Docker's 1,024 equals 100. Only the ratios
 /// matter.
-pub fn our_shares(docker_s: u64) -> Option<u64> {
-    docker_s.checked_mul(100).map(|shares| shares.div_ceil(1024))
+pub fn our_shares(docker_shares: u64) -> Option<u64> {
+    docker_shares.checked_mul(100).map(|shares| shares.div_ceil(1024))
 }
 
 /// Converts `numerator / denominator` CPUs to thousandths. Fails unless the result is an integer.
-fn exact_milli(part: u64, whole: u64, option: &str) -> Result<MilliCpus, Invalid> {
-    let scaled = part.saturating_mul(1000);
-    if scaled.is_multiple_of(whole) && scaled < u64::MAX {
-        Ok(MilliCpus(scaled / whole))
+fn exact_milli(numerator: u64, denominator: u64, option: &str) -> Result<MilliCpus, Invalid> {
+    let scaled = numerator.saturating_mul(1000);
+    if scaled.is_multiple_of(denominator) && scaled < u64::MAX {
+        Ok(MilliCpus(scaled / denominator))
     } else {
         Err(Invalid::bad(format!("{option} must be a whole number of thousandths of a CPU")))
     }
@@ -382,8 +383,8 @@ fn bytes(name: &str, value: i64) -> Result<Bytes, Invalid> {
 
 /// Parses a positive size such as `10G`, `512m` or `1048576`.
 pub fn size(text: &str) -> Result<Bytes, Invalid> {
-    let wrong = || Invalid::bad(format!("invalid size: {text:?}; write it as 10G or 512M"));
-    notation::size(text, Bytes(1)).filter(|size| size.0 > 0).ok_or_else(wrong)
+    let invalid = || Invalid::bad(format!("invalid size: {text:?}; write it as 10G or 512M"));
+    notation::size(text, Bytes(1)).filter(|size| size.0 > 0).ok_or_else(invalid)
 }
 
 /// Parses an `--add-host` entry of the form `name:address`.
@@ -404,29 +405,37 @@ fn extra_host(line: &str) -> Result<(String, String), Invalid> {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl CreateRequest {
+    pub fn wanted(&self) -> Result<ContainerOptions, Invalid> {
+        self.options()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
 
-    fn wanted(body: Value) -> Result<ContainerOptions, Invalid> {
-        CreateRequest::read(body)?.wanted()
+    fn options(body: Value) -> Result<ContainerOptions, Invalid> {
+        CreateRequest::read(body)?.options()
     }
 
     fn host(member: &str, value: Value) -> Result<ContainerOptions, Invalid> {
-        wanted(json!({"HostConfig": {member: value}}))
+        options(json!({"HostConfig": {member: value}}))
     }
 
     #[test]
-    fn a_command_may_be_a_list_or_one_word() {
-        assert_eq!(wanted(json!({"Cmd": "a b"})).unwrap().command, ["a b"]);
-        assert_eq!(wanted(json!({"Cmd": ["a", "b"]})).unwrap().command, ["a", "b"]);
-        assert_eq!(wanted(json!({"Cmd": null})).unwrap().command, [""; 0]);
-        assert_eq!(wanted(json!({"Entrypoint": []})).unwrap().entrypoint, Some(vec![]));
+    fn command_may_be_list_or_string() {
+        assert_eq!(options(json!({"Cmd": "a b"})).unwrap().command, ["a b"]);
+        assert_eq!(options(json!({"Cmd": ["a", "b"]})).unwrap().command, ["a", "b"]);
+        assert_eq!(options(json!({"Cmd": null})).unwrap().command, [""; 0]);
+        assert_eq!(options(json!({"Entrypoint": []})).unwrap().entrypoint, Some(vec![]));
     }
 
     #[test]
-    fn cpus_are_exact_or_refused() {
+    fn cpu_limit_must_be_whole_millicpus() {
         let cpu = |member, value: i64| host(member, json!(value)).map(|w| w.cpu);
         assert_eq!(cpu("NanoCpus", 1_500_000_000).unwrap(), Some(MilliCpus(1500)));
         assert_eq!(cpu("NanoCpus", 0).unwrap(), None);
@@ -435,11 +444,11 @@ mod tests {
         assert_eq!(cpu("CpuQuota", 50_000).unwrap(), Some(MilliCpus(500)));
         assert_eq!(cpu("CpuQuota", -1).unwrap(), None);
         let both = json!({"HostConfig": {"NanoCpus": 1_000_000_000, "CpuQuota": 50_000}});
-        assert!(wanted(both).unwrap_err().to_string().starts_with("Conflicting options"));
+        assert!(options(both).unwrap_err().to_string().starts_with("Conflicting options"));
     }
 
     #[test]
-    fn shares_that_count_as_others_are_warned_of() {
+    fn rounded_cpu_shares_produce_warning() {
         let check = |shares: i64| host("CpuShares", json!(shares)).unwrap().shares_warning;
         let warning = "CpuShares 2 is rounded to 10: shares are stored in hundredths of 1024";
         assert_eq!(check(2).as_deref(), Some(warning));
@@ -450,10 +459,10 @@ mod tests {
     }
 
     #[test]
-    fn swap_is_known_to_be_asked_for_and_makes_sense_or_is_refused() {
+    fn swap_request_is_detected_and_validated() {
         let both = |memory: i64, swap: i64| {
             let host = json!({"Memory": memory << 20, "MemorySwap": swap});
-            wanted(json!({"HostConfig": host})).map(|wanted| wanted.swap)
+            options(json!({"HostConfig": host})).map(|options| options.swap)
         };
         assert_eq!(both(64, 64 << 20), Ok(false));
         assert_eq!(both(64, 0), Ok(false));
@@ -465,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_hosts_are_read_strictly() {
+    fn sizes_and_extra_hosts_are_validated() {
         let disk = |text: &str| host("StorageOpt", json!({"size": text})).map(|w| w.disk);
         assert_eq!(disk("10G").unwrap(), Some(DiskSize(Bytes::gib(10))));
         assert!(disk("ten").is_err() && disk("10X").is_err() && disk("99999999999T").is_err());
@@ -481,12 +490,12 @@ mod tests {
     }
 
     #[test]
-    fn no_network_is_none_by_either_word() {
+    fn network_mode_none_and_network_disabled_are_equivalent() {
         assert_eq!(host("NetworkMode", json!("none")).unwrap().network, Some(NetworkMode::None));
-        let disabled = wanted(json!({"NetworkDisabled": true})).unwrap();
+        let disabled = options(json!({"NetworkDisabled": true})).unwrap();
         assert_eq!(disabled.network, Some(NetworkMode::None));
         let conflict = json!({"HostConfig": {"NetworkMode": "none"},
             "NetworkingConfig": {"EndpointsConfig": {"bridge": {}}}});
-        assert!(wanted(conflict).is_err());
+        assert!(options(conflict).is_err());
     }
 }

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_spelling_of_a_signal_is_the_same_signal() {
+    fn signal_names_and_numbers_parse_in_any_spelling() {
         for text in ["TERM", "SIGTERM", "sigterm", "Term", "15"] {
             assert_eq!(parse(text), Ok(SIGTERM), "{text}");
         }
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_signal_is_refused_by_name() {
+    fn invalid_signal_error_quotes_input() {
         for text in ["", "0", "65", "-1", "SIGFROB", "RTMIN+31", "RTMAX-31", "SIG", "9.0"] {
             let refused = parse(text).unwrap_err();
             assert_eq!(refused.to_string(), format!("invalid signal: {text}"));
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_is_read_back() {
+    fn formatted_signal_parses_back() {
         for signal in (1..=31).chain(34..=64) {
             assert_eq!(parse(&show(signal)), Ok(signal));
         }

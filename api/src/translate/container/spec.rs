@@ -95,7 +95,7 @@ const SHM_SIZE: Bytes = Bytes::mib(64);
 /// stored for inspect.
 pub fn merge(
     id: ContainerId,
-    wanted: ContainerOptions,
+    options: ContainerOptions,
     image: &Image,
     reference: &str,
     defaults: &EndpointDefaults,
@@ -103,26 +103,26 @@ pub fn merge(
     body: String,
 ) -> Result<Merged, Invalid> {
     let config = &image.config;
-    let (entrypoint, command) = command_line(&wanted, config);
+    let (entrypoint, command) = command_line(&options, config);
     if entrypoint.is_empty() && command.is_empty() {
         return Err(Invalid::bad("no command specified"));
     }
-    let working_directory = first_of(&wanted.working_directory, &config.working_directory);
+    let working_directory = first_of(&options.working_directory, &config.working_directory);
     if !working_directory.is_empty() && !working_directory.starts_with('/') {
         return Err(Invalid::bad(format!(
             "the working directory '{working_directory}' is invalid, it needs to be an absolute path"
         )));
     }
-    check_texts(&wanted)?;
-    check_sizes(&wanted)?;
-    let volumes = volumes(&wanted, config);
-    let stop_signal = match (wanted.stop_signal, config.stop_signal.as_deref()) {
+    check_texts(&options)?;
+    check_sizes(&options)?;
+    let volumes = volumes(&options, config);
+    let stop_signal = match (options.stop_signal, config.stop_signal.as_deref()) {
         (Some(signal), _) => signal,
         (None, Some(text)) if !text.is_empty() => signal::parse(text)?,
         (None, Some(_) | None) => signal::SIGTERM,
     };
     let mut labels = config.labels.clone();
-    labels.extend(wanted.labels);
+    labels.extend(options.labels);
     if let Some(value) = labels.get(BOOT_LABEL).filter(|value| *value != COLD_BOOT) {
         return Err(Invalid::bad(format!(
             "unknown label value {BOOT_LABEL}={value}; use {COLD_BOOT} to boot the VM from \
@@ -130,12 +130,12 @@ pub fn merge(
         )));
     }
     let (health, shell) = health::of_image(&image.document);
-    let shell = [wanted.shell, shell.unwrap_or_default(), default_shell()];
+    let shell = [options.shell, shell.unwrap_or_default(), default_shell()];
     let shell = shell.into_iter().find(|words| !words.is_empty()).unwrap_or_default();
-    let health = wanted.health.over(health);
+    let health = options.health.over(health);
     let mut warnings = warnings(&volumes);
-    warnings.extend(wanted.swap.then(|| NO_SWAP.to_owned()));
-    warnings.extend(wanted.shares_warning);
+    warnings.extend(options.swap.then(|| NO_SWAP.to_owned()));
+    warnings.extend(options.shares_warning);
     warnings.extend(label_warnings(&labels));
     warnings.extend(health.unknown_kind().map(|kind| {
         format!(
@@ -143,50 +143,50 @@ pub fn merge(
         )
     }));
     let health = health.check(&shell)?.map(Box::new);
-    let hostname = if wanted.hostname.is_empty() { id.short() } else { wanted.hostname };
+    let hostname = if options.hostname.is_empty() { id.short() } else { options.hostname };
     // With a cpuset but no CPU limit, allocate enough vCPUs to include the highest CPU in the set.
-    let named = confinement::highest_cpu(&wanted.confinement.cpus)?.map_or(0, |cpu| cpu + 1);
+    let cpuset_size = confinement::highest_cpu(&options.confinement.cpus)?.map_or(0, |cpu| cpu + 1);
     let demand = Demand {
-        cpu: wanted.cpu.unwrap_or_else(|| defaults.cpu.max(MilliCpus::whole(named))),
-        memory: wanted.memory.unwrap_or(defaults.memory),
-        memory_reservation: wanted.memory_reservation.unwrap_or_default(),
-        shares: Shares { cpu: wanted.cpu_shares, memory: None },
-        disk: wanted.disk.map_or(defaults.disk, |size| size.0),
+        cpu: options.cpu.unwrap_or_else(|| defaults.cpu.max(MilliCpus::whole(cpuset_size))),
+        memory: options.memory.unwrap_or(defaults.memory),
+        memory_reservation: options.memory_reservation.unwrap_or_default(),
+        shares: Shares { cpu: options.cpu_shares, memory: None },
+        disk: options.disk.map_or(defaults.disk, |size| size.0),
         cluster: within.cluster,
         host: within.host,
         datastore: within.datastore,
         ..Demand::default()
     };
-    check_demand(&demand, &wanted.confinement.cpus)?;
+    check_demand(&demand, &options.confinement.cpus)?;
     let spec = ContainerSpec {
         image: image.id,
         image_reference: reference.to_owned(),
         entrypoint,
         command,
-        environment: environment(&config.environment, &wanted.environment),
+        environment: environment(&config.environment, &options.environment),
         working_directory,
-        user: first_of(&wanted.user, &config.user),
+        user: first_of(&options.user, &config.user),
         hostname,
-        domain_name: wanted.domain_name,
-        tty: wanted.tty,
-        open_stdin: wanted.open_stdin,
-        stdin_once: wanted.stdin_once,
+        domain_name: options.domain_name,
+        tty: options.tty,
+        open_stdin: options.open_stdin,
+        stdin_once: options.stdin_once,
         stop_signal,
-        stop_timeout_seconds: Some(wanted.stop_timeout.unwrap_or(STOP_TIMEOUT_SECONDS)),
+        stop_timeout_seconds: Some(options.stop_timeout.unwrap_or(STOP_TIMEOUT_SECONDS)),
         demand,
-        network: wanted.network.unwrap_or(NetworkMode::Egress),
-        auto_remove: wanted.auto_remove,
+        network: options.network.unwrap_or(NetworkMode::Egress),
+        auto_remove: options.auto_remove,
         volumes,
-        exposed_ports: union(&config.exposed_ports, &wanted.exposed_ports),
-        extra_hosts: wanted.extra_hosts,
-        dns: wanted.dns,
-        dns_search: wanted.dns_search,
-        shm_size: wanted.shm_size.unwrap_or(SHM_SIZE),
+        exposed_ports: union(&config.exposed_ports, &options.exposed_ports),
+        extra_hosts: options.extra_hosts,
+        dns: options.dns,
+        dns_search: options.dns_search,
+        shm_size: options.shm_size.unwrap_or(SHM_SIZE),
         labels,
-        confinement: wanted.confinement.boxed(),
-        restart: wanted.restart,
+        confinement: options.confinement.boxed(),
+        restart: options.restart,
         health,
-        log: log::read(&wanted.log, id)?,
+        log: log::read(&options.log, id)?,
         docker_request: body,
     };
     Ok(Merged { spec, warnings })
@@ -198,11 +198,11 @@ pub const MEMORY_MIN: Bytes = Bytes::mib(6);
 const DISK_MIN: Bytes = Bytes::mib(16);
 
 /// Rejects memory and disk sizes that could be placed but are too small to run.
-fn check_sizes(wanted: &ContainerOptions) -> Result<(), Invalid> {
-    if wanted.memory.is_some_and(|memory| memory < MEMORY_MIN) {
+fn check_sizes(options: &ContainerOptions) -> Result<(), Invalid> {
+    if options.memory.is_some_and(|memory| memory < MEMORY_MIN) {
         return Err(Invalid::bad("Minimum memory limit allowed is 6MB"));
     }
-    if wanted.disk.is_some_and(|size| size.0 < DISK_MIN) {
+    if options.disk.is_some_and(|size| size.0 < DISK_MIN) {
         return Err(Invalid::bad("the disk of a container VM must be at least 16 MiB"));
     }
     Ok(())
@@ -233,14 +233,15 @@ pub fn check_demand(demand: &Demand, cpus: &str) -> Result<(), Invalid> {
 
 /// Returns the entrypoint and the command. A client entrypoint replaces the image's entrypoint and
 /// discards the image's command. A single empty string clears the entrypoint.
-fn command_line(wanted: &ContainerOptions, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
-    let given = wanted.entrypoint.as_deref();
-    let command = if given.is_none_or(<[String]>::is_empty) && wanted.command.is_empty() {
-        image.command.clone()
-    } else {
-        wanted.command.clone()
-    };
-    let entrypoint = match given {
+fn command_line(options: &ContainerOptions, image: &ImageConfig) -> (Vec<String>, Vec<String>) {
+    let client_entrypoint = options.entrypoint.as_deref();
+    let command =
+        if client_entrypoint.is_none_or(<[String]>::is_empty) && options.command.is_empty() {
+            image.command.clone()
+        } else {
+            options.command.clone()
+        };
+    let entrypoint = match client_entrypoint {
         None => image.entrypoint.clone(),
         Some([word]) if word.is_empty() => Vec::new(),
         Some(words) => words.to_vec(),
@@ -254,11 +255,11 @@ pub(in crate::translate) fn environment(image: &[String], client: &[String]) -> 
     let name = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
     let mut merged: Vec<String> = image.to_vec();
     for entry in client {
-        let place = merged.iter().position(|held| name(held) == name(entry));
-        match (place, entry.contains('=')) {
-            (Some(place), true) => merged[place].clone_from(entry),
-            (Some(place), false) => {
-                merged.remove(place);
+        let index = merged.iter().position(|existing| name(existing) == name(entry));
+        match (index, entry.contains('=')) {
+            (Some(index), true) => merged[index].clone_from(entry),
+            (Some(index), false) => {
+                merged.remove(index);
             }
             (None, true) => merged.push(entry.clone()),
             (None, false) => {}
@@ -269,21 +270,21 @@ pub(in crate::translate) fn environment(image: &[String], client: &[String]) -> 
 
 /// Validates the strings in the options. Rejects NUL bytes, at which the guest kernel would
 /// silently truncate a string.
-fn check_texts(wanted: &ContainerOptions) -> Result<(), Invalid> {
+fn check_texts(options: &ContainerOptions) -> Result<(), Invalid> {
     let words =
-        wanted.entrypoint.iter().flatten().chain(&wanted.command).chain(&wanted.environment);
-    for text in words.chain([&wanted.user, &wanted.working_directory]) {
+        options.entrypoint.iter().flatten().chain(&options.command).chain(&options.environment);
+    for text in words.chain([&options.user, &options.working_directory]) {
         if text.contains('\0') {
             return Err(Invalid::bad(format!("{text:?} contains a zero byte")));
         }
     }
-    for entry in &wanted.environment {
+    for entry in &options.environment {
         if entry.is_empty() || entry.starts_with('=') {
             return Err(Invalid::bad(format!("invalid environment variable: {entry}")));
         }
     }
-    check_host_name(&wanted.hostname)?;
-    for text in wanted.dns.iter() {
+    check_host_name(&options.hostname)?;
+    for text in options.dns.iter() {
         if text.parse::<std::net::IpAddr>().is_err() {
             return Err(Invalid::bad(format!("{text} is not an ip address")));
         }
@@ -300,13 +301,13 @@ fn check_host_name(name: &str) -> Result<(), Invalid> {
 
 /// Returns the client's mounts, plus the image's volumes at unused paths. An image volume always
 /// becomes a directory on the delta disk, even if its text looks like an encoded mount.
-fn volumes(wanted: &ContainerOptions, image: &ImageConfig) -> Vec<String> {
-    let mounted = wanted.volumes.iter().map(|text| Mount::read(text).path().to_owned());
-    let memory = wanted.confinement.tmpfs.iter().map(|mount| mounts::clean(&mount.path));
-    let taken: BTreeSet<String> = mounted.chain(memory).collect();
+fn volumes(options: &ContainerOptions, image: &ImageConfig) -> Vec<String> {
+    let mounted = options.volumes.iter().map(|text| Mount::read(text).path().to_owned());
+    let tmpfs = options.confinement.tmpfs.iter().map(|mount| mounts::clean(&mount.path));
+    let taken: BTreeSet<String> = mounted.chain(tmpfs).collect();
     let of_image = image.volumes.iter().map(|path| mounts::clean(path));
     let of_image = of_image.filter(|path| path != "/" && !taken.contains(path));
-    wanted.volumes.iter().cloned().chain(of_image).collect::<BTreeSet<_>>().into_iter().collect()
+    options.volumes.iter().cloned().chain(of_image).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 fn warnings(volumes: &[String]) -> Vec<String> {
@@ -323,8 +324,8 @@ fn warnings(volumes: &[String]) -> Vec<String> {
     .collect()
 }
 
-fn first_of(wanted: &str, image: &str) -> String {
-    if wanted.is_empty() { image.to_owned() } else { wanted.to_owned() }
+fn first_of(client: &str, image: &str) -> String {
+    if client.is_empty() { image.to_owned() } else { client.to_owned() }
 }
 
 fn union(one: &[String], other: &[String]) -> Vec<String> {

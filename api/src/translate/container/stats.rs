@@ -49,26 +49,26 @@ const MEMORY: [&str; 31] = [
 
 /// Renders one stats response. `before` is the previous sample, if any.
 pub fn show(vm: &ContainerVm, before: Option<&Sample>, now: &Sample) -> Value {
-    let mut shown = nothing(vm);
-    shown["read"] = json!(time::show_ns(now.time_ns));
+    let mut rendered = empty_stats(vm);
+    rendered["read"] = json!(time::show_ns(now.time_ns));
     if let Some(before) = before {
-        shown["preread"] = json!(time::show_ns(before.time_ns));
-        shown["precpu_stats"] = cpu(before);
+        rendered["preread"] = json!(time::show_ns(before.time_ns));
+        rendered["precpu_stats"] = cpu(before);
     }
-    shown["pids_stats"] = json!({"current": now.processes});
+    rendered["pids_stats"] = json!({"current": now.processes});
     if let Some(limit) = vm.spec.confinement().pids_limit {
-        shown["pids_stats"]["limit"] = json!(limit);
+        rendered["pids_stats"]["limit"] = json!(limit);
     }
-    shown["cpu_stats"] = cpu(now);
+    rendered["cpu_stats"] = cpu(now);
     let mut memory: BTreeMap<&str, u64> = MEMORY.into_iter().map(|name| (name, 0)).collect();
     memory.insert("inactive_file", now.memory_inactive_files.0);
-    shown["memory_stats"] =
+    rendered["memory_stats"] =
         json!({"usage": now.memory.0, "limit": now.memory_limit.0, "stats": memory});
     let disk = |op: &str, bytes: u64| json!({"major": 0, "minor": 0, "op": op, "value": bytes});
-    shown["blkio_stats"]["io_service_bytes_recursive"] =
+    rendered["blkio_stats"]["io_service_bytes_recursive"] =
         json!([disk("read", now.disk_read.0), disk("write", now.disk_written.0)]);
     if vm.spec.network != NetworkMode::None {
-        shown["networks"] = json!({"eth0": {
+        rendered["networks"] = json!({"eth0": {
             "rx_bytes": now.received.0,
             "rx_packets": now.received_packets,
             "rx_errors": 0,
@@ -79,11 +79,11 @@ pub fn show(vm: &ContainerVm, before: Option<&Sample>, now: &Sample) -> Value {
             "tx_dropped": 0,
         }});
     }
-    shown
+    rendered
 }
 
 /// Renders the stats response for a container that is not running.
-pub fn nothing(vm: &ContainerVm) -> Value {
+pub fn empty_stats(vm: &ContainerVm) -> Value {
     json!({
         "name": format!("/{}", vm.name),
         "id": vm.id.to_string(),
@@ -116,16 +116,20 @@ fn no_cpu() -> Value {
 }
 
 fn cpu(sample: &Sample) -> Value {
-    let mut shown = no_cpu();
-    shown["cpu_usage"] = json!({
+    let mut rendered = no_cpu();
+    rendered["cpu_usage"] = json!({
         "total_usage": sample.cpu_ns,
         "usage_in_usermode": sample.cpu_user_ns,
         "usage_in_kernelmode": sample.cpu_ns.saturating_sub(sample.cpu_user_ns),
     });
-    shown["system_cpu_usage"] = json!(sample.machine_cpu_ns);
-    shown["online_cpus"] = json!(sample.cpus);
-    shown
+    rendered["system_cpu_usage"] = json!(sample.machine_cpu_ns);
+    rendered["online_cpus"] = json!(sample.cpus);
+    rendered
 }
+
+// Released names.
+#[doc(hidden)]
+pub use self::empty_stats as nothing;
 
 #[cfg(test)]
 mod tests {
@@ -134,12 +138,13 @@ mod tests {
     use crate::translate::container::tests::{running, vm};
 
     #[test]
-    fn the_client_can_work_out_its_percentages() {
+    fn client_cpu_percentage_formula_gives_expected_result() {
         let before = Sample { cpu_ns: 1000, machine_cpu_ns: 10_000, cpus: 2, ..Sample::default() };
         let now = Sample { cpu_ns: 6000, machine_cpu_ns: 30_000, ..before.clone() };
-        let shown = show(&vm(running(), ContainerOptions::default()), Some(&before), &now);
+        let rendered = show(&vm(running(), ContainerOptions::default()), Some(&before), &now);
         // Compute the CPU percentage with the Docker CLI's formula.
-        let number = |stats: &str, path: &str| shown[stats].pointer(path).and_then(Value::as_f64);
+        let number =
+            |stats: &str, path: &str| rendered[stats].pointer(path).and_then(Value::as_f64);
         let change =
             |path: &str| number("cpu_stats", path).unwrap() - number("precpu_stats", path).unwrap();
         let share = change("/cpu_usage/total_usage") / change("/system_cpu_usage");
@@ -147,19 +152,19 @@ mod tests {
     }
 
     #[test]
-    fn every_member_is_there_whether_or_not_it_is_counted() {
+    fn unmeasured_stats_fields_are_still_present() {
         let vm = vm(running(), ContainerOptions::default());
         let now = Sample { processes: 2, received_packets: 7, ..Sample::default() };
-        let (up, down) = (show(&vm, None, &now), nothing(&vm));
-        for shown in [&up, &down] {
+        let (up, down) = (show(&vm, None, &now), empty_stats(&vm));
+        for rendered in [&up, &down] {
             for path in [
                 "/cpu_stats/throttling_data/throttled_time",
                 "/precpu_stats/cpu_usage/total_usage",
                 "/num_procs",
             ] {
-                assert_eq!(shown.pointer(path), Some(&json!(0)), "{path}");
+                assert_eq!(rendered.pointer(path), Some(&json!(0)), "{path}");
             }
-            assert_eq!(shown.pointer("/blkio_stats/sectors_recursive"), Some(&Value::Null));
+            assert_eq!(rendered.pointer("/blkio_stats/sectors_recursive"), Some(&Value::Null));
         }
         assert_eq!(up["networks"]["eth0"]["rx_dropped"], 0);
         assert_eq!(up["memory_stats"]["stats"]["active_file"], 0);

@@ -38,18 +38,18 @@ pub fn read(host: &HostConfig) -> Result<Vec<TmpfsMount>, Invalid> {
 }
 
 fn of_mount(mount: &Mount) -> Result<TmpfsMount, Invalid> {
-    let wrong = |text: &str| Err(mount.wrong(text));
+    let invalid = |text: &str| Err(mount.config_error(text));
     if mount.target.is_empty() {
-        return wrong("field Target must not be empty");
+        return invalid("field Target must not be empty");
     }
     if mount.source.as_ref().is_some_and(|source| !source.is_empty()) {
-        return wrong("field Source must not be specified");
+        return invalid("field Source must not be specified");
     }
     mount.check_options("TmpfsOptions")?;
     let mut tmpfs = TmpfsMount::new(target(&mount.target)?);
     let options = mount.tmpfs_options.clone().unwrap_or_default();
     match options.size_bytes.map(u64::try_from) {
-        Some(Err(_)) => return wrong("the size must not be negative"),
+        Some(Err(_)) => return invalid("the size must not be negative"),
         Some(Ok(size)) if size > 0 => tmpfs.size = Some(Bytes(size)),
         Some(Ok(_)) | None => {}
     }
@@ -60,7 +60,7 @@ fn of_mount(mount: &Mount) -> Result<TmpfsMount, Invalid> {
         match option.as_slice() {
             [name] => set(&mut tmpfs, name, "")?,
             [name, value] => set(&mut tmpfs, name, value)?,
-            _ => return wrong("invalid option array length"),
+            _ => return invalid("invalid option array length"),
         }
     }
     tmpfs.read_only |= mount.read_only.unwrap_or(false);
@@ -76,8 +76,8 @@ fn target(path: &str) -> Result<&str, Invalid> {
 }
 
 fn set(mount: &mut TmpfsMount, name: &str, value: &str) -> Result<(), Invalid> {
-    let wrong = || Invalid::bad(format!("invalid tmpfs option [{name:?}]: {value:?}"));
-    let number = || value.parse::<u32>().map_err(|_| wrong());
+    let invalid = || Invalid::bad(format!("invalid tmpfs option [{name:?}]: {value:?}"));
+    let number = || value.parse::<u32>().map_err(|_| invalid());
     match (name, value) {
         ("rw", "") => mount.read_only = false,
         ("ro", "") => mount.read_only = true,
@@ -88,11 +88,11 @@ fn set(mount: &mut TmpfsMount, name: &str, value: &str) -> Result<(), Invalid> {
         ("dev", "") => mount.devices = true,
         ("nodev", "") => mount.devices = false,
         ("size", value) => mount.size = Some(size(value)?),
-        ("mode", value) => mount.mode = u32::from_str_radix(value, 8).map_err(|_| wrong())?,
+        ("mode", value) => mount.mode = u32::from_str_radix(value, 8).map_err(|_| invalid())?,
         ("uid", _) => mount.owner.0 = number()?,
         ("gid", _) => mount.owner.1 = number()?,
         ("nr_inodes", _) => mount.inodes = Some(number()?.into()),
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     }
     Ok(())
 }
@@ -110,19 +110,19 @@ mod tests {
     }
 
     #[test]
-    fn both_ways_to_ask_say_the_same() {
+    fn tmpfs_flag_and_mount_option_are_equivalent() {
         let flags = json!({"Tmpfs": {"/run": "size=64m,mode=700,exec,ro"}});
         let options = json!({"SizeBytes": 64 << 20, "Mode": 0o700, "Options": [["exec"]]});
         let mount = json!({"Mounts": [{
             "Type": "tmpfs", "Target": "/run", "ReadOnly": true, "TmpfsOptions": options,
         }]});
-        let asked = check(flags).unwrap();
-        assert_eq!(asked, check(mount).unwrap());
-        assert_eq!((asked[0].mode, asked[0].exec, asked[0].suid), (0o700, true, false));
+        let parsed = check(flags).unwrap();
+        assert_eq!(parsed, check(mount).unwrap());
+        assert_eq!((parsed[0].mode, parsed[0].exec, parsed[0].suid), (0o700, true, false));
     }
 
     #[test]
-    fn what_is_unknown_or_stands_twice_is_refused() {
+    fn invalid_or_duplicate_tmpfs_is_refused() {
         assert!(check(json!({"Tmpfs": {"/run": "frob"}})).unwrap_err().contains("frob"));
         assert!(check(json!({"Tmpfs": {"run": ""}})).unwrap_err().contains("must be absolute"));
         let both = json!({"Tmpfs": {"/a": ""}, "Mounts": [{"Type": "tmpfs", "Target": "/a"}]});

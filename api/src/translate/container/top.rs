@@ -52,13 +52,13 @@ const COLUMNS: &[Column] = &[
 pub fn show(
     arguments: &str,
     processes: &[ProcessInfo],
-    around: ColumnContext,
+    context: ColumnContext,
 ) -> Result<Value, Invalid> {
     let columns = columns(arguments)?;
     let titles: Vec<&str> = columns.iter().map(|(title, _)| *title).collect();
     let rows: Vec<Vec<String>> = processes
         .iter()
-        .map(|process| columns.iter().map(|(_, column)| (column.2)(process, around)).collect())
+        .map(|process| columns.iter().map(|(_, column)| (column.2)(process, context)).collect())
         .collect();
     Ok(json!({"Titles": titles, "Processes": rows}))
 }
@@ -88,8 +88,8 @@ fn columns(arguments: &str) -> Result<Vec<(&'static str, &'static Column)>, Inva
     let listed = ["-eo", "-o", "-axo", "axo", "-e -o", "o"].iter().find_map(|option| {
         let rest = arguments.strip_prefix(option)?;
         // After an option with a dash, the column list may follow without a separator.
-        let apart = rest.starts_with(|c: char| c.is_whitespace() || c == '=');
-        (apart || option.starts_with('-') && !rest.is_empty()).then(|| rest.trim())
+        let is_separated = rest.starts_with(|c: char| c.is_whitespace() || c == '=');
+        (is_separated || option.starts_with('-') && !rest.is_empty()).then(|| rest.trim())
     });
     let Some(listed) = listed else {
         return Err(Invalid::bad(format!(
@@ -133,10 +133,10 @@ fn clock(ns: u64) -> String {
 }
 
 /// Formats the process's start time as `HH:MM` in UTC.
-fn started(process: &ProcessInfo, around: ColumnContext) -> String {
-    let started = Timestamp(around.now.0.saturating_sub(process.age_ns / 1_000_000));
-    let shown = time::show(started);
-    shown.get(11..16).unwrap_or_default().to_owned()
+fn started(process: &ProcessInfo, context: ColumnContext) -> String {
+    let started = Timestamp(context.now.0.saturating_sub(process.age_ns / 1_000_000));
+    let rendered = time::show(started);
+    rendered.get(11..16).unwrap_or_default().to_owned()
 }
 
 #[cfg(test)]
@@ -159,13 +159,14 @@ mod tests {
             name: "sh".into(),
             command: "sh -c x".into(),
         };
-        let around = ColumnContext { now: Timestamp(1_700_000_000_000), memory: Bytes::mib(100) };
-        let shown = show(arguments, &[process], around).map_err(|invalid| invalid.to_string())?;
-        Ok(format!("{} {}", shown["Titles"], shown["Processes"][0]))
+        let context = ColumnContext { now: Timestamp(1_700_000_000_000), memory: Bytes::mib(100) };
+        let rendered =
+            show(arguments, &[process], context).map_err(|invalid| invalid.to_string())?;
+        Ok(format!("{} {}", rendered["Titles"], rendered["Processes"][0]))
     }
 
     #[test]
-    fn the_usual_arguments_of_ps_are_understood() {
+    fn common_ps_arguments_are_supported() {
         assert_eq!(
             check("").unwrap(),
             r#"["UID","PID","PPID","C","STIME","TTY","TIME","CMD"] ["app","7","1","25","22:13","pts/0","00:00:02","sh -c x"]"#

@@ -16,8 +16,8 @@ pub fn read(checked: Value, vm: &ContainerVm) -> Result<(ContainerUpdate, Vec<St
     let memory = body.memory()?;
     let swap = body.asks_for_swap(memory.or(Some(vm.spec.demand.memory)))?;
     let restart = match &body.restart_policy {
-        Some(wish) if wish.name.as_ref().is_some_and(|name| !name.is_empty()) => {
-            Some(restart::read(wish)?)
+        Some(requested) if requested.name.as_ref().is_some_and(|name| !name.is_empty()) => {
+            Some(restart::read(requested)?)
         }
         Some(_) | None => None,
     };
@@ -26,11 +26,11 @@ pub fn read(checked: Value, vm: &ContainerVm) -> Result<(ContainerUpdate, Vec<St
             "Restart policy cannot be updated because AutoRemove is enabled for the container",
         ));
     }
-    let made = container::read_request(vm).host_config.unwrap_or_default();
-    check_cpu_form(&body, &made)?;
+    let original = container::read_request(vm).host_config.unwrap_or_default();
+    check_cpu_form(&body, &original)?;
     let cpus = body.cpuset_cpus.as_deref().filter(|cpus| !cpus.is_empty());
     let update = ContainerUpdate {
-        cpu: cpu(&body, &made)?,
+        cpu: cpu(&body, &original)?,
         memory,
         memory_reservation: body.memory_reservation()?,
         cpu_shares: body.cpu_shares()?,
@@ -61,14 +61,14 @@ const STORED_FIELDS: [&str; 6] =
 
 /// Returns the stored create request of `vm` with the update's fields applied.
 pub fn request(checked: &Value, vm: &ContainerVm) -> String {
-    let says = |name: &str| !checked[name].is_null() && checked[name] != 0;
-    let said: Vec<&str> = STORED_FIELDS.into_iter().filter(|&name| says(name)).collect();
-    if said.is_empty() {
+    let is_set = |name: &str| !checked[name].is_null() && checked[name] != 0;
+    let updated: Vec<&str> = STORED_FIELDS.into_iter().filter(|&name| is_set(name)).collect();
+    if updated.is_empty() {
         return vm.spec.docker_request.clone();
     }
     let before = container::checked_request(vm);
     let mut host = before["HostConfig"].as_object().cloned().unwrap_or_default();
-    host.extend(said.into_iter().map(|name| (name.to_owned(), checked[name].clone())));
+    host.extend(updated.into_iter().map(|name| (name.to_owned(), checked[name].clone())));
     let mut request = before.as_object().cloned().unwrap_or_default();
     request.insert("HostConfig".to_owned(), Value::Object(host));
     Value::Object(request).to_string()
@@ -76,7 +76,7 @@ pub fn request(checked: &Value, vm: &ContainerVm) -> String {
 
 /// Computes the new CPU limit. A new quota is combined with the previous period, and a new period
 /// with the previous quota.
-fn cpu(body: &HostConfig, made: &HostConfig) -> Result<Option<MilliCpus>, Invalid> {
+fn cpu(body: &HostConfig, original: &HostConfig) -> Result<Option<MilliCpus>, Invalid> {
     if body.cpu_quota.is_some_and(|quota| quota < 0) {
         return Err(Invalid::bad(
             "a container VM always has a CPU limit; set it with --cpus or --cpu-quota",
@@ -87,23 +87,23 @@ fn cpu(body: &HostConfig, made: &HostConfig) -> Result<Option<MilliCpus>, Invali
     if nano.or(quota).or(period).is_none() {
         return Ok(None);
     }
-    let wish = HostConfig {
+    let requested = HostConfig {
         nano_cpus: nano,
-        cpu_quota: quota.or(made.cpu_quota),
-        cpu_period: period.or(made.cpu_period),
+        cpu_quota: quota.or(original.cpu_quota),
+        cpu_period: period.or(original.cpu_period),
         ..HostConfig::default()
     };
-    wish.cpu()
+    requested.cpu()
 }
 
 /// Rejects an update that switches between `NanoCpus` and a quota and period. The container keeps
 /// the form that it was created with.
-fn check_cpu_form(body: &HostConfig, made: &HostConfig) -> Result<(), Invalid> {
+fn check_cpu_form(body: &HostConfig, original: &HostConfig) -> Result<(), Invalid> {
     let pairs = [
-        (body.nano_cpus, "Nano CPUs", made.cpu_period, "CPU Period"),
-        (body.nano_cpus, "Nano CPUs", made.cpu_quota, "CPU Quota"),
-        (body.cpu_period, "CPU Period", made.nano_cpus, "NanoCPUs"),
-        (body.cpu_quota, "CPU Quota", made.nano_cpus, "NanoCPUs"),
+        (body.nano_cpus, "Nano CPUs", original.cpu_period, "CPU Period"),
+        (body.nano_cpus, "Nano CPUs", original.cpu_quota, "CPU Quota"),
+        (body.cpu_period, "CPU Period", original.nano_cpus, "NanoCPUs"),
+        (body.cpu_quota, "CPU Quota", original.nano_cpus, "NanoCPUs"),
     ];
     let is_set = |value: Option<i64>| value.is_some_and(|value| value > 0);
     match pairs.into_iter().find(|(new, _, old, _)| is_set(*new) && is_set(*old)) {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn swap_is_warned_of() {
+    fn swap_request_produces_warning() {
         let warnings = |swap: i64| {
             let body = json!({"Memory": 64 << 20, "MemorySwap": swap});
             read(body, &vm(running(), ContainerOptions::default())).map(|(_, warnings)| warnings)
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_that_count_as_others_are_warned_of() {
+    fn rounded_cpu_shares_produce_warning() {
         let warnings = |shares: u64| {
             let vm = vm(running(), ContainerOptions::default());
             read(json!({"CpuShares": shares}), &vm).unwrap().1
@@ -152,44 +152,47 @@ mod tests {
     }
 
     #[test]
-    fn what_inspect_shows_as_it_was_asked_for_is_what_was_asked_for_last() {
-        let check = |made: &str, body: Value| {
+    fn update_is_merged_into_stored_create_request() {
+        let check = |original: &str, body: Value| {
             let mut vm = vm(running(), ContainerOptions::default());
-            std::sync::Arc::make_mut(&mut vm.spec).docker_request = made.to_owned();
+            std::sync::Arc::make_mut(&mut vm.spec).docker_request = original.to_owned();
             request(&body, &vm)
         };
-        let made = r#"{"HostConfig":{"CpuShares":2,"Init":true},"Image":"a"}"#;
+        let original = r#"{"HostConfig":{"CpuShares":2,"Init":true},"Image":"a"}"#;
         let shares = r#"{"HostConfig":{"CpuShares":3,"Init":true},"Image":"a"}"#;
-        assert_eq!(check(made, json!({"CpuShares": 3, "CpuQuota": 0, "PidsLimit": 7})), shares);
-        assert_eq!(check(made, json!({"CpuShares": 0, "NanoCpus": null, "PidsLimit": 7})), made);
+        assert_eq!(check(original, json!({"CpuShares": 3, "CpuQuota": 0, "PidsLimit": 7})), shares);
+        assert_eq!(
+            check(original, json!({"CpuShares": 0, "NanoCpus": null, "PidsLimit": 7})),
+            original
+        );
         let memory = r#"{"HostConfig":{"CpuShares":2,"Init":true,"Memory":7},"Image":"a"}"#;
-        assert_eq!(check(made, json!({"Memory": 7})), memory);
+        assert_eq!(check(original, json!({"Memory": 7})), memory);
         // The container was created through `/v1`, or its stored `HostConfig` is not an object.
         let quota = r#"{"HostConfig":{"CpuQuota":50000}}"#;
-        for made in ["", r#"{"HostConfig":[]}"#, r#"{"HostConfig":null}"#] {
-            assert_eq!(check(made, json!({"CpuQuota": 50_000})), quota, "{made}");
+        for original in ["", r#"{"HostConfig":[]}"#, r#"{"HostConfig":null}"#] {
+            assert_eq!(check(original, json!({"CpuQuota": 50_000})), quota, "{original}");
         }
     }
 
     #[test]
-    fn zeros_leave_things_as_they_are() {
+    fn zero_values_leave_settings_unchanged() {
         // The body that the Docker CLI sends for `docker update -m 64m --memory-swap 64m`.
         let body = json!({
             "Memory": 64 << 20, "MemorySwap": 64 << 20, "CpuShares": 0, "NanoCpus": 0,
             "CpusetCpus": "", "PidsLimit": 0, "RestartPolicy": {"Name": "", "MaximumRetryCount": 0},
         });
-        let wanted = ContainerUpdate { memory: Some(Bytes::mib(64)), ..Default::default() };
-        assert_eq!(check(body), Ok(wanted));
+        let expected = ContainerUpdate { memory: Some(Bytes::mib(64)), ..Default::default() };
+        assert_eq!(check(body), Ok(expected));
         let cpu = check(json!({"NanoCpus": 500_000_000, "PidsLimit": -1})).unwrap();
         assert_eq!((cpu.cpu, cpu.pids_limit), (Some(MilliCpus(500)), Some(0)));
     }
 
     #[test]
-    fn counted_cpus_and_a_quota_do_not_take_turns() {
-        let check = |made: Value, body: Value| {
+    fn switching_between_nano_cpus_and_quota_conflicts() {
+        let check = |original: Value, body: Value| {
             let mut vm = vm(running(), ContainerOptions::default());
             std::sync::Arc::make_mut(&mut vm.spec).docker_request =
-                json!({"HostConfig": made}).to_string();
+                json!({"HostConfig": original}).to_string();
             read(body, &vm).map(drop)
         };
         let conflict = |new: &str, old: &str| -> Result<(), Invalid> {
@@ -209,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_and_its_period_change_one_at_a_time() {
+    fn cpu_quota_and_period_update_independently() {
         let check = |body: Value| {
             let mut vm = vm(running(), ContainerOptions::default());
             std::sync::Arc::make_mut(&mut vm.spec).docker_request =
@@ -223,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_update_is_refused() {
         assert!(check(json!({"Memory": 5})).unwrap_err().contains("6MB"));
         assert!(check(json!({"CpusetCpus": "7"})).unwrap_err().contains("not available"));
         assert!(check(json!({"MemoryReservation": 1_u64 << 40})).is_err());

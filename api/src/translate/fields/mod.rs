@@ -118,15 +118,15 @@ static VOLUME_CREATE_TABLE: LazyLock<Table> = LazyLock::new(|| Table::new(VOLUME
 /// Checks the body of `POST /containers/create`. Returns the accepted fields, with names spelled as
 /// in the API document.
 pub fn check_container_create(mut body: Value) -> Result<Value, Refused> {
-    place_runtime(&mut body);
+    copy_runtime_to_host_config(&mut body);
     CREATE_TABLE.check("", body)
 }
 
 /// Copies a top-level `Runtime` into `HostConfig`. docker-py sends it at the top level, which older
 /// Docker Engines also accepted.
-fn place_runtime(body: &mut Value) {
-    let said = body.get("Runtime").filter(|runtime| !runtime.is_null());
-    let Some(runtime) = said.cloned() else { return };
+fn copy_runtime_to_host_config(body: &mut Value) {
+    let requested = body.get("Runtime").filter(|runtime| !runtime.is_null());
+    let Some(runtime) = requested.cloned() else { return };
     let host = &mut body["HostConfig"];
     if host.is_null() {
         *host = Value::Object(serde_json::Map::new());
@@ -166,17 +166,17 @@ pub fn check_container_update(body: Value) -> Result<Value, Refused> {
     let Value::Object(members) = CREATE_TABLE.check("HostConfig", body)? else {
         return Ok(Value::Null);
     };
-    let mut kept = serde_json::Map::new();
+    let mut accepted = serde_json::Map::new();
     for (name, value) in members {
         if UPDATED.contains(&name.as_str()) {
-            kept.insert(name, value);
+            accepted.insert(name, value);
         } else if FIXED.contains(&name.as_str()) && !is_default(&value, &[Default::Number(-1)]) {
             let reason = "it cannot be changed after the container is created; create a new \
                  container";
             return Err(Refused::never(&name, reason));
         }
     }
-    Ok(Value::Object(kept))
+    Ok(Value::Object(accepted))
 }
 
 /// Like [`check_container_create`], for `POST /containers/{id}/exec`.
@@ -215,17 +215,17 @@ pub fn check_query(
     endpoint: &str,
     query: Vec<(String, String)>,
 ) -> Result<BTreeMap<String, Vec<String>>, Refused> {
-    let mut kept: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut accepted: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let rows =
         QUERIES.iter().find(|(name, _)| *name == endpoint).map_or(&[][..], |(_, rows)| *rows);
     for (name, text) in query {
         let Some(Field(path, rule)) = rows.iter().find(|row| row.0 == name) else { continue };
         let value = Value::String(text.clone());
         if keep(path, *rule, &value, |defaults| is_default(&value, defaults))? {
-            kept.entry(name).or_default().push(text);
+            accepted.entry(name).or_default().push(text);
         }
     }
-    Ok(kept)
+    Ok(accepted)
 }
 
 impl Table {
@@ -245,24 +245,24 @@ impl Table {
     fn check(&self, path: &str, value: Value) -> Result<Value, Refused> {
         match value {
             Value::Object(members) if path.is_empty() || self.has_under(path, ".") => {
-                let mut kept = serde_json::Map::new();
+                let mut accepted = serde_json::Map::new();
                 for (name, member) in members {
-                    let under =
+                    let child_path =
                         if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-                    let Some(Field(path, rule)) = self.row(&under) else { continue };
+                    let Some(Field(path, rule)) = self.row(&child_path) else { continue };
                     if keep(path, rule, &member, |defaults| self.is_unset(path, &member, defaults))?
                     {
                         let name = path.rsplit('.').next().unwrap_or(path).to_owned();
-                        kept.insert(name, self.check(path, member)?);
+                        accepted.insert(name, self.check(path, member)?);
                     }
                 }
-                Ok(Value::Object(kept))
+                Ok(Value::Object(accepted))
             }
             Value::Object(members) if self.has_under(path, "{}.") => {
-                let under = format!("{path}{{}}");
+                let child_path = format!("{path}{{}}");
                 let checked = members
                     .into_iter()
-                    .map(|(name, member)| Ok((name, self.check(&under, member)?)))
+                    .map(|(name, member)| Ok((name, self.check(&child_path, member)?)))
                     .collect::<Result<_, Refused>>()?;
                 Ok(Value::Object(checked))
             }
@@ -296,16 +296,16 @@ fn keep(
     path: &str,
     rule: Rule,
     value: &Value,
-    says_nothing: impl Fn(&[Default]) -> bool,
+    is_unset: impl Fn(&[Default]) -> bool,
 ) -> Result<bool, Refused> {
     match rule {
         Rule::Honoured | Rule::Ignored => Ok(true),
-        Rule::Weighed(weigh) => match weigh(value) {
+        Rule::Weighed(check) => match check(value) {
             Ok(()) => Ok(true),
             Err(FieldRefusal::Never(reason)) => Err(Refused::never(path, reason)),
             Err(FieldRefusal::NotYet(reason)) => Err(Refused::not_yet(path, reason)),
         },
-        Rule::Never(_, defaults) | Rule::NotYet(_, defaults) if says_nothing(defaults) => Ok(false),
+        Rule::Never(_, defaults) | Rule::NotYet(_, defaults) if is_unset(defaults) => Ok(false),
         Rule::Never(reason, _) => Err(Refused::never(path, reason)),
         Rule::NotYet(reason, _) => Err(Refused::not_yet(path, reason)),
         Rule::Within => Ok(false),
@@ -325,7 +325,7 @@ fn is_default(value: &Value, defaults: &[Default]) -> bool {
     empty
         || defaults.iter().any(|default| match default {
             Default::Text(text) => {
-                value.as_str().is_some_and(|given| given.eq_ignore_ascii_case(text))
+                value.as_str().is_some_and(|actual| actual.eq_ignore_ascii_case(text))
             }
             Default::Number(number) => value.as_i64() == Some(*number),
         })

@@ -18,7 +18,7 @@ const ADDED_LATER: [&str; 2] = [
 ];
 
 #[test]
-fn every_field_of_a_body_has_a_row_and_every_row_a_field() {
+fn body_fields_and_table_rows_match_one_to_one() {
     for (path, table) in BODIES {
         let mut fields = match *path {
             "/containers/create" => field_paths::<models::ContainerCreateBody>(),
@@ -37,15 +37,15 @@ fn every_field_of_a_body_has_a_row_and_every_row_a_field() {
         let rows: BTreeSet<String> = table.iter().map(|row| row.0.to_owned()).collect();
         assert_eq!(rows.len(), table.len(), "{path}: a row stands twice");
         let missing: Vec<_> = fields.difference(&rows).collect();
-        let invented: Vec<_> =
+        let extra_rows: Vec<_> =
             rows.difference(&fields).filter(|row| !REMOVED_LATER.contains(&row.as_str())).collect();
         assert!(missing.is_empty(), "{path}: fields without a row: {missing:?}");
-        assert!(invented.is_empty(), "{path}: rows without a field: {invented:?}");
+        assert!(extra_rows.is_empty(), "{path}: rows without a field: {extra_rows:?}");
     }
 }
 
 #[test]
-fn every_refusal_says_what_to_do_instead() {
+fn every_refusal_suggests_an_alternative() {
     let rows = BODIES.iter().chain(QUERIES).flat_map(|(_, rows)| *rows);
     for Field(path, rule) in rows {
         match rule {
@@ -58,15 +58,15 @@ fn every_refusal_says_what_to_do_instead() {
 }
 
 #[test]
-fn what_is_within_is_within_something_refused() {
+fn every_within_row_has_a_refused_parent() {
     for Field(path, rule) in CONTAINER_CREATE {
         if matches!(rule, Rule::Within) {
-            let held = CONTAINER_CREATE.iter().any(|Field(parent, rule)| {
+            let has_refused_parent = CONTAINER_CREATE.iter().any(|Field(parent, rule)| {
                 path.starts_with(&format!("{parent}."))
                     || path.starts_with(&format!("{parent}[]."))
                         && !matches!(rule, Rule::Honoured | Rule::Within)
             });
-            assert!(held, "{path} is part of nothing that is refused");
+            assert!(has_refused_parent, "{path} is part of nothing that is refused");
         }
     }
 }
@@ -89,7 +89,7 @@ fn check(body: Value) -> String {
 }
 
 #[test]
-fn a_namespace_of_the_host_is_refused_by_name() {
+fn host_namespace_is_refused_with_field_name() {
     expect![
         "HostConfig.PidMode is refused: a container VM has its own kernel and shares no \
          namespace with its host or with other container VMs; leave this option out, or use a \
@@ -99,7 +99,7 @@ fn a_namespace_of_the_host_is_refused_by_name() {
 }
 
 #[test]
-fn volumes_and_binds_are_let_through_and_an_image_mount_is_not() {
+fn volume_and_bind_mounts_pass_but_image_mounts_are_refused() {
     let volumes = json!({"HostConfig": {"Binds": ["v:/x", "/etc:/h"], "VolumesFrom": ["web"]}});
     assert_eq!(check(volumes.clone()), volumes.to_string());
     let mount = |kind: &str| check(json!({"HostConfig": {"Mounts": [{"Type": kind}]}}));
@@ -109,7 +109,7 @@ fn volumes_and_binds_are_let_through_and_an_image_mount_is_not() {
 }
 
 #[test]
-fn a_volume_of_a_swarm_is_refused_and_one_that_is_none_is_not() {
+fn cluster_volume_spec_is_refused_unless_empty() {
     let check = |spec: Value| {
         check_volume_create(json!({"Name": "data", "ClusterVolumeSpec": spec}))
             .map_or_else(|refused| refused.to_string(), |kept| kept.to_string())
@@ -119,21 +119,21 @@ fn a_volume_of_a_swarm_is_refused_and_one_that_is_none_is_not() {
 }
 
 #[test]
-fn a_key_of_a_map_asks_for_something_whatever_its_value() {
+fn map_key_with_empty_value_counts_as_set() {
     let options = |options: Value| {
         let body = json!({"Name": "web", "IPAM": {"Options": options}});
         check_network_create(body)
             .map_or_else(|refused| refused.to_string(), |kept| kept.to_string())
     };
-    let said = options(json!({"a": ""}));
-    assert!(said.contains("IPAM.Options is refused"), "{said}");
+    let message = options(json!({"a": ""}));
+    assert!(message.contains("IPAM.Options is refused"), "{message}");
     assert!(options(json!({})).starts_with('{'));
     let endpoint = json!({"EndpointsConfig": {"default": {"IPAMConfig": {"IPv4Address": ""}}}});
     assert!(check(json!({"NetworkingConfig": endpoint})).starts_with('{'));
 }
 
 #[test]
-fn what_networks_cannot_be_is_refused_by_name() {
+fn unsupported_network_options_are_refused_with_field_name() {
     let check = |field: &str, value: Value| {
         check_network_create(json!({"Name": "web", field: value}))
             .map_or_else(|refused| refused.to_string(), |kept| kept.to_string())
@@ -145,8 +145,8 @@ fn what_networks_cannot_be_is_refused_by_name() {
         ("ConfigFrom", json!({"Network": "other"})),
         ("EnableIPv4", json!(false)),
     ] {
-        let said = check(field, value);
-        assert!(said.starts_with(&format!("{field} is refused")), "{said}");
+        let message = check(field, value);
+        assert!(message.starts_with(&format!("{field} is refused")), "{message}");
     }
     assert_eq!(check("Scope", json!("local")), r#"{"Name":"web"}"#);
     assert_eq!(check("ConfigFrom", json!({"Network": ""})), r#"{"Name":"web"}"#);
@@ -155,7 +155,7 @@ fn what_networks_cannot_be_is_refused_by_name() {
 }
 
 #[test]
-fn an_update_changes_what_can_change_and_refuses_the_rest_by_name() {
+fn update_accepts_mutable_fields_and_refuses_others() {
     let check = |body: Value| match check_container_update(body) {
         Ok(kept) => kept.to_string(),
         Err(refused) => refused.to_string(),
@@ -169,13 +169,13 @@ fn an_update_changes_what_can_change_and_refuses_the_rest_by_name() {
 }
 
 #[test]
-fn names_are_matched_without_regard_to_case_as_the_engine_does() {
+fn field_names_match_case_insensitively() {
     assert!(check(json!({"hostconfig": {"pidmode": "host"}})).contains("HostConfig.PidMode"));
     assert_eq!(check(json!({"image": "a"})), r#"{"Image":"a"}"#);
 }
 
 #[test]
-fn a_runtime_beside_the_host_config_counts() {
+fn top_level_runtime_is_moved_into_host_config() {
     assert_eq!(check(json!({"Runtime": "runc"})), r#"{"HostConfig":{"Runtime":"runc"}}"#);
     let both = json!({"Runtime": "runc", "HostConfig": {"Runtime": "vm"}});
     assert_eq!(check(both), r#"{"HostConfig":{"Runtime":"vm"}}"#);
@@ -185,7 +185,7 @@ fn a_runtime_beside_the_host_config_counts() {
 }
 
 #[test]
-fn fields_that_the_document_does_not_name_are_dropped() {
+fn unknown_fields_are_dropped() {
     assert_eq!(check(json!({"Frob": 1, "HostConfig": {"Frob": {"a": 2}}})), r#"{"HostConfig":{}}"#);
 }
 
@@ -196,7 +196,7 @@ fn fields_that_docker_engine_ignores_on_linux_are_kept_for_inspect() {
 }
 
 #[test]
-fn what_the_stock_client_sends_for_nothing_asked_passes() {
+fn stock_client_default_bodies_are_accepted() {
     for body in crate::translate::fixtures::CLI_28_BODIES {
         let body: Value = serde_json::from_str(body).expect("a fixture is JSON");
         check_container_create(body).expect("the stock client's defaults pass");
@@ -204,7 +204,7 @@ fn what_the_stock_client_sends_for_nothing_asked_passes() {
 }
 
 #[test]
-fn a_refused_parameter_is_refused_by_name_and_an_unknown_one_is_dropped() {
+fn unsupported_query_parameter_is_refused_and_unknown_is_dropped() {
     let query = |name: &str, value: &str| vec![(name.to_owned(), value.to_owned())];
     let refused = check_query("DELETE /containers/{id}", query("link", "1")).unwrap_err();
     assert!(refused.to_string().starts_with("link is refused"), "{refused}");

@@ -38,11 +38,11 @@ pub fn select<'a>(
     images: impl Iterator<Item = &'a Image>,
     filters: &Filters,
     now: Timestamp,
-    named: impl Fn(&str) -> Option<&'a Image>,
+    lookup: impl Fn(&str) -> Option<&'a Image>,
 ) -> Result<Vec<&'a Image>, Invalid> {
     let bound = |name: &str| match filters.values(name).last() {
         None => Ok(None),
-        Some(wanted) => match named(wanted) {
+        Some(wanted) => match lookup(wanted) {
             Some(image) => Ok(Some(created(image))),
             None => Err(Invalid::NotFound(format!("No such image: {wanted}"))),
         },
@@ -52,18 +52,19 @@ pub fn select<'a>(
         None => None,
         Some(text) => time::moment("until", text, now)?,
     };
-    let dangling = filters.truth("dangling")?;
-    let mut shown: Vec<(Timestamp, &Image)> = images
+    let dangling = filters.boolean("dangling")?;
+    let mut selected: Vec<(Timestamp, &Image)> = images
         .filter(|image| {
             dangling.is_none_or(|wanted| {
-                let called = if wanted { image.tags().next() } else { image.references.first() };
-                called.is_none() == wanted
+                let first_name =
+                    if wanted { image.tags().next() } else { image.references.first() };
+                first_name.is_none() == wanted
             })
         })
         .filter(|image| filters.pass_labels(&image.config.labels))
         .filter(|image| {
             filters.pass("reference", |pattern| {
-                image.references.iter().any(|reference| reference_fits(reference, pattern))
+                image.references.iter().any(|reference| reference_matches(reference, pattern))
             })
         })
         // The time filters run last because `created` parses the config document.
@@ -72,19 +73,20 @@ pub fn select<'a>(
         .filter(|(created, _)| since.is_none_or(|bound| *created > bound))
         .filter(|(created, _)| until.is_none_or(|bound| *created < bound))
         .collect();
-    shown.sort_by_key(|(created, image)| (std::cmp::Reverse(*created), image.id));
-    Ok(shown.into_iter().map(|(_, image)| image).collect())
+    selected.sort_by_key(|(created, image)| (std::cmp::Reverse(*created), image.id));
+    Ok(selected.into_iter().map(|(_, image)| image).collect())
 }
 
 /// Matches a reference against a pattern such as `busybox`, `busybox:1` or `team/*`. `*` and `?`
 /// never match a slash.
-fn reference_fits(reference: &str, pattern: &str) -> bool {
+fn reference_matches(reference: &str, pattern: &str) -> bool {
     let name = super::container::removal::name_of(reference);
-    wild(reference.as_bytes(), pattern.as_bytes()) || wild(name.as_bytes(), pattern.as_bytes())
+    glob_matches(reference.as_bytes(), pattern.as_bytes())
+        || glob_matches(name.as_bytes(), pattern.as_bytes())
 }
 
 /// Matches a glob pattern. Backtracks only to the last `*`, so no pattern takes exponential time.
-fn wild(text: &[u8], pattern: &[u8]) -> bool {
+fn glob_matches(text: &[u8], pattern: &[u8]) -> bool {
     let (mut at, mut next) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
     while at < text.len() {
@@ -96,9 +98,9 @@ fn wild(text: &[u8], pattern: &[u8]) -> bool {
             Some(b'?') if text[at] != b'/' => (at, next) = (at + 1, next + 1),
             Some(byte) if *byte == text[at] => (at, next) = (at + 1, next + 1),
             Some(_) | None => match star {
-                Some((place, from)) if text[from] != b'/' => {
-                    star = Some((place, from + 1));
-                    (at, next) = (from + 1, place + 1);
+                Some((star_at, from)) if text[from] != b'/' => {
+                    star = Some((star_at, from + 1));
+                    (at, next) = (from + 1, star_at + 1);
                 }
                 Some(_) | None => return false,
             },
@@ -125,31 +127,31 @@ pub fn summary(image: &Image, containers: Option<usize>, shared: Option<Bytes>) 
 }
 
 /// Adapts an image list entry to an older API version.
-pub fn to_older(line: &mut Value, version: ApiVersion) {
-    add_virtual_size(line, version);
-    let is_nameless = |names: &str| line[names].as_array().is_none_or(Vec::is_empty);
+pub fn to_older(entry: &mut Value, version: ApiVersion) {
+    add_virtual_size(entry, version);
+    let is_nameless = |names: &str| entry[names].as_array().is_none_or(Vec::is_empty);
     if version.is_before(43) && is_nameless("RepoTags") && is_nameless("RepoDigests") {
-        line["RepoTags"] = json!(["<none>:<none>"]);
-        line["RepoDigests"] = json!(["<none>@<none>"]);
+        entry["RepoTags"] = json!(["<none>:<none>"]);
+        entry["RepoDigests"] = json!(["<none>@<none>"]);
     }
 }
 
 /// Adds `VirtualSize`, the size including parent images, for API versions before 1.44. It equals
 /// `Size`.
-pub fn add_virtual_size(shown: &mut Value, version: ApiVersion) {
+pub fn add_virtual_size(response: &mut Value, version: ApiVersion) {
     if version.is_before(44) {
-        shown["VirtualSize"] = shown["Size"].clone();
+        response["VirtualSize"] = response["Size"].clone();
     }
 }
 
 /// Removes the tags and digests that do not match the `reference` filter from an image list entry.
-pub fn keep_named(line: &mut Value, filters: &Filters) {
+pub fn keep_named(entry: &mut Value, filters: &Filters) {
     for names in ["RepoTags", "RepoDigests"] {
-        let names = line[names].as_array_mut().into_iter();
+        let names = entry[names].as_array_mut().into_iter();
         names.for_each(|names| {
             names.retain(|name| {
                 let name = name.as_str().unwrap_or_default();
-                filters.pass("reference", |pattern| reference_fits(name, pattern))
+                filters.pass("reference", |pattern| reference_matches(name, pattern))
             });
         });
     }
@@ -234,11 +236,11 @@ pub fn parent(image: &Image) -> Option<ImageId> {
 
 /// Adds `Container` and `ContainerConfig`, which describe the source of a committed image in API
 /// versions before 1.45.
-pub fn add_container(shown: &mut Value, image: &Image) {
+pub fn add_container(response: &mut Value, image: &Image) {
     let document = document(image);
-    shown["Container"] = json!(document["container"].as_str().unwrap_or_default());
+    response["Container"] = json!(document["container"].as_str().unwrap_or_default());
     let config = document.get("container_config").filter(|config| config.is_object());
-    shown["ContainerConfig"] = config.cloned().unwrap_or_else(|| json!({}));
+    response["ContainerConfig"] = config.cloned().unwrap_or_else(|| json!({}));
 }
 
 /// Builds the response to `GET /images/{name}/history`, newest first. Only the newest entry has an
@@ -261,14 +263,14 @@ pub fn history(image: &Image) -> Value {
         })
     };
     let entries = document["history"].as_array();
-    let mut shown: Vec<Value> = entries.into_iter().flatten().map(entry).collect();
-    shown.reverse();
-    if let Some(newest) = shown.first_mut() {
+    let mut items: Vec<Value> = entries.into_iter().flatten().map(entry).collect();
+    items.reverse();
+    if let Some(newest) = items.first_mut() {
         newest["Id"] = json!(format!("sha256:{}", image.id));
         let tags: Vec<&String> = image.tags().collect();
         newest["Tags"] = if tags.is_empty() { Value::Null } else { json!(tags) };
     }
-    Value::Array(shown)
+    Value::Array(items)
 }
 
 fn size(bytes: Bytes) -> i64 {
@@ -282,37 +284,37 @@ mod tests {
     use berth_model::image::ImageConfig as Config;
 
     #[test]
-    fn patterns_of_references_stop_at_slashes() {
-        assert!(reference_fits("busybox:latest", "busybox"));
-        assert!(reference_fits("busybox:latest", "busy*"));
-        assert!(reference_fits("busybox:1.2", "*:1.?"));
-        assert!(reference_fits("team/app:2", "team/*"));
-        assert!(!reference_fits("team/app:2", "*app:2"));
-        assert!(!reference_fits("busybox:latest", "box"));
-        assert!(!reference_fits("busybox:latest", ""));
+    fn reference_wildcards_do_not_match_slashes() {
+        assert!(reference_matches("busybox:latest", "busybox"));
+        assert!(reference_matches("busybox:latest", "busy*"));
+        assert!(reference_matches("busybox:1.2", "*:1.?"));
+        assert!(reference_matches("team/app:2", "team/*"));
+        assert!(!reference_matches("team/app:2", "*app:2"));
+        assert!(!reference_matches("busybox:latest", "box"));
+        assert!(!reference_matches("busybox:latest", ""));
     }
 
     #[test]
-    fn only_the_names_that_were_asked_for_are_shown() {
+    fn reference_filter_hides_other_tags() {
         let mut image = image(Config::default());
         image.references.insert("team/box:2".to_owned());
-        let mut line = summary(&image, None, None);
-        keep_named(&mut line, &Filters::parse("", FILTERS).unwrap());
-        assert_eq!(line["RepoTags"], json!(["busybox:latest", "team/box:2"]));
+        let mut entry = summary(&image, None, None);
+        keep_named(&mut entry, &Filters::parse("", FILTERS).unwrap());
+        assert_eq!(entry["RepoTags"], json!(["busybox:latest", "team/box:2"]));
         let filters = Filters::parse(r#"{"reference":["team/*"]}"#, FILTERS).unwrap();
-        keep_named(&mut line, &filters);
-        assert_eq!(line["RepoTags"], json!(["team/box:2"]));
+        keep_named(&mut entry, &filters);
+        assert_eq!(entry["RepoTags"], json!(["team/box:2"]));
     }
 
     #[test]
-    fn older_clients_are_told_as_the_engine_told_them() {
+    fn older_api_versions_get_virtual_size_and_none_tags() {
         let mut dangling = image(Config::default());
         dangling.references.clear();
         let shown = |minor: u32| {
             let path = format!("/v1.{minor}/images/json");
-            let mut line = summary(&dangling, None, None);
-            to_older(&mut line, ApiVersion::split(&path).unwrap().0);
-            line
+            let mut entry = summary(&dangling, None, None);
+            to_older(&mut entry, ApiVersion::split(&path).unwrap().0);
+            entry
         };
         let [new, old] = [shown(44), shown(42)];
         assert_eq!((&new["Containers"], &new["VirtualSize"]), (&json!(-1), &Value::Null));
@@ -323,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_filtered_and_newest_first() {
+    fn images_are_filtered_and_sorted_newest_first() {
         let mut old = image(Config::default());
         old.document = r#"{"created":"2020-01-01T00:00:00Z"}"#.to_owned();
         old.id = ImageId::from_bytes([2; 32]);
@@ -332,8 +334,8 @@ mod tests {
         let images = [old, new];
         let select = |filters: &str| {
             let filters = Filters::parse(filters, FILTERS)?;
-            let named = |name: &str| images.iter().find(|i| i.references.contains(name));
-            let found = super::select(images.iter(), &filters, Timestamp(0), named)?;
+            let lookup = |name: &str| images.iter().find(|i| i.references.contains(name));
+            let found = super::select(images.iter(), &filters, Timestamp(0), lookup)?;
             Ok::<_, Invalid>(found.iter().map(|i| i.id.as_bytes()[0]).collect::<Vec<_>>())
         };
         assert_eq!(select("").unwrap(), [1, 2]);
@@ -345,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_shown_with_its_config() {
+    fn inspect_includes_image_config() {
         let config = Config { command: vec!["sh".into()], os: "linux".into(), ..Config::default() };
         let shown = inspect(&image(config));
         assert_eq!(shown["RepoTags"], json!(["busybox:latest"]));
@@ -354,11 +356,11 @@ mod tests {
     }
 
     #[test]
-    fn an_image_of_a_container_tells_of_it_to_old_clients() {
+    fn committed_image_reports_source_container_to_old_clients() {
         let mut image = image(Config::default());
-        let below = format!("sha256:{}", image.id);
+        let parent_id = format!("sha256:{}", image.id);
         image.document = json!({
-            "parent": below, "container": "c1", "container_config": {"Image": "busybox"},
+            "parent": parent_id, "container": "c1", "container_config": {"Image": "busybox"},
         })
         .to_string();
         assert_eq!(parent(&image), Some(image.id));
@@ -369,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn history_is_newest_first_and_knows_which_entries_have_layers() {
+    fn history_is_newest_first_with_layer_sizes() {
         let mut image = image(Config::default());
         let layer =
             |n: u8| ImageLayer { id: LayerId::from_bytes([n; 32]), size: Bytes(u64::from(n)) };
@@ -390,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_is_shared_if_another_image_has_it() {
+    fn shared_size_counts_only_layers_of_other_images() {
         let layer =
             |n: u8| ImageLayer { id: LayerId::from_bytes([n; 32]), size: Bytes(u64::from(n)) };
         let mut images = [image(Config::default()), image(Config::default())];

@@ -86,14 +86,14 @@ mod tests {
     }
 
     #[test]
-    fn another_platform_is_named() {
-        for (text, named) in [
+    fn foreign_platform_is_reported_as_os_and_architecture() {
+        for (text, expected) in [
             ("linux/arm64/v8", "linux/arm64"),
             ("arm64", "linux/arm64"),
             ("windows", "windows/amd64"),
             (r#"{"architecture":"arm64","os":"linux"}"#, "linux/arm64"),
         ] {
-            assert_eq!(check(&["linux/amd64", text]), Ok(Some(named.to_owned())), "{text}");
+            assert_eq!(check(&["linux/amd64", text]), Ok(Some(expected.to_owned())), "{text}");
         }
     }
 

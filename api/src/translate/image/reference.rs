@@ -19,16 +19,16 @@ pub enum Reference {
 /// Parses a reference. Like Docker Engine, strips the default registry and `library/`, and adds the
 /// default tag.
 pub fn parse(text: &str) -> Result<Reference, Invalid> {
-    let wrong = || refusal(text);
+    let invalid = || refusal(text);
     if let Some(digits) = text.strip_prefix("sha256:") {
         let hex = !digits.is_empty() && digits.len() <= 64 && digits.bytes().all(is_hex);
-        return if hex { Ok(Reference::Id(digits.to_owned())) } else { Err(wrong()) };
+        return if hex { Ok(Reference::Id(digits.to_owned())) } else { Err(invalid()) };
     }
     // 64 hex digits are an image id, although they would also parse as a name.
     if text.len() == 64 && is_id_prefix(text) {
         return Ok(Reference::Id(text.to_owned()));
     }
-    let ImageName { name, tag, digest } = reference::parse(text).ok_or_else(wrong)?;
+    let ImageName { name, tag, digest } = reference::parse(text).ok_or_else(invalid)?;
     Ok(match digest {
         Some(digest) => Reference::Digest(format!("{name}@{digest}")),
         None => Reference::Tag(format!("{name}:{}", tag.as_deref().unwrap_or("latest"))),
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_is_read_as_the_engine_shows_it() {
+    fn reference_is_normalized_to_familiar_form() {
         assert_eq!(tag("busybox"), "busybox:latest");
         assert_eq!(tag("docker.io/library/busybox:1"), "busybox:1");
         assert_eq!(tag("library/busybox"), "busybox:latest");
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_stands_behind_a_name() {
+    fn digest_reference_is_validated_and_drops_tag() {
         let digest = format!("sha256:{}", "a".repeat(64));
         let read = |text: String| parse(&text);
         let want = Ok(Reference::Digest(format!("busybox@{digest}")));
@@ -90,26 +90,26 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_id_is_no_name() {
+    fn full_length_hex_string_parses_as_id() {
         let digits = "a".repeat(64);
         assert_eq!(parse(&digits), Ok(Reference::Id(digits)));
         assert_eq!(tag(&"a".repeat(63)), format!("{}:latest", "a".repeat(63)));
     }
 
     #[test]
-    fn what_is_no_reference_is_refused() {
+    fn malformed_reference_is_refused() {
         for text in ["", ":", "a:", "A", "a b", "a..b", "a/../b", "sha256:", "sha256:xyz", "a:-b"] {
             assert!(parse(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn capitals_are_named_as_the_engine_does() {
+    fn uppercase_name_gets_docker_engine_error_message() {
         let refused = |text| parse(text).unwrap_err().to_string();
         for (text, path) in [("fakeImage:1", "library/fakeImage"), ("Host:5000/a/B", "a/B")] {
-            let told =
+            let expected =
                 format!("invalid reference format: repository name ({path}) must be lowercase");
-            assert_eq!(refused(text), told);
+            assert_eq!(refused(text), expected);
         }
         assert_eq!(refused("a:-B"), r#"invalid reference format: "a:-B""#);
     }

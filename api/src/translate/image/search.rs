@@ -7,7 +7,7 @@ use berth_model::image::registry::FoundRepository;
 use serde_json::{Value, json};
 
 /// Default number of search results.
-const LIMIT: u32 = 25;
+const LIMIT_DEFAULT: u32 = 25;
 const LIMIT_MAX: u32 = 100;
 
 /// Splits `term` into a registry, by default Docker Hub, and the query to send there.
@@ -18,23 +18,23 @@ pub fn split_term(term: &str) -> Result<(String, String), Invalid> {
         )));
     }
     let is_registry = |first: &str| first == "localhost" || first.contains(['.', ':']);
-    let named = term.split_once('/').filter(|(first, _)| is_registry(first));
-    let (registry, wanted) = match named {
+    let prefixed = term.split_once('/').filter(|(first, _)| is_registry(first));
+    let (registry, query) = match prefixed {
         None => ("docker.io", term),
-        Some(("index.docker.io", wanted)) => ("docker.io", wanted),
-        Some(named) => named,
+        Some(("index.docker.io", query)) => ("docker.io", query),
+        Some(prefixed) => prefixed,
     };
     if reference::parse(&format!("{registry}/any")).is_err() {
         return Err(Invalid::bad(format!("invalid registry name: {registry:?}")));
     }
     let library = if registry == "docker.io" { "library/" } else { "" };
-    let wanted = wanted.strip_prefix(library).unwrap_or(wanted);
-    Ok((registry.to_owned(), wanted.to_owned()))
+    let query = query.strip_prefix(library).unwrap_or(query);
+    Ok((registry.to_owned(), query.to_owned()))
 }
 
-pub fn limit(asked: Option<u32>) -> Result<u32, Invalid> {
-    match asked.unwrap_or(0) {
-        0 => Ok(LIMIT),
+pub fn limit(requested: Option<u32>) -> Result<u32, Invalid> {
+    match requested.unwrap_or(0) {
+        0 => Ok(LIMIT_DEFAULT),
         limit if limit <= LIMIT_MAX => Ok(limit),
         limit => {
             Err(Invalid::bad(format!("limit {limit} is outside the range of [1, {LIMIT_MAX}]")))
@@ -55,21 +55,21 @@ impl SearchFilters {
         let filters = Filters::parse(filters, &["is-automated", "is-official", "stars"])?;
         let mut stars = 0;
         for value in filters.values("stars") {
-            let least: u64 = value
+            let min_stars: u64 = value
                 .parse()
                 .map_err(|_| Invalid::bad(format!("invalid filter 'stars={value}'")))?;
-            stars = stars.max(least);
+            stars = stars.max(min_stars);
         }
-        let automated = filters.truth("is-automated")?.unwrap_or(false);
-        Ok(SearchFilters { official: filters.truth("is-official")?, automated, stars })
+        let automated = filters.boolean("is-automated")?.unwrap_or(false);
+        Ok(SearchFilters { official: filters.boolean("is-official")?, automated, stars })
     }
 
     pub fn show(&self, found: &[FoundRepository]) -> Value {
-        let fits = |one: &&FoundRepository| {
+        let matches = |one: &&FoundRepository| {
             let official = self.official.is_none_or(|wanted| wanted == one.official);
             official && !self.automated && one.stars >= self.stars
         };
-        let shown = found.iter().filter(fits).map(|one| {
+        let results = found.iter().filter(matches).map(|one| {
             json!({
                 "name": one.name,
                 "description": one.description,
@@ -78,7 +78,7 @@ impl SearchFilters {
                 "is_automated": false,
             })
         });
-        shown.collect()
+        results.collect()
     }
 }
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_term_says_which_registry_is_searched() {
+    fn search_term_prefix_selects_registry() {
         let check = |term: &str| match split_term(term) {
             Ok((registry, wanted)) => format!("{registry} {wanted}"),
             Err(refused) => refused.to_string(),
@@ -104,14 +104,14 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_within_the_engine_s_range() {
+    fn search_limit_defaults_to_25_and_rejects_over_100() {
         assert_eq!((limit(None), limit(Some(0)), limit(Some(100))), (Ok(25), Ok(25), Ok(100)));
         let refused = limit(Some(101)).unwrap_err().to_string();
         assert_eq!(refused, "limit 101 is outside the range of [1, 100]");
     }
 
     #[test]
-    fn filters_choose_among_what_was_found() {
+    fn search_results_are_filtered_by_stars_and_flags() {
         let one = |name: &str, stars, official| FoundRepository {
             name: name.to_owned(),
             description: String::new(),
@@ -120,9 +120,9 @@ mod tests {
         };
         let found = [one("box", 30, true), one("team/box", 3, false)];
         let check = |filters: &str| match SearchFilters::read(filters) {
-            Ok(wishes) => {
-                let shown = wishes.show(&found);
-                let names = shown.as_array().unwrap().iter().map(|one| one["name"].as_str());
+            Ok(search_filters) => {
+                let results = search_filters.show(&found);
+                let names = results.as_array().unwrap().iter().map(|one| one["name"].as_str());
                 names.map(Option::unwrap).collect::<Vec<_>>().join(" ")
             }
             Err(refused) => refused.to_string(),

@@ -11,11 +11,11 @@ pub enum TransferDirection {
     Push,
 }
 
-pub fn layer(way: TransferDirection, id: &str, step: &LayerStep) -> Value {
-    let (status, moved) = match step {
+pub fn layer(direction: TransferDirection, id: &str, step: &LayerStep) -> Value {
+    let (status, progress) = match step {
         LayerStep::Wanted => ("Pulling fs layer".to_owned(), None),
         LayerStep::Waiting => ("Waiting".to_owned(), None),
-        LayerStep::Present if way == TransferDirection::Push => {
+        LayerStep::Present if direction == TransferDirection::Push => {
             ("Layer already exists".to_owned(), None)
         }
         LayerStep::Present => ("Already exists".to_owned(), None),
@@ -35,7 +35,7 @@ pub fn layer(way: TransferDirection, id: &str, step: &LayerStep) -> Value {
         LayerStep::Pushed => ("Pushed".to_owned(), None),
         LayerStep::Mounted(from) => (format!("Mounted from {from}"), None),
     };
-    match moved {
+    match progress {
         None => json!({"status": status, "progressDetail": {}, "id": id}),
         Some((current, total)) => json!({
             "status": status,
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_reads_as_a_bar() {
+    fn load_progress_is_rendered_as_bar() {
         let line = loading("sha256:0123456789abcdef", Bytes::mib(1), Bytes::mib(4));
         assert_eq!(line["id"], "0123456789ab");
         let bar = line["progress"].as_str().unwrap();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_is_said_otherwise_of_a_pull_and_a_push() {
+    fn existing_layer_status_differs_between_pull_and_push() {
         assert_eq!(
             layer(TransferDirection::Pull, "a", &LayerStep::Present)["status"],
             "Already exists"

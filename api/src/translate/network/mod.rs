@@ -64,17 +64,20 @@ pub fn predefined_id(endpoint: EndpointId, name: &str) -> NetworkId {
 /// `networks_supported` is true if the endpoint's hosts support networks.
 pub fn all<'a>(
     endpoint: EndpointId,
-    kept: impl Iterator<Item = &'a Network>,
-    known: bool,
+    stored: impl Iterator<Item = &'a Network>,
+    networks_supported: bool,
 ) -> Vec<Listed<'a>> {
-    let mut all: Vec<Listed<'a>> = kept.map(Listed::of).collect();
+    let mut all: Vec<Listed<'a>> = stored.map(Listed::of).collect();
     let predefined = |name, driver, subnet| {
         let id = predefined_id(endpoint, name);
         Listed { id, name, driver, subnet, kept: None }
     };
     if !all.iter().any(|network| network.name == DEFAULT_NETWORK) {
-        let subnet =
-            if known { (DEFAULT_SUBNET, DEFAULT_GATEWAY) } else { (USER_SUBNET, USER_GATEWAY) };
+        let subnet = if networks_supported {
+            (DEFAULT_SUBNET, DEFAULT_GATEWAY)
+        } else {
+            (USER_SUBNET, USER_GATEWAY)
+        };
         all.insert(0, predefined(DEFAULT_NETWORK, DRIVER, Some(subnet)));
     }
     all.push(predefined(NONE, "null", None));
@@ -131,10 +134,10 @@ impl<'a> Listed<'a> {
     ) -> Value {
         let containers: Map<String, Value> =
             running.map(|vm| (vm.id.to_string(), self.member(vm))).collect();
-        let nothing = BTreeMap::new();
+        let empty = BTreeMap::new();
         let (options, labels) = match self.kept {
             Some(network) => (&network.options, &network.meta.labels),
-            None => (&nothing, &nothing),
+            None => (&empty, &empty),
         };
         let mut options = options.clone();
         let attachable = options.remove(ATTACHABLE).is_some();
@@ -161,43 +164,43 @@ impl<'a> Listed<'a> {
 
     fn subnets(&self) -> Value {
         let Some((subnet, gateway)) = self.subnet else { return json!([]) };
-        let mut shown = json!({"Subnet": subnet.to_string(), "Gateway": gateway.to_string()});
-        let mut second = None;
+        let mut ipv4_config = json!({"Subnet": subnet.to_string(), "Gateway": gateway.to_string()});
+        let mut ipv6_config = None;
         if let Some(network) = self.kept {
-            second = network.subnet6.map(|subnet6| {
+            ipv6_config = network.subnet6.map(|subnet6| {
                 let gateway = subnet6.of(gateway).to_string();
                 json!({"Subnet": subnet6.to_string(), "Gateway": gateway})
             });
             if network.range != subnet || network.options.contains_key(RANGE_GIVEN) {
-                shown["IPRange"] = json!(network.range.to_string());
+                ipv4_config["IPRange"] = json!(network.range.to_string());
             }
             if !network.reserved.is_empty() {
-                shown["AuxiliaryAddresses"] = json!(network.reserved);
+                ipv4_config["AuxiliaryAddresses"] = json!(network.reserved);
             }
         }
-        Value::Array([shown].into_iter().chain(second).collect())
+        Value::Array([ipv4_config].into_iter().chain(ipv6_config).collect())
     }
 
     fn member(&self, vm: &ContainerVm) -> Value {
-        let mut shown = json!({
+        let mut entry = json!({
             "Name": vm.name, "EndpointID": "", "MacAddress": "", "IPv4Address": "",
             "IPv6Address": "",
         });
         let nics = vm.spec.network.attachments().into_iter().flat_map(|attached| &attached.nics);
         for found in nics.filter(|found| found.network == self.id) {
             let prefix = self.subnet.map_or(0, |(subnet, _)| subnet.prefix);
-            shown["EndpointID"] = json!(nic::endpoint_id(vm.id, self.id));
-            shown["MacAddress"] = json!(nic::show_mac(found.mac));
+            entry["EndpointID"] = json!(nic::endpoint_id(vm.id, self.id));
+            entry["MacAddress"] = json!(nic::show_mac(found.mac));
             if found.address.is_unspecified() {
                 continue;
             }
-            shown["IPv4Address"] = json!(format!("{}/{prefix}", found.address));
+            entry["IPv4Address"] = json!(format!("{}/{prefix}", found.address));
             if let Some(subnet6) = self.kept.and_then(|network| network.subnet6) {
                 let address = subnet6.of(found.address);
-                shown["IPv6Address"] = json!(format!("{address}/{}", subnet6.prefix));
+                entry["IPv6Address"] = json!(format!("{address}/{}", subnet6.prefix));
             }
         }
-        shown
+        entry
     }
 
     /// Returns true if the network matches `filters`. `is_used` is true if any container is
@@ -206,11 +209,11 @@ impl<'a> Listed<'a> {
         let id = self.id.to_string();
         let predefined = is_predefined(self.name);
         let kind = if predefined { "builtin" } else { "custom" };
-        let nothing = BTreeMap::new();
-        let labels = self.kept.map_or(&nothing, |network| &network.meta.labels);
+        let empty = BTreeMap::new();
+        let labels = self.kept.map_or(&empty, |network| &network.meta.labels);
         // Predefined networks always count as used.
         let dangling = !predefined && !is_used;
-        Ok(filters.truth("dangling")?.is_none_or(|wanted| wanted == dangling)
+        Ok(filters.boolean("dangling")?.is_none_or(|wanted| wanted == dangling)
             && filters.pass("name", |wanted| self.name.contains(wanted))
             && filters.pass("id", |wanted| id.starts_with(wanted))
             && filters.pass("driver", |wanted| wanted == self.driver)

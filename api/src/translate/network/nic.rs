@@ -66,18 +66,19 @@ pub struct NicOptions {
 }
 
 impl EndpointRequest {
-    pub fn wish(&self) -> Result<NicOptions, Invalid> {
-        let said = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+    pub fn validate(&self) -> Result<NicOptions, Invalid> {
+        let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
         let addresses = self.ipam_config.clone().unwrap_or_default();
-        if said(&addresses.ipv6).is_some() {
+        if non_empty(&addresses.ipv6).is_some() {
             return Err(Invalid::bad(NO_IP6));
         }
         // Drop a copied MAC address that was derived from the old container's IP address.
         let old_address = self.ip_address.as_ref().and_then(|text| text.parse().ok());
-        let mac = said(&self.mac_address).map(|text| read_mac(&text)).transpose()?;
-        let copied = said(&self.endpoint_id).is_some();
+        let mac = non_empty(&self.mac_address).map(|text| read_mac(&text)).transpose()?;
+        let copied = non_empty(&self.endpoint_id).is_some();
         let mac = mac.filter(|mac| !copied || old_address.map(mac_of) != Some(*mac));
-        let address = said(&addresses.ipv4).map(|text| network::read_address(&text)).transpose()?;
+        let address =
+            non_empty(&addresses.ipv4).map(|text| network::read_address(&text)).transpose()?;
         let priority = self.gw_priority.unwrap_or(0);
         Ok(NicOptions {
             address,
@@ -126,24 +127,24 @@ fn read_rate(text: &str) -> Option<u64> {
 /// `NetworkMode` is first. As in Docker Engine, `bridge` is added only if no other network is
 /// requested.
 pub fn requested_networks(request: &CreateRequest) -> Result<Vec<(String, NicOptions)>, Invalid> {
-    let nothing = HostConfig::default();
-    let host = request.host_config.as_ref().unwrap_or(&nothing);
-    let mode = called(host.network_mode.as_deref().unwrap_or_default());
+    let default_config = HostConfig::default();
+    let host = request.host_config.as_ref().unwrap_or(&default_config);
+    let mode = canonical_network_name(host.network_mode.as_deref().unwrap_or_default());
     let config = request.networking_config.iter();
-    let named = config.flat_map(|config| config.endpoints_config.iter().flatten());
-    let wishes = named.map(|(name, endpoint)| {
-        let wish = endpoint.clone().unwrap_or_default().wish()?;
-        Ok((called(name).to_owned(), wish))
+    let endpoints = config.flat_map(|config| config.endpoints_config.iter().flatten());
+    let networks = endpoints.map(|(name, endpoint)| {
+        let nic_options = endpoint.clone().unwrap_or_default().validate()?;
+        Ok((canonical_network_name(name).to_owned(), nic_options))
     });
-    let mut wishes = wishes.collect::<Result<Vec<_>, Invalid>>()?;
-    match wishes.iter().position(|(name, _)| name == mode) {
-        Some(position) => wishes[..=position].rotate_right(1),
-        None if wishes.is_empty() || mode != DEFAULT_NETWORK => {
-            wishes.insert(0, (mode.to_owned(), NicOptions::default()));
+    let mut networks = networks.collect::<Result<Vec<_>, Invalid>>()?;
+    match networks.iter().position(|(name, _)| name == mode) {
+        Some(position) => networks[..=position].rotate_right(1),
+        None if networks.is_empty() || mode != DEFAULT_NETWORK => {
+            networks.insert(0, (mode.to_owned(), NicOptions::default()));
         }
         None => {}
     }
-    let Some((_, first)) = wishes.first_mut() else { return Ok(wishes) };
+    let Some((_, first)) = networks.first_mut() else { return Ok(networks) };
     for link in host.links.iter().flatten().map(|text| read_link(text)) {
         if !first.links.contains(&link) {
             first.links.push(link);
@@ -159,10 +160,10 @@ pub fn requested_networks(request: &CreateRequest) -> Result<Vec<(String, NicOpt
         }
         first.mac = Some(mac);
     }
-    Ok(wishes)
+    Ok(networks)
 }
 
-fn called(name: &str) -> &str {
+fn canonical_network_name(name: &str) -> &str {
     if matches!(name, "" | "default") { DEFAULT_NETWORK } else { name }
 }
 
@@ -173,10 +174,10 @@ fn read_link(text: &str) -> (String, String) {
     (container.trim_start_matches('/').to_owned(), alias.to_owned())
 }
 
-pub fn linked_name(linked: &LinkTarget, around: &InspectContext<'_>) -> String {
+pub fn linked_name(linked: &LinkTarget, context: &InspectContext<'_>) -> String {
     match linked {
         LinkTarget::Container(id) => {
-            around.linked.get(id).map_or_else(|| id.short(), |name| (*name).to_owned())
+            context.linked.get(id).map_or_else(|| id.short(), |name| (*name).to_owned())
         }
         LinkTarget::Named(name) => name.clone(),
     }
@@ -184,15 +185,15 @@ pub fn linked_name(linked: &LinkTarget, around: &InspectContext<'_>) -> String {
 
 /// Parses a MAC address such as `02:42:ac:11:00:02`. Rejects the all-zero address.
 fn read_mac(text: &str) -> Result<[u8; 6], Invalid> {
-    let wrong = || Invalid::bad(format!("invalid MAC address: {text}"));
+    let invalid = || Invalid::bad(format!("invalid MAC address: {text}"));
     let separator = if text.contains('-') { '-' } else { ':' };
     let parts = text.split(separator).map(|part| {
         let digits = part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-        digits.then(|| u8::from_str_radix(part, 16).ok()).flatten().ok_or_else(wrong)
+        digits.then(|| u8::from_str_radix(part, 16).ok()).flatten().ok_or_else(invalid)
     });
     let bytes = parts.collect::<Result<Vec<u8>, Invalid>>()?;
-    let mac: [u8; 6] = bytes.try_into().map_err(|_| wrong())?;
-    if mac == [0; 6] { Err(wrong()) } else { Ok(mac) }
+    let mac: [u8; 6] = bytes.try_into().map_err(|_| invalid())?;
+    if mac == [0; 6] { Err(invalid()) } else { Ok(mac) }
 }
 
 pub fn show_mac(mac: [u8; 6]) -> String {
@@ -216,33 +217,33 @@ pub fn network_mode(network: &NetworkMode) -> &'static str {
 }
 
 /// Returns the network that `docker ps` reports as the container's network mode.
-pub fn first_network<'a>(vm: &ContainerVm, around: &InspectContext<'a>) -> &'a str {
+pub fn first_network<'a>(vm: &ContainerVm, context: &InspectContext<'a>) -> &'a str {
     let first = vm.spec.network.attachments().and_then(|attached| attached.nics.first());
-    let network = first.and_then(|nic| around.networks.iter().find(|it| it.id == nic.network));
+    let network = first.and_then(|nic| context.networks.iter().find(|it| it.id == nic.network));
     network.map_or(network_mode(&vm.spec.network), |network| network.name.as_str())
 }
 
-pub fn network_settings(vm: &ContainerVm, around: &InspectContext<'_>) -> NetworkSettings {
+pub fn network_settings(vm: &ContainerVm, context: &InspectContext<'_>) -> NetworkSettings {
     let networks = match &vm.spec.network {
         NetworkMode::Attached(attached) => {
-            attached.nics.iter().map(|nic| settings(vm, nic, around)).collect()
+            attached.nics.iter().map(|nic| settings(vm, nic, context)).collect()
         }
         mode @ (NetworkMode::None | NetworkMode::Egress) => {
             let name = network_mode(mode);
             let id = network::predefined_id(vm.endpoint(), name);
-            [(name.to_owned(), bare(id))].into()
+            [(name.to_owned(), empty_settings(id))].into()
         }
     };
     NetworkSettings {
         sandbox_id: Some(String::new()),
         sandbox_key: Some(String::new()),
-        ports: Some(ports::bound(vm, around)),
+        ports: Some(ports::bound(vm, context)),
         networks: Some(networks),
     }
 }
 
 /// Returns endpoint settings without addresses, as shown for a stopped container.
-fn bare(network: NetworkId) -> EndpointSettings {
+fn empty_settings(network: NetworkId) -> EndpointSettings {
     EndpointSettings {
         network_id: Some(network.to_string()),
         endpoint_id: Some(String::new()),
@@ -258,51 +259,51 @@ fn bare(network: NetworkId) -> EndpointSettings {
 fn settings(
     vm: &ContainerVm,
     nic: &Nic,
-    around: &InspectContext<'_>,
+    context: &InspectContext<'_>,
 ) -> (String, EndpointSettings) {
-    let network = around.networks.iter().find(|network| network.id == nic.network);
-    let mut shown = bare(nic.network);
-    shown.ipam_config = nic.fixed.then(|| EndpointIpamConfig {
+    let network = context.networks.iter().find(|network| network.id == nic.network);
+    let mut endpoint = empty_settings(nic.network);
+    endpoint.ipam_config = nic.fixed.then(|| EndpointIpamConfig {
         ipv4_address: Some(nic.address.to_string()),
         ..EndpointIpamConfig::default()
     });
     let links = nic.links.iter();
-    let links = links.map(|(alias, linked)| format!("{}:{alias}", linked_name(linked, around)));
-    shown.links = Some(links.collect::<Vec<_>>()).filter(|links| !links.is_empty());
-    shown.aliases = Some(nic.aliases.clone()).filter(|aliases| !aliases.is_empty());
-    shown.gw_priority = Some(nic.priority.into());
+    let links = links.map(|(alias, linked)| format!("{}:{alias}", linked_name(linked, context)));
+    endpoint.links = Some(links.collect::<Vec<_>>()).filter(|links| !links.is_empty());
+    endpoint.aliases = Some(nic.aliases.clone()).filter(|aliases| !aliases.is_empty());
+    endpoint.gw_priority = Some(nic.priority.into());
     if nic.rates != Rates::default() {
-        shown.driver_opts = Some(options(nic.rates).into_iter().collect());
+        endpoint.driver_opts = Some(options(nic.rates).into_iter().collect());
     }
     // Container names are not resolved on the default network or on external networks.
     if network.is_some_and(|network| !network.is_default() && network.outer.is_none()) {
-        shown.dns_names = Some(names(vm, nic));
+        endpoint.dns_names = Some(names(vm, nic));
     }
     // A MAC address set by the client is shown even before the start. Generated MACs end with the
     // IP address.
     if network.is_some_and(|network| network.outer.is_none())
         && nic.mac[2..] != nic.address.octets()
     {
-        shown.mac_address = Some(show_mac(nic.mac));
+        endpoint.mac_address = Some(show_mac(nic.mac));
     }
     if let Some(network) = network
         && matches!(vm.state, VmState::Running { .. })
     {
-        shown.endpoint_id = Some(endpoint_id(vm.id, nic.network));
-        shown.gateway = Some(network.gateway.to_string());
-        shown.mac_address = Some(show_mac(nic.mac));
+        endpoint.endpoint_id = Some(endpoint_id(vm.id, nic.network));
+        endpoint.gateway = Some(network.gateway.to_string());
+        endpoint.mac_address = Some(show_mac(nic.mac));
         // The DHCP server of a container network may not have assigned an address yet.
         if !nic.address.is_unspecified() {
-            shown.ip_address = Some(nic.address.to_string());
-            shown.ip_prefix_len = Some(network.subnet.prefix.into());
+            endpoint.ip_address = Some(nic.address.to_string());
+            endpoint.ip_prefix_len = Some(network.subnet.prefix.into());
         }
         if let Some(subnet6) = network.subnet6 {
-            shown.ipv6_gateway = Some(subnet6.of(network.gateway).to_string());
-            shown.global_ipv6_address = Some(subnet6.of(nic.address).to_string());
-            shown.global_ipv6_prefix_len = Some(subnet6.prefix.into());
+            endpoint.ipv6_gateway = Some(subnet6.of(network.gateway).to_string());
+            endpoint.global_ipv6_address = Some(subnet6.of(nic.address).to_string());
+            endpoint.global_ipv6_prefix_len = Some(subnet6.prefix.into());
         }
     }
-    (network.map_or_else(|| nic.network.to_string(), |network| network.name.clone()), shown)
+    (network.map_or_else(|| nic.network.to_string(), |network| network.name.clone()), endpoint)
 }
 
 /// Converts rate limits to driver options. Inverse of [`rates`].
@@ -315,8 +316,8 @@ fn options(rates: Rates) -> BTreeMap<String, String> {
 /// Returns the DNS names under which other containers on the network resolve `vm`.
 fn names(vm: &ContainerVm, nic: &Nic) -> Vec<String> {
     let mut names = vec![vm.name.clone()];
-    let more = [vm.id.short(), vm.spec.hostname.clone()];
-    for name in nic.aliases.iter().cloned().chain(more) {
+    let implicit_names = [vm.id.short(), vm.spec.hostname.clone()];
+    for name in nic.aliases.iter().cloned().chain(implicit_names) {
         if !name.is_empty() && !names.contains(&name) {
             names.push(name);
         }
@@ -328,9 +329,9 @@ fn names(vm: &ContainerVm, nic: &Nic) -> Vec<String> {
 /// the create request did.
 pub fn complete(networks: &mut Value, request: &CreateRequest) {
     let config = request.networking_config.as_ref();
-    let asked = config.and_then(|config| config.endpoints_config.as_ref());
-    for (name, shown) in networks.as_object_mut().into_iter().flatten() {
-        let Some(members) = shown.as_object_mut() else { continue };
+    let requested = config.and_then(|config| config.endpoints_config.as_ref());
+    for (name, endpoint) in networks.as_object_mut().into_iter().flatten() {
+        let Some(members) = endpoint.as_object_mut() else { continue };
         for member in ["IPAMConfig", "Links", "Aliases", "DriverOpts", "DNSNames"] {
             members.entry(member).or_insert(Value::Null);
         }
@@ -340,10 +341,13 @@ pub fn complete(networks: &mut Value, request: &CreateRequest) {
         for member in ["GwPriority", "GlobalIPv6PrefixLen"] {
             members.entry(member).or_insert(json!(0));
         }
-        let spelled = asked.and_then(|asked| asked.get(name)?.as_ref()?.driver_opts.as_ref());
-        let is_same = |rates| shown["DriverOpts"] == json!(options(rates));
-        if let Some(spelled) = spelled.filter(|spelled| rates(spelled).is_ok_and(is_same)) {
-            shown["DriverOpts"] = json!(spelled);
+        let requested_options =
+            requested.and_then(|requested| requested.get(name)?.as_ref()?.driver_opts.as_ref());
+        let is_same = |rates| endpoint["DriverOpts"] == json!(options(rates));
+        if let Some(requested_options) = requested_options
+            .filter(|requested_options| rates(requested_options).is_ok_and(is_same))
+        {
+            endpoint["DriverOpts"] = json!(requested_options);
         }
     }
 }
@@ -369,15 +373,23 @@ pub fn show_to_older(networks: &mut Value, container: ContainerId, has_names: bo
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl EndpointRequest {
+    pub fn wish(&self) -> Result<NicOptions, Invalid> {
+        self.validate()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn check(body: Value) -> String {
-        let wishes = CreateRequest::read(body).and_then(|request| requested_networks(&request));
-        match wishes {
-            Ok(wishes) => {
-                let names = wishes.iter().map(|(name, _)| name.as_str());
+        let networks = CreateRequest::read(body).and_then(|request| requested_networks(&request));
+        match networks {
+            Ok(networks) => {
+                let names = networks.iter().map(|(name, _)| name.as_str());
                 names.collect::<Vec<_>>().join(" ")
             }
             Err(invalid) => invalid.to_string(),
@@ -385,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn the_network_of_the_mode_is_the_first_and_bridge_is_for_those_without_another() {
+    fn network_mode_is_first_and_bridge_is_only_a_fallback() {
         assert_eq!(check(json!({})), "bridge");
         assert_eq!(check(json!({"HostConfig": {"NetworkMode": "default"}})), "bridge");
         assert_eq!(check(json!({"HostConfig": {"NetworkMode": "web"}})), "web");
@@ -399,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_the_whole_container_is_for_its_first_network() {
+    fn container_wide_mac_and_links_apply_to_first_network() {
         let body = json!({
             "MacAddress": "02:42:0A:00:00:05",
             "HostConfig": {"NetworkMode": "web", "Links": ["db:database", "/cache", "/db:/web/database"]},
@@ -416,14 +428,14 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_strictly() {
+    fn malformed_ip_and_mac_addresses_are_refused() {
         let endpoint = |endpoint: Value| {
             check(json!({"NetworkingConfig": {"EndpointsConfig": {"web": endpoint}}}))
         };
         assert_eq!(endpoint(json!({"IPAMConfig": {"IPv4Address": "10.0.0.5"}})), "web");
         assert_eq!(endpoint(json!({"IPAMConfig": {"IPv6Address": "fd00::5"}})), NO_IP6);
-        let wrong = endpoint(json!({"IPAMConfig": {"IPv4Address": "10.0.0"}}));
-        assert_eq!(wrong, "invalid IPv4 address: 10.0.0");
+        let invalid = endpoint(json!({"IPAMConfig": {"IPv4Address": "10.0.0"}}));
+        assert_eq!(invalid, "invalid IPv4 address: 10.0.0");
         for mac in ["02:42", "02:42:0a:00:00:0x", "+2:42:0a:00:00:01", "00:00:00:00:00:00"] {
             let text = endpoint(json!({"MacAddress": mac}));
             assert_eq!(text, format!("invalid MAC address: {mac}"));
@@ -431,17 +443,17 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_inspect_showed_ask_for_nothing() {
+    fn generated_addresses_copied_from_inspect_are_ignored() {
         let read = |mac: &str| {
             let shown = json!({"EndpointID": "e1", "IPAddress": "10.0.0.6", "MacAddress": mac});
-            serde_json::from_value::<EndpointRequest>(shown).unwrap().wish().unwrap()
+            serde_json::from_value::<EndpointRequest>(shown).unwrap().validate().unwrap()
         };
         assert_eq!(read("02:42:0a:00:00:06"), NicOptions { copied: true, ..NicOptions::default() });
         assert_eq!(read("02:42:0a:00:00:07").mac, Some([2, 0x42, 10, 0, 0, 7]));
     }
 
     #[test]
-    fn rates_are_read_strictly() {
+    fn rate_limits_are_parsed_and_invalid_values_refused() {
         let read =
             |option: &str, value: &str| rates(&[(option.to_owned(), value.to_owned())].into());
         for (value, bytes) in [
@@ -466,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn older_clients_find_the_short_id_among_the_aliases() {
+    fn older_api_versions_list_short_id_as_alias() {
         let container = ContainerId::from_bytes([7; 32]);
         let networks = json!({"bridge": {}, "web": {"Aliases": ["a"], "DNSNames": ["web", "a"]}});
         let shown = |has_names| {

@@ -33,9 +33,12 @@ pub fn range(text: &str) -> Option<(u16, u16, &str)> {
 
 /// Returns the ports that a create request publishes. `image_ports` are the ports that the image
 /// exposes.
-pub fn read(request: &CreateRequest, of_image: &[String]) -> Result<Vec<PublishedPort>, Invalid> {
-    let nothing = HostConfig::default();
-    let host = request.host_config.as_ref().unwrap_or(&nothing);
+pub fn read(
+    request: &CreateRequest,
+    image_ports: &[String],
+) -> Result<Vec<PublishedPort>, Invalid> {
+    let default_config = HostConfig::default();
+    let host = request.host_config.as_ref().unwrap_or(&default_config);
     let mut published = Vec::new();
     for (text, bindings) in host.port_bindings.iter().flatten() {
         let (port, last, protocol) = expect_range(text)?;
@@ -50,8 +53,8 @@ pub fn read(request: &CreateRequest, of_image: &[String]) -> Result<Vec<Publishe
     if host.publish_all_ports.unwrap_or(false) {
         let mut done: BTreeSet<(Protocol, u16)> =
             published.iter().map(|bound| (bound.protocol, bound.port)).collect();
-        let by_client = request.exposed_ports.iter().flat_map(|ports| ports.keys());
-        for text in by_client.chain(of_image) {
+        let client_ports = request.exposed_ports.iter().flat_map(|ports| ports.keys());
+        for text in client_ports.chain(image_ports) {
             let (first, last, protocol) = expect_range(text)?;
             for port in first..=last {
                 if done.insert((protocol, port)) {
@@ -102,8 +105,8 @@ fn bind(port: u16, protocol: Protocol, binding: &Binding) -> Result<PublishedPor
 }
 
 /// Returns a container's exposed ports and their bindings. Empty unless the container is running.
-pub fn bound(vm: &ContainerVm, around: &InspectContext<'_>) -> PortMap {
-    let own = own_address(vm, around);
+pub fn bound(vm: &ContainerVm, context: &InspectContext<'_>) -> PortMap {
+    let own = own_address(vm, context);
     let mut ports = PortMap::new();
     for (port, protocol) in exposed(vm) {
         ports.insert(format!("{port}/{protocol}"), None);
@@ -119,8 +122,8 @@ pub fn bound(vm: &ContainerVm, around: &InspectContext<'_>) -> PortMap {
 }
 
 /// Renders the exposed and published ports in the format of `docker ps`.
-pub fn summary(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
-    let own = own_address(vm, around);
+pub fn summary(vm: &ContainerVm, context: &InspectContext<'_>) -> Value {
+    let own = own_address(vm, context);
     let published: Vec<_> = published(vm).collect();
     let bound = published.iter().map(|port| {
         let address = own.unwrap_or(port.address).to_string();
@@ -134,19 +137,19 @@ pub fn summary(vm: &ContainerVm, around: &InspectContext<'_>) -> Value {
             |other: &&PublishedPort| other.port == port && other.protocol.to_string() == protocol;
         published.iter().any(same)
     };
-    let others = exposed(vm)
+    let unpublished = exposed(vm)
         .filter(|(port, protocol)| !is_bound(*port, protocol))
         .map(|(port, protocol)| json!({"PrivatePort": port, "Type": protocol}));
-    Value::Array(bound.chain(others).collect())
+    Value::Array(bound.chain(unpublished).collect())
 }
 
 /// Returns the container's own address, if its ports are published there instead of on hosts.
-fn own_address(vm: &ContainerVm, around: &InspectContext<'_>) -> Option<Ipv4Addr> {
+fn own_address(vm: &ContainerVm, context: &InspectContext<'_>) -> Option<Ipv4Addr> {
     // Fast path for long container lists: container networks are rare.
-    if around.networks.iter().all(|network| network.outer.is_none()) {
+    if context.networks.iter().all(|network| network.outer.is_none()) {
         return None;
     }
-    let find = |id: NetworkId| around.networks.iter().copied().find(|network| network.id == id);
+    let find = |id: NetworkId| context.networks.iter().copied().find(|network| network.id == id);
     external_address(vm.spec.network.attachments()?, find).map(|(_, address)| address)
 }
 
@@ -160,7 +163,7 @@ pub fn external_address<'a>(
     for nic in &mut attached.nics {
         nic.found = find(nic.network).map(|network| Arc::new(network.clone()));
     }
-    let out = attached.way_out()?;
+    let out = attached.default_route_nic()?;
     let network = find(out.network).filter(|network| network.outer.is_some())?;
     Some((network, out.address))
 }
@@ -213,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_bound_to_one_to_one_of_many_or_to_any() {
+    fn binding_takes_fixed_port_range_or_any_port() {
         assert_eq!(binding("80/tcp", "", "8080"), "0.0.0.0:8080-8080->80/tcp");
         assert_eq!(binding("80", "10.0.0.5", "8000-8010"), "10.0.0.5:8000-8010->80/tcp");
         assert_eq!(binding("53/udp", "0.0.0.0", ""), "0.0.0.0:0-0->53/udp");
@@ -222,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_port_is_refused() {
+    fn invalid_or_unsupported_port_binding_is_refused() {
         let sctp = "sctp ports cannot be published; use tcp or udp";
         assert_eq!(binding("80/sctp", "", "80"), sctp);
         assert!(binding("80/tcp", "::1", "80").contains("IPv6"));
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn all_exposed_ports_are_published_once() {
+    fn publish_all_binds_each_exposed_port_once() {
         let body = json!({
             "ExposedPorts": {"90-91/tcp": {}},
             "HostConfig": {
@@ -247,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_shown_while_a_container_runs() {
+    fn ports_are_shown_only_while_container_runs() {
         let port = PublishedPort {
             protocol: Protocol::Tcp,
             port: 80,
@@ -255,7 +258,7 @@ mod tests {
             among: (0, 0),
             taken: 8080,
         };
-        let wanted = ContainerOptions {
+        let options = ContainerOptions {
             exposed_ports: vec!["80/tcp".to_owned(), "81/tcp".to_owned()],
             network: Some(NetworkMode::Attached(Box::new(Attachments {
                 ports: vec![port],
@@ -263,14 +266,17 @@ mod tests {
             }))),
             ..ContainerOptions::default()
         };
-        let around = InspectContext::default();
-        let up = vm(running(), wanted.clone());
+        let context = InspectContext::default();
+        let up = vm(running(), options.clone());
         let bindings = json!([{"HostIp": "0.0.0.0", "HostPort": "8080"}]);
-        assert_eq!(json!(bound(&up, &around)), json!({"80/tcp": bindings, "81/tcp": null}));
+        assert_eq!(json!(bound(&up, &context)), json!({"80/tcp": bindings, "81/tcp": null}));
         let first = json!({"IP": "0.0.0.0", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp"});
-        assert_eq!(summary(&up, &around), json!([first, {"PrivatePort": 81, "Type": "tcp"}]));
+        assert_eq!(summary(&up, &context), json!([first, {"PrivatePort": 81, "Type": "tcp"}]));
         assert!(publishes(&up, "8000-8100") && !publishes(&up, "80"));
-        let down = vm(exited(0), wanted);
-        assert_eq!((json!(bound(&down, &around)), summary(&down, &around)), (json!({}), json!([])));
+        let down = vm(exited(0), options);
+        assert_eq!(
+            (json!(bound(&down, &context)), summary(&down, &context)),
+            (json!({}), json!([]))
+        );
     }
 }

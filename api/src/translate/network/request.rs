@@ -92,13 +92,13 @@ impl NetworkRequest {
             ));
         }
         // An explicit IPv6 subnet enables IPv6, because clients send `EnableIPv6: false` even then.
-        let drawn = self.enable_ipv6.unwrap_or(false).then_some(AUTO_SUBNET6);
+        let auto_subnet6 = self.enable_ipv6.unwrap_or(false).then_some(AUTO_SUBNET6);
         let config = configs.pop().unwrap_or_default();
         let subnet = non_empty(config.subnet).map(|text| read_subnet(&text)).transpose()?;
         let range = non_empty(config.ip_range).map(|text| read_subnet(&text)).transpose()?;
         let gateway = non_empty(config.gateway).map(|text| read_address(&text)).transpose()?;
         let subnet6 = configs6.into_iter().next().map(|config| read_subnet6(config, gateway));
-        let subnet6 = subnet6.transpose()?.or(drawn);
+        let subnet6 = subnet6.transpose()?.or(auto_subnet6);
         let reserved = config.auxiliary_addresses.unwrap_or_default().into_iter();
         let reserved = reserved.map(|(name, text)| Ok((name, read_address(&text)?)));
         let reserved = reserved.collect::<Result<BTreeMap<_, _>, Invalid>>()?;
@@ -108,9 +108,9 @@ impl NetworkRequest {
                  --subnet",
             ));
         }
-        let is_whole = range.is_some() && range == subnet;
+        let range_equals_subnet = range.is_some() && range == subnet;
         for (option, is_set) in
-            [(ATTACHABLE, self.attachable == Some(true)), (RANGE_GIVEN, is_whole)]
+            [(ATTACHABLE, self.attachable == Some(true)), (RANGE_GIVEN, range_equals_subnet)]
         {
             options.extend(is_set.then(|| (option.to_owned(), String::new())));
         }
@@ -137,10 +137,10 @@ fn non_empty(text: Option<String>) -> Option<String> {
 }
 
 fn check_name(name: &str) -> Result<(), Invalid> {
-    let fits = name.len() <= 255
+    let is_valid = name.len() <= 255
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
-    if fits {
+    if is_valid {
         return Ok(());
     }
     Err(Invalid::bad(format!(
@@ -193,12 +193,12 @@ fn read_options(options: &BTreeMap<String, String>) -> Result<(u16, Trust), Inva
             })?;
             continue;
         }
-        let given = GIVEN_OPTIONS.iter().find(|(name, _)| name == option);
-        match given {
-            Some((_, given)) if value.eq_ignore_ascii_case(given) => {}
-            Some((_, given)) => {
+        let fixed = GIVEN_OPTIONS.iter().find(|(name, _)| name == option);
+        match fixed {
+            Some((_, fixed)) if value.eq_ignore_ascii_case(fixed) => {}
+            Some((_, fixed)) => {
                 return Err(Invalid::bad(format!(
-                    "option {option} can only be {given}; leave it out"
+                    "option {option} can only be {fixed}; leave it out"
                 )));
             }
             None => {
@@ -224,8 +224,8 @@ fn read_subnet6(config: IpamConfig, gateway: Option<Ipv4Addr>) -> Result<Subnet6
     let text = config.subnet.unwrap_or_default();
     let subnet: Subnet6 =
         text.parse().map_err(|error| Invalid::bad(format!("invalid subnet: {error}")))?;
-    let follows = |text: &String| gateway.is_some_and(|v4| text.parse() == Ok(subnet.of(v4)));
-    let other_gateway = non_empty(config.gateway).filter(|text| !follows(text));
+    let is_derived = |text: &String| gateway.is_some_and(|v4| text.parse() == Ok(subnet.of(v4)));
+    let other_gateway = non_empty(config.gateway).filter(|text| !is_derived(text));
     let reserved = config.auxiliary_addresses.unwrap_or_default();
     if non_empty(config.ip_range).or(other_gateway).is_some() || !reserved.is_empty() {
         return Err(Invalid::bad(

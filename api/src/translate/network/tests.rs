@@ -34,7 +34,7 @@ fn web() -> Network {
 }
 
 #[test]
-fn filters_select() {
+fn network_filters_select_matching_networks() {
     let web = web();
     let check = |text: &str, is_used| {
         let filters = Filters::parse(text, FILTERS).unwrap();
@@ -53,7 +53,7 @@ fn filters_select() {
 }
 
 #[test]
-fn a_network_is_shown_with_what_it_was_made_with() {
+fn inspect_shows_settings_from_network_creation() {
     let web = web();
     let all = all(ENDPOINT, std::iter::once(&web), true);
     let shown = all[1].show(Timestamp(0), std::iter::empty());
@@ -68,7 +68,7 @@ fn a_network_is_shown_with_what_it_was_made_with() {
 }
 
 #[test]
-fn a_container_network_is_one_of_another_driver() {
+fn container_network_reports_external_driver() {
     let outer = ExternalNetwork { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() };
     let lan = Network { outer: Some(outer), ..web() };
     let all = all(ENDPOINT, std::iter::once(&lan), true);
@@ -76,7 +76,7 @@ fn a_container_network_is_one_of_another_driver() {
 }
 
 #[test]
-fn both_subnets_are_shown() {
+fn inspect_shows_ipv4_and_ipv6_subnets() {
     let subnet6 = Some("fd00:1::/64".parse().unwrap());
     let web = Network { subnet6, range: "172.18.0.0/16".parse().unwrap(), ..web() };
     let all = all(ENDPOINT, std::iter::once(&web), true);
@@ -87,23 +87,23 @@ fn both_subnets_are_shown() {
 }
 
 #[test]
-fn the_default_network_keeps_the_id_that_it_is_listed_by() {
+fn default_network_is_created_with_listed_id() {
     let listed = all(ENDPOINT, std::iter::empty(), true)[0];
     assert_eq!(listed.id, default_network(ENDPOINT).id);
     assert_ne!(listed.id, default_network(EndpointId::SYSTEM).id);
 }
 
-fn read(more: Value) -> Result<NewNetwork, Invalid> {
+fn read(extra_fields: Value) -> Result<NewNetwork, Invalid> {
     let mut body = json!({"Name": "web"});
-    for (name, value) in more.as_object().into_iter().flatten() {
+    for (name, value) in extra_fields.as_object().into_iter().flatten() {
         body[name] = value.clone();
     }
     let id = NetworkId::from_bytes([3; 32]);
     NetworkRequest::read(body).and_then(|request| request.new_network(id))
 }
 
-fn check(more: Value) -> String {
-    match read(more) {
+fn check(extra_fields: Value) -> String {
+    match read(extra_fields) {
         Ok(new) => {
             let subnet = new.subnet.map(|subnet| subnet.to_string()).unwrap_or_default();
             format!("{subnet} {}", new.mtu)
@@ -113,7 +113,7 @@ fn check(more: Value) -> String {
 }
 
 #[test]
-fn subnets_are_read_strictly() {
+fn invalid_subnet_configurations_are_refused() {
     let check = |config: Value| check(json!({"IPAM": {"Config": config}}));
     assert_eq!(check(json!(null)), " 1400");
     assert_eq!(check(json!([{"Subnet": "10.5.0.0/24", "Gateway": ""}])), "10.5.0.0/24 1400");
@@ -124,15 +124,16 @@ fn subnets_are_read_strictly() {
 }
 
 #[test]
-fn a_network_has_ipv6_if_that_or_a_subnet_of_it_is_asked_for() {
-    let subnet6 = |more: Value| read(more).map(|new| new.subnet6);
-    let drawn = Subnet6 { address: std::net::Ipv6Addr::UNSPECIFIED, prefix: 64 };
-    assert_eq!(subnet6(json!({"EnableIPv6": true})), Ok(Some(drawn)));
+fn ipv6_is_enabled_by_flag_or_explicit_subnet() {
+    let subnet6 = |extra_fields: Value| read(extra_fields).map(|new| new.subnet6);
+    let auto_subnet = Subnet6 { address: std::net::Ipv6Addr::UNSPECIFIED, prefix: 64 };
+    assert_eq!(subnet6(json!({"EnableIPv6": true})), Ok(Some(auto_subnet)));
     assert_eq!(subnet6(json!({"EnableIPv6": false})), Ok(None));
     let configs = json!([{"Subnet": "10.5.0.0/24"}, {"Subnet": "fd00:1::/64"}]);
-    for asked in [true, false] {
-        let named = subnet6(json!({"EnableIPv6": asked, "IPAM": {"Config": configs}}));
-        assert_eq!(named, Ok(Some("fd00:1::/64".parse().unwrap())));
+    for enable_ipv6 in [true, false] {
+        let explicit_subnet =
+            subnet6(json!({"EnableIPv6": enable_ipv6, "IPAM": {"Config": configs}}));
+        assert_eq!(explicit_subnet, Ok(Some("fd00:1::/64".parse().unwrap())));
     }
     let gateway = json!([{"Subnet": "fd00:1::/64", "Gateway": "fd00:1::1"}]);
     assert!(check(json!({"IPAM": {"Config": gateway}})).starts_with(
@@ -144,27 +145,27 @@ fn a_network_has_ipv6_if_that_or_a_subnet_of_it_is_asked_for() {
 }
 
 #[test]
-fn containers_may_be_kept_from_each_other() {
+fn icc_option_sets_inter_container_trust() {
     let trust = |value: &str| read(json!({"Options": {ICC_OPTION: value}})).map(|new| new.trust);
     assert_eq!((trust("true"), trust("False")), (Ok(Trust::Open), Ok(Trust::Published)));
     assert!(trust("no").unwrap_err().to_string().contains("use true or false"));
 }
 
 #[test]
-fn drivers_and_options_are_those_that_are_there() {
+fn only_supported_drivers_and_options_are_accepted() {
     let driver = |driver: &str| check(json!({"Driver": driver}));
     assert_eq!(driver("bridge"), " 1400");
-    for of_operators in ["macvlan", "ipvlan", "external"] {
-        assert!(driver(of_operators).contains("berth network set"), "{of_operators}");
+    for operator_driver in ["macvlan", "ipvlan", "external"] {
+        assert!(driver(operator_driver).contains("berth network set"), "{operator_driver}");
     }
     assert_eq!(driver("overlay"), "bridge networks already span all hosts; use driver bridge");
     assert_eq!(driver("weave"), "plugin \"weave\" not found");
     let option = |name: &str, value: &str| check(json!({"Options": {name: value}}));
     assert_eq!(option(MTU_OPTION, "1300"), " 1300");
-    let most = "a network's MTU is at most 1400, because frames between hosts are encrypted; leave the \
+    let mtu_error = "a network's MTU is at most 1400, because frames between hosts are encrypted; leave the \
          option out";
-    assert_eq!(option(MTU_OPTION, "1500"), most);
-    assert_eq!(option(MTU_OPTION, "70000"), most);
+    assert_eq!(option(MTU_OPTION, "1500"), mtu_error);
+    assert_eq!(option(MTU_OPTION, "70000"), mtu_error);
     assert!(option(MTU_OPTION, "x").starts_with("invalid MTU"));
     for (name, value) in GIVEN_OPTIONS {
         assert_eq!(option(name, value), " 1400");

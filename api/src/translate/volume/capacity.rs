@@ -5,10 +5,10 @@ use berth_model::volume::{SIZE_MAX, SIZE_MIN};
 use berth_model::{Bytes, notation};
 
 /// Parses a capacity. `setting` names the option or label, for the error message.
-pub fn read(what: &str, text: &str) -> Result<Bytes, Invalid> {
+pub fn read(setting: &str, text: &str) -> Result<Bytes, Invalid> {
     notation::size(text, Bytes::mib(1)).filter(|size| (SIZE_MIN..=SIZE_MAX).contains(size)).ok_or_else(|| {
         Invalid::bad(format!(
-            "invalid {what} \"{text}\": specify megabytes as a plain number, or a size with B, KB, \
+            "invalid {setting} \"{text}\": specify megabytes as a plain number, or a size with B, KB, \
              MB, GB or TB, from 16MB to 16TB"
         ))
     })
@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plain_number_is_megabytes_and_units_are_powers_of_1024() {
+    fn plain_number_means_megabytes_and_units_are_binary() {
         for (text, size) in [
             ("16", Bytes::mib(16)),
             ("2048", Bytes::gib(2)),
@@ -35,7 +35,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_size_or_out_of_bounds_is_refused_by_name() {
+    fn malformed_or_out_of_range_capacity_is_refused() {
         for text in ["", "15", "17TB", "1,5GB", "-1", "ten", "10XB", "99999999999999999999"] {
             let refused = read("Capacity", text).unwrap_err().to_string();
             assert!(

@@ -51,7 +51,7 @@ impl VolumeRequest {
             .map_err(|error| Invalid::bad(format!("invalid volume configuration: {error}")))
     }
 
-    pub fn wish(self) -> Result<VolumeSettings, Invalid> {
+    pub fn validate(self) -> Result<VolumeSettings, Invalid> {
         let name = self.name.filter(|name| !name.is_empty());
         if let Some(name) = &name {
             check_name(name)?;
@@ -60,15 +60,16 @@ impl VolumeRequest {
         let options = self.driver_opts.unwrap_or_default();
         let (store, capacity) = read_options(&options)?;
         let mut labels = self.labels.unwrap_or_default();
-        let labelled = labels.remove(CAPACITY_LABEL);
-        let labelled = labelled.map(|text| capacity::read(CAPACITY_LABEL, &text)).transpose()?;
-        if capacity.zip(labelled).is_some_and(|(one, other)| one != other) {
+        let label_capacity = labels.remove(CAPACITY_LABEL);
+        let label_capacity =
+            label_capacity.map(|text| capacity::read(CAPACITY_LABEL, &text)).transpose()?;
+        if capacity.zip(label_capacity).is_some_and(|(one, other)| one != other) {
             return Err(Invalid::bad(format!(
                 "the option Capacity and the label {CAPACITY_LABEL} specify different sizes; use \
                  only one of them"
             )));
         }
-        let (capacity, grows) = (labelled.or(capacity), labelled.is_some());
+        let (capacity, grows) = (label_capacity.or(capacity), label_capacity.is_some());
         Ok(VolumeSettings { name, store, capacity, grows, options, labels })
     }
 }
@@ -87,18 +88,20 @@ impl VolumeSettings {
     /// Returns true if the requested options conflict with the existing `volume`. The original
     /// capacity is no conflict, even if the volume has grown since.
     pub fn contradicts(&self, volume: &Volume) -> bool {
-        let made_with = read_options(&volume.options).ok().and_then(|(_, capacity)| capacity);
-        let is_other = |size| !self.grows && size != volume.size && Some(size) != made_with;
+        let original_capacity =
+            read_options(&volume.options).ok().and_then(|(_, capacity)| capacity);
+        let is_other_size =
+            |size| !self.grows && size != volume.size && Some(size) != original_capacity;
         // A volume in a cluster's default store was requested in `default`.
-        let is_its_store = |store: &String| {
+        let is_same_store = |store: &String| {
             *store == volume.store
                 || store == DEFAULT_STORE && volume.store.starts_with(&default_store_of(""))
         };
-        let names_sharing = self.options.keys().any(|it| it.eq_ignore_ascii_case(SHARED_OPTION));
-        let unshares = names_sharing && !has_shared_option(&self.options) && volume.is_shared();
+        let has_shared_key = self.options.keys().any(|it| it.eq_ignore_ascii_case(SHARED_OPTION));
+        let unshares = has_shared_key && !has_shared_option(&self.options) && volume.is_shared();
         unshares
-            || !self.store.as_ref().is_none_or(is_its_store)
-            || self.capacity.is_some_and(is_other)
+            || !self.store.as_ref().is_none_or(is_same_store)
+            || self.capacity.is_some_and(is_other_size)
     }
 }
 
@@ -147,6 +150,14 @@ pub fn check_driver(driver: Option<&str>) -> Result<(), Invalid> {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl VolumeRequest {
+    pub fn wish(self) -> Result<VolumeSettings, Invalid> {
+        self.validate()
+    }
+}
+
 #[cfg(test)]
 pub mod tests {
     use super::*;
@@ -180,22 +191,22 @@ pub mod tests {
         }
     }
 
-    fn wish(body: Value) -> Result<VolumeSettings, Invalid> {
-        VolumeRequest::read(body)?.wish()
+    fn validate(body: Value) -> Result<VolumeSettings, Invalid> {
+        VolumeRequest::read(body)?.validate()
     }
 
     #[test]
-    fn options_are_read_whatever_their_case() {
+    fn option_names_are_case_insensitive() {
         let options = json!({"volumestore": "fast", "CAPACITY": "32"});
-        let wanted = wish(json!({"Name": "data", "DriverOpts": options})).unwrap();
-        assert_eq!((wanted.store(), wanted.capacity), ("fast", Some(Bytes::mib(32))));
-        assert_eq!(wanted.options["CAPACITY"], "32");
-        assert_eq!(wish(json!({"Driver": "berth"})).unwrap().store(), DEFAULT_STORE);
+        let settings = validate(json!({"Name": "data", "DriverOpts": options})).unwrap();
+        assert_eq!((settings.store(), settings.capacity), ("fast", Some(Bytes::mib(32))));
+        assert_eq!(settings.options["CAPACITY"], "32");
+        assert_eq!(validate(json!({"Driver": "berth"})).unwrap().store(), DEFAULT_STORE);
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_by_name() {
-        let refused = |body| wish(body).unwrap_err().to_string();
+    fn invalid_options_drivers_and_names_are_refused() {
+        let refused = |body| validate(body).unwrap_err().to_string();
         assert_eq!(
             refused(json!({"DriverOpts": {"size": "1"}})),
             "unknown volume option \"size\"; supported options: VolumeStore (label of a volume \
@@ -213,9 +224,9 @@ pub mod tests {
     }
 
     #[test]
-    fn who_asks_for_the_same_again_gets_it_however_it_has_grown() {
+    fn repeated_create_matches_volume_even_after_resize() {
         let contradicts = |options| {
-            wish(json!({"Name": "data", "DriverOpts": options}))
+            validate(json!({"Name": "data", "DriverOpts": options}))
                 .unwrap()
                 .contradicts(&volume("data"))
         };

@@ -96,35 +96,35 @@ impl Default for VolumeMountRequest {
 }
 
 pub fn read(request: &CreateRequest) -> Result<MountRequests, Invalid> {
-    let nothing = HostConfig::default();
-    let host = request.host_config.as_ref().unwrap_or(&nothing);
+    let default_config = HostConfig::default();
+    let host = request.host_config.as_ref().unwrap_or(&default_config);
     let memory = tmpfs::read(host)?.iter().map(|mount| clean(&mount.path)).collect();
-    let mut wishes = MountRequests { memory, ..MountRequests::default() };
+    let mut requests = MountRequests { memory, ..MountRequests::default() };
     let driver = host.volume_driver.as_deref();
-    let binds = host.binds.iter().flatten().map(|bind| of_bind(bind, driver));
-    let mounts = host.mounts.iter().flatten().filter(|mount| !mount.is_memory()).map(of_mount);
-    for wish in binds.chain(mounts) {
-        let (path, wish) = wish?;
-        if wishes.memory.contains(&path)
-            || wishes.volumes.contains_key(&path)
-            || wishes.binds.contains_key(&path)
+    let binds = host.binds.iter().flatten().map(|bind| parse_bind_spec(bind, driver));
+    let mounts = host.mounts.iter().flatten().filter(|mount| !mount.is_memory()).map(parse_mount);
+    for mount_request in binds.chain(mounts) {
+        let (path, mount_request) = mount_request?;
+        if requests.memory.contains(&path)
+            || requests.volumes.contains_key(&path)
+            || requests.binds.contains_key(&path)
         {
             return Err(Invalid::bad(format!("Duplicate mount point: {path}")));
         }
-        match wish {
-            Requested::Volume(volume) => drop(wishes.volumes.insert(path, volume)),
-            Requested::Bind(bind) => drop(wishes.binds.insert(path, bind)),
+        match mount_request {
+            Requested::Volume(volume) => drop(requests.volumes.insert(path, volume)),
+            Requested::Bind(bind) => drop(requests.binds.insert(path, bind)),
         }
     }
-    let others = host.volumes_from.iter().flatten().map(|other| of_other(other));
-    wishes.from = others.collect::<Result<_, _>>()?;
+    let volumes_from = host.volumes_from.iter().flatten().map(|other| parse_volumes_from(other));
+    requests.from = volumes_from.collect::<Result<_, _>>()?;
     let declared = request.volumes.iter().flatten().map(|(path, _)| target(path));
-    wishes.declared = declared.collect::<Result<_, _>>()?;
-    Ok(wishes)
+    requests.declared = declared.collect::<Result<_, _>>()?;
+    Ok(requests)
 }
 
 /// Parses a `-v` value: `name:/path`, `name:/path:ro,nocopy`, `/source:/path`, or a path alone.
-fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Requested), Invalid> {
+fn parse_bind_spec(bind: &str, driver: Option<&str>) -> Result<(String, Requested), Invalid> {
     let parts: Vec<&str> = bind.split(':').collect();
     let (name, path, modes) = match parts.as_slice() {
         [path] => (None, *path, ""),
@@ -133,7 +133,7 @@ fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Requested), Inva
         _ => return Err(Invalid::bad(format!("invalid volume specification: '{bind}'"))),
     };
     if let Some(source) = name.filter(|name| name.starts_with(['/', '.', '~'])) {
-        let (mut read_only, wrong) = (false, || Invalid::bad(format!("invalid mode: {modes}")));
+        let (mut read_only, invalid) = (false, || Invalid::bad(format!("invalid mode: {modes}")));
         for mode in modes.split(',') {
             match mode {
                 "ro" => read_only = true,
@@ -141,10 +141,10 @@ fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Requested), Inva
                 "shared" | "rshared" | "slave" | "rslave" | "private" | "rprivate" => {
                     check_propagation(mode)?
                 }
-                _ => return Err(wrong()),
+                _ => return Err(invalid()),
             }
         }
-        return of_source(source, path, read_only, true);
+        return bind_request(source, path, read_only, true);
     }
     let (name, driver) = (name.map(str::to_owned), driver.map(str::to_owned));
     let request = VolumeRequest { name, driver, ..VolumeRequest::default() };
@@ -152,7 +152,7 @@ fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Requested), Inva
     Ok((
         target(path)?,
         Requested::Volume(VolumeMountRequest {
-            volume: request.wish()?,
+            volume: request.validate()?,
             read_only,
             copy,
             ..VolumeMountRequest::default()
@@ -160,7 +160,7 @@ fn of_bind(bind: &str, driver: Option<&str>) -> Result<(String, Requested), Inva
     ))
 }
 
-fn of_source(
+fn bind_request(
     source: &str,
     path: &str,
     read_only: bool,
@@ -199,42 +199,42 @@ fn check_propagation(mode: &str) -> Result<(), Invalid> {
     }
 }
 
-fn of_bind_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
+fn parse_bind_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
     mount.check_options("BindOptions")?;
     let source = mount.source.as_deref().filter(|source| !source.is_empty());
-    let source = source.ok_or_else(|| mount.wrong("field Source must not be empty"))?;
+    let source = source.ok_or_else(|| mount.config_error("field Source must not be empty"))?;
     let options = mount.bind_options.as_ref().unwrap_or(&Value::Null);
     check_propagation(options["Propagation"].as_str().unwrap_or_default())?;
     let create = options["CreateMountpoint"] == true;
-    of_source(source, &mount.target, mount.read_only.unwrap_or(false), create)
+    bind_request(source, &mount.target, mount.read_only.unwrap_or(false), create)
 }
 
-fn of_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
+fn parse_mount(mount: &Mount) -> Result<(String, Requested), Invalid> {
     if !matches!(mount.kind.as_deref(), Some("bind" | "volume")) {
-        return Err(mount.wrong("mount type unknown"));
+        return Err(mount.config_error("mount type unknown"));
     }
     if mount.target.is_empty() {
-        return Err(mount.wrong("field Target must not be empty"));
+        return Err(mount.config_error("field Target must not be empty"));
     }
     if mount.kind.as_deref() == Some("bind") {
-        return of_bind_mount(mount);
+        return parse_bind_mount(mount);
     }
     mount.check_options("VolumeOptions")?;
     let name = mount.source.clone().filter(|name| !name.is_empty());
     let read_only = mount.read_only.unwrap_or(false);
     if read_only && name.is_none() {
-        return Err(mount.wrong("must not set ReadOnly mode when using anonymous volumes"));
+        return Err(mount.config_error("must not set ReadOnly mode when using anonymous volumes"));
     }
     let options = mount.volume_options.clone().unwrap_or_default();
-    let asked = options.subpath.unwrap_or_default();
-    if !asked.is_empty() && name.is_none() {
-        return Err(mount.wrong("must not set Subpath when using anonymous volumes"));
+    let requested_subpath = options.subpath.unwrap_or_default();
+    if !requested_subpath.is_empty() && name.is_none() {
+        return Err(mount.config_error("must not set Subpath when using anonymous volumes"));
     }
-    let subpath = within_volume(&asked)
-        .ok_or_else(|| mount.wrong("subpath must be a relative path within the volume"))?;
+    let subpath = within_volume(&requested_subpath)
+        .ok_or_else(|| mount.config_error("subpath must be a relative path within the volume"))?;
     let DriverConfig { name: driver, options: driver_opts } =
         options.driver_config.unwrap_or_default();
-    let volume = VolumeRequest { name, driver, driver_opts, labels: options.labels }.wish()?;
+    let volume = VolumeRequest { name, driver, driver_opts, labels: options.labels }.validate()?;
     let copy = !options.no_copy.unwrap_or(false);
     Ok((
         target(&mount.target)?,
@@ -254,7 +254,7 @@ fn within_volume(path: &str) -> Option<String> {
 }
 
 /// Parses a `--volumes-from` value, `container` or `container:ro`, into `(container, read_only)`.
-fn of_other(text: &str) -> Result<(String, bool), Invalid> {
+fn parse_volumes_from(text: &str) -> Result<(String, bool), Invalid> {
     let (container, modes) = text.split_once(':').unwrap_or((text, ""));
     if container.is_empty() {
         return Err(Invalid::bad(format!("malformed volumes-from specification: {text}")));
@@ -282,21 +282,23 @@ impl Mount {
         self.kind.as_deref() == Some("tmpfs")
     }
 
-    pub fn wrong(&self, text: &str) -> Invalid {
+    pub fn config_error(&self, text: &str) -> Invalid {
         let kind = self.kind.as_deref().unwrap_or_default();
         Invalid::bad(format!("invalid mount config for type \"{kind}\": {text}"))
     }
 
     /// Rejects the options of every mount type except `own`.
     pub fn check_options(&self, own: &str) -> Result<(), Invalid> {
-        let given = [
+        let option_fields = [
             ("BindOptions", self.bind_options.is_some()),
             ("VolumeOptions", self.volume_options.is_some()),
             ("ImageOptions", self.image_options.is_some()),
             ("TmpfsOptions", self.tmpfs_options.is_some()),
         ];
-        match given.iter().find(|(name, is_given)| *is_given && *name != own) {
-            Some((name, _)) => Err(self.wrong(&format!("field {name} must not be specified"))),
+        match option_fields.iter().find(|(name, is_set)| *is_set && *name != own) {
+            Some((name, _)) => {
+                Err(self.config_error(&format!("field {name} must not be specified")))
+            }
             None => Ok(()),
         }
     }
@@ -328,6 +330,14 @@ pub fn clean(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
+// Released names.
+#[doc(hidden)]
+impl Mount {
+    pub fn wrong(&self, text: &str) -> Invalid {
+        self.config_error(text)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -344,46 +354,46 @@ mod tests {
     }
 
     #[test]
-    fn both_ways_to_ask_say_the_same() {
+    fn binds_and_mounts_syntax_parse_identically() {
         let flags = check(json!({"Binds": ["data:/var//lib/:ro,nocopy"]})).unwrap();
         let mount = json!({
             "Type": "volume", "Source": "data", "Target": "/var/lib", "ReadOnly": true,
             "VolumeOptions": {"NoCopy": true},
         });
         assert_eq!(flags, check(json!({"Mounts": [mount]})).unwrap());
-        let wish = &flags.volumes["/var/lib"];
-        assert_eq!(wish.volume.name.as_deref(), Some("data"));
-        assert!(wish.read_only && !wish.copy);
+        let mount_request = &flags.volumes["/var/lib"];
+        assert_eq!(mount_request.volume.name.as_deref(), Some("data"));
+        assert!(mount_request.read_only && !mount_request.copy);
     }
 
     #[test]
-    fn a_mount_says_what_its_volume_is_to_be() {
+    fn mount_carries_volume_labels_and_driver_options() {
         let config = json!({"Name": "local", "Options": {"Capacity": "32"}});
         let mount = json!({"Type": "volume", "Source": "data", "Target": "/a",
             "VolumeOptions": {"Labels": {"a": "b"}, "DriverConfig": config}});
-        let wishes = check(json!({"Mounts": [mount]})).unwrap();
-        let volume = &wishes.volumes["/a"].volume;
+        let requests = check(json!({"Mounts": [mount]})).unwrap();
+        let volume = &requests.volumes["/a"].volume;
         assert_eq!(volume.capacity, Some(berth_model::Bytes::mib(32)));
         assert_eq!(volume.labels["a"], "b");
-        let own = json!({"Type": "volume", "Target": "/a"});
+        let anonymous = json!({"Type": "volume", "Target": "/a"});
         assert_eq!(
-            check(json!({"Mounts": [own]})).unwrap().volumes["/a"],
+            check(json!({"Mounts": [anonymous]})).unwrap().volumes["/a"],
             VolumeMountRequest::default()
         );
     }
 
     #[test]
-    fn what_others_have_and_what_is_declared_is_kept_apart() {
-        let wishes =
+    fn volumes_from_tmpfs_and_declared_paths_are_recorded_separately() {
+        let requests =
             check(json!({"VolumesFrom": ["db", "web:ro,z"], "Tmpfs": {"/run/": ""}})).unwrap();
-        assert_eq!(wishes.from, [("db".to_owned(), false), ("web".to_owned(), true)]);
-        assert_eq!(wishes.memory, BTreeSet::from(["/run".to_owned()]));
+        assert_eq!(requests.from, [("db".to_owned(), false), ("web".to_owned(), true)]);
+        assert_eq!(requests.memory, BTreeSet::from(["/run".to_owned()]));
         let request = CreateRequest::read(json!({"Volumes": {"/data/": {}}})).unwrap();
         assert_eq!(read(&request).unwrap().declared, BTreeSet::from(["/data".to_owned()]));
     }
 
     #[test]
-    fn two_things_at_one_path_are_refused() {
+    fn duplicate_mount_point_is_refused() {
         for host in [
             json!({"Binds": ["a1:/p", "b1:/p/"]}),
             json!({"Binds": ["a1:/p"], "Tmpfs": {"/p": ""}}),
@@ -394,9 +404,9 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_in_the_engine_s_words() {
+    fn invalid_mounts_get_docker_engine_error_messages() {
         let mount = |mount: Value| refused(json!({"Mounts": [mount]}));
-        for (text, said) in [
+        for (text, expected) in [
             (refused(json!({"Binds": ["a1:/p:frob"]})), "invalid mode: frob"),
             (refused(json!({"Binds": ["a1:p"]})), "must be an absolute path"),
             (refused(json!({"Binds": ["a1:/"]})), "other than /"),
@@ -419,12 +429,12 @@ mod tests {
                 "must not set Subpath",
             ),
         ] {
-            assert!(text.contains(said), "{text}");
+            assert!(text.contains(expected), "{text}");
         }
     }
 
     #[test]
-    fn a_path_has_one_text() {
+    fn paths_are_normalized() {
         for (path, text) in
             [("data", "/data"), ("//a/./b/../c/", "/a/c"), ("/../..", "/"), ("", "/")]
         {
@@ -433,11 +443,11 @@ mod tests {
     }
 
     #[test]
-    fn a_subpath_stays_within_its_volume() {
+    fn subpath_cannot_escape_volume() {
         let subpath = |path: &str| {
             let options = json!({"Subpath": path});
             let mount = json!({"Type": "volume", "Source": "data", "Target": "/p", "VolumeOptions": options});
-            check(json!({"Mounts": [mount]})).map(|wishes| wishes.volumes["/p"].subpath.clone())
+            check(json!({"Mounts": [mount]})).map(|requests| requests.volumes["/p"].subpath.clone())
         };
         for (path, clean) in [("a", "a"), ("./a//b/", "a/b"), ("a/../b", "b"), (".", ""), ("", "")]
         {

@@ -16,7 +16,7 @@ use std::time::Duration;
 /// How long the planner may take to choose a datastore.
 const PLACE_DEADLINE: Duration = Duration::from_secs(30);
 /// Names of the steps that roll back earlier steps of a request.
-const TAKE_BACK: &str = "take back";
+const ROLLBACK_START: &str = "take back";
 const REMOVE: &str = "remove";
 
 /// Whether the requested state was reached before the wait ended.
@@ -48,8 +48,8 @@ pub fn refused(fleet: &Fleet, explanation: &Explanation) -> Problem {
 
 /// Returns the error to report for a refused request, given the result of its rollback. If the
 /// rollback is unconfirmed, the planner may keep trying and the request may still take effect.
-fn refusal_after_rollback(refusal: Problem, undone: Result<(), Problem>) -> Problem {
-    match undone {
+fn refusal_after_rollback(refusal: Problem, rollback: Result<(), Problem>) -> Problem {
+    match rollback {
         Ok(()) => refusal,
         // There is nothing left to undo.
         Err(failed) if matches!(failed.kind, ProblemKind::NotFound | ProblemKind::Conflict) => {
@@ -68,20 +68,20 @@ fn refusal_after_rollback(refusal: Problem, undone: Result<(), Problem>) -> Prob
 
 /// Waits until a datastore is chosen. If placement fails, removes the container VM and returns the
 /// reason.
-pub async fn placed(
+pub async fn await_placement(
     api: &Api,
-    wish: &WriteRequest,
+    write: &WriteRequest,
     owner: EndpointId,
     id: ContainerId,
     index: u64,
 ) -> Result<(), Problem> {
     let mut fleets = api.scheduler.watch();
-    let question = |fleet: &Fleet| outcome::created(fleet, id);
-    let settled = outcome::settled(&mut fleets, index, question);
+    let probe = |fleet: &Fleet| outcome::created(fleet, id);
+    let settled = outcome::settled(&mut fleets, index, probe);
     let problem = match tokio::time::timeout(PLACE_DEADLINE, settled).await {
         Ok(Ok(CreateOutcome::Placed)) => return Ok(()),
         Ok(Ok(CreateOutcome::Removed)) => {
-            let detail = match wish.has_done(&newest(api), REMOVE) {
+            let detail = match write.has_done(&newest(api), REMOVE) {
                 true => {
                     "the container VM was refused and removed; retry with a new idempotency \
                          key to get the reason"
@@ -91,44 +91,44 @@ pub async fn placed(
             return Err(Problem::new(ProblemKind::Conflict, detail));
         }
         Ok(Ok(CreateOutcome::Refused(explanation))) => refused(&newest(api), &explanation),
-        Ok(Err(ending)) => ending.into(),
+        Ok(Err(error)) => error.into(),
         Err(_) => Problem::new(ProblemKind::TimedOut, "no datastore was chosen in time; try again"),
     };
-    Err(refusal_after_rollback(problem, remove_created(api, wish, owner, id).await))
+    Err(refusal_after_rollback(problem, remove_created(api, write, owner, id).await))
 }
 
 /// Starts a newly created container VM. Removes the VM if the start is refused or fails, so that
 /// the client has nothing to clean up and can reuse the name.
 pub async fn run_new(
     api: &Api,
-    wish: &WriteRequest,
+    write: &WriteRequest,
     owner: EndpointId,
     id: ContainerId,
     wait: Option<Duration>,
 ) -> Result<WaitOutcome, Problem> {
-    let refused = [ProblemKind::NoRoom, ProblemKind::QuotaExceeded, ProblemKind::StartFailed];
-    match run(api, wish, owner, id, None, wait).await {
-        Err(problem) if refused.contains(&problem.kind) => {
-            Err(refusal_after_rollback(problem, remove_created(api, wish, owner, id).await))
+    let refusal_kinds = [ProblemKind::NoRoom, ProblemKind::QuotaExceeded, ProblemKind::StartFailed];
+    match run(api, write, owner, id, None, wait).await {
+        Err(problem) if refusal_kinds.contains(&problem.kind) => {
+            Err(refusal_after_rollback(problem, remove_created(api, write, owner, id).await))
         }
-        ran => ran,
+        result => result,
     }
 }
 
 async fn remove_created(
     api: &Api,
-    wish: &WriteRequest,
+    write: &WriteRequest,
     owner: EndpointId,
     id: ContainerId,
 ) -> Result<(), Problem> {
     let remove = CommandBody::RemoveContainer { id, force: true };
-    wish.submit(api, owner, REMOVE, remove).await.map(drop)
+    write.submit(api, owner, REMOVE, remove).await.map(drop)
 }
 
 /// Starts a container VM. With `wait`, waits until the VM runs or the start fails.
 pub async fn run(
     api: &Api,
-    wish: &WriteRequest,
+    write: &WriteRequest,
     owner: EndpointId,
     id: ContainerId,
     condition: Option<Condition>,
@@ -140,53 +140,53 @@ pub async fn run(
     let starter = ImagePrefetcher {
         scheduler: &api.scheduler,
         streams: &streams,
-        principal: &wish.principal,
+        principal: &write.principal,
     };
     // A relocation changes the container VM, which would fail the client's condition.
     let turn = match vm {
         Some(vm) => starter.prepare_start(&api.shared, &fleet, vm, condition.is_none()).await,
         None => StartTurn::default(),
     };
-    if !wish.has_done(&fleet, "start")
+    if !write.has_done(&fleet, "start")
         && vm.is_some_and(|vm| vm.spec.file_copies().next().is_some())
     {
         let prepared = match api.shared.prepare_files.get() {
-            Some(prepare) => prepare(&api.scheduler, &streams, &wish.principal, id).await,
+            Some(prepare) => prepare(&api.scheduler, &streams, &write.principal, id).await,
             None => Err("bind mounts need a scheduler that serves the Docker API".to_owned()),
         };
         prepared.map_err(|reason| Problem::new(ProblemKind::StartFailed, reason))?;
     }
     // On a retry of this request, the run that the first attempt started may already have ended.
-    let before = vm.filter(|_| !wish.has_done(&fleet, "start")).map(|vm| vm.epoch);
+    let previous_epoch = vm.filter(|_| !write.has_done(&fleet, "start")).map(|vm| vm.epoch);
     let start = CommandBody::StartContainer { id };
-    let index = wish.submit_if(api, owner, "start", condition, start).await?.revision.index;
+    let index = write.submit_if(api, owner, "start", condition, start).await?.revision.index;
     let Some(wait) = wait else {
         let is_confined = |vm: &ContainerVm| {
             fleet.clusters().len() > 1
                 || vm.datastore.is_some_and(|id| !fleet.is_reached_by_all(id))
         };
         if vm.is_some_and(|vm| fleet.is_relocatable(vm) && is_confined(vm)) {
-            actix_rt::spawn(follow_start(api.clone(), wish.principal.clone(), id, index, turn));
+            actix_rt::spawn(follow_start(api.clone(), write.principal.clone(), id, index, turn));
         }
         return Ok(WaitOutcome::NotYet);
     };
     // A start that an earlier attempt of this request rolled back leaves no trace in the container
     // VM's state.
-    let question = |fleet: &Fleet| match wish.has_done(fleet, TAKE_BACK) {
+    let probe = |fleet: &Fleet| match write.has_done(fleet, ROLLBACK_START) {
         true => Some(StartOutcome::TakenBack),
-        false => outcome::started(fleet, id, index, before),
+        false => outcome::started(fleet, id, index, previous_epoch),
     };
-    let settled = starter.await_start(id, index, turn, question);
+    let settled = starter.await_start(id, index, turn, probe);
     match tokio::time::timeout(wait, settled).await {
         Ok(Ok(StartOutcome::Ran)) => Ok(WaitOutcome::Yes),
         Ok(Ok(StartOutcome::Refused(explanation))) => {
             let problem = refused(&newest(api), &explanation);
             // The client gets an error, so the container VM must not start later.
             let stop = CommandBody::StopContainer { id, order: None };
-            let stopped = wish.submit(api, owner, TAKE_BACK, stop).await;
+            let stopped = write.submit(api, owner, ROLLBACK_START, stop).await;
             Err(refusal_after_rollback(problem, stopped.map(drop)))
         }
-        Ok(Ok(StartOutcome::TakenBack)) if wish.has_done(&newest(api), TAKE_BACK) => {
+        Ok(Ok(StartOutcome::TakenBack)) if write.has_done(&newest(api), ROLLBACK_START) => {
             Err(Problem::new(
                 ProblemKind::NoRoom,
                 "no host had enough free capacity when this request was first sent; retry with a new \
@@ -205,7 +205,7 @@ pub async fn run(
             ProblemKind::Conflict,
             "the container VM was removed before it started",
         )),
-        Ok(Err(ending)) => Err(ending.into()),
+        Ok(Err(error)) => Err(error.into()),
         Err(_) => Ok(WaitOutcome::NotYet),
     }
 }
@@ -235,7 +235,7 @@ pub async fn await_stop(
     wait: Option<Duration>,
 ) -> Result<WaitOutcome, Problem> {
     let Some(wait) = wait else { return Ok(WaitOutcome::NotYet) };
-    until(api, index, wait, |fleet| outcome::stopped(fleet, id)).await
+    await_state(api, index, wait, |fleet| outcome::stopped(fleet, id)).await
 }
 
 pub async fn await_removal(
@@ -244,19 +244,19 @@ pub async fn await_removal(
     index: u64,
     wait: Duration,
 ) -> Result<WaitOutcome, Problem> {
-    until(api, index, wait, |fleet| fleet.container(id).is_none().then_some(())).await
+    await_state(api, index, wait, |fleet| fleet.container(id).is_none().then_some(())).await
 }
 
-async fn until(
+async fn await_state(
     api: &Api,
     index: u64,
     wait: Duration,
-    question: impl FnMut(&Fleet) -> Option<()>,
+    probe: impl FnMut(&Fleet) -> Option<()>,
 ) -> Result<WaitOutcome, Problem> {
     let mut fleets = api.scheduler.watch();
-    match tokio::time::timeout(wait, outcome::settled(&mut fleets, index, question)).await {
+    match tokio::time::timeout(wait, outcome::settled(&mut fleets, index, probe)).await {
         Ok(Ok(())) => Ok(WaitOutcome::Yes),
-        Ok(Err(ending)) => Err(ending.into()),
+        Ok(Err(error)) => Err(error.into()),
         Err(_) => Ok(WaitOutcome::NotYet),
     }
 }
@@ -268,7 +268,7 @@ mod tests {
     use berth_scheduler::SubmitError;
 
     #[test]
-    fn a_refusal_that_may_yet_come_true_is_none() {
+    fn refusal_with_unconfirmed_rollback_is_reported_as_unconfirmed() {
         let refusal = || Problem::new(ProblemKind::NoRoom, "no host has room");
         assert_eq!(refusal_after_rollback(refusal(), Ok(())), refusal());
         let id = ContainerId::from_bytes([1; 32]);

@@ -6,7 +6,7 @@ pub mod observation;
 pub mod reasons;
 
 use super::call::Call;
-use super::container_networks::make_default;
+use super::container_networks::ensure_default_network;
 use super::errors::{Problem, ProblemKind};
 use super::operation::{
     Body, Content, HttpMethod, Link, Operation, ResponseSpec, handler, schema_of,
@@ -35,7 +35,7 @@ use berth_scheduler::Fleet;
 use berth_scheduler_core::placement::PlacementQuery;
 use berth_scheduler_core::whatif::{self, Trial};
 pub use lifecycle::refused;
-use lifecycle::{WaitOutcome, await_removal, await_stop, placed, run, run_new};
+use lifecycle::{WaitOutcome, await_placement, await_removal, await_stop, run, run_new};
 use std::sync::Arc;
 
 const GRACE_SECONDS: u32 = 10;
@@ -56,7 +56,7 @@ const ONE: ResponseSpec = ResponseSpec {
     content: &[Content::Json(schema_of::<ContainerVmView>)],
     etag: true,
 };
-const NOT_YET: ResponseSpec = ResponseSpec {
+const IN_PROGRESS: ResponseSpec = ResponseSpec {
     status: 202,
     summary: "The request was accepted and is still in \
     progress.",
@@ -123,7 +123,7 @@ pub const OPERATIONS: &[Operation] = &[
                 etag: false,
             },
             ResponseSpec { status: 201, summary: "The new container VM.", ..ONE },
-            NOT_YET,
+            IN_PROGRESS,
         ],
         problems: &[
             ProblemKind::NotFound,
@@ -215,7 +215,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Choose a host for a container VM and start it.",
         parameters: &[&[container("web-2"), WAIT], CHANGE],
         body: None,
-        answers: &[ONE, NOT_YET],
+        answers: &[ONE, IN_PROGRESS],
         problems: &[
             ProblemKind::Ambiguous,
             ProblemKind::Conflict,
@@ -241,7 +241,7 @@ pub const OPERATIONS: &[Operation] = &[
             required: false,
             example: r#"{"signal": "TERM", "grace_seconds": 5}"#,
         }),
-        answers: &[ONE, NOT_YET],
+        answers: &[ONE, IN_PROGRESS],
         problems: &[ProblemKind::Ambiguous, ProblemKind::Conflict, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(stop),
@@ -277,19 +277,19 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
         .transpose()?;
     let datastore = datastore.map(|datastore| datastore.id);
     let state = call.text("state");
-    let of_system = call.text("endpoint").is_some() && owner == EndpointId::SYSTEM;
-    let wanted = |vm: &&ContainerVm| {
-        let on = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
+    let system_only = call.text("endpoint").is_some() && owner == EndpointId::SYSTEM;
+    let matches = |vm: &&ContainerVm| {
+        let vm_host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
         let in_cluster = || fleet.cluster_of(vm).map(|cluster| cluster.id);
-        (!of_system || vm.endpoint() == EndpointId::SYSTEM)
-            && host.is_none_or(|host| on == Some(host))
+        (!system_only || vm.endpoint() == EndpointId::SYSTEM)
+            && host.is_none_or(|host| vm_host == Some(host))
             && datastore.is_none_or(|id| vm.datastore == Some(id))
             && cluster.is_none_or(|cluster| in_cluster() == Some(cluster))
             && state.is_none_or(|state| vm.state.name() == state)
     };
     let list = Page::read(&call, fleet)?.of_named(
         fleet,
-        fleet.containers_of(owner).filter(wanted),
+        fleet.containers_of(owner).filter(matches),
         |vm| vm.id.to_string(),
         |vm| &vm.name,
         |vm| vm.labels(),
@@ -304,22 +304,22 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let vm = lookup::container_vm(&call.caller, fleet, call.path("container"))?;
     // During a migration, a recovery or host downtime, the view changes although the container VM's
     // record does not.
-    let is_on_its_way = fleet.migration_of(vm.id).is_some()
+    let is_in_transition = fleet.migration_of(vm.id).is_some()
         || fleet.is_recovering(vm.id)
         || fleet.downtime_of_host(vm).is_some();
-    let etag = revision(fleet, if is_on_its_way { fleet.index() } else { vm.meta.modified });
+    let etag = revision(fleet, if is_in_transition { fleet.index() } else { vm.meta.modified });
     Ok(read_response(&call, &reading, &etag.0, &show::container_vm(fleet, vm)))
 }
 
 async fn create(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let wait = call.wait();
     let body: ContainerVmRequest = call.body()?;
-    let begin = body.start;
+    let should_start = body.start;
     let reading = reading(&call).await?;
-    let resolved = resolve::container_vm(&call.caller, &reading.fleet, &wish, body)?;
+    let resolved = resolve::container_vm(&call.caller, &reading.fleet, &write, body)?;
     let api = &call.api;
-    if call.truth("dry_run") {
+    if call.flag("dry_run") {
         let mut trial = trial(api, &reading.fleet, resolved).await?;
         if call.caller.endpoint.is_some() {
             // Preemption victims may belong to other tenants.
@@ -329,39 +329,39 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     }
     let Resolved { owner, new, image } = resolved;
     let labels = if new.labels.is_empty() { &new.spec.labels } else { &new.labels };
-    let ask = PlacementQuery {
+    let query = PlacementQuery {
         instead_of: new.reservation,
         ..PlacementQuery::create(owner, &new.spec.demand, labels, None)
     };
     let streams = api.nodes();
-    let bringing = ImagePrefetcher {
+    let prefetcher = ImagePrefetcher {
         scheduler: &api.scheduler,
         streams: &streams,
-        principal: &wish.principal,
+        principal: &write.principal,
     };
-    bringing.before_create(&reading.fleet, &image, &ask).await;
+    prefetcher.before_create(&reading.fleet, &image, &query).await;
     if new.spec.network.attachments().is_some() {
-        make_default(api, &wish, owner).await?;
+        ensure_default_network(api, &write, owner).await?;
     }
     let id = new.id;
     let create = CommandBody::CreateContainer(Box::new(new));
-    let index = wish.submit(api, owner, "create", create).await?.revision.index;
-    let mut reached = WaitOutcome::Yes;
+    let index = write.submit(api, owner, "create", create).await?.revision.index;
+    let mut wait_outcome = WaitOutcome::Yes;
     // A start needs a datastore, so it waits for that placement even without `?wait`.
-    if wait.is_some() || begin {
-        placed(api, &wish, owner, id, index).await?;
+    if wait.is_some() || should_start {
+        await_placement(api, &write, owner, id, index).await?;
     }
-    if begin {
-        reached = run_new(api, &wish, owner, id, wait).await?;
+    if should_start {
+        wait_outcome = run_new(api, &write, owner, id, wait).await?;
     }
-    let status = match (reached, wait) {
+    let status = match (wait_outcome, wait) {
         (WaitOutcome::Yes, _) | (WaitOutcome::NotYet, None) => StatusCode::CREATED,
         (WaitOutcome::NotYet, Some(_)) => StatusCode::ACCEPTED,
     };
-    Ok(with_location(answer(api, id, status)?, &format!("/v1/container-vms/{id}")))
+    Ok(with_location(respond(api, id, status)?, &format!("/v1/container-vms/{id}")))
 }
 
-fn answer(api: &Api, id: ContainerId, status: StatusCode) -> Result<HttpResponse, Problem> {
+fn respond(api: &Api, id: ContainerId, status: StatusCode) -> Result<HttpResponse, Problem> {
     let fleet = newest(api);
     let vm = fleet.container(id).ok_or_else(|| super::clusters::gone("container VM"))?;
     let etag = revision(&fleet, vm.meta.modified);
@@ -373,10 +373,10 @@ async fn trial(api: &Api, fleet: &Arc<Fleet>, resolved: Resolved) -> Result<Tria
     let Resolved { owner, mut new, .. } = resolved;
     // The default network is created on first use, and does not affect placement.
     new.spec.network = NetworkMode::None;
-    let (demand, copy) = (new.spec.demand.clone(), Arc::clone(fleet));
-    let _turn = api.query_permit().await?;
+    let (demand, fleet_snapshot) = (new.spec.demand.clone(), Arc::clone(fleet));
+    let _permit = api.query_permit().await?;
     let Trial { place, victims } =
-        in_background(move || whatif::trial(&copy, owner, new)).await??;
+        in_background(move || whatif::trial(&fleet_snapshot, owner, new)).await??;
     Ok(TrialView {
         cell: api.scheduler.cell().to_string(),
         revision: revision(fleet, fleet.index()),
@@ -402,26 +402,26 @@ async fn target(
 }
 
 async fn start(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let (id, owner, condition, _) = target(&call).await?;
-    let reached = run(&call.api, &wish, owner, id, condition, call.wait()).await?;
-    answer(&call.api, id, reached.status())
+    let wait_outcome = run(&call.api, &write, owner, id, condition, call.wait()).await?;
+    respond(&call.api, id, wait_outcome.status())
 }
 
 async fn stop(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: StopRequest = call.body_or_default()?;
-    let (id, owner, condition, own) = target(&call).await?;
-    let signal = wanted.signal.as_deref().map(signal::parse).transpose()?;
+    let write = WriteRequest::read(&call);
+    let body: StopRequest = call.body_or_default()?;
+    let (id, owner, condition, default_order) = target(&call).await?;
+    let signal = body.signal.as_deref().map(signal::parse).transpose()?;
     let order = StopOrder {
-        signal: signal.unwrap_or(own.signal),
-        grace_seconds: wanted.grace_seconds.or(own.grace_seconds),
+        signal: signal.unwrap_or(default_order.signal),
+        grace_seconds: body.grace_seconds.or(default_order.grace_seconds),
     };
     let api = &call.api;
     let stop = CommandBody::StopContainer { id, order: Some(order) };
-    let accepted = wish.submit_if(api, owner, "stop", condition, stop).await?;
-    let reached = await_stop(api, id, accepted.revision.index, call.wait()).await?;
-    answer(api, id, reached.status())
+    let accepted = write.submit_if(api, owner, "stop", condition, stop).await?;
+    let wait_outcome = await_stop(api, id, accepted.revision.index, call.wait()).await?;
+    respond(api, id, wait_outcome.status())
 }
 
 async fn unpin(call: Call) -> Result<HttpResponse, Problem> {
@@ -430,18 +430,20 @@ async fn unpin(call: Call) -> Result<HttpResponse, Problem> {
     request
         .submit_if(&call.api, owner, "unpin", condition, CommandBody::UnpinContainer { id })
         .await?;
-    answer(&call.api, id, StatusCode::OK)
+    respond(&call.api, id, StatusCode::OK)
 }
 
 async fn delete(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let force = call.truth("force");
+    let write = WriteRequest::read(&call);
+    let force = call.flag("force");
     let (api, found) = (&call.api, target(&call).await);
-    let Some((id, owner, condition, _)) = wish.left(&newest(api), "remove", found)? else {
+    let Some((id, owner, condition, _)) =
+        write.unless_already_removed(&newest(api), "remove", found)?
+    else {
         return Ok(HttpResponse::NoContent().finish());
     };
     let remove = CommandBody::RemoveContainer { id, force };
-    let accepted = wish.submit_if(api, owner, "remove", condition, remove).await?;
+    let accepted = write.submit_if(api, owner, "remove", condition, remove).await?;
     let Some(wait) = call.wait() else { return Ok(HttpResponse::NoContent().finish()) };
     Ok(match await_removal(api, id, accepted.revision.index, wait).await? {
         WaitOutcome::Yes => HttpResponse::NoContent().finish(),

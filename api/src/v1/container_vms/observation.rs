@@ -173,9 +173,9 @@ impl Lines {
             });
             let (line, text) =
                 (&mut self.lines[position].2, piece.strip_suffix(b"\n").unwrap_or(piece));
-            let kept = text.len().min(LINE_BYTES_MAX - line.len());
-            self.truncated |= kept < text.len();
-            line.extend_from_slice(&text[..kept]);
+            let kept_len = text.len().min(LINE_BYTES_MAX - line.len());
+            self.truncated |= kept_len < text.len();
+            line.extend_from_slice(&text[..kept_len]);
             *open = (!piece.ends_with(b"\n")).then_some(position);
         }
     }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_line_is_cut_and_the_newest_line_is_kept() {
+    fn long_line_is_truncated_and_next_line_is_kept() {
         let mut lines = Lines::default();
         (0..3).for_each(|_| lines.push(OutputStream::Stdout, 0, &[b'x'; 3000]));
         lines.push(OutputStream::Stdout, 0, b"\nnewest\n");
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_joined_across_writes_and_across_the_other_stream() {
+    fn line_is_joined_across_writes_and_interleaved_streams() {
         let mut lines = Lines::default();
         lines.push(OutputStream::Stdout, 1_000_000, b"one\r\ncaf\xc3");
         lines.push(OutputStream::Stderr, 2_000_000, b"oops \xff\n");

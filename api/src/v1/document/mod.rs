@@ -85,7 +85,7 @@ impl Document {
         }
         let mut definitions = generator.definitions().clone();
         for schema in definitions.values_mut() {
-            bound(schema);
+            add_integer_bounds(schema);
         }
         let (partials, problems) = Default::default();
         Self { generator: generator.into(), definitions, partials, problems }
@@ -99,7 +99,7 @@ impl Document {
     /// Returns the schema, usually a `$ref`, by which the document refers to a type.
     pub fn refer(&self, schema: SchemaOf) -> Value {
         let mut value = schema(&mut self.generator.borrow_mut()).to_value();
-        bound(&mut value);
+        add_integer_bounds(&mut value);
         value
     }
 
@@ -151,65 +151,65 @@ impl Document {
         let operation = route.operation;
         let parameters: Vec<Value> =
             route.parameters.iter().map(|r| r.parameter.document(&r.fields)).collect();
-        let mut shown = json!({
+        let mut rendered = json!({
             "operationId": operation.id,
             "tags": [operation.tag],
             "summary": operation.summary,
             "responses": self.responses(operation),
         });
         match operation.needs {
-            RequiredAccess::Nothing => shown["security"] = json!([]),
+            RequiredAccess::Nothing => rendered["security"] = json!([]),
             RequiredAccess::Cell(access) | RequiredAccess::Endpoint(access) => {
-                shown["x-role"] = json!(access.name());
+                rendered["x-role"] = json!(access.name());
             }
         }
         if !parameters.is_empty() {
-            shown["parameters"] = Value::Array(parameters);
+            rendered["parameters"] = Value::Array(parameters);
         }
         if let Some(body) = &operation.body {
-            shown["requestBody"] = self.body(body);
+            rendered["requestBody"] = self.body(body);
         }
-        shown
+        rendered
     }
 
     /// Returns a copy of `schema` without `required`. References point to partial copies too.
     fn partial(&self, schema: &Value) -> Value {
         match schema {
-            Value::Object(words) => {
-                let mut shown = Map::new();
-                for (word, value) in words {
-                    match (word.as_str(), value) {
+            Value::Object(keywords) => {
+                let mut rendered = Map::new();
+                for (keyword, value) in keywords {
+                    match (keyword.as_str(), value) {
                         ("required", Value::Array(_)) => {}
                         ("$ref", Value::String(reference)) => {
                             let name = reference.rsplit('/').next().unwrap_or_default();
-                            let named = format!("Some{name}");
-                            self.name_partial(name, &named);
-                            let reference = format!("#/components/schemas/{named}");
-                            shown.insert("$ref".to_owned(), json!(reference));
+                            let partial_name = format!("Some{name}");
+                            self.define_partial(name, &partial_name);
+                            let reference = format!("#/components/schemas/{partial_name}");
+                            rendered.insert("$ref".to_owned(), json!(reference));
                         }
                         // Without a required tag, a value may match several variants, so `oneOf`
                         // becomes `anyOf`.
                         ("oneOf", value) => {
-                            shown.insert("anyOf".to_owned(), self.partial(value));
+                            rendered.insert("anyOf".to_owned(), self.partial(value));
                         }
-                        (word, value) => {
-                            shown.insert(word.to_owned(), self.partial(value));
+                        (keyword, value) => {
+                            rendered.insert(keyword.to_owned(), self.partial(value));
                         }
                     }
                 }
-                Value::Object(shown)
+                Value::Object(rendered)
             }
             Value::Array(all) => all.iter().map(|one| self.partial(one)).collect(),
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => schema.clone(),
         }
     }
 
-    fn name_partial(&self, name: &str, named: &str) {
-        let Some(whole) = self.definitions.get(name) else { return };
+    fn define_partial(&self, name: &str, partial_name: &str) {
+        let Some(full_schema) = self.definitions.get(name) else { return };
         // Insert a placeholder first, so that a recursive schema terminates.
-        let known = self.partials.borrow_mut().insert(named.to_owned(), Value::Null);
-        let shown = known.unwrap_or_else(|| self.partial(whole));
-        self.partials.borrow_mut().insert(named.to_owned(), shown);
+        let existing = self.partials.borrow_mut().insert(partial_name.to_owned(), Value::Null);
+        let rendered = existing.unwrap_or_else(|| self.partial(full_schema));
+        self.partials.borrow_mut().insert(partial_name.to_owned(), rendered);
     }
 
     fn body(&self, body: &Body) -> Value {
@@ -225,9 +225,10 @@ impl Document {
 
     fn responses(&self, operation: &Operation) -> Value {
         let mut responses = Map::new();
-        let (cut, is_read) = (takes(operation, "fields"), takes(operation, "consistency"));
+        let (is_projected, is_read) =
+            (has_parameter(operation, "fields"), has_parameter(operation, "consistency"));
         for answer in operation.answers {
-            let mut shown = self.answer(answer, cut, is_read);
+            let mut rendered = self.answer(answer, is_projected, is_read);
             let links: Map<String, Value> = operation
                 .links
                 .iter()
@@ -235,14 +236,14 @@ impl Document {
                 .map(link)
                 .collect();
             if !links.is_empty() {
-                shown["links"] = Value::Object(links);
+                rendered["links"] = Value::Object(links);
             }
-            responses.insert(answer.status.to_string(), shown);
+            responses.insert(answer.status.to_string(), rendered);
         }
-        if takes(operation, "If-None-Match") {
+        if has_parameter(operation, "If-None-Match") {
             let headers = headers(true, true);
-            let shown = json!({"description": "Not modified.", "headers": headers});
-            responses.insert("304".to_owned(), shown);
+            let rendered = json!({"description": "Not modified.", "headers": headers});
+            responses.insert("304".to_owned(), rendered);
         }
         let mut by_status: BTreeMap<u16, Vec<ProblemKind>> = BTreeMap::new();
         for kind in problems(operation) {
@@ -250,8 +251,8 @@ impl Document {
         }
         for (status, kinds) in by_status {
             let name = self.problem(status, &kinds);
-            let shown = json!({"$ref": format!("#/components/responses/{name}")});
-            responses.insert(status.to_string(), shown);
+            let rendered = json!({"$ref": format!("#/components/responses/{name}")});
+            responses.insert(status.to_string(), rendered);
         }
         Value::Object(responses)
     }
@@ -259,8 +260,8 @@ impl Document {
     /// Registers a problem response and returns its name. Operations with identical problems share
     /// the response.
     fn problem(&self, status: u16, kinds: &[ProblemKind]) -> String {
-        let words: Vec<String> = kinds.iter().map(|kind| kind.code().replace('-', "_")).collect();
-        let name = format!("Problem{status}_{}", words.join("."));
+        let codes: Vec<String> = kinds.iter().map(|kind| kind.code().replace('-', "_")).collect();
+        let name = format!("Problem{status}_{}", codes.join("."));
         let mut problems = self.problems.borrow_mut();
         problems.entry(name.clone()).or_insert_with(|| problem(status, kinds));
         name
@@ -268,18 +269,18 @@ impl Document {
 
     /// Describes a successful response. If `is_projected`, the body may lack any field that
     /// `fields=` did not select.
-    fn answer(&self, answer: &ResponseSpec, cut: bool, is_read: bool) -> Value {
+    fn answer(&self, answer: &ResponseSpec, is_projected: bool, is_read: bool) -> Value {
         let headers = headers(answer.etag, is_read);
-        let mut shown = json!({"description": answer.summary, "headers": headers});
+        let mut rendered = json!({"description": answer.summary, "headers": headers});
         let content: Map<String, Value> = answer
             .content
             .iter()
             .map(|content| match content {
                 Content::Json(schema) => {
-                    let whole = self.refer(*schema);
-                    let schema = match cut {
-                        false => whole,
-                        true => json!({"anyOf": [whole, self.partial(&whole)]}),
+                    let full_schema = self.refer(*schema);
+                    let schema = match is_projected {
+                        false => full_schema,
+                        true => json!({"anyOf": [full_schema, self.partial(&full_schema)]}),
                     };
                     ("application/json".to_owned(), json!({"schema": schema}))
                 }
@@ -289,13 +290,13 @@ impl Document {
             })
             .collect();
         if !content.is_empty() {
-            shown["content"] = Value::Object(content);
+            rendered["content"] = Value::Object(content);
         }
-        shown
+        rendered
     }
 }
 
-fn takes(operation: &Operation, name: &str) -> bool {
+fn has_parameter(operation: &Operation, name: &str) -> bool {
     operation.parameters().any(|parameter| parameter.name == name)
 }
 
@@ -320,13 +321,13 @@ fn problems(operation: &Operation) -> BTreeSet<ProblemKind> {
     if operation.body.is_some() {
         kinds.extend([ProblemKind::MediaType, ProblemKind::Invalid]);
     }
-    if takes(operation, "Idempotency-Key") {
+    if has_parameter(operation, "Idempotency-Key") {
         kinds.extend([ProblemKind::KeyReused, ProblemKind::Unconfirmed, ProblemKind::RollCall]);
     }
-    if takes(operation, "If-Match") {
+    if has_parameter(operation, "If-Match") {
         kinds.insert(ProblemKind::ConditionFailed);
     }
-    if takes(operation, "page") {
+    if has_parameter(operation, "page") {
         kinds.extend([ProblemKind::UnknownToken, ProblemKind::Gone]);
     }
     kinds.extend(operation.problems);
@@ -342,9 +343,9 @@ fn headers(etag: bool, is_read: bool) -> Value {
         },
     });
     if is_read {
-        let number = |what: &str| {
+        let number = |description: &str| {
             json!({
-                "description": what,
+                "description": description,
                 "schema": {
                     "type": "integer", "format": "uint64", "minimum": 0, "maximum": u64::MAX,
                 },
@@ -369,7 +370,7 @@ fn problem(status: u16, kinds: &[ProblemKind]) -> Value {
     let titles: Vec<String> =
         kinds.iter().map(|kind| format!("`{}`: {}.", kind.code(), kind.title())).collect();
     let mut headers = headers(false, false);
-    if kinds.iter().any(|kind| kind.passes()) {
+    if kinds.iter().any(|kind| kind.is_retryable()) {
         headers["Retry-After"] = json!({
             "description": "Seconds.",
             "schema": {"type": "integer", "minimum": 1, "maximum": 60},
@@ -390,15 +391,15 @@ fn problem(status: u16, kinds: &[ProblemKind]) -> Value {
 }
 
 fn link(link: &Link) -> (String, Value) {
-    let shown = json!({"operationId": link.to, "parameters": {link.parameter: link.from}});
-    (link.to.to_owned(), shown)
+    let rendered = json!({"operationId": link.to, "parameters": {link.parameter: link.from}});
+    (link.to.to_owned(), rendered)
 }
 
 /// Adds the missing `minimum` and `maximum` to integer schemas, according to their `format`.
-fn bound(schema: &mut Value) {
+fn add_integer_bounds(schema: &mut Value) {
     match schema {
-        Value::Object(words) => {
-            let most = match words.get("format").and_then(Value::as_str) {
+        Value::Object(keywords) => {
+            let max = match keywords.get("format").and_then(Value::as_str) {
                 Some("uint8") => Some(u64::from(u8::MAX)),
                 Some("uint16") => Some(u64::from(u16::MAX)),
                 Some("uint32") => Some(u64::from(u32::MAX)),
@@ -407,20 +408,20 @@ fn bound(schema: &mut Value) {
                 Some("int32") => Some(i32::MAX as u64),
                 Some(_) | None => None,
             };
-            if let Some(most) = most {
-                words.entry("maximum").or_insert_with(|| json!(most));
+            if let Some(max) = max {
+                keywords.entry("maximum").or_insert_with(|| json!(max));
             }
-            let least = match words.get("format").and_then(Value::as_str) {
+            let min = match keywords.get("format").and_then(Value::as_str) {
                 Some("int16") => Some(i64::from(i16::MIN)),
                 Some("int32") => Some(i64::from(i32::MIN)),
                 Some(_) | None => None,
             };
-            if let Some(least) = least {
-                words.entry("minimum").or_insert_with(|| json!(least));
+            if let Some(min) = min {
+                keywords.entry("minimum").or_insert_with(|| json!(min));
             }
-            words.values_mut().for_each(bound);
+            keywords.values_mut().for_each(add_integer_bounds);
         }
-        Value::Array(all) => all.iter_mut().for_each(bound),
+        Value::Array(all) => all.iter_mut().for_each(add_integer_bounds),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }

@@ -5,14 +5,14 @@ use super::*;
 use crate::v1::table::{Table, operations};
 
 #[test]
-fn every_operation_is_in_the_document_and_nothing_else_is() {
+fn document_lists_exactly_the_routed_operations() {
     let table = Table::new().unwrap();
     let paths = table.document["paths"].as_object().unwrap();
-    let mut shown = BTreeSet::new();
+    let mut documented = BTreeSet::new();
     for (path, methods) in paths {
         for (method, operation) in methods.as_object().unwrap() {
             let id = operation["operationId"].as_str().unwrap();
-            shown.insert((path.clone(), method.clone(), id.to_owned()));
+            documented.insert((path.clone(), method.clone(), id.to_owned()));
         }
     }
     let routed: BTreeSet<_> = operations()
@@ -21,13 +21,13 @@ fn every_operation_is_in_the_document_and_nothing_else_is() {
             (operation.path.to_owned(), method, operation.id.to_owned())
         })
         .collect();
-    assert_eq!(shown, routed);
+    assert_eq!(documented, routed);
     let ids: BTreeSet<&str> = operations().map(|operation| operation.id).collect();
     assert_eq!(ids.len(), operations().count(), "an id is used twice");
 }
 
 #[test]
-fn paths_and_parameters_name_each_other() {
+fn path_placeholders_match_declared_path_parameters() {
     for operation in operations() {
         let in_path: BTreeSet<&str> = operation
             .path
@@ -44,7 +44,7 @@ fn paths_and_parameters_name_each_other() {
 }
 
 #[test]
-fn examples_are_what_the_operation_takes() {
+fn request_examples_pass_schema_validation() {
     let document = Document::new(operations());
     for operation in operations() {
         let Some(body) = &operation.body else { continue };
@@ -56,67 +56,72 @@ fn examples_are_what_the_operation_takes() {
 }
 
 #[test]
-fn links_lead_to_operations_that_take_their_parameter() {
+fn links_target_existing_operations_and_parameters() {
     for link in operations().flat_map(|operation| operation.links) {
         let target = operations().find(|operation| operation.id == link.to);
         let target = target.unwrap_or_else(|| panic!("no operation {}", link.to));
-        assert!(takes(target, link.parameter), "{} takes {}", link.to, link.parameter);
+        assert!(has_parameter(target, link.parameter), "{} takes {}", link.to, link.parameter);
     }
 }
 
 #[test]
-fn requests_refuse_what_they_do_not_know_and_bound_what_they_do() {
+fn request_schemas_are_bounded_and_reject_unknown_fields() {
     let document = Document::new(operations());
     let definitions = document.definitions();
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for operation in operations() {
         let Some(body) = &operation.body else { continue };
-        unbounded(&document.refer(body.schema), definitions, operation.id, &mut wrong);
+        unbounded(&document.refer(body.schema), definitions, operation.id, &mut violations);
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(violations.is_empty(), "{violations:#?}");
 }
 
 /// Collects the schemas that lack a bound: integers, strings, arrays, maps, and objects that accept
 /// unknown fields.
-fn unbounded(schema: &Value, definitions: &Map<String, Value>, at: &str, wrong: &mut Vec<String>) {
+fn unbounded(
+    schema: &Value,
+    definitions: &Map<String, Value>,
+    at: &str,
+    violations: &mut Vec<String>,
+) {
     if let Some(name) = schema["$ref"].as_str().and_then(|r| r.rsplit('/').next()) {
-        return unbounded(&definitions[name], definitions, name, wrong);
+        return unbounded(&definitions[name], definitions, name, violations);
     }
-    for word in ["oneOf", "anyOf"] {
-        for one in schema[word].as_array().into_iter().flatten() {
-            unbounded(one, definitions, at, wrong);
+    for keyword in ["oneOf", "anyOf"] {
+        for one in schema[keyword].as_array().into_iter().flatten() {
+            unbounded(one, definitions, at, violations);
         }
     }
     let is = |name: &str| {
         schema["type"] == name
             || schema["type"].as_array().is_some_and(|all| all.iter().any(|one| one == name))
     };
-    let mut demand = |word: &str| {
-        if schema.get(word).is_none() {
-            wrong.push(format!("{at}: no {word}"));
+    let mut require = |keyword: &str| {
+        if schema.get(keyword).is_none() {
+            violations.push(format!("{at}: no {keyword}"));
         }
     };
     if is("integer") {
-        demand("minimum");
-        demand("maximum");
+        require("minimum");
+        require("maximum");
     }
     if is("string") && schema.get("enum").is_none() && schema.get("const").is_none() {
-        demand("maxLength");
+        require("maxLength");
     }
     if is("array") {
-        demand("maxItems");
+        require("maxItems");
     }
     if is("object") && schema.get("properties").is_none() {
-        demand("maxProperties");
-        demand("propertyNames");
+        require("maxProperties");
+        require("propertyNames");
     }
     if is("object") && schema.get("properties").is_some() {
-        demand("additionalProperties");
+        require("additionalProperties");
     }
     if let Some(items) = schema.get("items") {
-        unbounded(items, definitions, &format!("{at}[]"), wrong);
+        unbounded(items, definitions, &format!("{at}[]"), violations);
     }
     for (name, member) in schema["properties"].as_object().into_iter().flatten() {
-        unbounded(member, definitions, &format!("{at}.{name}"), wrong);
+        unbounded(member, definitions, &format!("{at}.{name}"), violations);
     }
 }

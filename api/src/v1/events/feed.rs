@@ -31,7 +31,7 @@ impl EventFeedFilter {
         })
     }
 
-    fn wants(&self, event: &Event) -> bool {
+    fn matches(&self, event: &Event) -> bool {
         self.kind.is_none_or(|kind| kind == event.subject.kind())
             && self.object.is_none_or(|object| object == event.subject)
     }
@@ -39,8 +39,11 @@ impl EventFeedFilter {
 
 const COMPACTED: &str = "some events after that revision have expired";
 
-pub fn gone(why: &str) -> Problem {
-    Problem::new(ProblemKind::Gone, format!("{why}; list the objects again and watch from there"))
+pub fn gone(reason: &str) -> Problem {
+    Problem::new(
+        ProblemKind::Gone,
+        format!("{reason}; list the objects again and watch from there"),
+    )
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,14 +65,14 @@ pub fn page(
     let events = filter.events_after(fleet, after).map_err(|_| gone(COMPACTED))?;
     let mut page = EventPage { events: Vec::new(), after: fleet.index().max(after), more: false };
     let mut last = after;
-    for event in events.filter(|event| filter.wants(event)) {
+    for event in events.filter(|event| filter.matches(event)) {
         if page.events.len() >= limit && event.index != last {
             page.after = last;
             page.more = true;
             break;
         }
         last = event.index;
-        page.events.push(shown(fleet, event));
+        page.events.push(event_view(fleet, event));
     }
     Ok(page)
 }
@@ -82,9 +85,9 @@ pub fn last(
     filter: &EventFeedFilter,
 ) -> Result<EventPage, Problem> {
     let events = filter.events_after(fleet, after).map_err(|_| gone(COMPACTED))?;
-    let found: Vec<&Event> = events.filter(|event| filter.wants(event)).collect();
+    let found: Vec<&Event> = events.filter(|event| filter.matches(event)).collect();
     let newest = &found[found.len().saturating_sub(count)..];
-    let events = newest.iter().map(|event| shown(fleet, event)).collect();
+    let events = newest.iter().map(|event| event_view(fleet, event)).collect();
     Ok(EventPage { events, after: fleet.index().max(after), more: false })
 }
 
@@ -92,19 +95,21 @@ pub fn last(
 pub fn revisions(
     fleet: &Fleet,
     after: u64,
-    most: usize,
+    limit: usize,
     filter: &EventFeedFilter,
 ) -> Result<Vec<(u64, RevisionView)>, Problem> {
     let events = filter.events_after(fleet, after).map_err(|_| gone(COMPACTED))?;
     let mut revisions: Vec<(u64, RevisionView)> = Vec::new();
-    for event in events.filter(|event| filter.wants(event)) {
+    for event in events.filter(|event| filter.matches(event)) {
         match revisions.last_mut() {
-            Some((index, view)) if *index == event.index => view.events.push(shown(fleet, event)),
+            Some((index, view)) if *index == event.index => {
+                view.events.push(event_view(fleet, event))
+            }
             Some(_) | None => {
-                if revisions.len() == most {
+                if revisions.len() == limit {
                     break;
                 }
-                let events = vec![shown(fleet, event)];
+                let events = vec![event_view(fleet, event)];
                 let view = RevisionView { revision: revision(fleet, event.index), events };
                 revisions.push((event.index, view));
             }
@@ -113,7 +118,7 @@ pub fn revisions(
     Ok(revisions)
 }
 
-fn shown(fleet: &Fleet, event: &Event) -> EventView {
+fn event_view(fleet: &Fleet, event: &Event) -> EventView {
     let (what, phase) = match event.what {
         FleetEventKind::Created => ("created", None),
         FleetEventKind::Changed | FleetEventKind::Updated(_) => ("changed", None),
@@ -172,7 +177,7 @@ mod tests {
     use berth_model::{CellId, Quota, RequestId, Timestamp};
 
     /// Returns a fleet with so much history that its oldest events have been compacted.
-    fn old_fleet() -> Fleet {
+    fn compacted_fleet() -> Fleet {
         let id = EndpointId::from_bytes([1; 16]);
         let bootstrap = Bootstrap {
             cell: CellId::from_bytes([2; 16]),
@@ -202,8 +207,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_kept_any_more_is_a_problem_and_no_shorter_list() {
-        let (fleet, filter) = (old_fleet(), EventFeedFilter::default());
+    fn compacted_revision_returns_gone_instead_of_partial_list() {
+        let (fleet, filter) = (compacted_fleet(), EventFeedFilter::default());
         let oldest = fleet.events_after(0).err().unwrap().oldest;
         // The error is returned even if the filter would have excluded the compacted events.
         let hosts = EventFeedFilter { kind: Some("host"), ..filter };

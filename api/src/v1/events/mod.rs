@@ -87,26 +87,26 @@ pub const OPERATIONS: &[Operation] = &[Operation {
     handler: handler!(list),
 }];
 
-const LIMIT: u64 = 100;
+const LIMIT_DEFAULT: u64 = 100;
 
 async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let owner = lookup::owner_filter(&call, fleet)?;
     let object = call.text("object").map(subject_of).transpose()?;
-    let filter = EventFeedFilter { owner, kind: call.text("kind").and_then(known), object };
+    let filter = EventFeedFilter { owner, kind: call.text("kind").and_then(known_kind), object };
     let after = after(&call, fleet)?;
     if wants_stream(&call) {
-        let opened = stream::open(&call, after.unwrap_or(fleet.index()), filter)?;
-        return Ok(with_freshness(opened, &reading));
+        let response = stream::open(&call, after.unwrap_or(fleet.index()), filter)?;
+        return Ok(with_freshness(response, &reading));
     }
     // Without a revision, start at the oldest retained event.
     let after = match after {
         Some(after) => after,
         None => filter.events_after(fleet, 0).map_or_else(|compacted| compacted.oldest, |_| 0),
     };
-    let limit = usize::try_from(call.number("limit").unwrap_or(LIMIT)).unwrap_or(1);
-    let select = if call.truth("newest") { feed::last } else { feed::page };
+    let limit = usize::try_from(call.number("limit").unwrap_or(LIMIT_DEFAULT)).unwrap_or(1);
+    let select = if call.flag("newest") { feed::last } else { feed::page };
     let page = select(fleet, after, limit, &filter)?;
     let view = EventPageView {
         cell: show::cell_name(fleet),
@@ -118,8 +118,8 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Returns the entry of `KINDS` that equals `kind`.
-fn known(kind: &str) -> Option<&'static str> {
-    KINDS.iter().copied().find(|known| *known == kind)
+fn known_kind(kind: &str) -> Option<&'static str> {
+    KINDS.iter().copied().find(|known_kind| *known_kind == kind)
 }
 
 fn wants_stream(call: &Call) -> bool {

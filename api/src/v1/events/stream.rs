@@ -25,22 +25,22 @@ use berth_scheduler::{Fleet, Fleets, Scheduler};
 const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replica without a leader for this long is assumed to be partitioned. An election takes less
 /// time.
-const LEADERLESS: Duration = Duration::from_secs(5);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity, in messages, of the channel between the stream's task and the socket.
-const AHEAD: usize = 4;
+const CHANNEL_CAPACITY: usize = 4;
 /// Number of revisions read from the feed per batch.
-const REVISIONS: usize = 64;
+const REVISION_BATCH: usize = 64;
 
 /// Limits the number of concurrent event streams of one process.
 #[derive(Clone, Debug)]
 pub struct Streams(Arc<Semaphore>);
 
 impl Streams {
-    pub fn new(most: usize) -> Self {
-        Self(Arc::new(Semaphore::new(most)))
+    pub fn new(limit: usize) -> Self {
+        Self(Arc::new(Semaphore::new(limit)))
     }
 
-    fn enter(&self) -> Result<OwnedSemaphorePermit, Problem> {
+    fn try_acquire(&self) -> Result<OwnedSemaphorePermit, Problem> {
         let full =
             || Problem::new(ProblemKind::TooMany, "too many streams are open; try again later");
         self.0.clone().try_acquire_owned().map_err(|_| full())
@@ -56,9 +56,9 @@ pub fn open(call: &Call, after: u64, filter: EventFeedFilter) -> Result<HttpResp
     let share = call.api.limits.streams.div_ceil(8);
     let limits = &call.api.shared.limits;
     let slot = call.caller.endpoint.map(|own| limits.take(own, Slot::EventStream, 1, share));
-    let permit = (slot.transpose()?, call.api.streams.enter()?);
+    let permit = (slot.transpose()?, call.api.streams.try_acquire()?);
     let metrics = call.api.metrics.clone();
-    let (sender, receiver) = mpsc::channel(AHEAD);
+    let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     let caller = call.caller.clone();
     let (heartbeat, sent_at) = (call.api.limits.heartbeat, Instant::now());
     let scheduler = (!call.is_stale()).then(|| call.api.scheduler.clone());
@@ -96,9 +96,9 @@ struct Leaderless(Option<Instant>);
 impl Leaderless {
     /// Records whether a leader is known. Returns the deadline for finding a leader, or `None`
     /// while there is a leader.
-    fn until(&mut self, is_led: bool, now: Instant) -> Option<Instant> {
-        self.0 = if is_led { None } else { self.0.or(Some(now)) };
-        self.0.map(|since| since + LEADERLESS)
+    fn deadline(&mut self, has_leader: bool, now: Instant) -> Option<Instant> {
+        self.0 = if has_leader { None } else { self.0.or(Some(now)) };
+        self.0.map(|since| since + LEADERLESS_TIMEOUT)
     }
 }
 
@@ -129,7 +129,7 @@ impl Follower {
         self.send("retry: 1000\n\n".to_owned()).await?;
         loop {
             let fleet = self.fleets.borrow_and_update().clone();
-            if !self.caller.is_known_still(&fleet) {
+            if !self.caller.is_still_valid(&fleet) {
                 return Ok(());
             }
             if !self.send_revisions(&fleet).await? {
@@ -140,8 +140,8 @@ impl Follower {
                 self.send_heartbeat(&fleet).await?;
             }
             let now = Instant::now();
-            let is_led = |scheduler: &Scheduler| scheduler.replica().leader.is_some();
-            let end = self.leaderless.until(self.scheduler.as_ref().is_none_or(is_led), now);
+            let has_leader = |scheduler: &Scheduler| scheduler.replica().leader.is_some();
+            let end = self.leaderless.deadline(self.scheduler.as_ref().is_none_or(has_leader), now);
             if end.is_some_and(|end| end <= now) {
                 return Ok(());
             }
@@ -161,7 +161,7 @@ impl Follower {
     /// Sends all matching revisions up to the fleet's index. Returns false if the stream must end.
     async fn send_revisions(&mut self, fleet: &Fleet) -> Result<bool, StreamAbort> {
         loop {
-            let revisions = match feed::revisions(fleet, self.after, REVISIONS, &self.filter) {
+            let revisions = match feed::revisions(fleet, self.after, REVISION_BATCH, &self.filter) {
                 Ok(revisions) => revisions,
                 Err(problem) => {
                     let data = serde_json::to_string(&problem.view()).unwrap_or_default();
@@ -169,7 +169,7 @@ impl Follower {
                     return Ok(false);
                 }
             };
-            let full = revisions.len() == REVISIONS;
+            let full = revisions.len() == REVISION_BATCH;
             for (index, view) in revisions {
                 let data = serde_json::to_string(&view).unwrap_or_default();
                 let id = &view.revision.0;
@@ -207,14 +207,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_outlives_an_election_and_not_much_more() {
-        let (began, second) = (Instant::now(), Duration::from_secs(1));
+    fn leaderless_deadline_starts_at_leader_loss_and_resets_on_election() {
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
         let mut leaderless = Leaderless::default();
-        assert_eq!(leaderless.until(true, began), None);
-        let end = Some(began + LEADERLESS);
-        assert_eq!(leaderless.until(false, began), end);
-        assert_eq!(leaderless.until(false, began + second), end);
-        assert_eq!(leaderless.until(true, began + 2 * second), None);
-        assert_eq!(leaderless.until(false, began + 3 * second), end.map(|end| end + 3 * second));
+        assert_eq!(leaderless.deadline(true, start), None);
+        let end = Some(start + LEADERLESS_TIMEOUT);
+        assert_eq!(leaderless.deadline(false, start), end);
+        assert_eq!(leaderless.deadline(false, start + second), end);
+        assert_eq!(leaderless.deadline(true, start + 2 * second), None);
+        assert_eq!(leaderless.deadline(false, start + 3 * second), end.map(|end| end + 3 * second));
     }
 }

@@ -3,7 +3,7 @@
 //! Proposals start in order, up to the first proposal that cannot start yet. The handler neither
 //! waits for them nor stores the rest. A further request computes new proposals.
 
-use super::begun;
+use super::started_numbers;
 use crate::access::RequiredAccess;
 use crate::v1::call::Call;
 use crate::v1::clusters::gone;
@@ -64,7 +64,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn apply(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let (cluster, advice) = advise(&call).await?;
     let fleet = newest(&call.api);
     if advice.goal != fleet.availability_policy(cluster).balancing.goal {
@@ -74,18 +74,20 @@ async fn apply(call: Call) -> Result<HttpResponse, Problem> {
     }
     let mut view = show::advice(&fleet, cluster, &advice);
     let step = |position: usize| format!("proposal {position}");
-    if wish.has_done(&fleet, &step(0)) {
+    if write.has_done(&fleet, &step(0)) {
         return Ok(HttpResponse::Ok().json(view));
     }
-    for (position, (one, shown)) in advice.proposals.iter().zip(&mut view.proposals).enumerate() {
-        match wish.submit(&call.api, EndpointId::SYSTEM, &step(position), one.command()).await {
-            Ok(accepted) => shown.begun = begun(&accepted),
+    for (position, (one, proposal_view)) in
+        advice.proposals.iter().zip(&mut view.proposals).enumerate()
+    {
+        match write.submit(&call.api, EndpointId::SYSTEM, &step(position), one.command()).await {
+            Ok(accepted) => proposal_view.begun = started_numbers(&accepted),
             // The error concerns the whole cell, not this proposal.
             Err(problem) if problem.kind.status() >= ProblemKind::TooMany.status() => {
                 return Err(problem);
             }
             Err(problem) => {
-                shown.refused = Some(problem.detail);
+                proposal_view.refused = Some(problem.detail);
                 break;
             }
         }
@@ -95,6 +97,6 @@ async fn apply(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn advise(call: &Call) -> Result<(ClusterId, Advice), Problem> {
     let cluster = lookup::cluster(&reading(call).await?.fleet, call.path("cluster"))?.id;
-    let _turn = call.api.query_permit().await?;
+    let _permit = call.api.query_permit().await?;
     Ok((cluster, call.api.scheduler.advice(cluster).await?.ok_or_else(|| gone("cluster"))?))
 }

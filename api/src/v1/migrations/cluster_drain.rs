@@ -73,18 +73,18 @@ pub const OPERATIONS: &[Operation] = &[
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = reading(&call).await?.fleet;
     let cluster = lookup::cluster(&fleet, call.path("cluster"))?.id;
-    let _turn = call.api.query_permit().await?;
+    let _permit = call.api.query_permit().await?;
     left(&call, fleet, cluster).await
 }
 
 async fn drain(call: Call) -> Result<HttpResponse, Problem> {
-    let wanted: ClusterDrainRequest = call.body_or_default()?;
+    let body: ClusterDrainRequest = call.body_or_default()?;
     change(&call, |fleet, cluster| {
-        let to = wanted.to_cluster.map(|name| lookup::cluster(fleet, &name)).transpose()?;
+        let to = body.to_cluster.map(|name| lookup::cluster(fleet, &name)).transpose()?;
         Ok(CommandBody::DrainCluster {
             cluster,
             to: to.map(|to| to.id),
-            move_pinned: wanted.move_pinned,
+            move_pinned: body.move_pinned,
         })
     })
     .await
@@ -98,13 +98,13 @@ async fn change(
     call: &Call,
     command: impl FnOnce(&Fleet, ClusterId) -> Result<CommandBody, Problem>,
 ) -> Result<HttpResponse, Problem> {
-    let (wish, fleet) = (WriteRequest::read(call), reading(call).await?.fleet);
+    let (write, fleet) = (WriteRequest::read(call), reading(call).await?.fleet);
     let cluster = lookup::cluster(&fleet, call.path("cluster"))?.id;
     let command = command(&fleet, cluster)?;
     // Acquire the permit before submitting: a client assumes that a throttled request changed
     // nothing.
-    let _turn = call.api.query_permit().await?;
-    wish.submit(&call.api, EndpointId::SYSTEM, "drain cluster", command).await?;
+    let _permit = call.api.query_permit().await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "drain cluster", command).await?;
     left(call, newest(&call.api), cluster).await
 }
 

@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// Host parameter. The example host is safe to drain because no other example needs it.
 const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "idle");
 
-const LEFT: ResponseSpec = ResponseSpec {
+const REMAINING: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The remaining objects, each with its destination or the reason it stays.",
     content: &[Content::Json(schema_of::<HostDrainView>)],
@@ -39,7 +39,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "List the container VMs left on a host, and why they remain.",
         parameters: &[&[NAME, CONSISTENCY]],
         body: None,
-        answers: &[LEFT],
+        answers: &[REMAINING],
         problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(get),
@@ -54,7 +54,7 @@ pub const OPERATIONS: &[Operation] = &[
                   ends.",
         parameters: &[&[NAME], WRITE],
         body: None,
-        answers: &[LEFT],
+        answers: &[REMAINING],
         problems: &[ProblemKind::Conflict, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(drain),
@@ -73,7 +73,7 @@ pub const OPERATIONS: &[Operation] = &[
             required: false,
             example: r#"{"reboot": true}"#,
         }),
-        answers: &[LEFT],
+        answers: &[REMAINING],
         problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(shut_down),
@@ -83,8 +83,8 @@ pub const OPERATIONS: &[Operation] = &[
 async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let host = lookup::host(&reading.fleet, call.path("host"))?.id;
-    let _turn = call.api.query_permit().await?;
-    Ok(with_freshness(left(&call, reading.fleet.clone(), host).await?, &reading))
+    let _permit = call.api.query_permit().await?;
+    Ok(with_freshness(drain_status_response(&call, reading.fleet.clone(), host).await?, &reading))
 }
 
 async fn drain(call: Call) -> Result<HttpResponse, Problem> {
@@ -100,16 +100,20 @@ async fn begin(
     call: &Call,
     command: impl FnOnce(HostId) -> CommandBody,
 ) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(call);
+    let write = WriteRequest::read(call);
     let host = lookup::host(&reading(call).await?.fleet, call.path("host"))?.id;
     // Acquire the permit before submitting: a client assumes that a throttled request changed
     // nothing.
-    let _turn = call.api.query_permit().await?;
-    wish.submit(&call.api, EndpointId::SYSTEM, "empty host", command(host)).await?;
-    left(call, newest(&call.api), host).await
+    let _permit = call.api.query_permit().await?;
+    write.submit(&call.api, EndpointId::SYSTEM, "empty host", command(host)).await?;
+    drain_status_response(call, newest(&call.api), host).await
 }
 
-async fn left(call: &Call, fleet: Arc<Fleet>, host: HostId) -> Result<HttpResponse, Problem> {
+async fn drain_status_response(
+    call: &Call,
+    fleet: Arc<Fleet>,
+    host: HostId,
+) -> Result<HttpResponse, Problem> {
     let status = call.api.scheduler.drain_status(fleet.clone(), host).await?;
     Ok(HttpResponse::Ok().json(show::host_drain(
         &fleet,

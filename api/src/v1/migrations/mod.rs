@@ -38,7 +38,7 @@ const ENDED: ResponseSpec = ResponseSpec {
     content: &[Content::Json(schema_of::<MigrationsView>)],
     etag: false,
 };
-const GOING: ResponseSpec = ResponseSpec {
+const IN_PROGRESS: ResponseSpec = ResponseSpec {
     status: 202,
     summary: "The request was accepted and is still in \
     progress.",
@@ -107,7 +107,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Migrate a container VM, together with the VMs that rules keep with it.",
         parameters: &[&[container("mobile"), WAIT], WRITE],
         body: Some(Body { schema: schema_of::<MigrationOptions>, required: false, example: "{}" }),
-        answers: &[ENDED, GOING],
+        answers: &[ENDED, IN_PROGRESS],
         problems: &[
             ProblemKind::Ambiguous,
             ProblemKind::Conflict,
@@ -126,7 +126,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Cancel a migration. It still completes if the hosts have already committed it.",
         parameters: &[&[container("moving"), WAIT], WRITE],
         body: None,
-        answers: &[ENDED, GOING],
+        answers: &[ENDED, IN_PROGRESS],
         problems: &[ProblemKind::Ambiguous, ProblemKind::Conflict, ProblemKind::Contradiction],
         links: &[],
         handler: handler!(cancel),
@@ -139,7 +139,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let owner = call.text("endpoint").map(|name| lookup::owner(fleet, Some(name))).transpose()?;
     let host = call.text("host").map(|name| lookup::host(fleet, name)).transpose()?;
     let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
-    let wanted = |one: &&Migration| {
+    let matches = |one: &&Migration| {
         owner.is_none_or(|owner| owner == one.endpoint)
             && host.is_none_or(|host| [one.from, one.to].contains(&host.id))
             && cluster.is_none_or(|it| {
@@ -153,7 +153,7 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let list = Page::of_numbered(
         &call,
         fleet,
-        newest_first(fleet).filter(wanted).collect(),
+        newest_first(fleet).filter(matches).collect(),
         |one| one.number.count,
         |one| fleet.container(one.container).map_or(&unlabelled, |vm| vm.labels()),
         |one| show::migration(fleet, one),
@@ -165,7 +165,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let number = call.number("migration").unwrap_or_default();
     let fleet = await_ends(&call, reading.index, &[number]).await?;
-    let found = numbered(&fleet, number);
+    let found = find_by_number(&fleet, number);
     let found = found.ok_or_else(|| Problem::not_found(format!("no migration {number}")))?;
     Ok(read_response(
         &call,
@@ -177,16 +177,16 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 
 async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     const STEP: &str = "migrate";
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let MigrationOptions { to, to_cluster, cold, .. } = call.body_or_default()?;
     let fleet = reading(&call).await?.fleet;
     let vm = lookup::container_vm(&call.caller, &fleet, call.path("container"))?;
     let id = vm.id;
-    wish.concerns(vm.endpoint());
-    if wish.has_done(&fleet, STEP) {
+    write.concerns(vm.endpoint());
+    if write.has_done(&fleet, STEP) {
         // This is a retry: report the migration that the first attempt started instead of choosing
         // a new host.
-        return answer(&call, fleet.index(), latest_of(&fleet, id).as_slice()).await;
+        return respond(&call, fleet.index(), latest_of(&fleet, id).as_slice()).await;
     }
     let host = to.map(|name| lookup::host(&fleet, &name)).transpose()?;
     let cluster = to_cluster.map(|name| lookup::cluster(&fleet, &name)).transpose()?;
@@ -200,28 +200,28 @@ async fn migrate(call: Call) -> Result<HttpResponse, Problem> {
     };
     let reason = MigrationReason::new(Cause::Operator, "an operator asked for it");
     let migrate = CommandBody::Migrate { moves, reason };
-    let accepted = wish.submit(&call.api, EndpointId::SYSTEM, STEP, migrate).await?;
-    answer(&call, accepted.revision.index, &begun(&accepted)).await
+    let accepted = write.submit(&call.api, EndpointId::SYSTEM, STEP, migrate).await?;
+    respond(&call, accepted.revision.index, &started_numbers(&accepted)).await
 }
 
 async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let fleet = reading(&call).await?.fleet;
     let container = lookup::container_vm(&call.caller, &fleet, call.path("container"))?.id;
     let cancel = CommandBody::CancelMigration { container };
-    let accepted = wish.submit(&call.api, EndpointId::SYSTEM, "cancel migration", cancel).await?;
-    answer(&call, accepted.revision.index, latest_of(&fleet, container).as_slice()).await
+    let accepted = write.submit(&call.api, EndpointId::SYSTEM, "cancel migration", cancel).await?;
+    respond(&call, accepted.revision.index, latest_of(&fleet, container).as_slice()).await
 }
 
 /// Returns the numbers of the migrations that a `Migrate` command started.
-fn begun(accepted: &Accepted) -> Vec<u64> {
+fn started_numbers(accepted: &Accepted) -> Vec<u64> {
     let Change::MigrationsBegun { numbers } = &accepted.change else { return Vec::new() };
     numbers.iter().map(|number| number.count).collect()
 }
 
-async fn answer(call: &Call, index: u64, numbers: &[u64]) -> Result<HttpResponse, Problem> {
+async fn respond(call: &Call, index: u64, numbers: &[u64]) -> Result<HttpResponse, Problem> {
     let fleet = await_ends(call, index, numbers).await?;
-    let found = numbers.iter().filter_map(|number| numbered(&fleet, *number));
+    let found = numbers.iter().filter_map(|number| find_by_number(&fleet, *number));
     let view = MigrationsView { migrations: found.map(|it| show::migration(&fleet, it)).collect() };
     let status = if have_ended(&fleet, numbers) { StatusCode::OK } else { StatusCode::ACCEPTED };
     Ok(HttpResponse::build(status).json(view))
@@ -232,8 +232,8 @@ async fn answer(call: &Call, index: u64, numbers: &[u64]) -> Result<HttpResponse
 async fn await_ends(call: &Call, index: u64, numbers: &[u64]) -> Result<Arc<Fleet>, Problem> {
     if let Some(wait) = call.wait() {
         let mut fleets = call.api.scheduler.watch();
-        let question = |fleet: &Fleet| have_ended(fleet, numbers).then_some(());
-        let settled = outcome::settled(&mut fleets, index, question);
+        let probe = |fleet: &Fleet| have_ended(fleet, numbers).then_some(());
+        let settled = outcome::settled(&mut fleets, index, probe);
         tokio::time::timeout(wait, settled).await.unwrap_or(Ok(()))?;
     }
     Ok(newest(&call.api))
@@ -243,7 +243,7 @@ fn have_ended(fleet: &Fleet, numbers: &[u64]) -> bool {
     !fleet.migrations().any(|open| numbers.contains(&open.number.count))
 }
 
-fn numbered(fleet: &Fleet, number: u64) -> Option<&Migration> {
+fn find_by_number(fleet: &Fleet, number: u64) -> Option<&Migration> {
     newest_first(fleet).find(|one| one.number.count == number)
 }
 

@@ -54,14 +54,14 @@ pub const OPERATIONS: &[Operation] = &[
 async fn of_host(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = reading(&call).await?.fleet;
     let id = lookup::host(&fleet, call.path("host"))?.id;
-    let _turn = call.api.query_permit().await?;
+    let _permit = call.api.query_permit().await?;
     Ok(HttpResponse::Ok().json(stranded(&fleet, |store| store.hosts.iter().eq([&id]))))
 }
 
 async fn of_cluster(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = reading(&call).await?.fleet;
     let id = lookup::cluster(&fleet, call.path("cluster"))?.id;
-    let _turn = call.api.query_permit().await?;
+    let _permit = call.api.query_permit().await?;
     Ok(HttpResponse::Ok().json(stranded(&fleet, |store| fleet.clusters_at(store.id).eq([id]))))
 }
 

@@ -18,58 +18,72 @@ pub fn text(fleet: &Fleet) -> Result<String, Error> {
     exposition::text(&registry)
 }
 
-fn clusters(fleet: &Fleet, to: &FleetMetrics) {
+fn clusters(fleet: &Fleet, metrics: &FleetMetrics) {
     for cluster in fleet.clusters() {
         let (labels, sums) = ([cluster.name.as_str()], headroom::of_cluster(fleet, cluster));
-        set([&to.cluster_cpu_capacity, &to.cluster_memory_capacity], &labels, sums.physical);
         set(
-            [&to.cluster_cpu_allocatable, &to.cluster_memory_allocatable],
+            [&metrics.cluster_cpu_capacity, &metrics.cluster_memory_capacity],
+            &labels,
+            sums.physical,
+        );
+        set(
+            [&metrics.cluster_cpu_allocatable, &metrics.cluster_memory_allocatable],
             &labels,
             sums.allocatable,
         );
-        set([&to.cluster_cpu_allocated, &to.cluster_memory_allocated], &labels, sums.allocated);
+        set(
+            [&metrics.cluster_cpu_allocated, &metrics.cluster_memory_allocated],
+            &labels,
+            sums.allocated,
+        );
         set_headroom(
-            [&to.cluster_cpu_headroom, &to.cluster_memory_headroom],
+            [&metrics.cluster_cpu_headroom, &metrics.cluster_memory_headroom],
             &labels,
             sums.headroom,
         );
-        to.cluster_placements.set(&labels, sums.placed.into());
-        to.cluster_brake.set(&labels, fleet.is_braked(cluster.id).into());
-        to.cluster_armed.set(&labels, fleet.availability_policy(cluster.id).armed.into());
+        metrics.cluster_placements.set(&labels, sums.placed.into());
+        metrics.cluster_brake.set(&labels, fleet.is_braked(cluster.id).into());
+        metrics.cluster_armed.set(&labels, fleet.availability_policy(cluster.id).armed.into());
         for (condition, count) in show::host_conditions(fleet, cluster) {
-            to.cluster_hosts.set(&[&cluster.name, &condition], count as f64);
+            metrics.cluster_hosts.set(&[&cluster.name, &condition], count as f64);
         }
     }
 }
 
-fn hosts(fleet: &Fleet, to: &FleetMetrics) {
+fn hosts(fleet: &Fleet, metrics: &FleetMetrics) {
     for host in fleet.hosts() {
         let (cluster, load) = (show::cluster_name(fleet, host.cluster), fleet.load_of_host(host));
         let labels = [cluster.as_str(), &host.facts.name];
         let is_drained = show::is_drained(fleet, host);
         let condition = if is_drained { "maintenance" } else { show::condition(fleet, host).0 };
-        to.host_condition.set(&[labels[0], labels[1], condition], 1.0);
-        to.host_placements.set(&labels, load.placed.into());
-        set([&to.host_cpu_capacity, &to.host_memory_capacity], &labels, host.facts.capacity);
-        set([&to.host_cpu_allocated, &to.host_memory_allocated], &labels, load.charged);
+        metrics.host_condition.set(&[labels[0], labels[1], condition], 1.0);
+        metrics.host_placements.set(&labels, load.placed.into());
+        set(
+            [&metrics.host_cpu_capacity, &metrics.host_memory_capacity],
+            &labels,
+            host.facts.capacity,
+        );
+        set([&metrics.host_cpu_allocated, &metrics.host_memory_allocated], &labels, load.charged);
     }
 }
 
-fn datastores(fleet: &Fleet, to: &FleetMetrics) {
+fn datastores(fleet: &Fleet, metrics: &FleetMetrics) {
     for datastore in fleet.datastores() {
         let labels = [datastore.name.as_str()];
-        to.datastore_capacity.set(&labels, datastore.capacity.0 as f64);
-        to.datastore_free.set(&labels, datastore.free.0 as f64);
+        metrics.datastore_capacity.set(&labels, datastore.capacity.0 as f64);
+        metrics.datastore_free.set(&labels, datastore.free.0 as f64);
         for cluster in fleet.clusters_at(datastore.id) {
             let cluster = show::cluster_name(fleet, cluster);
-            to.datastore_info.set(&[&datastore.name, &cluster, &datastore.class], 1.0);
+            metrics.datastore_info.set(&[&datastore.name, &cluster, &datastore.class], 1.0);
         }
         if datastore.hosts.len() > 1 {
-            to.datastore_locks_broken.set(&labels, fleet.locks_of(datastore).are_broken().into());
+            metrics
+                .datastore_locks_broken
+                .set(&labels, fleet.locks_of(datastore).are_broken().into());
             let hosts = datastore.hosts.iter().filter_map(|id| fleet.host(*id));
             let left = headroom::of_hosts(fleet, hosts, 1).headroom;
             set_headroom(
-                [&to.datastore_cpu_headroom, &to.datastore_memory_headroom],
+                [&metrics.datastore_cpu_headroom, &metrics.datastore_memory_headroom],
                 &labels,
                 left,
             );
@@ -77,30 +91,34 @@ fn datastores(fleet: &Fleet, to: &FleetMetrics) {
     }
 }
 
-fn endpoints(fleet: &Fleet, to: &FleetMetrics) {
+fn endpoints(fleet: &Fleet, metrics: &FleetMetrics) {
     for id in fleet.endpoints().map(|endpoint| endpoint.id).chain([EndpointId::SYSTEM]) {
         let name = show::endpoint_name(fleet, id);
-        to.endpoint_info.set(&[&name, &id.to_string()], 1.0);
-        to.endpoint_unplaced.set(&[&name], 0.0);
-        to.endpoint_violated_rules.set(&[&name], 0.0);
+        metrics.endpoint_info.set(&[&name, &id.to_string()], 1.0);
+        metrics.endpoint_unplaced.set(&[&name], 0.0);
+        metrics.endpoint_violated_rules.set(&[&name], 0.0);
         for (resource, used, quota) in show::quotas(fleet, id) {
-            to.endpoint_usage.set(&[&name, resource], used);
+            metrics.endpoint_usage.set(&[&name, resource], used);
             if let Some(quota) = quota {
-                to.endpoint_quota.set(&[&name, resource], quota);
+                metrics.endpoint_quota.set(&[&name, resource], quota);
             }
         }
     }
     for (id, waiting) in fleet.unplaced_by_endpoint() {
-        to.endpoint_unplaced.set(&[&show::endpoint_name(fleet, id)], waiting.count() as f64);
+        metrics.endpoint_unplaced.set(&[&show::endpoint_name(fleet, id)], waiting.count() as f64);
     }
 }
 
-fn problems(fleet: &Fleet, to: &FleetMetrics) {
+fn problems(fleet: &Fleet, metrics: &FleetMetrics) {
     for (vm, reason) in fleet.down_vms(EndpointId::SYSTEM) {
-        to.endpoint_down.increment(&[&show::endpoint_name(fleet, vm.endpoint()), reason.name()]);
+        metrics
+            .endpoint_down
+            .increment(&[&show::endpoint_name(fleet, vm.endpoint()), reason.name()]);
     }
     for (rule, _) in fleet.violated_rules(EndpointId::SYSTEM) {
-        to.endpoint_violated_rules.increment(&[&show::endpoint_name(fleet, rule.meta.endpoint)]);
+        metrics
+            .endpoint_violated_rules
+            .increment(&[&show::endpoint_name(fleet, rule.meta.endpoint)]);
     }
 }
 

@@ -96,8 +96,8 @@ pub const OPERATIONS: &[Operation] = &[
 /// work without a leader.
 pub async fn identify(peer: &Peer, api: &Api) -> Result<Caller, Problem> {
     let holder = CertificateSubject::new(Role::Monitor.as_str(), peer.identity.id.as_str());
-    let shown = Claim::Admin(Certificate { holder, issued_at: Timestamp(peer.issued_at_ms) });
-    let caller = access::identify(&api.scheduler, shown, Consistency::Stale).await?;
+    let claim = Claim::Admin(Certificate { holder, issued_at: Timestamp(peer.issued_at_ms) });
+    let caller = access::identify(&api.scheduler, claim, Consistency::Stale).await?;
     Ok(Caller { access: Access::Viewer, ..caller })
 }
 
@@ -130,7 +130,7 @@ async fn list_targets(call: Call) -> Result<HttpResponse, Problem> {
 async fn issue(call: Call) -> Result<HttpResponse, Problem> {
     let MonitorCertificateRequest { id, signing_request } = call.body()?;
     let identity = Identity::new(call.api.tls.identity().cell.clone(), Role::Monitor, id);
-    if !call.caller.is_known_still(&super::request::reading(&call).await?.fleet) {
+    if !call.caller.is_still_valid(&super::request::reading(&call).await?.fleet) {
         return Err(access::Denied::Revoked.into());
     }
     join::sign(&call, identity, None, signing_request).await

@@ -16,9 +16,9 @@ struct Process {
 }
 
 pub fn all(fleet: &Fleet) -> Vec<TargetGroupView> {
-    let schedulers = fleet.speakers().filter_map(|replica| {
+    let schedulers = fleet.published_replicas().filter_map(|replica| {
         let labels = vec![("component", "scheduler".to_owned()), ("replica", replica.to_string())];
-        let machine = fleet.spoken_by(replica)?.nodes.ip();
+        let machine = fleet.replica_info(replica)?.nodes.ip();
         Some(Process { listen: fleet.api_address(replica)?, machine, labels })
     });
     let nodes = fleet.hosts().filter_map(|host| {
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_target_names_one_process() {
+    fn ambiguous_listen_address_is_replaced_by_machine_ip() {
         let cases = [
             ("0.0.0.0:7101", "192.0.2.1", "192.0.2.1:7101"),
             ("[::]:7101", "2001:db8::2", "[2001:db8::2]:7101"),

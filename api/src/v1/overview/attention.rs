@@ -8,9 +8,9 @@ use berth_scheduler::Fleet;
 use berth_scheduler_core::fleet::Downtime;
 use std::sync::Arc;
 
-const EACH_KIND_MAX: usize = 10;
+const ITEMS_PER_KIND_MAX: usize = 10;
 /// Fraction of a quota at which its usage is reported.
-const NEARLY_USED: f64 = 0.9;
+const QUOTA_WARNING_RATIO: f64 = 0.9;
 
 /// Returns the cell's problems, capped per kind, and the number omitted. `replicas` is `None`
 /// without a leader.
@@ -19,9 +19,9 @@ pub fn of_cell(
     replicas: Option<&ReplicasView>,
     clusters: &[ClusterSummaryView],
 ) -> (Vec<AttentionView>, u64) {
-    let troubles = fleet.datastore_troubles();
+    let datastore_errors = fleet.datastore_problems();
     let datastores = fleet.datastores().filter_map(|datastore| {
-        let alarm = fleet.datastore_alarm(datastore, &troubles)?;
+        let alarm = fleet.datastore_alarm(datastore, &datastore_errors)?;
         Some(item(fleet.locks_of(datastore).are_broken(), "datastore", &datastore.name, alarm))
     });
     limited([
@@ -35,23 +35,23 @@ pub fn of_cell(
     ])
 }
 
-pub fn of_tenant(fleet: &Fleet, own: EndpointId) -> (Vec<AttentionView>, u64) {
+pub fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> (Vec<AttentionView>, u64) {
     limited([
-        down_vms(fleet, own),
-        violated_rules(fleet, own),
-        quota(fleet, own).into_iter().collect(),
+        down_vms(fleet, tenant),
+        violated_rules(fleet, tenant),
+        quota(fleet, tenant).into_iter().collect(),
     ])
 }
 
 fn limited<const N: usize>(kinds: [Vec<AttentionView>; N]) -> (Vec<AttentionView>, u64) {
-    let (mut shown, mut omitted) = (Vec::new(), 0);
+    let (mut listed, mut omitted) = (Vec::new(), 0);
     for mut items in kinds {
         items.sort_by_key(|item| !item.critical);
-        omitted += items.len().saturating_sub(EACH_KIND_MAX) as u64;
-        shown.extend(items.into_iter().take(EACH_KIND_MAX));
+        omitted += items.len().saturating_sub(ITEMS_PER_KIND_MAX) as u64;
+        listed.extend(items.into_iter().take(ITEMS_PER_KIND_MAX));
     }
-    shown.sort_by_key(|item| !item.critical);
-    (shown, omitted)
+    listed.sort_by_key(|item| !item.critical);
+    (listed, omitted)
 }
 
 fn item(critical: bool, kind: &str, name: &str, summary: impl Into<String>) -> AttentionView {
@@ -123,7 +123,12 @@ fn hosts(fleet: &Fleet) -> Vec<AttentionView> {
     };
     let is_expected =
         |it: &&Incident| fleet.host(it.host).is_some_and(|host| show::is_drained(fleet, host));
-    fleet.silences().chain(fleet.cuts()).filter(|it| !is_expected(it)).map(report).collect()
+    fleet
+        .silences()
+        .chain(fleet.datastore_losses())
+        .filter(|it| !is_expected(it))
+        .map(report)
+        .collect()
 }
 
 /// Lists the container VMs that are down, except VMs whose host is still only suspect.
@@ -191,7 +196,7 @@ fn quota(fleet: &Fleet, id: EndpointId) -> Option<AttentionView> {
         let share = used / limit.filter(|limit| *limit > 0.0)?;
         let resource = resource.replace("_cores", "").replace("image_bytes", "image size");
         let resource = resource.replace("_bytes", "").replace("_vms", " VMs");
-        (share >= NEARLY_USED).then(|| format!("{resource} {:.0}%", share * 100.0))
+        (share >= QUOTA_WARNING_RATIO).then(|| format!("{resource} {:.0}%", share * 100.0))
     });
     let shares: Vec<String> = shares.collect();
     let summary = format!("near its quota: {}", shares.join(", "));

@@ -109,8 +109,8 @@ async fn caller(call: Call) -> Result<HttpResponse, Problem> {
 async fn overview(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let (fleet, scheduler) = (reading.fleet.clone(), &call.api.scheduler);
-    let view = if let Some(own) = call.caller.endpoint {
-        in_background(move || of_tenant(&fleet, own)).await?
+    let view = if let Some(tenant) = call.caller.endpoint {
+        in_background(move || of_tenant(&fleet, tenant)).await?
     } else {
         // Only the leader knows the status of the replicas.
         let has_leader = scheduler.replica().leader.is_some();
@@ -140,13 +140,13 @@ fn of_cell(fleet: &Fleet, replicas: Option<&ReplicasView>) -> OverviewView {
     }
 }
 
-fn of_tenant(fleet: &Fleet, own: EndpointId) -> OverviewView {
-    let (attention, attention_omitted) = attention::of_tenant(fleet, own);
+fn of_tenant(fleet: &Fleet, tenant: EndpointId) -> OverviewView {
+    let (attention, attention_omitted) = attention::of_tenant(fleet, tenant);
     OverviewView {
         cell: show::cell_name(fleet),
         hosts: BTreeMap::new(),
-        container_vms: show::container_vm_counts(fleet, own),
-        migrations: fleet.migrations().filter(|one| one.endpoint == own).count() as u64,
+        container_vms: show::container_vm_counts(fleet, tenant),
+        migrations: fleet.migrations().filter(|one| one.endpoint == tenant).count() as u64,
         clusters: Vec::new(),
         attention,
         attention_omitted,
@@ -172,11 +172,11 @@ async fn cluster_map(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let cluster = lookup::cluster(fleet, call.path("cluster"))?;
-    let only_troubled = call.truth("troubled");
-    let wanted = |host: &&Host| !only_troubled || show::condition(fleet, host).0 != "connected";
+    let only_unhealthy = call.flag("troubled");
+    let matches = |host: &&Host| !only_unhealthy || show::condition(fleet, host).0 != "connected";
     let list = Page::read(&call, fleet)?.of_named(
         fleet,
-        fleet.hosts_of(cluster.id).filter(wanted),
+        fleet.hosts_of(cluster.id).filter(matches),
         |host| host.id.to_string(),
         |host| &host.facts.name,
         |host| &host.facts.labels,

@@ -25,21 +25,21 @@ pub enum Numbers {
 
 /// Validates the JSON `body` against the schema `node`.
 pub fn check(node: &Node, body: &[u8]) -> Result<Numbers, ValidationError> {
-    let trouble = ValidationState::default();
+    let state = ValidationState::default();
     let mut json = serde_json::Deserializer::from_slice(body);
-    let seed = Seed { node, trouble: &trouble, depth: 0 };
+    let seed = Seed { node, state: &state, depth: 0 };
     let walked = seed.deserialize(&mut json).and_then(|()| json.end());
     let Err(error) = walked else {
-        return Ok(match trouble.fractional.get() {
+        return Ok(match state.fractional.get() {
             true => Numbers::Fractional,
             false => Numbers::Plain,
         });
     };
-    Err(match trouble.what.into_inner() {
+    Err(match state.what.into_inner() {
         Some(what) => {
-            let mut places = trouble.at.into_inner();
-            places.reverse();
-            ValidationError::Schema { at: joined(&places), what }
+            let mut segments = state.at.into_inner();
+            segments.reverse();
+            ValidationError::Schema { at: format_path(&segments), what }
         }
         None => ValidationError::Syntax(error.to_string()),
     })
@@ -48,19 +48,20 @@ pub fn check(node: &Node, body: &[u8]) -> Result<Numbers, ValidationError> {
 /// Rewrites a valid body so that its integers have no fraction or exponent.
 pub fn plain(body: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
     let mut value: Value = serde_json::from_slice(body)?;
-    flatten(&mut value);
+    normalize_integers(&mut value);
     serde_json::to_vec(&value)
 }
 
-fn flatten(value: &mut Value) {
+fn normalize_integers(value: &mut Value) {
     match value {
         Value::Number(number) => {
-            if let Some(whole) = number.as_f64().filter(|_| number.is_f64()).and_then(whole_of) {
-                *value = Value::from(whole);
+            if let Some(integer) = number.as_f64().filter(|_| number.is_f64()).and_then(as_integer)
+            {
+                *value = Value::from(integer);
             }
         }
-        Value::Array(all) => all.iter_mut().for_each(flatten),
-        Value::Object(map) => map.values_mut().for_each(flatten),
+        Value::Array(all) => all.iter_mut().for_each(normalize_integers),
+        Value::Object(map) => map.values_mut().for_each(normalize_integers),
         Value::Null | Value::Bool(_) | Value::String(_) => {}
     }
 }
@@ -68,16 +69,16 @@ fn flatten(value: &mut Value) {
 /// 2^53. Above this value, `f64` cannot represent every integer.
 const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 
-#[expect(clippy::cast_possible_truncation, reason = "it is whole and within bounds")]
-pub(super) fn whole_of(number: f64) -> Option<i64> {
-    let whole = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
-    whole.then_some(number as i64)
+#[expect(clippy::cast_possible_truncation, reason = "the number is an integer within bounds")]
+pub(super) fn as_integer(number: f64) -> Option<i64> {
+    let is_integer = number.fract() == 0.0 && number.abs() <= EXACT_MAX;
+    is_integer.then_some(number as i64)
 }
 
-fn joined(places: &[JsonPathSegment]) -> String {
+fn format_path(segments: &[JsonPathSegment]) -> String {
     let mut text = String::new();
-    for place in places {
-        match place {
+    for segment in segments {
+        match segment {
             JsonPathSegment::Member(name) => {
                 if !text.is_empty() {
                     text.push('.');
@@ -98,33 +99,33 @@ mod tests {
     use berth_model::view::{ContainerVmRequest, PlacementRequest, PolicyRequest, RuleRequest};
     use schemars::{JsonSchema, SchemaGenerator};
 
-    fn misfit<T: JsonSchema>(body: &str) -> Result<(), String> {
+    fn validate<T: JsonSchema>(body: &str) -> Result<(), String> {
         let mut generator = SchemaGenerator::default();
         let schema = generator.subschema_for::<T>();
         let definitions = generator.definitions().clone();
         let node = compile(schema.as_value(), &definitions).unwrap();
-        check(&node, body.as_bytes()).map(drop).map_err(|misfit| match misfit {
+        check(&node, body.as_bytes()).map(drop).map_err(|validate| match validate {
             ValidationError::Syntax(text) => format!("syntax: {text}"),
             ValidationError::Schema { at, what } => format!("{at}: {what}"),
         })
     }
 
     #[test]
-    fn what_fits_passes() {
+    fn valid_bodies_pass_validation() {
         let body = r#"{"image":"busybox:1","demand":{"cpu_millis":500},"labels":{"app":"x"}}"#;
-        assert_eq!(misfit::<ContainerVmRequest>(body), Ok(()));
+        assert_eq!(validate::<ContainerVmRequest>(body), Ok(()));
         let body = r#"{"name":"r","rule":{"scope":"host","kind":"apart"}}"#;
-        assert_eq!(misfit::<RuleRequest>(body), Ok(()));
+        assert_eq!(validate::<RuleRequest>(body), Ok(()));
         let body = r#"{"batch":[{"demand":{}},{}],"reserve":true,"hold_seconds":null}"#;
-        assert_eq!(misfit::<PlacementRequest>(body), Ok(()));
+        assert_eq!(validate::<PlacementRequest>(body), Ok(()));
         let body = r#"{"admission":{"mode":"off"},"strategy":"pack"}"#;
-        assert_eq!(misfit::<PolicyRequest>(body), Ok(()));
-        assert_eq!(misfit::<PolicyRequest>(r#"{"admission":null}"#), Ok(()));
+        assert_eq!(validate::<PolicyRequest>(body), Ok(()));
+        assert_eq!(validate::<PolicyRequest>(r#"{"admission":null}"#), Ok(()));
     }
 
     #[test]
-    fn the_first_misfit_is_named_by_its_place() {
-        let placement = |body: &str| misfit::<PlacementRequest>(body).unwrap_err();
+    fn first_violation_is_reported_with_json_path() {
+        let placement = |body: &str| validate::<PlacementRequest>(body).unwrap_err();
         assert_eq!(
             placement(r#"{"batch":[{},{"demand":{"cpu_millis":0}}]}"#),
             "batch[1].demand.cpu_millis: expected a number from 1 to 1024000, not 0"
@@ -149,9 +150,9 @@ mod tests {
     }
 
     #[test]
-    fn variants_are_held_by_their_tag() {
+    fn tagged_variants_are_validated_by_tag() {
         let rule = |rule: &str| {
-            misfit::<RuleRequest>(&format!(r#"{{"name":"r","rule":{rule}}}"#)).unwrap_err()
+            validate::<RuleRequest>(&format!(r#"{{"name":"r","rule":{rule}}}"#)).unwrap_err()
         };
         assert!(rule(r#"{"kind":"beside"}"#).starts_with("rule.kind: expected one of together"));
         assert!(rule(r#"{"kind":"apart","scope":"rack"}"#).starts_with("rule.scope: expected a"));
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_is_bounded() {
+    fn nesting_depth_is_bounded() {
         let deep = format!("{}1{}", "[".repeat(100), "]".repeat(100));
         let node = Node { types: Types::ANY, ..Node::default() };
         let Err(ValidationError::Syntax(text)) = check(&node, deep.as_bytes()) else { panic!() };
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_number_may_be_written_with_a_fraction() {
+    fn integer_may_be_written_with_fraction_or_exponent() {
         let node = Node { types: Types::ANY, maximum: Some(5), ..Node::default() };
         let body = b"[3.0, 4e0, 5]";
         let list = Node { types: Types::ARRAY, items: Some(Box::new(node)), ..Node::default() };

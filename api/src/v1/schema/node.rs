@@ -35,8 +35,8 @@ impl Types {
 
     /// Formats the set for error messages: `string or null`.
     pub fn names(self) -> String {
-        let held = Self::NAMES.iter().filter(|(_, one)| self.has(*one)).map(|(name, _)| *name);
-        held.collect::<Vec<_>>().join(" or ")
+        let present = Self::NAMES.iter().filter(|(_, one)| self.has(*one)).map(|(name, _)| *name);
+        present.collect::<Vec<_>>().join(" or ")
     }
 }
 
@@ -119,38 +119,38 @@ const ANNOTATIONS: [&str; 8] =
 
 impl Compiler<'_> {
     fn node(&self, schema: &Value, at: &str, depth: u32) -> Result<Node, UnsupportedSchema> {
-        let unknown = |what: String| UnsupportedSchema { at: at.to_owned(), what };
+        let unsupported = |what: String| UnsupportedSchema { at: at.to_owned(), what };
         if depth > NESTING_MAX {
-            return Err(unknown("it refers to itself".to_owned()));
+            return Err(unsupported("it refers to itself".to_owned()));
         }
         if schema == &Value::Bool(true) {
             return Ok(Node { types: Types::ANY, ..Node::default() });
         }
-        let Value::Object(words) = schema else {
-            return Err(unknown(format!("{schema} is not a schema")));
+        let Value::Object(keywords) = schema else {
+            return Err(unsupported(format!("{schema} is not a schema")));
         };
         let mut node = Node { types: Types::ANY, ..Node::default() };
-        if let Some(Value::String(reference)) = words.get("$ref") {
+        if let Some(Value::String(reference)) = keywords.get("$ref") {
             let name = reference.rsplit('/').next().unwrap_or_default();
             let target = self.definitions.get(name);
-            let target = target.ok_or_else(|| unknown(format!("no definition of {name}")))?;
+            let target = target.ok_or_else(|| unsupported(format!("no definition of {name}")))?;
             node = self.node(target, name, depth + 1)?;
         }
-        for (word, value) in words {
-            match word.as_str() {
+        for (keyword, value) in keywords {
+            match keyword.as_str() {
                 "$ref" | "required" => {}
-                "type" => node.types = types(value).map_err(unknown)?,
-                "minimum" => node.minimum = Some(whole(value).map_err(unknown)?),
-                "maximum" => node.maximum = Some(whole(value).map_err(unknown)?),
-                "multipleOf" => node.multiple_of = Some(whole(value).map_err(unknown)?),
-                "minLength" => node.min_length = Some(size(value).map_err(unknown)?),
-                "maxLength" => node.max_length = Some(size(value).map_err(unknown)?),
-                "minItems" => node.min_items = Some(size(value).map_err(unknown)?),
-                "maxItems" => node.max_items = Some(size(value).map_err(unknown)?),
-                "maxProperties" => node.max_properties = Some(size(value).map_err(unknown)?),
-                "pattern" => node.pattern = Some(pattern(value).map_err(unknown)?),
-                "const" => constant(value, &mut node).map_err(unknown)?,
-                "enum" => node.words = Some(texts(value).map_err(unknown)?),
+                "type" => node.types = types(value).map_err(unsupported)?,
+                "minimum" => node.minimum = Some(integer(value).map_err(unsupported)?),
+                "maximum" => node.maximum = Some(integer(value).map_err(unsupported)?),
+                "multipleOf" => node.multiple_of = Some(integer(value).map_err(unsupported)?),
+                "minLength" => node.min_length = Some(size(value).map_err(unsupported)?),
+                "maxLength" => node.max_length = Some(size(value).map_err(unsupported)?),
+                "minItems" => node.min_items = Some(size(value).map_err(unsupported)?),
+                "maxItems" => node.max_items = Some(size(value).map_err(unsupported)?),
+                "maxProperties" => node.max_properties = Some(size(value).map_err(unsupported)?),
+                "pattern" => node.pattern = Some(pattern(value).map_err(unsupported)?),
+                "const" => constant(value, &mut node).map_err(unsupported)?,
+                "enum" => node.words = Some(texts(value).map_err(unsupported)?),
                 "items" => node.items = Some(Box::new(self.node(value, "[]", depth + 1)?)),
                 "propertyNames" => {
                     node.names = Some(Box::new(self.node(value, "a name", depth + 1)?));
@@ -163,13 +163,14 @@ impl Compiler<'_> {
                     };
                 }
                 "properties" => {
-                    let required = words.get("required").map(texts).transpose().map_err(unknown)?;
+                    let required =
+                        keywords.get("required").map(texts).transpose().map_err(unsupported)?;
                     node.properties =
                         self.properties(value, required.unwrap_or_default(), at, depth)?;
                 }
                 "oneOf" | "anyOf" => self.alternatives(value, &mut node, at, depth)?,
                 other if ANNOTATIONS.contains(&other) => {}
-                other => return Err(unknown(format!("unsupported keyword `{other}`"))),
+                other => return Err(unsupported(format!("unsupported keyword `{other}`"))),
             }
         }
         Ok(node)
@@ -207,8 +208,11 @@ impl Compiler<'_> {
         at: &str,
         depth: u32,
     ) -> Result<(), UnsupportedSchema> {
-        let unknown = |what: &str| UnsupportedSchema { at: at.to_owned(), what: what.to_owned() };
-        let Value::Array(all) = value else { return Err(unknown("alternatives must be an array")) };
+        let unsupported =
+            |what: &str| UnsupportedSchema { at: at.to_owned(), what: what.to_owned() };
+        let Value::Array(all) = value else {
+            return Err(unsupported("alternatives must be an array"));
+        };
         let is_null = |one: &Value| one["type"] == "null";
         if let [one, other] = all.as_slice()
             && (is_null(one) || is_null(other))
@@ -247,13 +251,13 @@ impl Compiler<'_> {
                 let word = property.node.words.as_ref().filter(|words| words.len() == 1)?;
                 Some((property.name.clone(), word[0].clone()))
             });
-            let (name, word) = fixed.ok_or_else(|| unknown("a variant without a tag"))?;
+            let (name, word) = fixed.ok_or_else(|| unsupported("a variant without a tag"))?;
             if tag.get_or_insert(name.clone()) != &name {
-                return Err(unknown("variants with different tags"));
+                return Err(unsupported("variants with different tags"));
             }
             of.push((word, compiled));
         }
-        let tag = tag.ok_or_else(|| unknown("no variants"))?;
+        let tag = tag.ok_or_else(|| unsupported("no variants"))?;
         node.types = Types::OBJECT;
         node.variants = Some(Variants { tag, of });
         Ok(())
@@ -275,7 +279,7 @@ fn types(value: &Value) -> Result<Types, String> {
     }
 }
 
-fn whole(value: &Value) -> Result<i128, String> {
+fn integer(value: &Value) -> Result<i128, String> {
     let signed = value.as_i64().map(i128::from).or_else(|| value.as_u64().map(i128::from));
     signed.ok_or_else(|| format!("{value} is not an integer"))
 }
@@ -303,7 +307,7 @@ fn texts(value: &Value) -> Result<Vec<String>, String> {
 fn constant(value: &Value, node: &mut Node) -> Result<(), String> {
     match (value.as_str(), value.as_bool()) {
         (Some(text), _) => node.words = Some(vec![text.to_owned()]),
-        (None, Some(truth)) => node.truth = Some(truth),
+        (None, Some(boolean)) => node.truth = Some(boolean),
         (None, None) => return Err(format!("unsupported constant {value}")),
     }
     Ok(())

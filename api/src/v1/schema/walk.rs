@@ -1,7 +1,7 @@
 //! Validates a body during deserialization, walking the JSON and its schema in step.
 
 use super::DEPTH_MAX;
-use super::check::whole_of;
+use super::check::as_integer;
 use super::distinct::Distinct;
 use super::node::{Node, Others, Property, Types, Variants};
 use serde::de::{
@@ -26,21 +26,21 @@ pub(super) struct ValidationState {
 }
 
 impl ValidationState {
-    fn found<E: Error>(&self, what: impl Into<String>) -> E {
+    fn violation<E: Error>(&self, what: impl Into<String>) -> E {
         *self.what.borrow_mut() = Some(what.into());
         E::custom("schema violation")
     }
 
-    fn within(&self, place: impl FnOnce() -> JsonPathSegment) {
+    fn push_segment(&self, segment: impl FnOnce() -> JsonPathSegment) {
         if self.what.borrow().is_some() {
-            self.at.borrow_mut().push(place());
+            self.at.borrow_mut().push(segment());
         }
     }
 }
 
 pub(super) struct Seed<'a> {
     pub node: &'a Node,
-    pub trouble: &'a ValidationState,
+    pub state: &'a ValidationState,
     pub depth: u32,
 }
 
@@ -69,34 +69,32 @@ impl Seed<'_> {
         let chosen = variants.of.iter().find(|(name, _)| Some(name.as_str()) == word);
         let Some((_, node)) = chosen else {
             let known: Vec<&str> = variants.of.iter().map(|(name, _)| name.as_str()).collect();
-            let error = self.trouble.found(format!("expected one of {}", known.join(", ")));
-            self.trouble.within(|| JsonPathSegment::Member(variants.tag.clone()));
+            let error = self.state.violation(format!("expected one of {}", known.join(", ")));
+            self.state.push_segment(|| JsonPathSegment::Member(variants.tag.clone()));
             return Err(error);
         };
         Seed { node, ..self }.deserialize(value)
     }
 
     fn wrong_type<E: Error>(&self, found: &str) -> E {
-        self.trouble.found(format!("expected {}, found {found}", self.node.types.names()))
+        self.state.violation(format!("expected {}, found {found}", self.node.types.names()))
     }
 
-    fn whole<E: Error>(&self, number: i128) -> Result<(), E> {
+    fn check_integer<E: Error>(&self, number: i128) -> Result<(), E> {
         let node = self.node;
         if !node.types.has(Types::INTEGER) {
             return Err(self.wrong_type("number"));
         }
-        let low = node.minimum.is_some_and(|least| number < least);
-        let high = node.maximum.is_some_and(|most| number > most);
+        let low = node.minimum.is_some_and(|min| number < min);
+        let high = node.maximum.is_some_and(|max| number > max);
         if low || high {
-            let least = node.minimum.map_or(String::new(), |least| format!(" from {least}"));
-            let most = node.maximum.map_or(String::new(), |most| format!(" to {most}"));
-            return Err(self
-                .trouble
-                .found(format!("expected a number{least}{most}, not {number}")));
+            let min = node.minimum.map_or(String::new(), |min| format!(" from {min}"));
+            let max = node.maximum.map_or(String::new(), |max| format!(" to {max}"));
+            return Err(self.state.violation(format!("expected a number{min}{max}, not {number}")));
         }
         match node.multiple_of {
             Some(step) if number % step != 0 => {
-                Err(self.trouble.found(format!("expected a multiple of {step}, not {number}")))
+                Err(self.state.violation(format!("expected a multiple of {step}, not {number}")))
             }
             Some(_) | None => Ok(()),
         }
@@ -110,30 +108,30 @@ impl Seed<'_> {
         if let Some(words) = &node.words
             && !words.iter().any(|word| word == text)
         {
-            return Err(self.trouble.found(format!("expected one of {}", words.join(", "))));
+            return Err(self.state.violation(format!("expected one of {}", words.join(", "))));
         }
-        let (least, most) = (node.min_length.unwrap_or(0), node.max_length.unwrap_or(usize::MAX));
+        let (min, max) = (node.min_length.unwrap_or(0), node.max_length.unwrap_or(usize::MAX));
         // A character takes 1 to 4 bytes, so the byte length often makes counting characters
         // unnecessary.
-        if text.len() > most || text.len() < least.saturating_mul(4) {
+        if text.len() > max || text.len() < min.saturating_mul(4) {
             let length = text.chars().count();
-            if length < least || length > most {
-                let most = node.max_length.map_or(String::new(), |most| format!(" to {most}"));
-                let what = format!("expected {least}{most} characters, found {length}");
-                return Err(self.trouble.found(what));
+            if length < min || length > max {
+                let max = node.max_length.map_or(String::new(), |max| format!(" to {max}"));
+                let what = format!("expected {min}{max} characters, found {length}");
+                return Err(self.state.violation(what));
             }
         }
         if let Some(pattern) = &node.pattern
             && !pattern.is_match(text)
         {
             let what = format!("expected a string that matches {}", pattern.as_str());
-            return Err(self.trouble.found(what));
+            return Err(self.state.violation(what));
         }
         Ok(())
     }
 
     fn deeper<'b>(&'b self, node: &'b Node) -> Seed<'b> {
-        Seed { node, trouble: self.trouble, depth: self.depth + 1 }
+        Seed { node, state: self.state, depth: self.depth + 1 }
     }
 
     fn depth<E: Error>(&self) -> Result<(), E> {
@@ -155,29 +153,29 @@ impl<'de> Visitor<'de> for Seed<'_> {
         if self.node.types.has(Types::NULL) { Ok(()) } else { Err(self.wrong_type("null")) }
     }
 
-    fn visit_bool<E: Error>(self, truth: bool) -> Result<(), E> {
+    fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
         if !self.node.types.has(Types::BOOLEAN) {
             return Err(self.wrong_type("boolean"));
         }
         match self.node.truth {
-            Some(only) if only != truth => Err(self.trouble.found(format!("expected {only}"))),
+            Some(only) if only != value => Err(self.state.violation(format!("expected {only}"))),
             Some(_) | None => Ok(()),
         }
     }
 
     fn visit_u64<E: Error>(self, number: u64) -> Result<(), E> {
-        self.whole(i128::from(number))
+        self.check_integer(i128::from(number))
     }
 
     fn visit_i64<E: Error>(self, number: i64) -> Result<(), E> {
-        self.whole(i128::from(number))
+        self.check_integer(i128::from(number))
     }
 
     fn visit_f64<E: Error>(self, number: f64) -> Result<(), E> {
-        match whole_of(number) {
-            Some(whole) => {
-                self.trouble.fractional.set(true);
-                self.whole(i128::from(whole))
+        match as_integer(number) {
+            Some(integer) => {
+                self.state.fractional.set(true);
+                self.check_integer(i128::from(integer))
             }
             None => Err(self.wrong_type("number with a fraction, or one too large")),
         }
@@ -194,24 +192,24 @@ impl<'de> Visitor<'de> for Seed<'_> {
         }
         let any = Node { types: Types::ANY, ..Node::default() };
         let node = self.node.items.as_deref().unwrap_or(&any);
-        let most = self.node.max_items.unwrap_or(usize::MAX);
+        let max = self.node.max_items.unwrap_or(usize::MAX);
         let mut count = 0;
         loop {
             match items.next_element_seed(self.deeper(node)) {
                 Ok(Some(())) => count += 1,
                 Ok(None) => break,
                 Err(error) => {
-                    self.trouble.within(|| JsonPathSegment::Item(count));
+                    self.state.push_segment(|| JsonPathSegment::Item(count));
                     return Err(error);
                 }
             }
-            if count > most {
-                return Err(self.trouble.found(format!("expected at most {most} items")));
+            if count > max {
+                return Err(self.state.violation(format!("expected at most {max} items")));
             }
         }
         match self.node.min_items {
-            Some(least) if count < least => {
-                Err(self.trouble.found(format!("expected at least {least} items, found {count}")))
+            Some(min) if count < min => {
+                Err(self.state.violation(format!("expected at least {min} items, found {count}")))
             }
             Some(_) | None => Ok(()),
         }
@@ -225,14 +223,14 @@ impl<'de> Visitor<'de> for Seed<'_> {
         }
         let mut seen: u128 = 0;
         let mut count = 0;
-        while let Some(key) = members.next_key_seed(KeySeed { within: &self })? {
+        while let Some(key) = members.next_key_seed(KeySeed { parent: &self })? {
             count += 1;
             let walked = match key {
                 Key::Known(position) => {
                     let property = &node.properties[position];
                     if seen >> position & 1 == 1 {
-                        let found = self.trouble.found("the field is given twice");
-                        self.trouble.within(|| JsonPathSegment::Member(property.name.clone()));
+                        let found = self.state.violation("the field is given twice");
+                        self.state.push_segment(|| JsonPathSegment::Member(property.name.clone()));
                         return Err(found);
                     }
                     seen |= 1 << position;
@@ -247,37 +245,38 @@ impl<'de> Visitor<'de> for Seed<'_> {
                 }
             };
             if let Err((error, name)) = walked {
-                self.trouble.within(|| JsonPathSegment::Member(name));
+                self.state.push_segment(|| JsonPathSegment::Member(name));
                 return Err(error);
             }
         }
-        if let Some(most) = node.max_properties.filter(|most| count > *most) {
-            return Err(self.trouble.found(format!("expected at most {most} fields")));
+        if let Some(max) = node.max_properties.filter(|max| count > *max) {
+            return Err(self.state.violation(format!("expected at most {max} fields")));
         }
-        self.complete(seen)
+        self.check_required(seen)
     }
 }
 
 impl Seed<'_> {
     /// Checks that the required fields are present. `seen` has one bit per property.
-    fn complete<E: Error>(&self, seen: u128) -> Result<(), E> {
-        let there = |position: usize| seen >> position & 1 == 1;
+    fn check_required<E: Error>(&self, seen: u128) -> Result<(), E> {
+        let is_present = |position: usize| seen >> position & 1 == 1;
         for (position, property) in self.node.properties.iter().enumerate() {
-            if property.required && !there(position) {
-                return Err(self.trouble.found(format!("`{}` is missing", property.name)));
+            if property.required && !is_present(position) {
+                return Err(self.state.violation(format!("`{}` is missing", property.name)));
             }
         }
         if self.node.one_of.is_empty() {
             return Ok(());
         }
-        let held = |property: &Property| self.node.one_of.contains(&property.name);
+        let is_alternative = |property: &Property| self.node.one_of.contains(&property.name);
         let all = self.node.properties.iter().enumerate();
-        let count = all.filter(|(at, property)| there(*at) && held(property)).count();
+        let count =
+            all.filter(|(at, property)| is_present(*at) && is_alternative(property)).count();
         if count == 1 {
             return Ok(());
         }
         let names = self.node.one_of.join(", ");
-        Err(self.trouble.found(format!("expected exactly one of {names}, found {count}")))
+        Err(self.state.violation(format!("expected exactly one of {names}, found {count}")))
     }
 }
 
@@ -288,7 +287,7 @@ enum Key<'a> {
 }
 
 struct KeySeed<'a, 'b> {
-    within: &'b Seed<'a>,
+    parent: &'b Seed<'a>,
 }
 
 impl<'a, 'de> DeserializeSeed<'de> for KeySeed<'a, '_> {
@@ -307,16 +306,16 @@ impl<'a, 'de> Visitor<'de> for KeySeed<'a, '_> {
     }
 
     fn visit_str<E: Error>(self, name: &str) -> Result<Key<'a>, E> {
-        let node = self.within.node;
-        let trouble = self.within.trouble;
+        let node = self.parent.node;
+        let state = self.parent.state;
         if let Ok(position) = node.properties.binary_search_by(|p| p.name.as_str().cmp(name)) {
             return Ok(Key::Known(position));
         }
         if let Some(names) = &node.names {
-            let seed = Seed { node: names, trouble, depth: self.within.depth };
+            let seed = Seed { node: names, state, depth: self.parent.depth };
             seed.text(name).inspect_err(|_: &E| {
-                let shown: String = name.chars().take(80).collect();
-                trouble.within(|| JsonPathSegment::Member(format!("the name {shown:?}")));
+                let excerpt: String = name.chars().take(80).collect();
+                state.push_segment(|| JsonPathSegment::Member(format!("the name {excerpt:?}")));
             })?;
         }
         match &node.others {
@@ -324,10 +323,10 @@ impl<'a, 'de> Visitor<'de> for KeySeed<'a, '_> {
             Others::Any => Ok(Key::Other(name.to_owned(), None)),
             Others::None => {
                 let known: Vec<&str> = node.properties.iter().map(|p| p.name.as_str()).collect();
-                let shown: String = name.chars().take(80).collect();
+                let excerpt: String = name.chars().take(80).collect();
                 let hint = hint(name);
-                Err(trouble.found(format!(
-                    "unknown field `{shown}`{hint}; expected one of: {}",
+                Err(state.violation(format!(
+                    "unknown field `{excerpt}`{hint}; expected one of: {}",
                     known.join(", ")
                 )))
             }

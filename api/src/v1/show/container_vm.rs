@@ -13,20 +13,20 @@ use std::collections::BTreeMap;
 
 pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
     let host = vm.state.charged().map(|(host, _)| host).or(vm.last_host);
-    let mut shown = meta(fleet, &vm.meta);
+    let mut meta_view = meta(fleet, &vm.meta);
     // Include the container's Docker labels. Labels set through `/v1` take precedence.
     for (name, value) in &vm.spec.labels {
-        shown.labels.entry(name.clone()).or_insert_with(|| value.clone());
+        meta_view.labels.entry(name.clone()).or_insert_with(|| value.clone());
     }
     let attachments = vm.spec.network.attachments();
-    let nics = attachments.into_iter().flat_map(|has| &has.nics);
+    let nics = attachments.into_iter().flat_map(|attached| &attached.nics);
     // The DHCP server of a container network may not have assigned an address yet.
     let addresses = nics.map(|nic| nic.address).filter(|address| !address.is_unspecified());
-    let care = HaPolicy::of(&vm.spec);
+    let ha_policy = HaPolicy::of(&vm.spec);
     ContainerVmView {
         id: vm.id.to_string(),
         name: vm.name.clone(),
-        meta: shown,
+        meta: meta_view,
         image: format!("sha256:{}", vm.spec.image),
         image_reference: vm.spec.image_reference.clone(),
         entrypoint: vm.spec.entrypoint.clone(),
@@ -43,8 +43,8 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
         addresses: addresses.map(|address| address.to_string()).collect(),
         ports: attachments
             .filter(|_| vm.state.holds_volumes())
-            .map_or(Vec::new(), |has| ports(fleet, has)),
-        promise: (care.fails_over && !vm.spec.auto_remove).then_some(care.promise),
+            .map_or(Vec::new(), |attached| ports(fleet, attached)),
+        promise: (ha_policy.fails_over && !vm.spec.auto_remove).then_some(ha_policy.promise),
         last_loss: last_loss(fleet, vm.id),
         migration: fleet.migration_of(vm.id).map(|open| migration(fleet, open)),
         demand: demand(fleet, &vm.spec.demand),
@@ -53,16 +53,16 @@ pub fn container_vm(fleet: &Fleet, vm: &ContainerVm) -> ContainerVmView {
 
 /// Formats the published ports, each at its host address or at the VM's own address on a container
 /// network.
-fn ports(fleet: &Fleet, has: &Attachments) -> Vec<String> {
-    if has.ports.is_empty() {
+fn ports(fleet: &Fleet, attached: &Attachments) -> Vec<String> {
+    if attached.ports.is_empty() {
         return Vec::new();
     }
-    let own = external_address(has, |id| fleet.network(id)).map(|(_, address)| address);
-    let place = |port: &PublishedPort| {
+    let own = external_address(attached, |id| fleet.network(id)).map(|(_, address)| address);
+    let format_port = |port: &PublishedPort| {
         let address = own.unwrap_or(port.address);
         PublishedPort { address, ..port.clone() }.to_string()
     };
-    has.ports.iter().map(place).collect()
+    attached.ports.iter().map(format_port).collect()
 }
 
 fn state(fleet: &Fleet, state: &VmState) -> StateView {

@@ -52,8 +52,8 @@ pub fn incident(fleet: &Fleet, incident: &Incident) -> IncidentView {
 }
 
 pub(super) fn evidence(fleet: &Fleet, incident: &Incident) -> Vec<EvidenceView> {
-    let shown = |seen: &Evidence| {
-        let (lease, says) = match seen.lease {
+    let to_view = |seen: &Evidence| {
+        let (lease, connectivity) = match seen.lease {
             LeaseStatus::Missing => ("missing", None),
             LeaseStatus::Stale => ("stale", None),
             LeaseStatus::Ended => ("ended", None),
@@ -66,7 +66,7 @@ pub(super) fn evidence(fleet: &Fleet, incident: &Incident) -> Vec<EvidenceView> 
             witness: host_name(fleet, seen.witness),
             datastore: datastore_name(fleet, seen.datastore),
             lease: lease.to_owned(),
-            says: says.map(str::to_owned),
+            says: connectivity.map(str::to_owned),
         }
     };
     // A closed incident shows only the evidence for its final diagnosis. The other leases were read
@@ -75,7 +75,7 @@ pub(super) fn evidence(fleet: &Fleet, incident: &Incident) -> Vec<EvidenceView> 
         let is_unreadable = matches!(seen.lease, LeaseStatus::Missing | LeaseStatus::Stale);
         incident.ended.is_none() || is_unreadable || seen.supports(incident.finding)
     };
-    incident.evidence.iter().filter(is_relevant).map(shown).collect()
+    incident.evidence.iter().filter(is_relevant).map(to_view).collect()
 }
 
 pub(super) fn last_loss(fleet: &Fleet, id: ContainerId) -> Option<LossView> {
@@ -92,7 +92,7 @@ pub(super) fn last_loss(fleet: &Fleet, id: ContainerId) -> Option<LossView> {
 /// Explains why a container VM affected by `incident` is not running.
 pub fn why_down(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
     match incident.casualties.get(&vm.id) {
-        Some(casualty) => waits(vm, casualty).unwrap_or_else(|| "it is starting".to_owned()),
+        Some(casualty) => wait_reason(vm, casualty).unwrap_or_else(|| "it is starting".to_owned()),
         None => why_left(fleet, incident, vm),
     }
 }
@@ -100,8 +100,8 @@ pub fn why_down(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String 
 /// Explains why a VM has not failed over. A reason specific to the VM takes priority, because
 /// arming the cluster or releasing the brake would not help.
 fn why_left(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
-    if let Err(hindrance) = fleet.rescue(incident, vm) {
-        return hindrance.to_string();
+    if let Err(obstacle) = fleet.rescue(incident, vm) {
+        return obstacle.to_string();
     }
     let is_ordered = incident.off == Some(Proof::Operator);
     let reason = if fleet.roll_call().is_some() {
@@ -146,7 +146,7 @@ fn count(runs: u32) -> String {
 }
 
 fn describe_proof(fleet: &Fleet, proof: Proof) -> String {
-    let words = match proof {
+    let description = match proof {
         Proof::LeaseEnded(datastore) => {
             return format!("the lease on {} expired", datastore_name(fleet, datastore));
         }
@@ -156,7 +156,7 @@ fn describe_proof(fleet: &Fleet, proof: Proof) -> String {
         Proof::Timer => "assumed, because the host was unresponsive past the timeout",
         Proof::Reported => "reported by the host's node",
     };
-    words.to_owned()
+    description.to_owned()
 }
 
 fn affected_vm(
@@ -178,13 +178,13 @@ fn affected_vm(
         proof: one.proof.map(|(proof, _)| proof.name().to_owned()),
         restarted_at_ms: restarted_on.map(|_| one.since.0),
         restarted_on: restarted_on.map(|host| host_name(fleet, host)),
-        waits: fleet.container(id).and_then(|vm| waits(vm, one)),
+        waits: fleet.container(id).and_then(|vm| wait_reason(vm, one)),
         fresh_delta: one.fresh_delta,
         overlapped_until_ms: one.overlapped_until.map(|at| at.0),
     }
 }
 
-fn waits(vm: &ContainerVm, casualty: &AffectedVm) -> Option<String> {
+fn wait_reason(vm: &ContainerVm, casualty: &AffectedVm) -> Option<String> {
     match (casualty.fate, &vm.state) {
         (RecoveryState::Fenced, _) => Some("there is no proof yet that it has stopped".to_owned()),
         (RecoveryState::Queued, _) => Some("queued behind other restarts".to_owned()),

@@ -65,10 +65,10 @@ pub fn host_drain(fleet: &Fleet, host: HostId, status: &DrainStatus) -> HostDrai
     }
 }
 
-fn leaving(fleet: &Fleet, id: ContainerId, how: &Leaving) -> LeavingView {
-    let (state, way, why) = match how {
-        Leaving::UnderWay(way) => (LeavingState::Moving, Some(way), None),
-        Leaving::Next(way) => (LeavingState::Waiting, Some(way), None),
+fn leaving(fleet: &Fleet, id: ContainerId, status: &Leaving) -> LeavingView {
+    let (state, route, why) = match status {
+        Leaving::UnderWay(route) => (LeavingState::Moving, Some(route), None),
+        Leaving::Next(route) => (LeavingState::Waiting, Some(route), None),
         Leaving::Later => (LeavingState::Waiting, None, None),
         Leaving::InUse => {
             let minutes = berth_model::system_vm::DRAIN_WAIT_MS / 60_000;
@@ -92,8 +92,8 @@ fn leaving(fleet: &Fleet, id: ContainerId, how: &Leaving) -> LeavingView {
         id: id.to_string(),
         name: name(fleet, id),
         state,
-        to: way.map(|way| host_name(fleet, way.to)),
-        manner: way.map(|way| way.manner),
+        to: route.map(|route| host_name(fleet, route.to)),
+        manner: route.map(|route| route.manner),
         why,
     }
 }
@@ -144,7 +144,7 @@ pub fn advice(fleet: &Fleet, cluster: ClusterId, advice: &Advice) -> AdviceView 
 }
 
 fn proposal(fleet: &Fleet, proposal: &MoveProposal) -> ProposalView {
-    let shown = |one: &Move| {
+    let to_view = |one: &Move| {
         let from = fleet.container(one.container).and_then(|vm| vm.last_host);
         ProposedMoveView {
             id: one.container.to_string(),
@@ -157,7 +157,7 @@ fn proposal(fleet: &Fleet, proposal: &MoveProposal) -> ProposalView {
     ProposalView {
         cause: proposal.reason.cause,
         reason: proposal.reason.text.clone(),
-        moves: proposal.moves.iter().map(shown).collect(),
+        moves: proposal.moves.iter().map(to_view).collect(),
         begun: Vec::new(),
         refused: None,
     }

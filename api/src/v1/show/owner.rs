@@ -117,11 +117,11 @@ fn cluster_names(fleet: &Fleet, ids: &BTreeSet<ClusterId>) -> Vec<String> {
 }
 
 pub fn image(fleet: &Fleet, image: &Image) -> ImageView {
-    let mut shown = meta(fleet, &image.meta);
-    shown.labels.extend(image.config.labels.clone());
+    let mut meta_view = meta(fleet, &image.meta);
+    meta_view.labels.extend(image.config.labels.clone());
     ImageView {
         id: format!("sha256:{}", image.id),
-        meta: shown,
+        meta: meta_view,
         references: image.references.iter().cloned().collect(),
         size_bytes: image.size.0,
         datastores: image.datastores.iter().map(|id| datastore_name(fleet, *id)).collect(),

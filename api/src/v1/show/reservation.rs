@@ -42,9 +42,9 @@ pub fn numa_nodes(nodes: NumaNodes) -> Vec<u16> {
 }
 
 /// Returns the view of a placement that was chosen for the demand `requested`.
-pub fn place(fleet: &Fleet, wanted: &Demand, place: &Placement) -> PlaceView {
+pub fn place(fleet: &Fleet, requested: &Demand, place: &Placement) -> PlaceView {
     let cluster = fleet.host(place.host).map(|host| cluster_name(fleet, host.cluster));
-    let disks = wanted.disks.iter().zip(&place.disks).map(|(disk, datastore)| DiskPlaceView {
+    let disks = requested.disks.iter().zip(&place.disks).map(|(disk, datastore)| DiskPlaceView {
         name: disk.name.clone(),
         datastore: datastore_name(fleet, *datastore),
     });
@@ -68,13 +68,13 @@ pub fn victim(victim: &Victim) -> VictimView {
 /// Returns the view of the placement decision for the demand `requested`.
 pub fn decision(
     fleet: &Fleet,
-    wanted: &Demand,
-    decided: &Result<PlacedItem, Box<Explanation>>,
+    requested: &Demand,
+    outcome: &Result<PlacedItem, Box<Explanation>>,
 ) -> DecisionView {
-    match decided {
+    match outcome {
         Ok(placed) => DecisionView {
             id: placed.reservation.map(|id| id.to_string()),
-            place: Some(place(fleet, wanted, &placed.place)),
+            place: Some(place(fleet, requested, &placed.place)),
             victims: placed.victims.iter().map(victim).collect(),
             explanation: None,
         },
@@ -85,16 +85,16 @@ pub fn decision(
     }
 }
 
-pub fn reservation(fleet: &Fleet, held: &Reservation) -> ReservationView {
-    let mut shown = meta(fleet, &held.meta);
-    shown.labels.extend(held.wish.labels.clone());
+pub fn reservation(fleet: &Fleet, reservation: &Reservation) -> ReservationView {
+    let mut meta_view = meta(fleet, &reservation.meta);
+    meta_view.labels.extend(reservation.wish.labels.clone());
     ReservationView {
-        id: held.id.to_string(),
-        meta: shown,
-        place: place(fleet, &held.wish.demand, &held.place),
-        charged: resources(held.charge),
-        demand: demand(fleet, &held.wish.demand),
-        gang: held.gang.map(|gang| gang.to_string()),
-        expires_at_ms: held.expires_at.map(|at| at.0),
+        id: reservation.id.to_string(),
+        meta: meta_view,
+        place: place(fleet, &reservation.wish.demand, &reservation.place),
+        charged: resources(reservation.charge),
+        demand: demand(fleet, &reservation.wish.demand),
+        gang: reservation.gang.map(|gang| gang.to_string()),
+        expires_at_ms: reservation.expires_at.map(|at| at.0),
     }
 }

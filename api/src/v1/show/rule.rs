@@ -46,27 +46,29 @@ fn status(fleet: &Fleet, rule: &Rule) -> RuleStatusView {
 fn subjects(fleet: &Fleet, rule: &Rule) -> u64 {
     let RuleSpec { selector, each, .. } = &rule.spec;
     let owner = rule.meta.endpoint;
-    let spoken_of = |endpoint: EndpointId, labels: &BTreeMap<String, String>| {
+    let applies_to = |endpoint: EndpointId, labels: &BTreeMap<String, String>| {
         (owner == EndpointId::SYSTEM || owner == endpoint)
             && selector.matches(labels)
             && each.as_ref().is_none_or(|each| labels.contains_key(each))
     };
     let placed = fleet.containers().filter(|vm| vm.state.charged().is_some());
-    let vms = placed.filter(|vm| spoken_of(vm.endpoint(), vm.labels())).count();
-    let held = fleet.reservations_of(EndpointId::SYSTEM);
-    let held = held.filter(|held| spoken_of(held.meta.endpoint, &held.wish.labels)).count();
-    (vms + held) as u64
+    let vms = placed.filter(|vm| applies_to(vm.endpoint(), vm.labels())).count();
+    let reservations = fleet.reservations_of(EndpointId::SYSTEM);
+    let reservations = reservations
+        .filter(|reservations| applies_to(reservations.meta.endpoint, &reservations.wish.labels))
+        .count();
+    (vms + reservations) as u64
 }
 
 fn breach(fleet: &Fleet, scope: Option<&Scope>, broken: &Broken) -> BreachView {
-    let who = broken.who.iter().take(REPORTED_MAX).map(|placed| match placed {
+    let subject_ids = broken.who.iter().take(REPORTED_MAX).map(|placed| match placed {
         PlacedSubject::ContainerVm(id) => id.to_string(),
         PlacedSubject::Reservation(id) => id.to_string(),
     });
     BreachView {
         at: scope.zip(broken.bucket).map(|(scope, bucket)| bucket_name(fleet, scope, bucket)),
         each: Some(broken.value.to_string()).filter(|value| !value.is_empty()),
-        who: who.collect(),
+        who: subject_ids.collect(),
     }
 }
 
@@ -223,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_is_shown_as_it_was_written() {
+    fn rule_round_trips_between_view_and_spec() {
         let fleet = Fleet::default();
         let written = [
             RuleKindView::Together { scope: "domain:rack".to_owned() },
@@ -246,8 +248,8 @@ mod tests {
             },
         ];
         for view in written {
-            let no = |_: &str| Err::<DatastoreId, ()>(());
-            let spec = rule_spec(Vec::new(), None, Some(3), view.clone(), no).unwrap();
+            let no_datastore = |_: &str| Err::<DatastoreId, ()>(());
+            let spec = rule_spec(Vec::new(), None, Some(3), view.clone(), no_datastore).unwrap();
             assert_eq!(spec.strength, Strength::Preferred { weight: 3 });
             assert_eq!(kind(&fleet, &spec.kind), view);
         }

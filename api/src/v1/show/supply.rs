@@ -15,11 +15,11 @@ pub fn host(fleet: &Fleet, host: &Host) -> HostView {
         HostState::Silent { since } => ("silent", since),
     };
     let (condition, condition_since) = condition(fleet, host);
-    let incident = fleet.incident_of(host.id).or(fleet.cut_of(host.id));
+    let incident = fleet.incident_of(host.id).or(fleet.datastore_loss_of(host.id));
     let load = fleet.load_of_host(host);
     let facts = &host.facts;
-    let mut shown = meta(fleet, &host.meta);
-    shown.labels.extend(facts.labels.clone());
+    let mut meta_view = meta(fleet, &host.meta);
+    meta_view.labels.extend(facts.labels.clone());
     let numa = facts.supply.numa.iter().enumerate().map(|(position, node)| NumaNodeView {
         id: node.id,
         capacity: resources(node.capacity),
@@ -29,7 +29,7 @@ pub fn host(fleet: &Fleet, host: &Host) -> HostView {
     HostView {
         id: host.id.to_string(),
         name: facts.name.clone(),
-        meta: shown,
+        meta: meta_view,
         cluster: cluster_name(fleet, host.cluster),
         state: state.to_owned(),
         state_since_ms: since.0,
@@ -66,7 +66,7 @@ pub fn host(fleet: &Fleet, host: &Host) -> HostView {
 
 /// Returns the name of a host's condition and the time at which the condition started.
 pub fn condition(fleet: &Fleet, host: &Host) -> (&'static str, Option<Timestamp>) {
-    match (&host.state, fleet.incident_of(host.id).or(fleet.cut_of(host.id))) {
+    match (&host.state, fleet.incident_of(host.id).or(fleet.datastore_loss_of(host.id))) {
         (HostState::Connected { .. }, _) if host.maintenance => {
             ("maintenance", fleet.drain_of(host.id).map(|drain| drain.since))
         }
@@ -88,7 +88,7 @@ pub fn is_drained(fleet: &Fleet, host: &Host) -> bool {
 pub fn datastore(
     fleet: &Fleet,
     datastore: &Datastore,
-    troubles: &DatastoreProblems<'_>,
+    problems: &DatastoreProblems<'_>,
 ) -> DatastoreView {
     let locks = fleet.locks_of(datastore);
     DatastoreView {
@@ -104,7 +104,7 @@ pub fn datastore(
         locks: locks.name().map(str::to_owned),
         lock_retention_seconds: locks.retention_seconds,
         recovery_seconds: fleet.recovery_on(datastore, locks),
-        alarm: fleet.datastore_alarm(datastore, troubles),
+        alarm: fleet.datastore_alarm(datastore, problems),
     }
 }
 

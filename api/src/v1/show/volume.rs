@@ -110,7 +110,7 @@ pub fn volume_store(
             (Some(datastore_name(fleet, *datastore)), None, None, Some(folder))
         }
         StorePlace::Class { class, folder } => (None, Some(class.clone()), None, Some(folder)),
-        StorePlace::Nfs(export) => (None, None, Some(nfs::written(export)), None),
+        StorePlace::Nfs(export) => (None, None, Some(nfs::to_url(export)), None),
     };
     VolumeStoreView {
         label: label.to_owned(),

@@ -22,11 +22,11 @@ use berth_wire::codec;
 use serde::de::DeserializeOwned;
 
 /// Maximum size of a node's response for one folder, in bytes.
-const FOUND_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let VolumeAdoption { endpoint, store: label, volume: wanted } = call.body()?;
+    let write = WriteRequest::read(&call);
+    let VolumeAdoption { endpoint, store: label, volume: name_or_id } = call.body()?;
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let endpoint = lookup::endpoint(fleet, &endpoint)?;
@@ -36,17 +36,18 @@ pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
     let step = |volume: &Volume| format!("adopt {}", volume.id);
     // Keep the volumes that an earlier attempt of this request adopted: adopting them again is a
     // no-op.
-    found.retain(|volume| fleet.volume(volume.id).is_none() || wish.has_done(fleet, &step(volume)));
-    if let Some(wanted) = &wanted {
-        found = named(found, wanted)?;
+    found
+        .retain(|volume| fleet.volume(volume.id).is_none() || write.has_done(fleet, &step(volume)));
+    if let Some(name_or_id) = &name_or_id {
+        found = select_by_name(found, name_or_id)?;
     }
     let mut adopted = Vec::new();
     for volume in found {
-        let (id, name, this) = (volume.id, volume.name.clone(), step(&volume));
+        let (id, name, step_name) = (volume.id, volume.name.clone(), step(&volume));
         // Use the newest fleet: a volume adopted earlier in this loop may have taken the name.
         let new = record(&newest(api), endpoint.id, &label, volume);
         let create = CommandBody::CreateVolume(Box::new(new));
-        wish.submit(api, endpoint.id, &this, create).await.map_err(|problem| Problem {
+        write.submit(api, endpoint.id, &step_name, create).await.map_err(|problem| Problem {
             detail: format!("{id} (named `{name}`) was not adopted: {}", problem.detail),
             ..problem
         })?;
@@ -64,19 +65,20 @@ pub async fn adopt(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Selects the volume with the given name or id. Fails if there is no match or several.
-fn named(mut found: Vec<Volume>, wanted: &str) -> Result<Vec<Volume>, Problem> {
-    found.retain(|volume| volume.name == wanted || volume.id.to_string() == wanted);
+fn select_by_name(mut found: Vec<Volume>, name_or_id: &str) -> Result<Vec<Volume>, Problem> {
+    found.retain(|volume| volume.name == name_or_id || volume.id.to_string() == name_or_id);
     let ids: Vec<String> = found.iter().map(|volume| volume.id.to_string()).collect();
     match ids.as_slice() {
         [_] => Ok(found),
         [] => {
-            let detail = format!("the store has no volume `{wanted}` that is unknown to the cell");
+            let detail =
+                format!("the store has no volume `{name_or_id}` that is unknown to the cell");
             Err(Problem::not_found(detail))
         }
         several => {
             let ids = several.join(", ");
             let detail =
-                format!("several volumes in the store are named `{wanted}`; use an id: {ids}");
+                format!("several volumes in the store are named `{name_or_id}`; use an id: {ids}");
             Err(Problem::new(ProblemKind::Ambiguous, detail))
         }
     }
@@ -127,8 +129,8 @@ async fn search(api: &Api, fleet: &Fleet, place: &StorePlace) -> Result<Vec<Volu
             Problem::new(ProblemKind::Conflict, detail)
         };
         let found = find(api, fleet, datastore, folder).await.map_err(failed)?;
-        let here = VolumePlace::Disk { datastore: datastore.id, folder: folder.clone() };
-        all.extend(found.into_iter().map(|volume| Volume { place: here.clone(), ..volume }));
+        let local_place = VolumePlace::Disk { datastore: datastore.id, folder: folder.clone() };
+        all.extend(found.into_iter().map(|volume| Volume { place: local_place.clone(), ..volume }));
     }
     Ok(all)
 }
@@ -164,16 +166,16 @@ pub async fn ask<T: DeserializeOwned>(
     request: StreamRequest,
 ) -> Result<T, StreamError> {
     let (_open, mut receiver) = api.nodes().open(host, request).await?.split();
-    let confused = || StreamError::Confused(host.facts.name.clone());
-    let mut told = Vec::new();
-    while let Some(piece) = receiver.next().await? {
-        let StreamChunk::Output { data, .. } = piece else { return Err(confused()) };
-        if told.len() + data.len() > FOUND_MAX {
-            return Err(confused());
+    let protocol_error = || StreamError::Confused(host.facts.name.clone());
+    let mut response = Vec::new();
+    while let Some(chunk) = receiver.next().await? {
+        let StreamChunk::Output { data, .. } = chunk else { return Err(protocol_error()) };
+        if response.len() + data.len() > RESPONSE_BYTES_MAX {
+            return Err(protocol_error());
         }
-        told.extend_from_slice(&data);
+        response.extend_from_slice(&data);
     }
-    codec::decode(&told, FOUND_MAX).map_err(|_| confused())
+    codec::decode(&response, RESPONSE_BYTES_MAX).map_err(|_| protocol_error())
 }
 
 #[cfg(test)]
@@ -184,7 +186,7 @@ mod tests {
     };
     use std::collections::BTreeMap;
 
-    fn lying(number: u8, name: &str) -> Volume {
+    fn found_volume(number: u8, name: &str) -> Volume {
         let datastore = DatastoreId::from_bytes([1; 16]);
         Volume {
             id: VolumeId::from_bytes([number; 16]),
@@ -210,26 +212,27 @@ mod tests {
     }
 
     #[test]
-    fn one_of_several_is_named_by_its_id() {
-        let there = || vec![lying(1, "data"), lying(2, "data"), lying(3, "logs")];
-        assert_eq!(named(there(), "logs").unwrap(), [lying(3, "logs")]);
-        let id = lying(2, "data").id.to_string();
-        assert_eq!(named(there(), &id).unwrap(), [lying(2, "data")]);
-        let ambiguous = named(there(), "data").unwrap_err();
+    fn ambiguous_volume_name_requires_id() {
+        let candidates =
+            || vec![found_volume(1, "data"), found_volume(2, "data"), found_volume(3, "logs")];
+        assert_eq!(select_by_name(candidates(), "logs").unwrap(), [found_volume(3, "logs")]);
+        let id = found_volume(2, "data").id.to_string();
+        assert_eq!(select_by_name(candidates(), &id).unwrap(), [found_volume(2, "data")]);
+        let ambiguous = select_by_name(candidates(), "data").unwrap_err();
         assert!(
             ambiguous.kind == ProblemKind::Ambiguous && ambiguous.detail.contains(&id),
             "{ambiguous}"
         );
-        assert_eq!(named(there(), "cache").unwrap_err().kind, ProblemKind::NotFound);
+        assert_eq!(select_by_name(candidates(), "cache").unwrap_err().kind, ProblemKind::NotFound);
     }
 
     #[test]
-    fn what_is_adopted_keeps_its_epoch_and_goes_with_no_container() {
+    fn adopted_volume_keeps_epoch_and_is_not_anonymous() {
         let owner = EndpointId::from_bytes([3; 16]);
-        let new = record(&Fleet::default(), owner, "fast", lying(1, "data"));
+        let new = record(&Fleet::default(), owner, "fast", found_volume(1, "data"));
         assert_eq!((new.name.as_str(), new.store.as_str()), ("data", "fast"));
         assert_eq!((new.epoch, new.anonymous), (Some(Epoch(7)), false));
-        assert_eq!(new.labels, lying(1, "data").meta.labels);
-        assert_eq!(new.snapshots, lying(1, "data").snapshots);
+        assert_eq!(new.labels, found_volume(1, "data").meta.labels);
+        assert_eq!(new.snapshots, found_volume(1, "data").snapshots);
     }
 }

@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const NAME: Parameter =
     Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "spare");
 
-const LEFT: ResponseSpec = ResponseSpec {
+const REMAINING: ResponseSpec = ResponseSpec {
     status: 200,
     summary: "The remaining objects, each with its destination or the reason it stays.",
     content: &[Content::Json(schema_of::<DrainView>)],
@@ -47,7 +47,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "List the objects stored on a datastore.",
         parameters: &[&[NAME]],
         body: None,
-        answers: &[LEFT],
+        answers: &[REMAINING],
         problems: &[ProblemKind::Conflict],
         links: &[],
         handler: handler!(get),
@@ -61,7 +61,7 @@ pub const OPERATIONS: &[Operation] = &[
         summary: "Put a datastore into maintenance and move its volumes elsewhere.",
         parameters: &[&[NAME], WRITE],
         body: Some(Body { schema: schema_of::<DrainRequest>, required: false, example: "{}" }),
-        answers: &[LEFT],
+        answers: &[REMAINING],
         problems: &[ProblemKind::Conflict, ProblemKind::Contradiction, ProblemKind::LowSpace],
         links: &[],
         handler: handler!(begin),
@@ -77,7 +77,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn begin(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let DrainRequest { to } = call.body_or_default()?;
     let reading = reading(&call).await?;
     let (api, fleet) = (&call.api, &reading.fleet);
@@ -91,12 +91,13 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
     // Search before changing anything: if no host can search the datastore, the drain cannot report
     // which objects stay.
     let unknown = unknown(api, fleet, datastore).await?;
-    let shut = CommandBody::SetDatastoreMaintenance { datastore: from, maintenance: true };
-    wish.submit(api, EndpointId::SYSTEM, "drain", shut).await?;
+    let set_maintenance =
+        CommandBody::SetDatastoreMaintenance { datastore: from, maintenance: true };
+    write.submit(api, EndpointId::SYSTEM, "drain", set_maintenance).await?;
     let mut refused = BTreeMap::new();
     for id in to_move(&newest(api), from) {
         let (fleet, step) = (newest(api), format!("move {id}"));
-        let volume = fleet.volume(id).filter(|_| !wish.has_done(&fleet, &step));
+        let volume = fleet.volume(id).filter(|_| !write.has_done(&fleet, &step));
         let Some(volume) = volume else { continue };
         let to = match destination(&fleet, volume, to) {
             Ok(to) => to,
@@ -106,7 +107,7 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
             }
         };
         let start = CommandBody::StartVolumeJob { id, work: Box::new(VolumeWork::Move { to }) };
-        match wish.submit(api, volume.endpoint(), &step, start).await {
+        match write.submit(api, volume.endpoint(), &step, start).await {
             Ok(_) => {}
             // The error concerns the whole cell, so the next volume would fail too.
             Err(problem) if problem.kind.status() >= ProblemKind::TooMany.status() => {
@@ -123,26 +124,28 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
 /// Returns the volumes on `from` that are neither being moved nor being removed.
 fn to_move(fleet: &Fleet, from: DatastoreId) -> Vec<VolumeId> {
     let here = fleet.volumes().filter(|volume| volume.datastore() == Some(from));
-    let stays = here.filter(|volume| {
+    let candidates = here.filter(|volume| {
         volume.state != VolumeState::Removing
             && !matches!(volume.work(), Some(VolumeWork::Move { .. }))
     });
-    stays.map(|volume| volume.id).collect()
+    candidates.map(|volume| volume.id).collect()
 }
 
 /// Chooses the destination of a volume, or returns the reason why the volume must stay.
 fn destination(
     fleet: &Fleet,
     volume: &Volume,
-    wanted: Option<DatastoreId>,
+    requested: Option<DatastoreId>,
 ) -> Result<DatastoreId, String> {
     if let Some(reason) = snapshot_blocker(fleet, volume) {
         return Err(reason);
     }
-    let known = |id: DatastoreId| fleet.datastore(id).ok_or("its datastore is unknown");
-    let to = match (wanted, volume.datastore()) {
-        (Some(to), _) => known(to)?,
-        (None, Some(from)) => with_most_free_space(fleet, known(from)?, volume.charge())?,
+    let lookup_datastore = |id: DatastoreId| fleet.datastore(id).ok_or("its datastore is unknown");
+    let to = match (requested, volume.datastore()) {
+        (Some(to), _) => lookup_datastore(to)?,
+        (None, Some(from)) => {
+            with_most_free_space(fleet, lookup_datastore(from)?, volume.charge())?
+        }
         (None, None) => return Err("it is on NFS".to_owned()),
     };
     movable(fleet, volume, to).map(|()| to.id)
@@ -194,12 +197,13 @@ fn left(
     refused: &BTreeMap<VolumeId, String>,
     unknown: Vec<String>,
 ) -> DrainView {
-    let full = |owner, name: &str| format!("{}/{name}", show::endpoint_name(fleet, owner));
+    let qualified_name =
+        |owner, name: &str| format!("{}/{name}", show::endpoint_name(fleet, owner));
     let volumes = fleet.volumes().filter(|volume| volume.state != VolumeState::Removing);
     let volumes = volumes.filter_map(|volume| {
         let (to, stays) = drain_state(fleet, volume, datastore)?;
         Some(DrainedVolumeView {
-            volume: full(volume.endpoint(), &volume.name),
+            volume: qualified_name(volume.endpoint(), &volume.name),
             to: to.map(|to| show::datastore_name(fleet, to)),
             stays: refused.get(&volume.id).cloned().or(stays).filter(|_| to.is_none()),
         })
@@ -215,7 +219,7 @@ fn left(
     });
     DrainView {
         volumes: volumes.collect(),
-        container_vms: vms.map(|vm| full(vm.endpoint(), &vm.name)).collect(),
+        container_vms: vms.map(|vm| qualified_name(vm.endpoint(), &vm.name)).collect(),
         // Deduplicate: several endpoints may have the same image.
         images: images.collect::<BTreeSet<String>>().into_iter().collect(),
         unknown,
@@ -260,26 +264,26 @@ async fn unknown(api: &Api, fleet: &Fleet, datastore: &Datastore) -> Result<Vec<
             let mut places = newest.volume(volume.id).into_iter().flat_map(Volume::charges);
             places.any(|(at, _)| at == datastore.id)
         };
-        let strange = found.iter().filter(|volume| !is_known(volume));
-        unknown.extend(strange.map(|volume| format!("volumes/{folder}/{}", volume.id)));
+        let unrecorded = found.iter().filter(|volume| !is_known(volume));
+        unknown.extend(unrecorded.map(|volume| format!("volumes/{folder}/{}", volume.id)));
     }
     Ok(unknown)
 }
 
 fn folders(fleet: &Fleet, datastore: &Datastore) -> BTreeSet<String> {
     let stores = fleet.endpoints().flat_map(|endpoint| fleet.volume_stores(endpoint.id));
-    let of_stores = stores.filter_map(|(_, store)| match &store.place {
+    let store_folders = stores.filter_map(|(_, store)| match &store.place {
         StorePlace::Datastore { datastore: at, folder } => (*at == datastore.id).then_some(folder),
         StorePlace::Class { class, folder } => {
             StorePlace::class_matches(class, &datastore.class).then_some(folder)
         }
         StorePlace::Nfs(_) => None,
     });
-    let of_volumes = fleet.volumes().filter_map(|volume| match &volume.place {
+    let volume_folders = fleet.volumes().filter_map(|volume| match &volume.place {
         VolumePlace::Disk { datastore: at, folder } => (*at == datastore.id).then_some(folder),
         VolumePlace::Nfs { .. } => None,
     });
-    of_stores.chain(of_volumes).cloned().collect()
+    store_folders.chain(volume_folders).cloned().collect()
 }
 
 #[cfg(test)]

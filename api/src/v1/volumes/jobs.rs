@@ -34,7 +34,7 @@ const ENDPOINT: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
 
 /// Step names, which distinguish the commands of one request for idempotency.
-const BEGIN: &str = "start volume job";
+const START: &str = "start volume job";
 const CANCEL: &str = "cancel volume job";
 
 pub const OPERATIONS: &[Operation] = &[
@@ -100,13 +100,13 @@ pub const OPERATIONS: &[Operation] = &[
 ];
 
 async fn start(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
-    let wanted: VolumeJobRequest = call.body()?;
-    if matches!(wanted, VolumeJobRequest::Move { .. }) {
+    let write = WriteRequest::read(&call);
+    let request: VolumeJobRequest = call.body()?;
+    if matches!(request, VolumeJobRequest::Move { .. }) {
         // Only cell operators may move volumes.
         call.caller.may(RequiredAccess::Cell(Access::Operator))?;
     }
-    if let VolumeJobRequest::DropBackup { backup, .. } = &wanted
+    if let VolumeJobRequest::DropBackup { backup, .. } = &request
         && !is_manual_backup(backup)
     {
         // Only cell operators may drop scheduled backups, so that those backups survive the theft
@@ -114,37 +114,37 @@ async fn start(call: Call) -> Result<HttpResponse, Problem> {
         call.caller.may(RequiredAccess::Cell(Access::Operator))?;
     }
     let is_unnamed = matches!(
-        wanted,
+        request,
         VolumeJobRequest::Snapshot { name: None } | VolumeJobRequest::BackUp { .. }
     );
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let volume = lookup::volume(&call.caller, fleet, call.path("volume"))?;
     let (id, owner) = (volume.id, volume.endpoint());
-    let has_begun = wish.has_done(fleet, BEGIN);
-    let work = work(fleet, wanted)?;
-    if !has_begun {
-        possible(fleet, volume, &work)
+    let has_started = write.has_done(fleet, START);
+    let work = work(fleet, request)?;
+    if !has_started {
+        check_feasible(fleet, volume, &work)
             .map_err(|reason| Problem::new(ProblemKind::Conflict, reason))?;
     }
     // A generated name contains the current time, so a retry must not submit again: the command
     // would differ.
-    if !(has_begun && is_unnamed) {
+    if !(has_started && is_unnamed) {
         let start = CommandBody::StartVolumeJob { id, work: Box::new(work) };
-        wish.submit(&call.api, owner, BEGIN, start).await?;
+        write.submit(&call.api, owner, START, start).await?;
     }
-    answer(&call, id)
+    volume_response(&call, id)
 }
 
-fn work(fleet: &Fleet, wanted: VolumeJobRequest) -> Result<VolumeWork, Problem> {
-    let made_up = || name_at(MANUAL, clock::now());
-    Ok(match wanted {
+fn work(fleet: &Fleet, request: VolumeJobRequest) -> Result<VolumeWork, Problem> {
+    let generated_name = || name_at(MANUAL, clock::now());
+    Ok(match request {
         VolumeJobRequest::Snapshot { name } => {
-            VolumeWork::Snapshot { name: name.unwrap_or_else(made_up), keep: 0 }
+            VolumeWork::Snapshot { name: name.unwrap_or_else(generated_name), keep: 0 }
         }
         VolumeJobRequest::DropSnapshot { name } => VolumeWork::DropSnapshot { name },
         VolumeJobRequest::BackUp { store } => {
-            VolumeWork::BackUp { store, name: made_up(), keep: 0 }
+            VolumeWork::BackUp { store, name: generated_name(), keep: 0 }
         }
         VolumeJobRequest::Revert { snapshot } => VolumeWork::Revert { snapshot },
         VolumeJobRequest::Restore { store, backup } => VolumeWork::Restore { store, backup },
@@ -157,12 +157,13 @@ fn work(fleet: &Fleet, wanted: VolumeJobRequest) -> Result<VolumeWork, Problem> 
 }
 
 async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let volume = lookup::volume(&call.caller, &reading.fleet, call.path("volume"))?;
     let (id, owner) = (volume.id, volume.endpoint());
-    let goes_on = |job: &&VolumeJob| job.state.goes_on() && !wish.has_done(&reading.fleet, CANCEL);
-    if let Some(job) = volume.job.as_ref().filter(goes_on) {
+    let is_cancellable =
+        |job: &&VolumeJob| job.state.is_in_progress() && !write.has_done(&reading.fleet, CANCEL);
+    if let Some(job) = volume.job.as_ref().filter(is_cancellable) {
         let clears = matches!(job.work, VolumeWork::Clear { .. });
         if clears || matches!(job.work, VolumeWork::Move { .. }) {
             // Cancelling a move needs the same access as starting one, or a tenant could block a
@@ -173,13 +174,13 @@ async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
         // such a cancellation was aimed at the preceding move.
         let by = if clears { EndpointId::SYSTEM } else { owner };
         let report = Box::new(JobReport { state: JobState::Cancelled, snapshots: None });
-        let tell = CommandBody::TellVolumeJob { id, since: job.since, report };
-        wish.submit(&call.api, by, CANCEL, tell).await?;
+        let cancel_job = CommandBody::TellVolumeJob { id, since: job.since, report };
+        write.submit(&call.api, by, CANCEL, cancel_job).await?;
     }
-    answer(&call, id)
+    volume_response(&call, id)
 }
 
-fn answer(call: &Call, id: VolumeId) -> Result<HttpResponse, Problem> {
+fn volume_response(call: &Call, id: VolumeId) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let volume = fleet.volume(id).ok_or_else(|| gone("volume"))?;
     let etag = revision(&fleet, fleet.index());
@@ -207,7 +208,7 @@ async fn backups(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 /// Checks that some host can run the job. The error is the reason why no host can.
-fn possible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(), String> {
+fn check_feasible(fleet: &Fleet, volume: &Volume, work: &VolumeWork) -> Result<(), String> {
     match work {
         VolumeWork::Move { to } => match fleet.datastore(*to) {
             Some(to) => movable(fleet, volume, to),
@@ -271,13 +272,13 @@ fn other_disks<'a>(
     vm: &ContainerVm,
     volume: VolumeId,
 ) -> Vec<(&'a str, &'a Datastore)> {
-    let own = vm.datastore.map(|at| ("its own disk", at));
+    let delta_disk = vm.datastore.map(|at| ("its own disk", at));
     let others = vm.spec.mounted().into_keys().filter(|id| *id != volume);
     let others = others.filter_map(|id| {
         let other = fleet.volume(id)?;
         Some((other.name.as_str(), other.datastore()?))
     });
-    let disks = own.into_iter().chain(others);
+    let disks = delta_disk.into_iter().chain(others);
     disks.filter_map(|(disk, at)| Some((disk, fleet.datastore(at)?))).collect()
 }
 

@@ -183,14 +183,14 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let datastore = datastore.map(|datastore| datastore.id);
     let vm = call.text("container").map(|name| lookup::container_vm(&call.caller, fleet, name));
     let mounted = vm.transpose()?.map(|vm| vm.spec.all_volumes().collect::<Vec<_>>());
-    let wanted = |volume: &&berth_model::Volume| {
+    let matches = |volume: &&berth_model::Volume| {
         (all || volume.endpoint() == owner)
             && datastore.is_none_or(|id| volume.datastore() == Some(id))
             && mounted.as_ref().is_none_or(|mounted| mounted.contains(&volume.id))
     };
     let list = Page::read(&call, fleet)?.of_named(
         fleet,
-        fleet.volumes().filter(wanted),
+        fleet.volumes().filter(matches),
         |volume| volume.id.to_string(),
         |volume| &volume.name,
         |volume| &volume.meta.labels,
@@ -209,7 +209,7 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn patch(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let VolumeChange { size_bytes, labels } = call.body()?;
     let reading = reading(&call).await?;
     let volume = lookup::volume(&call.caller, &reading.fleet, call.path("volume"))?;
@@ -234,7 +234,7 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
             return Err(Problem::new(ProblemKind::Contradiction, detail));
         }
     };
-    wish.submit_if(&call.api, owner, step, condition, change).await?;
+    write.submit_if(&call.api, owner, step, condition, change).await?;
     let fleet = newest(&call.api);
     let volume = fleet.volume(id).ok_or_else(|| gone("volume"))?;
     let etag = revision(&fleet, volume.meta.modified);
@@ -242,14 +242,14 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
 }
 
 async fn forget(call: Call) -> Result<HttpResponse, Problem> {
-    let wish = WriteRequest::read(&call);
+    let write = WriteRequest::read(&call);
     let reading = reading(&call).await?;
     let found = lookup::volume(&call.caller, &reading.fleet, call.path("volume"));
-    let Some(volume) = wish.left(&reading.fleet, "forget volume", found)? else {
+    let Some(volume) = write.unless_already_removed(&reading.fleet, "forget volume", found)? else {
         return Ok(HttpResponse::NoContent().finish());
     };
     let (id, owner) = (volume.id, volume.endpoint());
     let remove = CommandBody::RemoveVolume { id, keep: true };
-    wish.submit(&call.api, owner, "forget volume", remove).await?;
+    write.submit(&call.api, owner, "forget volume", remove).await?;
     Ok(HttpResponse::NoContent().finish())
 }

@@ -34,51 +34,61 @@ fn requests(base: &Value, groups: &Groups) -> Vec<Value> {
     [vec![]].into_iter().chain(single).chain(random).map(join).collect()
 }
 
-fn merge(whole: &mut Value, part: &Value) {
-    match part.as_object().filter(|_| whole.is_object()) {
-        Some(members) => members.iter().for_each(|(name, value)| merge(&mut whole[name], value)),
-        None => *whole = part.clone(),
+fn merge(target: &mut Value, part: &Value) {
+    match part.as_object().filter(|_| target.is_object()) {
+        Some(members) => members.iter().for_each(|(name, value)| merge(&mut target[name], value)),
+        None => *target = part.clone(),
     }
 }
 
 /// Whether `actual` contains all of `expected`. Objects may have extra members, and lists may have
 /// extra trailing items.
-fn has(shown: &Value, asked: &Value) -> bool {
-    if let (Some(shown), Some(asked)) = (shown.as_object(), asked.as_object()) {
-        return asked.iter().all(|(name, it)| shown.get(name).is_some_and(|own| has(own, it)));
+fn contains_json(actual: &Value, expected: &Value) -> bool {
+    if let (Some(actual), Some(expected)) = (actual.as_object(), expected.as_object()) {
+        return expected
+            .iter()
+            .all(|(name, it)| actual.get(name).is_some_and(|own| contains_json(own, it)));
     }
-    match (shown.as_array(), asked.as_array()) {
-        (Some(shown), Some(asked)) if !asked.is_empty() => {
-            shown.len() >= asked.len() && shown.iter().zip(asked).all(|(own, it)| has(own, it))
+    match (actual.as_array(), expected.as_array()) {
+        (Some(actual), Some(expected)) if !expected.is_empty() => {
+            actual.len() >= expected.len()
+                && actual.iter().zip(expected).all(|(own, it)| contains_json(own, it))
         }
-        _ => shown == asked,
+        _ => actual == expected,
     }
 }
 
-fn assert_has(shown: &Value, asked: &Value) {
-    for (name, value) in asked.as_object().unwrap() {
-        assert!(has(&shown[name], value), "{name}: asked for {value}, shown {}", shown[name]);
+fn assert_contains_json(actual: &Value, expected: &Value) {
+    for (name, value) in expected.as_object().unwrap() {
+        assert!(
+            contains_json(&actual[name], value),
+            "{name}: asked for {value}, shown {}",
+            actual[name]
+        );
     }
 }
 
 /// Whether `value` has the field at `path`. The path uses the syntax of the field tables, such as
 /// `CONTAINER_CREATE`.
-fn sets(value: &Value, path: &str) -> bool {
+fn has_field(value: &Value, path: &str) -> bool {
     let Some((first, rest)) = path.split_once('.') else { return value.get(path).is_some() };
     if let Some(list) = first.strip_suffix("[]") {
-        return value[list].as_array().into_iter().flatten().any(|item| sets(item, rest));
+        return value[list].as_array().into_iter().flatten().any(|item| has_field(item, rest));
     }
     match first.strip_suffix("{}") {
-        Some(map) => value[map].as_object().into_iter().flatten().any(|(_, it)| sets(it, rest)),
-        None => sets(&value[first], rest),
+        Some(map) => {
+            value[map].as_object().into_iter().flatten().any(|(_, it)| has_field(it, rest))
+        }
+        None => has_field(&value[first], rest),
     }
 }
 
 /// Builds a create request from inspect output, as Watchtower and Portainer do.
-fn copy_of(shown: &Value) -> Value {
-    let mut request = shown["Config"].clone();
-    request["HostConfig"] = shown["HostConfig"].clone();
-    request["NetworkingConfig"] = json!({"EndpointsConfig": shown["NetworkSettings"]["Networks"]});
+fn copy_of(inspected: &Value) -> Value {
+    let mut request = inspected["Config"].clone();
+    request["HostConfig"] = inspected["HostConfig"].clone();
+    request["NetworkingConfig"] =
+        json!({"EndpointsConfig": inspected["NetworkSettings"]["Networks"]});
     request
 }
 
@@ -100,16 +110,16 @@ async fn prepare(cell: &Cell) {
 
 /// Creates an object of `kind` named `sample`, removes it again, and returns its inspect output.
 async fn inspect_new(cell: &Cell, kind: &str, request: &Value) -> Value {
-    let made = cell.send(&format!("/{kind}/create?name=sample"), request.clone()).await;
-    assert_eq!(made.status, 201, "{request}: {}", made.text());
+    let created = cell.send(&format!("/{kind}/create?name=sample"), request.clone()).await;
+    assert_eq!(created.status, 201, "{request}: {}", created.text());
     let suffix = if kind == "containers" { "/json" } else { "" };
-    let shown = cell.get(&format!("/{kind}/sample{suffix}")).await.json();
+    let inspected = cell.get(&format!("/{kind}/sample{suffix}")).await.json();
     assert_eq!(http::delete(cell.docker, &format!("/v1.50/{kind}/sample?v=1")).await.status, 204);
-    shown
+    inspected
 }
 
 #[test]
-fn the_samples_cover_every_field_that_a_client_can_set() {
+fn samples_cover_every_client_settable_field() {
     // Every request already sets `Image`, `Cmd` or `Name`. An `IPv6Address` value is refused.
     let exempt = [".Image", ".Cmd", ".Name", ".IPv6Address"];
     for (table, groups) in [
@@ -120,7 +130,7 @@ fn the_samples_cover_every_field_that_a_client_can_set() {
         for Field(path, rule) in table {
             let is_exempt = exempt.iter().any(|end| format!(".{path}").ends_with(end));
             if matches!(rule, Rule::Honoured | Rule::Weighed(_)) && !is_exempt {
-                assert!(groups.iter().flatten().any(|part| sets(part, path)), "{path}");
+                assert!(groups.iter().flatten().any(|part| has_field(part, path)), "{path}");
             }
         }
     }
@@ -139,56 +149,57 @@ fn for_each(requests: &[Value], check: impl AsyncFn(&Cell, &Value)) {
 }
 
 #[test]
-fn containers_are_shown_as_requested_and_can_be_created_from_that() {
+fn container_requests_round_trip_through_inspect() {
     let base = json!({"Image": "busybox", "Cmd": ["sleep"], "HostConfig": {}});
     for_each(&requests(&base, &samples::containers()), async |cell, request| {
         let plain = cell.get("/containers/other/json").await.json();
-        let shown = inspect_new(cell, "containers", request).await;
-        let copy = copy_of(&shown);
-        assert_has(&copy, request);
+        let inspected = inspect_new(cell, "containers", request).await;
+        let copy = copy_of(&inspected);
+        assert_contains_json(&copy, request);
         for (name, default) in plain["HostConfig"].as_object().unwrap() {
-            let follows = match name.as_str() {
-                "MemorySwap" => sets(request, "HostConfig.Memory"),
-                "NetworkMode" => sets(request, "NetworkDisabled"),
+            let is_derived = match name.as_str() {
+                "MemorySwap" => has_field(request, "HostConfig.Memory"),
+                "NetworkMode" => has_field(request, "NetworkDisabled"),
                 _ => false,
             };
-            if !follows && request["HostConfig"].get(name).is_none() {
-                assert_eq!(&shown["HostConfig"][name], default, "{name} of {request}");
+            if !is_derived && request["HostConfig"].get(name).is_none() {
+                assert_eq!(&inspected["HostConfig"][name], default, "{name} of {request}");
             }
         }
         let again = inspect_new(cell, "containers", &copy).await;
-        assert_eq!(again["Config"], shown["Config"]);
-        assert_eq!(again["HostConfig"], shown["HostConfig"]);
+        assert_eq!(again["Config"], inspected["Config"]);
+        assert_eq!(again["HostConfig"], inspected["HostConfig"]);
     });
 }
 
 #[test]
-fn networks_and_volumes_are_shown_as_requested_and_can_be_created_from_that() {
+fn network_and_volume_requests_round_trip_through_inspect() {
     for (kind, groups) in [("networks", samples::networks()), ("volumes", samples::volumes())] {
         for_each(&requests(&json!({"Name": "sample"}), &groups), async |cell, request| {
             let inspect = async |request: &Value| {
-                let mut shown = inspect_new(cell, kind, request).await;
+                let mut inspected = inspect_new(cell, kind, request).await;
                 for name in ["Id", "Created", "CreatedAt", "Mountpoint"] {
-                    shown.as_object_mut().unwrap().remove(name);
+                    inspected.as_object_mut().unwrap().remove(name);
                 }
-                shown["DriverOpts"] = shown["Options"].clone();
-                shown
+                inspected["DriverOpts"] = inspected["Options"].clone();
+                inspected
             };
-            let shown = inspect(request).await;
-            assert_has(&shown, request);
-            assert_eq!(inspect(&shown).await, shown);
+            let inspected = inspect(request).await;
+            assert_contains_json(&inspected, request);
+            assert_eq!(inspect(&inspected).await, inspected);
         });
     }
 }
 
 #[test]
-fn default_limits_are_shown_as_zero_until_an_update_sets_them() {
+fn default_limits_inspect_as_zero_until_updated() {
     with_networks(1, |cell| async move {
         prepare(&cell).await;
         let limits = async || {
-            let shown = cell.get("/containers/other/json").await.json();
-            let host = ["NanoCpus", "Memory", "MemorySwap"].map(|name| &shown["HostConfig"][name]);
-            json!([host, shown["Berth"]["Memory"]])
+            let inspected = cell.get("/containers/other/json").await.json();
+            let host =
+                ["NanoCpus", "Memory", "MemorySwap"].map(|name| &inspected["HostConfig"][name]);
+            json!([host, inspected["Berth"]["Memory"]])
         };
         assert_eq!(limits().await, json!([[0, 0, 0], 512 << 20]));
         let updated = cell.send("/containers/other/update", json!({"Memory": 64 << 20})).await;
@@ -198,7 +209,7 @@ fn default_limits_are_shown_as_zero_until_an_update_sets_them() {
 }
 
 #[test]
-fn a_copy_of_a_running_container_runs_beside_it_with_addresses_of_its_own() {
+fn copy_of_running_container_gets_distinct_addresses() {
     with_networks(1, |cell| async move {
         prepare(&cell).await;
         let host = json!({"NetworkMode": "back", "Memory": 64 << 20, "NanoCpus": 100_000_000});
@@ -214,9 +225,9 @@ fn a_copy_of_a_running_container_runs_beside_it_with_addresses_of_its_own() {
         let connect = json!({"Container": "other", "EndpointConfig": settings});
         assert_eq!(cell.send("/networks/back/connect", connect).await.status, 200);
         for name in ["new", "other"] {
-            let shown = run(name).await;
+            let inspected = run(name).await;
             for member in ["IPAddress", "MacAddress", "GlobalIPv6Address"] {
-                let own = &shown["NetworkSettings"]["Networks"]["back"][member];
+                let own = &inspected["NetworkSettings"]["Networks"]["back"][member];
                 assert!(
                     own.is_string() && *own != "" && *own != settings[member],
                     "{member}: {own}"
@@ -227,27 +238,27 @@ fn a_copy_of_a_running_container_runs_beside_it_with_addresses_of_its_own() {
 }
 
 #[test]
-fn an_endpoint_turns_placement_labels_off_and_the_field_stays() {
+fn disabling_placement_labels_keeps_berth_field() {
     with_networks(1, |cell| async move {
         prepare(&cell).await;
         assert_eq!(cell.post("/containers/other/start").await.status, 204);
         let json = [("content-type", "application/json")];
-        for (body, shown) in [
+        for (body, enabled) in [
             ("{}", true),
             (r#"{"placement_labels": false}"#, false),
             ("{}", false),
             (r#"{"placement_labels": true}"#, true),
         ] {
             let set = http::request(cell.api, "PATCH", "/v1/endpoints/default/docker", &json, body);
-            assert_eq!(set.await.json()["placement_labels"], shown);
+            assert_eq!(set.await.json()["placement_labels"], enabled);
             let mut one = cell.get("/containers/other/json").await.json();
             // `ClusterReason` appears only in inspect, not in the container list.
             one["Berth"].as_object_mut().unwrap().remove("ClusterReason").unwrap();
             let listed = cell.get("/containers/json").await.json()[0].take();
             assert!(one["Berth"]["Host"].is_string() && one["Berth"] == listed["Berth"], "{one}");
             for labels in [&one["Config"]["Labels"], &listed["Labels"]] {
-                assert_eq!(labels.get("berth.host"), shown.then_some(&one["Berth"]["Host"]));
-                assert_eq!(labels.to_string().contains("berth."), shown);
+                assert_eq!(labels.get("berth.host"), enabled.then_some(&one["Berth"]["Host"]));
+                assert_eq!(labels.to_string().contains("berth."), enabled);
             }
         }
     });

@@ -34,7 +34,7 @@ pub fn containers() -> Groups {
         "Labels": [{"app": "web", "empty": ""}], "StopSignal": ["SIGINT", "2"],
         "StopTimeout": [0, 10, -1], "Shell": [["/bin/bash", "-c"]],
     });
-    let alone = json!({
+    let independent = json!({
         "CpuShares": [512, 1000], "CpusetCpus": ["0"], "CpusetMems": ["0"],
         "CpuCount": [2], "CpuPercent": [50], "MemoryReservation": [16 << 20],
         "MemorySwappiness": [0, 60], "Init": [true, false], "PidsLimit": [50],
@@ -70,7 +70,7 @@ pub fn containers() -> Groups {
         json!({"CpuQuota": -1}),
         json!({"CpuPeriod": 50_000}),
     ];
-    let ending = [
+    let on_exit = [
         json!({"AutoRemove": true}),
         json!({"RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3}}),
     ];
@@ -92,11 +92,11 @@ pub fn containers() -> Groups {
         })),
         json!({"HostConfig": {"NetworkMode": "front"}, "NetworkingConfig": {"EndpointsConfig": endpoints}}),
     ];
-    let mut groups = [each(&config, |field| field), each(&alone, host)].concat();
+    let mut groups = [each(&config, |field| field), each(&independent, host)].concat();
     groups.extend([
         memory.map(host).into(),
         cpu.map(host).into(),
-        ending.map(host).into(),
+        on_exit.map(host).into(),
         // A privileged container masks no paths, so this part overrides the paths of earlier parts.
         vec![host(json!({"Privileged": true, "MaskedPaths": [], "ReadonlyPaths": []}))],
         networks,

@@ -23,16 +23,16 @@ pub fn check<C: DeserializeOwned>(root: &Value) -> Result<(), String> {
         if lossy.is_empty() {
             continue;
         }
-        let written = std::mem::replace(value, PROBE.into());
+        let original = std::mem::replace(value, PROBE.into());
         let expected = probed.try_deserialize::<C>().err().and_then(|error| expected_type(&error));
         match expected.filter(|expected| lossy.contains(expected)) {
             Some(BOOLEAN) => {
-                return Err(format!("`{key}` is {written}, but must be true or false"));
+                return Err(format!("`{key}` is {original}, but must be true or false"));
             }
             Some(INTEGER) => {
-                return Err(format!("`{key}` is {written}, but must be a whole number"));
+                return Err(format!("`{key}` is {original}, but must be a whole number"));
             }
-            Some(_) => return Err(format!("`{key}` is {written}, but must be a number")),
+            Some(_) => return Err(format!("`{key}` is {original}, but must be a number")),
             None => {}
         }
     }
@@ -68,10 +68,12 @@ fn leaves(value: &mut Value, key: String) -> Vec<(String, &mut Value)> {
 
 /// Returns the types to which the `config` crate would convert this value lossily.
 fn lossy_types(kind: &ValueKind) -> &'static [&'static str] {
-    const TRUTHS: [&str; 6] = ["true", "on", "yes", "false", "off", "no"];
+    const BOOLEAN_WORDS: [&str; 6] = ["true", "on", "yes", "false", "off", "no"];
     match kind {
         ValueKind::Boolean(_) => &[INTEGER, FLOAT],
-        ValueKind::String(text) if TRUTHS.contains(&&*text.to_lowercase()) => &[INTEGER, FLOAT],
+        ValueKind::String(text) if BOOLEAN_WORDS.contains(&&*text.to_lowercase()) => {
+            &[INTEGER, FLOAT]
+        }
         ValueKind::Float(number) if number.fract() != 0.0 || *number < 0.0 => &[INTEGER, BOOLEAN],
         ValueKind::I64(0 | 1) | ValueKind::String(_) => &[],
         ValueKind::Float(_) | ValueKind::I64(_) => &[BOOLEAN],
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_another_type_is_refused_by_its_key() {
+    fn lossy_conversion_is_refused_with_key_name() {
         for (text, refusal) in [
             ("count = true", "`count` is true, but must be a whole number"),
             ("count = 'yes'", "`count` is yes, but must be a whole number"),
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn conversions_that_lose_nothing_stay() {
+    fn lossless_conversions_are_accepted() {
         for text in
             ["count = '5'", "count = 5.0", "ratio = 2", "flag = 'on'", "flag = 1", "name = 1.4"]
         {

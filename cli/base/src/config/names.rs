@@ -6,7 +6,7 @@ use config::{Value, ValueKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 
 /// The address to which Debian's `/etc/hosts` maps the machine's own host name.
-const OWN_NAME: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
+const DEBIAN_HOSTNAME_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
 /// Resolves `HOST:PORT`. Among several addresses, prefers non-loopback, then IPv4.
 pub fn address(text: &str) -> Result<SocketAddr, String> {
@@ -22,8 +22,8 @@ pub fn address(text: &str) -> Result<SocketAddr, String> {
 pub fn ip(host: &str) -> Result<IpAddr, String> {
     let best = all(host)?.into_iter().min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
     match best {
-        Some(OWN_NAME) if host.parse::<IpAddr>().is_err() => Err(format!(
-            "`{host}` resolves to {OWN_NAME}, which other machines cannot reach; correct \
+        Some(DEBIAN_HOSTNAME_ADDRESS) if host.parse::<IpAddr>().is_err() => Err(format!(
+            "`{host}` resolves to {DEBIAN_HOSTNAME_ADDRESS}, which other machines cannot reach; correct \
              /etc/hosts or use an IP address"
         )),
         best => best.ok_or_else(|| format!("`{host}` has no address")),
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistyped_address_is_not_looked_up() {
+    fn malformed_address_is_rejected_without_dns_lookup() {
         for text in ["10.1:80", "192.0.2.256:80", "localhost", "localhost:http", ":80"] {
             assert!(address(text).is_err(), "{text}");
         }

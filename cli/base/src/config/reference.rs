@@ -15,7 +15,7 @@ Each process reads one TOML file. `berth config example --role ROLE` prints this
 const HEADER: &str = "\n| Key | Example | Description |\n|---|---|---|\n";
 
 #[test]
-fn the_configuration_reference_is_current() {
+fn configuration_reference_is_current() {
     let mut page = INTRODUCTION.to_owned();
     for role in Role::value_variants() {
         write!(page, "\n## berth {role}\n{}", section(*role)).unwrap();

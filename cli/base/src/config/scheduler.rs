@@ -110,8 +110,8 @@ impl NodesSection {
                  replica's address",
                 self.listen
             )),
-            Some(told) if told.ip().is_unspecified() || told.port() == 0 => {
-                Err(format!("nodes.advertise is {told}, which nodes cannot connect to"))
+            Some(advertised) if advertised.ip().is_unspecified() || advertised.port() == 0 => {
+                Err(format!("nodes.advertise is {advertised}, which nodes cannot connect to"))
             }
             Some(_) | None => Ok(()),
         }?;
@@ -178,7 +178,7 @@ impl PlanningSection {
             return Err("planning.queue_items must be from 1024 to 1048576".to_owned());
         }
         match self.max_hold_ms {
-            Some(most) if !(1000..=31_622_400_000).contains(&most) => {
+            Some(max_hold_ms) if !(1000..=31_622_400_000).contains(&max_hold_ms) => {
                 Err("planning.max_hold_ms must be from 1000 to 31622400000".to_owned())
             }
             Some(_) | None => Ok(()),
@@ -405,7 +405,7 @@ impl Configuration for SchedulerConfig {
         if let Some(url) = urls.find(|url| !url.starts_with("https://")) {
             return Err(format!("renewal.api: `{url}` must have the form https://host:port"));
         }
-        if let Some((host, _)) = self.fence.iter().find(|(_, words)| words.is_empty()) {
+        if let Some((host, _)) = self.fence.iter().find(|(_, command)| command.is_empty()) {
             return Err(format!("fence.{host} is empty; list a program and its arguments"));
         }
         self.backup.as_ref().map_or(Ok(()), BackupSection::validate)?;

@@ -35,7 +35,7 @@ fn scheduler(environment: &[(&str, &str)], overrides: &[&str]) -> Result<Schedul
 }
 
 #[test]
-fn every_example_is_valid_as_printed_and_names_nothing_outside_the_machine() {
+fn examples_are_valid_and_use_only_local_addresses() {
     for role in [Role::Scheduler, Role::Node, Role::Keeper, Role::Switch] {
         let mut live = role.example().lines().filter(|line| !line.starts_with('#'));
         assert_eq!(live.find(|line| line.contains("192.0.2.") || line.contains("example")), None);
@@ -48,7 +48,7 @@ fn every_example_is_valid_as_printed_and_names_nothing_outside_the_machine() {
 
 /// The examples document the keys, so no key may be missing from them.
 #[test]
-fn every_key_stands_in_its_example() {
+fn every_key_appears_in_example_file() {
     fn keys(prefix: &str, value: &toml::Value, found: &mut std::collections::BTreeSet<String>) {
         if let toml::Value::Table(table) = value {
             for (key, value) in table {
@@ -74,7 +74,7 @@ fn every_key_stands_in_its_example() {
 }
 
 #[test]
-fn what_is_written_is_read_back() {
+fn configuration_round_trips_through_toml() {
     let read_first = scheduler(&[], &[]).unwrap();
     let written = toml::to_string(&read_first).unwrap();
     assert_eq!(read::<SchedulerConfig>(&written, &[], &[]).unwrap(), read_first);
@@ -84,7 +84,7 @@ fn what_is_written_is_read_back() {
 }
 
 #[test]
-fn the_environment_wins_over_the_file_and_a_flag_over_both() {
+fn environment_overrides_file_and_flag_overrides_both() {
     let environment = [("BERTH__API__LISTEN", "127.0.0.1:9001"), ("BERTH__REPLICA", "2")];
     let config = scheduler(&environment, &[]).unwrap();
     assert_eq!(config.api.listen.port(), 9001);
@@ -95,12 +95,12 @@ fn the_environment_wins_over_the_file_and_a_flag_over_both() {
 }
 
 #[test]
-fn other_variables_of_berth_are_none_of_its_keys() {
+fn unrelated_environment_variables_are_ignored() {
     scheduler(&[("BERTH_LOG", "debug"), ("BERTH_API", "x"), ("API__LISTEN", "x")], &[]).unwrap();
 }
 
 #[test]
-fn an_unknown_key_is_refused_wherever_it_comes_from() {
+fn unknown_key_is_refused_from_every_source() {
     let in_file = format!("surprise = 1\n{}", Role::Scheduler.example());
     let nested = Role::Scheduler.example().replace("[nodes]", "[nodes]\nsurprise = 1");
     for error in [
@@ -115,7 +115,7 @@ fn an_unknown_key_is_refused_wherever_it_comes_from() {
 }
 
 #[test]
-fn plain_text_stays_on_loopback() {
+fn plain_http_is_allowed_only_on_loopback() {
     for key in ["api", "docker"] {
         let listen = format!("{key}.listen=192.0.2.1:80");
         let error = scheduler(&[], &[&listen]).unwrap_err();
@@ -129,12 +129,12 @@ fn plain_text_stays_on_loopback() {
 }
 
 #[test]
-fn a_replica_that_is_not_among_its_peers_is_refused() {
+fn replica_missing_from_peers_is_refused() {
     assert!(scheduler(&[], &["replica=4"]).unwrap_err().contains("raft.peers"));
 }
 
 #[test]
-fn a_replica_without_peers_waits_to_join() {
+fn replica_without_peers_is_valid_for_joining() {
     let text = Role::Scheduler.example();
     let without: String = text
         .lines()
@@ -146,28 +146,28 @@ fn a_replica_without_peers_waits_to_join() {
 }
 
 #[test]
-fn what_a_role_itself_refuses_is_refused_here() {
+fn node_option_validation_runs_on_load() {
     let text = Role::Node.example().replace("run_directory = \"/run", "run_directory = \"run");
     assert!(read::<NodeConfig>(&text, &[], &[]).unwrap_err().contains("run_directory"));
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn missing_file_error_includes_path() {
     let error = load::<SwitchConfig>(Path::new("/no/such/file.toml"), &[]).unwrap_err();
     assert!(error.to_string().contains("/no/such/file.toml"), "{error}");
 }
 
 #[test]
-fn a_host_name_stands_wherever_an_address_does() {
-    let named = |role: Role| {
+fn host_names_are_accepted_in_place_of_addresses() {
+    let with_host_names = |role: Role| {
         full(role).replace("127.0.0.1:", "localhost:").replace("198.51.100.7", "localhost")
     };
-    let (text, same) = (named(Role::Scheduler), full(Role::Scheduler));
+    let (text, same) = (with_host_names(Role::Scheduler), full(Role::Scheduler));
     assert_eq!(read::<SchedulerConfig>(&text, &[], &[]), read(&same, &[], &[]));
-    let (text, same) = (named(Role::Switch), full(Role::Switch));
+    let (text, same) = (with_host_names(Role::Switch), full(Role::Switch));
     assert_eq!(read::<SwitchConfig>(&text, &[], &[]), read(&same, &[], &[]));
     let node: NodeConfig =
-        read(&named(Role::Node), &[], &["stream_advertise=localhost:9"]).unwrap();
+        read(&with_host_names(Role::Node), &[], &["stream_advertise=localhost:9"]).unwrap();
     assert_eq!(node.schedulers[&1].to_string(), "127.0.0.1:7131");
     assert_eq!(node.stream_advertise.unwrap(), "127.0.0.1:9");
     assert!(node.closed.contains(&"127.0.0.1".to_owned()), "{:?}", node.closed);

@@ -128,7 +128,7 @@ pub async fn run(verb: Verb) -> Result<()> {
                 files.key.display()
             ))
         }
-        Verb::Cell(asked) => revocation::run(asked).await,
+        Verb::Cell(cell_verb) => revocation::run(cell_verb).await,
         Verb::Rotate { directory, finish: false } => {
             require_authority(&directory)?;
             let authority = rotation::begin(&directory)?;
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_issues_for_each_role_and_refuses_ids_that_nobody_could_read() {
+    fn ca_issues_for_each_role_and_rejects_malformed_ids() {
         let folder = tempfile::tempdir().unwrap();
         let directory = folder.path().join("pki");
         run(Verb::Init { directory: directory.clone(), cell: None }).unwrap();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_names_no_authority_is_told_how_to_get_one() {
+    fn missing_ca_error_suggests_ca_init() {
         let directory = tempfile::tempdir().unwrap().path().join("pki");
         let error = run(Verb::Rotate { directory, finish: false }).unwrap_err().to_string();
         assert!(error.contains("--directory") && error.contains("berth ca init"), "{error}");

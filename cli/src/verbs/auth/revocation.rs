@@ -45,11 +45,12 @@ pub enum Verb {
 pub async fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::Revoke { role, id, keep, connection } => {
-            let issued_until_ms = keep.map(|file| before(&file, role, &id)).transpose()?;
+            let issued_until_ms =
+                keep.map(|file| cutoff_before_certificate(&file, role, &id)).transpose()?;
             let client = connection.client()?;
-            let (holder, revoked) = (
+            let (subject, revoked) = (
                 format!("{} {id}", role.role()),
-                match certified(role) {
+                match certified_role(role) {
                     Some(role) => client
                         .revoke_certificates(&RevocationRequest { role, id, issued_until_ms })
                         .await
@@ -66,7 +67,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             let (until, view) = with_host_reasons(revoked).context("nothing was revoked")?;
             match connection.output {
                 Format::Table => output::line(&format!(
-                    "revoked the certificates of {holder} issued up to {}",
+                    "revoked the certificates of {subject} issued up to {}",
                     units::time(until)
                 )),
                 format @ (Format::Json | Format::Yaml) => output::structured(format, &view),
@@ -93,11 +94,11 @@ pub async fn run(verb: Verb) -> Result<()> {
 }
 
 /// Returns the revocation cutoff that spares the certificate in `file`: 1 ms before its issue time.
-fn before(file: &Path, role: RoleName, id: &str) -> Result<u64> {
+fn cutoff_before_certificate(file: &Path, role: RoleName, id: &str) -> Result<u64> {
     let Peer { identity, issued_at_ms } = read_peer(file).context("nothing was revoked")?;
-    let holder = Identity::new(identity.cell.as_str(), role.role(), id);
-    if identity != holder {
-        bail!("nothing was revoked: {} belongs to {identity}, not to {holder}", file.display());
+    let subject = Identity::new(identity.cell.as_str(), role.role(), id);
+    if identity != subject {
+        bail!("nothing was revoked: {} belongs to {identity}, not to {subject}", file.display());
     }
     issued_at_ms
         .checked_sub(1)
@@ -122,7 +123,7 @@ fn name(one: &RevocationView) -> String {
 
 /// Maps a role to its API type. Returns `None` for monitors, which are revoked through a separate
 /// API call.
-const fn certified(role: RoleName) -> Option<CertifiedRole> {
+const fn certified_role(role: RoleName) -> Option<CertifiedRole> {
     Some(match role {
         RoleName::Scheduler => CertifiedRole::Scheduler,
         RoleName::Node => CertifiedRole::Node,

@@ -43,16 +43,19 @@ impl FromStr for Secret {
 
 /// Reads a token from a file. Fails if the group or other users have any access to the file.
 pub fn read(path: &Path) -> Result<Credential> {
-    let shown = path.display();
-    let mut file = File::open(path).with_context(|| format!("cannot open {shown}"))?;
-    let mode = file.metadata().with_context(|| format!("cannot stat {shown}"))?.mode();
-    ensure!(mode & 0o077 == 0, "{shown} can be read by others; run `chmod 600 {shown}`");
+    let display_path = path.display();
+    let mut file = File::open(path).with_context(|| format!("cannot open {display_path}"))?;
+    let mode = file.metadata().with_context(|| format!("cannot stat {display_path}"))?.mode();
+    ensure!(
+        mode & 0o077 == 0,
+        "{display_path} can be read by others; run `chmod 600 {display_path}`"
+    );
     let mut text = String::new();
     file.by_ref()
         .take(LENGTH_MAX)
         .read_to_string(&mut text)
-        .with_context(|| format!("cannot read {shown}"))?;
-    Secret(text).credential().with_context(|| format!("{shown} contains no token"))
+        .with_context(|| format!("cannot read {display_path}"))?;
+    Secret(text).credential().with_context(|| format!("{display_path} contains no token"))
 }
 
 #[cfg(test)]
@@ -62,7 +65,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn a_token_is_read_from_a_file_that_is_its_owner_s_alone() {
+    fn token_file_must_be_private_to_owner() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("token");
         let token = Credential::random(&mut rand::rng());
@@ -74,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_secret_is_not_repeated() {
+    fn malformed_secret_is_not_echoed_in_errors() {
         let secret: Secret = "berth-hunter2".parse().unwrap();
         let error = format!("{secret:?} {:?}", secret.credential().unwrap_err());
         assert!(!error.contains("hunter2"), "{error}");

@@ -130,8 +130,8 @@ pub async fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::Create(create) => {
             let request = create.request()?;
-            let answer = create.connection.client()?.create_token(&request).await;
-            let made = with_host_reasons(answer).context("the token was not created")?;
+            let response = create.connection.client()?.create_token(&request).await;
+            let created = with_host_reasons(response).context("the token was not created")?;
             if let Some(process) = create.join.filter(|_| create.host.is_none()) {
                 let role = if process == Process::Scheduler { " --scheduler" } else { "" };
                 berth_cli_base::progress::line(&format!(
@@ -140,8 +140,8 @@ pub async fn run(verb: Verb) -> Result<()> {
             }
             match create.connection.output {
                 // Print only the secret, so that the output can be redirected to a token file.
-                Format::Table => output::line(&made.secret),
-                format @ (Format::Json | Format::Yaml) => output::structured(format, &made),
+                Format::Table => output::line(&created.secret),
+                format @ (Format::Json | Format::Yaml) => output::structured(format, &created),
             }
         }
         Verb::List { connection } => {
@@ -172,8 +172,8 @@ fn row(token: &TokenView) -> Vec<String> {
         GrantView::JoinScheduler { replica } => format!("scheduler {replica}"),
     };
     let expires = token.expires_at_ms.map_or("never".to_owned(), units::time);
-    let over = token.meta.endpoint.clone();
-    vec![token.name.clone(), grant, over, expires, token.id.clone()]
+    let scope = token.meta.endpoint.clone();
+    vec![token.name.clone(), grant, scope, expires, token.id.clone()]
 }
 
 #[cfg(test)]
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_that_the_token_could_not_honour_is_refused() {
+    fn flags_that_do_not_fit_token_kind_are_rejected() {
         let nodes = |uses| Some(GrantView::JoinNode { host: None, uses });
         assert_eq!(grant("--join node"), nodes(1));
         assert_eq!(grant("--join node --uses 40"), nodes(40));

@@ -50,8 +50,8 @@ fn pair(text: &str) -> Result<Pair, String> {
     let read = || {
         let (name, hosts) = text.split_once('=')?;
         let (near, far) = hosts.split_once(',')?;
-        let is_whole = [name, near, far].iter().all(|part| !part.is_empty()) && !far.contains(',');
-        is_whole.then(|| Pair { name: name.to_owned(), hosts: [near, far].map(str::to_owned) })
+        let is_valid = [name, near, far].iter().all(|part| !part.is_empty()) && !far.contains(',');
+        is_valid.then(|| Pair { name: name.to_owned(), hosts: [near, far].map(str::to_owned) })
     };
     read().ok_or_else(|| format!("`{text}` is not a named host pair, such as switch=h1,h2"))
 }
@@ -61,11 +61,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pair_has_a_name_and_two_hosts() {
+    fn pair_requires_name_and_two_hosts() {
         let hosts = ["h1", "h2"].map(str::to_owned);
         assert_eq!(pair("switch=h1,h2"), Ok(Pair { name: "switch".to_owned(), hosts }));
-        for wrong in ["", "h1,h2", "=h1,h2", "a=h1", "a=h1,", "a=,h2", "a=h1,h2,h3"] {
-            assert!(pair(wrong).is_err(), "{wrong}");
+        for invalid in ["", "h1,h2", "=h1,h2", "a=h1", "a=h1,", "a=,h2", "a=h1,h2,h3"] {
+            assert!(pair(invalid).is_err(), "{invalid}");
         }
     }
 }

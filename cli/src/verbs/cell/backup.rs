@@ -43,11 +43,11 @@ pub async fn backup(arguments: BackupArguments) -> Result<()> {
     }
     ensure!(!file.is_dir(), "{} is a directory; name a file in it", file.display());
     let name = file.file_name().context("name a file, not a directory")?.to_string_lossy();
-    let aside = file.with_file_name(format!(".{name}.partial"));
-    let outcome = save(&client, stale, &aside, &file).await;
+    let partial_file = file.with_file_name(format!(".{name}.partial"));
+    let outcome = save(&client, stale, &partial_file, &file).await;
     if outcome.is_err() {
         // Remove the incomplete backup.
-        let _ = fs::remove_file(&aside);
+        let _ = fs::remove_file(&partial_file);
     }
     print_summary(&file, &outcome?)
 }
@@ -59,28 +59,28 @@ pub fn read(file: &Path) -> Result<Backup> {
         .with_context(|| format!("{} is not a usable backup", file.display()))
 }
 
-async fn save(client: &Client, stale: bool, aside: &Path, file: &Path) -> Result<Backup> {
-    let failed = |what: &str| format!("cannot {what} {}", aside.display());
-    let mut out = File::create(aside).with_context(|| failed("create"))?;
+async fn save(client: &Client, stale: bool, partial_file: &Path, file: &Path) -> Result<Backup> {
+    let failed = |what: &str| format!("cannot {what} {}", partial_file.display());
+    let mut out = File::create(partial_file).with_context(|| failed("create"))?;
     download(client, stale, &mut out).await?;
     out.sync_all().with_context(|| failed("write"))?;
     // Read the backup back to verify it before it replaces the destination file.
-    let taken = read(aside)?;
-    fs::rename(aside, file).with_context(|| failed("rename"))?;
+    let verified_backup = read(partial_file)?;
+    fs::rename(partial_file, file).with_context(|| failed("rename"))?;
     let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(directory.unwrap_or(Path::new(".")))
         .and_then(|directory| directory.sync_all())
         .context("cannot sync the directory")?;
-    Ok(taken)
+    Ok(verified_backup)
 }
 
 async fn download(client: &Client, stale: bool, out: &mut impl Write) -> Result<()> {
-    let pieces = client.backup(stale).await.context("cannot request a backup")?;
-    pin_mut!(pieces);
+    let chunks = client.backup(stale).await.context("cannot request a backup")?;
+    pin_mut!(chunks);
     let mut empty = true;
-    while let Some(piece) = pieces.next().await {
+    while let Some(chunk) = chunks.next().await {
         empty = false;
-        out.write_all(&piece.context("the backup was interrupted; retry")?)
+        out.write_all(&chunk.context("the backup was interrupted; retry")?)
             .context("cannot write the backup")?;
     }
     if empty {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_refused_before_anything_is_taken() {
+    fn directory_destination_is_rejected_before_download() {
         let directory = tempfile::tempdir().unwrap();
         let words = [std::ffi::OsStr::new("backup"), directory.path().as_os_str()];
         let arguments = Line::try_parse_from(words).unwrap().arguments;

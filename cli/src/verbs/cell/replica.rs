@@ -96,34 +96,36 @@ pub async fn run(verb: Verb) -> Result<()> {
         }
         Verb::Add { new, how } => {
             let request = new.request();
-            let ask = async |client: &Client, options: &WriteOptions| {
+            let send_request = async |client: &Client, options: &WriteOptions| {
                 client.add_replica(&request, options).await
             };
-            let done = |replicas: &ReplicasView| votes(replicas, new.id);
-            change(&how, &format!("replica {} was not added", new.id), ask, done).await
+            let done = |replicas: &ReplicasView| is_settled_voter(replicas, new.id);
+            change(&how, &format!("replica {} was not added", new.id), send_request, done).await
         }
         Verb::Remove { replica, how } => {
-            let ask = async |client: &Client, options: &WriteOptions| {
+            let send_request = async |client: &Client, options: &WriteOptions| {
                 client.remove_replica(replica, options).await
             };
             let done = |replicas: &ReplicasView| find(replicas, replica).is_none();
-            change(&how, &format!("replica {replica} was not removed"), ask, done).await
+            change(&how, &format!("replica {replica} was not removed"), send_request, done).await
         }
         Verb::Replace { old, new, how } => {
             let request = new.request();
-            let ask = async |client: &Client, options: &WriteOptions| {
+            let send_request = async |client: &Client, options: &WriteOptions| {
                 client.replace_replica(old, &request, options).await
             };
-            let done =
-                |replicas: &ReplicasView| votes(replicas, new.id) && find(replicas, old).is_none();
-            change(&how, &format!("replica {old} was not replaced"), ask, done).await
+            let done = |replicas: &ReplicasView| {
+                is_settled_voter(replicas, new.id) && find(replicas, old).is_none()
+            };
+            change(&how, &format!("replica {old} was not replaced"), send_request, done).await
         }
         Verb::Transfer { replica, how } => {
-            let ask = async |client: &Client, options: &WriteOptions| {
+            let send_request = async |client: &Client, options: &WriteOptions| {
                 client.transfer_leadership(replica, options).await
             };
             let done = |replicas: &ReplicasView| replicas.leader == Some(replica);
-            change(&how, &format!("replica {replica} did not become leader"), ask, done).await
+            change(&how, &format!("replica {replica} did not become leader"), send_request, done)
+                .await
         }
     }
 }
@@ -133,7 +135,7 @@ pub async fn run(verb: Verb) -> Result<()> {
 async fn change(
     how: &ChangeArguments,
     failure: &str,
-    ask: impl AsyncFn(&Client, &WriteOptions) -> Result<ReplicasView, ClientError>,
+    send_request: impl AsyncFn(&Client, &WriteOptions) -> Result<ReplicasView, ClientError>,
     done: impl Fn(&ReplicasView) -> bool,
 ) -> Result<()> {
     let client = how.connection.client()?;
@@ -141,11 +143,11 @@ async fn change(
     let options = WriteOptions { wait_seconds, ..WriteOptions::default() };
     loop {
         let replicas =
-            with_host_reasons(ask(&client, &options).await).context(failure.to_owned())?;
+            with_host_reasons(send_request(&client, &options).await).context(failure.to_owned())?;
         if how.no_wait || done(&replicas) {
             return print(&replicas, how.connection.output);
         }
-        berth_cli_base::progress::line(&waited_for(&replicas));
+        berth_cli_base::progress::line(&progress_message(&replicas));
     }
 }
 
@@ -153,14 +155,14 @@ fn find(replicas: &ReplicasView, id: u64) -> Option<&MemberView> {
     replicas.items.iter().find(|member| member.id == id)
 }
 
-fn votes(replicas: &ReplicasView, id: u64) -> bool {
+fn is_settled_voter(replicas: &ReplicasView, id: u64) -> bool {
     let is_settled = replicas.items.iter().all(|member| member.role != MemberRole::Leaving);
     let role = find(replicas, id).map(|member| member.role);
     is_settled && matches!(role, Some(MemberRole::Leader | MemberRole::Voter))
 }
 
 /// Returns a progress message that explains what a pending membership change is waiting for.
-fn waited_for(replicas: &ReplicasView) -> String {
+fn progress_message(replicas: &ReplicasView) -> String {
     let learner = replicas.items.iter().find(|member| member.role == MemberRole::Learner);
     match learner {
         Some(MemberView { id, address, running: Some(false), .. }) => format!(
@@ -215,21 +217,22 @@ mod tests {
     }
 
     #[test]
-    fn a_new_one_counts_once_nobody_is_leaving_any_more() {
+    fn new_replica_counts_as_voter_only_when_no_member_is_leaving() {
         let (leader, new) = (member(1, MemberRole::Leader), member(4, MemberRole::Voter));
         let leaving = member(3, MemberRole::Leaving);
-        assert!(!votes(&replicas(vec![leader.clone(), leaving, new.clone()]), 4));
-        assert!(votes(&replicas(vec![leader.clone(), new]), 4));
-        assert!(!votes(&replicas(vec![leader, member(4, MemberRole::Learner)]), 4));
+        assert!(!is_settled_voter(&replicas(vec![leader.clone(), leaving, new.clone()]), 4));
+        assert!(is_settled_voter(&replicas(vec![leader.clone(), new]), 4));
+        assert!(!is_settled_voter(&replicas(vec![leader, member(4, MemberRole::Learner)]), 4));
     }
 
     #[test]
-    fn whoever_waits_is_told_for_what() {
+    fn progress_message_reports_lagging_or_unreachable_learner() {
         let leader = member(1, MemberRole::Leader);
-        let behind = waited_for(&replicas(vec![leader.clone(), member(4, MemberRole::Learner)]));
+        let behind =
+            progress_message(&replicas(vec![leader.clone(), member(4, MemberRole::Learner)]));
         assert_eq!(behind, "replica 4 is catching up: 7 entries behind");
         let lost = MemberView { running: Some(false), ..member(4, MemberRole::Learner) };
-        let lost = waited_for(&replicas(vec![leader, lost]));
+        let lost = progress_message(&replicas(vec![leader, lost]));
         assert!(lost.contains("192.0.2.4:7121") && lost.contains("berth replica remove 4"));
     }
 }

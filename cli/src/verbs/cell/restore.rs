@@ -1,6 +1,6 @@
 //! `berth restore` rebuilds a cell from a backup. `berth recover` rebuilds it from one surviving
-//! replica. Both work on files while no scheduler is running. docs/backup.md explains when to use
-//! each.
+//! replica. Both work on files while no scheduler is running. docs/disaster-recovery.md explains
+//! when to use each.
 
 use super::backup;
 use crate::verbs::output;
@@ -55,34 +55,35 @@ pub fn restore(arguments: RestoreArguments) -> Result<()> {
     if replica == 0 {
         bail!("replicas are numbered from 1");
     }
-    let taken = backup::read(&file)?;
-    let begun = restore::restore(taken, &data, (replica, address), clock::wall())
+    let loaded_backup = backup::read(&file)?;
+    let restored = restore::restore(loaded_backup, &data, (replica, address), clock::wall())
         .with_context(|| format!("{} was not restored", file.display()))?;
-    print_summary(&begun)
+    print_summary(&restored)
 }
 
 pub fn recover(arguments: RecoverArguments) -> Result<()> {
-    let RecoverArguments { data, i_know_that_writes_may_be_lost: known } = arguments;
-    if !known {
+    let RecoverArguments { data, i_know_that_writes_may_be_lost: is_confirmed } = arguments;
+    if !is_confirmed {
         bail!(
             "nothing was changed: recovery loses the writes that had not reached this replica, and \
-             must not be used while a majority of replicas survives; read docs/backup.md, then \
+             must not be used while a majority of replicas survives; read \
+             docs/disaster-recovery.md, then \
              pass --i-know-that-writes-may-be-lost"
         );
     }
-    let begun = restore::recover(&data, clock::wall())
+    let restored = restore::recover(&data, clock::wall())
         .with_context(|| format!("the replica in {} was not recovered", data.display()))?;
-    if begun.unconfirmed > 0 {
+    if restored.unconfirmed > 0 {
         output::line(&format!(
             "{} entries that the lost replicas may not have confirmed are treated as committed",
-            begun.unconfirmed
+            restored.unconfirmed
         ))?;
     }
-    print_summary(&begun)
+    print_summary(&restored)
 }
 
-fn print_summary(begun: &RestoredCell) -> Result<()> {
-    let RestoredCell { cell, incarnation, replica, container_vms, hosts, .. } = begun;
+fn print_summary(restored: &RestoredCell) -> Result<()> {
+    let RestoredCell { cell, incarnation, replica, container_vms, hosts, .. } = restored;
     output::line(&format!(
         "replica {replica} is the only replica of {cell}, incarnation {}: {container_vms} \
          container VMs on {hosts} hosts\nstart its scheduler; `berth get cell` lists the hosts \

@@ -159,18 +159,22 @@ impl Set {
 
 pub async fn run(verb: Verb) -> Result<()> {
     let Cluster { cluster, connection } = match &verb {
-        Verb::Show(of) | Verb::Arm(of) | Verb::Disarm(of) | Verb::ReleaseBrake(of) => of,
+        Verb::Show(target)
+        | Verb::Arm(target)
+        | Verb::Disarm(target)
+        | Verb::ReleaseBrake(target) => target,
         Verb::Set(set) => &set.of,
     };
     let (client, options) = (connection.client()?, &WriteOptions::NONE);
-    let answer = match &verb {
+    let response = match &verb {
         Verb::Show(_) => return show(&client.availability(cluster).await?, connection.output),
         Verb::Set(set) => client.patch_availability(cluster, &set.patch(), options).await,
         Verb::Arm(_) => client.set_armed(cluster, true, options).await,
         Verb::Disarm(_) => client.set_armed(cluster, false, options).await,
         Verb::ReleaseBrake(_) => client.release_brake(cluster, options).await,
     };
-    let view = with_host_reasons(answer).with_context(|| format!("`{cluster}` was not changed"))?;
+    let view =
+        with_host_reasons(response).with_context(|| format!("`{cluster}` was not changed"))?;
     show(&view, connection.output)
 }
 
@@ -233,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_flag_names_is_said() {
+    fn patch_contains_only_given_flags() {
         assert_eq!(patch(""), Ok(json!({})));
         assert_eq!(
             patch("--isolation power-off --migration-bandwidth 2m"),
@@ -242,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_and_a_list_are_taken_away_by_a_word() {
+    fn none_and_unlimited_clear_address_list_and_bandwidth_limit() {
         assert_eq!(
             patch("--isolation-addresses none --migration-bandwidth unlimited"),
             Ok(json!({"isolation_addresses": [], "migration_bandwidth_bytes": null}))
@@ -250,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_that_is_not_known_is_refused_with_those_that_are() {
+    fn unknown_value_error_lists_valid_values() {
         let refused = patch("--shutdown halt").unwrap_err();
         assert!(refused.contains("`freeze`"), "{refused}");
         assert!(patch("--isolation-addresses 192.0.2.1").is_err());

@@ -96,9 +96,9 @@ pub async fn fence(arguments: FenceArguments) -> Result<()> {
              power off {host}, then pass --yes"
         );
     }
-    let answer = connection.client()?.fence_host(&host, &WriteOptions::NONE).await;
+    let response = connection.client()?.fence_host(&host, &WriteOptions::NONE).await;
     show(
-        &with_host_reasons(answer).with_context(|| format!("`{host}` was not fenced"))?,
+        &with_host_reasons(response).with_context(|| format!("`{host}` was not fenced"))?,
         connection.output,
     )
 }
@@ -130,11 +130,11 @@ fn show(incident: &IncidentView, format: Format) -> Result<()> {
 
 /// Renders an incident as text, with times relative to the start of the incident.
 fn incident_report(incident: &IncidentView) -> String {
-    let IncidentView { number, host, cluster, began_at_ms, .. } = incident;
-    let after = |at_ms: u64| format!("+{}", units::seconds(at_ms.saturating_sub(*began_at_ms)));
-    let is_cut = incident.finding == Finding::DatastoreLost;
+    let IncidentView { number, host, cluster, began_at_ms: started_at_ms, .. } = incident;
+    let after = |at_ms: u64| format!("+{}", units::seconds(at_ms.saturating_sub(*started_at_ms)));
+    let is_datastore_lost = incident.finding == Finding::DatastoreLost;
     let is_unnoticed = incident.timeline.first().is_some_and(|step| step.what == "returned");
-    let what = match (is_cut, is_unnoticed) {
+    let what = match (is_datastore_lost, is_unnoticed) {
         (true, _) => "lost a datastore",
         (false, true) => "restarted and reported lost VMs",
         (false, false) => "became unresponsive",
@@ -142,9 +142,9 @@ fn incident_report(incident: &IncidentView) -> String {
     let mut text = format!(
         "incident {number} ({}): {host} of {cluster} {what} at {}\n",
         state(incident),
-        units::time(*began_at_ms)
+        units::time(*started_at_ms)
     );
-    let mut part = |header: &[&str], rows: Vec<Vec<String>>| {
+    let mut add_table = |header: &[&str], rows: Vec<Vec<String>>| {
         if !rows.is_empty() {
             text.push('\n');
             text.push_str(&output::render_table(header, rows));
@@ -153,8 +153,8 @@ fn incident_report(incident: &IncidentView) -> String {
     let timeline = incident.timeline.iter();
     let timeline =
         timeline.map(|one| vec![after(one.at_ms), one.what.clone(), one.summary.clone()]);
-    part(&["time", "step", "summary"], timeline.collect());
-    part(&EVIDENCE, incident.evidence.iter().map(evidence).collect());
+    add_table(&["time", "step", "summary"], timeline.collect());
+    add_table(&EVIDENCE, incident.evidence.iter().map(evidence).collect());
     let casualties = incident.casualties.iter().map(|one| {
         vec![
             one.name.clone(),
@@ -167,17 +167,25 @@ fn incident_report(incident: &IncidentView) -> String {
         ]
     });
     let header = ["container VM", "outcome", "decided", "fenced", "restarted", "host", "notes"];
-    part(&header, casualties.collect());
-    let left = incident.left.iter().map(|one| vec![one.name.clone(), one.reason.clone()]);
-    part(&["not restarted", "reason"], left.collect());
+    add_table(&header, casualties.collect());
+    let not_restarted = incident.left.iter().map(|one| vec![one.name.clone(), one.reason.clone()]);
+    add_table(&["not restarted", "reason"], not_restarted.collect());
     text
 }
 
 pub const EVIDENCE: [&str; 3] = ["datastore", "witness", "lease"];
 
-pub fn evidence(seen: &EvidenceView) -> Vec<String> {
-    let says = seen.says.as_ref().map(|says| format!(", and reports {says}")).unwrap_or_default();
-    vec![seen.datastore.clone(), seen.witness.clone(), format!("{}{says}", seen.lease)]
+pub fn evidence(observation: &EvidenceView) -> Vec<String> {
+    let reported_state = observation
+        .says
+        .as_ref()
+        .map(|reported_state| format!(", and reports {reported_state}"))
+        .unwrap_or_default();
+    vec![
+        observation.datastore.clone(),
+        observation.witness.clone(),
+        format!("{}{reported_state}", observation.lease),
+    ]
 }
 
 fn remarks(casualty: &CasualtyView) -> String {
@@ -194,7 +202,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_incident_is_told_in_seconds_from_its_beginning_and_without_empty_parts() {
+    fn incident_report_uses_relative_times_and_omits_empty_tables() {
         let incident = json!({
             "cell": "", "number": 3, "host": "h2", "cluster": "main", "open": true,
             "began_at_ms": 1000, "finding": "dead", "found_at_ms": 7100, "evidence": [], "left": [],
@@ -205,7 +213,7 @@ mod tests {
                 "restarted_on": "h1", "fresh_delta": false,
             }],
         });
-        let told = "\
+        let expected = "\
 incident 3 (open): h2 of main became unresponsive at 1970-01-01T00:00:01.000Z
 
 TIME     STEP   SUMMARY
@@ -214,6 +222,6 @@ TIME     STEP   SUMMARY
 CONTAINER VM  OUTCOME    DECIDED  FENCED   RESTARTED  HOST  NOTES
 db            restarted  +6.20 s  +6.30 s  +7.05 s    h1
 ";
-        assert_eq!(incident_report(&serde_json::from_value(incident).unwrap()), told);
+        assert_eq!(incident_report(&serde_json::from_value(incident).unwrap()), expected);
     }
 }

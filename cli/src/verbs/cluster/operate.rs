@@ -181,8 +181,8 @@ const OPTIONS: WriteOptions = WriteOptions::NONE;
 pub async fn maintenance(arguments: MaintenanceArguments) -> Result<()> {
     let MaintenanceArguments { host, off, connection } = arguments;
     let patch = HostPatch { maintenance: !off };
-    let answer = connection.client()?.patch_host(&host, &patch, &OPTIONS).await;
-    let view = with_host_reasons(answer).with_context(|| format!("`{host}` was not changed"))?;
+    let response = connection.client()?.patch_host(&host, &patch, &OPTIONS).await;
+    let view = with_host_reasons(response).with_context(|| format!("`{host}` was not changed"))?;
     get::print(&get::HOSTS, &view, connection.output)
 }
 
@@ -213,9 +213,9 @@ pub async fn host(verb: HostVerb) -> Result<()> {
             output::line(&format!("{host} deleted"))
         }
         HostVerb::GiveUp { host, connection } => {
-            let answer = connection.client()?.give_up_host(&host, &OPTIONS).await;
-            let view =
-                with_host_reasons(answer).with_context(|| format!("cannot give up on `{host}`"))?;
+            let response = connection.client()?.give_up_host(&host, &OPTIONS).await;
+            let view = with_host_reasons(response)
+                .with_context(|| format!("cannot give up on `{host}`"))?;
             get::print(&get::HOSTS, &view, connection.output)
         }
     }
@@ -225,8 +225,8 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
     match verb {
         ClusterVerb::Create { name, connection } => {
             let request = ClusterRequest { name, policy: PolicyRequest::default() };
-            let answer = connection.client()?.create_cluster(&request, &OPTIONS).await;
-            let view = with_host_reasons(answer).context("the cluster was not created")?;
+            let response = connection.client()?.create_cluster(&request, &OPTIONS).await;
+            let view = with_host_reasons(response).context("the cluster was not created")?;
             get::print(&get::CLUSTERS, &view, connection.output)
         }
         ClusterVerb::Drain(arguments) => mobility::cluster_drain::drain(arguments).await,
@@ -238,9 +238,9 @@ pub async fn cluster(verb: ClusterVerb) -> Result<()> {
         ClusterVerb::Failover { cluster, to, none: _, any, connection } => {
             let mut request = FailoverRequest::default();
             request.clusters = (!any).then_some(to);
-            let answer =
+            let response =
                 connection.client()?.set_failover_clusters(&cluster, &request, &OPTIONS).await;
-            let view = with_host_reasons(answer)
+            let view = with_host_reasons(response)
                 .with_context(|| format!("`{cluster}` was not changed"))?;
             get::print(&get::CLUSTERS, &view, connection.output)
         }
@@ -264,8 +264,8 @@ pub async fn datastore(verb: DatastoreVerb) -> Result<()> {
         }
     };
     let change = DatastoreChange { maintenance: !off };
-    let answer = connection.client()?.patch_datastore(&datastore, &change, &OPTIONS).await;
+    let response = connection.client()?.patch_datastore(&datastore, &change, &OPTIONS).await;
     let view =
-        with_host_reasons(answer).with_context(|| format!("`{datastore}` was not changed"))?;
+        with_host_reasons(response).with_context(|| format!("`{datastore}` was not changed"))?;
     get::print(&get::DATASTORES, &view, connection.output)
 }

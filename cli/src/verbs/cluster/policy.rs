@@ -125,38 +125,38 @@ impl From<PortHostsName> for PortHosts {
 
 impl Set {
     /// Applies the given flags to the current policy and returns the complete new policy.
-    fn over(&self, held: PolicyView) -> Result<PolicyRequest> {
-        let permille = |wanted: Option<u64>, held: u32| -> Result<u32> {
-            wanted.map_or(Ok(held), u32::try_from).context("a ratio is too large")
+    fn apply_to(&self, current: PolicyView) -> Result<PolicyRequest> {
+        let permille = |requested: Option<u64>, current: u32| -> Result<u32> {
+            requested.map_or(Ok(current), u32::try_from).context("a ratio is too large")
         };
         Ok(PolicyRequest {
-            strategy: Some(self.strategy.map_or(held.strategy, Strategy::from)),
+            strategy: Some(self.strategy.map_or(current.strategy, Strategy::from)),
             cpu_overcommit_permille: Some(permille(
                 self.cpu_overcommit,
-                held.cpu_overcommit_permille,
+                current.cpu_overcommit_permille,
             )?),
             memory_overcommit_permille: Some(permille(
                 self.memory_overcommit,
-                held.memory_overcommit_permille,
+                current.memory_overcommit_permille,
             )?),
             disk_overcommit_permille: Some(permille(
                 self.disk_overcommit,
-                held.disk_overcommit_permille,
+                current.disk_overcommit_permille,
             )?),
-            cpu_reserve_permille: Some(self.cpu_reserve.unwrap_or(held.cpu_reserve_permille)),
+            cpu_reserve_permille: Some(self.cpu_reserve.unwrap_or(current.cpu_reserve_permille)),
             memory_reserve_permille: Some(
-                self.memory_reserve.unwrap_or(held.memory_reserve_permille),
+                self.memory_reserve.unwrap_or(current.memory_reserve_permille),
             ),
-            disk_reserve_permille: Some(self.disk_reserve.unwrap_or(held.disk_reserve_permille)),
-            admission: Some(self.admission()?.unwrap_or(held.admission)),
-            preemption: Some(self.preemption.unwrap_or(held.preemption)),
-            cpu_model: Some(self.cpu_model.clone().unwrap_or(held.cpu_model)),
+            disk_reserve_permille: Some(self.disk_reserve.unwrap_or(current.disk_reserve_permille)),
+            admission: Some(self.admission()?.unwrap_or(current.admission)),
+            preemption: Some(self.preemption.unwrap_or(current.preemption)),
+            cpu_model: Some(self.cpu_model.clone().unwrap_or(current.cpu_model)),
             // Omit the default value unless the flag was given, because older schedulers do not
             // know this field.
             published_ports: self
                 .published_ports
                 .map(PortHosts::from)
-                .or(Some(held.published_ports).filter(|ports| *ports != PortHosts::default())),
+                .or(Some(current.published_ports).filter(|ports| *ports != PortHosts::default())),
         })
     }
 
@@ -192,12 +192,12 @@ fn parse_shares(text: &str) -> Result<(u32, u32), String> {
 pub async fn run(verb: Verb) -> Result<()> {
     let Verb::Set(set) = verb;
     let client = set.connection.client()?;
-    let held = client.policy(&set.cluster).await?;
+    let current = client.policy(&set.cluster).await?;
     let options =
-        WriteOptions { if_match: Some(held.meta.modified.clone()), ..WriteOptions::default() };
-    let request = set.over(held.policy)?;
-    let answer = client.set_policy(&set.cluster, &request, &options).await;
-    let view = with_host_reasons(answer)
+        WriteOptions { if_match: Some(current.meta.modified.clone()), ..WriteOptions::default() };
+    let request = set.apply_to(current.policy)?;
+    let response = client.set_policy(&set.cluster, &request, &options).await;
+    let view = with_host_reasons(response)
         .with_context(|| format!("the policy of `{}` was not changed", set.cluster))?;
     get::print(&get::POLICIES, &view, set.connection.output)
 }
@@ -220,23 +220,23 @@ mod tests {
     }
 
     #[test]
-    fn each_way_to_keep_capacity_is_read_as_its_help_writes_it() {
-        let kept = |flags| admission(flags).unwrap().unwrap();
-        assert_eq!(kept("--tolerate 0"), AdmissionView::Off);
-        assert_eq!(kept("--tolerate 2"), AdmissionView::HostFailures { count: 2 });
+    fn admission_flags_parse_as_documented() {
+        let parsed = |flags| admission(flags).unwrap().unwrap();
+        assert_eq!(parsed("--tolerate 0"), AdmissionView::Off);
+        assert_eq!(parsed("--tolerate 2"), AdmissionView::HostFailures { count: 2 });
         let share = AdmissionView::Percentage { cpu_permille: 250, memory_permille: 300 };
-        assert_eq!(kept("--keep 250,300"), share);
+        assert_eq!(parsed("--keep 250,300"), share);
         let hosts = vec!["h1".to_owned(), "h2".to_owned()];
-        assert_eq!(kept("--failover-hosts h1,h2"), AdmissionView::FailoverHosts { hosts });
+        assert_eq!(parsed("--failover-hosts h1,h2"), AdmissionView::FailoverHosts { hosts });
         let slots =
             |failures| AdmissionView::Slots { cpu_millis: 1000, memory_bytes: 1 << 30, failures };
-        assert_eq!(kept("--slot-cpus 1 --slot-memory 1g"), slots(1));
-        assert_eq!(kept("--slot-cpus 1 --slot-memory 1g --slot-failures 2"), slots(2));
+        assert_eq!(parsed("--slot-cpus 1 --slot-memory 1g"), slots(1));
+        assert_eq!(parsed("--slot-cpus 1 --slot-memory 1g --slot-failures 2"), slots(2));
         assert_eq!(admission("--strategy pack").unwrap(), None);
     }
 
     #[test]
-    fn what_would_be_ignored_is_refused() {
+    fn incomplete_or_conflicting_admission_flags_are_rejected() {
         for flags in [
             "--slot-failures 2",
             "--slot-memory 1g",

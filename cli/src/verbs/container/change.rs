@@ -80,8 +80,9 @@ fn options(no_wait: bool) -> WriteOptions {
 
 pub async fn start(arguments: StartArguments) -> Result<()> {
     let client = arguments.connection.client()?;
-    let answer = client.start_container_vm(&arguments.container, &options(arguments.no_wait)).await;
-    let started = with_host_reasons(answer)
+    let response =
+        client.start_container_vm(&arguments.container, &options(arguments.no_wait)).await;
+    let started = with_host_reasons(response)
         .with_context(|| format!("`{}` was not started", arguments.container))?;
     get::print(&get::CONTAINER_VMS, &started, arguments.connection.output)
 }
@@ -89,17 +90,18 @@ pub async fn start(arguments: StartArguments) -> Result<()> {
 pub async fn stop(arguments: StopArguments) -> Result<()> {
     let client = arguments.connection.client()?;
     let request = StopRequest { signal: arguments.signal, grace_seconds: arguments.grace };
-    let answer =
+    let response =
         client.stop_container_vm(&arguments.container, &request, &options(arguments.no_wait)).await;
-    let stopped = with_host_reasons(answer)
+    let stopped = with_host_reasons(response)
         .with_context(|| format!("`{}` was not stopped", arguments.container))?;
     get::print(&get::CONTAINER_VMS, &stopped, arguments.connection.output)
 }
 
 pub async fn unpin(arguments: UnpinArguments) -> Result<()> {
     let client = arguments.connection.client()?;
-    let answer = client.unpin_container_vm(&arguments.container, &WriteOptions::default()).await;
-    let unpinned = answer.with_context(|| format!("`{}` was not unpinned", arguments.container))?;
+    let response = client.unpin_container_vm(&arguments.container, &WriteOptions::default()).await;
+    let unpinned =
+        response.with_context(|| format!("`{}` was not unpinned", arguments.container))?;
     get::print(&get::CONTAINER_VMS, &unpinned, arguments.connection.output)
 }
 

@@ -108,8 +108,9 @@ impl Handover {
         client: &Client,
         endpoint: &EndpointView,
     ) -> Result<(DockerContext, bool)> {
-        let (own, has_tls) = docker_address(client).await?;
-        let host = self.docker_host.as_deref().unwrap_or(&own).trim_start_matches("tcp://");
+        let (scheduler_address, has_tls) = docker_address(client).await?;
+        let host =
+            self.docker_host.as_deref().unwrap_or(&scheduler_address).trim_start_matches("tcp://");
         let mut tls = Vec::new();
         if has_tls {
             tls.push(("ca.pem", client.authority().await?));
@@ -197,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_on_all_addresses_is_reached_where_the_api_is() {
+    fn wildcard_listen_address_is_replaced_by_api_host() {
         for (listen, api, expected) in [
             ("0.0.0.0:2376", "https://berth.example:7101", "berth.example:2376"),
             ("0.0.0.0:2376", "https://berth.example", "berth.example:2376"),

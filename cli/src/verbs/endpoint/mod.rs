@@ -149,9 +149,9 @@ async fn create(arguments: Create) -> Result<()> {
         cold_boot: defaults.cold_boot,
         quota: arguments.quota.view(),
     };
-    let answer = client.create_endpoint(&request, &OPTIONS).await;
-    let created = with_host_reasons(answer).context("the endpoint was not created")?;
-    match equip(&client, &created, &arguments).await {
+    let response = client.create_endpoint(&request, &OPTIONS).await;
+    let created = with_host_reasons(response).context("the endpoint was not created")?;
+    match provision(&client, &created, &arguments).await {
         Ok(view) => {
             warnings::of_endpoint(&view);
             get::print(&get::ENDPOINTS, &view, arguments.connection.output)
@@ -166,7 +166,7 @@ async fn create(arguments: Create) -> Result<()> {
 }
 
 /// Sets up the policy, default volume store and credential of a new endpoint.
-async fn equip(
+async fn provision(
     client: &Client,
     created: &EndpointView,
     arguments: &Create,
@@ -206,8 +206,9 @@ async fn equip(
 async fn set(arguments: Set) -> Result<()> {
     let Set { endpoint, defaults, quota, policy, unlimited, mut unset, connection } = arguments;
     let client = connection.client()?;
-    let unchanged = || format!("`{endpoint}` was not changed");
-    let view = with_host_reasons(client.endpoint(&endpoint).await).with_context(unchanged)?;
+    let not_changed_message = || format!("`{endpoint}` was not changed");
+    let view =
+        with_host_reasons(client.endpoint(&endpoint).await).with_context(not_changed_message)?;
     if unlimited {
         // A cell that is being upgraded supports only the first four quotas, so unset the others
         // only if any is set.
@@ -220,7 +221,7 @@ async fn set(arguments: Set) -> Result<()> {
     // likely to be rejected.
     let view = set_policy(&client, view, &policy.patch(&unset), &defaults)
         .await
-        .with_context(unchanged)?;
+        .with_context(not_changed_message)?;
     let patch = EndpointPatch {
         default_cpu_millis: defaults.default_cpus,
         default_memory_bytes: defaults.default_memory,
@@ -267,18 +268,18 @@ async fn delete(Delete { endpoint, force, volumes, timeout, connection }: Delete
     }
     let id = with_host_reasons(client.endpoint(&endpoint).await).with_context(failed)?.id;
     let deadline = clock::now() + Duration::from_secs(timeout.into());
-    while let Some(left) =
+    while let Some(remaining) =
         with_host_reasons(client.purge_endpoint(&id, volumes).await).with_context(failed)?
     {
         if clock::now() >= deadline {
             bail!(
                 "`{endpoint}` still has {}; check its host and any volume job, then run this command again",
-                left.waiting_for
+                remaining.waiting_for
             );
         }
         progress::line(&format!(
             "waiting for {}; {} container VMs left",
-            left.waiting_for, left.container_vms
+            remaining.waiting_for, remaining.container_vms
         ));
     }
     if !volumes {

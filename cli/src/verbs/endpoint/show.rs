@@ -8,7 +8,7 @@ use berth_client::view::{ContainerNetworkView, EndpointView, VolumeStoreView};
 use berth_client::{Client, ListQuery};
 
 #[derive(serde::Serialize)]
-struct Shown {
+struct EndpointDetails {
     #[serde(flatten)]
     endpoint: EndpointView,
     volume_stores: Vec<VolumeStoreView>,
@@ -19,17 +19,17 @@ pub async fn run(endpoint: Option<String>, connection: &Connection) -> Result<()
     let client = connection.client()?;
     let endpoint = match endpoint {
         Some(name) => client.endpoint(&name).await?,
-        None => own(&client).await?,
+        None => sole_endpoint(&client).await?,
     };
     let id = &endpoint.id;
     let volume_stores = pages::all(async |query| client.volume_stores(id, &query).await).await?;
     let container_networks =
         pages::all(async |query| client.container_networks(id, &query).await).await?;
-    let shown = Shown { endpoint, volume_stores, container_networks };
+    let details = EndpointDetails { endpoint, volume_stores, container_networks };
     if connection.output != Format::Table {
-        return output::structured(connection.output, &shown);
+        return output::structured(connection.output, &details);
     }
-    let rows = settings(&shown).into_iter().chain(usage(&shown.endpoint));
+    let rows = settings(&details).into_iter().chain(usage(&details.endpoint));
     output::table(
         &["setting", "value"],
         rows.map(|(name, value)| vec![name.to_owned(), value]).collect(),
@@ -38,7 +38,7 @@ pub async fn run(endpoint: Option<String>, connection: &Connection) -> Result<()
 
 /// Returns the credential's endpoint. Fails unless exactly one endpoint is visible to the
 /// credential.
-async fn own(client: &Client) -> Result<EndpointView> {
+async fn sole_endpoint(client: &Client) -> Result<EndpointView> {
     match <[EndpointView; 1]>::try_from(client.endpoints(&ListQuery::default()).await?.items) {
         Ok([only]) => Ok(only),
         Err(_) => bail!("name an endpoint; `berth get endpoints` lists them"),
@@ -46,7 +46,7 @@ async fn own(client: &Client) -> Result<EndpointView> {
 }
 
 fn settings(
-    Shown { endpoint, volume_stores, container_networks }: &Shown,
+    EndpointDetails { endpoint, volume_stores, container_networks }: &EndpointDetails,
 ) -> Vec<(&'static str, String)> {
     let policy = &endpoint.policy;
     let list = |values: &[String], none: &str| match values {
@@ -91,18 +91,19 @@ fn store(store: &VolumeStoreView) -> String {
 
 fn usage(endpoint: &EndpointView) -> [(&'static str, String); 7] {
     let EndpointView { quota, usage, policy, .. } = endpoint;
-    let of = |used: u64, limit: Option<u64>, show: fn(u64) -> String| {
+    let format_usage = |used: u64, limit: Option<u64>, show: fn(u64) -> String| {
         format!("{} of {}", show(used), limit.map_or("unlimited".to_owned(), show))
     };
-    let count =
-        |used: u32, limit: Option<u32>| of(used.into(), limit.map(u64::from), |it| it.to_string());
+    let count = |used: u32, limit: Option<u32>| {
+        format_usage(used.into(), limit.map(u64::from), |it| it.to_string())
+    };
     [
-        ("cpus", of(usage.cpu_millis, quota.cpu_millis, units::cpus)),
-        ("memory", of(usage.memory_bytes, quota.memory_bytes, units::bytes)),
-        ("disk", of(usage.disk_bytes, quota.disk_bytes, units::bytes)),
+        ("cpus", format_usage(usage.cpu_millis, quota.cpu_millis, units::cpus)),
+        ("memory", format_usage(usage.memory_bytes, quota.memory_bytes, units::bytes)),
+        ("disk", format_usage(usage.disk_bytes, quota.disk_bytes, units::bytes)),
         ("containers", count(usage.container_vms, quota.container_vms)),
         ("images", count(endpoint.images, policy.max_images)),
-        ("image size", of(endpoint.image_bytes, policy.max_image_bytes, units::bytes)),
+        ("image size", format_usage(endpoint.image_bytes, policy.max_image_bytes, units::bytes)),
         ("networks", count(endpoint.networks, policy.max_networks)),
     ]
 }

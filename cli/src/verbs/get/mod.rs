@@ -100,21 +100,21 @@ impl Kind {
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
-    let is_one = arguments.object.is_some() || arguments.kind == Kind::Cell;
-    if is_one && (!arguments.labels.is_empty() || arguments.endpoint.is_some()) {
+    let is_single_object = arguments.object.is_some() || arguments.kind == Kind::Cell;
+    if is_single_object && (!arguments.labels.is_empty() || arguments.endpoint.is_some()) {
         bail!("--label and --endpoint filter lists; omit them for a single object");
     }
     let has_cluster = matches!(
         arguments.kind,
         Kind::ContainerVms | Kind::Hosts | Kind::Migrations | Kind::Placements
     );
-    if arguments.cluster.is_some() && (is_one || !has_cluster) {
+    if arguments.cluster.is_some() && (is_single_object || !has_cluster) {
         bail!("--cluster filters lists of container VMs, hosts, migrations and placements");
     }
     let client = arguments.connection.client()?;
     let client = if arguments.stale { client.reading_stale() } else { client };
     let format = arguments.connection.output;
-    let shown = GetCommand { client: &client, format, object: arguments.object };
+    let command = GetCommand { client: &client, format, object: arguments.object };
     let query = ListQuery {
         labels: arguments.labels,
         endpoint: arguments.endpoint,
@@ -123,20 +123,20 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         status: arguments.kind == Kind::Rules,
         ..ListQuery::default()
     };
-    let look = async || shown.once(arguments.kind, &query).await;
+    let render = async || command.fetch_and_render(arguments.kind, &query).await;
     if !arguments.watch {
-        return output::text(&look().await?);
+        return output::text(&render().await?);
     }
     let kinds = arguments.kind.events();
 
-    let between = if format == Format::Yaml { "---\n" } else { "\n" };
-    watch::follow(&client, kinds, between, look).await
+    let separator = if format == Format::Yaml { "---\n" } else { "\n" };
+    watch::follow(&client, kinds, separator, render).await
 }
 
 /// Fetches one object as the JSON that the API returns.
 pub async fn object(client: &Client, kind: Kind, name: &str) -> Result<serde_json::Value> {
     let command = GetCommand { client, format: Format::Json, object: Some(name.to_owned()) };
-    Ok(serde_json::from_str(&command.once(kind, &ListQuery::default()).await?)?)
+    Ok(serde_json::from_str(&command.fetch_and_render(kind, &ListQuery::default()).await?)?)
 }
 
 /// The client, output format and optional object of one `berth get`.
@@ -147,7 +147,7 @@ struct GetCommand<'a> {
 }
 
 impl GetCommand<'_> {
-    async fn once(&self, kind: Kind, query: &ListQuery) -> Result<String> {
+    async fn fetch_and_render(&self, kind: Kind, query: &ListQuery) -> Result<String> {
         let client = self.client;
         let object = self.object.as_deref();
         match kind {
@@ -217,7 +217,7 @@ impl GetCommand<'_> {
         query: &ListQuery,
         page: impl AsyncFn(ListQuery) -> Result<ListView<T>, ClientError>,
     ) -> Result<String> {
-        several(columns, pages::all_of(query.clone(), page).await?, self.format)
+        render_list(columns, pages::all_of(query.clone(), page).await?, self.format)
     }
 }
 
@@ -228,11 +228,11 @@ pub fn print<T: Serialize>(columns: &Columns<T>, item: &T, format: Format) -> Re
 
 /// Prints a list of objects, sorted by name.
 pub fn print_all<T: Serialize>(columns: &Columns<T>, items: Vec<T>, format: Format) -> Result<()> {
-    output::text(&several(columns, items, format)?)
+    output::text(&render_list(columns, items, format)?)
 }
 
 /// Renders objects, sorted by name, as a table, JSON or YAML.
-fn several<T: Serialize>(
+fn render_list<T: Serialize>(
     columns: &Columns<T>,
     mut items: Vec<T>,
     format: Format,

@@ -10,22 +10,22 @@ use std::time::Duration;
 /// Polling interval for object kinds that emit no events.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of queued revisions that are coalesced into a single refresh.
-const REVISIONS_AT_ONCE: usize = 4096;
+const REVISION_BATCH_MAX: usize = 4096;
 
 /// Prints the output of `render` whenever it changes, with `separator` between outputs. Calls
 /// `render` after each event of one of `kinds`, or polls if `kinds` is empty.
 pub async fn follow(
     client: &Client,
     kinds: &[&str],
-    between: &str,
-    look: impl AsyncFn() -> Result<String>,
+    separator: &str,
+    render: impl AsyncFn() -> Result<String>,
 ) -> Result<()> {
     // Read the newest revision before the first listing, so that no change between the listing and
     // the watch is missed.
     let from = if kinds.is_empty() { None } else { Some(client.newest().await?) };
-    let mut shown = look().await?;
-    output::text(&shown)?;
-    let mut batches = pin!(client.follow(from).ready_chunks(REVISIONS_AT_ONCE));
+    let mut last_output = render().await?;
+    output::text(&last_output)?;
+    let mut batches = pin!(client.follow(from).ready_chunks(REVISION_BATCH_MAX));
     loop {
         if kinds.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -38,10 +38,10 @@ pub async fn follow(
                 continue;
             }
         }
-        let now = look().await?;
-        if now != shown {
-            output::text(&format!("{between}{now}"))?;
-            shown = now;
+        let current_output = render().await?;
+        if current_output != last_output {
+            output::text(&format!("{separator}{current_output}"))?;
+            last_output = current_output;
         }
     }
 }

@@ -82,9 +82,13 @@ impl Bundle {
         }
     }
 
-    fn add_json<T: Serialize, E: Into<anyhow::Error>>(&mut self, name: &str, answer: Result<T, E>) {
-        let text = answer.map_err(Into::into).and_then(|answer| {
-            let mut value = serde_json::to_value(answer)?;
+    fn add_json<T: Serialize, E: Into<anyhow::Error>>(
+        &mut self,
+        name: &str,
+        response: Result<T, E>,
+    ) {
+        let text = response.map_err(Into::into).and_then(|response| {
+            let mut value = serde_json::to_value(response)?;
             redact::objects(&mut value);
             Ok(serde_json::to_string_pretty(&value)?)
         });

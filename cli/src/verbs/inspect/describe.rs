@@ -11,11 +11,12 @@ use berth_model::notation::escape_line;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
-const EVENTS: u32 = 15;
+const EVENTS_MAX: u32 = 15;
 /// Maximum number of items shown for a list field, and for the container VMs of a host.
 const ITEMS_MAX: usize = 20;
 /// Fields that are printed first. The remaining fields follow in alphabetical order.
-const FIRST: [&str; 7] = ["name", "id", "endpoint", "state", "condition", "cluster", "host"];
+const LEADING_FIELDS: [&str; 7] =
+    ["name", "id", "endpoint", "state", "condition", "cluster", "host"];
 
 /// Show an object in detail, with its recent events.
 #[derive(Clone, Debug, clap::Args)]
@@ -39,7 +40,7 @@ pub async fn run(Arguments { kind, name, connection }: Arguments) -> Result<()> 
     // A migration has no events of its own, so use the id of its container VM.
     let id = object["id"].as_str().or(object["container"].as_str());
     let recent = match id {
-        Some(id) => client.newest_events(Some(id), EVENTS).await?.items,
+        Some(id) => client.newest_events(Some(id), EVENTS_MAX).await?.items,
         None => Vec::new(),
     };
     let reasons = match (kind, id) {
@@ -91,13 +92,15 @@ fn without_revisions(mut object: Value) -> Value {
 /// Writes each non-empty field of `object`, indenting nested fields.
 fn fields(text: &mut String, object: &Value, indent: usize) {
     let mut fields: Vec<_> = object.as_object().into_iter().flatten().collect();
-    fields.sort_by_key(|(name, _)| FIRST.iter().position(|it| it == name).unwrap_or(FIRST.len()));
+    fields.sort_by_key(|(name, _)| {
+        LEADING_FIELDS.iter().position(|it| it == name).unwrap_or(LEADING_FIELDS.len())
+    });
     for (name, value) in fields {
-        let (title, shown) = field(name, value);
+        let (title, formatted) = field(name, value);
         let title = format!("{:indent$}{}:", "", escape_line(&title));
-        match (value, shown) {
-            (_, Some(shown)) if shown.is_empty() => {}
-            (_, Some(shown)) => _ = writeln!(text, "{title:25} {}", escape_line(&shown)),
+        match (value, formatted) {
+            (_, Some(formatted)) if formatted.is_empty() => {}
+            (_, Some(formatted)) => _ = writeln!(text, "{title:25} {}", escape_line(&formatted)),
             (Value::Array(items), None) => {
                 for item in items.iter().take(ITEMS_MAX) {
                     _ = writeln!(text, "{title}");
@@ -133,8 +136,8 @@ fn field(name: &str, value: &Value) -> (String, Option<String>) {
         Some((format!("{}{word}", name.strip_suffix(suffix)?), Some(show(value.as_u64()?))))
     });
     let scalar = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let (title, shown) = with_unit.unwrap_or_else(|| {
-        let shown = match value {
+    let (title, formatted) = with_unit.unwrap_or_else(|| {
+        let formatted = match value {
             Value::Null => Some(String::new()),
             Value::Object(fields) => fields.is_empty().then(String::new),
             Value::Array(items) if items.iter().any(Value::is_object) => None,
@@ -148,9 +151,9 @@ fn field(name: &str, value: &Value) -> (String, Option<String>) {
             }
             Value::Bool(_) | Value::Number(_) | Value::String(_) => Some(scalar(value)),
         };
-        (name.to_owned(), shown)
+        (name.to_owned(), formatted)
     });
-    (title.replace('_', " "), shown)
+    (title.replace('_', " "), formatted)
 }
 
 #[cfg(test)]
@@ -158,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_converted_and_a_label_cannot_forge_a_line() {
+    fn units_are_formatted_and_labels_cannot_inject_lines() {
         let object = json!({"demand": {"cpu_millis": 1500, "memory_bytes": 1 << 30}, "name": "web", "ports": [], "modified": "00", "created_at_ms": 0, "labels": {"my_label": "a\nstate: \u{1b}[2J"}});
         let mut text = String::new();
         fields(&mut text, &without_revisions(object), 0);

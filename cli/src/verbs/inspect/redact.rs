@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn odd_urls_and_the_output_of_a_fence_command_are_removed_and_ordinary_words_kept() {
+    fn ambiguous_urls_and_fence_output_are_redacted_but_labels_are_not() {
         let file = "network_driver = 'switch'\nlabels = { room = 'server' }";
         let mut secrets = Vec::new();
         configuration(&mut toml::from_str(file).unwrap(), &mut secrets);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_of_the_configuration_is_removed_from_it_and_from_the_logs() {
+    fn config_secrets_are_redacted_from_config_and_logs() {
         let file = "host_name = 'h1'\nspares = 2\n[fence.h1]\ncommand = ['ipmitool', '-P', 'hunter22']\n\
                     [[backup_stores]]\nname = 'vault'\noptions = { secret_access_key = 'wJalrXUtn' }\n";
         let (mut value, mut secrets) = (toml::from_str(file).unwrap(), Vec::new());
@@ -170,8 +170,8 @@ mod tests {
         for secret in ["hunter22", "wJalrXUtn", &token[40..], "pw9", "Signature"] {
             assert!(!all.contains(secret), "{secret}: {all}");
         }
-        for kept in ["host_name = \"h1\"", "spares = 2", "vault", "\"https://s3.test/b\" ok"] {
-            assert!(all.contains(kept), "{kept}: {all}");
+        for preserved in ["host_name = \"h1\"", "spares = 2", "vault", "\"https://s3.test/b\" ok"] {
+            assert!(all.contains(preserved), "{preserved}: {all}");
         }
     }
 }

@@ -103,14 +103,14 @@ fn counts(counts: &BTreeMap<String, u64>) -> String {
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }
 
-fn share(part: u64, whole: u64) -> u128 {
-    (u128::from(part) * 100).checked_div(whole.into()).unwrap_or_default()
+fn share(part: u64, total: u64) -> u128 {
+    (u128::from(part) * 100).checked_div(total.into()).unwrap_or_default()
 }
 
 fn row(cluster: &ClusterSummaryView) -> Vec<String> {
     let (used, limit) = (&cluster.allocated, &cluster.allocatable);
-    let headroom = cluster.headroom.as_ref().map(|left| {
-        match (u64::try_from(left.cpu_millis), u64::try_from(left.memory_bytes)) {
+    let headroom = cluster.headroom.as_ref().map(|headroom_view| {
+        match (u64::try_from(headroom_view.cpu_millis), u64::try_from(headroom_view.memory_bytes)) {
             (Ok(cpu), Ok(memory)) => format!("{} cpu, {}", units::cpus(cpu), units::bytes(memory)),
             _ => "none".to_owned(),
         }
@@ -140,7 +140,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_large_cell_fits_on_one_screen_with_the_fullest_clusters_first() {
+    fn large_cell_fits_one_screen_with_fullest_clusters_first() {
         let resources = |n: u64| json!({"cpu_millis": n * 1000, "memory_bytes": n << 30});
         let cluster = |n: u64| json!({"name": format!("c{n}"), "hosts": {"connected": 99, "dead": 1}, "placed": n, "allocatable": resources(100), "allocated": resources(n), "headroom": {"cpu_millis": 1000, "memory_bytes": -1}});
         let problem = json!({"critical": true, "kind": "host", "name": "h1", "summary": "dead"});

@@ -34,7 +34,7 @@ pub struct Arguments {
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     let client = arguments.connection.client()?;
-    let (url, caller) = first_answer(&client).await?;
+    let (url, caller) = first_responding_scheduler(&client).await?;
     let token = match new_token(&client, &caller, &arguments).await {
         Ok(token) => token,
         Err(error) if arguments.role.is_some() || arguments.lifetime.is_some() => {
@@ -43,8 +43,9 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             );
         }
         Err(error) => {
-            let own = arguments.connection.credential()?;
-            own.ok_or(error)
+            let own_token = arguments.connection.credential()?;
+            own_token
+                .ok_or(error)
                 .context("cannot create a token for the console; pass one with --token-file")?
                 .reveal()
         }
@@ -60,7 +61,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-async fn first_answer(client: &Client) -> Result<(String, CallerView)> {
+async fn first_responding_scheduler(client: &Client) -> Result<(String, CallerView)> {
     let mut failure = anyhow::anyhow!("no scheduler is configured");
     for (url, scheduler) in client.each() {
         match scheduler.reading_stale().caller().await {

@@ -47,14 +47,14 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 async fn apply(client: &Client, cluster: &str, ended: &mut Vec<MigrationView>) -> Result<()> {
     loop {
         // Migrations started by other clients also count against the cluster's limits.
-        let others = open_in(client, cluster).await?;
+        let other_migrations = open_migrations(client, cluster).await?;
         let advice = with_host_reasons(client.balance(cluster, &WriteOptions::NONE).await)
             .with_context(|| format!("`{cluster}` was not balanced"))?;
         let Some(first) = advice.proposals.first() else { return Ok(()) };
-        if let Some(why) = first.refused.as_ref().filter(|_| others.is_empty()) {
+        if let Some(why) = first.refused.as_ref().filter(|_| other_migrations.is_empty()) {
             bail!("{why}");
         }
-        let known = ended.len();
+        let round_start = ended.len();
         for number in advice.proposals.iter().flat_map(|proposal| &proposal.begun) {
             let one = await_end(client, *number).await?;
             progress::line(&format!(
@@ -67,17 +67,17 @@ async fn apply(client: &Client, cluster: &str, ended: &mut Vec<MigrationView>) -
             ended.push(one);
         }
         if let Some((name, why)) =
-            ended[known..].iter().find_map(|it| Some((&it.name, it.why.as_ref()?)))
+            ended[round_start..].iter().find_map(|it| Some((&it.name, it.why.as_ref()?)))
         {
             bail!("{name} was not moved: {why}");
         }
-        for other in others {
+        for other in other_migrations {
             await_end(client, other.number).await?;
         }
     }
 }
 
-async fn open_in(client: &Client, cluster: &str) -> Result<Vec<MigrationView>> {
+async fn open_migrations(client: &Client, cluster: &str) -> Result<Vec<MigrationView>> {
     let (cluster, state) = (Some(cluster.to_owned()), Some("open".to_owned()));
     let query = ListQuery { cluster, state, ..ListQuery::default() };
     Ok(pages::all_of(query, async |query| client.migrations(&query).await).await?)
@@ -89,8 +89,8 @@ fn show(advice: &AdviceView, format: Format) -> Result<()> {
     }
     let rows = advice.proposals.iter().flat_map(|proposal| {
         proposal.moves.iter().map(|one| {
-            let (manner, reason) = (one.manner.name().to_owned(), proposal.reason.clone());
-            vec![one.name.clone(), one.from.clone(), one.to.clone(), manner, reason]
+            let (mode, reason) = (one.manner.name().to_owned(), proposal.reason.clone());
+            vec![one.name.clone(), one.from.clone(), one.to.clone(), mode, reason]
         })
     });
     let (before, goal) = (imbalance(advice.before), word(&advice.goal));

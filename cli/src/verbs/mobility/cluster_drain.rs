@@ -1,6 +1,6 @@
 //! `berth cluster drain`: empties a cluster, and reports the container VMs that remain.
 
-use super::drain::{POLL_INTERVAL, how, report_changes, report_stranded};
+use super::drain::{POLL_INTERVAL, leaving_details, report_changes, report_stranded};
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use crate::verbs::polling::retry_unavailable;
@@ -36,9 +36,9 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
     let Arguments { cluster, to_cluster, move_pinned, no_wait, timeout, connection } = arguments;
     let (client, mut request) = (connection.client()?, ClusterDrainRequest::default());
     (request.to_cluster, request.move_pinned) = (to_cluster, move_pinned);
-    let begun = client.drain_cluster(&cluster, &request, &WriteOptions::NONE).await;
+    let response = client.drain_cluster(&cluster, &request, &WriteOptions::NONE).await;
     let mut view =
-        with_host_reasons(begun).with_context(|| format!("`{cluster}` was not drained"))?;
+        with_host_reasons(response).with_context(|| format!("`{cluster}` was not drained"))?;
     let (deadline, mut before) = (clock::now() + Duration::from_secs(timeout.into()), Vec::new());
     while !no_wait
         && view.draining
@@ -63,7 +63,7 @@ pub async fn drain(arguments: Arguments) -> Result<()> {
         Some(first) => bail!(
             "{cluster} is not empty ({}: {}); the drain continues until `berth cluster undrain {cluster}`",
             first.name,
-            how(first)
+            leaving_details(first)
         ),
     }
 }
@@ -75,6 +75,7 @@ fn show(view: &ClusterDrainView, format: Format) -> Result<()> {
     if view.left.is_empty() {
         return output::line(&format!("nothing runs in {}", view.cluster));
     }
-    let rows = view.left.iter().map(|one| vec![one.name.clone(), word(&one.state), how(one)]);
+    let rows =
+        view.left.iter().map(|one| vec![one.name.clone(), word(&one.state), leaving_details(one)]);
     output::table(&["name", "state", "details"], rows.collect())
 }

@@ -45,18 +45,19 @@ pub struct ShutdownArguments {
 
 pub async fn drain(arguments: Arguments) -> Result<()> {
     let (client, host) = (arguments.connection.client()?, &arguments.host);
-    let begun = with_host_reasons(client.drain_host(host, &WriteOptions::NONE).await)
+    let initial_status = with_host_reasons(client.drain_host(host, &WriteOptions::NONE).await)
         .with_context(|| format!("`{host}` was not drained"))?;
-    wait_and_show(&client, begun, &arguments).await
+    wait_and_show(&client, initial_status, &arguments).await
 }
 
 pub async fn shut_down(arguments: ShutdownArguments, reboot: bool) -> Result<()> {
-    let ShutdownArguments { policy, emptying } = arguments;
-    let (client, host) = (emptying.connection.client()?, &emptying.host);
+    let ShutdownArguments { policy, emptying: drain_arguments } = arguments;
+    let (client, host) = (drain_arguments.connection.client()?, &drain_arguments.host);
     let request = ShutdownRequest { reboot, policy };
-    let begun = with_host_reasons(client.shut_down_host(host, &request, &WriteOptions::NONE).await)
-        .with_context(|| format!("cannot prepare `{host}` for shutdown"))?;
-    wait_and_show(&client, begun, &emptying).await
+    let initial_status =
+        with_host_reasons(client.shut_down_host(host, &request, &WriteOptions::NONE).await)
+            .with_context(|| format!("cannot prepare `{host}` for shutdown"))?;
+    wait_and_show(&client, initial_status, &drain_arguments).await
 }
 
 pub async fn status(host: &str, connection: &Connection) -> Result<()> {
@@ -74,10 +75,14 @@ pub async fn status(host: &str, connection: &Connection) -> Result<()> {
     show(&client.host_drain(host).await?, connection.output)
 }
 
-async fn wait_and_show(client: &Client, begun: HostDrainView, arguments: &Arguments) -> Result<()> {
+async fn wait_and_show(
+    client: &Client,
+    initial_status: HostDrainView,
+    arguments: &Arguments,
+) -> Result<()> {
     let format = arguments.connection.output;
     let seconds = if arguments.no_wait { 0 } else { arguments.timeout };
-    let last = await_empty(client, begun, seconds).await?;
+    let last = await_empty(client, initial_status, seconds).await?;
     report_stranded(&last.host, client.stranded_on_host(&last.host).await)?;
     show(&last, format)?;
     if arguments.no_wait { Ok(()) } else { require_empty(&last) }
@@ -115,19 +120,19 @@ pub async fn await_empty(
     while is_in_progress(&view) && clock::now() < deadline {
         report_changes(&before, &view.left);
         tokio::time::sleep(POLL_INTERVAL).await;
-        let answer =
+        let response =
             retry_unavailable(Some(deadline), async || client.host_drain(&view.host).await).await;
         let next =
-            answer.with_context(|| format!("cannot get the drain status of {}", view.host))?;
+            response.with_context(|| format!("cannot get the drain status of {}", view.host))?;
         before = std::mem::replace(&mut view, next).left;
     }
     Ok(view)
 }
 
 pub(super) fn report_changes(before: &[LeavingView], now: &[LeavingView]) {
-    let news = now.iter().filter(|one| !before.contains(*one));
-    for one in news.filter(|one| one.state != LeavingState::Waiting) {
-        progress::line(&format!("{}: {}, {}", one.name, word(&one.state), how(one)));
+    let changed = now.iter().filter(|one| !before.contains(*one));
+    for one in changed.filter(|one| one.state != LeavingState::Waiting) {
+        progress::line(&format!("{}: {}, {}", one.name, word(&one.state), leaving_details(one)));
     }
 }
 
@@ -143,7 +148,7 @@ pub fn require_empty(view: &HostDrainView) -> Result<()> {
         (Some(_), Some(first)) => bail!(
             "{host} is not empty ({}: {}); the drain continues until `berth host undrain {host}`",
             first.name,
-            how(first)
+            leaving_details(first)
         ),
     }
 }
@@ -153,8 +158,11 @@ fn show(view: &HostDrainView, format: Format) -> Result<()> {
         return output::structured(format, view);
     }
     output::line(&summary(view))?;
-    let left = view.left.iter().map(|one| vec![one.name.clone(), word(&one.state), how(one)]);
-    let row = |name: &String, state: &str, how: &str| vec![name.clone(), state.into(), how.into()];
+    let left =
+        view.left.iter().map(|one| vec![one.name.clone(), word(&one.state), leaving_details(one)]);
+    let row = |name: &String, state: &str, details: &str| {
+        vec![name.clone(), state.into(), details.into()]
+    };
     let frozen =
         view.frozen.iter().map(|name| row(name, "frozen", "it starts when the host is back"));
     let held = view.placements.iter().map(|id| row(id, "placement", "nothing runs on it"));
@@ -175,10 +183,10 @@ fn summary(view: &HostDrainView) -> String {
     }
 }
 
-pub(super) fn how(one: &LeavingView) -> String {
+pub(super) fn leaving_details(one: &LeavingView) -> String {
     match (&one.why, &one.to, one.manner) {
         (Some(why), _, _) => why.clone(),
-        (None, Some(to), Some(manner)) => format!("{} to {to}", manner.name()),
+        (None, Some(to), Some(mode)) => format!("{} to {to}", mode.name()),
         (None, _, _) => "waiting for its turn".to_owned(),
     }
 }
@@ -197,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_is_waited_for_while_anything_may_still_leave() {
+    fn drain_is_in_progress_while_any_vm_is_not_held() {
         assert!(
             is_in_progress(&drained(&["held", "failed"])) && is_in_progress(&drained(&["waiting"]))
         );
@@ -208,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_takes_new_ones_again_does_not_count_as_empty() {
+    fn cancelled_drain_does_not_count_as_empty() {
         assert!(require_empty(&HostDrainView { since_ms: None, ..drained(&[]) }).is_err());
     }
 }

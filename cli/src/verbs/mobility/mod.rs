@@ -85,7 +85,7 @@ fn state_label(migration: &MigrationView) -> &str {
 pub async fn migrate(arguments: Arguments) -> Result<()> {
     let Arguments { container, to, to_cluster, cold, cancel, no_wait, connection } = arguments;
     let (client, options) = (connection.client()?, &WriteOptions::NONE);
-    let (answer, wanted) = match cancel {
+    let (response, expected_state) = match cancel {
         true => (client.cancel_migration(&container, options).await, "cancelled"),
         false => {
             let mut request = MigrationOptions::default();
@@ -93,10 +93,11 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
             (client.migrate_with(&container, &request, options).await, "moved")
         }
     };
-    let mut all =
-        with_host_reasons(answer).with_context(|| format!("nothing was {wanted}"))?.migrations;
+    let mut migrations = with_host_reasons(response)
+        .with_context(|| format!("nothing was {expected_state}"))?
+        .migrations;
     if !no_wait {
-        for one in &mut all {
+        for one in &mut migrations {
             progress::line(&format!(
                 "{}: from {} to {}, {}",
                 one.name,
@@ -107,9 +108,12 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
             *one = await_end(&client, one.number).await?;
         }
     }
-    let other = all.iter().find(|one| one.ended_at_ms.is_some() && one.state != wanted).cloned();
-    get::print_all(&MIGRATIONS, all, connection.output)?;
-    match other {
+    let unexpected = migrations
+        .iter()
+        .find(|one| one.ended_at_ms.is_some() && one.state != expected_state)
+        .cloned();
+    get::print_all(&MIGRATIONS, migrations, connection.output)?;
+    match unexpected {
         Some(MigrationView { name, why: Some(why), .. }) => bail!("{name} was not moved: {why}"),
         Some(MigrationView { name, to, .. }) => bail!("too late to cancel: {name} is on {to}"),
         None => Ok(()),
@@ -117,21 +121,24 @@ pub async fn migrate(arguments: Arguments) -> Result<()> {
 }
 
 async fn await_end(client: &Client, number: u64) -> Result<MigrationView> {
-    let began = berth_cli_base::clock::now();
+    let started = berth_cli_base::clock::now();
     loop {
-        let answer = retry_unavailable(None, async || {
+        let response = retry_unavailable(None, async || {
             client.await_migration(number, PROGRESS_SECONDS).await
         })
         .await;
-        let one = answer.with_context(|| format!("cannot get the status of migration {number}"))?;
+        let one =
+            response.with_context(|| format!("cannot get the status of migration {number}"))?;
         if one.ended_at_ms.is_some() {
             return Ok(one);
         }
-        let seconds = berth_cli_base::clock::now().duration_since(began).as_secs();
-        let left = one.left_bytes.map(units::bytes).zip(one.total_bytes.map(units::bytes));
-        let left = left.map(|(left, all)| format!(", {left} of {all} left")).unwrap_or_default();
+        let seconds = berth_cli_base::clock::now().duration_since(started).as_secs();
+        let remaining = one.left_bytes.map(units::bytes).zip(one.total_bytes.map(units::bytes));
+        let remaining = remaining
+            .map(|(remaining, all)| format!(", {remaining} of {all} left"))
+            .unwrap_or_default();
         progress::line(&format!(
-            "{}: still {} after {seconds} s{left}",
+            "{}: still {} after {seconds} s{remaining}",
             one.name,
             state_label(&one)
         ));

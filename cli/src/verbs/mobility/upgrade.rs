@@ -60,8 +60,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     for (position, HostView { name, maintenance, .. }) in hosts.iter().enumerate().skip(first) {
         // A host that was already in maintenance stays in it. The exception is the `--from` host,
         // which the interrupted upgrade itself left drained.
-        let stays_out = *maintenance && !(from.is_some() && position == first);
-        let upgraded = upgrade(&client, name, stays_out, &arguments).await;
+        let keep_in_maintenance = *maintenance && !(from.is_some() && position == first);
+        let upgraded = upgrade(&client, name, keep_in_maintenance, &arguments).await;
         done.push(
             upgraded.with_context(|| format!("stopped at {name}; resume with `--from {name}`"))?,
         );
@@ -92,12 +92,12 @@ fn is_connected(host: &HostView) -> bool {
 async fn upgrade(
     client: &Client,
     host: &str,
-    stays_out: bool,
+    keep_in_maintenance: bool,
     arguments: &Arguments,
 ) -> Result<HostView> {
     progress::line(&format!("{host}: draining"));
-    let begun = with_host_reasons(client.drain_host(host, &WriteOptions::NONE).await)?;
-    require_empty(&await_empty(client, begun, arguments.timeout).await?)?;
+    let initial_status = with_host_reasons(client.drain_host(host, &WriteOptions::NONE).await)?;
+    require_empty(&await_empty(client, initial_status, arguments.timeout).await?)?;
     connected_hosts(client, &arguments.cluster).await?;
     progress::line(&format!("{host}: empty; running the command"));
     let (program, words) = arguments.command.split_first().context("no command was given")?;
@@ -107,32 +107,32 @@ async fn upgrade(
     let status = command.status().await.with_context(|| format!("cannot run {program}"))?;
     ensure!(status.success(), "{program} failed with {status}");
     progress::line(&format!("{host}: waiting until it is connected for {} s", arguments.settle));
-    let back = await_return(client, host, arguments).await?;
-    if stays_out {
-        return Ok(back);
+    let reconnected = await_reconnect(client, host, arguments).await?;
+    if keep_in_maintenance {
+        return Ok(reconnected);
     }
     with_host_reasons(
         client.patch_host(host, &HostPatch { maintenance: false }, &WriteOptions::NONE).await,
     )
 }
 
-async fn await_return(client: &Client, host: &str, arguments: &Arguments) -> Result<HostView> {
+async fn await_reconnect(client: &Client, host: &str, arguments: &Arguments) -> Result<HostView> {
     let [settle, timeout] = [arguments.settle, arguments.timeout].map(u64::from);
     // When the host was first seen connected, and its `state_since_ms` then. A changed
     // `state_since_ms` means that the host reconnected, which restarts the settle period.
-    let seen = Cell::new(None);
-    let look = async || -> Result<HostView, String> {
+    let connected_since = Cell::new(None);
+    let check_settled = async || -> Result<HostView, String> {
         // Retry on errors: the queried scheduler may run on the host that is being upgraded.
         let view = client.host(host).await.map_err(|error| error.to_string())?;
-        let same = seen.take().filter(|(_, since_ms)| *since_ms == view.state_since_ms);
+        let same = connected_since.take().filter(|(_, since_ms)| *since_ms == view.state_since_ms);
         if !is_connected(&view) {
             return Err(format!("it is {}", view.condition));
         }
         let (first, since_ms) = same.unwrap_or((clock::now(), view.state_since_ms));
-        seen.set(Some((first, since_ms)));
+        connected_since.set(Some((first, since_ms)));
         let is_settled = clock::now().duration_since(first).as_secs() >= settle;
         is_settled.then_some(view).ok_or_else(|| "it has only just connected".to_owned())
     };
-    let back = clock::wait_until(Duration::from_secs(settle + timeout), look).await;
-    back.map_err(|why| anyhow!("it did not reconnect within {timeout} s: {why}"))
+    let reconnected = clock::wait_until(Duration::from_secs(settle + timeout), check_settled).await;
+    reconnected.map_err(|why| anyhow!("it did not reconnect within {timeout} s: {why}"))
 }

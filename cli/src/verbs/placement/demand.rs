@@ -90,14 +90,14 @@ pub fn parse_label(text: &str) -> Result<(String, String), String> {
 }
 
 fn parse_resource(text: &str) -> Result<(String, u64), String> {
-    let wrong = || format!("`{text}` is not a resource and a count; write it as gpu=2");
-    let (name, count) = text.split_once('=').ok_or_else(wrong)?;
-    let count = count.parse().ok().filter(|count| *count > 0).ok_or_else(wrong)?;
+    let invalid = || format!("`{text}` is not a resource and a count; write it as gpu=2");
+    let (name, count) = text.split_once('=').ok_or_else(invalid)?;
+    let count = count.parse().ok().filter(|count| *count > 0).ok_or_else(invalid)?;
     Ok((name.to_owned(), count))
 }
 
 /// Formats a resource demand as one line of text.
-pub fn described(demand: &DemandView) -> String {
+pub fn format_demand(demand: &DemandView) -> String {
     let mut text = format!("{} cpu", units::cpus(demand.cpu_millis));
     match demand.machine_memory_bytes {
         Some(bytes) => text.push_str(&format!(", {} machine", units::bytes(bytes))),
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn countable_things_are_counted() {
+    fn resource_requires_name_and_positive_count() {
         assert_eq!(parse_resource("gpu=2"), Ok(("gpu".to_owned(), 2)));
         for text in ["gpu", "gpu=", "gpu=0", "gpu=-1", "gpu=two"] {
             assert!(parse_resource(text).is_err(), "{text}");
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_may_have_no_value() {
+    fn label_value_is_optional() {
         assert_eq!(parse_label("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
         assert_eq!(parse_label("a"), Ok(("a".to_owned(), String::new())));
         assert!(parse_label("=a").is_err());

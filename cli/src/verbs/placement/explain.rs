@@ -1,6 +1,6 @@
 //! `berth explain`: shows where a container VM would be placed, or why it cannot be placed.
 
-use super::demand::{DemandArguments, described, parse_label};
+use super::demand::{DemandArguments, format_demand, parse_label};
 use crate::verbs::connection::Connection;
 use crate::verbs::output::{self, Format};
 use anyhow::{Context, Result};
@@ -48,7 +48,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                     && arguments.endpoint.is_none(),
                 "pass either a container VM or the flags of a request, not both"
             );
-            existing(&client.container_vm(&container).await?, format)?;
+            explain_existing(&client.container_vm(&container).await?, format)?;
             // Ignore errors, because older schedulers do not have this operation.
             match client.explain_cluster(&container).await {
                 Ok(choice) if format == Format::Table && choice.clusters.len() > 1 => {
@@ -82,12 +82,12 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 /// Returns the id of the first image, for a request without `--image`. Placement needs an image,
 /// because the chosen host must be able to reach it.
 async fn any_image(client: &Client, endpoint: Option<String>) -> Result<String> {
-    let whose = endpoint.as_ref().map_or("the cell".to_owned(), |name| format!("`{name}`"));
+    let owner = endpoint.as_ref().map_or("the cell".to_owned(), |name| format!("`{name}`"));
     let query = ListQuery { limit: Some(1), endpoint, ..ListQuery::default() };
     let images = client.images(&query).await?.items;
     let image = images.into_iter().next();
     let none =
-        || format!("{whose} has no image yet; load one, or use `berth place`, which needs none");
+        || format!("{owner} has no image yet; load one, or use `berth place`, which needs none");
     image.map(|image| image.id).with_context(none)
 }
 
@@ -104,7 +104,7 @@ fn show_clusters(choice: &ClusterChoiceView) -> Result<()> {
     output::table(&["cluster", "has room"], rows.collect())
 }
 
-fn existing(container: &ContainerVmView, format: Format) -> Result<()> {
+fn explain_existing(container: &ContainerVmView, format: Format) -> Result<()> {
     let refused = match &container.state {
         StateView::Pending { refused } | StateView::Waiting { refused } => refused.as_ref(),
         StateView::Created
@@ -121,7 +121,7 @@ fn existing(container: &ContainerVmView, format: Format) -> Result<()> {
         (Format::Table, None) => output::line(&format!(
             "{} ({}) is {}{}{}",
             container.name,
-            described(&container.demand),
+            format_demand(&container.demand),
             container.condition.as_deref().unwrap_or(container.state.phase()),
             container.host.as_ref().map_or(String::new(), |host| format!(", host {host}")),
             container
@@ -141,7 +141,7 @@ fn show_trial(trial: &TrialView, format: Format) -> Result<()> {
             let datastore = place.datastore.as_deref().unwrap_or("none");
             output::line(&format!(
                 "{} would go to host {}, datastore {datastore}, in cluster {}",
-                described(&trial.demand),
+                format_demand(&trial.demand),
                 place.host,
                 place.cluster
             ))?;
@@ -158,9 +158,13 @@ fn show_trial(trial: &TrialView, format: Format) -> Result<()> {
 
 /// Formats a placement refusal: the summary, which ends with a suggested relaxation, then each
 /// filter's rejection count and per-host reasons.
-pub fn refusal(what: &str, asked: Option<&DemandView>, explanation: &ExplanationView) -> String {
-    let asked = asked.map_or(String::new(), |asked| format!(" ({})", described(asked)));
-    let mut text = format!("{what} fits nowhere{asked}: {}\n", explanation.summary);
+pub fn refusal(
+    subject: &str,
+    demand: Option<&DemandView>,
+    explanation: &ExplanationView,
+) -> String {
+    let demand = demand.map_or(String::new(), |demand| format!(" ({})", format_demand(demand)));
+    let mut text = format!("{subject} fits nowhere{demand}: {}\n", explanation.summary);
     for (filter, count) in &explanation.refused {
         text.push_str(&format!("\n{filter} refuses {count} of {}\n", explanation.considered));
         for host in explanation.hosts.iter().filter(|host| host.filter == *filter) {
@@ -176,7 +180,7 @@ mod tests {
     use berth_client::view::HostRefusalView;
 
     #[test]
-    fn a_refusal_names_filter_host_and_what_would_help() {
+    fn refusal_lists_filters_hosts_and_suggested_relaxation() {
         let explanation = ExplanationView {
             summary: "0 of 2 hosts fit; it would fit with 6 cpu less".to_owned(),
             considered: 2,
@@ -195,7 +199,7 @@ mod tests {
             ],
             relaxation: Some("6 cpu less".to_owned()),
         };
-        let asked = DemandView {
+        let demand = DemandView {
             cpu_millis: 8000,
             memory_bytes: 512 << 20,
             disk_bytes: 8 << 30,
@@ -203,7 +207,7 @@ mod tests {
             ..DemandView::default()
         };
         assert_eq!(
-            refusal("this", Some(&asked), &explanation),
+            refusal("this", Some(&demand), &explanation),
             "this fits nowhere (8 cpu, 512 MiB memory, 8 GiB disk, host h1): 0 of 2 hosts fit; it \
              would fit with 6 cpu less\n\n\
              capacity refuses 1 of 2\n  h1: 8 cpu needed, 2 cpu free\n\n\

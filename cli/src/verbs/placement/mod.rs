@@ -1,6 +1,6 @@
 //! Subcommands for placement: explanations, reservations, rules and capacity.
 
-pub mod ask;
+pub mod capacity;
 pub mod demand;
 pub mod explain;
 pub mod place;

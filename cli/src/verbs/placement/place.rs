@@ -85,8 +85,8 @@ pub struct ExtendArguments {
 
 /// Parses a disk written as `name=size`, or `name=size@datastore` to require a datastore.
 fn parse_disk(text: &str) -> Result<DiskRequest, String> {
-    let wrong = || format!("`{text}` is not a disk; write it as data=10g or data=10g@store");
-    let (name, rest) = text.split_once('=').ok_or_else(wrong)?;
+    let invalid = || format!("`{text}` is not a disk; write it as data=10g or data=10g@store");
+    let (name, rest) = text.split_once('=').ok_or_else(invalid)?;
     let (size, datastore) = match rest.split_once('@') {
         Some((size, datastore)) => (size, Some(datastore.to_owned())),
         None => (rest, None),
@@ -123,27 +123,27 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         key: arguments.idempotency_key,
         ..WriteOptions::default()
     };
-    let answer = with_host_reasons(connection.client()?.place(&request, &options).await)?;
-    show(&answer, connection.output)?;
-    ensure!(answer.refused == 0, "{} of {count} cannot be placed", answer.refused);
+    let response = with_host_reasons(connection.client()?.place(&request, &options).await)?;
+    show(&response, connection.output)?;
+    ensure!(response.refused == 0, "{} of {count} cannot be placed", response.refused);
     Ok(())
 }
 
-fn show(answer: &PlacementsView, format: Format) -> Result<()> {
+fn show(response: &PlacementsView, format: Format) -> Result<()> {
     if format != Format::Table {
-        return output::structured(format, answer);
+        return output::structured(format, response);
     }
     let header = &["cluster", "host", "datastore", "numa", "reservation", "preempts"];
-    let placed: Vec<Vec<String>> = answer.items.iter().filter_map(row).collect();
+    let placed: Vec<Vec<String>> = response.items.iter().filter_map(row).collect();
     if !placed.is_empty() {
         output::table(header, placed)?;
     }
-    let refused = answer.items.iter().filter_map(|item| item.explanation.as_ref());
+    let refused = response.items.iter().filter_map(|item| item.explanation.as_ref());
     // Identical requests get identical refusals, so print each distinct refusal once.
-    let mut told = Vec::new();
+    let mut printed_summaries = Vec::new();
     for explanation in refused {
-        if !told.contains(&explanation.summary) {
-            told.push(explanation.summary.clone());
+        if !printed_summaries.contains(&explanation.summary) {
+            printed_summaries.push(explanation.summary.clone());
             output::text(&super::explain::refusal("a request", None, explanation))?;
         }
     }
@@ -180,8 +180,8 @@ pub async fn release(arguments: ReleaseArguments) -> Result<()> {
 pub async fn extend(arguments: ExtendArguments) -> Result<()> {
     let client = arguments.connection.client()?;
     let request = ExtendRequest { hold_seconds: arguments.hold };
-    let answer = client.extend(&arguments.reservation, &request, &WriteOptions::default()).await;
-    let view = with_host_reasons(answer)
+    let response = client.extend(&arguments.reservation, &request, &WriteOptions::default()).await;
+    let view = with_host_reasons(response)
         .with_context(|| format!("{} was not extended", arguments.reservation))?;
     get::print(&get::PLACEMENTS, &view, arguments.connection.output)
 }
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_may_name_its_datastore() {
+    fn disk_accepts_optional_datastore_suffix() {
         let disk = parse_disk("data=10g@fast").unwrap();
         assert_eq!((disk.size_bytes, disk.datastore.as_deref()), (10 << 30, Some("fast")));
         assert!(parse_disk("data").is_err());

@@ -196,8 +196,8 @@ pub async fn run(verb: Verb) -> Result<()> {
                 rule: kind.view(),
             };
             let client = connection.client()?;
-            let answer = client.create_rule(&request, &options).await;
-            let view = with_host_reasons(answer).context("the rule was not created")?;
+            let response = client.create_rule(&request, &options).await;
+            let view = with_host_reasons(response).context("the rule was not created")?;
             warnings::of_rule(&client, &request.rule).await;
             get::print(&get::RULES, &view, connection.output)
         }
@@ -209,15 +209,15 @@ pub async fn run(verb: Verb) -> Result<()> {
                 rule: kind.view(),
             };
             let client = connection.client()?;
-            let answer = client.replace_rule(&rule, &request, &options).await;
-            let view =
-                with_host_reasons(answer).with_context(|| format!("`{rule}` was not replaced"))?;
+            let response = client.replace_rule(&rule, &request, &options).await;
+            let view = with_host_reasons(response)
+                .with_context(|| format!("`{rule}` was not replaced"))?;
             warnings::of_rule(&client, &request.rule).await;
             get::print(&get::RULES, &view, connection.output)
         }
         Verb::Delete(Delete { rule, connection }) => {
-            let answer = connection.client()?.delete_rule(&rule, &options).await;
-            with_host_reasons(answer).with_context(|| format!("`{rule}` was not deleted"))?;
+            let response = connection.client()?.delete_rule(&rule, &options).await;
+            with_host_reasons(response).with_context(|| format!("`{rule}` was not deleted"))?;
             output::line(&format!("{rule} deleted"))
         }
     }

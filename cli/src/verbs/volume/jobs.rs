@@ -156,7 +156,7 @@ pub async fn run(verb: Verb) -> Result<()> {
             (volume, VolumeJobRequest::BackUp { store }, how)
         }
         Verb::Restore { volume, snapshot, from, backup, how } => {
-            (volume, content(snapshot, from, backup)?, how)
+            (volume, restore_request(snapshot, from, backup)?, how)
         }
         Verb::Verify { volume, from: store, backup, how } => {
             (volume, VolumeJobRequest::Verify { store, backup }, how)
@@ -175,12 +175,12 @@ pub async fn run(verb: Verb) -> Result<()> {
             return get::print_all(&get::BACKUPS, list.items, connection.output);
         }
     };
-    begin(&volume, &request, &how).await
+    start_job(&volume, &request, &how).await
 }
 
 /// Builds the request for `berth volume restore`: a revert to a snapshot, or a restore from a
 /// backup.
-fn content(
+fn restore_request(
     snapshot: Option<String>,
     from: Option<String>,
     backup: Option<String>,
@@ -192,21 +192,21 @@ fn content(
     }
 }
 
-async fn begin(volume: &str, request: &VolumeJobRequest, how: &JobArguments) -> Result<()> {
+async fn start_job(volume: &str, request: &VolumeJobRequest, how: &JobArguments) -> Result<()> {
     let format = how.connection.output;
     let client = how.connection.client()?;
-    let answer = client.start_volume_job(volume, request, &OPTIONS).await;
-    let begun =
-        with_host_reasons(answer).with_context(|| format!("cannot start the job on `{volume}`"))?;
+    let response = client.start_volume_job(volume, request, &OPTIONS).await;
+    let initial = with_host_reasons(response)
+        .with_context(|| format!("cannot start the job on `{volume}`"))?;
     if how.detach {
-        return get::print(&get::VOLUMES, &begun, format);
+        return get::print(&get::VOLUMES, &initial, format);
     }
-    let tell = |percent: u8| match format {
+    let on_progress = |percent: u8| match format {
         Format::Table => output::line(&format!("{percent} %")),
         Format::Json | Format::Yaml => Ok(()),
     };
     let ended = tokio::select! {
-        ended = wait(&client, begun, tell) => ended?,
+        ended = wait(&client, initial, on_progress) => ended?,
         interrupted = tokio::signal::ctrl_c() => {
             interrupted.context("cannot listen for signals")?;
             bail!("interrupted; the job continues, and `berth volume cancel {volume}` cancels it");
@@ -220,8 +220,8 @@ async fn begin(volume: &str, request: &VolumeJobRequest, how: &JobArguments) -> 
 }
 
 async fn cancel(volume: &str, connection: &Connection) -> Result<()> {
-    let answer = connection.client()?.cancel_volume_job(volume, &OPTIONS).await;
-    let view = with_host_reasons(answer)
+    let response = connection.client()?.cancel_volume_job(volume, &OPTIONS).await;
+    let view = with_host_reasons(response)
         .with_context(|| format!("cannot cancel the job on `{volume}`"))?;
     if connection.output != Format::Table {
         return output::structured(connection.output, &view);
@@ -234,16 +234,16 @@ async fn cancel(volume: &str, connection: &Connection) -> Result<()> {
 /// %. Returns the job's error if the job fails.
 pub async fn wait(
     client: &Client,
-    begun: VolumeView,
-    tell: impl Fn(u8) -> Result<()>,
+    initial: VolumeView,
+    on_progress: impl Fn(u8) -> Result<()>,
 ) -> Result<VolumeView> {
-    let since = begun.job.as_ref().map(|job| job.since.clone()).unwrap_or_default();
-    let mut view = begun;
+    let since = initial.job.as_ref().map(|job| job.since.clone()).unwrap_or_default();
+    let mut view = initial;
     let (mut tenths, mut interval) = (0, INTERVAL_MIN);
     while let Some(percent) = progress(&view, &since)? {
         if percent / 10 > tenths {
             tenths = percent / 10;
-            tell(tenths * 10)?;
+            on_progress(tenths * 10)?;
         }
         tokio::time::sleep(interval).await;
         interval = INTERVAL_MAX.min(interval * 2);
@@ -266,8 +266,8 @@ fn progress(view: &VolumeView, since: &str) -> Result<Option<u8>> {
 
 /// Fetches the current state of the volume from any scheduler that responds.
 pub async fn fetch_volume(client: &Client, volume: &str) -> Result<VolumeView> {
-    let answer = retry_unavailable(None, async || client.volume(volume).await).await;
-    with_host_reasons(answer).context("cannot get the job's progress")
+    let response = retry_unavailable(None, async || client.volume(volume).await).await;
+    with_host_reasons(response).context("cannot get the job's progress")
 }
 
 #[cfg(test)]
@@ -288,18 +288,18 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_is_of_a_snapshot_or_of_a_backup() {
-        let wanted = |line: &str| match parse(line) {
+    fn restore_requires_either_snapshot_or_backup() {
+        let request_for = |line: &str| match parse(line) {
             Some(Verb::Restore { snapshot, from, backup, .. }) => {
-                content(snapshot, from, backup).ok()
+                restore_request(snapshot, from, backup).ok()
             }
             Some(_) | None => None,
         };
         let text = str::to_owned;
         let revert = VolumeJobRequest::Revert { snapshot: text("before") };
-        assert_eq!(wanted("restore data --snapshot before"), Some(revert));
+        assert_eq!(request_for("restore data --snapshot before"), Some(revert));
         let restore = VolumeJobRequest::Restore { store: text("vault"), backup: text("data/a") };
-        assert_eq!(wanted("restore data --from vault data/a"), Some(restore));
+        assert_eq!(request_for("restore data --from vault data/a"), Some(restore));
         for line in [
             "restore data",
             "restore data data/a",
@@ -307,12 +307,12 @@ mod tests {
             "restore data --snapshot before --from vault data/a",
             "restore data --snapshot before data/a",
         ] {
-            assert_eq!(wanted(line), None, "{line}");
+            assert_eq!(request_for(line), None, "{line}");
         }
     }
 
     #[test]
-    fn what_is_dropped_has_a_name() {
+    fn job_commands_require_snapshot_name_store_and_backup() {
         assert!(parse("snapshot data").is_some());
         assert!(parse("snapshot data before --drop --detach").is_some());
         assert!(parse("snapshot data --drop").is_none());
@@ -332,21 +332,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wait_fails_as_the_job_does() {
-        let nowhere = Client::new(&["http://127.0.0.1:1".to_owned()], None).unwrap();
+    async fn wait_returns_error_of_failed_job() {
+        let unreachable_client = Client::new(&["http://127.0.0.1:1".to_owned()], None).unwrap();
         let ended = async |state: &str| {
             let view = volume(json!({
                 "kind": "back-up", "since": "then", "percent": 100, "state": state,
                 "error": "the store is full",
             }));
-            wait(&nowhere, view, |_| Ok(())).await.map_err(|error| error.to_string())
+            wait(&unreachable_client, view, |_| Ok(())).await.map_err(|error| error.to_string())
         };
         assert_eq!(ended("failed").await.unwrap_err(), "the store is full");
         assert!(ended("done").await.is_ok());
     }
 
     #[test]
-    fn another_job_says_nothing_of_this_one() {
+    fn progress_fails_if_another_job_has_started() {
         let job = json!({"kind": "move", "since": "then", "percent": 40, "state": "going"});
         let view = volume(job);
         assert_eq!(progress(&view, "then").unwrap(), Some(40));

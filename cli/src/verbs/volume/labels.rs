@@ -8,7 +8,7 @@ use berth_client::{Client, ClientError, WriteOptions};
 use std::collections::BTreeMap;
 
 /// The maximum number of attempts when concurrent changes conflict.
-const TRIES: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 
 /// A label name and its new value. `None` removes the label.
 pub type Change = (String, Option<String>);
@@ -26,14 +26,14 @@ pub fn parse(text: &str) -> Result<Change, String> {
 pub async fn change(client: &Client, volume: &str, changes: &[Change]) -> Result<VolumeView> {
     let mut tries = 1;
     loop {
-        let held = with_host_reasons(client.volume(volume).await)?;
-        let if_match = Some(held.meta.modified);
+        let current = with_host_reasons(client.volume(volume).await)?;
+        let if_match = Some(current.meta.modified);
         let options = WriteOptions { if_match, ..WriteOptions::NONE };
-        let labels = Some(changed(held.meta.labels, changes));
+        let labels = Some(apply_changes(current.meta.labels, changes));
         let request = VolumeChange { size_bytes: None, labels };
-        match client.patch_volume(&held.id, &request, &options).await {
-            Err(error) if tries < TRIES && is_conflict(&error) => tries += 1,
-            answer => return with_host_reasons(answer),
+        match client.patch_volume(&current.id, &request, &options).await {
+            Err(error) if tries < ATTEMPTS_MAX && is_conflict(&error) => tries += 1,
+            result => return with_host_reasons(result),
         }
     }
 }
@@ -42,7 +42,10 @@ fn is_conflict(error: &ClientError) -> bool {
     error.problem().is_some_and(|problem| problem.code == "condition-failed")
 }
 
-fn changed(mut labels: BTreeMap<String, String>, changes: &[Change]) -> BTreeMap<String, String> {
+fn apply_changes(
+    mut labels: BTreeMap<String, String>,
+    changes: &[Change],
+) -> BTreeMap<String, String> {
     for (name, value) in changes {
         match value {
             Some(value) => labels.insert(name.clone(), value.clone()),
@@ -57,14 +60,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_that_are_not_named_stay() {
+    fn label_changes_preserve_other_labels() {
         let labels = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
         let after = |words: &str| {
             let changes: Vec<Change> =
                 words.split_whitespace().map(|word| parse(word).unwrap()).collect();
-            changed(labels(&[("app", "web"), ("old", "1")]), &changes)
+            apply_changes(labels(&[("app", "web"), ("old", "1")]), &changes)
         };
         assert_eq!(after("app=db old-"), labels(&[("app", "db")]));
         assert_eq!(after("new-"), labels(&[("app", "web"), ("old", "1")]));

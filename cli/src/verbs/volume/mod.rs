@@ -82,9 +82,9 @@ pub async fn run(verb: Verb) -> Result<()> {
     match verb {
         Verb::Resize { volume, size, connection } => {
             let change = VolumeChange { size_bytes: Some(size), labels: None };
-            let answer = connection.client()?.patch_volume(&volume, &change, &OPTIONS).await;
-            let view =
-                with_host_reasons(answer).with_context(|| format!("`{volume}` was not resized"))?;
+            let response = connection.client()?.patch_volume(&volume, &change, &OPTIONS).await;
+            let view = with_host_reasons(response)
+                .with_context(|| format!("`{volume}` was not resized"))?;
             get::print(&get::VOLUMES, &view, connection.output)
         }
         Verb::Label { volume, changes, connection } => {
@@ -100,8 +100,8 @@ pub async fn run(verb: Verb) -> Result<()> {
         }
         Verb::Adopt { volume, endpoint, store, connection } => {
             let request = VolumeAdoption { endpoint, store, volume };
-            let answer = connection.client()?.adopt_volumes(&request, &OPTIONS).await;
-            let adopted = with_host_reasons(answer).context("not all volumes were adopted")?;
+            let response = connection.client()?.adopt_volumes(&request, &OPTIONS).await;
+            let adopted = with_host_reasons(response).context("not all volumes were adopted")?;
             get::print_all(&get::VOLUMES, adopted.items, connection.output)
         }
         Verb::Job(verb) => jobs::run(verb).await,

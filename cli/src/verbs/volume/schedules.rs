@@ -67,8 +67,8 @@ pub async fn run(verb: Verb) -> Result<()> {
             let select = selector::joined(select);
             let request = VolumeScheduleRequest { select, every_minutes: every, keep, store: to };
             let client = connection.client()?;
-            let answer = client.set_volume_schedule(&endpoint, &name, &request, &OPTIONS).await;
-            let view = with_host_reasons(answer)
+            let response = client.set_volume_schedule(&endpoint, &name, &request, &OPTIONS).await;
+            let view = with_host_reasons(response)
                 .with_context(|| format!("schedule `{name}` was not set"))?;
             warnings::of_backup_store(&client, request.store.as_deref()).await;
             get::print(&get::VOLUME_SCHEDULES, &view, connection.output)

@@ -113,8 +113,8 @@ pub async fn run(verb: Verb) -> Result<()> {
                 Some(cluster) => default_store_of(&client.cluster(&cluster).await?.name),
                 None => label,
             };
-            let answer = client.set_volume_store(&endpoint, &label, &request, &OPTIONS).await;
-            let view = with_host_reasons(answer)
+            let response = client.set_volume_store(&endpoint, &label, &request, &OPTIONS).await;
+            let view = with_host_reasons(response)
                 .with_context(|| format!("store `{label}` was not set"))?;
             warnings::print(warnings::tiny_quota("quota", quota_bytes));
             get::print(&get::VOLUME_STORES, &view, connection.output)
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_in_one_place() {
+    fn store_requires_exactly_one_location() {
         let fast = set("--datastore ssd-1 --folder team --capacity 20GiB --quota 1TiB").unwrap();
         assert_eq!(fast.place.datastore.as_deref(), Some("ssd-1"));
         assert_eq!((fast.folder.as_deref(), fast.capacity), (Some("team"), Some(20 << 30)));
@@ -188,12 +188,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn guests_are_told_an_address() {
-        let told = async |export: &str| with_address(export.to_owned()).await.ok();
+    async fn nfs_server_name_is_resolved_to_ipv4_address() {
+        let resolve = async |export: &str| with_address(export.to_owned()).await.ok();
         let export = "nfs://192.0.2.5/srv?uid=1000";
-        assert_eq!(told(export).await.as_deref(), Some(export));
-        let local = told("nfs://localhost/srv/a?gid=1").await;
+        assert_eq!(resolve(export).await.as_deref(), Some(export));
+        let local = resolve("nfs://localhost/srv/a?gid=1").await;
         assert_eq!(local.as_deref(), Some("nfs://127.0.0.1/srv/a?gid=1"));
-        assert_eq!(told("192.0.2.5:/srv").await, None);
+        assert_eq!(resolve("192.0.2.5:/srv").await, None);
     }
 }

@@ -133,11 +133,11 @@ impl<'a> Push<'a> {
         let written = plan.files.iter().map(|(path, version)| (path, Some(version)));
         let pending = plan.removed.iter().map(|path| (path, None)).chain(written).collect();
         if staging.is_some() {
-            store.announce(&roots, &index, &pending)?;
+            store.record_pending(&roots, &index, &pending)?;
         } else if !plan.removed.is_empty() {
             // Best effort: this fails on a full volume, where the removals must still be able to
             // free space.
-            let _ = store.announce(&roots, &index, &pending);
+            let _ = store.record_pending(&roots, &index, &pending);
         }
         Ok(Push { store, plan, staging, roots, index, report, _lock })
     }

@@ -120,7 +120,7 @@ impl Store {
     }
 
     /// Writes the pending changes as an intent record, and makes the uploaded files durable.
-    pub fn announce(
+    pub fn record_pending(
         &self,
         roots: &Roots,
         index: &Index,
@@ -130,14 +130,14 @@ impl Store {
             self.save(roots, index)?;
         }
         let new = self.directory.join(format!("{PENDING}.new"));
-        let announce = || {
+        let record_pending = || {
             let volume = File::open(&self.directory)?;
             write_json(&new, pending)?;
             syncfs(&volume)?;
             fs::rename(&new, self.directory.join(PENDING))?;
             volume.sync_all()
         };
-        announce().during(|| "write the index")
+        record_pending().during(|| "write the index")
     }
 
     /// The size of the stored index.
@@ -202,8 +202,8 @@ impl Store {
         path: &str,
         mut visit: impl FnMut(String, &Path, &Metadata) -> Result<bool, AgentError>,
     ) -> Result<bool, AgentError> {
-        let mut waiting = Vec::from_iter(self.locate(path));
-        while let Some(file) = waiting.pop() {
+        let mut remaining = Vec::from_iter(self.locate(path));
+        while let Some(file) = remaining.pop() {
             // A container may have deleted the file during the walk.
             let Ok(found) = fs::symlink_metadata(&file) else { continue };
             let name = format!("/{}", file.strip_prefix(&self.tree).unwrap_or(&file).display());
@@ -213,7 +213,7 @@ impl Store {
             if found.is_dir() {
                 let entries = fs::read_dir(&file).into_iter().flatten().flatten();
                 let children: BTreeSet<PathBuf> = entries.map(|entry| entry.path()).collect();
-                waiting.extend(children.into_iter().rev());
+                remaining.extend(children.into_iter().rev());
             }
         }
         Ok(true)
@@ -234,8 +234,8 @@ impl Store {
             if !pushed_only {
                 self.walk(top, |path, file, found| {
                     let found = Some((file.to_owned(), found.clone()));
-                    let shown = describe(&path, found, index.get(&path));
-                    shown.filter(|_| is_pushed(&roots, &path)).map_or(Ok(()), &mut emit)?;
+                    let entry = describe(&path, found, index.get(&path));
+                    entry.filter(|_| is_pushed(&roots, &path)).map_or(Ok(()), &mut emit)?;
                     Ok(true)
                 })?;
             }
@@ -267,9 +267,9 @@ impl Store {
 
     /// Resolves the symlinks in `path`, treating the store's tree as the root.
     pub fn follow_links(&self, path: &str) -> Option<String> {
-        let mut waiting: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
+        let mut remaining: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
         let (mut done, mut links) = (Vec::new(), 0);
-        while let Some(name) = waiting.pop() {
+        while let Some(name) = remaining.pop() {
             match name.as_str() {
                 "" | "." => continue,
                 ".." => drop(done.pop()),
@@ -279,7 +279,7 @@ impl Store {
                 links += 1;
                 let target = target.to_str().filter(|_| links <= LINKS_MAX)?;
                 done.truncate(if target.starts_with('/') { 0 } else { done.len() - 1 });
-                waiting.extend(target.rsplit('/').map(str::to_owned));
+                remaining.extend(target.rsplit('/').map(str::to_owned));
             }
         }
         Some(format!("/{}", done.join("/")))
@@ -307,7 +307,7 @@ impl Store {
         let removed = index.keys().filter(|path| paths.iter().any(|top| is_within(path, top)));
         // Best effort: this fails on a full volume, where the removal must still be able to free
         // space.
-        let _ = self.announce(&roots, &index, &removed.map(|path| (path, None)).collect());
+        let _ = self.record_pending(&roots, &index, &removed.map(|path| (path, None)).collect());
         for top in paths {
             if let Some((file, found)) = self.find(top) {
                 remove_all(&file, &found).during(|| format!("remove {top}"))?;

@@ -76,7 +76,7 @@ impl Volume {
 }
 
 #[test]
-fn a_second_push_rewrites_a_file_in_place_and_removes_what_the_client_lost() {
+fn second_push_rewrites_in_place_and_applies_removals() {
     let volume = Volume::new();
     volume.push(&[("/app/a", "a long first text"), ("/app/b", "b")], PushPlan::default());
     let before = volume.file("/app/a").metadata().unwrap();
@@ -90,7 +90,7 @@ fn a_second_push_rewrites_a_file_in_place_and_removes_what_the_client_lost() {
 }
 
 #[test]
-fn what_a_container_wrote_is_overwritten_or_removed_only_by_force() {
+fn container_writes_are_overwritten_or_removed_only_with_force() {
     let volume = Volume::new();
     volume.push(&[("/app/a", "a"), ("/app/b", "b")], PushPlan::default());
     for path in ["/app/a", "/app/b", "/app/new"] {
@@ -100,8 +100,8 @@ fn what_a_container_wrote_is_overwritten_or_removed_only_by_force() {
     let changes = [("/app/a", "client"), ("/app/new", "client")];
     let plan = PushPlan { removed: ["/app/b".into()].into(), ..PushPlan::default() };
     assert_eq!(volume.push(&changes, plan).kept, ["/app/b", "/app/a", "/app/new"]);
-    let refusal = volume.store.remove(&["/app".into()], false).unwrap_err().text();
-    assert!(refusal.contains("a container wrote /app/a"), "{refusal}");
+    let error = volume.store.remove(&["/app".into()], false).unwrap_err().text();
+    assert!(error.contains("a container wrote /app/a"), "{error}");
     assert_eq!(["/app/a", "/app/b", "/app/new"].map(|path| volume.text(path)), ["container"; 3]);
     assert!(volume.push(&changes, PushPlan { force: true, ..PushPlan::default() }).kept.is_empty());
     assert_eq!(volume.text("/app/new"), "client");
@@ -110,7 +110,7 @@ fn what_a_container_wrote_is_overwritten_or_removed_only_by_force() {
 }
 
 #[test]
-fn an_interrupted_push_changes_nothing() {
+fn interrupted_upload_changes_nothing() {
     let volume = Volume::new();
     volume.push(&[("/app/a", "old")], PushPlan::default());
     let upload = volume.upload(&[("/app/a", "new"), ("/app/b", "new")], PushPlan::default());
@@ -121,7 +121,7 @@ fn an_interrupted_push_changes_nothing() {
 }
 
 #[test]
-fn a_push_that_stops_after_any_file_is_not_taken_for_a_container() {
+fn partially_applied_push_is_not_mistaken_for_container_writes() {
     let names = ["/app/a", "/app/b", "/app/c"];
     let all = |text| names.map(|name| (name, text));
     let plan = || PushPlan {
@@ -145,7 +145,7 @@ fn a_push_that_stops_after_any_file_is_not_taken_for_a_container() {
 }
 
 #[test]
-fn an_interrupted_rewrite_is_finished_before_the_file_is_served() {
+fn recovery_finishes_interrupted_rewrite() {
     let volume = Volume::new();
     volume.push(&[("/app/a", "the old text")], PushPlan::default());
     let top = volume.directory.path();
@@ -158,7 +158,7 @@ fn an_interrupted_rewrite_is_finished_before_the_file_is_served() {
 }
 
 #[test]
-fn a_reader_of_a_file_that_is_not_mounted_keeps_the_old_version() {
+fn open_reader_of_unmounted_file_keeps_old_version() {
     let volume = Volume::new();
     volume.push(&[("/app/a", "old")], PushPlan::default());
     let reader = fs::File::open(volume.file("/app/a")).unwrap();
@@ -167,7 +167,7 @@ fn a_reader_of_a_file_that_is_not_mounted_keeps_the_old_version() {
 }
 
 #[test]
-fn a_stalled_upload_does_not_block_another_push() {
+fn stalled_upload_does_not_block_another_push() {
     struct Stalled<F>(Option<F>);
     impl<F: FnOnce()> Read for Stalled<F> {
         fn read(&mut self, _: &mut [u8]) -> std::io::Result<usize> {
@@ -184,7 +184,7 @@ fn a_stalled_upload_does_not_block_another_push() {
 }
 
 #[test]
-fn only_a_directory_that_pulled_a_file_may_overwrite_it() {
+fn only_origin_that_pulled_file_may_overwrite_container_write() {
     for (origins, expected) in
         [("here", "edited"), ("elsewhere", "container"), ("here elsewhere third", "edited")]
     {
@@ -204,7 +204,7 @@ fn only_a_directory_that_pulled_a_file_may_overwrite_it() {
 }
 
 #[test]
-fn the_target_of_a_protected_link_only_gains_files() {
+fn protected_symlink_target_accepts_only_new_files() {
     let volume = Volume::new();
     volume.push(&[("/app/v1/a", "old"), ("/app/v1/b", "old")], PushPlan::default());
     symlink("v1", volume.file("/app/current")).unwrap();
@@ -217,7 +217,7 @@ fn the_target_of_a_protected_link_only_gains_files() {
 }
 
 #[test]
-fn a_link_never_leads_out_of_the_pushed_paths() {
+fn symlinks_cannot_escape_pushed_paths() {
     let (volume, outside) = (Volume::new(), tempfile::tempdir().unwrap());
     volume.push(&[("/app/a", "a")], PushPlan::default());
     symlink(outside.path(), volume.file("/app/out")).unwrap();
@@ -232,7 +232,7 @@ fn a_link_never_leads_out_of_the_pushed_paths() {
 }
 
 #[test]
-fn a_copy_mirrors_its_source_and_keeps_the_inodes_that_are_mounted() {
+fn copy_update_mirrors_source_and_keeps_mounted_inodes() {
     let delta = Volume::new();
     let update = |files: &[(&str, &str)]| {
         let (paths, mounted) = (["/app".into()], ["/app/a".into()]);
@@ -245,7 +245,7 @@ fn a_copy_mirrors_its_source_and_keeps_the_inodes_that_are_mounted() {
 }
 
 #[test]
-fn an_index_of_version_1_opens_and_a_newer_one_is_refused() {
+fn store_reads_version_1_and_refuses_newer_versions() {
     let volume = Volume::new();
     let write = |name, text: &str| fs::write(volume.directory.path().join(name), text).unwrap();
     let version = r#"{"kind":"file","digest":"ab","mode":416,"uid":1,"gid":2}"#;

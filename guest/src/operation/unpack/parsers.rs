@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use tar::{Builder, EntryType, Header};
 
 const BLOCK: usize = 512;
-const KEPT: &str = "nobody writes here";
+const SENTINEL_TEXT: &str = "nobody writes here";
 
 fn archive() -> Vec<u8> {
     let mut builder = Builder::new(Vec::new());
@@ -30,7 +30,7 @@ fn archive() -> Vec<u8> {
 
 /// Recomputes the archive's header checksums. Returns `None` if the archive has a sparse file,
 /// because a few bytes can describe a file larger than the test host's disk.
-fn summed(input: &[u8]) -> Option<Vec<u8>> {
+fn with_checksums(input: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = input.to_vec();
     for block in bytes.chunks_exact_mut(BLOCK) {
         let mut header = Header::new_old();
@@ -51,28 +51,31 @@ fn summed(input: &[u8]) -> Option<Vec<u8>> {
 #[test]
 fn archives() {
     let top = std::env::temp_dir().join(format!("berth-unpack-{}", std::process::id()));
-    let (into, kept) = (top.join("in"), top.join("kept"));
+    let (into, sentinel) = (top.join("in"), top.join("kept"));
     fs::create_dir_all(&top).unwrap();
-    fs::write(&kept, KEPT).unwrap();
+    fs::write(&sentinel, SENTINEL_TEXT).unwrap();
     fs::set_permissions(&top, fs::Permissions::from_mode(0o700)).unwrap();
     let own = fs::metadata(&top).map(|found| (found.uid(), found.gid())).unwrap();
     let rules = [false, true].map(|keep_kinds| UnpackOptions { keep_kinds, owner: Some(own) });
     let fuzz =
         Fuzz::new([archive()]).with_words(&["../", "/", "..", "up/", "dir/link", "in", "\0"]);
     fuzz.run(|input| -> Result<(), String> {
-        let bytes = summed(input).ok_or("a file with holes")?;
+        let bytes = with_checksums(input).ok_or("a file with holes")?;
         // Unpack twice, so that the second pass meets the files of the first.
         fs::create_dir(&into).unwrap();
         let done = rules.iter().try_for_each(|rules| unpack(bytes.as_slice(), &into, rules));
-        let beside = fs::read_dir(&top).unwrap().count();
-        assert_eq!((beside, fs::read_to_string(&kept).unwrap().as_str()), (2, KEPT));
+        let entry_count = fs::read_dir(&top).unwrap().count();
+        assert_eq!(
+            (entry_count, fs::read_to_string(&sentinel).unwrap().as_str()),
+            (2, SENTINEL_TEXT)
+        );
         assert_eq!(fs::metadata(&top).unwrap().mode() & 0o7777, 0o700);
-        assert_eq!(fs::metadata(&kept).unwrap().nlink(), 1);
+        assert_eq!(fs::metadata(&sentinel).unwrap().nlink(), 1);
         if fs::remove_dir_all(&into).is_err() {
             std::process::Command::new("chmod").args(["-R", "u+rwx"]).arg(&into).output().unwrap();
             fs::remove_dir_all(&into).unwrap();
         }
-        done.map_err(|trouble| trouble.text())
+        done.map_err(|error| error.text())
     });
     fs::remove_dir_all(&top).unwrap();
 }

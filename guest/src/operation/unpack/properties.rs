@@ -17,7 +17,7 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 
 /// Prefix of the PAX header records that hold extended attributes.
-const ATTRIBUTE: &[u8] = b"SCHILY.xattr.";
+const PAX_XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 
 pub struct Properties {
     owner: (u32, u32),
@@ -29,11 +29,11 @@ pub struct Properties {
 }
 
 impl Properties {
-    pub fn of(entry: TarEntry, rules: &UnpackOptions) -> Properties {
+    pub fn of(entry: TarEntry, options: &UnpackOptions) -> Properties {
         // The tar reader truncates IDs to 32 bits.
         let id = |id: u64| u32::try_from(id).unwrap_or(0);
         Properties {
-            owner: rules.owner.unwrap_or((id(entry.uid), id(entry.gid))),
+            owner: options.owner.unwrap_or((id(entry.uid), id(entry.gid))),
             attributes: entry.xattrs,
             mode: (!matches!(entry.kind, TarKind::Symlink(_))).then_some(entry.mode),
             modified: i64::try_from(entry.mtime).ok(),
@@ -43,7 +43,7 @@ impl Properties {
     /// Reads the metadata of an existing file.
     pub fn of_file(path: &Path, found: &Metadata) -> Properties {
         let attributes = pack::attributes(path).into_iter().filter_map(|(name, value)| {
-            Some((name.as_bytes().strip_prefix(ATTRIBUTE)?.to_vec(), value))
+            Some((name.as_bytes().strip_prefix(PAX_XATTR_PREFIX)?.to_vec(), value))
         });
         Properties {
             owner: (found.uid(), found.gid()),
@@ -99,7 +99,7 @@ mod tests {
     use tar::Header;
 
     #[test]
-    fn an_owner_that_is_left_empty_is_root() {
+    fn empty_owner_field_means_root() {
         let mut header = Header::new_gnu();
         header.set_path("file").unwrap();
         header.set_size(0);

@@ -16,7 +16,7 @@ const RENEWALS_MAX: u64 = 1000;
 /// One observation: the lease was read, then the lock was tested.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LockSample {
-    pub began: Millis,
+    pub started: Millis,
     pub ended: Millis,
     pub counter: u64,
     pub lease_ms: Millis,
@@ -46,11 +46,11 @@ pub(super) struct LockCheck {
 }
 
 impl LockCheck {
-    pub fn take(&mut self, sample: LockSample) -> Option<LockVerdict> {
+    pub fn add_sample(&mut self, sample: LockSample) -> Option<LockVerdict> {
         // Discard the previous sample after a gap longer than the lease, because anything may have
         // happened in between.
         let last =
-            self.last.filter(|last| sample.ended.saturating_sub(last.began) <= last.lease_ms);
+            self.last.filter(|last| sample.ended.saturating_sub(last.started) <= last.lease_ms);
         let renewals = last.map(|last| sample.counter.wrapping_sub(last.counter));
         let Some(last) = last.filter(|_| renewals <= Some(RENEWALS_MAX)) else {
             *self = LockCheck { last: Some(sample), ..LockCheck::default() };
@@ -58,7 +58,7 @@ impl LockCheck {
         };
         self.last = Some(sample);
         if renewals != Some(0) {
-            (self.renewed, self.freed) = (Some(sample.began), None);
+            (self.renewed, self.freed) = (Some(sample.started), None);
         }
         if last.is_locked && !sample.is_locked {
             self.freed = Some(sample.ended);
@@ -71,15 +71,15 @@ impl LockCheck {
             return broken.or(last.is_locked.then_some(LockVerdict::Hold));
         }
         let lost =
-            self.renewed.filter(|then| sample.began.saturating_sub(*then) >= sample.lease_ms)?;
+            self.renewed.filter(|then| sample.started.saturating_sub(*then) >= sample.lease_ms)?;
         let seconds = self.freed.take()?.saturating_sub(lost).saturating_add(500) / 1000;
         Some(LockVerdict::Retained { seconds: u32::try_from(seconds).unwrap_or(u32::MAX) })
     }
 
     /// Returns whether the host has renewed its lease recently.
-    pub fn lives(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         let both = self.last.zip(self.renewed);
-        both.is_some_and(|(last, renewed)| last.began.saturating_sub(renewed) <= FRESH)
+        both.is_some_and(|(last, renewed)| last.started.saturating_sub(renewed) <= FRESH)
     }
 }
 
@@ -90,33 +90,35 @@ mod tests {
     /// Feeds one sample per character and second, with a 4 s lease: `r` renewed, `s` not renewed,
     /// `n` renewed by a new keeper, `.` no sample. Upper case means locked. Returns all verdicts
     /// except `Hold`.
-    fn check(seen: &str) -> Vec<LockVerdict> {
-        let (mut trial, mut counter, mut verdicts) = (LockCheck::default(), 0, Vec::new());
-        for (second, sign) in (0..).zip(seen.chars()).filter(|(_, sign)| *sign != '.') {
-            counter += u64::from("Rr".contains(sign)) + u64::from(sign == 'n') * 1_000_000;
-            let (began, is_locked) = (second * 1000, sign.is_uppercase());
-            let sample = LockSample { began, ended: began, counter, lease_ms: 4000, is_locked };
-            verdicts.extend(trial.take(sample).filter(|verdict| *verdict != LockVerdict::Hold));
+    fn check(samples: &str) -> Vec<LockVerdict> {
+        let (mut lock_check, mut counter, mut verdicts) = (LockCheck::default(), 0, Vec::new());
+        for (second, symbol) in (0..).zip(samples.chars()).filter(|(_, symbol)| *symbol != '.') {
+            counter += u64::from("Rr".contains(symbol)) + u64::from(symbol == 'n') * 1_000_000;
+            let (started, is_locked) = (second * 1000, symbol.is_uppercase());
+            let sample = LockSample { started, ended: started, counter, lease_ms: 4000, is_locked };
+            verdicts.extend(
+                lock_check.add_sample(sample).filter(|verdict| *verdict != LockVerdict::Hold),
+            );
         }
         verdicts
     }
 
     #[test]
-    fn a_retention_is_from_the_last_renewal_until_the_lock_is_free() {
-        for (seen, seconds) in [("RRrsssss", 0), ("RRRssssss", 1), ("RRRSSSSSSSSsss", 9)] {
-            assert_eq!(check(seen), [LockVerdict::Retained { seconds }], "{seen}");
+    fn retention_spans_last_renewal_to_lock_release() {
+        for (samples, seconds) in [("RRrsssss", 0), ("RRRssssss", 1), ("RRRSSSSSSSSsss", 9)] {
+            assert_eq!(check(samples), [LockVerdict::Retained { seconds }], "{samples}");
         }
     }
 
     #[test]
-    fn nothing_is_measured_of_a_host_that_returns_or_was_not_seen_to_go() {
-        for seen in ["RRRssRRR", "RRRSSSSSSRR", "SSSSSSssssss", "RRRS.....sssssss", "RRRnnnnn"] {
-            assert_eq!(check(seen), [], "{seen}");
+    fn no_retention_is_measured_if_host_returns_or_loss_was_unobserved() {
+        for samples in ["RRRssRRR", "RRRSSSSSSRR", "SSSSSSssssss", "RRRS.....sssssss", "RRRnnnnn"] {
+            assert_eq!(check(samples), [], "{samples}");
         }
     }
 
     #[test]
-    fn locks_are_broken_where_one_that_renews_again_and_again_has_none() {
+    fn repeated_renewals_without_lock_mean_broken_locks() {
         assert_eq!(check("RrrRrrR"), []);
         assert_eq!(check("rrsrr"), [LockVerdict::Broken]);
     }

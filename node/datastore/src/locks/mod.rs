@@ -54,8 +54,8 @@ struct Prober {
     host: HostId,
     /// The hosts that follow this host in id order, and the time at which they were listed.
     others: (Vec<HostId>, u64),
-    trials: BTreeMap<HostId, LockCheck>,
-    found: Locks,
+    checks: BTreeMap<HostId, LockCheck>,
+    results: Locks,
     metrics: FencingMetrics,
 }
 
@@ -72,7 +72,7 @@ pub fn probe(
         let work = move || {
             while !publisher.is_closed() {
                 prober.round(since_boot_ms);
-                let (name, found) = (prober.options.name.clone(), prober.found);
+                let (name, found) = (prober.options.name.clone(), prober.results);
                 publisher
                     .send_if_modified(|all| all.insert(name, found).unwrap_or_default() != found);
                 std::thread::park_timeout(PERIOD);
@@ -87,7 +87,7 @@ pub fn probe(
 
 /// Takes a shared lock on one byte until the file is closed. QEMU uses the same kind of lock.
 pub fn lock_byte(file: &File, byte: u16) -> io::Result<()> {
-    ask(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte).map(drop)
+    fcntl_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, byte).map(drop)
 }
 
 impl OwnLock {
@@ -96,15 +96,15 @@ impl OwnLock {
     pub fn hold(&mut self, datastore: &Datastore, host: HostId) -> io::Result<()> {
         let path = lock_path(datastore, host);
         let identity = |file: io::Result<fs::Metadata>| file.ok().map(|it| (it.dev(), it.ino()));
-        let named = match fs::metadata(&path) {
+        let path_identity = match fs::metadata(&path) {
             // Keep the lock while the datastore is unreachable. Other hosts would mistake its
             // release for the end of the datastore's lock retention.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            named => identity(named),
+            path_identity => identity(path_identity),
         };
-        let is_kept =
-            |file: &File| identity(file.metadata()) == named && lock_byte(file, 0).is_ok();
-        if !self.0.as_ref().is_some_and(is_kept) {
+        let is_still_locked =
+            |file: &File| identity(file.metadata()) == path_identity && lock_byte(file, 0).is_ok();
+        if !self.0.as_ref().is_some_and(is_still_locked) {
             let file = File::options().read(true).append(true).create(true).open(path)?;
             lock_byte(&file, 0)?;
             self.0 = Some(file);
@@ -115,8 +115,15 @@ impl OwnLock {
 
 impl Prober {
     fn new(options: &DatastoreOptions, host: HostId, metrics: &FencingMetrics) -> Prober {
-        let (options, metrics, trials) = (options.clone(), metrics.clone(), BTreeMap::new());
-        Prober { options, host, others: (Vec::new(), 0), trials, found: Locks::default(), metrics }
+        let (options, metrics, checks) = (options.clone(), metrics.clone(), BTreeMap::new());
+        Prober {
+            options,
+            host,
+            others: (Vec::new(), 0),
+            checks,
+            results: Locks::default(),
+            metrics,
+        }
     }
 
     fn round(&mut self, clock: impl Fn() -> u64) {
@@ -124,30 +131,30 @@ impl Prober {
         if let Err(error) = tested.and_then(|datastore| self.test(&datastore, clock)) {
             // Log at debug level only, because the registrar reports datastore errors.
             tracing::debug!(datastore = self.options.name, %error, "cannot test file locks");
-            self.trials.clear();
+            self.checks.clear();
         }
     }
 
     fn test(&mut self, datastore: &Datastore, clock: impl Fn() -> u64) -> io::Result<()> {
         if self.others.0.is_empty() || clock() >= self.others.1 + LISTING_MS {
             self.others = (following(datastore, self.host)?, clock());
-            self.found.retention_seconds = retention(datastore);
+            self.results.retention_seconds = retention(datastore);
         }
-        let mut before = std::mem::take(&mut self.trials);
+        let mut before = std::mem::take(&mut self.checks);
         for other in self.others.0.clone() {
-            let began = clock();
+            let started = clock();
             let Some(lease) = lease::read(&datastore.lease(other))? else { continue };
             let is_locked = is_locked(&lock_path(datastore, other))?;
             self.metrics.locks_tested.inc();
             let (counter, lease_ms) = (lease.counter, lease.lease_ms);
-            let sample = LockSample { began, ended: clock(), counter, lease_ms, is_locked };
-            let mut trial = before.remove(&other).unwrap_or_default();
-            if let Some(verdict) = trial.take(sample) {
+            let sample = LockSample { started, ended: clock(), counter, lease_ms, is_locked };
+            let mut check = before.remove(&other).unwrap_or_default();
+            if let Some(verdict) = check.add_sample(sample) {
                 self.apply_verdict(datastore, other, verdict)?;
             }
-            let lives = trial.lives();
-            self.trials.insert(other, trial);
-            if lives {
+            let is_alive = check.is_alive();
+            self.checks.insert(other, check);
+            if is_alive {
                 break;
             }
         }
@@ -162,10 +169,10 @@ impl Prober {
     ) -> io::Result<()> {
         let datastore = &self.options.name;
         match verdict {
-            LockVerdict::Hold if self.found.hold.replace(true) != Some(true) => {
+            LockVerdict::Hold if self.results.hold.replace(true) != Some(true) => {
                 tracing::info!(datastore, %host, "file locks work across hosts");
             }
-            LockVerdict::Broken if self.found.hold.replace(false) != Some(false) => {
+            LockVerdict::Broken if self.results.hold.replace(false) != Some(false) => {
                 tracing::error!(datastore, %host,
                     "a file lock of another host is not enforced on this host");
             }
@@ -174,7 +181,7 @@ impl Prober {
                 tracing::warn!(datastore, %host, seconds,
                     "measured how long the datastore retains a lost host's lock");
                 let longest = retention(store);
-                self.found.retention_seconds = longest.max(Some(seconds));
+                self.results.retention_seconds = longest.max(Some(seconds));
                 if longest < Some(seconds) {
                     fs::write(leases(store).join(RETENTION), format!("{seconds}\n"))?;
                 }
@@ -211,7 +218,8 @@ fn following(datastore: &Datastore, own: HostId) -> io::Result<Vec<HostId>> {
 }
 
 fn is_locked(path: &Path) -> io::Result<bool> {
-    let tested = File::open(path).and_then(|file| ask(&file, libc::F_OFD_GETLK, libc::F_WRLCK, 0));
+    let tested =
+        File::open(path).and_then(|file| fcntl_lock(&file, libc::F_OFD_GETLK, libc::F_WRLCK, 0));
     match tested {
         Ok(found) => Ok(found != libc::F_UNLCK),
         // On a file system without lock support, the file counts as unlocked.
@@ -224,7 +232,7 @@ fn is_locked(path: &Path) -> io::Result<bool> {
 
 /// Runs an `fcntl` lock command on one byte. Returns the `l_type` that the kernel leaves in the
 /// `flock` struct.
-fn ask(file: &File, command: i32, kind: i32, byte: u16) -> io::Result<i32> {
+fn fcntl_lock(file: &File, command: i32, kind: i32, byte: u16) -> io::Result<i32> {
     let mut lock = libc::flock {
         l_type: i16::try_from(kind).map_err(io::Error::other)?,
         // `SEEK_SET`.
@@ -234,9 +242,9 @@ fn ask(file: &File, command: i32, kind: i32, byte: u16) -> io::Result<i32> {
         l_pid: 0,
     };
     // SAFETY: the file is open, and both commands take a pointer to a `flock`, which outlives the call.
-    #[expect(unsafe_code, reason = "rustix has no locks of open file descriptions")]
-    let answer = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
-    if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(lock.l_type.into()) }
+    #[expect(unsafe_code, reason = "rustix does not support open file description locks")]
+    let result = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) };
+    if result == -1 { Err(io::Error::last_os_error()) } else { Ok(lock.l_type.into()) }
 }
 
 #[cfg(test)]
@@ -245,7 +253,7 @@ mod tests {
     use berth_model::availability::witness::HostConnectivity;
 
     #[test]
-    fn a_lock_is_found_to_hold_to_be_kept_and_to_be_broken() {
+    fn prober_detects_working_retained_and_broken_locks() {
         let directory = tempfile::tempdir().unwrap();
         let (name, path) = ("shared".to_owned(), directory.path().to_owned());
         let options = DatastoreOptions { name, path, ..DatastoreOptions::default() };
@@ -256,14 +264,20 @@ mod tests {
         let mut check = |seconds, renews| {
             for _ in 0..seconds {
                 (second, counter) = (second + 1, counter + u64::from(renews));
-                let (boot, standing, obeyed) =
+                let (boot, standing, applied_fences) =
                     (String::new(), HostConnectivity::Connected, Vec::new());
-                let lease =
-                    lease::LeaseRecord { host, boot, counter, lease_ms: 10_000, standing, obeyed };
+                let lease = lease::LeaseRecord {
+                    host,
+                    boot,
+                    counter,
+                    lease_ms: 10_000,
+                    standing,
+                    obeyed: applied_fences,
+                };
                 lease::write(&datastore.lease(host), &lease).unwrap();
                 prober.round(|| second * 1000);
             }
-            (prober.found.hold, prober.found.retention_seconds)
+            (prober.results.hold, prober.results.retention_seconds)
         };
         let mut lock = OwnLock::default();
         lock.hold(&datastore, host).unwrap();
@@ -272,7 +286,7 @@ mod tests {
         assert_eq!(check(19, false), (Some(true), None));
         // Unlock explicitly, as an NFS server would. Closing is not enough, because a process
         // forked by another test may briefly share the descriptor.
-        ask(lock.0.as_ref().unwrap(), libc::F_OFD_SETLK, libc::F_UNLCK, 0).unwrap();
+        fcntl_lock(lock.0.as_ref().unwrap(), libc::F_OFD_SETLK, libc::F_UNLCK, 0).unwrap();
         assert_eq!(check(1, false), (Some(true), Some(20)));
         assert_eq!(check(6, true), (Some(false), Some(20)));
         lock.hold(&datastore, host).unwrap();

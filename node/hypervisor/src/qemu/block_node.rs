@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Polling interval while waiting for an export, job or node to end.
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of commands that [`end`] sends. QEMU rejects the command while a shutdown is
 /// already in progress.
-const ROUNDS_MAX: u32 = 1000;
+const ATTEMPTS_MAX: u32 = 1000;
 
 /// Name of the bitmap that holds the changes since an incremental backup's base. No backup's own
 /// dirty bitmap has this name.
@@ -44,7 +44,7 @@ impl BlockNode {
         match (BlockNode::read(&nodes, serial)?, BlockNode::read(&nodes, &second(serial))?) {
             (Some(first), Some(second)) => {
                 let disks = monitor.execute("query-block", Value::Null).await?;
-                let current = under_device(&disks, serial);
+                let current = attached_node(&disks, serial);
                 let mut both = [first, second].into_iter();
                 let current = both.find(|node| Some(node.name.as_str()) == current);
                 current.map(Some).ok_or_else(|| malformed(&disks.to_string()))
@@ -64,8 +64,8 @@ impl BlockNode {
     }
 
     /// Parses the node `name` from a `query-named-block-nodes` response.
-    pub fn read(said: &Value, name: &str) -> Result<Option<BlockNode>, MonitorError> {
-        let Some(nodes) = said.as_array() else { return Err(malformed(&said.to_string())) };
+    pub fn read(response: &Value, name: &str) -> Result<Option<BlockNode>, MonitorError> {
+        let Some(nodes) = response.as_array() else { return Err(malformed(&response.to_string())) };
         let Some(node) = nodes.iter().find(|node| text(node, "node-name") == Some(name)) else {
             return Ok(None);
         };
@@ -92,7 +92,11 @@ impl BlockNode {
     }
 
     /// Removes the named dirty bitmaps, skipping any that this node does not have.
-    pub async fn forget(&self, monitor: &Monitor, bitmaps: &[&str]) -> Result<(), MonitorError> {
+    pub async fn remove_bitmaps(
+        &self,
+        monitor: &Monitor,
+        bitmaps: &[&str],
+    ) -> Result<(), MonitorError> {
         for name in bitmaps {
             if self.bitmaps.contains_key(*name) {
                 let arguments = json!({ "node": self.name, "name": name });
@@ -109,23 +113,24 @@ fn not_open(disk: &str) -> MonitorError {
 }
 
 /// Parses a snapshot list entry, as reported by the QEMU monitor or `qemu-img info`.
-pub fn snapshot(said: &Value) -> Option<VolumeSnapshot> {
-    let number = |name: &str| said.get(name).and_then(Value::as_u64);
+pub fn snapshot(response: &Value) -> Option<VolumeSnapshot> {
+    let number = |name: &str| response.get(name).and_then(Value::as_u64);
     let (seconds, rest) = (number("date-sec")?, number("date-nsec")? / 1_000_000);
     let taken_at = Timestamp(seconds.saturating_mul(1000).saturating_add(rest));
-    Some(VolumeSnapshot { name: text(said, "name")?.to_owned(), taken_at })
+    Some(VolumeSnapshot { name: text(response, "name")?.to_owned(), taken_at })
 }
 
-fn bitmap(said: &Value) -> Option<(String, bool)> {
-    let is = |name: &str| said.get(name).and_then(Value::as_bool) == Some(true);
-    Some((text(said, "name")?.to_owned(), is("recording") && !is("inconsistent")))
+fn bitmap(response: &Value) -> Option<(String, bool)> {
+    let is = |name: &str| response.get(name).and_then(Value::as_bool) == Some(true);
+    Some((text(response, "name")?.to_owned(), is("recording") && !is("inconsistent")))
 }
 
 /// Returns the name of the block node attached to the device with this serial number. That node may
 /// be a filter inserted by QEMU.
-fn under_device<'a>(said: &'a Value, serial: &str) -> Option<&'a str> {
+fn attached_node<'a>(response: &'a Value, serial: &str) -> Option<&'a str> {
     let device = format!("/machine/peripheral/{serial}-disk/virtio-backend");
-    let disk = said.as_array()?.iter().find(|disk| text(disk, "qdev") == Some(device.as_str()))?;
+    let disk =
+        response.as_array()?.iter().find(|disk| text(disk, "qdev") == Some(device.as_str()))?;
     disk.pointer("/inserted/node-name")?.as_str()
 }
 
@@ -146,15 +151,15 @@ pub async fn all_exports(monitor: &Monitor) -> Result<Vec<String>, MonitorError>
 }
 
 /// Returns the names of the block nodes that start with the given prefix.
-pub async fn all_named(monitor: &Monitor, start: &str) -> Result<Vec<String>, MonitorError> {
+pub async fn all_named(monitor: &Monitor, prefix: &str) -> Result<Vec<String>, MonitorError> {
     let nodes = named_nodes(monitor).await?;
     let names = list(Some(&nodes)).iter().filter_map(|node| text(node, "node-name"));
-    Ok(names.filter(|name| name.starts_with(start)).map(str::to_owned).collect())
+    Ok(names.filter(|name| name.starts_with(prefix)).map(str::to_owned).collect())
 }
 
 /// Removes the export, the job and the node called `name`, in dependency order.
 pub async fn end(monitor: &Monitor, name: &str) -> Result<(), MonitorError> {
-    let mut rounds = 0;
+    let mut attempts = 0;
     loop {
         let exports = monitor.execute("query-block-exports", Value::Null).await?;
         let jobs = monitor.execute("query-jobs", Value::Null).await?;
@@ -168,11 +173,11 @@ pub async fn end(monitor: &Monitor, name: &str) -> Result<(), MonitorError> {
             return Ok(());
         };
         match monitor.execute(command, arguments).await {
-            Ok(_) | Err(MonitorError::Refused { .. }) if rounds < ROUNDS_MAX => {
-                rounds += 1;
-                tokio::time::sleep(PAUSE).await;
+            Ok(_) | Err(MonitorError::Refused { .. }) if attempts < ATTEMPTS_MAX => {
+                attempts += 1;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            Ok(_) => return Err(MonitorError::Silent(PAUSE * ROUNDS_MAX)),
+            Ok(_) => return Err(MonitorError::Silent(POLL_INTERVAL * ATTEMPTS_MAX)),
             Err(error) => return Err(error),
         }
     }
@@ -217,8 +222,8 @@ impl MirrorJob {
     }
 
     /// Parses the job `name` from a `query-jobs` response.
-    pub fn read(said: &Value, name: &str) -> Option<MirrorJob> {
-        let job = said.as_array()?.iter().find(|job| text(job, "id") == Some(name))?;
+    pub fn read(response: &Value, name: &str) -> Option<MirrorJob> {
+        let job = response.as_array()?.iter().find(|job| text(job, "id") == Some(name))?;
         let number = |name: &str| Bytes(job.get(name).and_then(Value::as_u64).unwrap_or_default());
         let state = match text(job, "status") {
             Some("ready") => MirrorState::InStep,
@@ -229,13 +234,16 @@ impl MirrorJob {
     }
 
     /// Waits for the job to conclude and returns its error message, if any.
-    pub async fn over(monitor: &Monitor, name: &str) -> Result<Option<String>, MonitorError> {
+    pub async fn wait_until_concluded(
+        monitor: &Monitor,
+        name: &str,
+    ) -> Result<Option<String>, MonitorError> {
         loop {
             match MirrorJob::find(monitor, name).await? {
                 None => return Ok(None),
                 Some(MirrorJob { state: MirrorState::Over { error }, .. }) => return Ok(error),
                 Some(MirrorJob { state: MirrorState::Copying | MirrorState::InStep, .. }) => {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
         }
@@ -246,16 +254,16 @@ async fn named_nodes(monitor: &Monitor) -> Result<Value, MonitorError> {
     monitor.execute("query-named-block-nodes", json!({ "flat": true })).await
 }
 
-fn text<'a>(of: &'a Value, name: &str) -> Option<&'a str> {
-    of.get(name)?.as_str()
+fn text<'a>(object: &'a Value, name: &str) -> Option<&'a str> {
+    object.get(name)?.as_str()
 }
 
-fn list(said: Option<&Value>) -> &[Value] {
-    said.and_then(Value::as_array).map_or(&[], Vec::as_slice)
+fn list(response: Option<&Value>) -> &[Value] {
+    response.and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-fn has(said: &Value, key: &str, name: &str) -> bool {
-    list(Some(said)).iter().any(|entry| text(entry, key) == Some(name))
+fn has(response: &Value, key: &str, name: &str) -> bool {
+    list(Some(response)).iter().any(|entry| text(entry, key) == Some(name))
 }
 
 #[cfg(test)]
@@ -263,8 +271,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_what_its_monitor_says() {
-        let said = json!([
+    fn block_node_is_parsed_from_monitor_response() {
+        let response = json!([
             { "node-name": "#block1", "ro": false, "image": { "virtual-size": 1 } },
             {
                 "node-name": "v1", "ro": true,
@@ -280,7 +288,7 @@ mod tests {
                 ],
             },
         ]);
-        let node = BlockNode::read(&said, "v1").unwrap().unwrap();
+        let node = BlockNode::read(&response, "v1").unwrap().unwrap();
         let taken = VolumeSnapshot { name: "a".to_owned(), taken_at: Timestamp(5007) };
         assert_eq!(
             (node.size, node.read_only, node.snapshots.as_slice()),
@@ -289,26 +297,26 @@ mod tests {
         let good = node.bitmaps.iter().filter(|(_, good)| **good).map(|(name, _)| name.as_str());
         assert_eq!(good.collect::<Vec<_>>(), ["vault/a"]);
         assert_eq!((node.copy("v1"), node.copy("v0")), ("v1.2".to_owned(), "v0".to_owned()));
-        assert_eq!(BlockNode::read(&said, "v1.2").unwrap(), None);
+        assert_eq!(BlockNode::read(&response, "v1.2").unwrap(), None);
         assert!(BlockNode::read(&json!([{ "node-name": "v1" }]), "v1").is_err());
     }
 
     #[test]
-    fn the_device_says_which_of_two_disks_is_the_volume() {
-        let said = json!([
+    fn device_identifies_active_block_node() {
+        let response = json!([
             { "device": "", "qdev": "/machine/peripheral/v2-disk/virtio-backend", "inserted": { "node-name": "v2" } },
             { "device": "", "qdev": "/machine/peripheral/v1-disk/virtio-backend", "inserted": { "node-name": "v1.2" } },
         ]);
-        assert_eq!(under_device(&said, "v1"), Some("v1.2"));
-        assert_eq!(under_device(&said, "v3"), None);
+        assert_eq!(attached_node(&response, "v1"), Some("v1.2"));
+        assert_eq!(attached_node(&response, "v3"), None);
     }
 
     #[test]
-    fn a_mirror_that_failed_says_why() {
-        let said =
+    fn failed_mirror_job_reports_its_error() {
+        let response =
             json!([{ "id": "v1", "status": "concluded", "error": "No space left on device" }]);
         let error = Some("No space left on device".to_owned());
-        assert_eq!(MirrorJob::read(&said, "v1").unwrap().state, MirrorState::Over { error });
-        assert_eq!(MirrorJob::read(&said, "v2"), None);
+        assert_eq!(MirrorJob::read(&response, "v1").unwrap().state, MirrorState::Over { error });
+        assert_eq!(MirrorJob::read(&response, "v2"), None);
     }
 }

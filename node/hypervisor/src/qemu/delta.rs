@@ -39,17 +39,17 @@ impl DiskTools {
     /// Removes scratch files left by a node process that died while formatting.
     pub fn sweep(&self) {
         // Ignore errors: a leftover file only wastes space.
-        let _ = remove_begun(&self.scratch.join(SCRATCH));
+        let _ = remove_partial_files(&self.scratch.join(SCRATCH));
     }
 }
 
 /// Counter that makes this process's temporary file names unique. The pid and boot id distinguish
 /// them from those of other processes.
-static UNIQUE: AtomicU64 = AtomicU64::new(0);
+static TEMPORARY_FILE_COUNTER: AtomicU64 = AtomicU64::new(0);
 
 /// Creates the delta disk `delta` unless it exists.
 pub async fn make(
-    makers: &DiskTools,
+    tools: &DiskTools,
     datastore: &Path,
     delta: &Path,
     size: Bytes,
@@ -63,7 +63,7 @@ pub async fn make(
         .map_err(LaunchError::io("create directory", &blanks))?;
     let template = blanks.join(format!("delta-{}.qcow2", size.0));
     if !exists(&template).await? {
-        make_template(makers, &blanks, &template, size).await?;
+        make_template(tools, &blanks, &template, size).await?;
     }
     copy(template, delta).await
 }
@@ -78,7 +78,7 @@ fn file_system(size: Bytes) -> String {
 }
 
 async fn make_template(
-    makers: &DiskTools,
+    tools: &DiskTools,
     blanks: &Path,
     template: &Path,
     size: Bytes,
@@ -86,46 +86,46 @@ async fn make_template(
     let file_system = file_system(size);
     let path = blanks.join(&file_system);
     if !exists(&path).await? {
-        make_file_system(makers, &path, size, "delta").await?;
+        make_file_system(tools, &path, size, "delta").await?;
     }
-    let making = TemporaryFile::beside(template);
+    let temporary = TemporaryFile::beside(template);
     // The backing file name is stored verbatim and resolved relative to each delta disk. Size and
     // format are passed too, so that `qemu-img` does not open the backing file: the name does not
     // resolve from the blanks directory.
     let backing = format!("../../blanks/{file_system}");
     let bytes = size.0.to_string();
-    let words = ["create", "-q", "-u", "-f", "qcow2", "-F", "qcow2", "-b", backing.as_str()];
-    let mut words: Vec<&std::ffi::OsStr> = words.iter().map(std::ffi::OsStr::new).collect();
-    words.push(making.path.as_os_str());
-    words.push(std::ffi::OsStr::new(&bytes));
-    program::output(&makers.image_tool, "qemu-utils", words)
+    let arguments = ["create", "-q", "-u", "-f", "qcow2", "-F", "qcow2", "-b", backing.as_str()];
+    let mut arguments: Vec<&std::ffi::OsStr> = arguments.iter().map(std::ffi::OsStr::new).collect();
+    arguments.push(temporary.path.as_os_str());
+    arguments.push(std::ffi::OsStr::new(&bytes));
+    program::output(&tools.image_tool, "qemu-utils", arguments)
         .await
-        .map_err(|error| full(error, &making.path))?;
+        .map_err(|error| detect_datastore_full(error, &temporary.path))?;
     let target = template.to_owned();
-    off_thread(template, move || making.done(&target)).await
+    off_thread(template, move || temporary.persist(&target)).await
 }
 
 /// Creates a standalone qcow2 disk with an empty ext4 file system.
 pub async fn make_file_system(
-    makers: &DiskTools,
+    tools: &DiskTools,
     path: &Path,
     size: Bytes,
     label: &str,
 ) -> Result<(), LaunchError> {
-    let made = format(makers, path, size, label).await;
-    tidy(path, made).await
+    let result = format(tools, path, size, label).await;
+    tidy(path, result).await
 }
 
 /// Removes all partial copies of a disk once the disk exists. Their creators have either died, or
 /// will find here that the disk has already been created. Returns `result` only if the disk does
 /// not exist.
-pub async fn tidy(path: &Path, made: Result<(), LaunchError>) -> Result<(), LaunchError> {
+pub async fn tidy(path: &Path, result: Result<(), LaunchError>) -> Result<(), LaunchError> {
     if !exists(path).await? {
-        return made;
+        return result;
     }
     let target = path.to_owned();
     let tidy = move || {
-        if let Err(error) = remove_begun(&target) {
+        if let Err(error) = remove_partial_files(&target) {
             tracing::warn!(disk = %target.display(), %error, "cannot remove a partly created disk");
         }
         Ok(())
@@ -133,12 +133,12 @@ pub async fn tidy(path: &Path, made: Result<(), LaunchError>) -> Result<(), Laun
     off_thread(path, tidy).await
 }
 
-fn remove_begun(disk: &Path) -> std::io::Result<()> {
-    let begun = [TemporaryFile::prefix(disk), TemporaryFile::prefix(&disk.with_extension("raw"))];
+fn remove_partial_files(disk: &Path) -> std::io::Result<()> {
+    let prefix = [TemporaryFile::prefix(disk), TemporaryFile::prefix(&disk.with_extension("raw"))];
     for entry in disk.parent().map(std::fs::read_dir).transpose()?.into_iter().flatten() {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if begun.iter().any(|begun| name.starts_with(begun)) {
+        if prefix.iter().any(|prefix| name.starts_with(prefix)) {
             match std::fs::remove_file(entry.path()) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
                 Ok(()) | Err(_) => {}
@@ -149,14 +149,14 @@ fn remove_begun(disk: &Path) -> std::io::Result<()> {
 }
 
 async fn format(
-    makers: &DiskTools,
+    tools: &DiskTools,
     path: &Path,
     size: Bytes,
     label: &str,
 ) -> Result<(), LaunchError> {
-    let (target, scratch) = (path.with_extension("raw"), makers.scratch.join(SCRATCH));
+    let (target, scratch) = (path.with_extension("raw"), tools.scratch.join(SCRATCH));
     let create = move || {
-        let is_remote = target.parent().is_some_and(super::nfs::holds);
+        let is_remote = target.parent().is_some_and(super::nfs::is_on_nfs);
         let raw = TemporaryFile::beside(if is_remote { &scratch } else { &target });
         let file = std::fs::File::create(&raw.path).and_then(|file| file.set_len(size.0));
         file.map_err(LaunchError::io("make", &raw.path))?;
@@ -166,7 +166,7 @@ async fn format(
     // Force 4 KiB blocks, because small file systems default to 1 KiB and then grow badly.
     // Initialise inode tables up front, or each guest kernel would do so in the background. Reserve
     // no blocks for root, which containers usually run as.
-    let words = [
+    let arguments = [
         "-q",
         "-F",
         "-b",
@@ -178,45 +178,46 @@ async fn format(
         "-L",
         label,
     ];
-    let mut words: Vec<&std::ffi::OsStr> = words.iter().map(std::ffi::OsStr::new).collect();
-    words.push(raw.path.as_os_str());
-    program::output(&makers.format_tool, "e2fsprogs", words)
+    let mut arguments: Vec<&std::ffi::OsStr> = arguments.iter().map(std::ffi::OsStr::new).collect();
+    arguments.push(raw.path.as_os_str());
+    program::output(&tools.format_tool, "e2fsprogs", arguments)
         .await
-        .map_err(|error| full(error, &raw.path))?;
+        .map_err(|error| detect_datastore_full(error, &raw.path))?;
     // Remove `lost+found`, because programs such as `initdb` refuse a volume that is not empty.
     // `e2fsck` recreates the directory when needed.
-    let beside = makers.format_tool.with_file_name("debugfs");
-    let debugfs = if beside.is_file() { &beside } else { Path::new("debugfs") };
-    let words = ["-w".as_ref(), "-R".as_ref(), "rmdir lost+found".as_ref(), raw.path.as_os_str()];
-    program::output(debugfs, "e2fsprogs", words).await?;
+    let sibling = tools.format_tool.with_file_name("debugfs");
+    let debugfs = if sibling.is_file() { &sibling } else { Path::new("debugfs") };
+    let arguments =
+        ["-w".as_ref(), "-R".as_ref(), "rmdir lost+found".as_ref(), raw.path.as_os_str()];
+    program::output(debugfs, "e2fsprogs", arguments).await?;
     // Verify the result, because `debugfs` always exits with 0.
-    let words = ["-R".as_ref(), "ls".as_ref(), raw.path.as_os_str()];
-    let listing = program::output(debugfs, "e2fsprogs", words).await?;
+    let arguments = ["-R".as_ref(), "ls".as_ref(), raw.path.as_os_str()];
+    let listing = program::output(debugfs, "e2fsprogs", arguments).await?;
     let listing = String::from_utf8_lossy(&listing);
     if listing.contains("lost+found") || !listing.contains("..") {
         let last_words = format!("the new file system has unexpected contents: {}", listing.trim());
         return Err(LaunchError::ProgramFailed { program: "debugfs".to_owned(), last_words });
     }
-    from_raw(&makers.image_tool, &raw.path, path).await
+    from_raw(&tools.image_tool, &raw.path, path).await
 }
 
 /// Converts a raw image to a qcow2 disk at `path`.
 pub async fn from_raw(image_tool: &Path, raw: &Path, path: &Path) -> Result<(), LaunchError> {
-    let making = TemporaryFile::beside(path);
-    let mut words: Vec<&std::ffi::OsStr> =
+    let temporary = TemporaryFile::beside(path);
+    let mut arguments: Vec<&std::ffi::OsStr> =
         ["convert", "-q", "-f", "raw", "-O", "qcow2"].iter().map(std::ffi::OsStr::new).collect();
-    words.push(raw.as_os_str());
-    words.push(making.path.as_os_str());
-    program::output(image_tool, "qemu-utils", words)
+    arguments.push(raw.as_os_str());
+    arguments.push(temporary.path.as_os_str());
+    program::output(image_tool, "qemu-utils", arguments)
         .await
-        .map_err(|error| full(error, &making.path))?;
+        .map_err(|error| detect_datastore_full(error, &temporary.path))?;
     let target = path.to_owned();
-    off_thread(path, move || making.done(&target)).await
+    off_thread(path, move || temporary.persist(&target)).await
 }
 
 /// Converts a program failure to `DatastoreFull` if its output reports a full disk or exceeded
 /// quota. The exit status does not show this.
-pub fn full(error: LaunchError, path: &Path) -> LaunchError {
+pub fn detect_datastore_full(error: LaunchError, path: &Path) -> LaunchError {
     if let LaunchError::ProgramFailed { last_words, .. } = &error
         && (last_words.contains("No space left") || last_words.contains("Disk quota"))
     {
@@ -229,9 +230,9 @@ pub fn full(error: LaunchError, path: &Path) -> LaunchError {
 pub async fn copy(blank: PathBuf, disk: &Path) -> Result<(), LaunchError> {
     let target = disk.to_owned();
     let copy = move || {
-        let making = TemporaryFile::beside(&target);
-        std::fs::copy(&blank, &making.path).map_err(LaunchError::io("make", &making.path))?;
-        making.done(&target)
+        let temporary = TemporaryFile::beside(&target);
+        std::fs::copy(&blank, &temporary.path).map_err(LaunchError::io("make", &temporary.path))?;
+        temporary.persist(&target)
     };
     off_thread(disk, copy).await
 }
@@ -249,10 +250,10 @@ pub async fn off_thread<T: Send + 'static>(
 /// Whether the file exists and is not empty. A power loss during creation may leave an empty file.
 pub async fn exists(path: &Path) -> Result<bool, LaunchError> {
     let file = path.to_owned();
-    off_thread(path, move || is_there(&file)).await
+    off_thread(path, move || is_non_empty(&file)).await
 }
 
-fn is_there(path: &Path) -> Result<bool, LaunchError> {
+fn is_non_empty(path: &Path) -> Result<bool, LaunchError> {
     match std::fs::metadata(path) {
         Ok(metadata) => Ok(metadata.len() > 0),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
@@ -267,7 +268,7 @@ struct TemporaryFile {
 
 impl TemporaryFile {
     fn beside(target: &Path) -> TemporaryFile {
-        let number = UNIQUE.fetch_add(1, Ordering::Relaxed);
+        let number = TEMPORARY_FILE_COUNTER.fetch_add(1, Ordering::Relaxed);
         let boot = super::process::boot_id().unwrap_or_default();
         let boot = boot.get(..8).unwrap_or("no-boot");
         let name = format!("{}{boot}.{}.{number}", TemporaryFile::prefix(target), process_id());
@@ -282,19 +283,19 @@ impl TemporaryFile {
 
     /// Syncs the file and gives it its final name. An existing target is kept: disks may already be
     /// based on it, and a different file system cannot replace it.
-    fn done(self, target: &Path) -> Result<(), LaunchError> {
+    fn persist(self, target: &Path) -> Result<(), LaunchError> {
         let file = std::fs::File::open(&self.path).map_err(LaunchError::io("open", &self.path))?;
         file.sync_data().map_err(LaunchError::io("write", &self.path))?;
-        let named = match std::fs::hard_link(&self.path, target) {
+        let linked = match std::fs::hard_link(&self.path, target) {
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-                if is_there(target)? {
+                if is_non_empty(target)? {
                     return Ok(());
                 }
                 std::fs::rename(&self.path, target)
             }
             outcome => outcome,
         };
-        named.map_err(LaunchError::io("name", target))
+        linked.map_err(LaunchError::io("name", target))
     }
 }
 
@@ -310,7 +311,7 @@ impl Drop for TemporaryFile {
 mod tests {
     use super::*;
 
-    fn makers() -> DiskTools {
+    fn tools() -> DiskTools {
         DiskTools {
             image_tool: "qemu-img".into(),
             format_tool: "mkfs.ext4".into(),
@@ -322,30 +323,30 @@ mod tests {
         let directory = root.join("containers").join(container);
         std::fs::create_dir_all(&directory).unwrap();
         let delta = directory.join("delta.qcow2");
-        make(&makers(), root, &delta, Bytes::mib(256)).await.unwrap();
+        make(&tools(), root, &delta, Bytes::mib(256)).await.unwrap();
         delta
     }
 
     #[test]
-    fn what_others_made_meanwhile_is_not_replaced() {
+    fn concurrently_created_target_is_not_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("blank");
         let made = |text: &str| {
-            let making = TemporaryFile::beside(&target);
-            std::fs::write(&making.path, text).unwrap();
-            making
+            let temporary = TemporaryFile::beside(&target);
+            std::fs::write(&temporary.path, text).unwrap();
+            temporary
         };
         std::fs::write(&target, "").unwrap();
         let (first, second) = (made("first"), made("second"));
-        for making in [first, second] {
-            making.done(&target).unwrap();
+        for temporary in [first, second] {
+            temporary.persist(&target).unwrap();
             assert_eq!(std::fs::read_to_string(&target).unwrap(), "first");
         }
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
     #[tokio::test]
-    async fn a_delta_is_a_small_disk_over_an_empty_file_system() {
+    async fn delta_is_small_overlay_on_empty_file_system() {
         let root = tempfile::tempdir().unwrap();
         let delta = check(root.path(), "a").await;
         assert!(std::fs::metadata(&delta).unwrap().len() < 1 << 20);
@@ -361,8 +362,8 @@ mod tests {
         );
         let info: serde_json::Value = serde_json::from_slice(&info.await.unwrap()).unwrap();
         assert_eq!(info[0]["virtual-size"], 256 << 20);
-        let below = Path::new(info[1]["filename"].as_str().unwrap()).canonicalize().unwrap();
-        assert_eq!(below, blank(root.path(), Bytes::mib(256)).canonicalize().unwrap());
+        let backing = Path::new(info[1]["filename"].as_str().unwrap()).canonicalize().unwrap();
+        assert_eq!(backing, blank(root.path(), Bytes::mib(256)).canonicalize().unwrap());
         assert_eq!(info[1]["backing-filename"], serde_json::Value::Null);
 
         let beside: Vec<_> = std::fs::read_dir(root.path().join("blanks")).unwrap().collect();
@@ -370,7 +371,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_delta_that_is_there_is_left_alone() {
+    async fn existing_delta_is_not_modified() {
         let root = tempfile::tempdir().unwrap();
         let delta = check(root.path(), "a").await;
         std::fs::write(&delta, b"written by a guest").unwrap();
@@ -379,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_at_once_agree_on_one_blank() {
+    async fn concurrent_delta_creation_shares_one_blank() {
         let root = tempfile::tempdir().unwrap();
         let (a, b, c) =
             tokio::join!(check(root.path(), "a"), check(root.path(), "b"), check(root.path(), "c"));
@@ -389,12 +390,12 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_called_one() {
+    fn no_space_error_is_reported_as_datastore_full() {
         let error = LaunchError::ProgramFailed {
             program: "qemu-img".to_owned(),
             last_words: "error writing: No space left on device".to_owned(),
         };
-        let text = full(error, Path::new("/d/blanks/x")).to_string();
+        let text = detect_datastore_full(error, Path::new("/d/blanks/x")).to_string();
         assert!(text.starts_with("datastore is full: no space left for /d/blanks/x"), "{text}");
     }
 }

@@ -34,12 +34,12 @@ pub async fn of(disks: &[VolumeDisk]) -> Result<BTreeSet<VolumeId>, LaunchError>
 /// Opens a disk, and also returns whether it was opened for direct I/O.
 pub async fn open(path: &Path, writes: bool) -> Result<(File, bool), LaunchError> {
     let disk = path.to_owned();
-    let opened = tokio::task::spawn_blocking(move || open_now(&disk, writes)).await;
+    let opened = tokio::task::spawn_blocking(move || open_blocking(&disk, writes)).await;
     let opened = opened.unwrap_or_else(|panic| Err(io::Error::other(panic)));
     opened.map_err(LaunchError::io("open", path))
 }
 
-fn open_now(path: &Path, writes: bool) -> io::Result<(File, bool)> {
+fn open_blocking(path: &Path, writes: bool) -> io::Result<(File, bool)> {
     let mut options = File::options();
     options.read(true).write(writes);
     // Some file systems accept `O_DIRECT` at open and reject it only on the first read.
@@ -64,15 +64,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_that_is_only_read_stays_in_the_cache() {
+    async fn read_only_disk_uses_page_cache() {
         let disk = tempfile::NamedTempFile::new().unwrap();
-        let can = File::options().read(true).custom_flags(libc::O_DIRECT).open(disk.path()).is_ok();
-        assert_eq!(check(disk.path(), true).await, can);
+        let supports_direct_io =
+            File::options().read(true).custom_flags(libc::O_DIRECT).open(disk.path()).is_ok();
+        assert_eq!(check(disk.path(), true).await, supports_direct_io);
         assert!(!check(disk.path(), false).await);
     }
 
     #[tokio::test]
-    async fn a_datastore_that_cannot_do_it_serves_all_the_same() {
+    async fn open_falls_back_when_direct_io_is_unsupported() {
         // procfs does not support direct I/O.
         assert!(!check(Path::new("/proc/self/comm"), true).await);
     }

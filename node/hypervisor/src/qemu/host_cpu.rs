@@ -65,8 +65,9 @@ pub async fn probe(program: &Path, accelerator: Accelerator) -> Result<HostCpu, 
     let input: String = commands.iter().flat_map(|one| [one.to_string(), "\n".into()]).collect();
     let output =
         program::output_with(program, "qemu-system-x86", arguments.split(' '), &input).await?;
-    let answers = serde_json::Deserializer::from_slice(&output).into_iter::<Value>();
-    let mut all = answers.map_while(Result::ok).map(|one| one["return"]["model"]["props"].clone());
+    let responses = serde_json::Deserializer::from_slice(&output).into_iter::<Value>();
+    let mut all =
+        responses.map_while(Result::ok).map(|one| one["return"]["model"]["props"].clone());
     let properties = all.find(Value::is_object).ok_or_else(|| LaunchError::ProgramFailed {
         program: program.display().to_string(),
         last_words: format!("QEMU reported no CPU features: {}", program::last_lines(&output, 3)),
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_needs_all_of_its_features() {
+    fn cpu_level_requires_all_of_its_features() {
         let without = |missing: &str| {
             let all = features(CpuLevel::V4).into_iter();
             level(&all.map(|name| (name, name != missing)).collect())
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn protections_are_those_of_the_vendor_that_the_host_has() {
+    fn protections_are_host_flags_filtered_by_vendor() {
         let offered = |vendor: &str, base: &str| {
             let flags = "pcid ssbd amd-ssbd arch-capabilities mds-no";
             let mut properties: Value =

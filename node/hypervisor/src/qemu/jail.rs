@@ -50,11 +50,11 @@ pub struct Jail {
     /// The chroot directory. If `None`, QEMU keeps the node's root directory and user.
     root: Option<PathBuf>,
     /// Whether this node can create namespaces.
-    parts: bool,
+    can_unshare: bool,
     /// The jail's `dev/null`, if it must be a bind mount because systemd mounts `/run` with
     /// `nodev`.
     null_mount: Option<CString>,
-    words: JailSyntax,
+    syntax: JailSyntax,
     pub cables: NicSockets,
 }
 
@@ -93,89 +93,110 @@ impl Jail {
     ) -> io::Result<Jail> {
         let built = build(run_directory);
         let null_mount = built.as_ref().ok().and_then(|(_, null_mount)| null_mount.clone());
-        let (root, parted) = match built.map(|(root, _)| (root, check_unshare(null_mount.clone())))
-        {
-            Ok((_, Err(error))) if null_mount.is_some() => (None, Err(error)),
-            Ok((root, parted)) => (Some(root), parted),
-            Err(error) => (None, Err(error)),
-        };
-        let parts = parted.is_ok();
-        match parted {
+        let (root, unshared) =
+            match built.map(|(root, _)| (root, check_unshare(null_mount.clone()))) {
+                Ok((_, Err(error))) if null_mount.is_some() => (None, Err(error)),
+                Ok((root, unshared)) => (Some(root), unshared),
+                Err(error) => (None, Err(error)),
+            };
+        let can_unshare = unshared.is_ok();
+        match unshared {
             Ok(()) => {}
             Err(error) if is_root() && !allow_unconfined => return Err(error),
             Err(error) => tracing::warn!(%error, "QEMU is not fully confined; see `berth doctor`"),
         }
-        let directory = nic::cables(run_directory);
+        let directory = nic::nic_socket_directory(run_directory);
         // The directory cannot be listed, so a VM cannot learn the id of another VM's NIC socket
         // and write to it.
-        let made = fs::create_dir_all(&directory).and_then(|()| readable(&directory, 0o711));
-        if let Err(error) = made {
+        let created = fs::create_dir_all(&directory).and_then(|()| set_mode(&directory, 0o711));
+        if let Err(error) = created {
             let directory = directory.display();
             tracing::warn!(%directory, %error, "container VMs cannot be attached to networks");
         }
-        let cables = NicSockets { directory, jailed: root.is_some(), taps, vhost: false };
-        Ok(Jail { root, parts, null_mount, words: JailSyntax::of(version), cables })
+        let nic_sockets = NicSockets { directory, jailed: root.is_some(), taps, vhost: false };
+        Ok(Jail {
+            root,
+            can_unshare,
+            null_mount,
+            syntax: JailSyntax::of(version),
+            cables: nic_sockets,
+        })
     }
 
     /// Adds the namespaces and mounts that a process needs before `exec` in order to use
     /// [`Jail::enter`].
-    pub fn entrance(
+    pub fn confinement(
         &self,
         user_network: UserNetwork,
         uplink: NetworkBackend,
         rest: ProcessConfinement,
     ) -> ProcessConfinement {
-        let apart = self.apart(user_network, uplink);
-        ProcessConfinement { apart, null_mount: self.null_mount.clone(), ..rest }
+        let namespaces_to_unshare = self.namespaces_to_unshare(user_network, uplink);
+        ProcessConfinement {
+            apart: namespaces_to_unshare,
+            null_mount: self.null_mount.clone(),
+            ..rest
+        }
     }
 
     /// Returns the namespaces that a hypervisor should unshare. The network namespace is included
     /// unless QEMU itself sends the guest's packets to the host's network.
-    pub fn apart(&self, user_network: UserNetwork, uplink: NetworkBackend) -> Option<UnshareFlags> {
-        let closed = match (uplink, user_network) {
+    pub fn namespaces_to_unshare(
+        &self,
+        user_network: UserNetwork,
+        uplink: NetworkBackend,
+    ) -> Option<UnshareFlags> {
+        let isolate_network = match (uplink, user_network) {
             (NetworkBackend::User, UserNetwork::Open) => false,
             (NetworkBackend::User, UserNetwork::Restricted)
             | (NetworkBackend::None | NetworkBackend::Switch, _) => true,
         };
-        self.parts.then(|| if closed { NAMESPACES.union(UnshareFlags::NEWNET) } else { NAMESPACES })
+        self.can_unshare.then(|| {
+            if isolate_network { NAMESPACES.union(UnshareFlags::NEWNET) } else { NAMESPACES }
+        })
     }
 
     /// Copies the host's `resolv.conf` into the jail if it has changed.
     pub fn refresh(&self) -> io::Result<()> {
         let Some(root) = &self.root else { return Ok(()) };
         let path = root.join(RESOLVER);
-        let now = fs::read(Path::new("/").join(RESOLVER)).unwrap_or_default();
-        if fs::read(&path).is_ok_and(|before| before == now) {
+        let current = fs::read(Path::new("/").join(RESOLVER)).unwrap_or_default();
+        if fs::read(&path).is_ok_and(|before| before == current) {
             return Ok(());
         }
-        let making = path.with_extension(berth_node_base::randomness::word());
-        fs::write(&making, now)?;
-        readable(&making, 0o644)?;
-        fs::rename(&making, &path)
+        let temporary = path.with_extension(berth_node_base::randomness::word());
+        fs::write(&temporary, current)?;
+        set_mode(&temporary, 0o644)?;
+        fs::rename(&temporary, &path)
     }
 
     /// Appends the QEMU options that enable the seccomp sandbox and enter the jail as a unique
     /// user.
-    pub fn enter(&self, words: &mut Vec<OsString>) {
+    pub fn enter(&self, arguments: &mut Vec<OsString>) {
         let sandbox = "on,obsolete=deny,spawn=deny,resourcecontrol=deny";
-        words.push("-sandbox".into());
+        arguments.push("-sandbox".into());
         let Some(root) = &self.root else {
-            return words.push(format!("{sandbox},elevateprivileges=deny").into());
+            return arguments.push(format!("{sandbox},elevateprivileges=deny").into());
         };
         let user = FIRST_USER + rand::random::<u32>() % USERS;
-        words.push(sandbox.into());
+        arguments.push(sandbox.into());
         let user = format!("{user}:{GROUP}");
-        match self.words {
+        match self.syntax {
             JailSyntax::Old => {
-                words.extend(["-chroot".into(), root.into(), "-runas".into(), user.into()]);
+                arguments.extend(["-chroot".into(), root.into(), "-runas".into(), user.into()]);
             }
             JailSyntax::Mixed => {
-                words.extend(["-run-with".into(), entering(root), "-runas".into(), user.into()]);
+                arguments.extend([
+                    "-run-with".into(),
+                    chroot_option(root),
+                    "-runas".into(),
+                    user.into(),
+                ]);
             }
             JailSyntax::New => {
-                let mut both = entering(root);
+                let mut both = chroot_option(root);
                 both.push(format!(",user={user}"));
-                words.extend(["-run-with".into(), both]);
+                arguments.extend(["-run-with".into(), both]);
             }
         }
     }
@@ -193,7 +214,7 @@ pub fn unshare_namespaces(
     null_mount: Option<&CStr>,
 ) -> rustix::io::Result<()> {
     // SAFETY: the flags do not include `CLONE_FILES`, so the descriptor table stays shared.
-    #[expect(unsafe_code, reason = "other flags than ours would part threads from their files")]
+    #[expect(unsafe_code, reason = "unshare is unsafe only with CLONE_FILES, which is not used")]
     unsafe {
         unshare_unsafe(namespaces)?;
     }
@@ -218,10 +239,10 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root() && map.split_whitespace().take(2).eq(["0", "0"])
 }
 
-fn entering(root: &Path) -> OsString {
-    let mut word = OsString::from("chroot=");
-    word.push(doubled_commas(root));
-    word
+fn chroot_option(root: &Path) -> OsString {
+    let mut option = OsString::from("chroot=");
+    option.push(doubled_commas(root));
+    option
 }
 
 /// Creates the jail's root directory. Also returns the path of its `dev/null` if that is not a
@@ -244,7 +265,7 @@ fn build(run_directory: &Path) -> io::Result<(PathBuf, Option<CString>)> {
     let failed = |error| io::Error::other(format!("cannot create {}: {error}", root.display()));
     for directory in ["", "dev", "etc"].map(|name| root.join(name)) {
         fs::create_dir_all(&directory)
-            .and_then(|()| readable(&directory, 0o755))
+            .and_then(|()| set_mode(&directory, 0o755))
             .map_err(failed)?;
     }
     let null = root.join("dev/null");
@@ -255,14 +276,14 @@ fn build(run_directory: &Path) -> io::Result<(PathBuf, Option<CString>)> {
     }
     let opened = fs::File::options().write(true).open(&null).and_then(|file| file.metadata());
     if opened.is_ok_and(|metadata| !metadata.is_file()) {
-        readable(&null, 0o666).map_err(failed)?;
+        set_mode(&null, 0o666).map_err(failed)?;
         return Ok((root, None));
     }
     Ok((root, Some(CString::new(null.as_os_str().as_bytes())?)))
 }
 
 /// Sets the file mode explicitly, overriding the node's umask.
-fn readable(path: &Path, mode: u32) -> io::Result<()> {
+fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     Ok(rustix::fs::chmod(path, Mode::from_raw_mode(mode))?)
 }
 
@@ -276,13 +297,30 @@ fn has_users(map: &str) -> bool {
     })
 }
 
+// Released names.
+#[doc(hidden)]
+impl Jail {
+    pub fn apart(&self, user_network: UserNetwork, uplink: NetworkBackend) -> Option<UnshareFlags> {
+        self.namespaces_to_unshare(user_network, uplink)
+    }
+
+    pub fn entrance(
+        &self,
+        user_network: UserNetwork,
+        uplink: NetworkBackend,
+        rest: ProcessConfinement,
+    ) -> ProcessConfinement {
+        self.confinement(user_network, uplink, rest)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn jail(root: Option<&str>, words: JailSyntax) -> Jail {
-        let (root, cables) = (root.map(PathBuf::from), NicSockets::default());
-        Jail { root, parts: true, null_mount: None, words, cables }
+    fn jail(root: Option<&str>, syntax: JailSyntax) -> Jail {
+        let (root, nic_sockets) = (root.map(PathBuf::from), NicSockets::default());
+        Jail { root, can_unshare: true, null_mount: None, syntax, cables: nic_sockets }
     }
 
     /// Runs `test` on a thread with its own mounts and capabilities, in a `nodev` tmpfs like
@@ -300,29 +338,32 @@ mod tests {
     }
 
     #[test]
-    fn qemu_is_jailed_on_a_file_system_without_devices() {
+    fn qemu_is_jailed_on_nodev_file_system() {
         use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
         let test = async |run: &Path| {
             let program = Path::new("qemu-system-x86_64");
             let version = super::super::version(program).await.unwrap();
             let jail = Jail::build(run, &version, false, false).unwrap();
-            let entrance = jail.entrance(
+            let confinement = jail.confinement(
                 UserNetwork::Open,
                 NetworkBackend::None,
                 ProcessConfinement::default(),
             );
-            let words = |listeners: super::super::command_line::ListenerFds| {
+            let arguments = |listeners: super::super::command_line::ListenerFds| {
                 let monitor = format!("socket,id=m,fd={},server=on,wait=off", listeners.monitor);
-                let words = format!("-M none -display none -chardev {monitor} -qmp chardev:m");
-                let mut words: Vec<OsString> = words.split(' ').map(OsString::from).collect();
-                jail.enter(&mut words);
-                words
+                let arguments = format!("-M none -display none -chardev {monitor} -qmp chardev:m");
+                let mut arguments: Vec<OsString> =
+                    arguments.split(' ').map(OsString::from).collect();
+                jail.enter(&mut arguments);
+                arguments
             };
             let timeout = std::time::Duration::from_secs(60);
-            let started = super::super::start(program, run, timeout, entrance, vec![], words);
+            let started =
+                super::super::start(program, run, timeout, confinement, vec![], arguments);
             let (process, _monitor) = started.await.unwrap();
-            let about = |name| fs::metadata(format!("/proc/{}/{name}", process.pid()));
-            let (own, null, outside) = (about(""), about("root/dev/null"), about("root/usr"));
+            let proc_metadata = |name| fs::metadata(format!("/proc/{}/{name}", process.pid()));
+            let (own, null, outside) =
+                (proc_metadata(""), proc_metadata("root/dev/null"), proc_metadata("root/usr"));
             process.end().await;
             let own = own.unwrap();
             assert!(own.uid() >= FIRST_USER && own.gid() == GROUP && outside.is_err());
@@ -332,12 +373,12 @@ mod tests {
     }
 
     #[test]
-    fn root_that_cannot_confine_qemu_refuses_unless_it_is_allowed_to() {
-        for right in [CapabilitySet::SYS_ADMIN, CapabilitySet::SYS_CHROOT] {
+    fn root_node_refuses_incomplete_jail_unless_allow_unconfined() {
+        for capability in [CapabilitySet::SYS_ADMIN, CapabilitySet::SYS_CHROOT] {
             in_run_without_devices(|run| {
-                let mut rights = capabilities(None).unwrap();
-                rights.effective.remove(right);
-                rustix::thread::set_capabilities(None, rights).unwrap();
+                let mut capability_sets = capabilities(None).unwrap();
+                capability_sets.effective.remove(capability);
+                rustix::thread::set_capabilities(None, capability_sets).unwrap();
                 let refusal = Jail::build(run, "7.2", false, false).unwrap_err().to_string();
                 assert!(refusal.contains("CAP_SYS_") && check(run).is_err(), "{refusal}");
                 assert_eq!(Jail::build(run, "7.2", false, true).unwrap().root, None);
@@ -346,46 +387,46 @@ mod tests {
     }
 
     #[test]
-    fn users_must_exist_to_be_run_as() {
+    fn uid_map_must_cover_hypervisor_uids() {
         assert!(has_users("         0          0 4294967295\n"));
         assert!(!has_users("         0     100000      65536\n"));
         assert!(!has_users(""));
     }
 
     #[test]
-    fn each_hypervisor_is_another_user() {
+    fn each_hypervisor_gets_a_different_uid() {
         let jail = jail(Some("/run/jail"), JailSyntax::Old);
-        let words = || {
-            let mut words = Vec::new();
-            jail.enter(&mut words);
-            words
+        let arguments = || {
+            let mut arguments = Vec::new();
+            jail.enter(&mut arguments);
+            arguments
         };
-        assert_eq!(words()[3], "/run/jail");
-        assert_ne!(words().pop(), words().pop());
+        assert_eq!(arguments()[3], "/run/jail");
+        assert_ne!(arguments().pop(), arguments().pop());
     }
 
     #[test]
-    fn only_a_network_that_leads_somewhere_is_shared() {
+    fn host_network_namespace_is_shared_only_for_open_user_network() {
         let jail = jail(Some("/run/jail"), JailSyntax::Old);
-        let is_apart = |user_network, uplink| {
-            let namespaces = jail.apart(user_network, uplink).unwrap();
+        let has_own_network = |user_network, uplink| {
+            let namespaces = jail.namespaces_to_unshare(user_network, uplink).unwrap();
             assert!(namespaces.contains(NAMESPACES));
             namespaces.contains(UnshareFlags::NEWNET)
         };
-        assert!(!is_apart(UserNetwork::Open, NetworkBackend::User));
-        assert!(is_apart(UserNetwork::Open, NetworkBackend::None));
-        assert!(is_apart(UserNetwork::Open, NetworkBackend::Switch));
-        assert!(is_apart(UserNetwork::Restricted, NetworkBackend::User));
-        let shared = Jail { parts: false, ..jail.clone() };
-        assert_eq!(shared.apart(UserNetwork::Open, NetworkBackend::None), None);
+        assert!(!has_own_network(UserNetwork::Open, NetworkBackend::User));
+        assert!(has_own_network(UserNetwork::Open, NetworkBackend::None));
+        assert!(has_own_network(UserNetwork::Open, NetworkBackend::Switch));
+        assert!(has_own_network(UserNetwork::Restricted, NetworkBackend::User));
+        let shared = Jail { can_unshare: false, ..jail.clone() };
+        assert_eq!(shared.namespaces_to_unshare(UserNetwork::Open, NetworkBackend::None), None);
     }
 
     #[test]
-    fn each_release_of_qemu_is_told_in_its_own_words() {
+    fn jail_options_match_qemu_version() {
         let check = |version| {
-            let mut words = Vec::new();
-            jail(Some("/a,b"), JailSyntax::of(version)).enter(&mut words);
-            let text = words[2..].join(" ".as_ref()).into_string().unwrap();
+            let mut arguments = Vec::new();
+            jail(Some("/a,b"), JailSyntax::of(version)).enter(&mut arguments);
+            let text = arguments[2..].join(" ".as_ref()).into_string().unwrap();
             text.split(|letter: char| letter.is_ascii_digit()).next().unwrap().to_owned()
         };
         assert_eq!(check("7.2.22"), "-chroot /a,b -runas ");
@@ -395,10 +436,10 @@ mod tests {
     }
 
     #[test]
-    fn without_a_root_of_its_own_it_still_cannot_start_programs() {
-        let mut words = Vec::new();
-        jail(None, JailSyntax::Old).enter(&mut words);
-        let sandbox = words[1].to_str().unwrap();
+    fn seccomp_sandbox_blocks_spawn_without_chroot() {
+        let mut arguments = Vec::new();
+        jail(None, JailSyntax::Old).enter(&mut arguments);
+        let sandbox = arguments[1].to_str().unwrap();
         assert!(sandbox.contains("spawn=deny") && sandbox.contains("elevateprivileges=deny"));
     }
 }

@@ -34,33 +34,33 @@ pub fn unpacked(vmlinuz: &Path, state_directory: &Path) -> io::Result<Option<Pat
     let metadata = std::fs::metadata(vmlinuz)?;
     let name =
         format!("vmlinux-{}-{}.{:09}", metadata.len(), metadata.mtime(), metadata.mtime_nsec());
-    let beside = vmlinuz.with_file_name(&name);
-    let apart = state_directory.join(&name);
-    for made in [&beside, &apart] {
-        if made.is_file() {
-            return Ok(Some(made.clone()));
+    let shared_path = vmlinuz.with_file_name(&name);
+    let private_path = state_directory.join(&name);
+    for candidate in [&shared_path, &private_path] {
+        if candidate.is_file() {
+            return Ok(Some(candidate.clone()));
         }
     }
     let Some(kernel) = unpack(&std::fs::read(vmlinuz)?) else { return Ok(None) };
     // A file next to `vmlinuz` is shared by all nodes on the host, but that directory may be
     // read-only.
     let modified = metadata.modified()?;
-    match write(&beside, &kernel, modified) {
-        Ok(()) => Ok(Some(beside)),
-        Err(_) => write(&apart, &kernel, modified).map(|()| Some(apart)),
+    match write(&shared_path, &kernel, modified) {
+        Ok(()) => Ok(Some(shared_path)),
+        Err(_) => write(&private_path, &kernel, modified).map(|()| Some(private_path)),
     }
 }
 
 /// Writes the kernel atomically with a fixed modification time. Templates are keyed by that time,
 /// so it must not depend on which node unpacked the kernel last.
 fn write(path: &Path, kernel: &[u8], modified: SystemTime) -> io::Result<()> {
-    let making = path.with_extension(berth_node_base::randomness::word());
-    let written = std::fs::write(&making, kernel)
-        .and_then(|()| File::open(&making))
+    let temporary = path.with_extension(berth_node_base::randomness::word());
+    let written = std::fs::write(&temporary, kernel)
+        .and_then(|()| File::open(&temporary))
         .and_then(|file| file.set_modified(modified).and_then(|()| file.sync_all()))
-        .and_then(|()| std::fs::rename(&making, path));
+        .and_then(|()| std::fs::rename(&temporary, path));
     if written.is_err() {
-        let _ = std::fs::remove_file(&making);
+        let _ = std::fs::remove_file(&temporary);
     }
     written
 }
@@ -106,18 +106,20 @@ fn payload(image: &[u8]) -> Option<&[u8]> {
 }
 
 fn decompress(payload: &[u8]) -> Option<Vec<u8>> {
-    fn whole(decoder: impl io::Read) -> Option<Vec<u8>> {
+    fn read_all(decoder: impl io::Read) -> Option<Vec<u8>> {
         let mut kernel = Vec::new();
         decoder.take(UNPACKED_MAX as u64).read_to_end(&mut kernel).ok().map(|_| kernel)
     }
     if payload.starts_with(&GZIP) {
-        return whole(flate2::read::GzDecoder::new(payload));
+        return read_all(flate2::read::GzDecoder::new(payload));
     }
     if payload.starts_with(&ZSTD) {
         let mut decoder = ruzstd::decoding::FrameDecoder::new();
         // Linux is compressed with a window of 128 MiB.
         decoder.set_max_window_size(UNPACKED_MAX as u64);
-        return whole(ruzstd::decoding::StreamingDecoder::new_with_decoder(payload, decoder).ok()?);
+        return read_all(
+            ruzstd::decoding::StreamingDecoder::new_with_decoder(payload, decoder).ok()?,
+        );
     }
     // The last four bytes hold the unpacked length.
     let mut blocks = payload.strip_prefix(&LZ4_LEGACY)?.split_last_chunk::<4>()?.0;
@@ -191,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_is_unpacked_once_and_shared() {
+    fn kernel_is_unpacked_once_and_reused() {
         let (assets, state) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let vmlinuz = assets.path().join("vmlinuz");
         std::fs::write(&vmlinuz, image(&kernel(&PVH_NOTES[1]))).unwrap();
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_unpack_a_kernel_at_once_see_the_same_modification_time() {
+    fn unpacked_kernel_keeps_modification_time_of_vmlinuz() {
         let assets = tempfile::tempdir().unwrap();
         let vmlinuz = assets.path().join("vmlinuz");
         std::fs::write(&vmlinuz, image(&kernel(&PVH_NOTES[1]))).unwrap();
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_such_kernel_is_left_alone() {
+    fn invalid_truncated_or_non_pvh_kernel_is_not_unpacked() {
         assert!(unpack(&image(&kernel(b"\x04\0\0\0\x04\0\0\0\x07\0\0\0Xen\0"))).is_none());
         assert!(unpack(b"not a kernel").is_none());
         let whole = image(&kernel(&PVH_NOTES[1]));
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_may_be_compressed_with_zstd() {
+    fn zstd_compressed_kernel_is_decompressed() {
         let level = ruzstd::encoding::CompressionLevel::Fastest;
         let mut payload = ruzstd::encoding::compress_to_vec(&b"kernel"[..], level);
         payload.extend(6_u32.to_le_bytes());

@@ -31,13 +31,13 @@ const SOCKET: &str = "migration";
 const DOWNTIME_MS: u64 = 10;
 const DOWNTIME_MAX_MS: u64 = 320;
 /// Number of passes over memory after which the downtime limit starts to rise.
-const PASSES: u64 = 4;
+const PASSES_BEFORE_RAISING_DOWNTIME: u64 = 4;
 /// Interval between migration progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Bandwidth limit above the speed of any network. QEMU's default limit is lower.
 const UNLIMITED: Bytes = Bytes::gib(1024);
 /// Timeout for a VM to load the received state, or to leave a migration.
-const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTLE_RETRY: Duration = Duration::from_millis(2);
 
 /// The way a VM's memory can be sent.
@@ -56,8 +56,8 @@ enum MemoryCopyMode {
 }
 
 impl MemoryCopyMode {
-    const fn of(is_translated: bool, version: u64) -> MemoryCopyMode {
-        match (is_translated, version) {
+    const fn of(is_tcg: bool, version: u64) -> MemoryCopyMode {
+        match (is_tcg, version) {
             (true, ..8) => MemoryCopyMode::Once,
             (true, 8) => MemoryCopyMode::Halted,
             (true, 9..) | (false, _) => MemoryCopyMode::InPasses,
@@ -65,7 +65,7 @@ impl MemoryCopyMode {
     }
 
     /// Queries the running QEMU process, which may be older than the installed binary.
-    async fn ask(monitor: &Monitor) -> Result<MemoryCopyMode, MonitorError> {
+    async fn query(monitor: &Monitor) -> Result<MemoryCopyMode, MonitorError> {
         let kvm = monitor.execute("query-kvm", Value::Null).await?;
         let version = monitor.execute("query-version", Value::Null).await?;
         let version = version["qemu"]["major"].as_u64();
@@ -88,11 +88,11 @@ pub fn is_awaiting(run_directory: &Path) -> bool {
 /// Starts the incoming migration on a target VM, and returns the stream from which the VM reads the
 /// source's state.
 pub async fn listen(monitor: &Monitor) -> Result<Box<dyn GuestStream>, MonitorError> {
-    let (ours, lend) = socket()?;
+    let (ours, pass_socket) = socket()?;
     // Without `late-block-activate`, the target would lock the disks as soon as it has all state,
     // and the source could not resume.
     let capabilities = capabilities(&[("events", true), ("late-block-activate", true)]);
-    monitor.execute_all(vec![capabilities, lend]).await?;
+    monitor.execute_all(vec![capabilities, pass_socket]).await?;
     monitor.execute("migrate-incoming", socket_uri()).await?;
     Ok(ours)
 }
@@ -114,14 +114,14 @@ impl Migratable for QemuVm {
         let machine_type = kind.as_str().and_then(|name| name.strip_suffix("-machine"));
         let machine_type = machine_type.ok_or_else(|| malformed(&kind.to_string()))?.to_owned();
         let cpus = monitor.execute("query-cpus-fast", Value::Null).await?;
-        let words = get(&cpus[0]["qom-path"], "feature-words").await?;
+        let feature_words = get(&cpus[0]["qom-path"], "feature-words").await?;
         let word = |word: &Value| {
             let (leaf, register) =
                 (word["cpuid-input-eax"].as_u64()?, word["cpuid-register"].as_str()?);
             let subleaf = word["cpuid-input-ecx"].as_u64().unwrap_or(0);
             Some((format!("{leaf:#x}.{subleaf}.{register}"), word["features"].as_u64()?))
         };
-        let cpuid = words.as_array().into_iter().flatten().filter_map(word).collect();
+        let cpuid = feature_words.as_array().into_iter().flatten().filter_map(word).collect();
         Ok(Some(MachineModel { machine_type, cpuid }))
     }
 
@@ -131,31 +131,31 @@ impl Migratable for QemuVm {
         if status != "running" {
             return Err(refused("migrate", format!("the VM is in state {status}")));
         }
-        let ((ours, lend), copying) = (socket()?, MemoryCopyMode::ask(&monitor).await?);
+        let ((ours, pass_socket), copy_mode) = (socket()?, MemoryCopyMode::query(&monitor).await?);
         // With a downtime limit of 0, QEMU sends all memory before it checks for dirty pages, and
         // pauses the VM at that point.
-        let downtime = if copying == MemoryCopyMode::Once { 0 } else { DOWNTIME_MS };
-        let bandwidth = bandwidth.filter(|_| copying != MemoryCopyMode::Halted);
+        let downtime = if copy_mode == MemoryCopyMode::Once { 0 } else { DOWNTIME_MS };
+        let bandwidth = bandwidth.filter(|_| copy_mode != MemoryCopyMode::Halted);
         // A clone was restored with `x-ignore-shared`, but a migration must include its memory.
-        let wanted = [
+        let settings = [
             ("x-ignore-shared", false),
             ("events", true),
             ("auto-converge", true),
-            ("pause-before-switchover", mirroring::goes_on(&monitor).await?),
+            ("pause-before-switchover", mirroring::is_active(&monitor).await?),
         ];
         let parameters = json!({
             "max-bandwidth": bandwidth.unwrap_or(UNLIMITED).0, "downtime-limit": downtime,
         });
         let parameters = QmpCommand::new("migrate-set-parameters", parameters);
-        monitor.execute_all(vec![capabilities(&wanted), parameters, lend]).await?;
-        if copying != MemoryCopyMode::InPasses {
+        monitor.execute_all(vec![capabilities(&settings), parameters, pass_socket]).await?;
+        if copy_mode != MemoryCopyMode::InPasses {
             monitor.execute("stop", Value::Null).await?;
         }
         monitor.execute("migrate", socket_uri()).await?;
-        if copying == MemoryCopyMode::Once {
+        if copy_mode == MemoryCopyMode::Once {
             // The pass cannot finish before the guest resumes, because the stream has no reader
             // yet.
-            monitor.migration_is("active", SETTLE_LIMIT).await?;
+            monitor.wait_for_migration_status("active", SETTLE_TIMEOUT).await?;
             monitor.execute("cont", Value::Null).await?;
         }
         Ok(ours)
@@ -163,15 +163,18 @@ impl Migratable for QemuVm {
 
     async fn gone_out(&self) -> Result<Timestamp, MonitorError> {
         let monitor = self.monitor().await?;
-        let (mut downtime, mut passes) = (DOWNTIME_MS, PASSES);
+        let (mut downtime, mut passes) = (DOWNTIME_MS, PASSES_BEFORE_RAISING_DOWNTIME);
         loop {
-            match monitor.moved(POLL_INTERVAL).await {
+            match monitor.wait_for_migration(POLL_INTERVAL).await {
                 Err(MonitorError::Silent(_)) => {}
                 moved => return moved.map(|()| monitor.halted_at()),
             }
             // The monitor does not respond while the final state is being sent.
-            let Ok(said) = monitor.execute("query-migrate", Value::Null).await else { continue };
-            let done = said.pointer("/ram/dirty-sync-count").and_then(Value::as_u64).unwrap_or(0);
+            let Ok(response) = monitor.execute("query-migrate", Value::Null).await else {
+                continue;
+            };
+            let done =
+                response.pointer("/ram/dirty-sync-count").and_then(Value::as_u64).unwrap_or(0);
             if done > passes && downtime < DOWNTIME_MAX_MS {
                 (downtime, passes) = (downtime * 2, done);
                 let longer = json!({ "downtime-limit": downtime });
@@ -182,21 +185,21 @@ impl Migratable for QemuVm {
     }
 
     async fn came_in(&self) -> Result<(), MonitorError> {
-        self.monitor().await?.moved(SETTLE_LIMIT).await
+        self.monitor().await?.wait_for_migration(SETTLE_TIMEOUT).await
     }
 
     async fn go_on(&self) -> Result<(), MonitorError> {
         let monitor = self.monitor().await?;
         if is_awaiting(self.run_directory()) {
             monitor.execute("cont", Value::Null).await?;
-            let mark = self.run_directory().join(AWAITING_FILE);
-            return std::fs::remove_file(mark).map_err(MonitorError::Io);
+            let marker = self.run_directory().join(AWAITING_FILE);
+            return std::fs::remove_file(marker).map_err(MonitorError::Io);
         }
         mirroring::end(&monitor).await?;
-        let until = Instant::now() + SETTLE_LIMIT;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            let said = monitor.execute("query-migrate", Value::Null).await?;
-            match said.get("status").and_then(Value::as_str) {
+            let response = monitor.execute("query-migrate", Value::Null).await?;
+            match response.get("status").and_then(Value::as_str) {
                 None | Some("none" | "completed" | "failed" | "cancelled") => {
                     match monitor.status().await?.as_str() {
                         "running" => return Ok(()),
@@ -208,7 +211,7 @@ impl Migratable for QemuVm {
                 Some("cancelling") => {}
                 Some(_) => drop(monitor.execute("migrate_cancel", Value::Null).await?),
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Err(refused(
                     "migrate_cancel",
                     "timed out waiting for the migration to stop".to_owned(),
@@ -239,7 +242,7 @@ pub fn socket() -> Result<(Box<dyn GuestStream>, QmpCommand), MonitorError> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(MonitorError::Io)?;
     ours.set_nonblocking(true).map_err(MonitorError::Io)?;
     let ours = tokio::net::UnixStream::from_std(ours).map_err(MonitorError::Io)?;
-    Ok((Box::new(ours), QmpCommand::lend(SOCKET, theirs)))
+    Ok((Box::new(ours), QmpCommand::getfd(SOCKET, theirs)))
 }
 
 /// The arguments of `migrate` and `migrate-incoming` for a [`socket`].
@@ -247,8 +250,8 @@ pub fn socket_uri() -> Value {
     json!({ "uri": format!("fd:{SOCKET}") })
 }
 
-fn capabilities(wanted: &[(&str, bool)]) -> QmpCommand {
-    let each = wanted.iter().map(|(name, state)| json!({ "capability": name, "state": state }));
+fn capabilities(settings: &[(&str, bool)]) -> QmpCommand {
+    let each = settings.iter().map(|(name, state)| json!({ "capability": name, "state": state }));
     QmpCommand::new("migrate-set-capabilities", json!({ "capabilities": each.collect::<Vec<_>>() }))
 }
 
@@ -261,10 +264,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_hypervisor_that_notices_all_writes_copies_in_passes() {
-        let translated = [7, 8, 9, 10].map(|version| MemoryCopyMode::of(true, version));
-        assert_eq!(translated[..2], [MemoryCopyMode::Once, MemoryCopyMode::Halted]);
-        assert_eq!(translated[2..], [MemoryCopyMode::InPasses; 2]);
+    fn precopy_is_iterative_only_with_kvm_or_qemu_9_and_later() {
+        let tcg_modes = [7, 8, 9, 10].map(|version| MemoryCopyMode::of(true, version));
+        assert_eq!(tcg_modes[..2], [MemoryCopyMode::Once, MemoryCopyMode::Halted]);
+        assert_eq!(tcg_modes[2..], [MemoryCopyMode::InPasses; 2]);
         assert_eq!(MemoryCopyMode::of(false, 7), MemoryCopyMode::InPasses);
     }
 }

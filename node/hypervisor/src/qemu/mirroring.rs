@@ -31,7 +31,7 @@ use tokio::net::UnixListener;
 
 /// Name prefix of a migrating disk's NBD export, NBD client and mirror job. The disk's index
 /// follows.
-const AWAY: &str = "away.";
+const MIRROR_PREFIX: &str = "away.";
 /// Interval between mirror job checks while waiting for the VM to pause for switchover.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,8 +41,10 @@ impl Mirroring for QemuVm {
         let (monitor, directory) = (self.monitor().await?, self.run_directory());
         let listener = sockets::listen(directory, sockets::EXPORT).map_err(MonitorError::Io)?;
         let address = json!({ "addr": { "type": "fd", "data": { "str": sockets::EXPORT } } });
-        let lend = QmpCommand::lend(sockets::EXPORT, listener);
-        monitor.execute_all(vec![lend, QmpCommand::new("nbd-server-start", address)]).await?;
+        let pass_socket = QmpCommand::getfd(sockets::EXPORT, listener);
+        monitor
+            .execute_all(vec![pass_socket, QmpCommand::new("nbd-server-start", address)])
+            .await?;
         let mut streams: Vec<Box<dyn GuestStream>> = Vec::new();
         for (position, disk) in disks.iter().enumerate() {
             let (name, node) = (name(position), node_of(&monitor, *disk).await?);
@@ -94,7 +96,7 @@ impl Mirroring for QemuVm {
     async fn switch_over(&self) -> Result<(), MonitorError> {
         let monitor = self.monitor().await?;
         loop {
-            match monitor.migration_is("pre-switchover", POLL_INTERVAL).await {
+            match monitor.wait_for_migration_status("pre-switchover", POLL_INTERVAL).await {
                 Err(MonitorError::Silent(_)) => drop(self.is_in_step().await?),
                 halted => break halted?,
             }
@@ -111,7 +113,7 @@ impl Mirroring for QemuVm {
 }
 
 /// Whether a migration has to wait for [`Mirroring::switch_over`].
-pub async fn goes_on(monitor: &Monitor) -> Result<bool, MonitorError> {
+pub async fn is_active(monitor: &Monitor) -> Result<bool, MonitorError> {
     Ok(!jobs(monitor).await?.is_empty())
 }
 
@@ -119,7 +121,7 @@ pub async fn goes_on(monitor: &Monitor) -> Result<bool, MonitorError> {
 /// process.
 pub async fn end(monitor: &Monitor) -> Result<(), MonitorError> {
     finish(monitor, true).await?;
-    for name in block_node::all_named(monitor, AWAY).await? {
+    for name in block_node::all_named(monitor, MIRROR_PREFIX).await? {
         block_node::end(monitor, &name).await?;
     }
     Ok(())
@@ -143,17 +145,17 @@ pub async fn progress(monitor: &Monitor, memory: Bytes) -> Result<Option<Progres
 /// Returns the memory still to be sent, given a `query-migrate` response. A VM that arrived by
 /// migration reports `completed` too, but without `ram`.
 fn memory_left(migration: &Value, memory: Bytes) -> Bytes {
-    let has_begun = matches!(
+    let has_started = matches!(
         migration["status"].as_str(),
         Some("active" | "pre-switchover" | "device" | "completed")
     );
     let remaining = migration.pointer("/ram/remaining").and_then(Value::as_u64);
-    Bytes(remaining.filter(|_| has_begun).unwrap_or(memory.0).min(memory.0))
+    Bytes(remaining.filter(|_| has_started).unwrap_or(memory.0).min(memory.0))
 }
 
 /// Ends all mirror jobs and returns the first error that a job reported.
 async fn finish(monitor: &Monitor, force: bool) -> Result<Option<String>, MonitorError> {
-    let (jobs, mut trouble) = (jobs(monitor).await?, None);
+    let (jobs, mut first_error) = (jobs(monitor).await?, None);
     for (name, _) in &jobs {
         match monitor.execute("block-job-cancel", json!({ "device": name, "force": force })).await {
             // A refusal means that the job has already concluded. Its error is collected below.
@@ -162,18 +164,18 @@ async fn finish(monitor: &Monitor, force: bool) -> Result<Option<String>, Monito
         }
     }
     for (name, _) in &jobs {
-        trouble = trouble.or(MirrorJob::over(monitor, name).await?);
+        first_error = first_error.or(MirrorJob::wait_until_concluded(monitor, name).await?);
         monitor.execute("job-dismiss", json!({ "id": name })).await?;
         monitor.execute("blockdev-del", json!({ "node-name": name })).await?;
     }
-    Ok(trouble)
+    Ok(first_error)
 }
 
 async fn jobs(monitor: &Monitor) -> Result<Vec<(String, MirrorJob)>, MonitorError> {
-    let said = monitor.execute("query-jobs", Value::Null).await?;
-    let names = said.as_array().into_iter().flatten().filter_map(|job| job["id"].as_str());
-    let ours = names.filter(|name| name.starts_with(AWAY));
-    Ok(ours.filter_map(|name| Some((name.to_owned(), MirrorJob::read(&said, name)?))).collect())
+    let response = monitor.execute("query-jobs", Value::Null).await?;
+    let names = response.as_array().into_iter().flatten().filter_map(|job| job["id"].as_str());
+    let ours = names.filter(|name| name.starts_with(MIRROR_PREFIX));
+    Ok(ours.filter_map(|name| Some((name.to_owned(), MirrorJob::read(&response, name)?))).collect())
 }
 
 /// Adds an NBD client node to the VM, connected to the export at the other end of `stream`.
@@ -186,8 +188,8 @@ async fn connect(
     name: &str,
     mut stream: Box<dyn GuestStream>,
 ) -> Result<(), MonitorError> {
-    let (door, listener) = MirrorSocket::open(run_directory).map_err(MonitorError::Io)?;
-    let carry = async move {
+    let (mirror_socket, listener) = MirrorSocket::open(run_directory).map_err(MonitorError::Io)?;
+    let relay = async move {
         let (mut socket, _) = listener.accept().await?;
         // Ignore the result: both QEMU processes report a broken connection themselves.
         tokio::spawn(async move { tokio::io::copy_bidirectional(&mut socket, &mut stream).await });
@@ -201,16 +203,16 @@ async fn connect(
         monitor.execute("blockdev-add", client)
     };
     let added = async {
-        match add(format!("/nics/{}", door.name)).await {
+        match add(format!("/nics/{}", mirror_socket.name)).await {
             // QEMU is not jailed, so use a path through the node's `/proc` entry.
             Err(MonitorError::Refused { reason, .. }) if reason.contains("No such file") => {
-                let (node, directory) = (std::process::id(), door.open.as_raw_fd());
-                add(format!("/proc/{node}/fd/{directory}/{}", door.name)).await
+                let (node, directory) = (std::process::id(), mirror_socket.open.as_raw_fd());
+                add(format!("/proc/{node}/fd/{directory}/{}", mirror_socket.name)).await
             }
             added => added,
         }
     };
-    tokio::try_join!(async { carry.await.map_err(MonitorError::Io) }, added).map(drop)
+    tokio::try_join!(async { relay.await.map_err(MonitorError::Io) }, added).map(drop)
 }
 
 /// A socket in the NIC socket directory, with a name that no other VM can discover. Removed on
@@ -224,15 +226,19 @@ struct MirrorSocket {
 impl MirrorSocket {
     fn open(run_directory: &Path) -> io::Result<(MirrorSocket, UnixListener)> {
         // The run directory is `<run>/<id>/<epoch>`.
-        let directory =
-            berth_node_base::nic::cables(run_directory.ancestors().nth(2).unwrap_or(run_directory));
+        let directory = berth_node_base::nic::nic_socket_directory(
+            run_directory.ancestors().nth(2).unwrap_or(run_directory),
+        );
         let name = format!("{}.disk", berth_node_base::randomness::word());
-        let door = MirrorSocket { open: File::open(&directory)?, directory, name };
-        let listener = sockets::listen(&door.directory, &door.name)?;
-        fs::set_permissions(door.directory.join(&door.name), Permissions::from_mode(0o666))?;
+        let mirror_socket = MirrorSocket { open: File::open(&directory)?, directory, name };
+        let listener = sockets::listen(&mirror_socket.directory, &mirror_socket.name)?;
+        fs::set_permissions(
+            mirror_socket.directory.join(&mirror_socket.name),
+            Permissions::from_mode(0o666),
+        )?;
         let listener = std::os::unix::net::UnixListener::from(listener);
         listener.set_nonblocking(true)?;
-        Ok((door, UnixListener::from_std(listener)?))
+        Ok((mirror_socket, UnixListener::from_std(listener)?))
     }
 }
 
@@ -251,7 +257,7 @@ async fn node_of(monitor: &Monitor, disk: CopiedDisk) -> Result<String, MonitorE
 }
 
 fn name(position: usize) -> String {
-    format!("{AWAY}{position}")
+    format!("{MIRROR_PREFIX}{position}")
 }
 
 fn mirror_failed(error: Option<String>) -> MonitorError {
@@ -264,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_memory_left_does_not_return_to_the_total_at_the_switchover() {
+    fn remaining_memory_does_not_reset_at_switchover() {
         let left = |migration: Value| memory_left(&migration, Bytes(100)).0;
         let sending =
             |status, remaining| json!({ "status": status, "ram": { "remaining": remaining } });

@@ -68,7 +68,9 @@ pub use nfs::check_writes;
 pub use options::{AcceleratorChoice, QemuOptions};
 pub use process::found as find_process;
 pub use sockets::connect_to_agent;
-pub use volumes::{from_raw, number_of, revert, snapshots};
+#[doc(hidden)]
+pub use volumes::snapshot_id as number_of;
+pub use volumes::{from_raw, revert, snapshot_id, snapshots};
 
 use super::{
     BootSlot, Deadlines, GuestCpu, Hypervisor, IncomingVm, LaunchError, LaunchPlan, OpenDisk,
@@ -85,7 +87,8 @@ use jail::Jail;
 use qmp::Monitor;
 use running::QemuVm;
 use start::{
-    distrust, fit, in_use, launch, not_bound, require_base, resume_guest, share_disks, start,
+    detect_numa_error, grow_volumes_and_pin_vcpus, in_use, launch, require_base, resume_guest,
+    share_disks, start, validate_disk_headers,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -94,7 +97,7 @@ use tokio::sync::Semaphore;
 
 /// Timeout for reconnecting to a VM's monitor after a node restart. The monitor may still be
 /// handling the previous node process's disconnect.
-const MONITOR_LIMIT: Duration = Duration::from_secs(10);
+const MONITOR_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// File in the state directory that stores the CPU model of the last launch. The cluster's model
 /// may be below the host's CPU level.
@@ -164,8 +167,8 @@ impl Qemu {
             cpu_vendor = cpu.guest.vendor.as_deref(),
             "hypervisor is ready"
         );
-        let boots = Arc::new(Semaphore::new(boots_at_once(machine.accelerator)));
-        options.makers().sweep();
+        let boots = Arc::new(Semaphore::new(max_concurrent_boots(machine.accelerator)));
+        options.disk_tools().sweep();
         let mut clones = options.clones.clone();
         if let Some(usual) = clones.usual.as_mut().filter(|usual| usual.cpu_model == AUTO) {
             let last = last_cpu_model(&options.state_directory);
@@ -181,21 +184,22 @@ impl Qemu {
         self.clones.stocked().await;
     }
 
-    async fn begin(
+    async fn start_vm(
         &self,
         machine: &MachineConfig,
         plan: &LaunchPlan,
-        beginning: BootSource,
+        boot_source: BootSource,
     ) -> Result<QemuVm, LaunchError> {
-        let own = self.cpu.guest.level;
+        let host_level = self.cpu.guest.level;
         let needed = CpuLevel::named(berth_model::cluster::cpu::split_flags(&plan.cpu_model).0);
-        if let Some(needed) = needed.filter(|needed| *needed > own) {
-            let last_words =
-                format!("the guest needs CPU level {needed}, but this host supports only {own}");
+        if let Some(needed) = needed.filter(|needed| *needed > host_level) {
+            let last_words = format!(
+                "the guest needs CPU level {needed}, but this host supports only {host_level}"
+            );
             return Err(LaunchError::NotStarted { last_words });
         }
         let volumes = plan.volumes.iter().map(VolumeDisk::path);
-        distrust([plan.delta.clone()].into_iter().chain(volumes).collect()).await?;
+        validate_disk_headers([plan.delta.clone()].into_iter().chain(volumes).collect()).await?;
         share_disks(plan).await?;
         let direct = direct_io::of(&plan.volumes).await?;
         if !plan.volumes.is_empty() {
@@ -206,13 +210,13 @@ impl Qemu {
         let uplink = NetworkBackend::of(&plan.network);
         let binding = NumaBinding::to(&plan.numa)?;
         let overhead = crate::overhead(machine.accelerator);
-        let (entrance, hold) =
+        let (sandbox_entry, hold) =
             self.options.confiner.confine(plan, overhead, binding.as_ref()).await?;
-        let entrance = self.jail.entrance(machine.user_network, uplink, entrance);
+        let sandbox_entry = self.jail.confinement(machine.user_network, uplink, sandbox_entry);
         let (program, run_directory) = (&self.options.program, &plan.run_directory);
-        let cloned = match beginning {
+        let cloned = match boot_source {
             BootSource::Boot => {
-                self.clones.start(plan, binding.as_ref(), &entrance).await.map(Result::ok)
+                self.clones.start(plan, binding.as_ref(), &sandbox_entry).await.map(Result::ok)
             }
             BootSource::Arrival { .. } => Ok(None),
         };
@@ -227,28 +231,30 @@ impl Qemu {
                 return Err(error);
             }
         }
-        let (wire, files) = match self.jail.cables.wire(uplink, run_directory) {
-            Ok(laid) => laid,
+        let (wire, files) = match self.jail.cables.netdev(uplink, run_directory) {
+            Ok(wired) => wired,
             Err(error) => {
                 hold.release().await;
                 return Err(error);
             }
         };
-        let (confined, timeout) = ((entrance, hold), self.options.monitor_timeout());
+        let (confined, timeout) = ((sandbox_entry, hold), self.options.monitor_timeout());
         let vm = launch(program, run_directory, timeout, confined, files, |listeners| {
             let mut words =
-                command_line::arguments_from(beginning, machine, plan, &direct, &wire, listeners);
+                command_line::arguments_from(boot_source, machine, plan, &direct, &wire, listeners);
             self.jail.enter(&mut words);
             words
         })
         .await
-        .map_err(|error| not_bound(in_use(error, &plan.delta), &plan.numa))?;
-        let growing = match beginning {
+        .map_err(|error| detect_numa_error(in_use(error, &plan.delta), &plan.numa))?;
+        let volumes_to_grow = match boot_source {
             BootSource::Boot => plan.volumes.as_slice(),
             // Do not grow the volumes of an incoming VM, because the source still owns them.
             BootSource::Arrival { .. } => &[],
         };
-        if let Err(error) = fit(&vm, binding.as_ref(), plan, growing).await {
+        if let Err(error) =
+            grow_volumes_and_pin_vcpus(&vm, binding.as_ref(), plan, volumes_to_grow).await
+        {
             vm.power_off().await;
             vm.ended().await;
             return Err(error);
@@ -292,7 +298,7 @@ impl Hypervisor for Qemu {
     }
 
     fn weighs(&self) -> bool {
-        self.options.confiner.weighs()
+        self.options.confiner.supports_weights()
     }
 
     async fn prepare(&self, plan: &LaunchPlan) -> Result<(), LaunchError> {
@@ -303,7 +309,7 @@ impl Hypervisor for Qemu {
             return Err(LaunchError::AssetMissing { what: "kernel", path });
         }
         require_base(plan).await?;
-        let makers = self.options.makers();
+        let makers = self.options.disk_tools();
         volumes::make(&makers, &plan.volumes).await?;
         delta::make(&makers, &plan.datastore, &plan.delta, plan.delta_size).await
     }
@@ -318,7 +324,7 @@ impl Hypervisor for Qemu {
     }
 
     async fn launch(&self, plan: &LaunchPlan) -> Result<Arc<dyn RunningVm>, LaunchError> {
-        let vm = self.begin(&self.machine, plan, BootSource::Boot).await?;
+        let vm = self.start_vm(&self.machine, plan, BootSource::Boot).await?;
         let file = self.options.state_directory.join(CPU_MODEL_FILE);
         if std::fs::read_to_string(&file).ok().as_ref() != Some(&plan.cpu_model) {
             // Best effort: without this file, a restarted node may only prepare a template that is
@@ -356,7 +362,7 @@ impl Hypervisor for Qemu {
             MachineConfig { machine_type: machine_type.to_owned(), ..self.machine.clone() };
         let marked = migration::mark_awaiting(&plan.run_directory);
         marked.map_err(LaunchError::io("write to", &plan.run_directory))?;
-        let vm = self.begin(&machine, plan, BootSource::Arrival { balloon }).await?;
+        let vm = self.start_vm(&machine, plan, BootSource::Arrival { balloon }).await?;
         match async { migration::listen(&vm.monitor().await?).await }.await {
             Ok(state) => Ok(IncomingVm { machine: Arc::new(vm), state }),
             Err(error) => {
@@ -379,7 +385,7 @@ impl Hypervisor for Qemu {
             return Ok(None);
         };
         let connected = tokio::select! {
-            connected = Monitor::connect(run_directory, MONITOR_LIMIT) => connected,
+            connected = Monitor::connect(run_directory, MONITOR_CONNECT_TIMEOUT) => connected,
             () = process.ended() => {
                 confinement::forget(run_directory).await;
                 return Ok(None);
@@ -406,7 +412,7 @@ impl Hypervisor for Qemu {
     }
 
     async fn weigh(&self, plan: &LaunchPlan, shares: Shares) {
-        self.options.confiner.weigh(&plan.run_directory, &plan.name(), shares).await;
+        self.options.confiner.set_shares(&plan.run_directory, &plan.name(), shares).await;
     }
 
     fn expect_kind(&self, kind: &berth_model::availability::witness::MachineKind) {
@@ -424,7 +430,7 @@ impl Hypervisor for Qemu {
 
 /// Returns the maximum number of concurrent boots. A TCG boot saturates one CPU, so more boots than
 /// CPUs would only delay each other and miss deadlines. A KVM boot mostly waits.
-fn boots_at_once(accelerator: Accelerator) -> usize {
+fn max_concurrent_boots(accelerator: Accelerator) -> usize {
     let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get).max(2);
     match accelerator {
         Accelerator::Tcg | Accelerator::Simulated => processors,
@@ -436,10 +442,11 @@ fn boots_at_once(accelerator: Accelerator) -> usize {
 /// unpacked.
 async fn unpacked(options: &QemuOptions, vmlinuz: PathBuf) -> PathBuf {
     let (source, state_directory) = (vmlinuz.clone(), options.state_directory.clone());
-    let made =
+    let unpack_result =
         tokio::task::spawn_blocking(move || kernel_image::unpacked(&source, &state_directory));
-    match made.await.map_err(std::io::Error::other).and_then(|made| made) {
-        Ok(made) => made.unwrap_or(vmlinuz),
+    match unpack_result.await.map_err(std::io::Error::other).and_then(|unpack_result| unpack_result)
+    {
+        Ok(unpack_result) => unpack_result.unwrap_or(vmlinuz),
         Err(error) => {
             tracing::warn!(kernel = %vmlinuz.display(), %error, "cannot unpack the guest's kernel");
             vmlinuz
@@ -454,10 +461,10 @@ fn asset(assets: &Path, what: &'static str, name: &str) -> Result<PathBuf, Launc
 
 /// Returns QEMU's version, such as `7.2.22`.
 pub async fn version(program: &Path) -> Result<String, LaunchError> {
-    let said = program::output(program, "qemu-system-x86", ["--version"]).await?;
-    let said = String::from_utf8_lossy(&said);
+    let stdout = program::output(program, "qemu-system-x86", ["--version"]).await?;
+    let stdout = String::from_utf8_lossy(&stdout);
     // `QEMU emulator version 7.2.22 (Debian …)`
-    let version = said.split_whitespace().nth(3).unwrap_or("of unknown version");
+    let version = stdout.split_whitespace().nth(3).unwrap_or("of unknown version");
     Ok(version.to_owned())
 }
 
@@ -469,9 +476,9 @@ pub fn last_cpu_model(state_directory: &Path) -> Option<String> {
 
 /// Returns the versioned machine type that `q35` is an alias of, and all versioned q35 types.
 async fn q35_types(program: &Path) -> Result<(String, Vec<String>), LaunchError> {
-    let said = program::output(program, "qemu-system-x86", ["-machine", "help"]).await?;
-    let said = String::from_utf8_lossy(&said);
-    alias_of_q35(&said).map(|newest| (newest, versions_of_q35(&said))).ok_or_else(|| {
+    let stdout = program::output(program, "qemu-system-x86", ["-machine", "help"]).await?;
+    let stdout = String::from_utf8_lossy(&stdout);
+    alias_of_q35(&stdout).map(|newest| (newest, versions_of_q35(&stdout))).ok_or_else(|| {
         LaunchError::ProgramFailed {
             program: program.display().to_string(),
             last_words: "machine type q35 is not supported".to_owned(),
@@ -497,7 +504,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_type_is_the_pinned_one() {
+    fn q35_alias_resolves_to_versioned_machine_type() {
         let help = "Supported machines are:\n\
                     pc                   Standard PC (i440FX) (alias of pc-i440fx-7.2)\n\
                     q35                  Standard PC (Q35 + ICH9, 2009) (alias of pc-q35-7.2)\n\
@@ -507,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_types_of_rhel_are_known() {
+    fn rhel_machine_types_are_recognized() {
         let help = "q35                  RHEL-9.4.0 PC (Q35 + ICH9, 2009) (alias of pc-q35-rhel9.4.0)\n\
                     pc-q35-rhel9.4.0     RHEL-9.4.0 PC (Q35 + ICH9, 2009)\n\
                     pc-q35-rhel9.2.0     RHEL-9.2.0 PC (Q35 + ICH9, 2009)\n";
@@ -516,7 +523,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_kernel_is_named_with_what_to_do() {
+    async fn missing_kernel_error_names_path_and_remedy() {
         let directory = tempfile::tempdir().unwrap();
         let options = QemuOptions::new(directory.path().into(), directory.path().into());
         let text = Qemu::open(options).await.unwrap_err().to_string();

@@ -6,7 +6,7 @@
 //! The server is untrusted, because a guest may have compromised QEMU. Memory use is bounded by the
 //! size of the request, and the worst a reply can be is wrong.
 
-use super::super::disk::{DiskExport, PIECE, content, pieces, place};
+use super::super::disk::{DiskExport, PIECE, all_chunks, chunk_range, non_zero};
 use berth_model::Bytes;
 use std::io;
 use std::ops::Range;
@@ -33,8 +33,8 @@ const REPLY_MAX: u32 = 4096;
 const READ: u16 = 0;
 const BLOCK_STATUS: u16 = 7;
 
-const LAST: u16 = 1;
-const NOTHING: u16 = 0;
+const REPLY_FLAG_DONE: u16 = 1;
+const REPLY_TYPE_NONE: u16 = 0;
 const DATA: u16 = 1;
 const HOLE: u16 = 2;
 const EXTENTS: u16 = 5;
@@ -67,12 +67,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         let mut greeting = [0; 18];
         client.stream.read_exact(&mut greeting).await?;
         if greeting[..16] != GREETING {
-            return Err(broken("greeting"));
+            return Err(invalid_reply("greeting"));
         }
         client.stream.write_u32(CLIENT_FLAGS).await?;
         client.option(STRUCTURED_REPLIES, &[]).await?;
         if client.reply(STRUCTURED_REPLIES).await?.0 != ACKNOWLEDGED {
-            return Err(broken("structured reply negotiation"));
+            return Err(invalid_reply("structured reply negotiation"));
         }
         let name = [&length(export.len())?[..], export.as_bytes()].concat();
         if let Some(bitmap) = bitmap {
@@ -96,7 +96,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         let (magic, to) = (self.stream.read_u64().await?, self.stream.read_u32().await?);
         let (kind, length) = (self.stream.read_u32().await?, self.stream.read_u32().await?);
         if magic != OPTION_REPLY || to != option || length > REPLY_MAX {
-            return Err(broken("option reply"));
+            return Err(invalid_reply("option reply"));
         }
         let mut data = vec![0; length as usize];
         self.stream.read_exact(&mut data).await?;
@@ -106,13 +106,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
     /// Reads the metadata context id that the server assigned to the bitmap.
     async fn context(&mut self, query: &str) -> io::Result<u32> {
         let (CONTEXT, data) = self.reply(SET_CONTEXT).await? else {
-            return Err(broken("dirty bitmap reply"));
+            return Err(invalid_reply("dirty bitmap reply"));
         };
         let number = data.first_chunk().filter(|_| data[4..] == *query.as_bytes());
-        let number = number.ok_or_else(|| broken("dirty bitmap reply"))?;
+        let number = number.ok_or_else(|| invalid_reply("dirty bitmap reply"))?;
         match self.reply(SET_CONTEXT).await? {
             (ACKNOWLEDGED, _) => Ok(u32::from_be_bytes(*number)),
-            _ => Err(broken("dirty bitmap reply")),
+            _ => Err(invalid_reply("dirty bitmap reply")),
         }
     }
 
@@ -125,11 +125,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
                     size = data[2..].first_chunk().map(|size| Bytes(u64::from_be_bytes(*size)));
                 }
                 (INFO, _) => {}
-                _ => return Err(broken("export reply")),
+                _ => return Err(invalid_reply("export reply")),
             }
         }
         let sane = |size: &Bytes| *size <= berth_model::volume::SIZE_MAX;
-        size.filter(sane).ok_or_else(|| broken("disk size"))
+        size.filter(sane).ok_or_else(|| invalid_reply("disk size"))
     }
 
     async fn request(&mut self, command: u16, range: &Range<u64>) -> io::Result<()> {
@@ -152,9 +152,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         let (flags, kind) = (self.stream.read_u16().await?, self.stream.read_u16().await?);
         let (request, length) = (self.stream.read_u64().await?, self.stream.read_u32().await?);
         if magic != CHUNK || request != self.requests {
-            return Err(broken("reply header"));
+            return Err(invalid_reply("reply header"));
         }
-        Ok(Chunk { last: flags & LAST != 0, kind, length })
+        Ok(Chunk { last: flags & REPLY_FLAG_DONE != 0, kind, length })
     }
 
     /// Reads the reply to a read request into `buffer`, which must be zeroed and corresponds to
@@ -163,12 +163,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
         loop {
             let chunk = self.chunk().await?;
             match (chunk.kind, chunk.length) {
-                (NOTHING, 0) => {}
+                (REPLY_TYPE_NONE, 0) => {}
                 (DATA, 8..) => {
                     let (at, length) = (self.stream.read_u64().await?, chunk.length as usize - 8);
                     let at = at.checked_sub(start).and_then(|at| usize::try_from(at).ok());
                     let part = at.and_then(|at| buffer.get_mut(at..at.checked_add(length)?));
-                    let part = part.ok_or_else(|| broken("data offset"))?;
+                    let part = part.ok_or_else(|| invalid_reply("data offset"))?;
                     self.stream.read_exact(part).await?;
                 }
                 (HOLE, 12) => {
@@ -186,23 +186,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> NbdClient<S> {
     /// reported status.
     async fn status(
         &mut self,
-        asked: Range<u64>,
+        range: Range<u64>,
         dirty: &mut (dyn FnMut(Range<u64>) + Send),
     ) -> io::Result<u64> {
-        self.request(BLOCK_STATUS, &asked).await?;
-        let mut known = asked.start;
+        self.request(BLOCK_STATUS, &range).await?;
+        let mut known = range.start;
         loop {
             let chunk = self.chunk().await?;
             match (chunk.kind, chunk.length) {
-                (NOTHING, 0) => {}
+                (REPLY_TYPE_NONE, 0) => {}
                 (EXTENTS, length @ 12..) if length % 8 == 4 => {
                     if Some(self.stream.read_u32().await?) != self.context {
-                        return Err(broken("dirty bitmap reply"));
+                        return Err(invalid_reply("dirty bitmap reply"));
                     }
                     for _ in 0..length / 8 {
                         let extent = u64::from(self.stream.read_u32().await?);
                         let flags = self.stream.read_u32().await?;
-                        let end = known.saturating_add(extent).min(asked.end);
+                        let end = known.saturating_add(extent).min(range.end);
                         if flags & DIRTY != 0 && known < end {
                             dirty(known..end);
                         }
@@ -226,7 +226,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DiskExport for NbdClient<S> {
 
     async fn changed(&mut self) -> io::Result<Vec<Range<u64>>> {
         if self.context.is_none() {
-            return Ok(vec![pieces(self.size)]);
+            return Ok(vec![all_chunks(self.size)]);
         }
         let mut changed: Vec<Range<u64>> = Vec::new();
         let mut dirty = |bytes: Range<u64>| {
@@ -238,10 +238,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DiskExport for NbdClient<S> {
         };
         let mut known = 0;
         while known < self.size.0 {
-            let asked = known..self.size.0.min(known + STATUS_MAX);
-            let until = self.status(asked, &mut dirty).await?;
+            let range = known..self.size.0.min(known + STATUS_MAX);
+            let until = self.status(range, &mut dirty).await?;
             if until == known {
-                return Err(broken("block status reply"));
+                return Err(invalid_reply("block status reply"));
             }
             known = until;
         }
@@ -249,15 +249,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DiskExport for NbdClient<S> {
     }
 
     async fn read(&mut self, piece: u64) -> io::Result<Option<Vec<u8>>> {
-        let asked = place(piece, self.size);
-        if asked.is_empty() {
+        let range = chunk_range(piece, self.size);
+        if range.is_empty() {
             return Ok(None);
         }
-        self.request(READ, &asked).await?;
+        self.request(READ, &range).await?;
         // The length is at most one piece.
-        let mut buffer = vec![0; (asked.end - asked.start) as usize];
-        self.fill(asked.start, &mut buffer).await?;
-        Ok(content(buffer))
+        let mut buffer = vec![0; (range.end - range.start) as usize];
+        self.fill(range.start, &mut buffer).await?;
+        Ok(non_zero(buffer))
     }
 }
 
@@ -265,7 +265,7 @@ fn length(length: usize) -> io::Result<[u8; 4]> {
     u32::try_from(length).map(u32::to_be_bytes).map_err(io::Error::other)
 }
 
-fn broken(what: &str) -> io::Error {
+fn invalid_reply(what: &str) -> io::Error {
     let text = format!("the hypervisor sent an invalid NBD {what}");
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
@@ -299,11 +299,11 @@ mod tests {
 
     /// Builds QEMU's side of a session for a disk whose second piece changed and starts with
     /// `data`.
-    fn said(data: &[u8]) -> Vec<u8> {
+    fn server_bytes(data: &[u8]) -> Vec<u8> {
         let context = [&[0, 0, 0, 9][..], b"qemu:dirty-bitmap:since"].concat();
         let export = [&INFO_EXPORT[..], &SIZE.to_be_bytes(), &[0, 0]].concat();
         let extents = [9, PIECE as u32, 0, 4096, DIRTY].map(u32::to_be_bytes).concat();
-        let (at, behind) = (PIECE.to_be_bytes(), (PIECE + data.len() as u64).to_be_bytes());
+        let (at, hole_offset) = (PIECE.to_be_bytes(), (PIECE + data.len() as u64).to_be_bytes());
         let hole = (4096 - data.len() as u32).to_be_bytes();
         [
             [&GREETING[..], &[0, 3]].concat(),
@@ -312,37 +312,37 @@ mod tests {
             reply(SET_CONTEXT, ACKNOWLEDGED, &[]),
             reply(GO, INFO, &export),
             reply(GO, ACKNOWLEDGED, &[]),
-            chunk(1, LAST, EXTENTS, &extents),
+            chunk(1, REPLY_FLAG_DONE, EXTENTS, &extents),
             chunk(2, 0, DATA, &[&at[..], data].concat()),
-            chunk(2, LAST, HOLE, &[&behind[..], &hole].concat()),
+            chunk(2, REPLY_FLAG_DONE, HOLE, &[&hole_offset[..], &hole].concat()),
         ]
         .concat()
     }
 
     /// The changed ranges and the contents of the second piece.
-    type Heard = (Vec<Range<u64>>, Option<Vec<u8>>);
+    type SessionResult = (Vec<Range<u64>>, Option<Vec<u8>>);
 
-    fn heard(said: &[u8]) -> io::Result<Heard> {
-        let talk = async {
-            let stream = tokio::io::join(said, tokio::io::sink());
+    fn run_client(server_bytes: &[u8]) -> io::Result<SessionResult> {
+        let session = async {
+            let stream = tokio::io::join(server_bytes, tokio::io::sink());
             let mut client = NbdClient::open(stream, "disk", Some("since")).await?;
             Ok((client.changed().await?, client.read(1).await?))
         };
-        talk.now_or_never().expect("all of it is there")
+        session.now_or_never().expect("the whole input is in memory")
     }
 
     #[test]
-    fn pieces_that_changed_are_told_and_read() {
-        let (changed, read) = heard(&said(b"data")).unwrap();
+    fn changed_pieces_are_reported_and_read() {
+        let (changed, read) = run_client(&server_bytes(b"data")).unwrap();
         assert_eq!((changed.len(), &changed[0]), (1, &(1..2)));
         let read = read.unwrap();
         assert_eq!((&read[..4], read.len()), (&b"data"[..], 4096));
-        assert_eq!(heard(&said(&[0; 8])).unwrap().1, None);
+        assert_eq!(run_client(&server_bytes(&[0; 8])).unwrap().1, None);
     }
 
     #[test]
-    fn what_a_hypervisor_shows() {
-        let seeds = [said(b"data"), said(&[])];
-        Fuzz::new(seeds).with_memory(2 * PIECE as usize, 64).run(heard);
+    fn client_survives_fuzzed_server_replies() {
+        let seeds = [server_bytes(b"data"), server_bytes(&[])];
+        Fuzz::new(seeds).with_memory(2 * PIECE as usize, 64).run(run_client);
     }
 }

@@ -19,13 +19,13 @@ const NFS_SUPER_MAGIC: i64 = 0x6969;
 const GROUP_READ_WRITE: u32 = 0o060;
 
 /// Whether `path` is on NFS. Blocking.
-pub fn holds(path: &Path) -> bool {
-    statfs(path).is_ok_and(|about| about.f_type == NFS_SUPER_MAGIC)
+pub fn is_on_nfs(path: &Path) -> bool {
+    statfs(path).is_ok_and(|stats| stats.f_type == NFS_SUPER_MAGIC)
 }
 
 /// Gives a jailed QEMU write access to the disk at `path`, if the disk is on NFS. Blocking.
 pub fn share(path: &Path) -> io::Result<()> {
-    if !geteuid().is_root() || !holds(path) || give_to_group(&File::open(path)?).is_ok() {
+    if !geteuid().is_root() || !is_on_nfs(path) || give_to_group(&File::open(path)?).is_ok() {
         return Ok(());
     }
     // The server squashes root. That is harmless before NFS 4.2, or with `all_squash`.
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_keeps_its_owner_and_a_local_one_its_group_too() {
+    fn sharing_keeps_disk_owner_and_leaves_local_disks_unchanged() {
         let disk = tempfile::NamedTempFile::new().unwrap();
         let access = || {
             let metadata = disk.as_file().metadata().unwrap();
@@ -100,12 +100,12 @@ mod tests {
         let before = access();
         share(disk.path()).unwrap();
         assert_eq!(access(), before);
-        let given = give_to_group(disk.as_file()).map(|()| access()).ok();
-        assert_eq!(given, geteuid().is_root().then_some((before.0, GROUP, 0o660)));
+        let after = give_to_group(disk.as_file()).map(|()| access()).ok();
+        assert_eq!(after, geteuid().is_root().then_some((before.0, GROUP, 0o660)));
     }
 
     #[test]
-    fn a_check_leaves_no_file_and_the_process_its_user() {
+    fn write_check_leaves_no_file_and_keeps_process_uid() {
         let (directory, user) = (tempfile::tempdir().unwrap(), geteuid());
         check_writes(directory.path()).unwrap();
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);

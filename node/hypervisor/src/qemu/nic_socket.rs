@@ -43,7 +43,7 @@ pub struct NicSockets {
 impl NicSockets {
     /// Sets up the network backend for a VM that starts in `run_directory`. Also returns the
     /// descriptors that QEMU must inherit.
-    pub fn wire(
+    pub fn netdev(
         &self,
         uplink: NetworkBackend,
         run_directory: &Path,
@@ -52,18 +52,19 @@ impl NicSockets {
             NetworkBackend::None => Ok((VmNetdev::None, Vec::new())),
             NetworkBackend::User => Ok((VmNetdev::User, Vec::new())),
             NetworkBackend::Switch => self
-                .lay(run_directory)
+                .connect_to_switch(run_directory)
                 .map_err(LaunchError::io("create the NIC socket in", run_directory)),
         }
     }
 
-    fn lay(&self, run_directory: &Path) -> io::Result<(VmNetdev, Vec<OwnedFd>)> {
+    fn connect_to_switch(&self, run_directory: &Path) -> io::Result<(VmNetdev, Vec<OwnedFd>)> {
         // Reuse the id from an earlier start attempt, if there was one.
-        let word = socket_id_in(run_directory).unwrap_or_else(berth_node_base::randomness::word);
-        discard(&self.directory, &word);
+        let socket_id =
+            socket_id_in(run_directory).unwrap_or_else(berth_node_base::randomness::word);
+        discard(&self.directory, &socket_id);
         if self.taps {
-            let tap = move_to_high_fd(make_tap(&word)?)?;
-            fs::write(run_directory.join(FILE), &word)?;
+            let tap = move_to_high_fd(make_tap(&socket_id)?)?;
+            fs::write(run_directory.join(FILE), &socket_id)?;
             let file = tap.as_raw_fd();
             let netdev =
                 if self.vhost { VmNetdev::VhostTap { file } } else { VmNetdev::Tap { file } };
@@ -73,17 +74,17 @@ impl NicSockets {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             Ok(()) | Err(_) => {}
         }
-        fs::write(run_directory.join(FILE), &word)?;
-        let machine = format!("{NICS}/{word}.vm");
+        fs::write(run_directory.join(FILE), &socket_id)?;
+        let machine = format!("{NICS}/{socket_id}.vm");
         if self.jailed {
-            let switch = format!("/{NICS}/{word}.switch");
+            let switch = format!("/{NICS}/{socket_id}.switch");
             return Ok((VmNetdev::Switch { machine, switch }, Vec::new()));
         }
         // QEMU resolves the switch's path for every frame, and its working directory may have been
         // removed by then.
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open = move_to_high_fd(rustix::fs::open(&self.directory, flags, Mode::empty())?)?;
-        let switch = format!("/proc/self/fd/{}/{word}.switch", open.as_raw_fd());
+        let switch = format!("/proc/self/fd/{}/{socket_id}.switch", open.as_raw_fd());
         Ok((VmNetdev::Switch { machine, switch }, vec![open]))
     }
 }
@@ -95,8 +96,8 @@ pub fn try_tap() -> Result<(), LaunchError> {
     made.map(drop).map_err(LaunchError::io("use", Path::new("/dev/net/tun")))
 }
 
-fn make_tap(word: &str) -> io::Result<OwnedFd> {
-    let name = tap_name(word);
+fn make_tap(socket_id: &str) -> io::Result<OwnedFd> {
+    let name = tap_name(socket_id);
     tap::open(&name, true).map_err(|error| {
         let advice = "run the node as root, or set `network_driver` to `switch`";
         io::Error::new(error.kind(), format!("tap {name}: {error}; {advice}"))
@@ -105,31 +106,31 @@ fn make_tap(word: &str) -> io::Result<OwnedFd> {
 
 /// The NIC socket id of the VM with this run directory, if it has a NIC socket.
 pub fn socket_id_in(run_directory: &Path) -> Option<String> {
-    let word = fs::read_to_string(run_directory.join(FILE)).ok()?;
-    let is_word = word.len() == 16 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_word.then_some(word)
+    let socket_id = fs::read_to_string(run_directory.join(FILE)).ok()?;
+    let is_valid = socket_id.len() == 16 && socket_id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_valid.then_some(socket_id)
 }
 
 /// Removes the sockets of a VM that has exited.
-pub fn discard(cables: &Path, word: &str) {
+pub fn discard(sockets_directory: &Path, socket_id: &str) {
     for end in ["vm", "switch"] {
-        remove(&cables.join(format!("{word}.{end}")));
+        remove(&sockets_directory.join(format!("{socket_id}.{end}")));
     }
 }
 
 /// Removes the sockets of a VM that was never assigned to a run.
-pub fn discard_of(bench: &Path) {
-    if let Some(word) = socket_id_in(bench) {
-        discard(&bench.join(NICS), &word);
+pub fn discard_of(spare_directory: &Path) {
+    if let Some(socket_id) = socket_id_in(spare_directory) {
+        discard(&spare_directory.join(NICS), &socket_id);
     }
 }
 
 /// Removes all sockets except those whose id is in `keep`.
-pub fn sweep(cables: &Path, left: &BTreeSet<String>) {
-    for entry in fs::read_dir(cables).into_iter().flatten().flatten() {
+pub fn sweep(sockets_directory: &Path, keep: &BTreeSet<String>) {
+    for entry in fs::read_dir(sockets_directory).into_iter().flatten().flatten() {
         let path = entry.path();
-        let word = path.file_stem().and_then(|word| word.to_str());
-        if !word.is_some_and(|word| left.contains(word)) {
+        let socket_id = path.file_stem().and_then(|socket_id| socket_id.to_str());
+        if !socket_id.is_some_and(|socket_id| keep.contains(socket_id)) {
             remove(&path);
         }
     }
@@ -144,52 +145,65 @@ fn remove(socket: &Path) {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl NicSockets {
+    pub fn wire(
+        &self,
+        uplink: NetworkBackend,
+        run_directory: &Path,
+    ) -> Result<(VmNetdev, Vec<OwnedFd>), LaunchError> {
+        self.netdev(uplink, run_directory)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use berth_node_base::testing::is_alone;
 
     #[test]
-    fn a_tap_lives_as_long_as_somebody_has_it_open() {
-        if !is_alone(module_path!(), "a_tap_lives_as_long_as_somebody_has_it_open") {
+    fn tap_exists_until_last_descriptor_is_closed() {
+        if !is_alone(module_path!(), "tap_exists_until_last_descriptor_is_closed") {
             return;
         }
         let run = tempfile::tempdir().unwrap();
-        let cables = NicSockets {
+        let sockets = NicSockets {
             directory: run.path().join("nics"),
             jailed: true,
             taps: true,
             vhost: false,
         };
-        let (wire, files) = cables.wire(NetworkBackend::Switch, run.path()).unwrap();
-        assert_eq!(wire, VmNetdev::Tap { file: files[0].as_raw_fd() });
+        let (netdev, files) = sockets.netdev(NetworkBackend::Switch, run.path()).unwrap();
+        assert_eq!(netdev, VmNetdev::Tap { file: files[0].as_raw_fd() });
         let name = tap_name(&socket_id_in(run.path()).unwrap());
-        let is_there = || tap::is_any_there([name.clone()]);
-        assert!(is_there());
+        let tap_exists = || tap::any_exists([name.clone()]);
+        assert!(tap_exists());
         drop(files);
-        assert!(!is_there());
+        assert!(!tap_exists());
     }
 
     #[test]
-    fn a_jailed_machine_inherits_no_directory_and_keeps_its_word() {
+    fn jailed_vm_inherits_no_directory_and_reuses_socket_id() {
         let root = tempfile::tempdir().unwrap();
         let (directory, run) = (root.path().join("jail/nics"), root.path().join("x".repeat(150)));
         fs::create_dir_all(&directory).unwrap();
         fs::create_dir(&run).unwrap();
         for jailed in [true, false] {
-            let cables =
+            let sockets =
                 NicSockets { directory: directory.clone(), jailed, taps: false, vhost: false };
-            let (wire, files) = cables.wire(NetworkBackend::Switch, &run).unwrap();
-            let word = socket_id_in(&run).unwrap();
+            let (netdev, files) = sockets.netdev(NetworkBackend::Switch, &run).unwrap();
+            let socket_id = socket_id_in(&run).unwrap();
             let place = match files.first() {
                 Some(open) => format!("/proc/self/fd/{}", open.as_raw_fd()),
                 None => "/nics".to_owned(),
             };
             assert_eq!(files.is_empty(), jailed);
-            let (machine, switch) = (format!("nics/{word}.vm"), format!("{place}/{word}.switch"));
-            assert_eq!(wire, VmNetdev::Switch { machine: machine.clone(), switch });
+            let (machine, switch) =
+                (format!("nics/{socket_id}.vm"), format!("{place}/{socket_id}.switch"));
+            assert_eq!(netdev, VmNetdev::Switch { machine: machine.clone(), switch });
             fs::write(run.join(machine), "").unwrap();
-            assert!(directory.join(format!("{word}.vm")).exists());
+            assert!(directory.join(format!("{socket_id}.vm")).exists());
         }
         sweep(&directory, &socket_id_in(&run).into_iter().collect());
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);

@@ -103,19 +103,19 @@ impl OpenDisk for QemuDisk {
         let export = json!({
             "type": "nbd", "id": name, "node-name": exported, "name": name, "bitmaps": bitmaps,
         });
-        let show = async {
+        let add_export = async {
             if !actions.is_empty() {
                 self.monitor.execute("transaction", json!({ "actions": actions })).await?;
             }
             self.monitor.execute("block-export-add", export).await
         };
-        show.await.map_err(LaunchError::Monitor)?;
+        add_export.await.map_err(LaunchError::Monitor)?;
         let connected = async {
             let stream = sockets::connect(&self.run_directory, sockets::EXPORT).await?;
             NbdClient::open(stream, &name, since).await
         };
-        let shown = connected.await.map_err(LaunchError::io("read", &self.run_directory))?;
-        Ok(Box::new(shown))
+        let client = connected.await.map_err(LaunchError::io("read", &self.run_directory))?;
+        Ok(Box::new(client))
     }
 
     async fn hide(&self, marks: &[String]) -> Result<(), MonitorError> {
@@ -123,7 +123,7 @@ impl OpenDisk for QemuDisk {
         let node = self.node().await?;
         if !node.read_only {
             let marks: Vec<&str> = marks.iter().map(String::as_str).chain([SINCE]).collect();
-            node.forget(&self.monitor, &marks).await?;
+            node.remove_bitmaps(&self.monitor, &marks).await?;
         }
         self.release().await
     }
@@ -131,7 +131,7 @@ impl OpenDisk for QemuDisk {
     async fn mirror(
         &self,
         target: &Path,
-        tell: &(dyn Fn(Bytes, Bytes) + Send + Sync),
+        report_progress: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError> {
         let DiskOwnerProcess::Machine { image_tool } = &self.process else {
             let reason = "the disk is not attached to a VM, so it cannot be mirrored".to_owned();
@@ -146,7 +146,7 @@ impl OpenDisk for QemuDisk {
         )?;
         let (file, direct) = direct_io::open(target, true).await?;
         let begin = async {
-            let path = self.monitor.give(&copy, file).await?;
+            let path = self.monitor.pass_file(&copy, file).await?;
             let content = command_line::volumes::content_of(&copy, true, path.as_ref(), direct);
             self.monitor.execute("blockdev-add", content).await?;
             // A volume has no backing file and the copy is empty, so `top` copies everything. `full`
@@ -164,7 +164,7 @@ impl OpenDisk for QemuDisk {
             let Some(mirror) = mirror.map_err(LaunchError::Monitor)? else {
                 return Err(LaunchError::Monitor(mirror_failed(None)));
             };
-            tell(mirror.done, mirror.all);
+            report_progress(mirror.done, mirror.all);
             match mirror.state {
                 MirrorState::Copying => tokio::time::sleep(PROGRESS_INTERVAL).await,
                 MirrorState::InStep => return Ok(()),
@@ -211,7 +211,7 @@ impl OpenDisk for QemuDisk {
                     self.monitor.execute("block-job-cancel", arguments).await?;
                 }
             }
-            let error = MirrorJob::over(&self.monitor, &self.serial).await?;
+            let error = MirrorJob::wait_until_concluded(&self.monitor, &self.serial).await?;
             if with_copy && error.is_some() {
                 // Leave the guest paused: further writes would reach only the old disk.
                 return Err(mirror_failed(error));
@@ -245,9 +245,14 @@ impl QemuDisk {
 
     /// Runs a snapshot command, but only if the snapshot's existence matches `must_exist`. This
     /// makes the command idempotent.
-    async fn snapshot(&self, command: &str, name: &str, there: bool) -> Result<(), MonitorError> {
+    async fn snapshot(
+        &self,
+        command: &str,
+        name: &str,
+        must_exist: bool,
+    ) -> Result<(), MonitorError> {
         let node = self.node().await?;
-        if node.snapshots.iter().any(|snapshot| snapshot.name == name) == there {
+        if node.snapshots.iter().any(|snapshot| snapshot.name == name) == must_exist {
             let arguments = json!({ "device": node.name, "name": name });
             self.monitor.execute(command, arguments).await?;
         }
@@ -277,7 +282,7 @@ impl QemuDisk {
             let clear = json!({ "node": node.name, "name": mark });
             actions.push(action("block-dirty-bitmap-clear", clear));
         } else {
-            node.forget(&self.monitor, &[mark]).await?;
+            node.remove_bitmaps(&self.monitor, &[mark]).await?;
             let set = json!({
                 "node": node.name, "name": mark, "granularity": PIECE, "persistent": true,
             });
@@ -301,7 +306,7 @@ impl QemuDisk {
         let file = file?;
         removed.map_err(LaunchError::io("remove", &path))?;
         let add = async {
-            let path = self.monitor.give(name, file).await?;
+            let path = self.monitor.pass_file(name, file).await?;
             // Use the page cache, because a guest write waits while the old data is copied to the
             // scratch image.
             let mut content = command_line::volumes::content_of(name, true, path.as_ref(), false);
@@ -315,7 +320,7 @@ impl QemuDisk {
     /// exits.
     async fn serve(&self) -> Result<(), LaunchError> {
         let directory = &self.run_directory;
-        let _turn = self.server.lock().await;
+        let _guard = self.server.lock().await;
         if sockets::connect(directory, sockets::EXPORT).await.is_ok() {
             return Ok(());
         }
@@ -324,7 +329,7 @@ impl QemuDisk {
             DiskOwnerProcess::Machine { .. } => {
                 let listener = sockets::listen(directory, sockets::EXPORT);
                 let listener = listener.map_err(LaunchError::io("listen in", directory))?;
-                commands.push(QmpCommand::lend(sockets::EXPORT, listener));
+                commands.push(QmpCommand::getfd(sockets::EXPORT, listener));
                 json!({ "type": "fd", "data": { "str": sockets::EXPORT } })
             }
             // The daemon's working directory is its run directory, so a relative path works.
@@ -340,8 +345,8 @@ impl QemuDisk {
     async fn transfer_bitmaps(&self) -> Result<(), MonitorError> {
         let node = self.node().await?;
         let copy = BlockNode::of_copy(&self.monitor, &node.copy(&self.serial)).await?;
-        for (mark, good) in &node.bitmaps {
-            if !good {
+        for (mark, is_valid) in &node.bitmaps {
+            if !is_valid {
                 continue;
             }
             if !copy.bitmaps.contains_key(mark) {
@@ -370,14 +375,14 @@ impl QemuDisk {
 
 /// Resumes a VM that paused on a disk write error, so that it retries the write. Aborts all backups
 /// first, because the failed write may have been to a backup's scratch image.
-pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
-    let shown = block_node::all_exports(monitor).await?;
-    for serial in &shown {
+pub async fn resume_after_io_error(monitor: &Monitor) -> Result<(), MonitorError> {
+    let exported = block_node::all_exports(monitor).await?;
+    for serial in &exported {
         tracing::warn!(disk = %serial, "aborted a backup because the VM could not write");
         block_node::end(monitor, &block_node::export_name(serial)).await?;
     }
     monitor.execute("cont", Value::Null).await?;
-    for serial in &shown {
+    for serial in &exported {
         block_node::release(monitor, serial).await?;
     }
     Ok(())
@@ -388,8 +393,8 @@ pub async fn unstall(monitor: &Monitor) -> Result<(), MonitorError> {
 /// the VM runs.
 pub async fn link_spool(datastore: &Path, run_directory: &Path) -> Result<(), LaunchError> {
     let (spool, link) = (datastore.join("spool"), run_directory.join(SPOOL));
-    let made = tokio::fs::create_dir_all(&spool).await;
-    made.map_err(LaunchError::io("create directory", &spool))?;
+    let created = tokio::fs::create_dir_all(&spool).await;
+    created.map_err(LaunchError::io("create directory", &spool))?;
     match tokio::fs::symlink(&spool, &link).await {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(LaunchError::io("make", &link)(error))
@@ -401,10 +406,10 @@ pub async fn link_spool(datastore: &Path, run_directory: &Path) -> Result<(), La
 /// Creates an empty qcow2 disk without a backing file, and opens it for writing.
 async fn new_disk(image_tool: &Path, path: &Path, size: Bytes) -> Result<File, LaunchError> {
     let size = size.0.to_string();
-    let words = ["create", "-q", "-f", "qcow2"].map(OsStr::new);
-    let words = words.into_iter().chain([path.as_os_str(), size.as_ref()]);
-    let made = program::output(image_tool, "qemu-utils", words).await;
-    made.map_err(|error| delta::full(error, path))?;
+    let arguments = ["create", "-q", "-f", "qcow2"].map(OsStr::new);
+    let arguments = arguments.into_iter().chain([path.as_os_str(), size.as_ref()]);
+    let created = program::output(image_tool, "qemu-utils", arguments).await;
+    created.map_err(|error| delta::detect_datastore_full(error, path))?;
     super::start::share(vec![path.to_owned()]).await?;
     let file = tokio::fs::File::options().read(true).write(true).open(path).await;
     Ok(file.map_err(LaunchError::io("open", path))?.into_std().await)

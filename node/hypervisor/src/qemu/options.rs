@@ -76,7 +76,7 @@ impl QemuOptions {
 
     /// Timeout for a newly started QEMU to respond on its monitor.
     pub(super) fn monitor_timeout(&self) -> Duration {
-        super::MONITOR_LIMIT.max(self.deadlines.boot / 6)
+        super::MONITOR_CONNECT_TIMEOUT.max(self.deadlines.boot / 6)
     }
 
     /// Returns the parent of all run directories, which also holds the spares and the jail.
@@ -84,7 +84,7 @@ impl QemuOptions {
         self.clones.spares.parent().unwrap_or(&self.state_directory)
     }
 
-    pub(super) fn makers(&self) -> delta::DiskTools {
+    pub(super) fn disk_tools(&self) -> delta::DiskTools {
         delta::DiskTools {
             image_tool: self.image_tool.clone(),
             format_tool: self.format_tool.clone(),

@@ -23,10 +23,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Minimum probe timeout. Under KVM, the guest agent responds in well under one second. A longer
 /// boot deadline extends the timeout.
-const LIMIT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const FILE: &str = "accelerator.json";
 /// Number of failed probes after which KVM is considered broken.
-const FAILURES: u32 = 2;
+const FAILURES_MAX: u32 = 2;
 
 /// A probe result and the conditions it is valid for.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,20 +51,20 @@ struct KvmProbeKey {
 impl KvmProbeResult {
     /// Returns the result after one more probe. Failures accumulate only while the key stays the
     /// same.
-    fn next(before: Option<KvmProbeResult>, grounds: KvmProbeKey, works: bool) -> KvmProbeResult {
+    fn next(previous: Option<KvmProbeResult>, key: KvmProbeKey, works: bool) -> KvmProbeResult {
         if works {
-            return KvmProbeResult { grounds, accelerator: Accelerator::Kvm, failures: 0 };
+            return KvmProbeResult { grounds: key, accelerator: Accelerator::Kvm, failures: 0 };
         }
-        let before = before.filter(|before| before.grounds == grounds);
-        let failures = before.map_or(0, |before| before.failures) + 1;
-        KvmProbeResult { grounds, accelerator: Accelerator::Tcg, failures }
+        let previous = previous.filter(|previous| previous.grounds == key);
+        let failures = previous.map_or(0, |previous| previous.failures) + 1;
+        KvmProbeResult { grounds: key, accelerator: Accelerator::Tcg, failures }
     }
 
     /// Returns the cached accelerator if it is final and valid for the given key, or `None` if a
     /// probe is needed.
-    fn decided(&self, grounds: &KvmProbeKey) -> Option<Accelerator> {
-        let sure = self.accelerator == Accelerator::Kvm || self.failures >= FAILURES;
-        (sure && self.grounds == *grounds).then_some(self.accelerator)
+    fn decided(&self, key: &KvmProbeKey) -> Option<Accelerator> {
+        let is_final = self.accelerator == Accelerator::Kvm || self.failures >= FAILURES_MAX;
+        (is_final && self.grounds == *key).then_some(self.accelerator)
     }
 }
 
@@ -86,25 +86,25 @@ pub async fn accelerator(
         return Accelerator::Tcg;
     }
     let file = options.state_directory.join(FILE);
-    let grounds = KvmProbeKey {
+    let key = KvmProbeKey {
         boot_id: process::boot_id().unwrap_or_default(),
         hypervisor: format!("{version} {}", machine.machine_type),
         kernel: stamp(&machine.kernel),
         initramfs: stamp(&machine.initramfs),
     };
-    let before = read_cached(&file);
-    let decided = before.as_ref().and_then(|before| before.decided(&grounds));
+    let previous = read_cached(&file);
+    let decided = previous.as_ref().and_then(|previous| previous.decided(&key));
     let accelerator = match decided {
         Some(accelerator) => accelerator,
         None => {
             let works = boots_under_kvm(options, machine, jail).await;
-            let finding = KvmProbeResult::next(before, grounds, works);
-            if let Err(error) = write_cached(&file, &finding) {
+            let result = KvmProbeResult::next(previous, key, works);
+            if let Err(error) = write_cached(&file, &result) {
                 // Not fatal: the next node start repeats the probe, which takes a few seconds.
                 tracing::warn!(file = %file.display(), %error,
                     "cannot cache the result of the KVM probe");
             }
-            finding.accelerator
+            result.accelerator
         }
     };
     if accelerator == Accelerator::Tcg {
@@ -123,21 +123,23 @@ async fn boots_under_kvm(options: &QemuOptions, machine: &MachineConfig, jail: &
     let answered = async {
         std::fs::create_dir_all(&run_directory).ok()?;
         let machine = MachineConfig { accelerator: Accelerator::Kvm, ..machine.clone() };
-        let entrance =
-            jail.entrance(machine.user_network, NetworkBackend::None, Default::default());
-        let words = |listeners| {
-            let mut words = command_line::probe_arguments(&machine, listeners);
-            jail.enter(&mut words);
-            words
+        let confinement =
+            jail.confinement(machine.user_network, NetworkBackend::None, Default::default());
+        let arguments = |listeners| {
+            let mut arguments = command_line::probe_arguments(&machine, listeners);
+            jail.enter(&mut arguments);
+            arguments
         };
         let (confined, limit) =
-            ((entrance, ConfinementGuard::default()), LIMIT.max(options.deadlines.boot / 12));
-        let vm =
-            launch(&options.program, &run_directory, limit, confined, vec![], words).await.ok()?;
-        let heard = tokio::time::timeout(limit, agent_answers(&vm)).await.is_ok_and(|heard| heard);
+            ((confinement, ConfinementGuard::default()), TIMEOUT.max(options.deadlines.boot / 12));
+        let vm = launch(&options.program, &run_directory, limit, confined, vec![], arguments)
+            .await
+            .ok()?;
+        let responded =
+            tokio::time::timeout(limit, agent_answers(&vm)).await.is_ok_and(|responded| responded);
         vm.power_off().await;
         vm.ended().await;
-        heard.then_some(())
+        responded.then_some(())
     };
     let works = answered.await.is_some();
     if let Err(error) = std::fs::remove_dir_all(&run_directory) {
@@ -188,15 +190,15 @@ fn read_cached(file: &Path) -> Option<KvmProbeResult> {
     serde_json::from_slice(&std::fs::read(file).ok()?).ok()
 }
 
-fn write_cached(file: &PathBuf, finding: &KvmProbeResult) -> std::io::Result<()> {
-    std::fs::write(file, serde_json::to_vec_pretty(finding)?)
+fn write_cached(file: &PathBuf, result: &KvmProbeResult) -> std::io::Result<()> {
+    std::fs::write(file, serde_json::to_vec_pretty(result)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn grounds(boot: &str) -> KvmProbeKey {
+    fn key(boot: &str) -> KvmProbeKey {
         KvmProbeKey {
             boot_id: boot.to_owned(),
             hypervisor: "7.2".to_owned(),
@@ -206,35 +208,35 @@ mod tests {
     }
 
     #[test]
-    fn a_finding_is_kept_until_something_changes() {
+    fn cached_probe_result_is_valid_only_for_same_key() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join(FILE);
         assert_eq!(read_cached(&file), None);
-        write_cached(&file, &KvmProbeResult::next(None, grounds("a"), true)).unwrap();
-        let kept = read_cached(&file).unwrap();
-        assert_eq!(kept.decided(&grounds("a")), Some(Accelerator::Kvm));
-        assert_eq!(kept.decided(&grounds("b")), None);
+        write_cached(&file, &KvmProbeResult::next(None, key("a"), true)).unwrap();
+        let cached = read_cached(&file).unwrap();
+        assert_eq!(cached.decided(&key("a")), Some(Accelerator::Kvm));
+        assert_eq!(cached.decided(&key("b")), None);
     }
 
     #[test]
-    fn one_guest_that_did_not_come_up_in_time_decides_nothing() {
-        let first = KvmProbeResult::next(None, grounds("a"), false);
-        assert_eq!((first.accelerator, first.decided(&grounds("a"))), (Accelerator::Tcg, None));
-        let second = KvmProbeResult::next(Some(first), grounds("a"), false);
-        assert_eq!(second.decided(&grounds("a")), Some(Accelerator::Tcg));
+    fn single_probe_failure_is_not_final() {
+        let first = KvmProbeResult::next(None, key("a"), false);
+        assert_eq!((first.accelerator, first.decided(&key("a"))), (Accelerator::Tcg, None));
+        let second = KvmProbeResult::next(Some(first), key("a"), false);
+        assert_eq!(second.decided(&key("a")), Some(Accelerator::Tcg));
         // A different key resets the failure count.
-        let other = KvmProbeResult::next(Some(second), grounds("b"), false);
-        assert_eq!(other.decided(&grounds("b")), None);
-        let works = KvmProbeResult::next(Some(other), grounds("b"), true);
-        assert_eq!(works.decided(&grounds("b")), Some(Accelerator::Kvm));
+        let other = KvmProbeResult::next(Some(second), key("b"), false);
+        assert_eq!(other.decided(&key("b")), None);
+        let works = KvmProbeResult::next(Some(other), key("b"), true);
+        assert_eq!(works.decided(&key("b")), Some(Accelerator::Kvm));
     }
 
     #[test]
-    fn a_no_of_a_node_that_did_not_count_is_asked_for_again() {
-        let finding = KvmProbeResult::next(None, grounds("a"), false);
-        let mut json = serde_json::to_value(&finding).unwrap();
+    fn cached_failure_without_count_is_probed_again() {
+        let result = KvmProbeResult::next(None, key("a"), false);
+        let mut json = serde_json::to_value(&result).unwrap();
         json.as_object_mut().unwrap().remove("failures");
-        let before: KvmProbeResult = serde_json::from_value(json).unwrap();
-        assert_eq!(before.decided(&grounds("a")), None);
+        let previous: KvmProbeResult = serde_json::from_value(json).unwrap();
+        assert_eq!(previous.decided(&key("a")), None);
     }
 }

@@ -28,16 +28,16 @@ pub const OUTPUT_FILE: &str = "hypervisor.log";
 
 /// Nice value of a process that no start is waiting for. It gets about a tenth of the CPU time of a
 /// normal process.
-const YIELDING: i32 = 10;
+const LOW_PRIORITY_NICE: i32 = 10;
 /// Interval between attempts to set a session's autogroup nice value.
-const SAY_AGAIN: Duration = Duration::from_millis(50);
+const AUTOGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// OOM score adjustment that makes the kernel kill a spare before all other processes.
 const OOM_SCORE_ADJUST: &str = "1000";
 
 /// Codes with which the child reports to the parent which pre-exec step failed.
 const JOIN: u8 = 1;
 const BIND: u8 = 2;
-const PART: u8 = 3;
+const UNSHARE: u8 = 3;
 
 /// A process, alive or dead, that is verified to be this hypervisor.
 #[derive(Debug)]
@@ -88,10 +88,10 @@ pub fn move_to_high_fd(file: impl std::os::fd::AsFd) -> io::Result<OwnedFd> {
 /// `inherited` descriptors keep their numbers.
 pub fn spawn(
     program: &Path,
-    words: &[OsString],
+    arguments: &[OsString],
     run_directory: &Path,
     inherited: &[OwnedFd],
-    entrance: ProcessConfinement,
+    confinement: ProcessConfinement,
 ) -> Result<QemuProcess, SpawnError> {
     let output = File::options().append(true).create(true).open(run_directory.join(OUTPUT_FILE))?;
     let mut pid_file = File::create(run_directory.join(PID_FILE))?;
@@ -102,40 +102,40 @@ pub fn spawn(
     // A failure between fork and exec returns only an errno, so the child reports the failed step
     // through this pipe.
     let flags = rustix::pipe::PipeFlags::CLOEXEC | rustix::pipe::PipeFlags::NONBLOCK;
-    let (failed, tell) = rustix::pipe::pipe_with(flags)?;
+    let (step_reader, step_writer) = rustix::pipe::pipe_with(flags)?;
 
     let mut command = Command::new(program);
     command
-        .args(words)
+        .args(arguments)
         .current_dir(run_directory)
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)
         .stderr(output);
     let before_exec = move || {
-        for door in &entrance.doors {
-            if let Err(error) = rustix::io::write(door, b"0") {
-                rustix::io::write(&tell, &[JOIN])?;
+        for procs_file in &confinement.doors {
+            if let Err(error) = rustix::io::write(procs_file, b"0") {
+                rustix::io::write(&step_writer, &[JOIN])?;
                 return Err(error.into());
             }
         }
-        if let Some(processors) = &entrance.processors
+        if let Some(processors) = &confinement.processors
             && let Err(error) = rustix::thread::sched_setaffinity(None, processors)
         {
-            rustix::io::write(&tell, &[BIND])?;
+            rustix::io::write(&step_writer, &[BIND])?;
             return Err(error.into());
         }
-        if entrance.small_pages {
+        if confinement.small_pages {
             // Ignore errors: with huge pages, the process only uses more memory.
             let _ = rustix::thread::disable_transparent_huge_pages(true);
         }
-        if let Some(namespaces) = entrance.apart
+        if let Some(namespaces) = confinement.apart
             && let Err(error) =
-                super::jail::unshare_namespaces(namespaces, entrance.null_mount.as_deref())
+                super::jail::unshare_namespaces(namespaces, confinement.null_mount.as_deref())
         {
-            rustix::io::write(&tell, &[PART])?;
+            rustix::io::write(&step_writer, &[UNSHARE])?;
             return Err(error.into());
         }
-        if let Some(descriptor) = entrance.pretended_holes {
+        if let Some(descriptor) = confinement.pretended_holes {
             super::clones::memory_release::stub_fallocate(descriptor)?;
         }
         rustix::process::setsid()?;
@@ -150,7 +150,7 @@ pub fn spawn(
         let pid_file = unsafe { std::os::fd::BorrowedFd::borrow_raw(pid_fd) };
         let mut digits = [0; 10];
         rustix::io::write(pid_file, decimal(std::process::id(), &mut digits))?;
-        if let Some(rights) = entrance.rights {
+        if let Some(rights) = confinement.rights {
             keep_only(rights)?;
         }
         Ok(())
@@ -162,10 +162,10 @@ pub fn spawn(
     }
     let child = command.spawn().map_err(|error| {
         let mut step = [0];
-        match rustix::io::read(&failed, &mut step) {
+        match rustix::io::read(&step_reader, &mut step) {
             Ok(1) if step[0] == JOIN => SpawnError::Join(error),
             Ok(1) if step[0] == BIND => SpawnError::Bind(error),
-            Ok(1) if step[0] == PART => SpawnError::Part(error),
+            Ok(1) if step[0] == UNSHARE => SpawnError::Part(error),
             Ok(_) | Err(_) => SpawnError::Io(error),
         }
     })?;
@@ -173,7 +173,7 @@ pub fn spawn(
     let process = QemuProcess::open(child.id())?;
     // QEMU must not inherit the node's protection from the OOM killer. Raising the score needs no
     // privilege, and fails only if the process has exited.
-    let _ = process.matter();
+    let _ = process.restore_oom_score();
     Ok(process)
 }
 
@@ -224,7 +224,7 @@ pub fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedF
     // A spare keeps the name under which it was created.
     let name = lines.next().unwrap_or(name);
     // Open the pidfd before checking the name, so that pid reuse cannot go unnoticed.
-    let handle = match handle_of(pid) {
+    let handle = match open_pidfd(pid) {
         Ok(handle) => handle,
         // `EINVAL` and `ENOENT` mean that the process is being reaped, or that a thread has reused
         // the pid.
@@ -240,7 +240,7 @@ pub fn found(run_directory: &Path, name: &str) -> io::Result<Option<(u32, OwnedF
 
 impl QemuProcess {
     fn open(pid: u32) -> io::Result<QemuProcess> {
-        Ok(QemuProcess { pid, handle: berth_node_base::readiness::register(handle_of(pid)?)? })
+        Ok(QemuProcess { pid, handle: berth_node_base::readiness::register(open_pidfd(pid)?)? })
     }
 
     pub fn pid(&self) -> u32 {
@@ -268,7 +268,7 @@ impl QemuProcess {
 
     /// Lowers the process's priority, so that it yields the CPU to more urgent work.
     pub fn yield_processors(&self) {
-        if let Err(error) = self.lower_priority(YIELDING) {
+        if let Err(error) = self.set_nice(LOW_PRIORITY_NICE) {
             tracing::debug!(pid = self.pid, %error, "cannot lower the priority of a spare VM");
         }
     }
@@ -276,18 +276,18 @@ impl QemuProcess {
     /// Restores the process's normal priority.
     pub async fn stop_yielding(&self) -> io::Result<()> {
         // The kernel limits unprivileged autogroup changes to ten per second, system-wide.
-        while let Err(error) = self.lower_priority(0) {
+        while let Err(error) = self.set_nice(0) {
             if error.kind() != io::ErrorKind::WouldBlock {
                 return Err(error);
             }
-            tokio::time::sleep(SAY_AGAIN).await;
+            tokio::time::sleep(AUTOGROUP_RETRY_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Sets the nice value of all threads and of the session's autogroup. With autogroups, a
     /// thread's nice value applies only within its own session.
-    fn lower_priority(&self, nice: i32) -> io::Result<()> {
+    fn set_nice(&self, nice: i32) -> io::Result<()> {
         use io::ErrorKind::{InvalidInput, NotFound, PermissionDenied};
         // Without `CAP_SYS_NICE`, the node could not restore the priority later.
         if capabilities(None)?.effective.contains(CapabilitySet::SYS_NICE) {
@@ -306,20 +306,20 @@ impl QemuProcess {
             Err(error) if [InvalidInput, NotFound, PermissionDenied].contains(&error.kind()) => {
                 Ok(())
             }
-            said => said,
+            result => result,
         }
     }
 
     /// Makes the process the OOM killer's first victim, until [`Self::restore_oom_score`] is
     /// called.
-    pub fn give_way(&self) {
+    pub fn raise_oom_score(&self) {
         if let Err(error) = fs::write(oom_score(self.pid), OOM_SCORE_ADJUST) {
             tracing::debug!(pid = self.pid, %error, "cannot raise the OOM score of a spare VM");
         }
     }
 
     /// Gives the process the node's OOM score adjustment, or 0 if the node's is negative.
-    pub fn matter(&self) -> io::Result<()> {
+    pub fn restore_oom_score(&self) -> io::Result<()> {
         let own = fs::read_to_string(oom_score(std::process::id()))?;
         let (wanted, path) = (if own.starts_with('-') { "0\n" } else { &own }, oom_score(self.pid));
         if fs::read_to_string(&path)? == wanted { Ok(()) } else { fs::write(path, wanted) }
@@ -342,7 +342,7 @@ fn oom_score(pid: u32) -> PathBuf {
     format!("/proc/{pid}/oom_score_adj").into()
 }
 
-fn handle_of(pid: u32) -> rustix::io::Result<OwnedFd> {
+fn open_pidfd(pid: u32) -> rustix::io::Result<OwnedFd> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(rustix::io::Errno::SRCH)?;
     rustix::process::pidfd_open(pid, PidfdFlags::empty())
 }
@@ -366,6 +366,18 @@ fn decimal(mut number: u32, buffer: &mut [u8; 10]) -> &[u8] {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl QemuProcess {
+    pub fn matter(&self) -> io::Result<()> {
+        self.restore_oom_score()
+    }
+
+    pub fn give_way(&self) {
+        self.raise_oom_score()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -373,24 +385,24 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn digits_come_out_without_an_allocator() {
+    fn decimal_matches_standard_formatting() {
         for number in [0, 7, 10, 4_194_304, u32::MAX] {
             assert_eq!(decimal(number, &mut [0; 10]), number.to_string().as_bytes());
         }
     }
 
     #[tokio::test]
-    async fn a_process_is_found_by_its_name_and_only_while_it_lives() {
+    async fn process_is_found_by_name_only_while_alive() {
         let directory = tempfile::tempdir().unwrap();
-        let words = ["-c", "read line; exit 3", "berth-abc-1"].map(OsString::from);
+        let arguments = ["-c", "read line; exit 3", "berth-abc-1"].map(OsString::from);
         let (reader, _writer) = rustix::pipe::pipe().unwrap();
-        let words = {
-            let mut words = words.to_vec();
-            words[1] = format!("read line </proc/self/fd/{}", reader.as_raw_fd()).into();
-            words
+        let arguments = {
+            let mut arguments = arguments.to_vec();
+            arguments[1] = format!("read line </proc/self/fd/{}", reader.as_raw_fd()).into();
+            arguments
         };
-        let (shell, entrance) = (Path::new("/bin/sh"), ProcessConfinement::default());
-        let process = spawn(shell, &words, directory.path(), &[reader], entrance).unwrap();
+        let (shell, confinement) = (Path::new("/bin/sh"), ProcessConfinement::default());
+        let process = spawn(shell, &arguments, directory.path(), &[reader], confinement).unwrap();
         // The name appears on the command line only after exec, which `spawn` waits for.
         let found = find(directory.path(), "berth-abc-1").unwrap().unwrap();
         assert_eq!(found.pid(), process.pid());
@@ -402,12 +414,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_process_cannot_be_put_into_is_told_apart() {
+    async fn spawn_error_identifies_failed_step() {
         let directory = tempfile::tempdir().unwrap();
-        let start = |entrance| spawn(Path::new("true"), &[], directory.path(), &[], entrance);
-        let nowhere =
+        let start = |confinement| spawn(Path::new("true"), &[], directory.path(), &[], confinement);
+        let no_cpus =
             ProcessConfinement { processors: Some(CpuSet::new()), ..ProcessConfinement::default() };
-        assert!(matches!(start(nowhere), Err(SpawnError::Bind(_))));
+        assert!(matches!(start(no_cpus), Err(SpawnError::Bind(_))));
         let closed = File::open("/dev/null").unwrap();
         let closed = ProcessConfinement { doors: vec![closed], ..ProcessConfinement::default() };
         assert!(matches!(start(closed), Err(SpawnError::Join(_))));
@@ -417,27 +429,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn memory_is_taken_from_a_spare_first_until_it_matters() {
+    async fn spare_oom_score_is_raised_and_restored() {
         let directory = tempfile::tempdir().unwrap();
-        let words = [OsString::from("100")];
-        let started =
-            spawn(Path::new("sleep"), &words, directory.path(), &[], ProcessConfinement::default());
+        let arguments = [OsString::from("100")];
+        let started = spawn(
+            Path::new("sleep"),
+            &arguments,
+            directory.path(),
+            &[],
+            ProcessConfinement::default(),
+        );
         let process = started.unwrap();
         let score = || fs::read_to_string(oom_score(process.pid())).unwrap();
         let before = score();
-        process.give_way();
+        process.raise_oom_score();
         assert_eq!(score().trim(), OOM_SCORE_ADJUST);
-        process.matter().unwrap();
+        process.restore_oom_score().unwrap();
         assert_eq!(score(), before);
         process.end().await;
     }
 
     #[tokio::test]
-    async fn a_spare_is_nice_to_other_sessions_too_until_it_matters() {
+    async fn spare_nice_value_is_set_and_restored_for_process_and_autogroup() {
         let directory = tempfile::tempdir().unwrap();
-        let words = [OsString::from("100")];
-        let started =
-            spawn(Path::new("sleep"), &words, directory.path(), &[], ProcessConfinement::default());
+        let arguments = [OsString::from("100")];
+        let started = spawn(
+            Path::new("sleep"),
+            &arguments,
+            directory.path(),
+            &[],
+            ProcessConfinement::default(),
+        );
         let process = started.unwrap();
         let check = |nice: i32| {
             let pid = i32::try_from(process.pid()).ok().and_then(Pid::from_raw);
@@ -445,22 +467,23 @@ mod tests {
             // The format is `/autogroup-123 nice 10`. The file is missing if the kernel has no
             // autogroups.
             let session = fs::read_to_string(session(process.pid())).unwrap_or_default();
-            let said = session.split_once(" nice ").map(|(_, nice)| nice.trim().parse::<i32>());
-            assert!(said.is_none_or(|said| said == Ok(nice)), "{session}");
+            let session_nice =
+                session.split_once(" nice ").map(|(_, nice)| nice.trim().parse::<i32>());
+            assert!(session_nice.is_none_or(|session_nice| session_nice == Ok(nice)), "{session}");
         };
         process.yield_processors();
-        check(YIELDING);
+        check(LOW_PRIORITY_NICE);
         process.stop_yielding().await.unwrap();
         check(0);
         process.end().await;
     }
 
     #[tokio::test]
-    async fn a_program_keeps_the_small_pages_that_it_was_started_with() {
+    async fn transparent_huge_pages_stay_disabled_after_exec() {
         let directory = tempfile::tempdir().unwrap();
-        let words = [OsString::from("100")];
-        let entrance = ProcessConfinement { small_pages: true, ..ProcessConfinement::default() };
-        let started = spawn(Path::new("sleep"), &words, directory.path(), &[], entrance);
+        let arguments = [OsString::from("100")];
+        let confinement = ProcessConfinement { small_pages: true, ..ProcessConfinement::default() };
+        let started = spawn(Path::new("sleep"), &arguments, directory.path(), &[], confinement);
         let process = started.unwrap();
         let status = fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap();
         assert!(status.contains("THP_enabled:\t0\n"), "{status}");
@@ -468,7 +491,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_found_where_nothing_was_started() {
+    async fn missing_or_previous_boot_pid_file_finds_no_process() {
         let directory = tempfile::tempdir().unwrap();
         assert!(find(directory.path(), "berth-abc-1").unwrap().is_none());
         std::fs::write(directory.path().join(PID_FILE), "another-boot\n1\n").unwrap();

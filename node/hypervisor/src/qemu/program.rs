@@ -10,9 +10,9 @@ use std::process::Stdio;
 pub async fn output<W: AsRef<OsStr>>(
     program: &Path,
     package: &'static str,
-    words: impl IntoIterator<Item = W>,
+    arguments: impl IntoIterator<Item = W>,
 ) -> Result<Vec<u8>, LaunchError> {
-    output_with(program, package, words, "").await
+    output_with(program, package, arguments, "").await
 }
 
 /// Like [`output`], but writes the short text `input` to stdin, which stays open until the program
@@ -20,12 +20,12 @@ pub async fn output<W: AsRef<OsStr>>(
 pub async fn output_with<W: AsRef<OsStr>>(
     program: &Path,
     package: &'static str,
-    words: impl IntoIterator<Item = W>,
+    arguments: impl IntoIterator<Item = W>,
     input: &str,
 ) -> Result<Vec<u8>, LaunchError> {
-    let shown = program.display().to_string();
+    let program_name = program.display().to_string();
     let mut command = tokio::process::Command::new(program);
-    command.args(words).stdin(Stdio::null()).kill_on_drop(true);
+    command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     let run = async {
         if input.is_empty() {
             return command.output().await;
@@ -36,7 +36,7 @@ pub async fn output_with<W: AsRef<OsStr>>(
     };
     let output = run.await.map_err(|error| {
         if error.kind() == io::ErrorKind::NotFound {
-            LaunchError::ProgramMissing { program: shown.clone(), package }
+            LaunchError::ProgramMissing { program: program_name.clone(), package }
         } else {
             LaunchError::Io { what: "run", path: program.to_owned(), source: error }
         }
@@ -45,7 +45,7 @@ pub async fn output_with<W: AsRef<OsStr>>(
         return Ok(output.stdout);
     }
     let last_words = last_lines(&output.stderr, 3);
-    Err(LaunchError::ProgramFailed { program: shown, last_words })
+    Err(LaunchError::ProgramFailed { program: program_name, last_words })
 }
 
 /// Returns the last `count` non-blank lines, joined into one line for an error message.
@@ -79,20 +79,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_words_are_the_last_lines_that_say_something() {
+    fn last_lines_skips_blank_lines() {
         assert_eq!(last_lines(b"a\nb\n\n c \n\n", 2), "b; c");
         assert_eq!(last_lines(b"", 2), "");
     }
 
     #[tokio::test]
-    async fn a_missing_program_names_its_package() {
+    async fn missing_program_error_names_its_package() {
         let error = output(Path::new("/no/such/program"), "some-package", ["-x"]).await;
         let text = error.unwrap_err().to_string();
         assert_eq!(text, "`/no/such/program` is not installed; install the package some-package");
     }
 
     #[tokio::test]
-    async fn a_failing_program_is_quoted() {
+    async fn program_failure_includes_stderr() {
         let error = output(Path::new("/bin/sh"), "dash", ["-c", "echo why >&2; exit 1"]).await;
         assert_eq!(error.unwrap_err().to_string(), "`/bin/sh` failed: why");
     }

@@ -32,10 +32,10 @@ const LINE_MAX: u64 = 1 << 20;
 /// Maximum number of characters of QEMU's output quoted in an error.
 const QUOTED_MAX: usize = 500;
 /// Minimum timeout for a command's response.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for snapshot commands, long enough to write the qcow2 tables of a large disk on a slow
 /// datastore.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of a command.
 type QmpResponse = Result<Value, MonitorError>;
@@ -55,25 +55,29 @@ impl QmpCommand {
     }
 
     /// Returns an `add-fd` command that passes `file` to QEMU as `/dev/fdset/<number>`.
-    pub fn give(number: u32, file: impl Into<OwnedFd>) -> QmpCommand {
+    pub fn add_fd(number: u32, file: impl Into<OwnedFd>) -> QmpCommand {
         let arguments = json!({ "fdset-id": number });
         QmpCommand { name: "add-fd".to_owned(), arguments, file: Some(file.into()) }
     }
 
     /// Returns a `getfd` command that passes `socket` to QEMU under `name`.
-    pub fn lend(name: &str, socket: impl Into<OwnedFd>) -> QmpCommand {
+    pub fn getfd(name: &str, socket: impl Into<OwnedFd>) -> QmpCommand {
         let arguments = json!({ "fdname": name });
         QmpCommand { name: "getfd".to_owned(), arguments, file: Some(socket.into()) }
     }
 
     /// Tags an `add-fd` command with the block node that uses the file. See `block_node::release`.
-    pub fn meant_for(mut self, node: &str) -> QmpCommand {
+    pub fn for_block_node(mut self, node: &str) -> QmpCommand {
         self.arguments["opaque"] = node.into();
         self
     }
 
     fn limit(&self) -> Duration {
-        if self.name.starts_with("blockdev-snapshot-") { SNAPSHOT_LIMIT } else { ANSWER_LIMIT }
+        if self.name.starts_with("blockdev-snapshot-") {
+            SNAPSHOT_TIMEOUT
+        } else {
+            RESPONSE_TIMEOUT
+        }
     }
 }
 
@@ -81,7 +85,7 @@ impl QmpCommand {
 struct QmpRequest {
     document: Value,
     file: Option<OwnedFd>,
-    answer: oneshot::Sender<QmpResponse>,
+    response: oneshot::Sender<QmpResponse>,
 }
 
 /// A QMP connection. It ends when the last clone is dropped or QEMU closes it.
@@ -92,7 +96,7 @@ pub struct Monitor {
     migration: watch::Receiver<String>,
     halted_at: watch::Receiver<Timestamp>,
     failed_disks: watch::Receiver<BTreeSet<String>>,
-    answer_timeout: Duration,
+    response_timeout: Duration,
 }
 
 /// QEMU's `SHUTDOWN` event, which reports whether the guest initiated the shutdown.
@@ -117,83 +121,91 @@ impl Monitor {
             }
             send(&mut write, &json!({ "execute": "qmp_capabilities" })).await?;
             loop {
-                let answer = lines.next().await?;
-                if answer.get("return").is_some() {
+                let response = lines.next().await?;
+                if response.get("return").is_some() {
                     return Ok((lines, write));
                 }
-                if let Some(error) = answer.get("error") {
+                if let Some(error) = response.get("error") {
                     return Err(malformed(&error.to_string()));
                 }
             }
         });
         let (lines, write) = greeted.await.map_err(|_| MonitorError::Silent(limit))??;
-        let (commands, orders) = mpsc::channel(16);
-        let (heard, shutdown, migration) = QmpInbox::new();
+        let (commands, requests) = mpsc::channel(16);
+        let (inbox, shutdown, migration) = QmpInbox::new();
         let (halted_at, failed_disks) =
-            (heard.halted_at.subscribe(), heard.failed_disks.subscribe());
-        tokio::spawn(serve(lines, write, orders, heard));
-        let answer_timeout = ANSWER_LIMIT.max(limit / 2);
-        Ok(Monitor { commands, shutdown, migration, halted_at, failed_disks, answer_timeout })
+            (inbox.halted_at.subscribe(), inbox.failed_disks.subscribe());
+        tokio::spawn(serve(lines, write, requests, inbox));
+        let response_timeout = RESPONSE_TIMEOUT.max(limit / 2);
+        Ok(Monitor { commands, shutdown, migration, halted_at, failed_disks, response_timeout })
     }
 
     /// Executes one command.
     pub async fn execute(&self, command: &str, arguments: Value) -> QmpResponse {
-        self.order(QmpCommand::new(command, arguments)).await
+        self.execute_command(QmpCommand::new(command, arguments)).await
     }
 
     /// Passes `file` to QEMU for the block node `node`, and returns the path by which QEMU opens
     /// it.
-    pub async fn give(&self, node: &str, file: impl Into<OwnedFd>) -> Result<String, MonitorError> {
+    pub async fn pass_file(
+        &self,
+        node: &str,
+        file: impl Into<OwnedFd>,
+    ) -> Result<String, MonitorError> {
         let (name, arguments) = ("add-fd".to_owned(), json!({}));
-        let command = QmpCommand { name, arguments, file: Some(file.into()) }.meant_for(node);
-        let given = self.order(command).await?;
-        match given.get("fdset-id").and_then(Value::as_u64) {
+        let command = QmpCommand { name, arguments, file: Some(file.into()) }.for_block_node(node);
+        let response = self.execute_command(command).await?;
+        match response.get("fdset-id").and_then(Value::as_u64) {
             Some(number) => Ok(format!("/dev/fdset/{number}")),
-            None => Err(malformed(&given.to_string())),
+            None => Err(malformed(&response.to_string())),
         }
     }
 
-    async fn order(&self, command: QmpCommand) -> QmpResponse {
-        let limit = command.limit().max(self.answer_timeout);
+    async fn execute_command(&self, command: QmpCommand) -> QmpResponse {
+        let limit = command.limit().max(self.response_timeout);
         let QmpCommand { name, arguments, file } = command;
         let mut document = json!({ "execute": name });
         if !arguments.is_null() {
             document["arguments"] = arguments;
         }
-        let (answer, answered) = oneshot::channel();
+        let (response, response_receiver) = oneshot::channel();
         let executed = tokio::time::timeout(limit, async {
             self.commands
-                .send(QmpRequest { document, file, answer })
+                .send(QmpRequest { document, file, response })
                 .await
                 .map_err(|_| MonitorError::Closed)?;
-            answered.await.map_err(|_| MonitorError::Closed)?
+            response_receiver.await.map_err(|_| MonitorError::Closed)?
         });
         match executed.await {
             Err(_) => Err(MonitorError::Silent(limit)),
             Ok(Err(MonitorError::Refused { reason, .. })) => {
                 Err(MonitorError::Refused { command: name, reason })
             }
-            Ok(answer) => answer,
+            Ok(response) => response,
         }
     }
 
     /// Executes commands in order, without waiting between them. All are executed even if one
     /// fails. Returns the first error.
     pub async fn execute_all(&self, commands: Vec<QmpCommand>) -> Result<(), MonitorError> {
-        let all = commands.into_iter().map(|command| self.order(command));
-        let answers = futures_util::future::join_all(all).await;
-        answers.into_iter().try_for_each(|answer| answer.map(drop))
+        let all = commands.into_iter().map(|command| self.execute_command(command));
+        let responses = futures_util::future::join_all(all).await;
+        responses.into_iter().try_for_each(|response| response.map(drop))
     }
 
     /// Waits for an outgoing or incoming migration to complete. The `events` migration capability
     /// must be enabled before the migration starts.
-    pub async fn moved(&self, limit: Duration) -> Result<(), MonitorError> {
-        self.migration_is("completed", limit).await
+    pub async fn wait_for_migration(&self, limit: Duration) -> Result<(), MonitorError> {
+        self.wait_for_migration_status("completed", limit).await
     }
 
     /// Like [`Monitor::wait_for_migration`], but waits for the migration to reach the status
     /// `wanted`.
-    pub async fn migration_is(&self, wanted: &str, limit: Duration) -> Result<(), MonitorError> {
+    pub async fn wait_for_migration_status(
+        &self,
+        wanted: &str,
+        limit: Duration,
+    ) -> Result<(), MonitorError> {
         let mut migration = self.migration.clone();
         let ends = [wanted, "completed", "failed", "cancelled"];
         let over = migration.wait_for(|status| ends.contains(&status.as_str()));
@@ -238,28 +250,28 @@ impl Monitor {
     }
 }
 
-fn status(said: &Value) -> Result<String, MonitorError> {
-    match said.get("status").and_then(Value::as_str) {
+fn status(response: &Value) -> Result<String, MonitorError> {
+    match response.get("status").and_then(Value::as_str) {
         Some(status) => Ok(status.to_owned()),
-        None => Err(malformed(&said.to_string())),
+        None => Err(malformed(&response.to_string())),
     }
 }
 
-fn vcpu_threads(said: &Value) -> Result<Vec<(u64, u64)>, MonitorError> {
+fn vcpu_threads(response: &Value) -> Result<Vec<(u64, u64)>, MonitorError> {
     let number = |of: &Value, name: &str| of.get(name).and_then(Value::as_u64);
-    let threads = said.as_array().and_then(|vcpus| {
+    let threads = response.as_array().and_then(|vcpus| {
         let pair = |vcpu| Some((number(vcpu, "cpu-index")?, number(vcpu, "thread-id")?));
         vcpus.iter().map(pair).collect::<Option<Vec<_>>>()
     });
-    threads.ok_or_else(|| malformed(&said.to_string()))
+    threads.ok_or_else(|| malformed(&response.to_string()))
 }
 
-pub fn malformed(said: &str) -> MonitorError {
-    MonitorError::Malformed(quoted(said))
+pub fn malformed(text: &str) -> MonitorError {
+    MonitorError::Malformed(quoted(text))
 }
 
-fn quoted(said: &str) -> String {
-    said.chars().take(QUOTED_MAX).collect()
+fn quoted(text: &str) -> String {
+    text.chars().take(QUOTED_MAX).collect()
 }
 
 /// The destinations of responses and events.
@@ -283,15 +295,15 @@ impl QmpInbox {
 
     fn dispatch(&mut self, mut line: Value) {
         if let Some(value) = line.get_mut("return") {
-            if let Some(answer) = self.waiting.pop_front() {
+            if let Some(response) = self.waiting.pop_front() {
                 // The receiver is gone if the command has timed out.
-                let _ = answer.send(Ok(value.take()));
+                let _ = response.send(Ok(value.take()));
             }
         } else if let Some(error) = line.get("error") {
             let reason = error.get("desc").and_then(Value::as_str).unwrap_or("no reason");
-            if let Some(answer) = self.waiting.pop_front() {
+            if let Some(response) = self.waiting.pop_front() {
                 let (command, reason) = (String::new(), quoted(reason));
-                let _ = answer.send(Err(MonitorError::Refused { command, reason }));
+                let _ = response.send(Err(MonitorError::Refused { command, reason }));
             }
         } else if let Some(name) = line.get("event").and_then(Value::as_str) {
             self.event(name, &line);
@@ -325,14 +337,14 @@ impl QmpInbox {
 async fn serve(
     mut lines: QmpLines<OwnedReadHalf>,
     mut write: OwnedWriteHalf,
-    mut orders: mpsc::Receiver<QmpRequest>,
-    mut heard: QmpInbox,
+    mut requests: mpsc::Receiver<QmpRequest>,
+    mut inbox: QmpInbox,
 ) {
     loop {
         tokio::select! {
-            order = orders.recv() => {
-                let Some(QmpRequest { document, file, answer }) = order else { return };
-                heard.waiting.push_back(answer);
+            request = requests.recv() => {
+                let Some(QmpRequest { document, file, response }) = request else { return };
+                inbox.waiting.push_back(response);
                 let sent = match file {
                     Some(file) => send_with(&write, &document, file).await,
                     None => send(&mut write, &document).await,
@@ -343,7 +355,7 @@ async fn serve(
             }
             line = lines.next() => {
                 let Ok(line) = line else { return };
-                heard.dispatch(line);
+                inbox.dispatch(line);
             }
         }
     }
@@ -409,24 +421,55 @@ impl<R: AsyncRead + Unpin> QmpLines<R> {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl Monitor {
+    pub async fn migration_is(&self, wanted: &str, limit: Duration) -> Result<(), MonitorError> {
+        self.wait_for_migration_status(wanted, limit).await
+    }
+
+    pub async fn moved(&self, limit: Duration) -> Result<(), MonitorError> {
+        self.wait_for_migration(limit).await
+    }
+
+    pub async fn give(&self, node: &str, file: impl Into<OwnedFd>) -> Result<String, MonitorError> {
+        self.pass_file(node, file).await
+    }
+}
+
+#[doc(hidden)]
+impl QmpCommand {
+    pub fn meant_for(self, node: &str) -> QmpCommand {
+        self.for_block_node(node)
+    }
+
+    pub fn lend(name: &str, socket: impl Into<OwnedFd>) -> QmpCommand {
+        Self::getfd(name, socket)
+    }
+
+    pub fn give(number: u32, file: impl Into<OwnedFd>) -> QmpCommand {
+        Self::add_fd(number, file)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use tokio::net::UnixListener;
 
     /// Starts a fake QEMU monitor that replies to each received line with the next of `responses`.
-    fn play(directory: &Path, answers: &'static [&'static str]) {
+    fn fake_monitor(directory: &Path, responses: &'static [&'static str]) {
         let listener = UnixListener::bind(directory.join(super::super::sockets::MONITOR)).unwrap();
         tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
             let (read, mut write) = stream.into_split();
             let mut read = BufReader::new(read).lines();
             write.write_all(b"{\"QMP\": {\"version\": {}}}\n").await.unwrap();
-            for answer in answers {
+            for response in responses {
                 if read.next_line().await.unwrap().is_none() {
                     return;
                 }
-                write.write_all(answer.as_bytes()).await.unwrap();
+                write.write_all(response.as_bytes()).await.unwrap();
             }
             std::future::pending::<()>().await;
         });
@@ -437,9 +480,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn events_between_answers_are_told_apart() {
+    async fn events_are_separated_from_responses() {
         let directory = tempfile::tempdir().unwrap();
-        play(
+        fake_monitor(
             directory.path(),
             &[
                 "{\"event\": \"NEW_IN_QEMU_99\"}\n{\"return\": {}}\n",
@@ -462,24 +505,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_frozen_hypervisor_costs_the_time_limit_and_no_more() {
+    async fn command_to_frozen_qemu_times_out() {
         let directory = tempfile::tempdir().unwrap();
-        play(directory.path(), &["{\"return\": {}}\n"]);
+        fake_monitor(directory.path(), &["{\"return\": {}}\n"]);
         let monitor = connected(directory.path()).await;
         assert!(matches!(monitor.status().await, Err(MonitorError::Silent(_))));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_longer_connect_timeout_lengthens_that_of_commands() {
+    async fn longer_connect_timeout_extends_command_timeout() {
         let directory = tempfile::tempdir().unwrap();
-        play(directory.path(), &["{\"return\": {}}\n"]);
+        fake_monitor(directory.path(), &["{\"return\": {}}\n"]);
         let monitor = Monitor::connect(directory.path(), Duration::from_secs(100)).await.unwrap();
         let status = monitor.status().await;
         assert!(matches!(status, Err(MonitorError::Silent(after)) if after.as_secs() == 50));
     }
 
     #[tokio::test]
-    async fn nobody_there_is_an_error() {
+    async fn connect_fails_without_listener() {
         let directory = tempfile::tempdir().unwrap();
         let refused = Monitor::connect(directory.path(), Duration::from_secs(1)).await;
         assert!(matches!(refused, Err(MonitorError::Io(_))));
@@ -494,7 +537,7 @@ mod parsers {
     use berth_fuzz::Fuzz;
     use futures_util::FutureExt as _;
 
-    const SAID: &str = r#"{"QMP": {"version": {"qemu": {"major": 7}}, "capabilities": []}}
+    const SAMPLE_OUTPUT: &str = r#"{"QMP": {"version": {"qemu": {"major": 7}}, "capabilities": []}}
 {"return": {"status": "running", "running": true}}
 {"timestamp": {"seconds": 1, "microseconds": 2}, "event": "SHUTDOWN", "data": {"guest": true}}
 {"return": [{"cpu-index": 0, "thread-id": 70, "props": {"core-id": 0}}]}
@@ -505,20 +548,20 @@ mod parsers {
 "#;
 
     #[test]
-    fn what_a_hypervisor_says() {
+    fn qmp_responses_and_events() {
         let words = ["\n", "null", "-1", "1e999", "[[[[", "{\"\":", "\"return\"", "\"event\""];
-        Fuzz::new([SAID.into()]).with_words(&words).run(|input| {
-            let (mut lines, (mut heard, _ended, _moved)) = (QmpLines::new(input), QmpInbox::new());
+        Fuzz::new([SAMPLE_OUTPUT.into()]).with_words(&words).run(|input| {
+            let (mut lines, (mut inbox, _ended, _moved)) = (QmpLines::new(input), QmpInbox::new());
             loop {
-                let (answer, mut answered) = oneshot::channel();
-                heard.waiting.push_back(answer);
-                match lines.next().now_or_never().expect("all of it is there") {
-                    Ok(line) => heard.dispatch(line),
+                let (response, mut response_receiver) = oneshot::channel();
+                inbox.waiting.push_back(response);
+                match lines.next().now_or_never().expect("the whole input is in memory") {
+                    Ok(line) => inbox.dispatch(line),
                     Err(MonitorError::Closed) => return Ok(()),
                     Err(error) => return Err(error),
                 }
                 // Run every response parser, because the response could belong to any command.
-                let understood = match answered.try_recv() {
+                let errors = match response_receiver.try_recv() {
                     Ok(Ok(value)) => {
                         let disks = BlockNode::read(&value, "disk").err();
                         [status(&value).err(), vcpu_threads(&value).err(), disks]
@@ -526,7 +569,7 @@ mod parsers {
                     Ok(Err(refused)) => [Some(refused), None, None],
                     Err(_) => [None, None, None],
                 };
-                for error in understood.into_iter().flatten() {
+                for error in errors.into_iter().flatten() {
                     assert!(error.to_string().chars().count() < QUOTED_MAX + 100);
                 }
             }
@@ -536,11 +579,11 @@ mod parsers {
     #[test]
     fn a_full_disk_has_not_failed() {
         let failed = |reason: &str| {
-            let (mut heard, ..) = QmpInbox::new();
-            heard.dispatch(
+            let (mut inbox, ..) = QmpInbox::new();
+            inbox.dispatch(
                 json!({"event": "BLOCK_IO_ERROR", "data": {"reason": reason, "node-name": "v1"}}),
             );
-            heard.failed_disks.borrow().contains("v1")
+            inbox.failed_disks.borrow().contains("v1")
         };
         let reasons = ["No space left on device", "Input/output error", "Stale file handle"];
         assert_eq!(reasons.map(failed), [false, true, true]);

@@ -5,7 +5,7 @@ use super::confinement::ConfinementGuard;
 use super::open_disk::{self, QemuDisk};
 use super::process::{self, QemuProcess};
 use super::qmp::Monitor;
-use super::{MONITOR_LIMIT, nfs, nic_socket, program, sockets, volumes};
+use super::{MONITOR_CONNECT_TIMEOUT, nfs, nic_socket, program, sockets, volumes};
 use crate::{
     CONSOLE_FILE, GuestStream, LaunchPlan, MonitorError, OpenDisk, ProcessEnd, ProcessUsage,
     RunningVm, VolumeDisk, until_ended,
@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, watch};
 
 /// Timeout for a graceful exit. QEMU closes its disks and exits within milliseconds, unless it is
 /// stuck.
-pub const ORDERLY_END: Duration = Duration::from_secs(10);
+pub const GRACEFUL_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct QemuVm {
@@ -30,7 +30,7 @@ pub struct QemuVm {
     run_directory: PathBuf,
     ended: watch::Receiver<Option<ProcessEnd>>,
     image_tool: PathBuf,
-    cable: Option<String>,
+    nic_socket_id: Option<String>,
     /// See [`QemuDisk::server`].
     server: Arc<Mutex<()>>,
     /// Held by the thread that checks a failed disk. The check blocks while the disk's NFS server
@@ -45,21 +45,22 @@ impl QemuVm {
         process: QemuProcess,
         monitor: Option<Monitor>,
         run_directory: &Path,
-        hold: ConfinementGuard,
+        guard: ConfinementGuard,
     ) -> QemuVm {
         let process = Arc::new(process);
-        let (tell, ended) = watch::channel(None);
+        let (ended_sender, ended) = watch::channel(None);
         tokio::spawn({
             // Keep only the shutdown receiver, not a monitor clone: QEMU serves one connection at a
             // time, and a clone would keep it open.
-            let heard = monitor.as_ref().map(Monitor::shutdown);
+            let shutdown_receiver = monitor.as_ref().map(Monitor::shutdown);
             let (process, run_directory) = (process.clone(), run_directory.to_owned());
             async move {
                 process.ended().await;
-                hold.release().await;
-                let shutdown = heard.and_then(|heard| *heard.borrow());
+                guard.release().await;
+                let shutdown =
+                    shutdown_receiver.and_then(|shutdown_receiver| *shutdown_receiver.borrow());
                 let by_guest = shutdown.is_some_and(|shutdown| shutdown.by_guest);
-                tell.send_replace(Some(ProcessEnd {
+                ended_sender.send_replace(Some(ProcessEnd {
                     by_guest,
                     last_words: output_tail(&run_directory),
                 }));
@@ -72,7 +73,7 @@ impl QemuVm {
             run_directory: run_directory.to_owned(),
             ended,
             image_tool: "qemu-img".into(),
-            cable: nic_socket::socket_id_in(run_directory),
+            nic_socket_id: nic_socket::socket_id_in(run_directory),
             server: Arc::default(),
             disk_check: Arc::default(),
         }
@@ -88,7 +89,7 @@ impl QemuVm {
     }
 
     /// Sends `SIGTERM` for a graceful exit, without waiting.
-    pub fn dismiss(&self) {
+    pub fn terminate(&self) {
         if let Err(error) = self.process.signal(Signal::TERM) {
             tracing::error!(pid = self.process.pid(), %error, "cannot stop the hypervisor");
         }
@@ -96,12 +97,12 @@ impl QemuVm {
 
     /// Returns the open monitor connection, reconnecting if necessary.
     pub async fn monitor(&self) -> Result<Monitor, MonitorError> {
-        let mut held = self.monitor.lock().await;
-        if let Some(monitor) = held.as_ref().filter(|monitor| monitor.is_open()) {
+        let mut current = self.monitor.lock().await;
+        if let Some(monitor) = current.as_ref().filter(|monitor| monitor.is_open()) {
             return Ok(monitor.clone());
         }
-        let monitor = Monitor::connect(&self.run_directory, MONITOR_LIMIT).await?;
-        *held = Some(monitor.clone());
+        let monitor = Monitor::connect(&self.run_directory, MONITOR_CONNECT_TIMEOUT).await?;
+        *current = Some(monitor.clone());
         Ok(monitor)
     }
 }
@@ -141,7 +142,7 @@ impl RunningVm for QemuVm {
             }
             self.ended().await
         };
-        if tokio::time::timeout(ORDERLY_END, orderly).await.is_err() {
+        if tokio::time::timeout(GRACEFUL_EXIT_TIMEOUT, orderly).await.is_err() {
             self.cut_power().await;
         }
     }
@@ -161,14 +162,14 @@ impl RunningVm for QemuVm {
         let monitor = self.monitor().await?;
         let stalled = monitor.status().await? == "io-error";
         if stalled {
-            open_disk::unstall(&monitor).await?;
+            open_disk::resume_after_io_error(&monitor).await?;
         }
         Ok(stalled)
     }
 
     async fn has_lost_disk(&self, plan: &LaunchPlan) -> bool {
         let failed = self.monitor().await.map(|monitor| monitor.failed_disks()).unwrap_or_default();
-        let places = |node: &String| match plan
+        let paths = |node: &String| match plan
             .volumes
             .iter()
             .find(|disk| node.starts_with(&disk.volume.id.serial()))
@@ -176,14 +177,14 @@ impl RunningVm for QemuVm {
             Some(disk) => vec![disk.directory.clone()],
             None => vec![plan.base.clone(), plan.datastore.clone()],
         };
-        let places: Vec<PathBuf> = failed.iter().flat_map(places).collect();
-        if places.is_empty() {
+        let paths: Vec<PathBuf> = failed.iter().flat_map(paths).collect();
+        if paths.is_empty() {
             return false;
         }
-        let Ok(turn) = self.disk_check.clone().try_lock_owned() else { return false };
+        let Ok(guard) = self.disk_check.clone().try_lock_owned() else { return false };
         let any = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
-            places.iter().any(|place| nfs::holds(place))
+            let _guard = guard;
+            paths.iter().any(|path| nfs::is_on_nfs(path))
         });
         any.await.unwrap_or(false)
     }
@@ -201,7 +202,7 @@ impl RunningVm for QemuVm {
     }
 
     fn cable(&self) -> Option<String> {
-        self.cable.clone()
+        self.nic_socket_id.clone()
     }
 
     fn usage(&self) -> Option<ProcessUsage> {
@@ -244,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cost_of_a_process_is_read() {
+    fn process_usage_is_read_from_proc() {
         let usage = usage(std::process::id()).unwrap();
         assert!(usage.resident > Bytes::mib(1), "{usage:?}");
         assert!(super::usage(u32::MAX).is_none());

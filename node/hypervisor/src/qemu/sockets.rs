@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_socket_under_a_long_path_is_reached() {
+    async fn socket_under_long_path_is_reachable() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("x".repeat(200));
         std::fs::create_dir(&directory).unwrap();

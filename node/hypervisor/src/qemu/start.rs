@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Error text for a process whose CPU affinity could not be set.
-const NOT_HELD: &str = "the process cannot be pinned to the CPUs of its NUMA nodes";
+const CPU_PINNING_FAILED: &str = "the process cannot be pinned to the CPUs of its NUMA nodes";
 
 /// Starts QEMU in `run_directory` and waits for its monitor to respond. On failure, no process is
 /// left running. See [`start`] for `files`.
@@ -23,14 +23,14 @@ pub(super) async fn launch(
     program: &Path,
     run_directory: &Path,
     limit: Duration,
-    (entrance, hold): (ProcessConfinement, ConfinementGuard),
+    (confinement, guard): (ProcessConfinement, ConfinementGuard),
     files: Vec<OwnedFd>,
-    words: impl FnOnce(ListenerFds) -> Vec<OsString>,
+    arguments: impl FnOnce(ListenerFds) -> Vec<OsString>,
 ) -> Result<QemuVm, LaunchError> {
-    match start(program, run_directory, limit, entrance, files, words).await {
-        Ok((process, monitor)) => Ok(QemuVm::new(process, Some(monitor), run_directory, hold)),
+    match start(program, run_directory, limit, confinement, files, arguments).await {
+        Ok((process, monitor)) => Ok(QemuVm::new(process, Some(monitor), run_directory, guard)),
         Err(error) => {
-            hold.release().await;
+            guard.release().await;
             Err(error)
         }
     }
@@ -42,9 +42,9 @@ pub(super) async fn start(
     program: &Path,
     run_directory: &Path,
     limit: Duration,
-    entrance: ProcessConfinement,
+    confinement: ProcessConfinement,
     files: Vec<OwnedFd>,
-    words: impl FnOnce(ListenerFds) -> Vec<OsString>,
+    arguments: impl FnOnce(ListenerFds) -> Vec<OsString>,
 ) -> Result<(QemuProcess, Monitor), LaunchError> {
     let listen = |name| {
         let socket = sockets::listen(run_directory, name).and_then(process::move_to_high_fd);
@@ -58,9 +58,9 @@ pub(super) async fn start(
         debug_monitor: inherited[2].as_raw_fd(),
     };
     inherited.extend(files);
-    let words = words(listeners);
-    let process = process::spawn(program, &words, run_directory, &inherited, entrance)
-        .map_err(|error| not_spawned(error, program, run_directory))?;
+    let arguments = arguments(listeners);
+    let process = process::spawn(program, &arguments, run_directory, &inherited, confinement)
+        .map_err(|error| spawn_error(error, program, run_directory))?;
     drop(inherited);
     let connected = tokio::select! {
         // Check for process exit first, because it explains a failure better than the broken
@@ -71,13 +71,13 @@ pub(super) async fn start(
     };
     match connected {
         Ok(monitor) => Ok((process, monitor)),
-        Err(trouble) => {
+        Err(monitor_error) => {
             if let Err(error) = process.signal(rustix::process::Signal::KILL) {
                 tracing::error!(pid = process.pid(), %error, "cannot kill the hypervisor");
             }
             process.ended().await;
             let last_words = program::last_lines_of(&run_directory.join(process::OUTPUT_FILE), 3);
-            Err(match trouble {
+            Err(match monitor_error {
                 Some(MonitorError::Closed | MonitorError::Io(_)) | None => {
                     LaunchError::NotStarted { last_words }
                 }
@@ -100,14 +100,14 @@ pub(super) async fn resume_guest(monitor: &Monitor) {
 
 /// Rejects disks that would make QEMU open other files, see [`qcow2`]. An attacker who escaped from
 /// the previous guest may have modified them.
-pub(super) async fn distrust(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
+pub(super) async fn validate_disk_headers(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
     let first = disks.first().cloned().unwrap_or_default();
-    let look = move || {
+    let check = move || {
         disks.iter().try_for_each(|disk| {
             qcow2::header(disk).map(drop).map_err(LaunchError::io("use the disk", disk))
         })
     };
-    delta::off_thread(&first, look).await
+    delta::off_thread(&first, check).await
 }
 
 /// Lets a jailed QEMU write the disks of `plan` that it is to write.
@@ -126,13 +126,13 @@ pub(super) async fn share(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
 
 pub(super) async fn require_base(plan: &LaunchPlan) -> Result<(), LaunchError> {
     let base = plan.base.clone();
-    let look =
+    let check =
         move || if nfs::exists(&base) { Ok(()) } else { Err(LaunchError::BaseMissing(base)) };
-    delta::off_thread(&plan.base, look).await
+    delta::off_thread(&plan.base, check).await
 }
 
 /// Grows the volumes that were resized while detached, and pins the vCPUs to their NUMA nodes.
-pub(super) async fn fit(
+pub(super) async fn grow_volumes_and_pin_vcpus(
     vm: &QemuVm,
     binding: Option<&NumaBinding>,
     plan: &LaunchPlan,
@@ -143,13 +143,13 @@ pub(super) async fn fit(
         volumes::grow(&monitor, disk).await.map_err(LaunchError::Monitor)?;
     }
     let Some(binding) = binding else { return Ok(()) };
-    binding.hold(&monitor, plan.vcpus).await?;
+    binding.pin_vcpus(&monitor, plan.vcpus).await?;
     let (container, epoch) = (plan.container, plan.epoch);
     tracing::info!(%container, %epoch, numa = ?plan.numa, "container VM is bound to NUMA nodes");
     Ok(())
 }
 
-fn not_spawned(error: SpawnError, program: &Path, run_directory: &Path) -> LaunchError {
+fn spawn_error(error: SpawnError, program: &Path, run_directory: &Path) -> LaunchError {
     match error {
         SpawnError::Io(error) if error.kind() == std::io::ErrorKind::NotFound => {
             LaunchError::ProgramMissing {
@@ -159,7 +159,7 @@ fn not_spawned(error: SpawnError, program: &Path, run_directory: &Path) -> Launc
         }
         SpawnError::Io(error) => LaunchError::io("start a hypervisor in", run_directory)(error),
         SpawnError::Bind(error) => {
-            LaunchError::NotStarted { last_words: format!("{NOT_HELD}: {error}") }
+            LaunchError::NotStarted { last_words: format!("{CPU_PINNING_FAILED}: {error}") }
         }
         SpawnError::Join(error) => LaunchError::NotStarted {
             last_words: format!("cannot join the control group: {error}"),
@@ -172,10 +172,10 @@ fn not_spawned(error: SpawnError, program: &Path, run_directory: &Path) -> Launc
 
 /// Converts a start failure to a NUMA error if QEMU's output mentions NUMA binding. QEMU reports
 /// this only as text.
-pub(super) fn not_bound(error: LaunchError, numa: &[u16]) -> LaunchError {
+pub(super) fn detect_numa_error(error: LaunchError, numa: &[u16]) -> LaunchError {
     if let LaunchError::NotStarted { last_words } = &error
         && !numa.is_empty()
-        && [NOT_HELD, "host-nodes", "NUMA"].iter().any(|word| last_words.contains(word))
+        && [CPU_PINNING_FAILED, "host-nodes", "NUMA"].iter().any(|word| last_words.contains(word))
     {
         return LaunchError::Numa { nodes: numa.to_vec(), reason: last_words.clone() };
     }
@@ -186,7 +186,7 @@ pub(super) fn not_bound(error: LaunchError, numa: &[u16]) -> LaunchError {
 /// only at startup. For a refused monitor command or a failed helper program, the locked disk is
 /// `disk`.
 pub(super) fn in_use(error: LaunchError, disk: &Path) -> LaunchError {
-    let said = if let LaunchError::NotStarted { last_words }
+    let message = if let LaunchError::NotStarted { last_words }
     | LaunchError::ProgramFailed { last_words, .. } = &error
     {
         last_words
@@ -196,9 +196,9 @@ pub(super) fn in_use(error: LaunchError, disk: &Path) -> LaunchError {
         return error;
     };
     let locks = ["Failed to get \"write\" lock", "Failed to get shared \"write\" lock"];
-    if locks.iter().any(|lock| said.contains(lock)) {
+    if locks.iter().any(|lock| message.contains(lock)) {
         let named =
-            said.split_once("using the image [").and_then(|(_, rest)| rest.split_once("]?"));
+            message.split_once("using the image [").and_then(|(_, rest)| rest.split_once("]?"));
         return LaunchError::DiskInUse(named.map_or(disk, |(path, _)| Path::new(path)).to_owned());
     }
     error
@@ -206,23 +206,31 @@ pub(super) fn in_use(error: LaunchError, disk: &Path) -> LaunchError {
 
 #[cfg(test)]
 mod tests {
-    use super::super::MONITOR_LIMIT;
+    use super::super::MONITOR_CONNECT_TIMEOUT;
     use super::*;
 
     #[tokio::test]
-    async fn a_hypervisor_that_does_not_start_is_quoted_and_gone() {
+    async fn failed_qemu_start_reports_its_output() {
         let directory = tempfile::tempdir().unwrap();
-        let free = Default::default();
+        let unconfined = Default::default();
         let program = Path::new("qemu-system-x86_64");
-        let words = |_| vec!["-machine".into(), "no-such-machine".into()];
-        let started = launch(program, directory.path(), MONITOR_LIMIT, free, vec![], words).await;
+        let arguments = |_| vec!["-machine".into(), "no-such-machine".into()];
+        let started = launch(
+            program,
+            directory.path(),
+            MONITOR_CONNECT_TIMEOUT,
+            unconfined,
+            vec![],
+            arguments,
+        )
+        .await;
         let text = started.unwrap_err().to_string();
         assert!(text.starts_with("the hypervisor did not start:"), "{text}");
         assert!(text.contains("no-such-machine") || text.contains("unsupported machine"), "{text}");
     }
 
     #[test]
-    fn the_disk_that_another_process_holds_is_named() {
+    fn disk_in_use_error_names_the_locked_disk() {
         let lock = "Failed to get \"write\" lock";
         let hint = "Is another process using the image [/d/volume.qcow2]?";
         let started = LaunchError::NotStarted { last_words: format!("{lock}; {hint}") };
@@ -235,12 +243,12 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_qemu_cannot_bind_is_told_as_stale_facts() {
-        let said = || LaunchError::NotStarted {
+    fn memory_bind_failure_is_reported_as_numa_error() {
+        let bind_error = || LaunchError::NotStarted {
             last_words: "cannot bind memory to host NUMA nodes: Invalid argument".to_owned(),
         };
-        let text = not_bound(said(), &[1]).to_string();
+        let text = detect_numa_error(bind_error(), &[1]).to_string();
         assert!(text.starts_with("container VM was placed on NUMA nodes 1, but cannot"), "{text}");
-        assert!(matches!(not_bound(said(), &[]), LaunchError::NotStarted { .. }));
+        assert!(matches!(detect_numa_error(bind_error(), &[]), LaunchError::NotStarted { .. }));
     }
 }

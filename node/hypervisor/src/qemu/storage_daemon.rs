@@ -16,9 +16,9 @@ use super::command_line::{self, NetworkBackend, UserNetwork};
 use super::confinement::{self, ProcessConfinement};
 use super::jail::Jail;
 use super::open_disk::{DiskOwnerProcess, QemuDisk};
-use super::running::{ORDERLY_END, QemuVm};
-use super::start::{distrust, in_use, launch};
-use super::{MONITOR_LIMIT, QemuOptions, direct_io, process};
+use super::running::{GRACEFUL_EXIT_TIMEOUT, QemuVm};
+use super::start::{in_use, launch, validate_disk_headers};
+use super::{MONITOR_CONNECT_TIMEOUT, QemuOptions, direct_io, process};
 use crate::{LaunchError, RunningVm as _, VolumeDisk};
 use rustix::process::Signal;
 use rustix::thread::CapabilitySet;
@@ -44,7 +44,7 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        self.process.dismiss();
+        self.process.terminate();
     }
 }
 
@@ -54,27 +54,31 @@ pub async fn open(
     jail: &Jail,
     disk: &VolumeDisk,
 ) -> Result<QemuDisk, LaunchError> {
-    distrust(vec![disk.path()]).await?;
+    validate_disk_headers(vec![disk.path()]).await?;
     let (_, direct) = direct_io::open(&disk.path(), disk.writes).await?;
     let name = disk.volume.id.to_string();
     let directory = directories(options.run_directory()).join(&name);
-    let left = process::find(&directory, &name);
-    if left.map_err(LaunchError::io("inspect", &directory))?.is_some() {
+    let orphan = process::find(&directory, &name);
+    if orphan.map_err(LaunchError::io("inspect", &directory))?.is_some() {
         return Err(LaunchError::DiskInUse(disk.path()));
     }
     remove(&directory);
     fs::create_dir_all(&directory).map_err(LaunchError::io("make", &directory))?;
-    let apart = jail.apart(UserNetwork::Restricted, NetworkBackend::None);
+    let apart = jail.namespaces_to_unshare(UserNetwork::Restricted, NetworkBackend::None);
     // Use a unique name, because a dropped daemon may still be exiting in the previous control
     // group.
     let group = format!("berth-volume-{name}-{}", berth_node_base::randomness::word());
-    let (entrance, hold) = options.confiner.confine_disk_daemon(group, &directory).await?;
+    let (confinement, guard) = options.confiner.confine_disk_daemon(group, &directory).await?;
     let rights = Some(CapabilitySet::DAC_OVERRIDE);
-    let confined = (ProcessConfinement { apart, rights, ..entrance }, hold);
-    let started =
-        launch(&options.storage_daemon, &directory, MONITOR_LIMIT, confined, vec![], |listeners| {
-            command_line::volumes::storage_daemon(disk, direct, listeners)
-        });
+    let confined = (ProcessConfinement { apart, rights, ..confinement }, guard);
+    let started = launch(
+        &options.storage_daemon,
+        &directory,
+        MONITOR_CONNECT_TIMEOUT,
+        confined,
+        vec![],
+        |listeners| command_line::volumes::storage_daemon(disk, direct, listeners),
+    );
     let process = started.await.map_err(|error| in_use(error, &disk.path()))?;
     let daemon = Daemon { process, directory: directory.clone() };
     Ok(QemuDisk {
@@ -91,11 +95,11 @@ pub async fn sweep(run_directory: &Path) {
     for entry in fs::read_dir(directories(run_directory)).into_iter().flatten().flatten() {
         let directory = entry.path();
         match process::find(&directory, &entry.file_name().to_string_lossy()) {
-            Ok(Some(left)) => {
-                let told = left.signal(Signal::TERM);
-                let ended = tokio::time::timeout(ORDERLY_END, left.ended()).await;
-                if told.is_err() || ended.is_err() {
-                    left.end().await;
+            Ok(Some(orphan)) => {
+                let signalled = orphan.signal(Signal::TERM);
+                let ended = tokio::time::timeout(GRACEFUL_EXIT_TIMEOUT, orphan.ended()).await;
+                if signalled.is_err() || ended.is_err() {
+                    orphan.end().await;
                 }
             }
             Ok(None) => {}
@@ -139,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn it_has_one_right_and_a_group_that_goes_with_it_whichever_node_ends_it() {
+    fn daemon_has_one_capability_and_its_cgroup_is_removed_on_close_or_sweep() {
         let root = tempfile::tempdir().unwrap();
         let groups = CgroupsOptions {
             parent: "/".into(),
@@ -155,12 +159,12 @@ mod tests {
         fs::create_dir_all(&disk.directory).unwrap();
         for closes in [true, false] {
             node(async {
-                volumes::make(&options.makers(), std::slice::from_ref(&disk)).await.unwrap();
+                volumes::make(&options.disk_tools(), std::slice::from_ref(&disk)).await.unwrap();
                 let open = open(&options, &jail, &disk).await.unwrap();
                 let name = disk.volume.id.to_string();
                 let pid = process::find(&open.run_directory, &name).unwrap().unwrap().pid();
-                let told = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
-                let (status, group) = (told("status"), told("cgroup"));
+                let read_proc = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
+                let (status, group) = (read_proc("status"), read_proc("cgroup"));
                 for line in ["CapPrm:\t0000000000000002\n", "NoNewPrivs:\t1\n"] {
                     assert!(status.contains(line), "{status}");
                 }

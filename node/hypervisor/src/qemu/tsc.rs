@@ -11,13 +11,13 @@ const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the TSC frequency in kHz, if two measurements agree within 0.1%.
 pub async fn measure_khz() -> Option<u64> {
-    let first = once().await?;
-    let second = once().await?;
-    let apart = first.abs_diff(second);
-    (apart * 1000 < first).then_some(first.midpoint(second))
+    let first = measure_once().await?;
+    let second = measure_once().await?;
+    let difference = first.abs_diff(second);
+    (difference * 1000 < first).then_some(first.midpoint(second))
 }
 
-async fn once() -> Option<u64> {
+async fn measure_once() -> Option<u64> {
     let (ticks_before, before) = read()?;
     tokio::time::sleep(INTERVAL).await;
     let (ticks_after, after) = read()?;

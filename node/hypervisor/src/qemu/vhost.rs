@@ -26,7 +26,7 @@ fn is_supported(release: &str) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn releases_are_compared_as_numbers() {
+    fn kernel_releases_are_compared_numerically() {
         let releases = ["6.4.0", "6.12.43+deb13-amd64", "7.0-rc1", "6.1.0-48-amd64", "5.14.0", ""];
         assert_eq!(releases.map(super::is_supported), [true, true, true, false, false, false]);
     }

@@ -28,11 +28,11 @@ const LABEL: &str = "volume";
 
 /// Creates the disks of volumes that are used for the first time. Fails if the disk of any other
 /// volume is missing.
-pub async fn make(makers: &DiskTools, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
+pub async fn make(tools: &DiskTools, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
     for disk in disks {
         let path = disk.path();
         match disk.volume.state {
-            VolumeState::Planned => make_one(makers, disk, &path).await?,
+            VolumeState::Planned => make_one(tools, disk, &path).await?,
             VolumeState::Ready | VolumeState::Removing if delta::exists(&path).await? => {}
             VolumeState::Ready | VolumeState::Removing => {
                 return Err(LaunchError::VolumeMissing { name: disk.volume.name.clone(), path });
@@ -43,20 +43,20 @@ pub async fn make(makers: &DiskTools, disks: &[VolumeDisk]) -> Result<(), Launch
 }
 
 /// Creates one volume disk, or completes the work of an interrupted start.
-async fn make_one(makers: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
-    let made = if delta::exists(path).await? { Ok(()) } else { fill(makers, disk, path).await };
-    delta::tidy(path, made).await?;
+async fn make_one(tools: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
+    let created = if delta::exists(path).await? { Ok(()) } else { fill(tools, disk, path).await };
+    delta::tidy(path, created).await?;
     // The fleet is about to record that the disk exists, so it must survive a power loss.
     let directory = disk.directory.clone();
-    let keep = move || sync_directory(&directory).map_err(LaunchError::io("write", &directory));
-    delta::off_thread(path, keep).await
+    let sync = move || sync_directory(&directory).map_err(LaunchError::io("write", &directory));
+    delta::off_thread(path, sync).await
 }
 
-async fn fill(makers: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
+async fn fill(tools: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
     let size = disk.volume.size;
     if !size.0.is_power_of_two() {
         // Blanks are never removed, so they are kept only for power-of-two sizes.
-        return delta::make_file_system(makers, path, size, LABEL).await;
+        return delta::make_file_system(tools, path, size, LABEL).await;
     }
     // The volume's directory is `<datastore>/volumes/<folder>/<id>`.
     let datastore = disk.directory.ancestors().nth(3).unwrap_or(&disk.directory);
@@ -68,7 +68,7 @@ async fn fill(makers: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), 
     // `lost+found`.
     let blank = blanks.join(format!("empty-{LABEL}-{}.qcow2", size.0));
     if !delta::exists(&blank).await? {
-        delta::make_file_system(makers, &blank, size, LABEL).await?;
+        delta::make_file_system(tools, &blank, size, LABEL).await?;
     }
     delta::copy(blank, path).await
 }
@@ -82,9 +82,9 @@ pub async fn grow(monitor: &Monitor, disk: &VolumeDisk) -> Result<(), MonitorErr
     if node.size < size {
         // QEMU refuses to resize a disk with invalid dirty bitmaps, and those bitmaps are useless
         // anyway.
-        let bad = node.bitmaps.iter().filter(|(_, good)| !**good);
-        let bad: Vec<&str> = bad.map(|(name, _)| name.as_str()).collect();
-        node.forget(monitor, &bad).await?;
+        let invalid = node.bitmaps.iter().filter(|(_, is_valid)| !**is_valid);
+        let invalid: Vec<&str> = invalid.map(|(name, _)| name.as_str()).collect();
+        node.remove_bitmaps(monitor, &invalid).await?;
         let arguments = json!({ "node-name": node.name, "size": size.0 });
         monitor.execute("block_resize", arguments).await?;
     }
@@ -99,12 +99,12 @@ pub async fn from_raw(image_tool: &Path, raw: &Path, disk: &Path) -> Result<(), 
 
 /// Returns the snapshot id to pass to [`revert`]. A name would be ambiguous: QEMU matches ids
 /// first, and names may be numeric too.
-pub async fn number_of(
+pub async fn snapshot_id(
     image_tool: &Path,
     disk: &Path,
     snapshot: &str,
 ) -> Result<String, LaunchError> {
-    let all = listed(image_tool, disk).await?;
+    let all = list_snapshots(image_tool, disk).await?;
     let number =
         all.into_iter().find(|(_, known)| known.name == snapshot).map(|(number, _)| number);
     number.ok_or_else(|| LaunchError::ProgramFailed {
@@ -116,14 +116,14 @@ pub async fn number_of(
 /// Reverts the contents and size of a disk to a snapshot. The disk must be closed and have no dirty
 /// bitmaps. After any error except `DiskInUse`, the disk may be partly reverted.
 pub async fn revert(image_tool: &Path, disk: &Path, number: &str) -> Result<(), LaunchError> {
-    let words = ["snapshot", "-q", "-a", number, &alone(disk, true)];
-    let reverted = program::output(image_tool, "qemu-utils", words).await;
-    reverted.map(drop).map_err(|error| in_use(delta::full(error, disk), disk))
+    let arguments = ["snapshot", "-q", "-a", number, &without_backing_file(disk, true)];
+    let reverted = program::output(image_tool, "qemu-utils", arguments).await;
+    reverted.map(drop).map_err(|error| in_use(delta::detect_datastore_full(error, disk), disk))
 }
 
 /// A disk's snapshots, oldest first. Empty if the disk is open for writing.
 pub async fn snapshots(image_tool: &Path, disk: &Path) -> Result<Vec<VolumeSnapshot>, LaunchError> {
-    match listed(image_tool, disk).await {
+    match list_snapshots(image_tool, disk).await {
         Ok(all) => Ok(all.into_iter().map(|(_, snapshot)| snapshot).collect()),
         Err(LaunchError::DiskInUse(_)) => Ok(Vec::new()),
         Err(error) => Err(error),
@@ -131,18 +131,18 @@ pub async fn snapshots(image_tool: &Path, disk: &Path) -> Result<Vec<VolumeSnaps
 }
 
 /// Lists a disk's snapshots with their qcow2 ids.
-async fn listed(
+async fn list_snapshots(
     image_tool: &Path,
     disk: &Path,
 ) -> Result<Vec<(String, VolumeSnapshot)>, LaunchError> {
-    let words = ["info", "--output=json", &alone(disk, false)];
-    let said = program::output(image_tool, "qemu-utils", words).await;
-    let said = said.map_err(|error| in_use(error, disk))?;
+    let arguments = ["info", "--output=json", &without_backing_file(disk, false)];
+    let info = program::output(image_tool, "qemu-utils", arguments).await;
+    let info = info.map_err(|error| in_use(error, disk))?;
     let read = || {
-        let said: Value = serde_json::from_slice(&said).ok()?;
-        let Some(all) = said.get("snapshots") else { return Some(Vec::new()) };
+        let info: Value = serde_json::from_slice(&info).ok()?;
+        let Some(all) = info.get("snapshots") else { return Some(Vec::new()) };
         let one =
-            |said: &Value| Some((Value::as_str(said.get("id")?)?.to_owned(), snapshot(said)?));
+            |info: &Value| Some((Value::as_str(info.get("id")?)?.to_owned(), snapshot(info)?));
         all.as_array()?.iter().map(one).collect()
     };
     let malformed = io::ErrorKind::InvalidData;
@@ -150,7 +150,7 @@ async fn listed(
 }
 
 /// Returns a `json:` file name that makes `qemu-img` ignore any backing file in the disk's header.
-fn alone(disk: &Path, writes: bool) -> String {
+fn without_backing_file(disk: &Path, writes: bool) -> String {
     format!("json:{}", command_line::volumes::content_of("disk", writes, disk, false))
 }
 
@@ -196,24 +196,25 @@ mod tests {
     }
 
     async fn check(disk: &VolumeDisk) -> Result<(), LaunchError> {
-        let makers = DiskTools {
+        let tools = DiskTools {
             image_tool: "qemu-img".into(),
             format_tool: "mkfs.ext4".into(),
             scratch: "".into(),
         };
         fs::create_dir_all(&disk.directory).unwrap();
-        make(&makers, std::slice::from_ref(disk)).await
+        make(&tools, std::slice::from_ref(disk)).await
     }
 
     #[tokio::test]
-    async fn a_new_volume_is_an_empty_disk_that_stands_alone() {
+    async fn new_volume_is_empty_disk_without_backing_file() {
         let root = tempfile::tempdir().unwrap();
         for (number, mib) in [(1, 64), (2, 64), (3, 48)] {
             let disk = disk(root.path(), number, Bytes::mib(mib));
             check(&disk).await.unwrap();
             let path = disk.path();
-            let words = ["info".as_ref(), "--output=json".as_ref(), path.as_os_str()];
-            let info = program::output(Path::new("qemu-img"), "qemu-utils", words).await.unwrap();
+            let arguments = ["info".as_ref(), "--output=json".as_ref(), path.as_os_str()];
+            let info =
+                program::output(Path::new("qemu-img"), "qemu-utils", arguments).await.unwrap();
             let info: serde_json::Value = serde_json::from_slice(&info).unwrap();
             assert_eq!(info["virtual-size"], mib << 20);
             assert_eq!(info["backing-filename"], serde_json::Value::Null);
@@ -222,8 +223,8 @@ mod tests {
             let script =
                 r#"qemu-img convert -O raw "$0" "$1" && debugfs -R 'ls -p' "$1" | cut -d/ -f6"#;
             let raw = root.path().join("raw");
-            let words = ["-c".as_ref(), script.as_ref(), path.as_os_str(), raw.as_os_str()];
-            let names = program::output(Path::new("sh"), "dash", words).await.unwrap();
+            let arguments = ["-c".as_ref(), script.as_ref(), path.as_os_str(), raw.as_os_str()];
+            let names = program::output(Path::new("sh"), "dash", arguments).await.unwrap();
             assert_eq!(String::from_utf8_lossy(&names).trim(), ".\n..");
         }
         let blanks = fs::read_dir(root.path().join("blanks")).unwrap().count();
@@ -231,12 +232,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn after_a_making_that_was_cut_short_at_any_step_the_next_one_leaves_one_whole_disk() {
+    async fn interrupted_creation_is_completed_without_leftover_files() {
         let root = tempfile::tempdir().unwrap();
         let disk = disk(root.path(), 1, Bytes::mib(16));
         let (path, blanks) = (disk.path(), root.path().join("blanks"));
         let blank = blanks.join("empty-volume-16777216.qcow2");
-        let begun = |target: &Path| {
+        let partial_path = |target: &Path| {
             let name = target.file_name().unwrap().to_string_lossy();
             target.with_file_name(format!(".{name}.00000000.1.0"))
         };
@@ -245,13 +246,13 @@ mod tests {
             match step {
                 0 => {
                     fs::remove_file(&path).unwrap();
-                    fs::rename(&blank, begun(&blank)).unwrap();
+                    fs::rename(&blank, partial_path(&blank)).unwrap();
                 }
                 1 => fs::remove_file(&path).unwrap(),
-                2 => fs::rename(&path, begun(&path)).unwrap(),
+                2 => fs::rename(&path, partial_path(&path)).unwrap(),
                 // Power failed after the file got its name, but before it had content.
                 3 => fs::write(&path, "").unwrap(),
-                _ => fs::hard_link(&path, begun(&path)).unwrap(),
+                _ => fs::hard_link(&path, partial_path(&path)).unwrap(),
             }
             check(&disk).await.unwrap();
             assert_eq!(
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_that_is_there_is_left_alone_and_a_lost_one_is_never_made_anew() {
+    async fn existing_disk_is_kept_and_missing_disk_is_not_recreated() {
         let root = tempfile::tempdir().unwrap();
         let mut disk = disk(root.path(), 1, Bytes::mib(16));
         check(&disk).await.unwrap();
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_is_put_back_to_the_snapshot_of_that_name() {
+    async fn disk_is_reverted_to_snapshot_by_name_not_id() {
         let root = tempfile::tempdir().unwrap();
         let (raw, path) = (root.path().join("raw"), root.path().join("volume.qcow2"));
         let tool = Path::new("qemu-img");
@@ -292,20 +293,20 @@ mod tests {
         // The snapshots named "2" and "1" get the ids 1 and 2.
         for (name, size) in [("2", "2M"), ("1", "3M")] {
             let (image, snapshot) = (path.as_os_str(), ["snapshot", "-c", name].map(OsStr::new));
-            let words = snapshot.into_iter().chain([image]);
-            program::output(tool, "qemu-utils", words).await.unwrap();
-            let words = ["resize".as_ref(), "-q".as_ref(), image, size.as_ref()];
-            program::output(tool, "qemu-utils", words).await.unwrap();
+            let arguments = snapshot.into_iter().chain([image]);
+            program::output(tool, "qemu-utils", arguments).await.unwrap();
+            let arguments = ["resize".as_ref(), "-q".as_ref(), image, size.as_ref()];
+            program::output(tool, "qemu-utils", arguments).await.unwrap();
         }
         let taken = snapshots(tool, &path).await.unwrap();
         let names: Vec<&str> = taken.iter().map(|snapshot| snapshot.name.as_str()).collect();
         assert_eq!(names, ["2", "1"]);
         for (name, mib) in [("1", 2), ("2", 1)] {
-            let number = number_of(tool, &path, name).await.unwrap();
+            let number = snapshot_id(tool, &path, name).await.unwrap();
             revert(tool, &path, &number).await.unwrap();
             assert_eq!(berth_node_base::qcow2::header(&path).unwrap().size, Bytes::mib(mib));
         }
-        let text = number_of(tool, &path, "3").await.unwrap_err().to_string();
+        let text = snapshot_id(tool, &path, "3").await.unwrap_err().to_string();
         assert!(text.ends_with("the disk has no snapshot 3"), "{text}");
     }
 }

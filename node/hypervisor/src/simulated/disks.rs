@@ -11,7 +11,7 @@ use tokio::sync::watch;
 #[derive(Debug, Default)]
 pub struct Disks {
     /// The lock holders of each disk.
-    held: DashMap<PathBuf, Vec<DiskLockHolder>>,
+    locks: DashMap<PathBuf, Vec<DiskLockHolder>>,
     pub kept: DashMap<VolumeId, SimulatedDiskState>,
 }
 
@@ -40,7 +40,7 @@ impl Disks {
         ended: &watch::Receiver<Option<ProcessEnd>>,
     ) -> Result<(), LaunchError> {
         for (path, writes) in disks {
-            let mut holders = self.held.entry(path.clone()).or_default();
+            let mut holders = self.locks.entry(path.clone()).or_default();
             holders.retain(|holder| holder.ended.borrow().is_none());
             if holders.iter().any(|holder| *writes || holder.writes) {
                 return Err(LaunchError::DiskInUse(path.clone()));
@@ -48,14 +48,14 @@ impl Disks {
         }
         for (path, writes) in disks {
             let holder = DiskLockHolder { writes: *writes, ended: ended.clone() };
-            self.held.entry(path.clone()).or_default().push(holder);
+            self.locks.entry(path.clone()).or_default().push(holder);
         }
         Ok(())
     }
 
     /// Releases all locks that were taken with `ended`.
     pub fn close(&self, ended: &watch::Receiver<Option<ProcessEnd>>) {
-        for mut holders in self.held.iter_mut() {
+        for mut holders in self.locks.iter_mut() {
             holders.retain(|holder| !holder.ended.same_channel(ended));
         }
     }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_machine_writes_a_disk_or_any_number_read_it() {
+    fn disk_lock_allows_one_writer_or_many_readers() {
         let disks = Disks::default();
         let open = |writes| {
             let (machine, ended) = watch::channel(None);

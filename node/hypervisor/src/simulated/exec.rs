@@ -27,7 +27,7 @@ struct Cat {
 }
 
 impl Cat {
-    fn go_on(&mut self) -> Vec<FromExec> {
+    fn drain_output(&mut self) -> Vec<FromExec> {
         let mut all = Vec::new();
         while let Some(bytes) = self.held.pop_front() {
             let cost = output_cost(bytes.len());
@@ -48,8 +48,8 @@ impl Cat {
 
 impl SimulatedExecs {
     /// Handles a message from the node and returns the responses, in order.
-    pub fn hear(&mut self, exec: u32, say: ToExec) -> Vec<FromExec> {
-        match say {
+    pub fn handle_message(&mut self, exec: u32, request: ToExec) -> Vec<FromExec> {
+        match request {
             ToExec::Start(process) => return self.start(exec, &process),
             ToExec::Errand(_) => {
                 let text = "a simulated container has no files".to_owned();
@@ -59,7 +59,7 @@ impl SimulatedExecs {
             ToExec::Stdin(_) | ToExec::Eof | ToExec::Leave | ToExec::OutputCredit { .. } => {}
         }
         let Some(cat) = self.0.get_mut(&exec) else { return vec![] };
-        match say {
+        match request {
             ToExec::Stdin(bytes) => cat.held.push_back(bytes),
             ToExec::OutputCredit { upto } => cat.credit = upto,
             ToExec::Eof => cat.eof = true,
@@ -67,22 +67,22 @@ impl SimulatedExecs {
             ToExec::Leave => (cat.eof, cat.credit) = (true, u64::MAX),
             ToExec::Start(_) | ToExec::Errand(_) | ToExec::Resize { .. } => {}
         }
-        let said = cat.go_on();
-        if matches!(said.last(), Some(FromExec::Exited(_))) {
+        let responses = cat.drain_output();
+        if matches!(responses.last(), Some(FromExec::Exited(_))) {
             self.0.remove(&exec);
         }
-        said
+        responses
     }
 
     fn start(&mut self, exec: u32, process: &ProcessSpec) -> Vec<FromExec> {
-        let mut said = vec![FromExec::Started { pid: 3 }];
+        let mut responses = vec![FromExec::Started { pid: 3 }];
         for step in Script::read(&process.arguments).0 {
             let (stream, text) = match step {
                 ScriptStep::Print(text) => (OutputStream::Stdout, text),
                 ScriptStep::Warn(text) => (OutputStream::Stderr, text),
                 ScriptStep::Exit(code) => {
-                    said.push(FromExec::Exited(ExitCause::Code(code)));
-                    return said;
+                    responses.push(FromExec::Exited(ExitCause::Code(code)));
+                    return responses;
                 }
                 ScriptStep::Missing => {
                     let text = "exec: \"missing\": executable file not found in $PATH".to_owned();
@@ -90,10 +90,10 @@ impl SimulatedExecs {
                 }
                 ScriptStep::Cat => {
                     self.0.insert(exec, Cat { credit: OUTPUT_WINDOW, ..Cat::default() });
-                    return said;
+                    return responses;
                 }
                 ScriptStep::NeverReady => return vec![],
-                ScriptStep::Mute => return said,
+                ScriptStep::Mute => return responses,
                 ScriptStep::Sleep(_)
                 | ScriptStep::Settle(_)
                 | ScriptStep::Stubborn
@@ -102,13 +102,13 @@ impl SimulatedExecs {
                 | ScriptStep::FailLaunch
                 | ScriptStep::FailSetup
                 | ScriptStep::Forever => {
-                    said.push(FromExec::Exited(ExitCause::Signal(SIGTERM)));
-                    return said;
+                    responses.push(FromExec::Exited(ExitCause::Signal(SIGTERM)));
+                    return responses;
                 }
             };
-            said.push(FromExec::Output { stream, bytes: text.into_bytes() });
+            responses.push(FromExec::Output { stream, bytes: text.into_bytes() });
         }
-        said.push(FromExec::Exited(ExitCause::Code(0)));
-        said
+        responses.push(FromExec::Exited(ExitCause::Code(0)));
+        responses
     }
 }

@@ -30,9 +30,9 @@ impl SimulatedVm {
     /// Starts an incoming migration, and returns the stream from which the paused guest reads the
     /// source's state.
     pub(super) fn listen(&self) -> Box<dyn GuestStream> {
-        let (ours, mut theirs) = tokio::io::duplex(super::PIPE);
+        let (ours, mut theirs) = tokio::io::duplex(super::STREAM_BUFFER);
         let controls = self.controls.clone();
-        self.begin(async move {
+        self.start_transfer(async move {
             let mut text = Vec::new();
             theirs.read_to_end(&mut text).await.ok()?;
             let saved: SavedGuest = serde_json::from_slice(&text).ok()?;
@@ -42,18 +42,20 @@ impl SimulatedVm {
         Box::new(ours)
     }
 
-    fn begin(&self, work: impl Future<Output = Option<Timestamp>> + Send + 'static) {
-        let (tell, done) = watch::channel(None);
+    fn start_transfer(&self, work: impl Future<Output = Option<Timestamp>> + Send + 'static) {
+        let (done_sender, done) = watch::channel(None);
         let task = tokio::spawn(async move {
-            tell.send_replace(work.await);
+            done_sender.send_replace(work.await);
         });
-        let flow = StateTransfer { task: task.abort_handle(), done };
-        *self.flow.lock().unwrap_or_else(PoisonError::into_inner) = Some(flow);
+        let transfer = StateTransfer { task: task.abort_handle(), done };
+        *self.transfer.lock().unwrap_or_else(PoisonError::into_inner) = Some(transfer);
     }
 
-    async fn flown(&self) -> Result<Timestamp, MonitorError> {
-        let done = |flow: &Option<StateTransfer>| flow.as_ref().map(|flow| flow.done.clone());
-        let done = done(&self.flow.lock().unwrap_or_else(PoisonError::into_inner));
+    async fn wait_for_transfer(&self) -> Result<Timestamp, MonitorError> {
+        let done = |transfer: &Option<StateTransfer>| {
+            transfer.as_ref().map(|transfer| transfer.done.clone())
+        };
+        let done = done(&self.transfer.lock().unwrap_or_else(PoisonError::into_inner));
         let mut done = done.ok_or(MonitorError::Closed)?;
         let at = done.wait_for(Option::is_some).await.ok().and_then(|at| *at);
         at.ok_or(MonitorError::Closed)
@@ -67,12 +69,12 @@ impl Migratable for SimulatedVm {
     }
 
     async fn send(&self, bandwidth: Option<Bytes>) -> Result<Box<dyn GuestStream>, MonitorError> {
-        let (ours, mut theirs) = tokio::io::duplex(super::PIPE);
-        let beats = bandwidth.map_or(0, |bandwidth| self.plan.memory.0 * 10 / bandwidth.0.max(1));
+        let (ours, mut theirs) = tokio::io::duplex(super::STREAM_BUFFER);
+        let ticks = bandwidth.map_or(0, |bandwidth| self.plan.memory.0 * 10 / bandwidth.0.max(1));
         let (controls, disks, ended) =
             (self.controls.clone(), self.disks.clone(), self.ended.clone());
-        self.begin(async move {
-            for _ in 0..beats {
+        self.start_transfer(async move {
+            for _ in 0..ticks {
                 theirs.write_all(b" ").await.ok()?;
                 tokio::time::sleep(TICK).await;
             }
@@ -91,16 +93,17 @@ impl Migratable for SimulatedVm {
     }
 
     async fn gone_out(&self) -> Result<Timestamp, MonitorError> {
-        self.flown().await
+        self.wait_for_transfer().await
     }
 
     async fn came_in(&self) -> Result<(), MonitorError> {
-        self.flown().await.map(drop)
+        self.wait_for_transfer().await.map(drop)
     }
 
     async fn go_on(&self) -> Result<(), MonitorError> {
-        if let Some(flow) = self.flow.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            flow.task.abort();
+        if let Some(transfer) = self.transfer.lock().unwrap_or_else(PoisonError::into_inner).take()
+        {
+            transfer.task.abort();
         }
         self.disks.close(&self.ended);
         let opened = self.disks.open(&super::disks_of(&self.plan), &self.ended);

@@ -58,7 +58,7 @@ use tokio::io::DuplexStream;
 use tokio::sync::{mpsc, watch};
 
 /// Buffer size of the in-memory streams to a simulated VM.
-const PIPE: usize = 64 << 10;
+const STREAM_BUFFER: usize = 64 << 10;
 
 #[derive(Debug)]
 pub struct Simulated {
@@ -101,20 +101,20 @@ impl Simulated {
         if script.begins_with(ScriptStep::FailLaunch) {
             return Err(LaunchError::NotStarted { last_words: "simulated failure".to_owned() });
         }
-        let (tell, ended) = watch::channel(None);
+        let (ended_sender, ended) = watch::channel(None);
         if !awaiting {
             self.disks.open(&disks_of(plan), &ended)?;
         }
         let (links, connections) = mpsc::unbounded_channel();
-        let (controls, controlled) = mpsc::unbounded_channel();
-        let (cut, power) = watch::channel(true);
+        let (controls, control_receiver) = mpsc::unbounded_channel();
+        let (power_sender, power) = watch::channel(true);
         let vm = Arc::new(SimulatedVm {
             plan: plan.clone(),
             links,
             controls,
-            flow: Mutex::default(),
+            transfer: Mutex::default(),
             ended,
-            power: cut,
+            power: power_sender,
             executing: AtomicBool::new(true),
             shares: watch::Sender::new(plan.spec.demand.shares),
             disks: self.disks.clone(),
@@ -122,8 +122,9 @@ impl Simulated {
         self.machines.insert(plan.run_directory.clone(), vm.clone());
         let log = plan.log.clone();
         tokio::spawn(async move {
-            let by_guest = guest::run(script, &log, connections, controlled, power, awaiting).await;
-            tell.send_replace(Some(ProcessEnd { by_guest, last_words: String::new() }));
+            let by_guest =
+                guest::run(script, &log, connections, control_receiver, power, awaiting).await;
+            ended_sender.send_replace(Some(ProcessEnd { by_guest, last_words: String::new() }));
         });
         Ok(vm)
     }
@@ -222,7 +223,7 @@ struct SimulatedVm {
     plan: LaunchPlan,
     links: mpsc::UnboundedSender<DuplexStream>,
     controls: mpsc::UnboundedSender<GuestControl>,
-    flow: Mutex<Option<StateTransfer>>,
+    transfer: Mutex<Option<StateTransfer>>,
     ended: watch::Receiver<Option<ProcessEnd>>,
     power: watch::Sender<bool>,
     executing: AtomicBool,
@@ -233,7 +234,7 @@ struct SimulatedVm {
 #[async_trait::async_trait]
 impl RunningVm for SimulatedVm {
     async fn guest_link(&self) -> io::Result<Box<dyn GuestStream>> {
-        let (ours, theirs) = tokio::io::duplex(PIPE);
+        let (ours, theirs) = tokio::io::duplex(STREAM_BUFFER);
         self.links.send(theirs).map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
         Ok(Box::new(ours))
     }

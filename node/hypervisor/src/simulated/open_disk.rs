@@ -2,7 +2,7 @@
 //! its file, if one exists. The whole disk is reported as changed.
 
 use super::disks::{Disks, SimulatedDiskState};
-use crate::disk::{MIRROR, content, pieces, place};
+use crate::disk::{MIRROR, all_chunks, chunk_range, non_zero};
 use crate::{DiskExport, LaunchError, MonitorError, OpenDisk, ProcessEnd, VolumeDisk};
 use berth_model::{Bytes, VolumeSnapshot};
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ impl SimulatedDisk {
         Ok(work(&mut self.disks.kept.entry(self.disk.volume.id).or_default()))
     }
 
-    fn let_go(&self) {
+    fn release_lock(&self) {
         if let Some(closed) = &self.closed {
             closed.send_replace(Some(ProcessEnd::default()));
         }
@@ -50,31 +50,31 @@ impl SimulatedDisk {
 
 impl Drop for SimulatedDisk {
     fn drop(&mut self) {
-        self.let_go();
+        self.release_lock();
     }
 }
 
 #[async_trait::async_trait]
 impl OpenDisk for SimulatedDisk {
     async fn snapshots(&self) -> Result<Vec<VolumeSnapshot>, MonitorError> {
-        self.with(|kept| kept.snapshots.clone())
+        self.with(|state| state.snapshots.clone())
     }
 
     async fn take_snapshot(&self, name: &str) -> Result<(), MonitorError> {
-        self.with(|kept| {
-            if !kept.snapshots.iter().any(|snapshot| snapshot.name == name) {
+        self.with(|state| {
+            if !state.snapshots.iter().any(|snapshot| snapshot.name == name) {
                 let taken_at = berth_node_base::clock::now();
-                kept.snapshots.push(VolumeSnapshot { name: name.to_owned(), taken_at });
+                state.snapshots.push(VolumeSnapshot { name: name.to_owned(), taken_at });
             }
         })
     }
 
     async fn drop_snapshot(&self, name: &str) -> Result<(), MonitorError> {
-        self.with(|kept| kept.snapshots.retain(|snapshot| snapshot.name != name))
+        self.with(|state| state.snapshots.retain(|snapshot| snapshot.name != name))
     }
 
     async fn marks(&self) -> Result<BTreeMap<String, bool>, MonitorError> {
-        self.with(|kept| kept.marks.clone())
+        self.with(|state| state.marks.clone())
     }
 
     async fn show(
@@ -83,7 +83,7 @@ impl OpenDisk for SimulatedDisk {
         _base: Option<&str>,
     ) -> Result<Box<dyn DiskExport>, LaunchError> {
         let writes = self.disk.writes;
-        let marked = self.with(|kept| writes.then(|| kept.marks.insert(mark.to_owned(), true)));
+        let marked = self.with(|state| writes.then(|| state.marks.insert(mark.to_owned(), true)));
         marked.map_err(LaunchError::Monitor)?;
         let path = self.disk.path();
         let file = match File::open(&path) {
@@ -95,18 +95,18 @@ impl OpenDisk for SimulatedDisk {
 
     async fn hide(&self, marks: &[String]) -> Result<(), MonitorError> {
         let writes = self.disk.writes;
-        self.with(|kept| kept.marks.retain(|mark, _| !writes || !marks.contains(mark)))
+        self.with(|state| state.marks.retain(|mark, _| !writes || !marks.contains(mark)))
     }
 
     async fn mirror(
         &self,
         target: &Path,
-        tell: &(dyn Fn(Bytes, Bytes) + Send + Sync),
+        report_progress: &(dyn Fn(Bytes, Bytes) + Send + Sync),
     ) -> Result<(), LaunchError> {
         File::create(target).map_err(LaunchError::io("make", target))?;
-        let begun = self.with(|kept| kept.copy = Some(target.to_owned()));
-        begun.map_err(LaunchError::Monitor)?;
-        tell(self.disk.volume.size, self.disk.volume.size);
+        let started = self.with(|state| state.copy = Some(target.to_owned()));
+        started.map_err(LaunchError::Monitor)?;
+        report_progress(self.disk.volume.size, self.disk.volume.size);
         Ok(())
     }
 
@@ -116,7 +116,7 @@ impl OpenDisk for SimulatedDisk {
 
     /// After a switch to the copy, the VM holds the locks of both disks until it exits.
     async fn end_mirror(&self, with_copy: bool) -> Result<(), MonitorError> {
-        if let Some(copy) = self.with(|kept| kept.copy.take())?
+        if let Some(copy) = self.with(|state| state.copy.take())?
             && with_copy
             && let Err(error) = self.disks.open(&[(copy, self.disk.writes)], &self.ended)
         {
@@ -127,7 +127,7 @@ impl OpenDisk for SimulatedDisk {
     }
 
     async fn close(&self) {
-        self.let_go();
+        self.release_lock();
     }
 }
 
@@ -144,11 +144,13 @@ impl DiskExport for SimulatedContent {
     }
 
     async fn changed(&mut self) -> io::Result<Vec<Range<u64>>> {
-        Ok(vec![pieces(self.size)])
+        Ok(vec![all_chunks(self.size)])
     }
 
     async fn read(&mut self, piece: u64) -> io::Result<Option<Vec<u8>>> {
-        let (Some(file), place) = (&self.file, place(piece, self.size)) else { return Ok(None) };
+        let (Some(file), place) = (&self.file, chunk_range(piece, self.size)) else {
+            return Ok(None);
+        };
         let mut bytes = vec![0; (place.end - place.start) as usize];
         let mut filled = 0;
         while filled < bytes.len() {
@@ -158,6 +160,6 @@ impl DiskExport for SimulatedContent {
                 count => filled += count,
             }
         }
-        Ok(content(bytes))
+        Ok(non_zero(bytes))
     }
 }

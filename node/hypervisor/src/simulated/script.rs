@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_read_from_a_command() {
+    fn script_steps_are_parsed_from_command() {
         let steps: Vec<ScriptStep> = "print a b; sleep 0.5;exit 7; redis-server"
             .split(';')
             .map(|step| step_of(step.trim()))

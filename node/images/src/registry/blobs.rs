@@ -73,7 +73,7 @@ impl RegistrySession {
             Err(error) if from.is_some() && error.is_rejection() => {
                 self.post_upload(digest, None).await
             }
-            begun => begun,
+            result => result,
         }
     }
 
@@ -108,7 +108,7 @@ impl RegistrySession {
         url: &Url,
         digest: BlobDigest,
         size: u64,
-        pieces: impl Fn() -> S + Send + Sync,
+        chunks: impl Fn() -> S + Send + Sync,
     ) -> Result<(), RegistryError>
     where
         S: Stream<Item = Result<Bytes, E>> + Send + 'static,
@@ -120,14 +120,14 @@ impl RegistrySession {
         let put = |client: &reqwest::Client, _: &str| {
             sending.begin(size);
             let sending = sending.clone();
-            let taken = move |piece: &Result<Bytes, E>| {
-                sending.take(piece.as_ref().map_or(0, Bytes::len));
+            let record_progress = move |chunk: &Result<Bytes, E>| {
+                sending.take(chunk.as_ref().map_or(0, Bytes::len));
             };
             client
                 .put(url.clone())
                 .header(CONTENT_TYPE, "application/octet-stream")
                 .header(CONTENT_LENGTH, size)
-                .body(Body::wrap_stream(pieces().inspect(taken)))
+                .body(Body::wrap_stream(chunks().inspect(record_progress)))
         };
         self.send(&put, Some(&sending)).await.map(drop)
     }

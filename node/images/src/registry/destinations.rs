@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_leads_to_itself_or_far_away_over_tls() {
+    fn registry_may_redirect_to_own_origin_or_remote_https() {
         for access in [Download, Submit] {
             for (from, to) in [
                 (REMOTE, "https://registry.example/upload?a=b"),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_http_goes_only_to_insecure_hosts_and_networks() {
+    fn plain_http_is_allowed_only_to_insecure_hosts_and_networks() {
         let minio = "http://minio:9000/bucket/data?signature=a";
         for entry in ["minio", "minio:9000", "10.0.0.0/8"] {
             assert!(allowed(&[entry], REMOTE, minio, Download, &["10.0.0.2"]), "{entry}");
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn this_host_is_reached_only_on_a_listed_port_and_from_an_insecure_registry() {
+    fn redirect_to_this_host_needs_listed_port_and_insecure_registry() {
         let wide = ["0.0.0.0/0", "127.0.0.0/8", "127.0.0.1", "minio", "169.254.169.254:80"];
         for to in ["http://127.0.0.1:9000/x", "http://minio:9000/x"] {
             let listed = ["127.0.0.1:9000", "minio:9000"];
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_on_loopback_may_redirect_to_the_blob_of_another() {
+    fn loopback_registry_may_redirect_to_blob_on_another_loopback_registry() {
         let blob = format!("blobs/sha256:{}", "ab".repeat(32));
         let to = format!("http://127.0.0.1:5001/v2/team/app/{blob}");
         assert!(allowed(&[], LOCAL, &to, Download, &[]));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confined_lookup_yields_only_addresses_in_insecure_networks() {
+    fn confined_lookup_allows_only_addresses_in_insecure_networks() {
         let confined = Some(Arc::new(options(&["10.0.0.0/8", "127.0.0.0/8"])));
         let lookup = CheckedResolver { known: vec!["minio".to_owned()], confined };
         let allows = |name, address: &str| lookup.allows(name, address.parse().unwrap());
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[actix_rt::test]
-    async fn a_name_that_nobody_spoke_of_is_no_way_to_this_host() {
+    async fn unlisted_name_cannot_resolve_to_this_host() {
         let look_up = async |known: &[&str]| {
             let known = known.iter().map(|known| (*known).to_owned()).collect();
             let found = CheckedResolver { known, confined: None }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Maximum number of bytes read from an error response.
-const REFUSAL_MAX: usize = 64 << 10;
+const ERROR_BODY_MAX: usize = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
@@ -82,8 +82,11 @@ impl RegistryError {
             message: String,
         }
         let status = response.status();
-        let shown = response.headers().get_all(WWW_AUTHENTICATE).iter();
-        if shown.flat_map(|value| value.to_str()).any(|text| text.contains("insufficient_scope")) {
+        let challenges = response.headers().get_all(WWW_AUTHENTICATE).iter();
+        if challenges
+            .flat_map(|value| value.to_str())
+            .any(|text| text.contains("insufficient_scope"))
+        {
             return RegistryError::Refused {
                 status: status.as_u16(),
                 code: "DENIED".to_owned(),
@@ -93,7 +96,7 @@ impl RegistryError {
         let mut body = Vec::new();
         while let Ok(Some(piece)) = timeouts::chunk(&mut response).await {
             body.extend_from_slice(&piece);
-            if body.len() > REFUSAL_MAX {
+            if body.len() > ERROR_BODY_MAX {
                 break;
             }
         }
@@ -139,7 +142,7 @@ impl RegistryError {
     }
 
     /// Whether a retry may succeed.
-    pub fn passes(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             RegistryError::Unreachable(_) => true,
             RegistryError::Refused { status, .. } => self.is_busy() || *status >= 500,
@@ -157,7 +160,7 @@ impl RegistryError {
 
     /// Returns the error kind and message for a client that requested `name`, including its tag,
     /// from `repository`.
-    pub fn told(&self, repository: &Repository, name: &str) -> (RegistryErrorKind, String) {
+    pub fn for_client(&self, repository: &Repository, name: &str) -> (RegistryErrorKind, String) {
         let text = berth_node_base::error_chain::with_causes(self);
         match self {
             RegistryError::Refused { code, .. } => match code.as_str() {
@@ -193,6 +196,18 @@ impl RegistryError {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl RegistryError {
+    pub fn told(&self, repository: &Repository, name: &str) -> (RegistryErrorKind, String) {
+        self.for_client(repository, name)
+    }
+
+    pub fn passes(&self) -> bool {
+        self.is_transient()
+    }
+}
+
 #[cfg(test)]
 mod parsers {
     use super::*;
@@ -203,7 +218,7 @@ mod parsers {
     fn refusals() {
         // Reading a response uses a timeout, which needs a runtime with timers.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let _within = runtime.enter();
+        let _runtime_guard = runtime.enter();
         let repository = Repository {
             registry: "registry.example".to_owned(),
             path: "busybox".to_owned(),
@@ -218,10 +233,10 @@ mod parsers {
             let mut response = hyper::Response::new(input.to_vec());
             *response.status_mut() = StatusCode::BAD_REQUEST;
             let refused = RegistryError::of(response.into()).now_or_never();
-            let refused = refused.expect("all of it is there");
-            let (trouble, text) = refused.told(&repository, "busybox:latest");
+            let refused = refused.expect("the whole input is in memory");
+            let (kind, text) = refused.for_client(&repository, "busybox:latest");
             assert!(!text.contains(char::is_control) && text.chars().count() < 2000, "{text:?}");
-            if trouble == RegistryErrorKind::Other { Err(text) } else { Ok(()) }
+            if kind == RegistryErrorKind::Other { Err(text) } else { Ok(()) }
         });
     }
 }

@@ -63,22 +63,24 @@ struct Document {
 impl Document {
     /// If this document is a manifest list, returns the entry that best matches the guests'
     /// platform.
-    fn ours(&self) -> Result<Option<BlobDigest>, RegistryError> {
+    fn best_entry(&self) -> Result<Option<BlobDigest>, RegistryError> {
         let Some(entries) = &self.manifests else { return Ok(None) };
         let fitting = entries.iter().filter_map(|entry| {
             let fit = PlatformFit::of(entry.platform.as_ref())?;
             Some((fit, entry))
         });
         // The first entry wins a tie.
-        let ours = fitting.min_by_key(|(fit, _)| *fit);
-        ours.map(|(_, ours)| Some(ours.digest)).ok_or(RegistryError::NoPlatform(PLATFORM))
+        let best_entry = fitting.min_by_key(|(fit, _)| *fit);
+        best_entry
+            .map(|(_, best_entry)| Some(best_entry.digest))
+            .ok_or(RegistryError::NoPlatform(PLATFORM))
     }
 
-    fn image(self, wanted: &str, digest: BlobDigest) -> Result<Manifest, RegistryError> {
+    fn image(self, reference: &str, digest: BlobDigest) -> Result<Manifest, RegistryError> {
         match (self.config, self.layers) {
             (Some(config), Some(layers)) => Ok(Manifest { digest, config, layers }),
             (None, _) | (_, None) => Err(RegistryError::Answer(format!(
-                "the manifest of {wanted} does not describe an image"
+                "the manifest of {reference} does not describe an image"
             ))),
         }
     }
@@ -93,29 +95,33 @@ struct FetchedManifest {
 
 impl FetchedManifest {
     /// Verifies and parses a manifest. `content_type` is the response's media type.
-    fn read(wanted: &str, said: String, body: &[u8]) -> Result<FetchedManifest, RegistryError> {
+    fn read(
+        reference: &str,
+        content_type: String,
+        body: &[u8],
+    ) -> Result<FetchedManifest, RegistryError> {
         let digest = BlobDigest::from_bytes(Sha256::digest(body).into());
-        if wanted.parse().is_ok_and(|expected: BlobDigest| expected != digest) {
-            let (what, expected) = ("the registry's manifest".to_owned(), wanted.to_owned());
+        if reference.parse().is_ok_and(|expected: BlobDigest| expected != digest) {
+            let (what, expected) = ("the registry's manifest".to_owned(), reference.to_owned());
             return Err(RegistryError::Digest { what, expected });
         }
         let document: Document = serde_json::from_slice(body)
-            .map_err(|error| RegistryError::Answer(format!("manifest of {wanted}: {error}")))?;
+            .map_err(|error| RegistryError::Answer(format!("manifest of {reference}: {error}")))?;
         let stated = &document.media_type;
-        let media_type = if stated.is_empty() { said } else { stated.clone() };
+        let media_type = if stated.is_empty() { content_type } else { stated.clone() };
         Ok(FetchedManifest { digest, size: body.len() as u64, media_type, document })
     }
 }
 
 impl RegistrySession {
     /// Fetches the image manifest for a tag or digest.
-    pub async fn manifest(&self, wanted: &str) -> Result<Manifest, RegistryError> {
-        let top = self.fetch(wanted).await?;
-        let document = match top.document.ours()? {
+    pub async fn manifest(&self, reference: &str) -> Result<Manifest, RegistryError> {
+        let top = self.fetch(reference).await?;
+        let document = match top.document.best_entry()? {
             None => top.document,
-            Some(ours) => self.fetch(&ours.to_string()).await?.document,
+            Some(best_entry) => self.fetch(&best_entry.to_string()).await?.document,
         };
-        document.image(wanted, top.digest)
+        document.image(reference, top.digest)
     }
 
     /// Whether a tag or digest still names this manifest. Uses HEAD, which Docker Hub does not
@@ -123,24 +129,24 @@ impl RegistrySession {
     /// must provide the result or the error.
     pub async fn is_unchanged(
         &self,
-        wanted: &str,
+        reference: &str,
         digest: BlobDigest,
     ) -> Result<bool, RegistryError> {
         let accept = |request: reqwest::RequestBuilder| request.header(ACCEPT, ACCEPTED);
-        let response = match self.object(Method::HEAD, "manifests", wanted, accept).await {
+        let response = match self.object(Method::HEAD, "manifests", reference, accept).await {
             Ok(response) => response,
             Err(error) if error.is_rejection() || self.has_mirror() => return Ok(false),
             Err(error) => return Err(error),
         };
         let header = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok());
-        Ok(header.unwrap_or(wanted) == digest.to_string())
+        Ok(header.unwrap_or(reference) == digest.to_string())
     }
 
-    async fn fetch(&self, wanted: &str) -> Result<FetchedManifest, RegistryError> {
+    async fn fetch(&self, reference: &str) -> Result<FetchedManifest, RegistryError> {
         let accept = |request: reqwest::RequestBuilder| request.header(ACCEPT, ACCEPTED);
-        let get = || self.object(Method::GET, "manifests", wanted, accept);
-        let (said, body) = read_document(get).await?;
-        FetchedManifest::read(wanted, said, &body)
+        let get = || self.object(Method::GET, "manifests", reference, accept);
+        let (content_type, body) = read_document(get).await?;
+        FetchedManifest::read(reference, content_type, &body)
     }
 
     /// Uploads a manifest under `tag`.
@@ -159,9 +165,9 @@ impl RegistrySession {
 /// Fetches the descriptor and platforms for a tag or digest, without downloading the image.
 pub async fn distribution(
     session: &RegistrySession,
-    wanted: &str,
+    reference: &str,
 ) -> Result<Distribution, RegistryError> {
-    let found = session.fetch(wanted).await?;
+    let found = session.fetch(reference).await?;
     let platforms = match (&found.document.manifests, &found.document.config) {
         (Some(entries), _) => entries.iter().filter_map(|entry| entry.platform.clone()).collect(),
         (None, Some(config)) => {
@@ -169,7 +175,7 @@ pub async fn distribution(
         }
         (None, None) => Vec::new(),
     };
-    let shown = |platform: ImagePlatform| {
+    let to_platform = |platform: ImagePlatform| {
         let ImagePlatform { architecture, os, variant } = platform;
         Platform { architecture, os, variant }
     };
@@ -177,7 +183,7 @@ pub async fn distribution(
         media_type: found.media_type,
         digest: found.digest,
         size: Bytes(found.size),
-        platforms: platforms.into_iter().map(shown).collect(),
+        platforms: platforms.into_iter().map(to_platform).collect(),
     })
 }
 
@@ -209,7 +215,9 @@ impl PushedManifest {
         let mut bytes = Vec::new();
         let indent = serde_json::ser::PrettyFormatter::with_indent(b"   ");
         let mut serializer = serde_json::Serializer::with_formatter(&mut bytes, indent);
-        written.serialize(&mut serializer).expect("texts and numbers can be written to memory");
+        written
+            .serialize(&mut serializer)
+            .expect("serializing strings and numbers to memory cannot fail");
         let digest = BlobDigest::from_bytes(Sha256::digest(&bytes).into());
         PushedManifest { digest, size: bytes.len() as u64, bytes }
     }
@@ -235,7 +243,7 @@ mod parsers {
         let seeds = [image.bytes, list.to_string().into_bytes()];
         Fuzz::new(seeds).with_words(&WORDS).run(|input| -> Result<(), RegistryError> {
             let read = FetchedManifest::read("latest", "a/b".to_owned(), input)?;
-            match read.document.ours()? {
+            match read.document.best_entry()? {
                 Some(_) => Ok(()),
                 None => read.document.image("latest", read.digest).map(drop),
             }
@@ -243,7 +251,7 @@ mod parsers {
     }
 
     #[test]
-    fn platforms_of_images() {
+    fn image_platforms() {
         let config = r#"{"os": "linux", "architecture": "arm", "variant": "v7", "rootfs": {}}"#;
         Fuzz::new([config.into()]).with_words(&WORDS).run(platform_of);
     }

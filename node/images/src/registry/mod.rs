@@ -62,7 +62,7 @@ const HUB: (&str, &str) = ("docker.io", "https://registry-1.docker.io");
 const HUB_INDEX: &str = "https://index.docker.io";
 /// Maximum number of registries with cached connections. Bounded because tenants choose the
 /// registries.
-const KNOWN_MAX: usize = 64;
+const CACHED_REGISTRIES_MAX: usize = 64;
 
 /// The node's client for all registries. Clones share their connections.
 #[derive(Clone)]
@@ -73,7 +73,7 @@ pub struct Registries {
 struct Inner {
     options: Arc<RegistryOptions>,
     /// Cached transports, created on first use and ordered most recently used last.
-    known: Mutex<Vec<CachedRegistry>>,
+    cache: Mutex<Vec<CachedRegistry>>,
 }
 
 /// A registry that was contacted before.
@@ -117,7 +117,7 @@ impl RegistryRoute {
 impl Registries {
     pub fn new(options: RegistryOptions) -> Registries {
         let options = Arc::new(options);
-        Registries { inner: Arc::new(Inner { options, known: Mutex::default() }) }
+        Registries { inner: Arc::new(Inner { options, cache: Mutex::default() }) }
     }
 
     /// Opens a session for a repository. Sends no request yet.
@@ -127,8 +127,8 @@ impl Registries {
         credentials: Credentials,
         purpose: SessionPurpose,
     ) -> Result<RegistrySession, RegistryError> {
-        let ways = self.routes(&repository.registry, &purpose)?;
-        Ok(RegistrySession::new(ways, repository.clone(), credentials, purpose))
+        let routes = self.routes(&repository.registry, &purpose)?;
+        Ok(RegistrySession::new(routes, repository.clone(), credentials, purpose))
     }
 
     fn routes(
@@ -136,32 +136,32 @@ impl Registries {
         registry: &str,
         purpose: &SessionPurpose,
     ) -> Result<Vec<RegistryRoute>, RegistryError> {
-        let mut ways = Vec::new();
+        let mut routes = Vec::new();
         if registry != HUB.0 {
-            self.add_routes(&mut ways, "https", registry, false)?;
-            return Ok(ways);
+            self.add_routes(&mut routes, "https", registry, false)?;
+            return Ok(routes);
         }
         for base in self.inner.options.mirrors.iter().filter(|_| purpose.reads()) {
             let base = base.trim_end_matches('/');
             let (scheme, host) = base.split_once("://").unwrap_or(("https", base));
-            self.add_routes(&mut ways, scheme, host, true)?;
+            self.add_routes(&mut routes, scheme, host, true)?;
         }
         let transport = self.transport(registry, false)?;
         let base = if *purpose == SessionPurpose::Search { HUB_INDEX } else { HUB.1 };
-        ways.push(RegistryRoute {
+        routes.push(RegistryRoute {
             base: base.to_owned(),
             transport,
             mirror: false,
             by_address: false,
         });
-        Ok(ways)
+        Ok(routes)
     }
 
     /// Adds the routes to `host`. A host that is not listed as insecure is tried with verified TLS
     /// first.
     fn add_routes(
         &self,
-        ways: &mut Vec<RegistryRoute>,
+        routes: &mut Vec<RegistryRoute>,
         scheme: &str,
         host: &str,
         mirror: bool,
@@ -170,7 +170,7 @@ impl Registries {
         let listed = options.is_insecure(host);
         let mut add = |scheme: &str, insecure: bool| -> Result<(), RegistryError> {
             let (base, transport) = (format!("{scheme}://{host}"), self.transport(host, insecure)?);
-            ways.push(RegistryRoute { base, transport, mirror, by_address: insecure && !listed });
+            routes.push(RegistryRoute { base, transport, mirror, by_address: insecure && !listed });
             Ok(())
         };
         if !listed {
@@ -193,18 +193,18 @@ impl Registries {
         let changed = |path| std::fs::metadata(path).and_then(|found| found.modified()).ok();
         let paths = std::iter::once(directory).chain(files.map(|file| file.path()));
         let certificates: Vec<SystemTime> = paths.filter_map(changed).collect();
-        let mut known = self.inner.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = known.iter().position(|one| one.host == host && one.insecure == insecure);
-        let before = before.map(|place| known.remove(place));
-        let transport = match before.filter(|before| before.certificates == certificates) {
-            Some(before) => before.transport,
+        let mut cache = self.inner.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = cache.iter().position(|one| one.host == host && one.insecure == insecure);
+        let cached = cached.map(|index| cache.remove(index));
+        let transport = match cached.filter(|cached| cached.certificates == certificates) {
+            Some(cached) => cached.transport,
             None => self.make_transport(host, insecure, !certificates.is_empty())?,
         };
-        if known.len() >= KNOWN_MAX {
-            known.remove(0);
+        if cache.len() >= CACHED_REGISTRIES_MAX {
+            cache.remove(0);
         }
         let host = host.to_owned();
-        known.push(CachedRegistry { host, insecure, certificates, transport: transport.clone() });
+        cache.push(CachedRegistry { host, insecure, certificates, transport: transport.clone() });
         Ok(transport)
     }
 
@@ -217,7 +217,7 @@ impl Registries {
         certified: bool,
     ) -> Result<Transport, RegistryError> {
         let options = &self.inner.options;
-        let trust = if insecure { Trust::Anybody } else { Trust::Authorities };
+        let trust = if insecure { Trust::Insecure } else { Trust::Authorities };
         let tls = trust.config(&options.certificates.join(host))?;
         let name = options::without_port(host.split('/').next().unwrap_or_default());
         let client = |lookup: CheckedResolver| -> Result<Client, RegistryError> {
@@ -238,14 +238,16 @@ impl Registries {
             }
             builder.build().map_err(RegistryError::setup)
         };
-        let mut known = options.proxies();
+        let mut exempt_names = options.proxies();
         if options.is_insecure(host) || certified || options.is_mirror(host) {
             // `destinations::check` treats `localhost` as it treats a loopback address.
-            known.extend([name, "localhost"].map(str::to_owned));
+            exempt_names.extend([name, "localhost"].map(str::to_owned));
         }
-        let https = client(CheckedResolver { known: known.clone(), confined: None })?;
-        known.extend(options.insecure.iter().map(|entry| options::without_port(entry).to_owned()));
-        let http = client(CheckedResolver { known, confined: Some(options.clone()) })?;
+        let https = client(CheckedResolver { known: exempt_names.clone(), confined: None })?;
+        exempt_names
+            .extend(options.insecure.iter().map(|entry| options::without_port(entry).to_owned()));
+        let http =
+            client(CheckedResolver { known: exempt_names, confined: Some(options.clone()) })?;
         Ok(Transport { https, http, options: options.clone() })
     }
 }

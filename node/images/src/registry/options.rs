@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 /// Environment variables from which the HTTP client reads its proxy.
-const PROXIES: [&str; 6] =
+const PROXY_VARIABLES: [&str; 6] =
     ["ALL_PROXY", "all_proxy", "HTTP_PROXY", "http_proxy", "HTTPS_PROXY", "https_proxy"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ impl Default for RegistryOptions {
 
 impl RegistryOptions {
     /// Returns the first invalid entry as its option name, its value and the rule that it breaks.
-    pub fn wrong(&self) -> Option<(&'static str, &str, &'static str)> {
+    pub fn first_invalid(&self) -> Option<(&'static str, &str, &'static str)> {
         let insecure = self.insecure.iter().find(|entry| {
             let network = entry.contains('/');
             network && parse_network(entry).is_none() || !network && !is_host(entry)
@@ -69,16 +69,16 @@ impl RegistryOptions {
     /// Returns the host names of the proxies in use: `proxy`, or else the proxies named in the
     /// environment.
     pub fn proxies(&self) -> Vec<String> {
-        let said = match &self.proxy {
+        let urls = match &self.proxy {
             Some(proxy) => vec![proxy.clone()],
-            None => PROXIES.iter().filter_map(|name| std::env::var(name).ok()).collect(),
+            None => PROXY_VARIABLES.iter().filter_map(|name| std::env::var(name).ok()).collect(),
         };
         let host = |proxy: &String| {
             let bare = proxy.split_once("://").map_or(proxy.as_str(), |(_, rest)| rest);
             let url = reqwest::Url::parse(&format!("http://{bare}")).ok()?;
             url.host_str().map(str::to_owned)
         };
-        said.iter().filter_map(host).collect()
+        urls.iter().filter_map(host).collect()
     }
 
     pub fn is_insecure(&self, registry: &str) -> bool {
@@ -146,6 +146,14 @@ fn is_within(address: IpAddr, (network, bits): (IpAddr, u32)) -> bool {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl RegistryOptions {
+    pub fn wrong(&self) -> Option<(&'static str, &str, &'static str)> {
+        self.first_invalid()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,19 +179,25 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_named() {
-        let wrong = |change: &dyn Fn(&mut RegistryOptions)| {
+    fn invalid_entry_is_reported_with_its_option_name() {
+        let first_invalid = |change: &dyn Fn(&mut RegistryOptions)| {
             let mut options = RegistryOptions::default();
             change(&mut options);
-            options.wrong().map(|(option, _, _)| option)
+            options.first_invalid().map(|(option, _, _)| option)
         };
-        assert_eq!(wrong(&|_| ()), None);
+        assert_eq!(first_invalid(&|_| ()), None);
         assert_eq!(
-            wrong(&|o| o.insecure = vec!["10.0.0.0/33".into()]),
+            first_invalid(&|o| o.insecure = vec!["10.0.0.0/33".into()]),
             Some("registries.insecure")
         );
-        assert_eq!(wrong(&|o| o.insecure = vec!["http://x".into()]), Some("registries.insecure"));
-        assert_eq!(wrong(&|o| o.mirrors = vec!["mirror".into()]), Some("registries.mirrors"));
-        assert_eq!(wrong(&|o| o.proxy = Some("host:1".into())), Some("registries.proxy"));
+        assert_eq!(
+            first_invalid(&|o| o.insecure = vec!["http://x".into()]),
+            Some("registries.insecure")
+        );
+        assert_eq!(
+            first_invalid(&|o| o.mirrors = vec!["mirror".into()]),
+            Some("registries.mirrors")
+        );
+        assert_eq!(first_invalid(&|o| o.proxy = Some("host:1".into())), Some("registries.proxy"));
     }
 }

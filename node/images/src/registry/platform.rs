@@ -38,7 +38,7 @@ impl PlatformFit {
         if platform.os != "linux" || !is_amd64 {
             return None;
         }
-        let sure = ["", "v1", "v2"].contains(&platform.variant.as_str());
-        Some(if sure { PlatformFit::Sure } else { PlatformFit::Newer })
+        let is_baseline = ["", "v1", "v2"].contains(&platform.variant.as_str());
+        Some(if is_baseline { PlatformFit::Sure } else { PlatformFit::Newer })
     }
 }

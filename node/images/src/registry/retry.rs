@@ -15,8 +15,8 @@ const FIRST_DELAY: Duration = Duration::from_millis(500);
 /// Returns the delay before the next attempt, given the number of `retries` so far, or `None` to
 /// give up.
 pub fn delay(error: &RegistryError, retries: u32) -> Option<Duration> {
-    let again = error.is_busy() && error.passes() && retries < RETRIES_MAX;
-    again.then(|| error.retry_after().unwrap_or(FIRST_DELAY * (1 << retries)))
+    let should_retry = error.is_busy() && error.is_transient() && retries < RETRIES_MAX;
+    should_retry.then(|| error.retry_after().unwrap_or(FIRST_DELAY * (1 << retries)))
 }
 
 /// Parses a `Retry-After` header, which holds seconds or a date.
@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_double_unless_the_registry_names_one() {
+    fn delays_double_unless_registry_sends_retry_after() {
         let delays: Vec<_> = (0..9).map_while(|retries| delay(&refused(503), retries)).collect();
         assert_eq!(delays, [500, 1000, 2000, 4000].map(Duration::from_millis));
         let throttled = |seconds| RegistryError::Throttled {
@@ -69,7 +69,7 @@ mod parsers {
     use berth_fuzz::Fuzz;
 
     #[test]
-    fn values_of_retry_after() {
+    fn retry_after_header_values() {
         let seeds = ["120", "Sun, 09 Sep 2001 01:47:00 GMT"].map(|seed| seed.as_bytes().to_vec());
         Fuzz::new(seeds).with_words(&["-", "+0100", "99999999999"]).run(|input| {
             parse_retry_after(&String::from_utf8_lossy(input), Timestamp(1)).ok_or("no delay")

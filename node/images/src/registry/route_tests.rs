@@ -21,96 +21,97 @@ pub(super) fn named(registry: &str) -> Repository {
 }
 
 #[actix_rt::test]
-async fn a_mirror_is_asked_first_and_sees_no_credentials() {
-    let played = Played::start();
-    let config = played.hold(b"{}");
+async fn mirror_is_tried_first_and_receives_no_credentials() {
+    let registry_server = Played::start();
+    let config = registry_server.add_blob(b"{}");
     let manifest = json!({"config": {"digest": config, "size": 2}, "layers": []}).to_string();
-    played.content.lock().unwrap().objects.insert("1".into(), manifest.into_bytes());
-    let mirrors = vec![format!("http://{}/", played.address)];
+    registry_server.content.lock().unwrap().objects.insert("1".into(), manifest.into_bytes());
+    let mirrors = vec![format!("http://{}/", registry_server.address)];
     let registries = Registries::new(RegistryOptions { mirrors, ..RegistryOptions::default() });
     let session =
         registries.open(&named("docker.io"), credentials(), SessionPurpose::Pull).unwrap();
     assert_eq!(session.manifest("1").await.unwrap().config.digest, config);
-    assert!(played.content.lock().unwrap().tokens[0].starts_with("nobody "));
-    played.stop().await;
+    assert!(registry_server.content.lock().unwrap().tokens[0].starts_with("nobody "));
+    registry_server.stop().await;
 }
 
 #[actix_rt::test]
-async fn of_a_list_the_image_for_our_platform_is_taken() {
-    let played = Played::start();
+async fn linux_amd64_entry_is_selected_from_manifest_list() {
+    let registry_server = Played::start();
     let mut entries = Vec::new();
-    let mut wanted = None;
+    let mut expected = None;
     for platform in ["linux/arm64", "unknown/unknown", "linux/amd64"] {
-        let config = played.hold(platform.as_bytes());
+        let config = registry_server.add_blob(platform.as_bytes());
         let image = json!({"config": {"digest": config, "size": 1}, "layers": []}).to_string();
         let (os, architecture) = platform.split_once('/').unwrap();
         let platform = json!({"os": os, "architecture": architecture});
-        let digest = played.hold(image.as_bytes());
+        let digest = registry_server.add_blob(image.as_bytes());
         entries.push(json!({"digest": digest, "size": image.len(), "platform": platform}));
-        wanted = Some(config);
+        expected = Some(config);
     }
     for (tag, entries) in [("all", &entries[..]), ("others", &entries[..2])] {
         let list = json!({"schemaVersion": 2, "manifests": entries}).to_string();
-        played.content.lock().unwrap().objects.insert(tag.into(), list.into_bytes());
+        registry_server.content.lock().unwrap().objects.insert(tag.into(), list.into_bytes());
     }
     let registries = Registries::new(RegistryOptions::default());
-    let repository = played.repository("app");
+    let repository = registry_server.repository("app");
     let session = registries.open(&repository, credentials(), SessionPurpose::Pull).unwrap();
-    assert_eq!(Some(session.manifest("all").await.unwrap().config.digest), wanted);
+    assert_eq!(Some(session.manifest("all").await.unwrap().config.digest), expected);
     let refused = session.manifest("others").await.err().unwrap().to_string();
     assert_eq!(refused, "no matching manifest for linux/amd64 in the manifest list entries");
     let found = distribution(&session, "all").await.unwrap();
     let architectures: Vec<_> = found.platforms.iter().map(|one| &one.architecture[..]).collect();
     assert_eq!(architectures, ["arm64", "unknown", "amd64"]);
-    played.stop().await;
+    registry_server.stop().await;
 }
 
 #[actix_rt::test]
-async fn of_several_images_for_our_platform_the_one_that_every_guest_runs_is_taken() {
-    let played = Played::start();
+async fn cpu_variant_supported_by_all_guests_is_preferred() {
+    let registry_server = Played::start();
     let entry = |platform: serde_json::Value| {
-        let config = played.hold(platform.to_string().as_bytes());
+        let config = registry_server.add_blob(platform.to_string().as_bytes());
         let image = json!({"config": {"digest": config, "size": 1}, "layers": []}).to_string();
-        let digest = played.hold(image.as_bytes());
+        let digest = registry_server.add_blob(image.as_bytes());
         (config, json!({"digest": digest, "size": image.len(), "platform": platform}))
     };
     let of = |variant: &str| json!({"os": "linux", "architecture": "amd64", "variant": variant});
-    let [unsaid, newer, sure] = [json!(null), of("v3"), of("v2")].map(entry);
+    let [unspecified, newer, baseline] = [json!(null), of("v3"), of("v2")].map(entry);
     let registries = Registries::new(RegistryOptions::default());
-    let repository = played.repository("app");
-    for (tag, entries, wanted) in [
-        ("all", vec![&unsaid, &newer, &sure], sure.0),
-        ("newer", vec![&unsaid, &newer], newer.0),
-        ("unsaid", vec![&unsaid], unsaid.0),
+    let repository = registry_server.repository("app");
+    for (tag, entries, expected) in [
+        ("all", vec![&unspecified, &newer, &baseline], baseline.0),
+        ("newer", vec![&unspecified, &newer], newer.0),
+        ("unsaid", vec![&unspecified], unspecified.0),
     ] {
         let entries: Vec<_> = entries.into_iter().map(|(_, entry)| entry).collect();
         let list = json!({"schemaVersion": 2, "manifests": entries}).to_string();
-        played.content.lock().unwrap().objects.insert(tag.into(), list.into_bytes());
+        registry_server.content.lock().unwrap().objects.insert(tag.into(), list.into_bytes());
         let session = registries.open(&repository, credentials(), SessionPurpose::Pull).unwrap();
-        assert_eq!(session.manifest(tag).await.unwrap().config.digest, wanted, "{tag}");
+        assert_eq!(session.manifest(tag).await.unwrap().config.digest, expected, "{tag}");
     }
-    played.stop().await;
+    registry_server.stop().await;
 }
 
 #[actix_rt::test]
-async fn no_proxy_stands_between_the_node_and_its_own_loopback() {
-    let played = Played::start();
+async fn proxy_is_bypassed_for_loopback_registry() {
+    let registry_server = Played::start();
     let proxy = Some("http://127.0.0.1:1".to_owned());
     let registries = Registries::new(RegistryOptions { proxy, ..RegistryOptions::default() });
-    let session = registries.open(&played.repository("app"), credentials(), SessionPurpose::Pull);
-    session.unwrap().enter().await.unwrap();
-    played.stop().await;
+    let session =
+        registries.open(&registry_server.repository("app"), credentials(), SessionPurpose::Pull);
+    session.unwrap().check_access().await.unwrap();
+    registry_server.stop().await;
 }
 
 #[actix_rt::test]
-async fn a_registry_behind_a_proxy_is_known_by_an_authority_of_its_own() {
+async fn registry_behind_proxy_is_verified_with_its_own_ca() {
     let directory = tempfile::tempdir().unwrap();
     let authority = Authority::create("cell", &directory.path().join("pki")).unwrap();
     let identity = Identity { cell: "cell".into(), role: Role::Node, id: "registry".into() };
     let names = &["registry.test"];
     let files = authority.issue_files(&identity, names, directory.path(), "registry").unwrap();
-    let played = Played::start_with(Some(server_config(&files)));
-    let proxy = Some(format!("http://{}", tunnel(played.address.clone()).await));
+    let registry_server = Played::start_with(Some(server_config(&files)));
+    let proxy = Some(format!("http://{}", tunnel(registry_server.address.clone()).await));
     let certificates = directory.path().join("certificates");
     let options = RegistryOptions { proxy, certificates, ..RegistryOptions::default() };
     // The registry's CA may be installed while the node is running.
@@ -118,19 +119,19 @@ async fn a_registry_behind_a_proxy_is_known_by_an_authority_of_its_own() {
     let enter = async || {
         let repository = named("registry.test:5000");
         let session = registries.open(&repository, Credentials::default(), SessionPurpose::Pull);
-        session.unwrap().enter().await.map_err(|error| error.to_string())
+        session.unwrap().check_access().await.map_err(|error| error.to_string())
     };
     let refused = enter().await.unwrap_err();
     assert!(refused.contains("UnknownIssuer"), "{refused}");
-    let own = options.certificates.join("registry.test:5000");
-    std::fs::create_dir_all(&own).unwrap();
+    let registry_certificates = options.certificates.join("registry.test:5000");
+    std::fs::create_dir_all(&registry_certificates).unwrap();
     // Start with an empty CA file, then overwrite it in place.
-    let empty = std::fs::File::create(own.join("ca.crt")).unwrap();
+    let empty = std::fs::File::create(registry_certificates.join("ca.crt")).unwrap();
     empty.set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
     assert!(enter().await.unwrap_err().contains("UnknownIssuer"));
-    std::fs::copy(files.ca, own.join("ca.crt")).unwrap();
+    std::fs::copy(files.ca, registry_certificates.join("ca.crt")).unwrap();
     enter().await.unwrap();
-    played.stop().await;
+    registry_server.stop().await;
 }
 
 fn server_config(files: &TlsFiles) -> ServerConfig {

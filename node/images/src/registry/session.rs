@@ -52,31 +52,31 @@ impl SessionPurpose {
 
 /// An authorised connection to one repository.
 pub struct RegistrySession {
-    ways: Vec<RegistryRoute>,
+    routes: Vec<RegistryRoute>,
     /// Index of the first usable registry route.
-    chosen: AtomicUsize,
+    route_index: AtomicUsize,
     repository: Repository,
     credentials: Credentials,
     scopes: Vec<String>,
     /// The last `Authorization` header sent on each route, keyed by base URL.
-    shown: Mutex<BTreeMap<String, HeaderValue>>,
+    authorizations: Mutex<BTreeMap<String, HeaderValue>>,
 }
 
 impl RegistrySession {
     pub(super) fn new(
-        ways: Vec<RegistryRoute>,
+        routes: Vec<RegistryRoute>,
         repository: Repository,
         credentials: Credentials,
         purpose: SessionPurpose,
     ) -> RegistrySession {
         let scopes = purpose.scopes(&repository.path);
-        let (chosen, shown) = (AtomicUsize::new(0), Mutex::default());
-        RegistrySession { ways, chosen, repository, credentials, scopes, shown }
+        let (route_index, authorizations) = (AtomicUsize::new(0), Mutex::default());
+        RegistrySession { routes, route_index, repository, credentials, scopes, authorizations }
     }
 
     /// Checks that the registry is reachable and accepts the credentials.
-    pub async fn enter(&self) -> Result<(), RegistryError> {
-        self.ask(&|client, base| client.get(format!("{base}/v2/"))).await.map(drop)
+    pub async fn check_access(&self) -> Result<(), RegistryError> {
+        self.send_with_retries(&|client, base| client.get(format!("{base}/v2/"))).await.map(drop)
     }
 
     /// Returns all tags of the repository, in the registry's order.
@@ -84,7 +84,8 @@ impl RegistrySession {
         let (mut tags, mut pages) = (Vec::new(), 0);
         let mut next = Some(format!("/v2/{}/tags/list", self.repository.path));
         while let Some(path) = next.take() {
-            let response = self.ask(&|client, base| client.get(format!("{base}{path}"))).await?;
+            let response =
+                self.send_with_retries(&|client, base| client.get(format!("{base}{path}"))).await?;
             next = next_page(&response);
             tags.extend(tags_of(&read(response, 4 << 20).await?)?);
             pages += 1;
@@ -104,22 +105,23 @@ impl RegistrySession {
         term: &str,
         limit: u32,
     ) -> Result<Vec<FoundRepository>, RegistryError> {
-        let (most, who) = (limit.to_string(), &self.credentials);
+        let (count, credentials) = (limit.to_string(), &self.credentials);
         // A registry that allows anonymous search sends no challenge, so send credentials up front:
         // they may yield more results.
-        let is_named = !who.username.is_empty() && who.identity_token.is_empty();
+        let has_username =
+            !credentials.username.is_empty() && credentials.identity_token.is_empty();
         let make = |client: &Client, base: &str| {
-            let query = [("q", term), ("n", most.as_str())];
+            let query = [("q", term), ("n", count.as_str())];
             let request = client.get(format!("{base}/v1/search")).query(&query);
-            if is_named { token::basic(request, who) } else { request }
+            if has_username { token::basic(request, credentials) } else { request }
         };
-        let response = self.ask(&make).await.map_err(|error| {
+        let response = self.send_with_retries(&make).await.map_err(|error| {
             let RegistryError::Refused { status, .. } = error else { return error };
             let code = format!("{} cannot be searched", self.repository.registry);
             let message = format!("Unexpected status code {status}");
             RegistryError::Refused { status, code, message }
         })?;
-        let mut found = found_in(&read(response, 1 << 20).await?)?;
+        let mut found = parse_search_results(&read(response, 1 << 20).await?)?;
         // Some registries ignore the limit.
         found.truncate(limit as usize);
         Ok(found)
@@ -134,12 +136,14 @@ impl RegistrySession {
         finish: impl Fn(RequestBuilder) -> RequestBuilder + Send + Sync,
     ) -> Result<Response, RegistryError> {
         let path = self.path(kind, name);
-        self.ask(&|client, base| finish(client.request(method.clone(), format!("{base}{path}"))))
-            .await
+        self.send_with_retries(&|client, base| {
+            finish(client.request(method.clone(), format!("{base}{path}")))
+        })
+        .await
     }
 
     pub(super) fn has_mirror(&self) -> bool {
-        self.ways.iter().any(|way| way.mirror)
+        self.routes.iter().any(|route| route.mirror)
     }
 
     pub(super) fn path(&self, kind: &str, name: &str) -> String {
@@ -148,12 +152,15 @@ impl RegistrySession {
 
     /// Checks that the registry is allowed to direct an upload to `to`.
     pub(super) async fn check_upload(&self, from: &Url, to: &Url) -> Result<(), RegistryError> {
-        let way = &self.ways[self.chosen.load(Ordering::Relaxed)];
-        way.transport.check(from, to, DestinationAccess::Submit).await
+        let route = &self.routes[self.route_index.load(Ordering::Relaxed)];
+        route.transport.check(from, to, DestinationAccess::Submit).await
     }
 
     /// Like [`Self::send`], but retries while the registry or its token service is busy.
-    pub(super) async fn ask(&self, make: RequestFactory<'_>) -> Result<Response, RegistryError> {
+    pub(super) async fn send_with_retries(
+        &self,
+        make: RequestFactory<'_>,
+    ) -> Result<Response, RegistryError> {
         let mut retries = 0;
         loop {
             let error = match self.send(make, None).await {
@@ -175,83 +182,89 @@ impl RegistrySession {
         make: RequestFactory<'_>,
         sending: Option<&UnsentBytes>,
     ) -> Result<Response, RegistryError> {
-        let first = self.chosen.load(Ordering::Relaxed);
-        let mut trouble = RegistryError::Answer("no address to try".into());
-        for (number, way) in self.ways.iter().enumerate().skip(first) {
-            if number != first && !way.is_allowed().await {
+        let first = self.route_index.load(Ordering::Relaxed);
+        let mut last_error = RegistryError::Answer("no address to try".into());
+        for (number, route) in self.routes.iter().enumerate().skip(first) {
+            if number != first && !route.is_allowed().await {
                 continue;
             }
-            match self.send_to(way, make, sending).await {
+            match self.send_to(route, make, sending).await {
                 Ok(response) if response.status().is_success() => {
-                    self.chosen.store(number, Ordering::Relaxed);
+                    self.route_index.store(number, Ordering::Relaxed);
                     return Ok(response);
                 }
-                Ok(response) => trouble = RegistryError::of(response).await,
-                Err(error) => trouble = error,
+                Ok(response) => last_error = RegistryError::of(response).await,
+                Err(error) => last_error = error,
             }
             // A response from the registry itself is final. After a mirror's error, try the next
             // route.
-            if !way.mirror && !matches!(trouble, RegistryError::Unreachable(_)) {
+            if !route.mirror && !matches!(last_error, RegistryError::Unreachable(_)) {
                 break;
             }
         }
-        Err(trouble)
+        Err(last_error)
     }
 
     async fn send_to(
         &self,
-        way: &RegistryRoute,
+        route: &RegistryRoute,
         make: RequestFactory<'_>,
         sending: Option<&UnsentBytes>,
     ) -> Result<Response, RegistryError> {
-        let shown =
-            self.shown.lock().unwrap_or_else(PoisonError::into_inner).get(&way.base).cloned();
-        let ask = async |shown: Option<HeaderValue>| {
+        let authorization = self
+            .authorizations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&route.base)
+            .cloned();
+        let execute = async |authorization: Option<HeaderValue>| {
             let build = || {
-                let mut request = make(&way.transport.https, &way.base).build()?;
+                let mut request = make(&route.transport.https, &route.base).build()?;
                 // Send credentials only to the registry's own origin. External storage is
                 // authorised by the URL alone.
-                if let Some(shown) = shown.as_ref().filter(|_| way.is_at(request.url())) {
-                    request.headers_mut().insert(AUTHORIZATION, shown.clone());
+                if let Some(authorization) =
+                    authorization.as_ref().filter(|_| route.is_at(request.url()))
+                {
+                    request.headers_mut().insert(AUTHORIZATION, authorization.clone());
                 }
                 Ok(request)
             };
-            way.transport.execute(build, sending).await
+            route.transport.execute(build, sending).await
         };
-        let response = ask(shown.clone()).await?;
-        if response.status() != StatusCode::UNAUTHORIZED || !way.is_at(response.url()) {
+        let response = execute(authorization.clone()).await?;
+        if response.status() != StatusCode::UNAUTHORIZED || !route.is_at(response.url()) {
             return Ok(response);
         }
-        let answer = self.authorize(way, &response).await?;
-        if shown.as_ref() == Some(&answer) {
+        let new_authorization = self.authorize(route, &response).await?;
+        if authorization.as_ref() == Some(&new_authorization) {
             return Ok(response);
         }
-        self.shown
+        self.authorizations
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .insert(way.base.clone(), answer.clone());
-        ask(Some(answer)).await
+            .insert(route.base.clone(), new_authorization.clone());
+        execute(Some(new_authorization)).await
     }
 
     async fn authorize(
         &self,
-        way: &RegistryRoute,
+        route: &RegistryRoute,
         response: &Response,
     ) -> Result<HeaderValue, RegistryError> {
-        if !self.credentials.registry_token.is_empty() && !way.mirror {
+        if !self.credentials.registry_token.is_empty() && !route.mirror {
             return token::secret(format!("Bearer {}", self.credentials.registry_token));
         }
-        let applicant = TokenClient {
-            credentials: Some(&self.credentials).filter(|_| !way.mirror),
+        let token_client = TokenClient {
+            credentials: Some(&self.credentials).filter(|_| !route.mirror),
             scopes: &self.scopes,
             registry: response.url(),
         };
-        match token::authorize(&way.transport, response.headers(), &applicant).await {
+        match token::authorize(&route.transport, response.headers(), &token_client).await {
             // Some token services refuse all scopes if one is denied. The scopes after the first
             // are needed only for cross-repository mounts.
             Err(error) if error.is_rejection() && self.scopes.len() > 1 => {
-                let applicant = TokenClient { scopes: &self.scopes[..1], ..applicant };
-                token::authorize(&way.transport, response.headers(), &applicant).await
+                let token_client = TokenClient { scopes: &self.scopes[..1], ..token_client };
+                token::authorize(&route.transport, response.headers(), &token_client).await
             }
             outcome => outcome,
         }
@@ -270,7 +283,7 @@ fn tags_of(page: &[u8]) -> Result<Vec<String>, RegistryError> {
 }
 
 /// Parses a search response.
-fn found_in(answer: &[u8]) -> Result<Vec<FoundRepository>, RegistryError> {
+fn parse_search_results(answer: &[u8]) -> Result<Vec<FoundRepository>, RegistryError> {
     #[derive(Deserialize)]
     struct SearchResponse {
         results: Option<Vec<Entry>>,
@@ -318,8 +331,10 @@ where
     let mut retried = false;
     loop {
         let response = get().await?;
-        let said = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let media_type = said.unwrap_or_default().split(';').next().unwrap_or_default().to_owned();
+        let content_type =
+            response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let media_type =
+            content_type.unwrap_or_default().split(';').next().unwrap_or_default().to_owned();
         match read(response, DOCUMENT_MAX).await {
             Err(RegistryError::Unreachable(_)) if !retried => retried = true,
             body => return Ok((media_type, body?)),
@@ -339,29 +354,37 @@ pub(super) async fn read(mut response: Response, limit: usize) -> Result<Vec<u8>
     Ok(body)
 }
 
+// Released names.
+#[doc(hidden)]
+impl RegistrySession {
+    pub async fn enter(&self) -> Result<(), RegistryError> {
+        self.check_access().await
+    }
+}
+
 #[cfg(test)]
 mod parsers {
     use super::*;
     use berth_fuzz::Fuzz;
 
     #[test]
-    fn pages_of_tags() {
+    fn tag_list_pages() {
         Fuzz::new([br#"{"name": "library/busybox", "tags": ["latest", "1.36"]}"#.to_vec()])
             .with_words(&["null", "[[[[", "{\"\":", "\"\","])
             .run(tags_of);
     }
 
     #[test]
-    fn answers_to_a_search() {
+    fn registry_search_responses() {
         let answer = r#"{"num_results": 1, "results": [{"name": "busybox", "description": null,
             "star_count": 3000, "is_official": true, "is_automated": false}]}"#;
         Fuzz::new([answer.into()])
             .with_words(&["null", "-1", "[[[[", "{\"\":", "{\"name\":\"\"},"])
-            .run(found_in);
+            .run(parse_search_results);
     }
 
     #[test]
-    fn addresses_of_the_next_page() {
+    fn next_page_link_headers() {
         let seeds = [
             "</v2/busybox/tags/list?last=a&n=100>; rel=\"next\"",
             "<https://registry.example/v2/busybox/tags/list?last=b>; rel=next",

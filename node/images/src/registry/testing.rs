@@ -82,7 +82,7 @@ impl Played {
     }
 
     /// Stores a blob and returns its digest.
-    pub fn hold(&self, bytes: &[u8]) -> BlobDigest {
+    pub fn add_blob(&self, bytes: &[u8]) -> BlobDigest {
         let digest = BlobDigest::from_bytes(Sha256::digest(bytes).into());
         self.content.lock().unwrap().objects.insert(digest.to_string(), bytes.to_vec());
         digest
@@ -140,23 +140,23 @@ async fn serve(
         }
         return response.finish();
     }
-    let astray = |wanted: &str| {
+    let redirect_for = |wanted: &str| {
         content.astray.as_ref().filter(|(what, _)| *what == wanted).map(|(_, to)| to.clone())
     };
     let path = request.path().to_owned();
     if path == "/token" {
-        let who = header("authorization").unwrap_or("nobody");
-        content.tokens.push(format!("{who} {}", request.query_string()));
+        let authorization = header("authorization").unwrap_or("nobody");
+        content.tokens.push(format!("{authorization} {}", request.query_string()));
         return HttpResponse::Ok().json(serde_json::json!({"token": "opensesame"}));
     }
     if header("authorization") != Some("Bearer opensesame") {
         let info = request.connection_info();
         let realm = format!("{}://{}/token", info.scheme(), info.host());
-        let realm = astray("token").unwrap_or(realm);
+        let realm = redirect_for("token").unwrap_or(realm);
         let challenge = format!("Bearer realm=\"{realm}\",service=\"played\"");
         return HttpResponse::Unauthorized().insert_header((WWW_AUTHENTICATE, challenge)).finish();
     }
-    if let Some(to) = astray(request.method().as_str()) {
+    if let Some(to) = redirect_for(request.method().as_str()) {
         return HttpResponse::TemporaryRedirect().insert_header((LOCATION, to)).finish();
     }
     content.asked.push(format!("{} {path}?{}", request.method(), request.query_string()));
@@ -199,20 +199,28 @@ fn send(found: &[u8], range: Option<&str>, fragile: bool) -> HttpResponse {
         .and_then(|range| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok())
         .unwrap_or(0);
     let status = if from > 0 { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-    let mut answer = HttpResponse::build(status);
+    let mut response = HttpResponse::build(status);
     let kind = "application/vnd.docker.distribution.manifest.v2+json";
-    answer.insert_header((CONTENT_TYPE, kind));
+    response.insert_header((CONTENT_TYPE, kind));
     let digest = BlobDigest::from_bytes(Sha256::digest(found).into());
-    answer.insert_header(("docker-content-digest", digest.to_string()));
+    response.insert_header(("docker-content-digest", digest.to_string()));
     if from > 0 {
         let range = format!("bytes {from}-{}/{}", found.len() - 1, found.len());
-        answer.insert_header((CONTENT_RANGE, range));
+        response.insert_header((CONTENT_RANGE, range));
     }
     let rest = web::Bytes::copy_from_slice(&found[from..]);
     if !fragile {
-        return answer.body(rest);
+        return response.body(rest);
     }
     let half = rest.slice(..rest.len() / 2);
     let broken = futures_util::stream::iter([Ok(half), Err(std::io::Error::other("cut"))]);
-    answer.body(body::SizedStream::new(rest.len() as u64, broken))
+    response.body(body::SizedStream::new(rest.len() as u64, broken))
+}
+
+// Released names.
+#[doc(hidden)]
+impl Played {
+    pub fn hold(&self, bytes: &[u8]) -> BlobDigest {
+        self.add_blob(bytes)
+    }
 }

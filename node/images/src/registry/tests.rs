@@ -6,108 +6,109 @@ use berth_model::BlobDigest;
 use berth_model::image::registry::{Credentials, FoundRepository, RegistryErrorKind, Repository};
 
 #[actix_rt::test]
-async fn who_asks_for_a_token_says_who_and_what_for() {
-    let played = Played::start();
+async fn token_request_includes_credentials_and_scopes() {
+    let server = Played::start();
     let registries = Registries::new(RegistryOptions::default());
     let open = |credentials, purpose| {
-        registries.open(&played.repository("team/app"), credentials, purpose).unwrap()
+        registries.open(&server.repository("team/app"), credentials, purpose).unwrap()
     };
-    open(Credentials::default(), SessionPurpose::Pull).enter().await.unwrap();
+    open(Credentials::default(), SessionPurpose::Pull).check_access().await.unwrap();
     let purpose = SessionPurpose::Push { related: vec!["other".into()] };
-    open(credentials(), purpose).enter().await.unwrap();
-    let tokens = played.content.lock().unwrap().tokens.clone();
+    open(credentials(), purpose).check_access().await.unwrap();
+    let tokens = server.content.lock().unwrap().tokens.clone();
     assert_eq!(tokens[0], "nobody service=played&scope=repository%3Ateam%2Fapp%3Apull");
     // ann:secret
     assert!(tokens[1].starts_with("Basic YW5uOnNlY3JldA== service=played&"), "{tokens:?}");
     assert!(tokens[1].contains("app%3Apull%2Cpush&scope=repository%3Aother%3Apull"), "{tokens:?}");
-    played.stop().await;
+    server.stop().await;
 }
 
 #[actix_rt::test]
-async fn no_registry_leads_the_node_to_another_listener_of_its_host() {
-    let (played, victim) = (Played::start(), Played::start());
+async fn registry_cannot_redirect_node_to_another_local_port() {
+    let (server, victim) = (Played::start(), Played::start());
     let registries = Registries::new(RegistryOptions::default());
     let address = format!("http://{}/containers/victim/archive?path=/", victim.address);
     let purpose = SessionPurpose::Push { related: vec![] };
-    for (way, word) in [("upload", ""), ("redirect", "POST"), ("redirect", "GET"), ("", "token")] {
+    for (via, method) in [("upload", ""), ("redirect", "POST"), ("redirect", "GET"), ("", "token")]
+    {
         {
-            let mut content = played.content.lock().unwrap();
-            content.upload = (way == "upload").then(|| address.clone());
-            content.astray = (way != "upload").then(|| (word, address.clone()));
+            let mut content = server.content.lock().unwrap();
+            content.upload = (via == "upload").then(|| address.clone());
+            content.astray = (via != "upload").then(|| (method, address.clone()));
         }
-        let repository = played.repository("app");
+        let repository = server.repository("app");
         let session = registries.open(&repository, credentials(), purpose.clone()).unwrap();
-        let refused = match word {
-            "GET" | "token" => session.enter().await.unwrap_err(),
+        let refused = match method {
+            "GET" | "token" => session.check_access().await.unwrap_err(),
             _ => session.begin(BlobDigest::from_bytes([1; 32]), None).await.err().unwrap(),
         };
         assert!(refused.to_string().contains("which is this host"), "{refused}");
         assert!(!refused.to_string().contains("victim"), "{refused}");
     }
     assert_eq!(victim.take_log(), [""; 0]);
-    played.stop().await;
+    server.stop().await;
     victim.stop().await;
 }
 
 #[actix_rt::test]
-async fn what_is_missing_is_said_in_docker_s_words_and_no_secret_with_it() {
-    let played = Played::start();
+async fn errors_use_docker_wording_and_contain_no_secrets() {
+    let server = Played::start();
     let registries = Registries::new(RegistryOptions::default());
-    let repository = played.repository("app");
+    let repository = server.repository("app");
     let session = registries.open(&repository, credentials(), SessionPurpose::Pull).unwrap();
     let refused = session.manifest("nope").await.err().unwrap();
-    let (_, text) = refused.told(&repository, "app:nope");
+    let (_, text) = refused.for_client(&repository, "app:nope");
     assert_eq!(text, "manifest for app:nope not found: manifest unknown: manifest unknown");
-    played.stop().await;
+    server.stop().await;
     let refused = session.manifest("nope").await.err().unwrap();
-    let text = refused.told(&repository, "app:nope").1;
+    let text = refused.for_client(&repository, "app:nope").1;
     assert!(text.contains("refused") && !text.contains("secret"), "{text}");
     assert!(!text.contains("/v2/"), "{text}");
 }
 
 #[actix_rt::test]
-async fn a_registry_is_searched_or_says_that_it_cannot_be() {
-    let played = Played::start();
+async fn search_returns_results_or_reports_lack_of_support() {
+    let server = Played::start();
     let registries = Registries::new(RegistryOptions::default());
-    let whole = Repository { path: String::new(), name: String::new(), ..played.repository("") };
+    let whole = Repository { path: String::new(), name: String::new(), ..server.repository("") };
     let session = registries.open(&whole, credentials(), SessionPurpose::Search).unwrap();
     let refused = session.search("my box", 7).await.unwrap_err();
-    let text = format!("{} cannot be searched: Unexpected status code 404", played.address);
-    assert_eq!(refused.told(&whole, ""), (RegistryErrorKind::Other, text));
+    let text = format!("{} cannot be searched: Unexpected status code 404", server.address);
+    assert_eq!(refused.for_client(&whole, ""), (RegistryErrorKind::Other, text));
     let answer = br#"{"results": [{"name": "box", "star_count": 3, "is_official": true}]}"#;
-    played.content.lock().unwrap().objects.insert("search".to_owned(), answer.to_vec());
+    server.content.lock().unwrap().objects.insert("search".to_owned(), answer.to_vec());
     let (name, description) = ("box".to_owned(), String::new());
     let found = FoundRepository { name, description, stars: 3, official: true };
     assert_eq!(session.search("my box", 7).await.unwrap(), [found]);
-    assert_eq!(played.count("GET /v1/search?q=my+box&n=7"), 2);
+    assert_eq!(server.count("GET /v1/search?q=my+box&n=7"), 2);
     {
-        let content = played.content.lock().unwrap();
+        let content = server.content.lock().unwrap();
         // ann:secret, sent without a challenge.
         assert_eq!(content.shown[0], "Basic YW5uOnNlY3JldA==");
         assert!(content.tokens[0].contains("scope=registry%3Acatalog%3Asearch"));
     }
-    played.stop().await;
+    server.stop().await;
 }
 
 #[test]
-fn docker_hub_is_searched_itself_and_no_mirror() {
+fn docker_hub_search_bypasses_mirrors() {
     let mirrors = vec!["https://mirror.example".to_owned()];
     let registries = Registries::new(RegistryOptions { mirrors, ..RegistryOptions::default() });
-    let ways = registries.routes("docker.io", &SessionPurpose::Search).unwrap();
-    let bases: Vec<&str> = ways.iter().map(|way| &way.base[..]).collect();
+    let routes = registries.routes("docker.io", &SessionPurpose::Search).unwrap();
+    let bases: Vec<&str> = routes.iter().map(|way| &way.base[..]).collect();
     assert_eq!(bases, ["https://index.docker.io"]);
 }
 
 #[actix_rt::test]
-async fn a_manifest_that_is_not_its_digest_is_refused() {
-    let played = Played::start();
-    let digest = played.hold(b"{}");
-    played.content.lock().unwrap().objects.insert(digest.to_string(), b"{ }".to_vec());
+async fn manifest_with_wrong_digest_is_refused() {
+    let server = Played::start();
+    let digest = server.add_blob(b"{}");
+    server.content.lock().unwrap().objects.insert(digest.to_string(), b"{ }".to_vec());
     let registries = Registries::new(RegistryOptions::default());
-    let repository = played.repository("app");
+    let repository = server.repository("app");
     let session =
         registries.open(&repository, Credentials::default(), SessionPurpose::Pull).unwrap();
     let refused = session.manifest(&digest.to_string()).await.err().unwrap();
     assert!(refused.to_string().contains("does not have the digest"), "{refused}");
-    played.stop().await;
+    server.stop().await;
 }

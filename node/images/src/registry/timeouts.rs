@@ -39,7 +39,7 @@ pub async fn answer(
     sending: Option<&UnsentBytes>,
 ) -> Result<Response, RegistryError> {
     match sending {
-        None => within(answer).await,
+        None => with_timeout(answer).await,
         Some(sending) => {
             with_idle_timeout(answer, sending).await?.map_err(RegistryError::unreachable)
         }
@@ -53,12 +53,12 @@ async fn with_idle_timeout<T>(
     tokio::pin!(answer);
     let mut left = sending.0.subscribe();
     loop {
-        let patience =
+        let timeout =
             if *left.borrow_and_update() == 0 { PROCESSING_TIMEOUT } else { IDLE_TIMEOUT };
         tokio::select! {
             answer = &mut answer => return Ok(answer),
-            moved = tokio::time::timeout(patience, left.changed()) => {
-                moved.map_err(|_| timed_out(patience))?.map_err(|_| timed_out(patience))?;
+            moved = tokio::time::timeout(timeout, left.changed()) => {
+                moved.map_err(|_| timed_out(timeout))?.map_err(|_| timed_out(timeout))?;
             }
         }
     }
@@ -66,16 +66,18 @@ async fn with_idle_timeout<T>(
 
 /// Reads the next chunk of a response body. Returns `None` at the end.
 pub async fn chunk(response: &mut Response) -> Result<Option<Bytes>, RegistryError> {
-    within(response.chunk()).await
+    with_timeout(response.chunk()).await
 }
 
-async fn within<T>(answer: impl Future<Output = reqwest::Result<T>>) -> Result<T, RegistryError> {
+async fn with_timeout<T>(
+    answer: impl Future<Output = reqwest::Result<T>>,
+) -> Result<T, RegistryError> {
     let answer = tokio::time::timeout(IDLE_TIMEOUT, answer).await;
     answer.map_err(|_| timed_out(IDLE_TIMEOUT))?.map_err(RegistryError::unreachable)
 }
 
-fn timed_out(patience: Duration) -> RegistryError {
-    RegistryError::Unreachable(format!("no data transferred for {} seconds", patience.as_secs()))
+fn timed_out(timeout: Duration) -> RegistryError {
+    RegistryError::Unreachable(format!("no data transferred for {} seconds", timeout.as_secs()))
 }
 
 #[cfg(test)]
@@ -83,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_may_take_long_as_long_as_it_moves() {
+    async fn slow_upload_times_out_only_when_it_stalls() {
         let sending = UnsentBytes::new(300);
         let slow = async {
             for _ in 0..300 {

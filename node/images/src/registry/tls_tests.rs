@@ -51,7 +51,7 @@ async fn check(
         .unwrap()
         .with_client_cert_verifier(verifier)
         .with_single_cert(vec![server.certificate.der().clone()], key);
-    let played = Played::start_with(Some(config.unwrap()));
+    let registry_server = Played::start_with(Some(config.unwrap()));
     let (certificates, registry) = (tempfile::tempdir().unwrap(), format!("{NAME}:5000"));
     let directory = certificates.path().join(&registry);
     std::fs::create_dir(&directory).unwrap();
@@ -59,23 +59,23 @@ async fn check(
         std::fs::write(directory.join(name), content).unwrap();
     }
     let registries = Registries::new(RegistryOptions {
-        proxy: Some(format!("http://{}", tunnel(played.address.clone()).await)),
+        proxy: Some(format!("http://{}", tunnel(registry_server.address.clone()).await)),
         certificates: certificates.path().to_owned(),
         ..RegistryOptions::default()
     });
     let enter = async {
         registries
             .open(&named(&registry), Credentials::default(), SessionPurpose::Pull)?
-            .enter()
+            .check_access()
             .await
     };
     let outcome = enter.await.map_err(|error| error.to_string());
-    played.stop().await;
+    registry_server.stop().await;
     outcome
 }
 
 #[actix_rt::test]
-async fn a_self_signed_server_certificate_is_trusted_for_its_name_time_and_purpose() {
+async fn self_signed_server_certificate_is_checked_for_name_validity_and_purpose() {
     let trusting = |one: &SelfSigned| [("ca.crt", one.certificate.pem())];
     let server = self_signed(NAME, make_ca);
     check(&server, None, &trusting(&server)).await.unwrap();
@@ -95,7 +95,7 @@ async fn a_self_signed_server_certificate_is_trusted_for_its_name_time_and_purpo
 }
 
 #[actix_rt::test]
-async fn the_client_certificate_that_the_registry_asks_for_is_presented() {
+async fn client_certificate_matching_requested_issuer_is_presented() {
     let [server, other, client] = [NAME, "other", "client"].map(|name| self_signed(name, |_| ()));
     let files = [
         ("ca.crt", server.certificate.pem()),

@@ -23,13 +23,13 @@ pub struct TokenClient<'a> {
 pub async fn authorize(
     transport: &Transport,
     headers: &HeaderMap,
-    applicant: &TokenClient<'_>,
+    token_client: &TokenClient<'_>,
 ) -> Result<HeaderValue, RegistryError> {
-    let request = match parse_challenge(&transport.https, headers, applicant)? {
-        AuthChallenge::Password(shown) => return Ok(shown),
+    let request = match parse_challenge(&transport.https, headers, token_client)? {
+        AuthChallenge::Password(header) => return Ok(header),
         AuthChallenge::Token(request) => request.build().map_err(RegistryError::unreachable)?,
     };
-    transport.check(applicant.registry, request.url(), DestinationAccess::Submit).await?;
+    transport.check(token_client.registry, request.url(), DestinationAccess::Submit).await?;
     let build = || Ok(request.try_clone().expect("a token request streams no body"));
     let response = transport.execute(build, None).await?;
     if !response.status().is_success() {
@@ -49,7 +49,7 @@ enum AuthChallenge {
 fn parse_challenge(
     client: &Client,
     headers: &HeaderMap,
-    applicant: &TokenClient<'_>,
+    token_client: &TokenClient<'_>,
 ) -> Result<AuthChallenge, RegistryError> {
     let texts: Vec<&str> =
         headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok()).collect();
@@ -57,19 +57,19 @@ fn parse_challenge(
         texts.iter().filter_map(|text| http_auth::parse_challenges(text).ok()).flatten().collect();
     let of = |scheme: &str| challenges.iter().find(|one| one.scheme.eq_ignore_ascii_case(scheme));
     if let Some(bearer) = of("bearer") {
-        let request = token_request(client, bearer, applicant)?;
+        let request = token_request(client, bearer, token_client)?;
         return Ok(AuthChallenge::Token(Box::new(request)));
     }
     if of("basic").is_none() {
         return Err(RegistryError::Answer("unsupported authentication scheme".into()));
     }
-    let named = applicant.credentials.filter(|credentials| !credentials.username.is_empty());
+    let named = token_client.credentials.filter(|credentials| !credentials.username.is_empty());
     let credentials = named.ok_or(RegistryError::NoCredentials)?;
     // Build a dummy request, so that the HTTP client encodes the header.
     let request = client.get("http://localhost/");
     let request = basic(request, credentials).build().map_err(RegistryError::setup)?;
-    let shown = request.headers().get(AUTHORIZATION).cloned();
-    shown.map(AuthChallenge::Password).ok_or(RegistryError::NoCredentials)
+    let header = request.headers().get(AUTHORIZATION).cloned();
+    header.map(AuthChallenge::Password).ok_or(RegistryError::NoCredentials)
 }
 
 /// Returns a header value that is hidden from debug output.
@@ -87,7 +87,7 @@ pub fn basic(request: RequestBuilder, credentials: &Credentials) -> RequestBuild
 fn token_request(
     client: &Client,
     challenge: &ChallengeRef<'_>,
-    applicant: &TokenClient<'_>,
+    token_client: &TokenClient<'_>,
 ) -> Result<RequestBuilder, RegistryError> {
     let parameter = |name: &str| {
         let found = challenge.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
@@ -98,8 +98,8 @@ fn token_request(
         RegistryError::Answer(format!("the token realm `{realm}` is not a valid URL"))
     })?;
     let service = parameter("service");
-    let scopes = applicant.scopes;
-    Ok(match applicant.credentials {
+    let scopes = token_client.scopes;
+    Ok(match token_client.credentials {
         Some(credentials) if !credentials.identity_token.is_empty() => {
             let scope = scopes.join(" ");
             client.post(realm).form(&[
@@ -126,15 +126,15 @@ fn token_request(
 }
 
 /// Parses the response of a token service.
-fn token_of(answer: &[u8]) -> Result<HeaderValue, RegistryError> {
+fn token_of(response: &[u8]) -> Result<HeaderValue, RegistryError> {
     #[derive(Deserialize)]
     struct TokenResponse {
         token: Option<String>,
         access_token: Option<String>,
     }
-    let answer: TokenResponse = serde_json::from_slice(answer)
+    let response: TokenResponse = serde_json::from_slice(response)
         .map_err(|error| RegistryError::Answer(format!("token service: {error}")))?;
-    let token = answer.token.filter(|token| !token.is_empty()).or(answer.access_token);
+    let token = response.token.filter(|token| !token.is_empty()).or(response.access_token);
     let token =
         token.ok_or_else(|| RegistryError::Answer("the token service returned no token".into()))?;
     secret(format!("Bearer {token}"))
@@ -168,9 +168,10 @@ mod parsers {
             let headers = HeaderMap::from_iter([(WWW_AUTHENTICATE, value)]);
             for credentials in [&named, &renewed] {
                 let credentials = Some(credentials);
-                let applicant = TokenClient { credentials, scopes: &scopes, registry: &registry };
+                let token_client =
+                    TokenClient { credentials, scopes: &scopes, registry: &registry };
                 if let AuthChallenge::Token(request) =
-                    parse_challenge(&client, &headers, &applicant)?
+                    parse_challenge(&client, &headers, &token_client)?
                 {
                     request.build().map_err(RegistryError::unreachable)?;
                 }

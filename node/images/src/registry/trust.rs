@@ -22,7 +22,7 @@ pub enum Trust {
     /// Trust the host's CAs and the certificates in the registry's directory.
     Authorities,
     /// Accept any certificate, because the registry is configured as insecure.
-    Anybody,
+    Insecure,
 }
 
 impl Trust {
@@ -31,7 +31,7 @@ impl Trust {
         let provider = Arc::new(ring::default_provider());
         let verifier = match self {
             Trust::Authorities => ServerVerifier::new(&provider, Trusted::load(directory)?),
-            Trust::Anybody => ServerVerifier::new(&provider, AnyCertificate),
+            Trust::Insecure => ServerVerifier::new(&provider, AnyCertificate),
         };
         let clients = files(directory, "cert").into_iter();
         let clients = clients.map(|path| client_certificate(&path, &provider));

@@ -28,21 +28,21 @@ fn lay(layers: &[&[(&str, TarKind)]]) -> Result<Tree, TreeError> {
 /// Merges the layers and returns each path with the layer of its inode, such as `a@0`.
 fn check(layers: &[&[(&str, TarKind)]]) -> Vec<String> {
     let tree = lay(layers).unwrap();
-    let shown = |(path, name): (&Vec<u8>, &Name)| {
+    let describe = |(path, name): (&Vec<u8>, &Name)| {
         format!("{}@{}", show(path), tree.inodes[name.inode].source.layer)
     };
-    tree.names.iter().filter(|(path, _)| !path.is_empty()).map(shown).collect()
+    tree.names.iter().filter(|(path, _)| !path.is_empty()).map(describe).collect()
 }
 
 #[test]
-fn a_whiteout_hides_a_lower_file_and_a_whole_lower_directory() {
+fn whiteout_hides_lower_file_or_whole_directory() {
     let lower: &[_] = &[("a", FILE), ("d", DIRECTORY), ("d/x", FILE), ("d/y", FILE)];
     assert_eq!(check(&[lower, &[(".wh.a", FILE), (".wh.d", FILE)]]), [""; 0]);
     assert_eq!(check(&[lower, &[("d/.wh.x", FILE)]]), ["a@0", "d@0", "d/y@0"]);
 }
 
 #[test]
-fn a_whiteout_never_hides_what_its_own_layer_brings_in_whatever_order() {
+fn whiteout_never_hides_entries_of_its_own_layer() {
     let lower: &[_] = &[("d", DIRECTORY), ("d/old", FILE)];
     let after: &[_] = &[("d", DIRECTORY), ("d/new", FILE), (".wh.d", FILE)];
     let before: &[_] = &[(".wh.d", FILE), ("d", DIRECTORY), ("d/new", FILE)];
@@ -51,7 +51,7 @@ fn a_whiteout_never_hides_what_its_own_layer_brings_in_whatever_order() {
 }
 
 #[test]
-fn an_opaque_directory_shows_only_its_own_layer() {
+fn opaque_directory_hides_lower_layers() {
     let lower: &[_] = &[("d", DIRECTORY), ("d/old", FILE), ("d/sub", DIRECTORY)];
     let upper: &[_] = &[("d/new", FILE), ("d/.wh..wh..opq", FILE)];
     assert_eq!(check(&[lower, upper]), ["d@0", "d/new@1"]);
@@ -60,25 +60,25 @@ fn an_opaque_directory_shows_only_its_own_layer() {
 }
 
 #[test]
-fn a_hidden_name_may_come_back_in_a_later_layer() {
+fn later_layer_can_recreate_hidden_path() {
     let layers: &[&[_]] = &[&[("a", FILE)], &[(".wh.a", FILE)], &[("a", FILE)]];
     assert_eq!(check(layers), ["a@2"]);
 }
 
 #[test]
-fn a_file_over_a_directory_takes_all_of_it_and_a_directory_over_a_file_too() {
+fn file_and_directory_replace_each_other_completely() {
     let lower: &[_] = &[("d", DIRECTORY), ("d/x", FILE), ("f", FILE)];
     assert_eq!(check(&[lower, &[("d", FILE), ("f", DIRECTORY)]]), ["d@1", "f@1"]);
 }
 
 #[test]
-fn names_that_only_begin_alike_are_left_alone() {
+fn whiteout_ignores_names_with_same_prefix() {
     let lower: &[_] = &[("d", DIRECTORY), ("d/x", FILE), ("d-e", FILE), ("d0", FILE)];
     assert_eq!(check(&[lower, &[(".wh.d", FILE)]]), ["d-e@0", "d0@0"]);
 }
 
 #[test]
-fn a_hard_link_across_layers_keeps_its_inode_when_the_target_is_replaced() {
+fn hard_link_keeps_its_inode_when_target_is_replaced() {
     let layers: &[&[_]] = &[&[("a", FILE)], &[("b", link("a"))], &[("a", FILE)]];
     assert_eq!(check(layers), ["a@2", "b@0"]);
     let tree = lay(&[&[("a", FILE)], &[("b", link("a"))]]).unwrap();
@@ -88,7 +88,7 @@ fn a_hard_link_across_layers_keeps_its_inode_when_the_target_is_replaced() {
 }
 
 #[test]
-fn a_parent_that_is_a_symbolic_link_is_followed_inside_the_image() {
+fn symlinked_parent_is_resolved_inside_image() {
     let merged: &[_] = &[("usr/lib", DIRECTORY), ("lib", symlink("usr/lib"))];
     let names = check(&[merged, &[("lib/x.so", FILE)]]);
     assert_eq!(names, ["lib@0", "usr@0", "usr/lib@0", "usr/lib/x.so@1"]);
@@ -101,21 +101,21 @@ fn a_parent_that_is_a_symbolic_link_is_followed_inside_the_image() {
 }
 
 #[test]
-fn names_that_lead_astray_are_refused() {
+fn escaping_dangling_looping_and_overlong_paths_are_refused() {
     let refused = |entries: &[(&str, TarKind)]| lay(&[entries]).unwrap_err();
     assert!(matches!(refused(&[("a/../../b", FILE)]), TreeError::Climbs(_)));
     assert!(matches!(refused(&[("a", link("../x"))]), TreeError::Climbs(_)));
     assert!(matches!(refused(&[("a", link("b"))]), TreeError::LinkTarget { .. }));
     assert!(matches!(refused(&[("d", DIRECTORY), ("a", link("d"))]), TreeError::LinkTarget { .. }));
     assert!(matches!(refused(&[("f", FILE), ("f/x", FILE)]), TreeError::BelowFile(_)));
-    let circle: &[_] = &[("a", symlink("b")), ("b", symlink("a")), ("a/x", FILE)];
-    assert!(matches!(refused(circle), TreeError::Loop(_)));
+    let symlink_loop: &[_] = &[("a", symlink("b")), ("b", symlink("a")), ("a/x", FILE)];
+    assert!(matches!(refused(symlink_loop), TreeError::Loop(_)));
     let long = "x".repeat(256);
     assert!(matches!(refused(&[(&long, FILE)]), TreeError::TooLong(_)));
 }
 
 #[test]
-fn names_are_below_the_image_s_root_wherever_they_say_they_begin() {
+fn absolute_paths_are_relative_to_image_root() {
     // kaniko writes absolute paths like these.
     let rooted: &[_] = &[
         ("/", DIRECTORY),
@@ -131,7 +131,7 @@ fn names_are_below_the_image_s_root_wherever_they_say_they_begin() {
 }
 
 #[test]
-fn links_to_links_make_no_name_longer_than_a_kernel_takes() {
+fn symlink_chain_cannot_exceed_path_max() {
     let below = "a/".repeat(2000);
     let names: Vec<String> = (0..40).map(|n| format!("link{n}")).collect();
     let targets =
@@ -144,14 +144,14 @@ fn links_to_links_make_no_name_longer_than_a_kernel_takes() {
 }
 
 #[test]
-fn marks_of_older_unions_are_dropped() {
+fn aufs_metadata_entries_are_dropped() {
     let foreign: &[_] =
         &[(".wh..wh.aufs", FILE), (".wh..wh.plnk/1.2", FILE), ("a", FILE), (".wh.", FILE)];
     assert_eq!(check(&[foreign]), ["a@0"]);
 }
 
 #[test]
-fn a_hard_link_into_the_link_directory_of_aufs_gets_its_file() {
+fn hard_link_into_aufs_link_directory_is_resolved() {
     let target = || link(".wh..wh.plnk/1.2");
     let layer: &[_] = &[("./.wh..wh.plnk/1.2", FILE), ("a", target()), ("b", target())];
     assert_eq!(check(&[layer]), ["a@0", "b@0"]);
@@ -162,18 +162,18 @@ fn a_hard_link_into_the_link_directory_of_aufs_gets_its_file() {
 }
 
 #[test]
-fn an_implied_directory_replaces_a_file_of_a_lower_layer() {
+fn implied_directory_replaces_file_of_lower_layer() {
     assert_eq!(check(&[&[("f", FILE)], &[("f/d/x", FILE)]]), ["f@1", "f/d@1", "f/d/x@1"]);
 }
 
 #[test]
-fn a_root_that_is_no_directory_is_skipped() {
+fn non_directory_root_entry_is_skipped() {
     let tree = lay(&[&[("a", FILE), (".", FILE), ("/", symlink("a"))]]).unwrap();
     assert!(tree.is_directory(b"") && tree.inode(b"a").is_some());
 }
 
 #[test]
-fn the_roots_attributes_are_those_of_the_last_layer_that_names_it() {
+fn root_entry_sets_root_attributes() {
     let mut root = entry("./", DIRECTORY);
     root.mode = 0o700;
     let mut tree = Tree::default();
@@ -183,7 +183,7 @@ fn the_roots_attributes_are_those_of_the_last_layer_that_names_it() {
 
 /// One entry of a generated layer.
 #[derive(Clone, Debug)]
-enum Said {
+enum LayerEntry {
     File(String),
     Directory(String),
     Whiteout(String),
@@ -192,9 +192,9 @@ enum Said {
 
 /// A simple model that applies a layer's whiteouts first, and then its other entries in order.
 #[derive(Default)]
-struct Plain(BTreeMap<String, bool>);
+struct Model(BTreeMap<String, bool>);
 
-impl Plain {
+impl Model {
     fn remove_below(&mut self, path: &str) {
         let prefix = format!("{path}/");
         self.0.retain(|name, _| !name.starts_with(&prefix));
@@ -210,33 +210,33 @@ impl Plain {
         self.0.insert(path.to_owned(), directory);
     }
 
-    fn lay(&mut self, layer: &[Said]) {
-        for said in layer {
-            match said {
-                Said::Whiteout(path) => {
+    fn lay(&mut self, layer: &[LayerEntry]) {
+        for layer_entry in layer {
+            match layer_entry {
+                LayerEntry::Whiteout(path) => {
                     self.remove_below(path);
                     self.0.remove(path);
                 }
-                Said::Opaque(path) => self.remove_below(path),
-                Said::File(_) | Said::Directory(_) => {}
+                LayerEntry::Opaque(path) => self.remove_below(path),
+                LayerEntry::File(_) | LayerEntry::Directory(_) => {}
             }
         }
-        for said in layer {
-            match said {
-                Said::File(path) => self.make(path, false),
-                Said::Directory(path) => self.make(path, true),
-                Said::Whiteout(_) | Said::Opaque(_) => {}
+        for layer_entry in layer {
+            match layer_entry {
+                LayerEntry::File(path) => self.make(path, false),
+                LayerEntry::Directory(path) => self.make(path, true),
+                LayerEntry::Whiteout(_) | LayerEntry::Opaque(_) => {}
             }
         }
     }
 }
 
-fn said_as_entry(said: &Said) -> TarEntry {
-    match said {
-        Said::File(path) => entry(path, FILE),
-        Said::Directory(path) => entry(path, DIRECTORY),
-        Said::Opaque(path) => entry(&format!("{path}/.wh..wh..opq"), FILE),
-        Said::Whiteout(path) => {
+fn to_tar_entry(layer_entry: &LayerEntry) -> TarEntry {
+    match layer_entry {
+        LayerEntry::File(path) => entry(path, FILE),
+        LayerEntry::Directory(path) => entry(path, DIRECTORY),
+        LayerEntry::Opaque(path) => entry(&format!("{path}/.wh..wh..opq"), FILE),
+        LayerEntry::Whiteout(path) => {
             let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
             entry(format!("{parent}/.wh.{name}").trim_start_matches('/'), FILE)
         }
@@ -244,7 +244,7 @@ fn said_as_entry(said: &Said) -> TarEntry {
 }
 
 #[test]
-fn one_layer_laid_again_and_again_is_bounded_too() {
+fn repeated_layer_counts_against_size_limit() {
     let (mut tree, source) = (Tree::default(), InodeSource { layer: 0, ordinal: 0 });
     let mut whiteout = entry(".wh.a", FILE);
     whiteout.xattrs.push((Vec::new(), vec![0; 1 << 20]));
@@ -252,42 +252,42 @@ fn one_layer_laid_again_and_again_is_bounded_too() {
     assert!(laid.any(|laid| laid == Err(TreeError::TooMany)));
 }
 
-fn layers() -> impl proptest::strategy::Strategy<Value = Vec<Vec<Said>>> {
+fn layers() -> impl proptest::strategy::Strategy<Value = Vec<Vec<LayerEntry>>> {
     use proptest::prelude::*;
     let path = prop::collection::vec(prop::sample::select(vec!["a", "b", "c"]), 1..4)
         .prop_map(|parts| parts.join("/"));
-    let said = (0..5, path).prop_map(|(kind, path)| match kind {
-        0 | 1 => Said::File(path),
-        2 => Said::Directory(path),
-        3 => Said::Whiteout(path),
-        _ => Said::Opaque(path),
+    let layer_entry = (0..5, path).prop_map(|(kind, path)| match kind {
+        0 | 1 => LayerEntry::File(path),
+        2 => LayerEntry::Directory(path),
+        3 => LayerEntry::Whiteout(path),
+        _ => LayerEntry::Opaque(path),
     });
-    prop::collection::vec(prop::collection::vec(said, 0..6), 1..4)
+    prop::collection::vec(prop::collection::vec(layer_entry, 0..6), 1..4)
 }
 
 proptest::proptest! {
     #[test]
-    fn layers_come_to_the_same_whatever_the_order_of_their_marks(layers in layers()) {
-        let (mut tree, mut plain) = (Tree::default(), Plain::default());
+    fn tree_matches_model_regardless_of_whiteout_order(layers in layers()) {
+        let (mut tree, mut model) = (Tree::default(), Model::default());
         for (layer, entries) in layers.iter().enumerate() {
-            for (ordinal, said) in entries.iter().enumerate() {
+            for (ordinal, layer_entry) in entries.iter().enumerate() {
                 let source = InodeSource { layer, ordinal: ordinal as u64 };
-                match tree.lay(said_as_entry(said), source) {
+                match tree.lay(to_tar_entry(layer_entry), source) {
                     Ok(()) => {}
                     // No tool writes a path below a file, and the model does not detect that case.
                     Err(TreeError::BelowFile(_)) => return Ok(()),
                     Err(error) => panic!("{error}"),
                 }
             }
-            plain.lay(entries);
+            model.lay(entries);
         }
-        let laid: BTreeMap<String, bool> = tree
+        let actual: BTreeMap<String, bool> = tree
             .names
             .iter()
             .filter(|(path, _)| !path.is_empty())
             .map(|(path, name)| (show(path), tree.inodes[name.inode].entry.kind == DIRECTORY))
             .collect();
-        proptest::prop_assert_eq!(laid, plain.0);
+        proptest::prop_assert_eq!(actual, model.0);
         let bytes: usize = tree.names.keys().map(Vec::len).sum();
         proptest::prop_assert_eq!(tree.bytes, bytes);
     }

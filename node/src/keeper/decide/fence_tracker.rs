@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// How long an applied fence is retained, so that witnesses can observe it and it still covers
 /// orders in flight.
-const KEPT: Millis = 600_000;
+const RETENTION: Millis = 600_000;
 
 /// The fences known to the keeper.
 #[derive(Clone, Debug, Default)]
@@ -34,7 +34,7 @@ struct TrackedFence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FenceStage {
     Open,
-    Obeyed { since: Millis },
+    Applied { since: Millis },
     Spent,
 }
 
@@ -45,41 +45,43 @@ impl FenceTracker {
         let known = self.fences.entry(fence.number).or_insert_with(new);
         for run in &fence.runs {
             let grace = if lapsed { 0 } else { Millis::from(run.grace_seconds) * 1000 };
-            let (id, over) = (RunId::of(run), now.saturating_add(grace));
+            let (id, grace_end) = (RunId::of(run), now.saturating_add(grace));
             if !known.runs.contains_key(&id) {
                 (known.since, known.stage) = (now, FenceStage::Open);
             }
-            known.runs.entry(id).and_modify(|at| *at = over.min(*at)).or_insert(over);
+            known.runs.entry(id).and_modify(|at| *at = grace_end.min(*at)).or_insert(grace_end);
         }
     }
 
     /// Drops the fences that are applied and absent from every datastore.
-    pub fn retain(&mut self, is_there: impl Fn(FenceNumber) -> bool) {
-        self.fences.retain(|number, known| known.stage == FenceStage::Open || is_there(*number));
+    pub fn retain(&mut self, exists: impl Fn(FenceNumber) -> bool) {
+        self.fences.retain(|number, known| known.stage == FenceStage::Open || exists(*number));
     }
 
     /// Returns the fences that are newly applied.
     pub fn confirm(&mut self, survey: &RunSurvey, now: Millis) -> Vec<FenceNumber> {
-        let mut obeyed = Vec::new();
+        let mut applied = Vec::new();
         for (number, known) in &mut self.fences {
             let mut named = survey.runs.iter().filter(|run| known.runs.contains_key(&run.id));
             match known.stage {
                 FenceStage::Open => {
                     let are_gone = named.all(|run| run.activity == Activity::Absent);
                     if are_gone && survey.began > known.since {
-                        known.stage = FenceStage::Obeyed { since: now };
-                        obeyed.push(*number);
+                        known.stage = FenceStage::Applied { since: now };
+                        applied.push(*number);
                     }
                 }
                 // Keep the fence while a listed run still has a directory, because the node may
                 // still try to launch that run.
-                FenceStage::Obeyed { since } if now >= since + KEPT && named.next().is_none() => {
+                FenceStage::Applied { since }
+                    if now >= since + RETENTION && named.next().is_none() =>
+                {
                     known.stage = FenceStage::Spent;
                 }
-                FenceStage::Obeyed { .. } | FenceStage::Spent => {}
+                FenceStage::Applied { .. } | FenceStage::Spent => {}
             }
         }
-        obeyed
+        applied
     }
 
     /// Returns the time at which `run` must be killed, or `None` if no fence lists it.
@@ -88,7 +90,7 @@ impl FenceTracker {
     }
 
     /// Returns the applied fences, newest first.
-    pub fn obeyed(&self) -> Vec<FenceNumber> {
+    pub fn applied(&self) -> Vec<FenceNumber> {
         self.numbers(|stage| stage != FenceStage::Open)
     }
 

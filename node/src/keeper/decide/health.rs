@@ -50,16 +50,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_hear_of_a_turn_once() {
-        let judge = |lease, node| KeeperHealth {
+    fn each_health_change_is_reported_once() {
+        let health = |lease, node| KeeperHealth {
             leases: BTreeMap::from([("local".to_owned(), lease)]),
             node: Some(node),
         };
-        let kept = judge(LeaseState::Kept, NodeState::Alive);
-        let slow = judge(LeaseState::Slow, NodeState::Alive);
-        let alone = judge(LeaseState::Slow, NodeState::Silent);
-        let turn = HealthChange::Lease { datastore: "local".into(), state: LeaseState::Slow };
-        assert_eq!(health_changes(&kept, &slow), [turn]);
+        let kept = health(LeaseState::Kept, NodeState::Alive);
+        let slow = health(LeaseState::Slow, NodeState::Alive);
+        let alone = health(LeaseState::Slow, NodeState::Silent);
+        let change = HealthChange::Lease { datastore: "local".into(), state: LeaseState::Slow };
+        assert_eq!(health_changes(&kept, &slow), [change]);
         assert_eq!(health_changes(&slow, &slow), []);
         assert_eq!(health_changes(&slow, &alone), [HealthChange::Node(NodeState::Silent)]);
     }

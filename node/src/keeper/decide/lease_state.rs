@@ -38,7 +38,7 @@ pub(super) struct OwnLeaseState {
 #[derive(Clone, Debug)]
 struct RenewalAttempt {
     renewal: Renewal,
-    began: Millis,
+    started_at: Millis,
     outcome: LeaseWriteOutcome,
 }
 
@@ -54,7 +54,7 @@ impl OwnLeaseState {
     /// Starts `renewal` if a renewal is due, and returns whether it was started.
     pub fn begin(&mut self, renewal: &Renewal, now: Millis) -> bool {
         let is_due = self.last.as_ref().is_none_or(|last| {
-            let waited = now.saturating_sub(last.began);
+            let waited = now.saturating_sub(last.started_at);
             match (last.outcome, last.renewal.lease_ms) {
                 (LeaseWriteOutcome::Open, _) | (LeaseWriteOutcome::Counted, None) => false,
                 (LeaseWriteOutcome::Failed, _) => waited >= RETRY,
@@ -64,11 +64,11 @@ impl OwnLeaseState {
             }
         });
         if is_due {
-            let (lapses, ends) = term(renewal, now);
+            let (lapses, ends) = deadlines(renewal, now);
             (self.lapses, self.ends) = (self.lapses.min(lapses), self.ends.min(ends));
             let renewal = renewal.clone();
             self.last =
-                Some(RenewalAttempt { renewal, began: now, outcome: LeaseWriteOutcome::Open });
+                Some(RenewalAttempt { renewal, started_at: now, outcome: LeaseWriteOutcome::Open });
         }
         is_due
     }
@@ -83,12 +83,12 @@ impl OwnLeaseState {
             return;
         };
         last.outcome = LeaseWriteOutcome::Counted;
-        (self.lapses, self.ends) = term(&last.renewal, last.began);
-        self.renewed = Some(last.began);
+        (self.lapses, self.ends) = deadlines(&last.renewal, last.started_at);
+        self.renewed = Some(last.started_at);
         self.fences = fences.iter().map(|fence| fence.number).collect();
     }
 
-    pub fn vouches(&self, now: Millis) -> bool {
+    pub fn is_valid(&self, now: Millis) -> bool {
         now < self.lapses
     }
 
@@ -105,9 +105,14 @@ impl OwnLeaseState {
     }
 
     /// Returns the lease's health. `keeper_started_at` is the keeper's start time.
-    pub fn state(&self, policy: &KeeperPolicy, began: Millis, now: Millis) -> LeaseState {
-        let age = now.saturating_sub(self.renewed.unwrap_or(began));
-        let is_gone = if self.was_renewed() { !self.vouches(now) } else { age >= policy.lease_ms };
+    pub fn state(
+        &self,
+        policy: &KeeperPolicy,
+        keeper_started_at: Millis,
+        now: Millis,
+    ) -> LeaseState {
+        let age = now.saturating_sub(self.renewed.unwrap_or(keeper_started_at));
+        let is_gone = if self.was_renewed() { !self.is_valid(now) } else { age >= policy.lease_ms };
         if is_gone {
             LeaseState::Gone
         } else if !self.was_renewed() {
@@ -122,9 +127,9 @@ impl OwnLeaseState {
 
 /// Returns the times at which the keeper treats a lease as lapsed and at which it expires. A
 /// withdrawn lease does neither.
-fn term(renewal: &Renewal, began: Millis) -> (Millis, Millis) {
+fn deadlines(renewal: &Renewal, started_at: Millis) -> (Millis, Millis) {
     renewal.lease_ms.map_or((Millis::MAX, Millis::MAX), |lease_ms| {
-        let ends = began.saturating_add(lease_ms);
+        let ends = started_at.saturating_add(lease_ms);
         (ends - MARGIN.min(lease_ms / 5 * 2), ends)
     })
 }

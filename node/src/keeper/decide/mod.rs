@@ -15,7 +15,7 @@
 //! Guarantees:
 //! - An exactly-one run does not execute once a witness could report the lease of one of its disks
 //!   as expired under a fence that lists the run
-//!   (`a_fenced_run_never_executes_once_its_lease_is_said_to_have_ended`).
+//!   (`fenced_run_never_executes_after_witness_reports_proof`).
 //! - No decision waits for I/O. A hung write is detected by its missing result.
 //! - A newly started keeper assumes that it holds no lease.
 
@@ -40,7 +40,7 @@ pub use crate::compat::in_keeper_decide::*;
 const KILL_TIMEOUT: Millis = 30_000;
 /// How long a stopping keeper waits for a lease renewal that would thaw a run, and for a killed run
 /// to exit.
-const LEAVE_TIMEOUT: Millis = 2_000;
+const SHUTDOWN_TIMEOUT: Millis = 2_000;
 /// How long the node gets to stop a fenced at-least-one run before the keeper kills it. The run may
 /// have overlapped with its successor, and the cell records the overlap only if the node ends the
 /// run. The keeper cannot rule out an overlap: the cell may have restarted the run after a timeout,
@@ -144,15 +144,15 @@ pub struct KeeperDecision {
 #[derive(Clone, Debug)]
 pub struct Keeper {
     policy: KeeperPolicy,
-    began: Millis,
-    tenures: Vec<OwnLeaseState>,
-    obedience: FenceTracker,
+    started_at: Millis,
+    lease_states: Vec<OwnLeaseState>,
+    fence_tracker: FenceTracker,
     /// The node's last reported connectivity and the time of that report. Initially the keeper's
     /// start time.
     node: (HostConnectivity, Millis),
     /// The restraint on each run. `None` before the first survey.
-    holds: Option<BTreeMap<RunId, RunRestraint>>,
-    leaves_since: Option<Millis>,
+    restraints: Option<BTreeMap<RunId, RunRestraint>>,
+    stopping_since: Option<Millis>,
 }
 
 /// The action last taken on a run whose process still exists.
@@ -167,17 +167,22 @@ impl Keeper {
     pub fn new(policy: KeeperPolicy, datastores: usize, now: Millis) -> Keeper {
         Keeper {
             policy,
-            began: now,
-            tenures: vec![OwnLeaseState::default(); datastores],
-            obedience: FenceTracker::default(),
+            started_at: now,
+            lease_states: vec![OwnLeaseState::default(); datastores],
+            fence_tracker: FenceTracker::default(),
             node: (HostConnectivity::Connected, now),
-            holds: None,
-            leaves_since: None,
+            restraints: None,
+            stopping_since: None,
         }
     }
 
     /// Records a heartbeat from the node.
-    pub fn hear(&mut self, standing: HostConnectivity, lease_ms: Option<Millis>, now: Millis) {
+    pub fn record_heartbeat(
+        &mut self,
+        standing: HostConnectivity,
+        lease_ms: Option<Millis>,
+        now: Millis,
+    ) {
         self.node = (standing, now);
         self.policy.lease_ms = lease_ms.unwrap_or(self.policy.lease_ms);
     }
@@ -189,14 +194,14 @@ impl Keeper {
             NodeState::Alive => self.node.0,
             NodeState::Silent => HostConnectivity::AgentDown,
         };
-        let (obeyed, spent) = (self.obedience.obeyed(), self.obedience.spent());
+        let (applied, spent) = (self.fence_tracker.applied(), self.fence_tracker.spent());
         let mut renewals = Vec::new();
-        for (datastore, tenure) in self.tenures.iter_mut().enumerate() {
-            let withdraws = self.leaves_since.is_some() && tenure.is_needed;
+        for (datastore, lease_state) in self.lease_states.iter_mut().enumerate() {
+            let withdraws = self.stopping_since.is_some() && lease_state.is_needed;
             let lease_ms = (!withdraws).then_some(self.policy.lease_ms);
-            let (obeyed, spent) = (obeyed.clone(), spent.clone());
-            let renewal = Renewal { datastore, lease_ms, standing, obeyed, spent };
-            if tenure.begin(&renewal, now) {
+            let (applied, spent) = (applied.clone(), spent.clone());
+            let renewal = Renewal { datastore, lease_ms, standing, obeyed: applied, spent };
+            if lease_state.begin(&renewal, now) {
                 renewals.push(renewal);
             }
         }
@@ -206,51 +211,53 @@ impl Keeper {
     /// Records the end of a renewal. `fences` are all fences found after the lease was written, or
     /// `None` if the write or the read failed.
     pub fn renewed(&mut self, datastore: usize, fences: Option<&[Fence]>, now: Millis) {
-        let Some(tenure) = self.tenures.get_mut(datastore) else { return };
+        let Some(lease_state) = self.lease_states.get_mut(datastore) else { return };
         // A witness may have seen the lease expire, even if no keeper was running to freeze the
         // runs.
-        let lapsed = !tenure.vouches(now);
-        tenure.end(fences);
+        let lapsed = !lease_state.is_valid(now);
+        lease_state.end(fences);
         for fence in fences.unwrap_or_default() {
-            self.obedience.learn(fence, lapsed, now);
+            self.fence_tracker.learn(fence, lapsed, now);
         }
-        let tenures = &self.tenures;
-        self.obedience.retain(|number| tenures.iter().any(|tenure| tenure.has(number)));
+        let lease_states = &self.lease_states;
+        self.fence_tracker
+            .retain(|number| lease_states.iter().any(|lease_state| lease_state.has(number)));
     }
 
     /// Starts the keeper's shutdown. Leases that exactly-one runs depend on are withdrawn, so that
     /// those runs can continue without a keeper. A run whose lease can be neither renewed nor
     /// withdrawn is killed, because it would never be thawed.
     pub fn leave(&mut self, now: Millis) {
-        self.leaves_since.get_or_insert(now);
+        self.stopping_since.get_or_insert(now);
     }
 
     /// Decides the actions for one round. `survey` is the latest survey, and may be unchanged since
     /// the last call.
     pub fn decide(&mut self, survey: &RunSurvey, now: Millis) -> KeeperDecision {
         let mut decision = KeeperDecision {
-            obeyed: self.obedience.confirm(survey, now),
+            obeyed: self.fence_tracker.confirm(survey, now),
             reset_at: now.saturating_add(self.policy.lease_ms),
-            over: self.leaves_since.is_some(),
+            over: self.stopping_since.is_some(),
             ..KeeperDecision::default()
         };
         if now.saturating_sub(survey.began) > SURVEY_AGE_MAX {
-            let held = self.tenures.iter().filter(|tenure| tenure.was_renewed());
+            let held = self.lease_states.iter().filter(|lease_state| lease_state.was_renewed());
             decision.reset_at = held.map(OwnLeaseState::ends).fold(decision.reset_at, Millis::min);
         }
         // A previous keeper may have frozen any exactly-one run.
-        let before = self.holds.take().unwrap_or_else(|| {
+        let before = self.restraints.take().unwrap_or_else(|| {
             let inherited = survey.runs.iter().filter(|run| run.promise == Promise::ExactlyOne);
             inherited.map(|run| (run.id, RunRestraint::Frozen { since: now })).collect()
         });
-        let mut holds = BTreeMap::new();
+        let mut restraints = BTreeMap::new();
         for run in &survey.runs {
-            let hold = self.attend(run, before.get(&run.id).copied(), survey, now, &mut decision);
-            holds.extend(hold.map(|hold| (run.id, hold)));
+            let restraint =
+                self.decide_run(run, before.get(&run.id).copied(), survey, now, &mut decision);
+            restraints.extend(restraint.map(|restraint| (run.id, restraint)));
         }
-        self.holds = Some(holds);
-        for (datastore, tenure) in self.tenures.iter_mut().enumerate() {
-            tenure.is_needed = survey.runs.iter().any(|run| {
+        self.restraints = Some(restraints);
+        for (datastore, lease_state) in self.lease_states.iter_mut().enumerate() {
+            lease_state.is_needed = survey.runs.iter().any(|run| {
                 run.promise == Promise::ExactlyOne
                     && run.activity != Activity::Absent
                     && run.datastores.contains(&datastore)
@@ -261,7 +268,9 @@ impl Keeper {
 
     /// Returns the state of each datastore's lease, in index order.
     pub fn leases(&self, now: Millis) -> impl Iterator<Item = LeaseState> {
-        self.tenures.iter().map(move |tenure| tenure.state(&self.policy, self.began, now))
+        self.lease_states
+            .iter()
+            .map(move |lease_state| lease_state.state(&self.policy, self.started_at, now))
     }
 
     pub fn node(&self, now: Millis) -> NodeState {
@@ -270,57 +279,64 @@ impl Keeper {
     }
 
     /// Adds the actions for one run to `decision`, and returns the run's new restraint.
-    fn attend(
+    fn decide_run(
         &self,
         run: &SurveyedRun,
-        hold: Option<RunRestraint>,
+        restraint: Option<RunRestraint>,
         survey: &RunSurvey,
         now: Millis,
         decision: &mut KeeperDecision,
     ) -> Option<RunRestraint> {
-        let tenures = || run.datastores.iter().filter_map(|position| self.tenures.get(*position));
-        let vouched = tenures().all(|tenure| tenure.vouches(now));
-        let is_single = run.promise == Promise::ExactlyOne;
-        let ends =
-            tenures().filter(|_| is_single).map(OwnLeaseState::ends).min().unwrap_or(Millis::MAX);
-        let hurried = !vouched || hold.is_some() || self.leaves_since.is_some();
-        let kill_at = self.obedience.kill_at(run.id).map(|at| if hurried { now } else { at });
+        let lease_states =
+            || run.datastores.iter().filter_map(|position| self.lease_states.get(*position));
+        let leases_valid = lease_states().all(|lease_state| lease_state.is_valid(now));
+        let is_exactly_one = run.promise == Promise::ExactlyOne;
+        let ends = lease_states()
+            .filter(|_| is_exactly_one)
+            .map(OwnLeaseState::ends)
+            .min()
+            .unwrap_or(Millis::MAX);
+        let skip_grace = !leases_valid || restraint.is_some() || self.stopping_since.is_some();
+        let kill_at =
+            self.fence_tracker.kill_at(run.id).map(|at| if skip_grace { now } else { at });
         if let Some(at) = kill_at {
             let seconds = at.saturating_sub(now).div_ceil(1000);
             let grace_seconds = u32::try_from(seconds).unwrap_or(u32::MAX);
             let RunId { container, epoch } = run.id;
             decision.stops.push(FencedRun { container, epoch, grace_seconds });
         }
-        let is_frozen = match (run.activity, hold) {
+        let is_frozen = match (run.activity, restraint) {
             (Activity::Absent | Activity::Launching, _) => return None,
             (Activity::Frozen, Some(RunRestraint::Frozen { since })) => survey.began > since,
             (Activity::Executing | Activity::Frozen, _) => false,
         };
-        let is_late = self.leaves_since.is_some_and(|since| now >= since + LEAVE_TIMEOUT);
+        let is_late = self.stopping_since.is_some_and(|since| now >= since + SHUTDOWN_TIMEOUT);
         let is_due = kill_at.is_some_and(|at| at <= now);
-        let may_wait = is_due && !is_single && self.leaves_since.is_none();
-        let (step, hold) = match hold {
-            Some(RunRestraint::Killed { .. }) => (Some(KeeperStep::Kill), hold),
+        let may_wait = is_due && !is_exactly_one && self.stopping_since.is_none();
+        let (step, restraint) = match restraint {
+            Some(RunRestraint::Killed { .. }) => (Some(KeeperStep::Kill), restraint),
             None if may_wait => (None, Some(RunRestraint::LeftToNode { since: now })),
             Some(RunRestraint::LeftToNode { since }) if may_wait && now < since + NODE_TIMEOUT => {
-                (None, hold)
+                (None, restraint)
             }
-            _ if is_due || (is_single && !vouched && is_late) => (
+            _ if is_due || (is_exactly_one && !leases_valid && is_late) => (
                 Some(KeeperStep::Kill),
                 Some(RunRestraint::Killed { since: now, was_frozen: is_frozen }),
             ),
-            Some(RunRestraint::Frozen { .. }) if vouched => (Some(KeeperStep::Thaw), None),
-            Some(RunRestraint::Frozen { .. }) => ((!is_frozen).then_some(KeeperStep::Freeze), hold),
-            None if is_single && !vouched => {
+            Some(RunRestraint::Frozen { .. }) if leases_valid => (Some(KeeperStep::Thaw), None),
+            Some(RunRestraint::Frozen { .. }) => {
+                ((!is_frozen).then_some(KeeperStep::Freeze), restraint)
+            }
+            None if is_exactly_one && !leases_valid => {
                 (Some(KeeperStep::Freeze), Some(RunRestraint::Frozen { since: now }))
             }
             Some(RunRestraint::LeftToNode { .. }) | None => (None, None),
         };
         decision.steps.extend(step.map(|step| (run.id, step)));
-        let (reset_at, is_settled) = match hold {
+        let (reset_at, is_settled) = match restraint {
             Some(RunRestraint::Killed { since, was_frozen }) => {
                 let ends = if was_frozen { Millis::MAX } else { ends };
-                (ends.min(since + KILL_TIMEOUT), now >= since + LEAVE_TIMEOUT)
+                (ends.min(since + KILL_TIMEOUT), now >= since + SHUTDOWN_TIMEOUT)
             }
             Some(RunRestraint::Frozen { .. }) => {
                 (if is_frozen { Millis::MAX } else { ends }, false)
@@ -329,13 +345,21 @@ impl Keeper {
         };
         decision.reset_at = decision.reset_at.min(reset_at);
         decision.over &= is_settled;
-        hold
+        restraint
     }
 }
 
 impl RunId {
     pub fn of(run: &FencedRun) -> RunId {
         RunId { container: run.container, epoch: run.epoch }
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Keeper {
+    pub fn hear(&mut self, standing: HostConnectivity, lease_ms: Option<Millis>, now: Millis) {
+        self.record_heartbeat(standing, lease_ms, now)
     }
 }
 

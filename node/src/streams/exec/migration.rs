@@ -13,7 +13,7 @@
 //! Of the execs that are not running, only the most recent are migrated.
 
 use super::table::ExecSession;
-use super::{ExecLeg, Execs, StartedExec, leave};
+use super::{ExecLeg, Execs, StartedExec, detach};
 use crate::streams::{SEND_TIMEOUT, StreamContext, locate};
 use crate::vm::{Exec, VmHandle};
 use berth_model::handover::MovedExec;
@@ -35,16 +35,16 @@ pub struct IncomingExecs {
     moved: Vec<MovedExec>,
     /// Set when the first exec is announced. Requests for the container's execs wait until it is
     /// dropped.
-    awaited: Option<watch::Sender<()>>,
+    in_transit: Option<watch::Sender<()>>,
 }
 
 impl Execs {
     /// Returns the execs to migrate with a run whose guest channel has been handed over, oldest
     /// first.
-    pub async fn moving(&self, container: ContainerId) -> Vec<MovedExec> {
-        self.have_arrived(container).await;
-        let all = self.0.borrow();
-        let known = all.oldest_first.iter().filter_map(|exec| all.sessions.get_key_value(exec));
+    pub async fn outgoing(&self, container: ContainerId) -> Vec<MovedExec> {
+        self.wait_for_incoming(container).await;
+        let table = self.0.borrow();
+        let known = table.oldest_first.iter().filter_map(|exec| table.sessions.get_key_value(exec));
         let own: Vec<_> = known.filter(|(_, session)| session.container == container).collect();
         let epoch = own.iter().map(|(_, session)| session.epoch).max();
         let (mut moved, mut idle) = (Vec::new(), 0);
@@ -60,15 +60,15 @@ impl Execs {
         moved
     }
 
-    pub fn coming(&self, container: ContainerId) -> IncomingExecs {
-        IncomingExecs { execs: self.clone(), container, moved: Vec::new(), awaited: None }
+    pub fn incoming(&self, container: ContainerId) -> IncomingExecs {
+        IncomingExecs { execs: self.clone(), container, moved: Vec::new(), in_transit: None }
     }
 
-    pub(super) async fn have_arrived(&self, container: ContainerId) {
-        let coming = self.0.borrow().coming.clone();
-        for (_, mut coming) in coming.into_iter().filter(|(of, _)| *of == container) {
+    pub(super) async fn wait_for_incoming(&self, container: ContainerId) {
+        let incoming = self.0.borrow().incoming.clone();
+        for (_, mut incoming) in incoming.into_iter().filter(|(of, _)| *of == container) {
             // Nothing is ever sent, so this completes when the sender is dropped.
-            let _ = coming.changed().await;
+            let _ = incoming.changed().await;
         }
     }
 
@@ -78,7 +78,7 @@ impl Execs {
 
     /// Adds a migrated exec to the table. `exec` is `Some` if the guest agent still has its
     /// process.
-    fn take_up(&self, vm: &VmHandle, moved: MovedExec, exec: Option<Exec>) {
+    fn adopt(&self, vm: &VmHandle, moved: MovedExec, exec: Option<Exec>) {
         let MovedExec { epoch, mut state, has_client, .. } = moved;
         let container = vm.settings().container;
         let leg = ExecLeg { container, exec: moved.exec, number: moved.leg };
@@ -91,15 +91,16 @@ impl Execs {
         };
         let wanted = (state.spec.stdout, state.spec.stderr);
         let handle = exec.as_ref().map(|exec| exec.handle.clone());
-        let mut all = self.0.borrow_mut();
+        let mut table = self.0.borrow_mut();
         // Insert even if the table is full, because the exec may already be running.
-        all.make_room();
-        all.insert(
+        table.evict_if_full();
+        table.insert(
             leg.exec,
             ExecSession { container, epoch, state, leg: leg.number, has_client, handle },
         );
         let Some(exec) = exec else { return };
-        all.unfollowed
+        table
+            .unfollowed
             .insert((leg.exec, leg.number), StartedExec { leg, exec, vm: vm.clone(), wanted });
         let execs = self.clone();
         actix_rt::spawn(async move {
@@ -109,20 +110,20 @@ impl Execs {
                 tokio::time::sleep(SEND_TIMEOUT).await;
             }
             if let Some(StartedExec { exec, vm, .. }) = execs.follow(leg.exec, leg.number) {
-                leave(exec.handle, exec.heard, &execs, leg, vm).await;
+                detach(exec.handle, exec.heard, &execs, leg, vm).await;
             }
         });
     }
 }
 
 impl IncomingExecs {
-    pub fn note(&mut self, moved: MovedExec) {
-        if self.awaited.is_none() {
-            let (awaited, coming) = watch::channel(());
-            let mut all = self.execs.0.borrow_mut();
-            all.coming.retain(|(_, coming)| coming.has_changed().is_ok());
-            all.coming.push((self.container, coming));
-            self.awaited = Some(awaited);
+    pub fn add(&mut self, moved: MovedExec) {
+        if self.in_transit.is_none() {
+            let (in_transit, receiver) = watch::channel(());
+            let mut table = self.execs.0.borrow_mut();
+            table.incoming.retain(|(_, receiver)| receiver.has_changed().is_ok());
+            table.incoming.push((self.container, receiver));
+            self.in_transit = Some(in_transit);
         }
         if self.moved.len() < MOVED_MAX {
             self.moved.push(moved);
@@ -131,23 +132,23 @@ impl IncomingExecs {
 
     /// Adopts the announced execs, provided that the run arrived through this migration. Call this
     /// after the source's last message.
-    pub async fn take_up(self, around: &StreamContext, number: MigrationNumber) {
-        let IncomingExecs { execs, container, moved, awaited: _until_the_end } = self;
+    pub async fn adopt(self, context: &StreamContext, number: MigrationNumber) {
+        let IncomingExecs { execs, container, moved, in_transit: _in_transit } = self;
         let Some(epoch) = moved.first().map(|first| first.epoch) else { return };
-        let located = locate(around, container, epoch).await;
+        let located = locate(context, container, epoch).await;
         let Some(vm) = located.ok().and_then(|located| located.run) else { return };
         let Some(mut arrivals) = vm.arrivals(number).await else { return };
         tracing::info!(%container, %number, running = arrivals.len(),
             "execs migrated with the run");
         {
             // Remove stale entries from the container's previous stay on this host.
-            let all = &mut *execs.0.borrow_mut();
-            all.sessions.retain(|_, session| session.container != container);
-            all.oldest_first.retain(|exec| all.sessions.contains_key(exec));
+            let table = &mut *execs.0.borrow_mut();
+            table.sessions.retain(|_, session| session.container != container);
+            table.oldest_first.retain(|exec| table.sessions.contains_key(exec));
         }
         for moved in moved {
             let exec = arrivals.remove(&moved.exec);
-            execs.take_up(&vm, moved, exec);
+            execs.adopt(&vm, moved, exec);
         }
     }
 }

@@ -53,18 +53,18 @@ struct StartedExec {
 
 pub async fn serve(
     link: Link,
-    around: &StreamContext,
+    context: &StreamContext,
     execs: &Execs,
     container: ContainerId,
     exec: ExecId,
-    ask: ExecRequest,
+    request: ExecRequest,
 ) -> Result<(), StreamRefusal> {
-    execs.have_arrived(container).await;
+    execs.wait_for_incoming(container).await;
     let unknown = StreamRefusal::NoSuchExec(exec);
-    let answered = match ask {
-        ExecRequest::Create { epoch, spec } => match locate(around, container, epoch).await {
+    let result = match request {
+        ExecRequest::Create { epoch, spec } => match locate(context, container, epoch).await {
             Ok(Located { run: Some(_), .. }) => {
-                execs.remember((container, epoch), exec, *spec).map(|()| None)
+                execs.create((container, epoch), exec, *spec).map(|()| None)
             }
             Ok(Located { run: None, .. }) => Err(StreamRefusal::NotHere(container)),
             Err(refusal) => Err(refusal),
@@ -74,11 +74,11 @@ pub async fn serve(
             let known = execs.resize(exec, rows, columns);
             if let Some(Some(handle)) = &known {
                 // Ignore the error from an exec that has just ended.
-                let _ = handle.say(ToExec::Resize { rows, columns }).await;
+                let _ = handle.send(ToExec::Resize { rows, columns }).await;
             }
             known.map(|_| None).ok_or(unknown)
         }
-        ExecRequest::Start { attach, size } => match begin(around, execs, exec, size).await {
+        ExecRequest::Start { attach, size } => match begin(context, execs, exec, size).await {
             Ok(started) => {
                 run(link, execs, started, attach).await;
                 return Ok(());
@@ -92,21 +92,20 @@ pub async fn serve(
         }
     };
     // An ended exec's state is final, so any host can report it without a redirect.
-    let is_over =
-        matches!(answered, Ok(Some(ExecState { standing: ExecStatus::Ended { .. }, .. })));
-    if !is_over && let Some(to) = left_for(around, container).await {
+    let is_over = matches!(result, Ok(Some(ExecState { standing: ExecStatus::Ended { .. }, .. })));
+    if !is_over && let Some(to) = migration_target(context, container).await {
         close(link.split().0, StreamEnd::Moved(to, 0)).await;
         return Ok(());
     }
-    match answered {
+    match result {
         Ok(state) => answer(link, state.map(|state| FromNode::Exec(Box::new(state)))).await,
         Err(refusal) => return refuse(link, refusal).await,
     }
     Ok(())
 }
 
-async fn left_for(around: &StreamContext, container: ContainerId) -> Option<HostId> {
-    around.agent.ask(Locate(container)).await.flatten()?.run?.left_for().await
+async fn migration_target(context: &StreamContext, container: ContainerId) -> Option<HostId> {
+    context.agent.ask(Locate(container)).await.flatten()?.run?.migration_target().await
 }
 
 async fn answer(mut link: Link, answer: Option<FromNode>) {
@@ -119,15 +118,15 @@ async fn answer(mut link: Link, answer: Option<FromNode>) {
 }
 
 async fn begin(
-    around: &StreamContext,
+    context: &StreamContext,
     execs: &Execs,
     exec: ExecId,
     size: Option<(u16, u16)>,
 ) -> Result<StartedExec, StreamRefusal> {
     let (leg, epoch, spec) = execs.begin(exec, size)?;
     let wanted = (spec.stdout, spec.stderr);
-    let begun = async {
-        let located = locate(around, leg.container, epoch).await?;
+    let starting = async {
+        let located = locate(context, leg.container, epoch).await?;
         let vm = located.run.ok_or(StreamRefusal::NotHere(leg.container))?;
         let start = ToExec::Start(Box::new(spec.process));
         let keep = |handle: &ExecHandle| execs.change(leg, |one| one.handle = Some(handle.clone()));
@@ -142,21 +141,21 @@ async fn begin(
         execs.change(leg, |session| session.state.spec.process.environment = Vec::new());
         Ok(StartedExec { leg, exec, vm, wanted })
     };
-    begun.await.inspect_err(|_| execs.ended(leg, ExitCause::Code(126).code()))
+    starting.await.inspect_err(|_| execs.ended(leg, ExitCause::Code(126).code()))
 }
 
 /// Tracks an exec's process until it ends, and relays its I/O while a client is attached.
 async fn run(mut link: Link, execs: &Execs, started: StartedExec, attach: bool) {
-    let StartedExec { leg, exec: Exec { handle, stdin, mut heard }, vm, wanted } = started;
+    let StartedExec { leg, exec: Exec { handle, stdin, heard: mut events }, vm, wanted } = started;
     let failure = tokio::select! {
-        failure = until_start(&mut heard) => failure,
+        failure = until_start(&mut events) => failure,
         // If the container has been paused, the process starts only when the container resumes, so
         // the client may disconnect first.
-        () = link.hung_up() => return leave(handle, heard, execs, leg, vm).await,
+        () = link.hung_up() => return detach(handle, events, execs, leg, vm).await,
     };
     if let Some(failure) = failure {
-        if heard.is_cut()
-            && let Some(to) = vm.went_to().await
+        if events.is_cut()
+            && let Some(to) = vm.migrated_to().await
         {
             execs.forget(leg);
             return close(link.split().0, StreamEnd::Moved(to, leg.number.saturating_add(1))).await;
@@ -171,7 +170,7 @@ async fn run(mut link: Link, execs: &Execs, started: StartedExec, attach: bool) 
         execs.state(leg.exec).map(|state| state.spec.process.stdio)
     {
         // Ignore the error from an exec that has just ended.
-        let _ = handle.say(ToExec::Resize { rows, columns }).await;
+        let _ = handle.send(ToExec::Resize { rows, columns }).await;
     }
     let accepted = send_link(&mut link, &FromNode::Accepted).await;
     let (mut sender, mut receiver) = link.split();
@@ -181,16 +180,17 @@ async fn run(mut link: Link, execs: &Execs, started: StartedExec, attach: bool) 
         (Err(end), _) => Err(end),
         (Ok(()), false) => Err(StreamEnd::End),
         (Ok(()), true) => tokio::try_join!(
-            pump_output(&mut sender, &mut heard, &vm, wanted, &mut code),
+            pump_output(&mut sender, &mut events, &vm, wanted, &mut code),
             pump_input(&mut receiver, stdin, &vm),
         ),
     };
     match (pumped, code) {
-        (Ok((to, untaken)), _) => {
+        (Ok((to, undelivered)), _) => {
             execs.forget(leg);
             let moved = FromNode::Moved { to, offset: leg.number.saturating_add(1) };
-            let given = return_unread_stdin(&mut sender, &mut receiver, moved, untaken).await;
-            close(sender, given.err().unwrap_or(StreamEnd::End)).await;
+            let returned =
+                return_unread_stdin(&mut sender, &mut receiver, moved, undelivered).await;
+            close(sender, returned.err().unwrap_or(StreamEnd::End)).await;
         }
         (Err(end), Some(code)) => {
             execs.ended(leg, code);
@@ -199,19 +199,19 @@ async fn run(mut link: Link, execs: &Execs, started: StartedExec, attach: bool) 
         }
         (Err(end), None) => {
             close(sender, end).await;
-            leave(handle, heard, execs, leg, vm).await;
+            detach(handle, events, execs, leg, vm).await;
         }
     }
 }
 
 async fn send_exit(vm: &VmHandle, ExecLeg { container, exec, .. }: ExecLeg, code: i32) {
-    vm.tell(Fact::ExecEnded { container, exec, code }).await;
+    vm.report_fact(Fact::ExecEnded { container, exec, code }).await;
 }
 
 /// Waits for the process to start. Returns the failure if it did not start.
-async fn until_start(heard: &mut ExecEvents) -> Option<StartFailure> {
+async fn until_start(events: &mut ExecEvents) -> Option<StartFailure> {
     loop {
-        match heard.next().await {
+        match events.next().await {
             Some(FromExec::Started { .. }) => return None,
             Some(FromExec::StartFailed(failure)) => return Some(failure),
             Some(FromExec::Output { .. } | FromExec::StdinCredit { .. }) => {}
@@ -224,20 +224,20 @@ async fn until_start(heard: &mut ExecEvents) -> Option<StartFailure> {
 }
 
 /// Detaches the client from an exec, and keeps waiting in the background to record its exit code.
-async fn leave(
+async fn detach(
     handle: ExecHandle,
-    mut heard: ExecEvents,
+    mut events: ExecEvents,
     execs: &Execs,
     leg: ExecLeg,
     vm: VmHandle,
 ) {
     execs.change(leg, |session| session.has_client = false);
     // Ignore the error: an exec that has ended needs no detaching.
-    let _ = handle.say(ToExec::Leave).await;
+    let _ = handle.send(ToExec::Leave).await;
     let execs = execs.clone();
     actix_rt::spawn(async move {
-        let code = until_exit(&mut heard).await;
-        if heard.is_cut() && vm.went_to().await.is_some() {
+        let code = until_exit(&mut events).await;
+        if events.is_cut() && vm.migrated_to().await.is_some() {
             return execs.forget(leg);
         }
         execs.ended(leg, code);
@@ -245,9 +245,9 @@ async fn leave(
     });
 }
 
-async fn until_exit(heard: &mut ExecEvents) -> i32 {
+async fn until_exit(events: &mut ExecEvents) -> i32 {
     loop {
-        match heard.next().await {
+        match events.next().await {
             Some(FromExec::StartFailed(failure)) => return i32::from(failure.code),
             Some(FromExec::Exited(cause)) => return cause.code(),
             Some(
@@ -262,19 +262,19 @@ async fn until_exit(heard: &mut ExecEvents) -> i32 {
 /// output received so far and returns the new host.
 async fn pump_output(
     sender: &mut LinkSender,
-    heard: &mut ExecEvents,
+    events: &mut ExecEvents,
     vm: &VmHandle,
     (stdout, stderr): (bool, bool),
     code: &mut Option<i32>,
 ) -> Result<HostId, StreamEnd> {
     let cause = loop {
-        let (stream, data) = match heard.next().await {
+        let (stream, data) = match events.next().await {
             Some(FromExec::Output { stream, bytes }) => (stream, bytes),
             Some(FromExec::Exited(cause)) => break cause,
             Some(
                 FromExec::Started { .. } | FromExec::StartFailed(_) | FromExec::StdinCredit { .. },
             ) => continue,
-            None => match vm.went_to().await {
+            None => match vm.migrated_to().await {
                 Some(to) => return Ok(to),
                 // The container stopped, which killed the exec.
                 None => break ExitCause::Signal(SIGKILL),
@@ -299,12 +299,12 @@ pub async fn pump_input(
     vm: &VmHandle,
 ) -> Result<Vec<ToNode>, StreamEnd> {
     loop {
-        let heard = tokio::select! {
+        let received = tokio::select! {
             biased;
             _ = vm.moved() => return Ok(Vec::new()),
-            heard = receiver.receive::<ToNode>() => heard,
+            received = receiver.receive::<ToNode>() => received,
         };
-        let untaken = match heard {
+        let undelivered = match received {
             Ok(Some(ToNode::Data(data))) if data.len() > DATA_MAX => {
                 return Err(StreamEnd::Failed("a stdin chunk exceeds 256 KiB".into()));
             }
@@ -321,10 +321,10 @@ pub async fn pump_input(
         };
         // Without a migration, a failed write means that the process has ended. Its remaining
         // output is still sent.
-        if let Some(untaken) = untaken
-            && vm.went_to().await.is_some()
+        if let Some(undelivered) = undelivered
+            && vm.migrated_to().await.is_some()
         {
-            return Ok(vec![untaken]);
+            return Ok(vec![undelivered]);
         }
     }
 }

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use tokio::sync::watch;
 
 /// Maximum number of execs in the table. When it is full, the oldest idle exec is evicted.
-const REMEMBERED_MAX: usize = 4096;
+const EXECS_MAX: usize = 4096;
 
 /// A handle to this node's exec table. Clones share it without locking, because all streams run on
 /// one thread.
@@ -31,7 +31,7 @@ pub(super) struct ExecTable {
     pub oldest_first: VecDeque<ExecId>,
     /// Container VMs whose execs are in transit from another host. An entry is active until its
     /// sender is dropped.
-    pub coming: Vec<(ContainerId, watch::Receiver<()>)>,
+    pub incoming: Vec<(ContainerId, watch::Receiver<()>)>,
     /// Migrated execs that wait for their client to follow, by exec ID and leg.
     pub unfollowed: BTreeMap<(ExecId, u64), StartedExec>,
 }
@@ -51,8 +51,8 @@ pub(super) struct ExecSession {
 
 impl ExecSession {
     pub fn state(&self) -> ExecState {
-        let standing = self.handle.as_ref().map_or(self.state.standing, ExecHandle::standing);
-        ExecState { spec: self.state.spec.clone(), standing }
+        let status = self.handle.as_ref().map_or(self.state.standing, ExecHandle::status);
+        ExecState { spec: self.state.spec.clone(), standing: status }
     }
 
     pub fn is_idle(&self) -> bool {
@@ -68,8 +68,8 @@ impl ExecSession {
 
 impl ExecTable {
     /// Evicts the oldest idle exec if the table is full. Returns whether another exec fits.
-    pub fn make_room(&mut self) -> bool {
-        if self.sessions.len() < REMEMBERED_MAX {
+    pub fn evict_if_full(&mut self) -> bool {
+        if self.sessions.len() < EXECS_MAX {
             return true;
         }
         let is_idle = |exec: &&ExecId| self.sessions.get(*exec).is_some_and(ExecSession::is_idle);
@@ -97,18 +97,18 @@ impl ExecTable {
 }
 
 impl Execs {
-    pub(super) fn remember(
+    pub(super) fn create(
         &self,
         (container, epoch): (ContainerId, Epoch),
         exec: ExecId,
         spec: ExecSpec,
     ) -> Result<(), StreamRefusal> {
-        let mut all = self.0.borrow_mut();
-        if !all.make_room() {
+        let mut table = self.0.borrow_mut();
+        if !table.evict_if_full() {
             return Err(StreamRefusal::TooMany);
         }
         let state = ExecState { spec, standing: ExecStatus::Created };
-        all.insert(
+        table.insert(
             exec,
             ExecSession { container, epoch, state, leg: 0, has_client: false, handle: None },
         );
@@ -130,8 +130,8 @@ impl Execs {
         exec: ExecId,
         size: Option<(u16, u16)>,
     ) -> Result<(ExecLeg, Epoch, ExecSpec), StreamRefusal> {
-        let mut all = self.0.borrow_mut();
-        let session = all.sessions.get_mut(&exec).ok_or(StreamRefusal::NoSuchExec(exec))?;
+        let mut table = self.0.borrow_mut();
+        let session = table.sessions.get_mut(&exec).ok_or(StreamRefusal::NoSuchExec(exec))?;
         if session.state.standing != ExecStatus::Created {
             return Err(StreamRefusal::ExecStarted(exec));
         }
@@ -151,29 +151,29 @@ impl Execs {
         rows: u16,
         columns: u16,
     ) -> Option<Option<ExecHandle>> {
-        let mut all = self.0.borrow_mut();
-        let session = all.sessions.get_mut(&exec)?;
+        let mut table = self.0.borrow_mut();
+        let session = table.sessions.get_mut(&exec)?;
         session.resize((rows, columns));
         Some(session.handle.clone())
     }
 
     pub(super) fn change(&self, leg: ExecLeg, change: impl FnOnce(&mut ExecSession)) {
-        let mut all = self.0.borrow_mut();
-        let session = all.sessions.get_mut(&leg.exec);
+        let mut table = self.0.borrow_mut();
+        let session = table.sessions.get_mut(&leg.exec);
         if let Some(session) = session.filter(|session| session.leg == leg.number) {
             change(session);
         }
     }
 
     pub(super) fn ended(&self, leg: ExecLeg, code: i32) {
-        let mut all = self.0.borrow_mut();
-        let Some(mut session) = all.take(leg) else { return };
-        let pid = match session.handle.take().map(|handle| handle.standing()) {
+        let mut table = self.0.borrow_mut();
+        let Some(mut session) = table.take(leg) else { return };
+        let pid = match session.handle.take().map(|handle| handle.status()) {
             Some(ExecStatus::Running { pid }) => Some(pid),
             Some(ExecStatus::Ended { pid, .. }) => pid,
             Some(ExecStatus::Created | ExecStatus::Starting) | None => None,
         };
         session.state.standing = ExecStatus::Ended { code, pid };
-        all.insert(leg.exec, session);
+        table.insert(leg.exec, session);
     }
 }

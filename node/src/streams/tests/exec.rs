@@ -43,7 +43,7 @@ impl Host {
         self.exec(number, ExecRequest::Start { attach, size: None }).await
     }
 
-    pub(super) async fn standing(&self, number: u8) -> berth_model::ExecStatus {
+    pub(super) async fn exec_status(&self, number: u8) -> berth_model::ExecStatus {
         let mut client = self.exec(number, ExecRequest::Inspect).await;
         client.accepted().await;
         match client.next().await {
@@ -54,17 +54,17 @@ impl Host {
 }
 
 #[actix_rt::test]
-async fn a_process_beside_the_main_one_has_its_own_output_and_end() {
+async fn exec_has_own_output_and_exit_code_and_starts_once() {
     let mut host = Host::new().await;
     host.run("sleep 1000").await;
     host.started().await;
     host.create_exec(1, "print out; warn err; exit 7", false).await;
-    assert_eq!(host.standing(1).await, ExecStatus::Created);
+    assert_eq!(host.exec_status(1).await, ExecStatus::Created);
     let mut client = host.start_exec(1, true).await;
     client.accepted().await;
     let expected = ("out\n".to_owned(), "err\n".to_owned(), FromNode::End);
     assert_eq!(client.all().await, expected);
-    assert_eq!(host.standing(1).await, ExecStatus::Ended { code: 7, pid: Some(3) });
+    assert_eq!(host.exec_status(1).await, ExecStatus::Ended { code: 7, pid: Some(3) });
 
     let mut again = host.start_exec(1, true).await;
     let refused = again.next().await;
@@ -81,7 +81,7 @@ async fn a_process_beside_the_main_one_has_its_own_output_and_end() {
 }
 
 #[actix_rt::test]
-async fn stdin_of_a_process_beside_the_main_one_is_carried_beyond_its_first_credit() {
+async fn exec_stdin_continues_beyond_initial_credit() {
     let mut host = Host::new().await;
     host.run("sleep 1000").await;
     host.started().await;
@@ -108,13 +108,14 @@ async fn stdin_of_a_process_beside_the_main_one_is_carried_beyond_its_first_cred
         }
     };
     let both = async { tokio::join!(sending, receiving) };
-    let (_sender, received) = tokio::time::timeout(DEADLINE, both).await.expect("it all comes");
+    let (_sender, received) =
+        tokio::time::timeout(DEADLINE, both).await.expect("all output arrives in time");
     assert_eq!(received, (5 * text.len(), Some(FromNode::End)));
-    assert_eq!(host.standing(1).await, ExecStatus::Ended { code: 0, pid: Some(3) });
+    assert_eq!(host.exec_status(1).await, ExecStatus::Ended { code: 0, pid: Some(3) });
 }
 
 #[actix_rt::test]
-async fn a_process_that_does_not_start_says_why_and_one_that_is_left_is_followed_to_its_end() {
+async fn exec_start_failure_and_detached_exec_exit_are_recorded() {
     let mut host = Host::new().await;
     host.run("sleep 1000").await;
     host.started().await;
@@ -123,7 +124,7 @@ async fn a_process_that_does_not_start_says_why_and_one_that_is_left_is_followed
     client.accepted().await;
     let failure = client.next().await;
     assert!(matches!(&failure, Some(FromNode::NotStarted(why)) if why.code == 127), "{failure:?}");
-    assert_eq!(host.standing(1).await, ExecStatus::Ended { code: 127, pid: None });
+    assert_eq!(host.exec_status(1).await, ExecStatus::Ended { code: 127, pid: None });
     let fact = host.node.fact().await;
     assert!(matches!(fact, Fact::ExecEnded { code: 127, .. }), "{fact:?}");
 
@@ -133,28 +134,28 @@ async fn a_process_that_does_not_start_says_why_and_one_that_is_left_is_followed
     assert_eq!(client.next().await, Some(FromNode::End));
     // The stdin of a detached exec is closed, so `cat` exits.
     let ended = async {
-        while host.standing(2).await != (ExecStatus::Ended { code: 0, pid: Some(3) }) {
+        while host.exec_status(2).await != (ExecStatus::Ended { code: 0, pid: Some(3) }) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, ended).await.expect("its end is known");
+    tokio::time::timeout(DEADLINE, ended).await.expect("the exec's exit is recorded");
 }
 
 /// Waits until all attach and exec streams are closed. Pauses the tokio clock, so that timers fire
 /// immediately.
-async fn all_left(host: &Host) {
-    let open = ["attach", "exec"].map(|kind| host.around.metrics.streams_open(kind));
+async fn wait_until_streams_closed(host: &Host) {
+    let open = ["attach", "exec"].map(|kind| host.context.metrics.streams_open(kind));
     tokio::time::pause();
     let leaving = async {
         while open.iter().any(|open| open.get() > 0) {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     };
-    tokio::time::timeout(5 * DEADLINE, leaving).await.expect("their places are free");
+    tokio::time::timeout(5 * DEADLINE, leaving).await.expect("all stream slots are freed");
 }
 
 #[actix_rt::test]
-async fn who_leaves_a_process_that_takes_no_stdin_keeps_no_place() {
+async fn disconnect_frees_stream_slot_while_stdin_is_blocked() {
     let mut host = Host::new().await;
     host.run("sleep 1000").await;
     host.started().await;
@@ -167,19 +168,19 @@ async fn who_leaves_a_process_that_takes_no_stdin_keeps_no_place() {
         client.send(ToNode::Data(vec![b'x'; 200_000])).await;
         client.send(ToNode::Eof).await;
     }
-    all_left(&host).await;
+    wait_until_streams_closed(&host).await;
 }
 
 #[actix_rt::test]
-async fn who_leaves_before_a_process_starts_keeps_no_place() {
+async fn disconnect_before_exec_starts_frees_stream_slot() {
     let mut host = Host::new().await;
     host.run("sleep 1000").await;
     host.started().await;
     host.create_exec(1, "never-ready", false).await;
     let client = host.start_exec(1, true).await;
-    while host.standing(1).await != ExecStatus::Starting {
+    while host.exec_status(1).await != ExecStatus::Starting {
         tokio::task::yield_now().await;
     }
     drop(client);
-    all_left(&host).await;
+    wait_until_streams_closed(&host).await;
 }

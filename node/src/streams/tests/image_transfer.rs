@@ -5,11 +5,15 @@ use berth_model::ImageId;
 use berth_model::stream::ImageTransferOrder;
 
 /// Asks `to` to copy an image to its own datastore, and returns the stream's final message.
-async fn bring(to: &Host, from: &Host, image: ImageId) -> FromNode {
-    begin(to, from, image).await.next().await.expect("the stream ends with a word")
+async fn transfer(to: &Host, from: &Host, image: ImageId) -> FromNode {
+    start_transfer(to, from, image)
+        .await
+        .next()
+        .await
+        .expect("the stream ends with a final message")
 }
 
-async fn begin(to: &Host, from: &Host, image: ImageId) -> Client {
+async fn start_transfer(to: &Host, from: &Host, image: ImageId) -> Client {
     let order = ImageTransferOrder {
         image,
         endpoint: EndpointId::SYSTEM,
@@ -23,48 +27,55 @@ async fn begin(to: &Host, from: &Host, image: ImageId) -> Client {
     client
 }
 
-async fn loaded(host: &Host) -> ImageId {
-    let (said, _) = load(host, &berth_node_images::testing::sample_archive()).await;
-    let Some(FromNode::Loaded(image)) = said.last() else { panic!("{said:?}") };
+async fn load_sample_image(host: &Host) -> ImageId {
+    let (messages, _) = load(host, &berth_node_images::testing::sample_archive()).await;
+    let Some(FromNode::Loaded(image)) = messages.last() else { panic!("{messages:?}") };
     image.id
 }
 
 #[actix_rt::test]
-async fn an_image_comes_from_another_node_once_however_many_want_it() {
-    let here = Host::new().await;
-    let there = here.beside(2).await;
-    let image = loaded(&there).await;
-    let all = (0..3).map(|_| bring(&here, &there, image));
+async fn concurrent_requests_fetch_image_from_other_node_once() {
+    let target = Host::new().await;
+    let source = target.new_peer(2).await;
+    let image = load_sample_image(&source).await;
+    let all = (0..3).map(|_| transfer(&target, &source, image));
     let ends = futures_util::future::join_all(all).await;
     assert_eq!(ends, [FromNode::End, FromNode::End, FromNode::End]);
     let (copy, original) =
-        (here.machine.datastore.base(image), there.machine.datastore.base(image));
+        (target.machine.datastore.base(image), source.machine.datastore.base(image));
     assert!(std::fs::read(copy).unwrap() == std::fs::read(original).unwrap());
     // The image is now present locally, so the source host is not contacted.
-    let nobody = Host { address: ([127, 0, 0, 1], 1).into(), ..there };
-    assert_eq!(bring(&here, &nobody, image).await, FromNode::End);
-    let FromNode::Failed(reason) = bring(&here, &nobody, ImageId::from_bytes([7; 32])).await else {
+    let unreachable = Host { address: ([127, 0, 0, 1], 1).into(), ..source };
+    assert_eq!(transfer(&target, &unreachable, image).await, FromNode::End);
+    let FromNode::Failed(reason) =
+        transfer(&target, &unreachable, ImageId::from_bytes([7; 32])).await
+    else {
         panic!("nobody has this image");
     };
-    assert!(reason.contains(&nobody.id.to_string()), "{reason}");
+    assert!(reason.contains(&unreachable.id.to_string()), "{reason}");
 }
 
 #[actix_rt::test]
-async fn a_host_that_falls_silent_is_given_up() {
-    let here = Host::new().await;
+async fn transfer_from_unresponsive_host_times_out() {
+    let target = Host::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let mute = Host { address, ..here.beside(2).await };
+    let unresponsive = Host { address, ..target.new_peer(2).await };
     let image = ImageId::from_bytes([7; 32]);
     let serving = async {
-        let tls = tls(&mute.authority, &mute.machine, Role::Node, &mute.id.to_string());
+        let tls = tls(
+            &unresponsive.authority,
+            &unresponsive.machine,
+            Role::Node,
+            &unresponsive.id.to_string(),
+        );
         let (tcp, _) = listener.accept().await.unwrap();
         let (mut link, _) = tls.accept(tcp, &[Role::Node]).await.unwrap();
         link.hello(&hello()).await.unwrap();
         assert!(matches!(link.receive::<ToNode>().await, Ok(Some(ToNode::Request(_)))));
         link
     };
-    let (mut client, _link) = tokio::join!(begin(&here, &mute, image), serving);
+    let (mut client, _link) = tokio::join!(start_transfer(&target, &unresponsive, image), serving);
     // Pause the clock, so that timers fire immediately.
     tokio::time::pause();
     let Ok(Some(FromNode::Failed(reason))) = client.0.receive::<FromNode>().await else {
@@ -74,9 +85,9 @@ async fn a_host_that_falls_silent_is_given_up() {
 }
 
 #[actix_rt::test]
-async fn a_host_that_reaches_both_datastores_asks_nobody() {
+async fn host_with_both_datastores_copies_image_locally() {
     let host = Host::new().await;
-    let image = loaded(&host).await;
+    let image = load_sample_image(&host).await;
     let (other, machine) = (Machine::new(), &host.machine);
     let reached = [&machine.datastore, &other.datastore].map(|one| (one.id, one.clone()));
     host.node.datastores.send_replace(Arc::new(reached.into()));
@@ -95,7 +106,7 @@ async fn a_host_that_reaches_both_datastores_asks_nobody() {
 }
 
 #[actix_rt::test]
-async fn another_node_may_ask_for_images_alone() {
+async fn other_node_may_save_but_not_load_images() {
     let host = Host::new().await;
     let datastore = host.machine.datastore.id;
     let load = StreamRequest::LoadImages { datastore, endpoint: EndpointId::SYSTEM };

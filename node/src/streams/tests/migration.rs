@@ -8,7 +8,7 @@ use berth_model::{Bytes, Incarnation, RunOrder};
 const SLOW: Option<Bytes> = Some(Bytes(1000));
 
 /// Creates two hosts that share a datastore, and runs `script` on the first.
-async fn two(script: &str) -> (Host, Host, RunOrder) {
+async fn two_hosts(script: &str) -> (Host, Host, RunOrder) {
     let (one, other) = Machine::two();
     let authority = Arc::new(Authority::create("cell", one.directory.path()).unwrap());
     let mut source = Host::of(1, one, authority.clone(), 16).await;
@@ -33,11 +33,11 @@ fn order(count: u64, from: &Host, to: &Host) -> MigrationOrder {
 }
 
 impl Host {
-    async fn take_part(&mut self, first: bool, run: &RunOrder, order: &MigrationOrder) {
+    async fn assign_migration(&mut self, first: bool, run: &RunOrder, order: &MigrationOrder) {
         let sends = order.from == self.id;
         let (run, order) = (Box::new(run.clone()), Box::new(order.clone()));
         let want = if sends { Want::Send { run, order } } else { Want::Receive { run, order } };
-        self.node.obey(first, &[(container(1), 1, want)]).await;
+        self.node.assign(first, &[(container(1), 1, want)]).await;
     }
 
     async fn moved(&mut self) {
@@ -60,15 +60,15 @@ impl Host {
 
 async fn migrate(count: u64, run: &RunOrder, source: &mut Host, target: &mut Host) {
     let order = order(count, source, target);
-    source.take_part(false, run, &order).await;
-    target.take_part(false, run, &order).await;
+    source.assign_migration(false, run, &order).await;
+    target.assign_migration(false, run, &order).await;
     target.moved().await;
     target.started().await;
     source.moved().await;
 }
 
 /// Checks that the run is alive on `host`: it echoes stdin and exits on EOF.
-async fn check_that_it_runs_on(host: &mut Host) {
+async fn assert_still_running(host: &mut Host) {
     let mut client = host.attach(OutputFrom::Now, true).await;
     client.accepted().await;
     client.send(ToNode::Data(b"here".to_vec())).await;
@@ -78,70 +78,70 @@ async fn check_that_it_runs_on(host: &mut Host) {
 }
 
 #[actix_rt::test]
-async fn a_run_goes_there_and_back_at_once_and_ends_once() {
-    let (mut one, mut other, run) = two("cat; exit 7").await;
+async fn run_migrates_back_and_forth_and_exits_once() {
+    let (mut one, mut other, run) = two_hosts("cat; exit 7").await;
     for count in [1, 3] {
         migrate(count, &run, &mut one, &mut other).await;
         migrate(count + 1, &run, &mut other, &mut one).await;
     }
-    other.node.obey(false, &[]).await;
+    other.node.assign(false, &[]).await;
     one.run("cat; exit 7").await;
     assert_eq!(one.machine.hypervisor.running(), 1);
-    check_that_it_runs_on(&mut one).await;
+    assert_still_running(&mut one).await;
     assert!(other.node.no_fact());
 }
 
 #[actix_rt::test]
-async fn the_outcome_is_told_in_each_session_and_by_a_node_that_has_nothing() {
-    let (mut source, mut target, run) = two("cat; exit 7").await;
+async fn migration_outcome_is_reported_per_session_and_after_reboot() {
+    let (mut source, mut target, run) = two_hosts("cat; exit 7").await;
     migrate(1, &run, &mut source, &mut target).await;
     let order = order(1, &source, &target);
     for host in [&mut source, &mut target] {
-        host.take_part(true, &run, &order).await;
+        host.assign_migration(true, &run, &order).await;
         host.moved().await;
     }
     // Simulate a reboot of the source host.
     let (datastore, hypervisor) = (source.machine.datastore.clone(), Arc::default());
     let machine = Machine { directory: tempfile::tempdir().unwrap(), datastore, hypervisor };
-    let mut booted = Host::of(1, machine, source.authority.clone(), 16).await;
-    booted.take_part(true, &run, &order).await;
-    booted.moved().await;
-    assert_eq!(booted.machine.hypervisor.running(), 0);
-    check_that_it_runs_on(&mut target).await;
+    let mut rebooted = Host::of(1, machine, source.authority.clone(), 16).await;
+    rebooted.assign_migration(true, &run, &order).await;
+    rebooted.moved().await;
+    assert_eq!(rebooted.machine.hypervisor.running(), 0);
+    assert_still_running(&mut target).await;
 }
 
 #[actix_rt::test]
-async fn a_run_stays_if_its_migration_is_cancelled_out_of_time_or_impossible() {
-    let (mut source, mut target, run) = two("cat; exit 7").await;
+async fn cancelled_expired_or_impossible_migration_leaves_run_on_source() {
+    let (mut source, mut target, run) = two_hosts("cat; exit 7").await;
     let slow = MigrationOrder { bandwidth: SLOW, ..order(1, &source, &target) };
-    source.take_part(false, &run, &slow).await;
-    target.take_part(false, &run, &slow).await;
-    target.take_part(false, &run, &MigrationOrder { cancelled: true, ..slow }).await;
+    source.assign_migration(false, &run, &slow).await;
+    target.assign_migration(false, &run, &slow).await;
+    target.assign_migration(false, &run, &MigrationOrder { cancelled: true, ..slow }).await;
     assert_eq!(target.stayed().await, "the migration was cancelled");
     // The cell reacts by assigning the source a plain run again.
     source.run("cat; exit 7").await;
     source.stayed().await;
 
     let late = MigrationOrder { bandwidth: SLOW, seconds: 1, ..order(2, &source, &target) };
-    source.take_part(false, &run, &late).await;
-    target.take_part(false, &run, &late).await;
+    source.assign_migration(false, &run, &late).await;
+    target.assign_migration(false, &run, &late).await;
     assert_eq!(source.stayed().await, "the migration timed out after 1 s");
     target.stayed().await;
 
     let elsewhere = RunOrder { image_datastore: DatastoreId::from_bytes([9; 16]), ..run };
-    target.take_part(false, &elsewhere, &order(3, &source, &target)).await;
+    target.assign_migration(false, &elsewhere, &order(3, &source, &target)).await;
     assert!(target.stayed().await.contains("cannot reach datastore"));
     assert_eq!(source.machine.hypervisor.running(), 1);
-    check_that_it_runs_on(&mut source).await;
+    assert_still_running(&mut source).await;
     assert!(target.node.no_fact());
 }
 
 #[actix_rt::test]
-async fn a_run_that_ends_while_it_is_sent_has_stayed_before_it_ends() {
-    let (mut source, mut target, run) = two("cat; exit 7").await;
+async fn run_exiting_during_migration_reports_vm_stayed_before_exit() {
+    let (mut source, mut target, run) = two_hosts("cat; exit 7").await;
     let slow = MigrationOrder { bandwidth: SLOW, ..order(1, &source, &target) };
-    target.take_part(false, &run, &slow).await;
-    source.take_part(false, &run, &slow).await;
+    target.assign_migration(false, &run, &slow).await;
+    source.assign_migration(false, &run, &slow).await;
     let mut client = source.attach(OutputFrom::Now, true).await;
     client.accepted().await;
     client.send(ToNode::Eof).await;
@@ -150,13 +150,13 @@ async fn a_run_that_ends_while_it_is_sent_has_stayed_before_it_ends() {
 }
 
 #[actix_rt::test]
-async fn a_target_takes_a_run_only_from_the_host_of_its_order() {
-    let (source, mut target, run) = two("cat").await;
+async fn target_accepts_run_only_from_ordered_source_host() {
+    let (source, mut target, run) = two_hosts("cat").await;
     let order = order(1, &source, &target);
-    target.take_part(false, &run, &order).await;
+    target.assign_migration(false, &run, &order).await;
     let request = || StreamRequest::HandOver { container: container(1), number: order.number };
-    let stranger = HostId::from_bytes([3; 16]).to_string();
-    let mut by_node = target.ask_by(Role::Node, &stranger, request()).await;
+    let other_host = HostId::from_bytes([3; 16]).to_string();
+    let mut by_node = target.ask_by(Role::Node, &other_host, request()).await;
     let mut by_scheduler = target.ask(request()).await;
     assert!(matches!(by_node.next().await, Some(FromNode::Refused(_))));
     assert!(matches!(by_scheduler.next().await, Some(FromNode::Refused(_))));
@@ -164,8 +164,8 @@ async fn a_target_takes_a_run_only_from_the_host_of_its_order() {
 }
 
 #[actix_rt::test]
-async fn streams_are_told_where_to_go_on() {
-    let (mut source, mut target, run) = two("print one; cat; print two; exit 7").await;
+async fn streams_are_redirected_to_migration_target() {
+    let (mut source, mut target, run) = two_hosts("print one; cat; print two; exit 7").await;
     let (container, epoch, datastore) = (container(1), Epoch(1), source.machine.datastore.id);
     let mut attached = source.attach(OutputFrom::Start, true).await;
     let mut logs = source.ask(source.logs(true, None)).await;
@@ -180,11 +180,11 @@ async fn streams_are_told_where_to_go_on() {
     let FromNode::Moved { to, offset } = end else { panic!("{end:?}") };
     assert_eq!(to, target.id);
     attached.0.close().await.unwrap();
-    let Some(FromNode::Untaken(untaken)) = attached.next().await else { panic!("it is lost") };
+    let Some(FromNode::Untaken(undelivered)) = attached.next().await else { panic!("it is lost") };
     assert_eq!(attached.next().await, Some(FromNode::End));
     let mut attached = target.attach(OutputFrom::Offset(offset), true).await;
     attached.accepted().await;
-    attached.send(*untaken).await;
+    attached.send(*undelivered).await;
     attached.send(ToNode::Eof).await;
     out += &attached.all().await.0;
     assert_eq!(out, "one\nlate\ntwo\n");
@@ -209,58 +209,58 @@ async fn streams_are_told_where_to_go_on() {
 /// undelivered input, and the stream to the new host.
 async fn follow(mut client: Client, to: &Host) -> (String, Vec<ToNode>, Client) {
     let (out, _, end) = client.all().await;
-    let FromNode::Moved { to: told, offset: leg } = end else { panic!("{end:?}") };
-    assert_eq!(told, to.id);
+    let FromNode::Moved { to: new_host, offset: leg } = end else { panic!("{end:?}") };
+    assert_eq!(new_host, to.id);
     client.0.close().await.unwrap();
-    let mut untaken = Vec::new();
-    while let Some(FromNode::Untaken(said)) = client.next().await {
-        untaken.push(*said);
+    let mut undelivered = Vec::new();
+    while let Some(FromNode::Untaken(input)) = client.next().await {
+        undelivered.push(*input);
     }
     let mut next = to.exec(1, ExecRequest::Follow { attach: true, leg }).await;
     next.accepted().await;
-    (out, untaken, next)
+    (out, undelivered, next)
 }
 
 #[actix_rt::test]
-async fn an_attached_exec_is_followed_leg_by_leg_however_far_its_run_is_ahead() {
-    let (mut one, mut other, run) = two("cat").await;
+async fn attached_exec_follows_several_migrations_leg_by_leg() {
+    let (mut one, mut other, run) = two_hosts("cat").await;
     one.create_exec(1, "print first; cat", true).await;
     let mut client = one.start_exec(1, true).await;
     client.accepted().await;
-    let mut said = "first\n".to_owned();
+    let mut input = "first\n".to_owned();
     let writing = async {
         for number in 0..50 {
             let line = format!("{number:01000}\n");
             client.send(ToNode::Data(line.clone().into_bytes())).await;
-            said += &line;
+            input += &line;
         }
     };
     tokio::join!(writing, migrate(1, &run, &mut one, &mut other));
     migrate(2, &run, &mut other, &mut one).await;
     migrate(3, &run, &mut one, &mut other).await;
-    assert_eq!(other.standing(1).await, ExecStatus::Running { pid: 3 });
+    assert_eq!(other.exec_status(1).await, ExecStatus::Running { pid: 3 });
     client.send(ToNode::Data(b"last\n".to_vec())).await;
     client.send(ToNode::Eof).await;
 
-    let mut heard = String::new();
+    let mut output = String::new();
     for to in [&other, &one, &other] {
-        let (out, untaken);
-        (out, untaken, client) = follow(client, to).await;
-        heard += &out;
-        for said in untaken {
-            client.send(said).await;
+        let (out, undelivered);
+        (out, undelivered, client) = follow(client, to).await;
+        output += &out;
+        for input in undelivered {
+            client.send(input).await;
         }
     }
     let (out, _, end) = client.all().await;
-    assert_eq!((heard + &out, end), (said + "last\n", FromNode::End));
-    assert_eq!(other.standing(1).await, ExecStatus::Ended { code: 0, pid: Some(3) });
+    assert_eq!((output + &out, end), (input + "last\n", FromNode::End));
+    assert_eq!(other.exec_status(1).await, ExecStatus::Ended { code: 0, pid: Some(3) });
     assert!(matches!(other.node.fact().await, Fact::ExecEnded { code: 0, .. }));
     assert!(one.node.no_fact());
 }
 
 #[actix_rt::test]
-async fn what_is_known_of_execs_goes_along_and_the_source_says_where_to_ask() {
-    let (mut source, mut target, run) = two("cat").await;
+async fn exec_state_migrates_and_source_redirects_exec_requests() {
+    let (mut source, mut target, run) = two_hosts("cat").await;
     source.create_exec(1, "exit 5", false).await;
     let mut ended = source.start_exec(1, true).await;
     ended.accepted().await;
@@ -279,7 +279,7 @@ async fn what_is_known_of_execs_goes_along_and_the_source_says_where_to_ask() {
         let answer = source.exec(2, ask).await.next().await;
         assert_eq!(answer, Some(FromNode::Moved { to: target.id, offset: 0 }));
     }
-    assert_eq!(target.standing(1).await, ExecStatus::Ended { code: 5, pid: Some(3) });
+    assert_eq!(target.exec_status(1).await, ExecStatus::Ended { code: 5, pid: Some(3) });
     let mut late = target.start_exec(2, true).await;
     late.accepted().await;
     assert_eq!(late.all().await, ("late\n".into(), String::new(), FromNode::End));

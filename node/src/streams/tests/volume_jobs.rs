@@ -1,8 +1,8 @@
 //! Tests of volume jobs, including jobs that are interrupted after each step and then retried.
 
 use super::*;
-use crate::stage::{mount, write_disk};
 use crate::streams::volume_jobs::execute;
+use crate::test_host::{mount, write_disk};
 use crate::volumes::job_client;
 use crate::volumes::{claim, describe, find};
 use berth_model::stream::VolumeStreamRequest;
@@ -15,53 +15,54 @@ use std::fs;
 use std::process::Command;
 use std::slice::from_ref;
 
-const GOING: JobState = JobState::Going { permille: 0 };
+const RUNNING: JobState = JobState::Going { permille: 0 };
 const SIZE: Bytes = Bytes::mib(16);
 
-fn planned(host: &Host, number: u8) -> VolumeDisk {
+fn planned_volume(host: &Host, number: u8) -> VolumeDisk {
     let mut disk = host.machine.volume(number, 1);
     disk.volume.size = SIZE;
     disk
 }
 
 /// Creates a volume whose disk exists.
-fn made(host: &Host, number: u8) -> VolumeDisk {
-    let disk = planned(host, number);
+fn created_volume(host: &Host, number: u8) -> VolumeDisk {
+    let disk = planned_volume(host, number);
     describe(from_ref(&disk)).unwrap();
     write_disk(&disk, SIZE, 0);
     disk
 }
 
 /// Adds a second datastore to the datastores that the node reaches.
-fn reach_another(host: &Host) -> Machine {
+fn add_datastore(host: &Host) -> Machine {
     let other = Machine::new();
     let reached = [&host.machine.datastore, &other.datastore].map(|one| (one.id, one.clone()));
     host.node.datastores.send_replace(Arc::new(reached.into()));
     other
 }
 
-fn at_work(disk: &VolumeDisk, work: VolumeWork, state: JobState) -> Volume {
+fn with_job(disk: &VolumeDisk, work: VolumeWork, state: JobState) -> Volume {
     let job = VolumeJob { work, since: Timestamp(1), state };
     Volume { job: Some(job), ..disk.volume.clone() }
 }
 
 async fn ask(host: &Host, disk: &VolumeDisk, work: VolumeWork, state: JobState) -> JobReport {
-    let volume = at_work(disk, work, state);
-    let report = execute(&host.around, volume, None, &job_client::JobClient::patient()).await;
-    report.expect("it comes to an end")
+    let volume = with_job(disk, work, state);
+    let report =
+        execute(&host.context, volume, None, &job_client::JobClient::always_connected()).await;
+    report.expect("the job finishes")
 }
 
 /// Runs a job that must succeed, and returns its note.
 async fn done(host: &Host, disk: &VolumeDisk, work: VolumeWork) -> String {
-    let report = ask(host, disk, work, GOING).await;
+    let report = ask(host, disk, work, RUNNING).await;
     let JobState::Done { note } = report.state else { panic!("{report:?}") };
     note
 }
 
 async fn failed(host: &Host, disk: &VolumeDisk, work: VolumeWork, state: JobState) -> String {
     let report = ask(host, disk, work, state).await;
-    let JobState::Failed { why } = report.state else { panic!("{report:?}") };
-    why
+    let JobState::Failed { why: reason } = report.state else { panic!("{report:?}") };
+    reason
 }
 
 fn nightly(day: u8) -> String {
@@ -99,9 +100,9 @@ async fn answer_with_progress<T: DeserializeOwned>(
 }
 
 #[actix_rt::test]
-async fn so_many_snapshots_of_a_series_stay_and_all_others() {
+async fn snapshot_retention_prunes_only_within_series() {
     let host = Host::new().await;
-    let disk = made(&host, 1);
+    let disk = created_volume(&host, 1);
     let snapshot = |name: &str| VolumeWork::Snapshot { name: name.to_owned(), keep: 2 };
     done(&host, &disk, snapshot("first")).await;
     for day in [1, 2, 3, 3] {
@@ -112,20 +113,20 @@ async fn so_many_snapshots_of_a_series_stay_and_all_others() {
     let report = ask(&host, &disk, snapshot(&nightly(3)), JobState::Cancelled).await;
     assert_eq!(report.state, JobState::Done { note: String::new() });
     assert_eq!(names(&report), left);
-    let why = failed(&host, &disk, snapshot(&nightly(4)), JobState::Cancelled).await;
-    assert_eq!(why, "the job was cancelled");
+    let reason = failed(&host, &disk, snapshot(&nightly(4)), JobState::Cancelled).await;
+    assert_eq!(reason, "the job was cancelled");
 
     let drop = VolumeWork::DropSnapshot { name: "first".to_owned() };
     assert_eq!(names(&ask(&host, &disk, drop.clone(), JobState::Cancelled).await), left);
     for _ in 0..2 {
-        assert_eq!(names(&ask(&host, &disk, drop.clone(), GOING).await), left[1..]);
+        assert_eq!(names(&ask(&host, &disk, drop.clone(), RUNNING).await), left[1..]);
     }
 }
 
 #[actix_rt::test]
-async fn a_backup_succeeds_beside_an_unreadable_one_and_reports_that_retention_failed() {
+async fn backup_succeeds_despite_unreadable_predecessor_and_reports_failed_retention() {
     let host = Host::new().await;
-    let disk = made(&host, 1);
+    let disk = created_volume(&host, 1);
     done(&host, &disk, back_up(1)).await;
     let list = format!("vault/{}/volume-1/{}.json", EndpointId::SYSTEM, nightly(1));
     fs::write(host.machine.directory.path().join(list), "junk").unwrap();
@@ -136,17 +137,17 @@ async fn a_backup_succeeds_beside_an_unreadable_one_and_reports_that_retention_f
 }
 
 #[actix_rt::test]
-async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
+async fn backup_reports_base_and_restores_to_another_volume() {
     let host = Host::new().await;
-    let disk = made(&host, 1);
+    let disk = created_volume(&host, 1);
     let first = done(&host, &disk, back_up(1)).await;
     assert_eq!(first, "a full backup, because vault has no backup to base it on");
     let second = done(&host, &disk, back_up(2)).await;
     assert_eq!(second, format!("16 MiB changed since {}", nightly(1)));
-    let open = host.around.hypervisor.open(&disk).await.unwrap();
-    let marks: Vec<String> = open.marks().await.unwrap().into_keys().collect();
-    assert_eq!(marks, [format!("vault/{}", nightly(2))]);
-    open.hide(&marks).await.unwrap();
+    let open = host.context.hypervisor.open(&disk).await.unwrap();
+    let bitmaps: Vec<String> = open.marks().await.unwrap().into_keys().collect();
+    assert_eq!(bitmaps, [format!("vault/{}", nightly(2))]);
+    open.hide(&bitmaps).await.unwrap();
     open.close().await;
     let third = done(&host, &disk, back_up(3)).await;
     assert!(third.starts_with("a full backup, because the previous backup was"), "{third}");
@@ -162,12 +163,12 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
     assert_eq!(done(&host, &disk, verify).await, "");
 
     let restore = VolumeWork::Restore { store: store.clone(), backup: backup.clone() };
-    let new = planned(&host, 2);
+    let new = planned_volume(&host, 2);
     for _ in 0..2 {
         // Leave a temporary file behind, as an interrupted restore would.
         fs::create_dir_all(&new.directory).unwrap();
         fs::write(new.directory.join("..restore.qcow2.boot.1.2"), "half").unwrap();
-        let report = ask(&host, &new, restore.clone(), GOING).await;
+        let report = ask(&host, &new, restore.clone(), RUNNING).await;
         assert_eq!(report.state, JobState::Done { note: String::new() });
         assert_eq!(report.snapshots, Some(Vec::new()));
         assert_eq!(qcow2::header(&new.path()).unwrap().size, SIZE);
@@ -176,18 +177,18 @@ async fn a_backup_says_what_it_followed_and_can_be_restored_elsewhere() {
 
     // A job on any volume of the endpoint can delete the backup.
     let drop = VolumeWork::DropBackup { store, backup: backup.clone() };
-    let why = failed(&host, &new, drop.clone(), JobState::Cancelled).await;
-    assert!(why.starts_with("the job was cancelled"), "{why}");
+    let reason = failed(&host, &new, drop.clone(), JobState::Cancelled).await;
+    assert!(reason.starts_with("the job was cancelled"), "{reason}");
     assert_eq!(done(&host, &new, drop.clone()).await, "");
-    assert_eq!(failed(&host, &new, drop, GOING).await, format!("no backup {backup} in vault"));
+    assert_eq!(failed(&host, &new, drop, RUNNING).await, format!("no backup {backup} in vault"));
 }
 
 /// Creates a real qcow2 disk with one snapshot, named `first`.
 fn make_with_snapshot(disk: &VolumeDisk) {
     describe(from_ref(disk)).unwrap();
-    for words in [&["create", "-q", "-f", "qcow2"][..], &["snapshot", "-c", "first"]] {
-        let size = (words[0] == "create").then_some("16M");
-        let status = Command::new("qemu-img").args(words).arg(disk.path()).args(size).status();
+    for arguments in [&["create", "-q", "-f", "qcow2"][..], &["snapshot", "-c", "first"]] {
+        let size = (arguments[0] == "create").then_some("16M");
+        let status = Command::new("qemu-img").args(arguments).arg(disk.path()).args(size).status();
         assert!(status.unwrap().success());
     }
 }
@@ -199,75 +200,79 @@ fn replace_tool(host: &mut Host, script: &str) {
     // Let another process write the file: executing a file that this process has open for writing
     // fails with `ETXTBSY`.
     assert!(Command::new("install").args([&text, &tool]).status().unwrap().success());
-    host.around.image_tool = tool;
+    host.context.image_tool = tool;
 }
 
 #[actix_rt::test]
-async fn a_disk_is_put_back_to_a_snapshot_that_it_has() {
+async fn disk_reverts_only_to_existing_snapshot() {
     let host = Host::new().await;
-    let disk = planned(&host, 1);
+    let disk = planned_volume(&host, 1);
     let revert = |name: &str| VolumeWork::Revert { snapshot: name.to_owned() };
-    let why = failed(&host, &disk, revert("first"), GOING).await;
-    assert_eq!(why, "the volume has no disk yet; start a container with it first");
+    let reason = failed(&host, &disk, revert("first"), RUNNING).await;
+    assert_eq!(reason, "the volume has no disk yet; start a container with it first");
     make_with_snapshot(&disk);
     for _ in 0..2 {
         assert_eq!(done(&host, &disk, revert("first")).await, "");
     }
-    failed(&host, &disk, revert("second"), GOING).await;
-    let why = failed(&host, &disk, revert("first"), JobState::Cancelled).await;
-    assert_eq!(why, "the job was cancelled");
+    failed(&host, &disk, revert("second"), RUNNING).await;
+    let reason = failed(&host, &disk, revert("first"), JobState::Cancelled).await;
+    assert_eq!(reason, "the job was cancelled");
     // A power loss may have left the disk partially reverted, so the revert must complete despite
     // the cancellation.
-    let begun = disk.directory.join("reverting.json");
-    fs::write(&begun, r#"{"format":1,"snapshot":"first"}"#).unwrap();
+    let revert_marker = disk.directory.join("reverting.json");
+    fs::write(&revert_marker, r#"{"format":1,"snapshot":"first"}"#).unwrap();
     let report = ask(&host, &disk, revert("first"), JobState::Cancelled).await;
     assert_eq!(report.state, JobState::Done { note: String::new() });
-    assert!(!begun.exists());
+    assert!(!revert_marker.exists());
 }
 
 #[actix_rt::test]
-async fn what_is_half_way_back_to_a_snapshot_is_not_used_until_it_is_whole() {
+async fn partially_reverted_volume_is_unusable_until_repaired() {
     let mut host = Host::new().await;
-    let tool = host.around.image_tool.clone();
+    let tool = host.context.image_tool.clone();
     let revert = VolumeWork::Revert { snapshot: "first".to_owned() };
-    let source = made(&host, 1);
+    let source = created_volume(&host, 1);
     done(&host, &source, back_up(1)).await;
     let backup = format!("volume-1/{}", nightly(1));
     let restore = VolumeWork::Restore { store: "vault".to_owned(), backup };
-    for (number, mend) in [(2, revert.clone()), (3, restore)] {
-        let disk = planned(&host, number);
+    for (number, repair) in [(2, revert.clone()), (3, restore)] {
+        let disk = planned_volume(&host, number);
         make_with_snapshot(&disk);
         let dies = "#!/bin/sh\n[ \"$1\" != snapshot ] || kill -9 $$\nexec qemu-img \"$@\"\n";
         replace_tool(&mut host, dies);
-        let half = "the revert to snapshot first is incomplete; restore the volume again";
-        let why = failed(&host, &disk, revert.clone(), GOING).await;
-        assert!(why.contains(half), "{why}");
-        host.around.image_tool = tool.clone();
-        let why = failed(&host, &disk, back_up(2), GOING).await;
-        assert!(why.contains(half), "{why}");
+        let incomplete_message =
+            "the revert to snapshot first is incomplete; restore the volume again";
+        let reason = failed(&host, &disk, revert.clone(), RUNNING).await;
+        assert!(reason.contains(incomplete_message), "{reason}");
+        host.context.image_tool = tool.clone();
+        let reason = failed(&host, &disk, back_up(2), RUNNING).await;
+        assert!(reason.contains(incomplete_message), "{reason}");
         let start = || claim(from_ref(&disk), container(1), Epoch(1));
-        assert!(start().unwrap_err().contains(half));
-        done(&host, &disk, mend).await;
+        assert!(start().unwrap_err().contains(incomplete_message));
+        done(&host, &disk, repair).await;
         start().unwrap();
     }
 }
 
 #[actix_rt::test]
-async fn a_revert_that_waits_for_its_disk_can_be_cancelled() {
+async fn revert_waiting_for_disk_lock_can_be_cancelled() {
     let mut host = Host::new().await;
-    let disk = made(&host, 1);
+    let disk = created_volume(&host, 1);
     replace_tool(&mut host, "#!/bin/sh\necho 'Failed to get \"write\" lock' >&2\nexit 1\n");
     let revert = VolumeWork::Revert { snapshot: "first".to_owned() };
-    let volume = at_work(&disk, revert.clone(), GOING);
-    assert_eq!(execute(&host.around, volume, None, &job_client::JobClient::patient()).await, None);
-    let why = failed(&host, &disk, revert, JobState::Cancelled).await;
-    assert_eq!(why, "the job was cancelled");
+    let volume = with_job(&disk, revert.clone(), RUNNING);
+    assert_eq!(
+        execute(&host.context, volume, None, &job_client::JobClient::always_connected()).await,
+        None
+    );
+    let reason = failed(&host, &disk, revert, JobState::Cancelled).await;
+    assert_eq!(reason, "the job was cancelled");
 }
 
 #[actix_rt::test]
-async fn a_job_waits_for_an_earlier_one_of_its_volume_on_any_host() {
+async fn job_waits_for_volume_lock_held_by_earlier_job() {
     let host = Host::new().await;
-    let (disk, datastore) = (made(&host, 1), &host.machine.datastore);
+    let (disk, datastore) = (created_volume(&host, 1), &host.machine.datastore);
     let snapshot = VolumeWork::Snapshot { name: "first".to_owned(), keep: 0 };
     let lock = datastore.volumes("main").join(format!("{}.lock", disk.volume.id));
     let earlier = fs::File::create(lock).unwrap();
@@ -275,22 +280,22 @@ async fn a_job_waits_for_an_earlier_one_of_its_volume_on_any_host() {
     let (client, _progress, leave) = job_client::JobClient::new();
     // Disconnect the client, so that the job does not wait long for the lock.
     leave.send_replace(true);
-    let volume = at_work(&disk, snapshot.clone(), GOING);
-    assert_eq!(execute(&host.around, volume, None, &client).await, None);
+    let volume = with_job(&disk, snapshot.clone(), RUNNING);
+    assert_eq!(execute(&host.context, volume, None, &client).await, None);
     assert!(crate::volumes::remove(datastore, "main", disk.volume.id, Epoch(9)).is_err());
     drop(earlier);
-    assert_eq!(names(&ask(&host, &disk, snapshot, GOING).await), ["first"]);
+    assert_eq!(names(&ask(&host, &disk, snapshot, RUNNING).await), ["first"]);
 }
 
 #[actix_rt::test]
-async fn a_move_that_was_cut_short_after_any_step_goes_on_or_is_undone() {
+async fn interrupted_move_resumes_or_rolls_back_after_any_step() {
     let host = Host::new().await;
-    let other = reach_another(&host);
+    let other = add_datastore(&host);
     let (from, to) = (host.machine.datastore.id, other.datastore.id);
     for (number, (steps, state)) in
-        (0..5).flat_map(|steps| [(steps, GOING), (steps, JobState::Cancelled)]).enumerate()
+        (0..5).flat_map(|steps| [(steps, RUNNING), (steps, JobState::Cancelled)]).enumerate()
     {
-        let disk = made(&host, u8::try_from(number).unwrap() + 1);
+        let disk = created_volume(&host, u8::try_from(number).unwrap() + 1);
         let (old, new) = (&disk.directory, other.datastore.volume("main", disk.volume.id));
         let content = fs::read(disk.path()).unwrap();
         if steps > 0 {
@@ -319,8 +324,8 @@ async fn a_move_that_was_cut_short_after_any_step_goes_on_or_is_undone() {
             );
             (&new, old)
         } else {
-            let why = "the job was cancelled".to_owned();
-            assert_eq!(report.state, JobState::Failed { why }, "after {steps}");
+            let reason = "the job was cancelled".to_owned();
+            assert_eq!(report.state, JobState::Failed { why: reason }, "after {steps}");
             (old, &new)
         };
         let found = [&host.machine.datastore, &other.datastore].map(|datastore| {
@@ -328,7 +333,7 @@ async fn a_move_that_was_cut_short_after_any_step_goes_on_or_is_undone() {
             found.iter().any(|volume| volume.id == disk.volume.id)
         });
         assert_eq!(found, [!moves, moves], "after {steps}");
-        let clear = |datastore| VolumeWork::Clear { datastore, end: GOING };
+        let clear = |datastore| VolumeWork::Clear { datastore, end: RUNNING };
         // Clearing must never mistake the volume itself for a leftover copy.
         for datastore in [from, to, from] {
             done(&host, &disk, clear(datastore)).await;
@@ -340,54 +345,54 @@ async fn a_move_that_was_cut_short_after_any_step_goes_on_or_is_undone() {
 }
 
 #[actix_rt::test]
-async fn a_volume_moves_neither_over_another_nor_under_an_old_epoch() {
+async fn move_refuses_occupied_target_and_stale_epoch() {
     let host = Host::new().await;
-    let other = reach_another(&host);
-    let (disk, to) = (made(&host, 1), other.datastore.id);
+    let other = add_datastore(&host);
+    let (disk, to) = (created_volume(&host, 1), other.datastore.id);
     let new = other.datastore.volume("main", disk.volume.id);
     fs::create_dir_all(&new).unwrap();
     fs::copy(disk.directory.join("volume.json"), new.join("volume.json")).unwrap();
-    let why = failed(&host, &disk, VolumeWork::Move { to }, GOING).await;
+    let reason = failed(&host, &disk, VolumeWork::Move { to }, RUNNING).await;
     let expected = format!("{} already holds a volume; adopt or delete it", new.display());
-    assert_eq!(why, expected);
+    assert_eq!(reason, expected);
 
     let mut later = disk.clone();
     later.volume.epoch = Epoch(9);
     claim(from_ref(&later), container(1), Epoch(1)).unwrap();
-    let why = failed(&host, &disk, VolumeWork::Move { to }, GOING).await;
-    assert!(why.contains("written under the later epoch"), "{why}");
+    let reason = failed(&host, &disk, VolumeWork::Move { to }, RUNNING).await;
+    assert!(reason.contains("written under the later epoch"), "{reason}");
 }
 
 #[actix_rt::test]
-async fn what_is_to_end_ends_though_its_other_place_is_gone() {
+async fn cancellation_succeeds_when_target_datastore_or_store_is_missing() {
     let host = Host::new().await;
-    let disk = made(&host, 1);
-    let gone = VolumeWork::BackUp { store: "gone".to_owned(), name: nightly(1), keep: 0 };
-    for work in [VolumeWork::Move { to: DatastoreId::from_bytes([9; 16]) }, gone] {
+    let disk = created_volume(&host, 1);
+    let missing_store = VolumeWork::BackUp { store: "gone".to_owned(), name: nightly(1), keep: 0 };
+    for work in [VolumeWork::Move { to: DatastoreId::from_bytes([9; 16]) }, missing_store] {
         assert_eq!(failed(&host, &disk, work, JobState::Cancelled).await, "the job was cancelled");
     }
 }
 
 /// A volume that was never used has no disk, so a move copies no data.
 #[actix_rt::test]
-async fn a_volume_without_a_disk_moves_at_once() {
+async fn volume_without_disk_moves_immediately() {
     let host = Host::new().await;
-    let other = reach_another(&host);
-    let disk = planned(&host, 1);
+    let other = add_datastore(&host);
+    let disk = planned_volume(&host, 1);
     assert_eq!(done(&host, &disk, VolumeWork::Move { to: other.datastore.id }).await, "");
     assert!(claim(from_ref(&disk), container(1), Epoch(1)).is_err());
 }
 
 #[actix_rt::test]
-async fn a_client_that_leaves_at_any_moment_leaves_a_free_disk() {
+async fn client_disconnect_at_any_point_releases_disk() {
     let host = Host::new().await;
-    let other = reach_another(&host);
-    let disk = made(&host, 1);
+    let other = add_datastore(&host);
+    let disk = created_volume(&host, 1);
     for work in [back_up(1), VolumeWork::Move { to: other.datastore.id }] {
         for polls in 0.. {
             let (client, _progress, leave) = job_client::JobClient::new();
-            let volume = at_work(&disk, work.clone(), GOING);
-            let job = execute(&host.around, volume, None, &client);
+            let volume = with_job(&disk, work.clone(), RUNNING);
+            let job = execute(&host.context, volume, None, &client);
             tokio::pin!(job);
             let mut polled = 0;
             let job = std::future::poll_fn(|context| {
@@ -398,7 +403,7 @@ async fn a_client_that_leaves_at_any_moment_leaves_a_free_disk() {
                 job.as_mut().poll(context)
             });
             let report = job.await;
-            host.around.hypervisor.open(&disk).await.unwrap().close().await;
+            host.context.hypervisor.open(&disk).await.unwrap().close().await;
             if let Some(report) = report {
                 assert!(matches!(report.state, JobState::Done { .. }), "{report:?}");
                 break;
@@ -410,39 +415,40 @@ async fn a_client_that_leaves_at_any_moment_leaves_a_free_disk() {
 async fn start_with(host: &mut Host, disk: &VolumeDisk) {
     let mut order = host.node.order("sleep 1000");
     Arc::make_mut(&mut order.spec).volumes = vec![mount(disk)];
-    host.node.obey(true, &[(container(1), 1, Want::Run(Box::new(order)))]).await;
+    host.node.assign(true, &[(container(1), 1, Want::Run(Box::new(order)))]).await;
     host.started().await;
 }
 
 #[actix_rt::test]
-async fn a_machine_that_cannot_have_the_copy_goes_on_with_the_volume_that_it_had() {
+async fn vm_keeps_original_volume_when_move_target_is_in_use() {
     let mut host = Host::new().await;
-    let other = reach_another(&host);
-    let disk = made(&host, 1);
+    let other = add_datastore(&host);
+    let disk = created_volume(&host, 1);
     start_with(&mut host, &disk).await;
     let directory = other.datastore.volume("main", disk.volume.id);
     let copy = VolumeDisk { directory, ..disk.clone() };
-    let held = host.around.hypervisor.open(&copy).await.unwrap();
-    let volume = at_work(&disk, VolumeWork::Move { to: other.datastore.id }, GOING);
-    let (holder, client) = (Some((container(1), Epoch(1))), job_client::JobClient::patient());
-    let report = execute(&host.around, volume, holder, &client).await.unwrap();
-    let JobState::Failed { why } = report.state else { panic!("{report:?}") };
-    assert!(why.contains("is in use"), "{why}");
+    let held = host.context.hypervisor.open(&copy).await.unwrap();
+    let volume = with_job(&disk, VolumeWork::Move { to: other.datastore.id }, RUNNING);
+    let (holder, client) =
+        (Some((container(1), Epoch(1))), job_client::JobClient::always_connected());
+    let report = execute(&host.context, volume, holder, &client).await.unwrap();
+    let JobState::Failed { why: reason } = report.state else { panic!("{report:?}") };
+    assert!(reason.contains("is in use"), "{reason}");
     assert_eq!(find(&host.machine.datastore, "main").unwrap().len(), 1);
-    let clear = VolumeWork::Clear { datastore: other.datastore.id, end: GOING };
+    let clear = VolumeWork::Clear { datastore: other.datastore.id, end: RUNNING };
     done(&host, &disk, clear).await;
     assert!(!copy.directory.exists());
     drop(held);
 }
 
 #[actix_rt::test]
-async fn a_volume_is_worked_on_under_the_container_that_has_it() {
+async fn snapshot_and_move_work_on_volume_of_running_container() {
     let mut host = Host::new().await;
-    let other = reach_another(&host);
-    let disk = made(&host, 1);
+    let other = add_datastore(&host);
+    let disk = created_volume(&host, 1);
     start_with(&mut host, &disk).await;
     let begin = async |work, epoch| {
-        let volume = Box::new(at_work(&disk, work, GOING));
+        let volume = Box::new(with_job(&disk, work, RUNNING));
         let ask = VolumeStreamRequest::Work { volume, holder: Some((container(1), Epoch(epoch))) };
         let (datastore, folder) = (host.machine.datastore.id, "main".to_owned());
         host.ask(StreamRequest::Volumes { datastore, folder, ask }).await
@@ -454,10 +460,10 @@ async fn a_volume_is_worked_on_under_the_container_that_has_it() {
 
     let moving = VolumeWork::Move { to: other.datastore.id };
     let report: JobReport = answer(begin(moving.clone(), 1).await).await;
-    let why = "the volume has snapshots (first), which can be moved only while no container \
+    let reason = "the volume has snapshots (first), which can be moved only while no container \
                uses it"
         .to_owned();
-    assert_eq!(report.state, JobState::Failed { why });
+    assert_eq!(report.state, JobState::Failed { why: reason });
     let _: JobReport = answer(begin(VolumeWork::DropSnapshot { name }, 1).await).await;
     let (report, progress) = answer_with_progress::<JobReport>(begin(moving, 1).await).await;
     assert_eq!(progress, Some((SIZE, SIZE)));

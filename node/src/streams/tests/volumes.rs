@@ -1,7 +1,7 @@
 //! Tests of the volume requests that schedulers send.
 
 use super::*;
-use crate::stage::write_disk;
+use crate::test_host::write_disk;
 use crate::volumes::{claim, describe};
 use berth_model::stream::VolumeStreamRequest;
 use berth_model::{Bytes, Volume};
@@ -27,7 +27,7 @@ async fn find(host: &Host) -> Vec<Volume> {
 }
 
 #[actix_rt::test]
-async fn volumes_are_found_measured_and_deleted_once() {
+async fn volumes_are_listed_measured_and_removed_idempotently() {
     let host = Host::new().await;
     assert_eq!(find(&host).await, []);
     let disks = [host.machine.volume(1, 3)];

@@ -28,55 +28,55 @@ impl VolumeJobRunner<'_> {
         name: &str,
         keep: u16,
     ) -> JobNote {
-        let mark = bitmap_of(store, name);
-        let backups = match self.around.backups.get(store) {
+        let bitmap = bitmap_of(store, name);
+        let backups = match self.context.backups.get(store) {
             // Any host that reaches the disk may have to cancel the job, even without the store.
-            Err(_) if self.cancelled => return give_up(disk, mark).await,
+            Err(_) if self.cancelled => return cancel_backup(disk, bitmap).await,
             backups => backups?,
         };
-        let marks = disk.marks().await.map_err(failed)?;
+        let bitmaps = disk.marks().await.map_err(failed)?;
         let of_store = |other: &&String| other.starts_with(&bitmap_of(store, ""));
-        let older = marks.keys().filter(of_store).filter(|other| **other != mark).cloned();
+        let older = bitmaps.keys().filter(of_store).filter(|other| **other != bitmap).cloned();
         let older: Vec<String> = older.collect();
         if backups.has(self.volume, name).await? {
             // An earlier attempt completed this backup. Drop the older bitmaps only if this
             // backup's bitmap is valid, because the next incremental backup needs it.
-            if marks.get(&mark) == Some(&true) {
+            if bitmaps.get(&bitmap) == Some(&true) {
                 disk.hide(&older).await.map_err(failed)?;
             }
             return Ok(String::new());
         }
         if self.cancelled {
-            return give_up(disk, mark).await;
+            return cancel_backup(disk, bitmap).await;
         }
         if series(name) == Some(MANUAL) {
-            backups.check_room(self.volume.endpoint()).await?;
+            backups.check_manual_limit(self.volume.endpoint()).await?;
         }
-        let (base, why) = self.base(&backups, store, &marks).await?;
-        let base_mark = base.as_ref().map(|base| bitmap_of(store, base));
-        let mut shown = self.frozen(disk.show(&mark, base_mark.as_deref())).await?;
+        let (base, why) = self.base(&backups, store, &bitmaps).await?;
+        let base_bitmap = base.as_ref().map(|base| bitmap_of(store, base));
+        let mut export = self.frozen(disk.show(&bitmap, base_bitmap.as_deref())).await?;
         let save = async {
             let note = match &base {
                 None => why,
                 Some(base) => {
-                    let changed = shown.changed().await.map_err(|error| with_causes(&error))?;
-                    let pieces: u64 =
+                    let changed = export.changed().await.map_err(|error| with_causes(&error))?;
+                    let chunks: u64 =
                         changed.iter().map(|range| range.end.saturating_sub(range.start)).sum();
-                    let bytes = Bytes(pieces.saturating_mul(PIECE)).min(shown.size());
+                    let bytes = Bytes(chunks.saturating_mul(PIECE)).min(export.size());
                     format!("{bytes} changed since {base}")
                 }
             };
-            let (base, shown) = (base.as_deref(), shown.as_mut());
+            let (base, export) = (base.as_deref(), export.as_mut());
             let mut notes = backups
-                .save_with_warnings(self.volume, name, base, shown, keep, self.client)
+                .save_with_warnings(self.volume, name, base, export, keep, self.client)
                 .await?;
             notes.insert(0, note);
             Ok::<String, String>(notes.join("; "))
         };
-        let saved = self.client.while_there(save).await;
-        drop(shown);
-        let useless = if saved.is_ok() { older } else { vec![mark] };
-        disk.hide(&useless).await.map_err(failed)?;
+        let saved = self.client.until_disconnected(save).await;
+        drop(export);
+        let obsolete = if saved.is_ok() { older } else { vec![bitmap] };
+        disk.hide(&obsolete).await.map_err(failed)?;
         saved.map_err(VolumeJobError::Failed)
     }
 
@@ -86,11 +86,11 @@ impl VolumeJobRunner<'_> {
         &self,
         backups: &BackupStore,
         store: &str,
-        marks: &BTreeMap<String, bool>,
+        bitmaps: &BTreeMap<String, bool>,
     ) -> Result<(Option<String>, String), VolumeJobError> {
         let prefix = bitmap_of(store, "");
-        for (mark, _) in marks.iter().rev().filter(|(_, good)| **good) {
-            let Some(base) = mark.strip_prefix(&prefix) else { continue };
+        for (bitmap, _) in bitmaps.iter().rev().filter(|(_, is_valid)| **is_valid) {
+            let Some(base) = bitmap.strip_prefix(&prefix) else { continue };
             match backups.has(self.volume, base).await {
                 Ok(true) => return Ok((Some(base.to_owned()), String::new())),
                 Ok(false) => {}
@@ -115,26 +115,27 @@ impl VolumeJobRunner<'_> {
 
     pub(super) async fn restore(&self, store: &str, backup: &str) -> JobNote {
         let disk = self.disk(true)?;
-        let [raw, made] = [".restore.raw", ".restore.qcow2"].map(|name| disk.directory.join(name));
+        let [raw, converted_path] =
+            [".restore.raw", ".restore.qcow2"].map(|name| disk.directory.join(name));
         let (directory, home) = (disk.directory.clone(), disk.directory.clone());
-        let forget = move || remove_drafts(&directory);
-        blocking(forget.clone()).await.map_err(failed)?;
+        let remove_temporary_files = move || remove_drafts(&directory);
+        blocking(remove_temporary_files.clone()).await.map_err(failed)?;
         if self.cancelled {
             return Err(VolumeJobError::Failed(TOO_LATE.to_owned()));
         }
-        let (backups, path) = (self.around.backups.get(store)?, disk.path());
+        let (backups, path) = (self.context.backups.get(store)?, disk.path());
         blocking(move || begin(&disk)).await.map_err(failed)?;
         let load = async {
             backups.load(self.volume, backup, &raw, self.client).await?;
-            let converted = from_raw(&self.around.image_tool, &raw, &made).await;
+            let converted = from_raw(&self.context.image_tool, &raw, &converted_path).await;
             converted.map_err(|error| with_causes(&error))
         };
-        let loaded = self.client.while_there(load).await;
+        let loaded = self.client.until_disconnected(load).await;
         let placed = match loaded {
             Ok(()) => {
                 let place = move || {
-                    File::open(&made)?.sync_all()?;
-                    fs::rename(&made, &path)?;
+                    File::open(&converted_path)?.sync_all()?;
+                    fs::rename(&converted_path, &path)?;
                     sync_directory(&home)?;
                     // The restore has replaced any partially reverted disk, so clear the revert
                     // marker.
@@ -145,7 +146,7 @@ impl VolumeJobRunner<'_> {
             Err(why) => Err(why.into()),
         };
         // The next attempt removes any temporary files that remain.
-        let _ = blocking(forget).await;
+        let _ = blocking(remove_temporary_files).await;
         placed.map(|()| String::new())
     }
 
@@ -153,7 +154,7 @@ impl VolumeJobRunner<'_> {
         if self.cancelled {
             return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
         }
-        let (backups, endpoint) = (self.around.backups.get(store)?, self.volume.endpoint());
+        let (backups, endpoint) = (self.context.backups.get(store)?, self.volume.endpoint());
         backups.verify(endpoint, backup, self.client).await?;
         Ok(String::new())
     }
@@ -163,16 +164,16 @@ impl VolumeJobRunner<'_> {
             let why = "the job was cancelled, but the backup may already have been deleted";
             return Err(VolumeJobError::Failed(why.to_owned()));
         }
-        let (backups, endpoint) = (self.around.backups.get(store)?, self.volume.endpoint());
+        let (backups, endpoint) = (self.context.backups.get(store)?, self.volume.endpoint());
         let since = self.volume.job.as_ref().map_or(Timestamp(0), |job| job.since);
-        self.client.while_there(backups.remove(endpoint, backup, since)).await?;
+        self.client.until_disconnected(backups.remove(endpoint, backup, since)).await?;
         Ok(String::new())
     }
 }
 
 /// Removes the bitmap of a cancelled backup from the disk, and reports the cancellation.
-async fn give_up(disk: &dyn OpenDisk, mark: String) -> JobNote {
-    disk.hide(&[mark]).await.map_err(failed)?;
+async fn cancel_backup(disk: &dyn OpenDisk, bitmap: String) -> JobNote {
+    disk.hide(&[bitmap]).await.map_err(failed)?;
     Err(VolumeJobError::Failed(CANCELLED.to_owned()))
 }
 

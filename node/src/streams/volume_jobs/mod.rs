@@ -23,13 +23,15 @@ mod report;
 mod reverting;
 
 use crate::volumes::job_client::JobClient;
-pub use report::keep_known;
+pub use report::retain_storable;
+#[doc(hidden)]
+pub use report::retain_storable as keep_known;
 
 use crate::streams::{self, StreamContext};
 use crate::vm::{VmHandle, VmPhase};
 use crate::volumes::job_lock::VolumeJobLock;
 use crate::volumes::markers::{self, refuse_partial_revert};
-use crate::volumes::{delete, refuse_later};
+use crate::volumes::{delete, refuse_later_epoch};
 use berth_model::volume::{
     JobReport, JobState, VolumeJob, VolumeSnapshot, VolumeState, VolumeWork, series,
 };
@@ -82,27 +84,29 @@ type JobResult = (JobNote, Option<Vec<VolumeSnapshot>>);
 /// Runs `volume.job`. Returns `None` if the job must be retried, for example because the VM stopped
 /// during it.
 pub async fn execute(
-    around: &StreamContext,
+    context: &StreamContext,
     volume: Volume,
     holder: Option<(ContainerId, Epoch)>,
     client: &JobClient,
 ) -> Option<JobReport> {
     let VolumeJob { work, state, since: _ } = volume.job.as_ref()?;
     let cancelled = *state == JobState::Cancelled;
-    let (done, snapshots) = match run_of(around, holder).await {
+    let (done, snapshots) = match run_of(context, holder).await {
         Ok(run) => {
-            let job = VolumeJobRunner { around, volume: &volume, work, cancelled, run, client };
+            let job = VolumeJobRunner { context, volume: &volume, work, cancelled, run, client };
             let (done, snapshots) = job.run_exclusively().await;
             match done {
-                Err(VolumeJobError::Failed(why)) => (Err(job.judge(why).await), snapshots),
+                Err(VolumeJobError::Failed(why)) => {
+                    (Err(job.classify_failure(why).await), snapshots)
+                }
                 done => (done, snapshots),
             }
         }
-        Err(trouble) => (Err(trouble), None),
+        Err(error) => (Err(error), None),
     };
     let state = match done {
         Ok(note) => JobState::Done { note },
-        Err(VolumeJobError::Failed(why)) if !client.has_left() => JobState::Failed { why },
+        Err(VolumeJobError::Failed(why)) if !client.has_disconnected() => JobState::Failed { why },
         Err(VolumeJobError::Failed(why) | VolumeJobError::Again(why)) => {
             let work = work.name();
             tracing::info!(volume = %volume.id, work, why, "volume job must be retried");
@@ -113,18 +117,18 @@ pub async fn execute(
 }
 
 async fn run_of(
-    around: &StreamContext,
+    context: &StreamContext,
     holder: Option<(ContainerId, Epoch)>,
 ) -> Result<Option<VmHandle>, VolumeJobError> {
     let Some((container, epoch)) = holder else { return Ok(None) };
-    let run = streams::locate(around, container, epoch).await.map_err(retryable)?.run;
+    let run = streams::locate(context, container, epoch).await.map_err(retryable)?.run;
     run.map(Some)
         .ok_or_else(|| VolumeJobError::Again(format!("container VM {container} has ended")))
 }
 
 /// One attempt at a volume job.
 pub(crate) struct VolumeJobRunner<'a> {
-    around: &'a StreamContext,
+    context: &'a StreamContext,
     pub volume: &'a Volume,
     work: &'a VolumeWork,
     /// A cancelled job starts no new work. Work that has already completed stays in effect.
@@ -138,31 +142,32 @@ impl VolumeJobRunner<'_> {
     /// Runs the job under the volume's job locks. A new leader may request the job while an earlier
     /// attempt is still running on this or another host.
     async fn run_exclusively(&self) -> JobResult {
-        let turns = match self.acquire_locks().await {
-            Ok(turns) => turns,
-            Err(trouble) => return (Err(trouble), None),
+        let locks = match self.acquire_locks().await {
+            Ok(locks) => locks,
+            Err(error) => return (Err(error), None),
         };
-        let told = self.execute().await;
+        let result = self.execute().await;
         let end = move || {
-            turns.into_iter().for_each(VolumeJobLock::end);
+            locks.into_iter().for_each(VolumeJobLock::end);
             Ok(())
         };
         // This is only clean-up. The locks are released even if it fails.
         let _ = blocking(end).await;
-        told
+        result
     }
 
     /// Takes the volume's job lock on each datastore that the job modifies.
     async fn acquire_locks(&self) -> Result<Vec<VolumeJobLock>, VolumeJobError> {
         let home = self.volume.datastore();
-        let places = match self.work {
+        let datastores = match self.work {
             VolumeWork::Verify { .. } => vec![],
             VolumeWork::Clear { datastore, end: _ } => vec![*datastore],
             VolumeWork::Move { to } => {
                 // A cancelled move must be able to finish even if its target datastore is
                 // unreachable.
-                let needed =
-                    |to: &DatastoreId| !self.cancelled || streams::reach(self.around, *to).is_ok();
+                let needed = |to: &DatastoreId| {
+                    !self.cancelled || streams::reachable_datastore(self.context, *to).is_ok()
+                };
                 home.into_iter().chain(Some(*to).filter(needed)).collect()
             }
             VolumeWork::Snapshot { .. }
@@ -172,18 +177,18 @@ impl VolumeJobRunner<'_> {
             | VolumeWork::Restore { .. }
             | VolumeWork::DropBackup { .. } => home.into_iter().collect(),
         };
-        let until = Instant::now() + DISK_TIMEOUT;
-        let mut turns = Vec::new();
-        for place in places {
+        let deadline = Instant::now() + DISK_TIMEOUT;
+        let mut locks = Vec::new();
+        for datastore_id in datastores {
             loop {
-                let ((datastore, _), id) = (self.place_on(place)?, self.volume.id);
+                let ((datastore, _), id) = (self.directory_on(datastore_id)?, self.volume.id);
                 let folder = self.folder()?.to_owned();
                 let take = move || VolumeJobLock::take(&datastore, &folder, id);
-                if let Some(turn) = blocking(take).await.map_err(failed)? {
-                    turns.push(turn);
+                if let Some(lock) = blocking(take).await.map_err(failed)? {
+                    locks.push(lock);
                     break;
                 }
-                if self.client.has_left() || Instant::now() >= until {
+                if self.client.has_disconnected() || Instant::now() >= deadline {
                     return Err(VolumeJobError::Again(
                         "an earlier job on the volume is still running".to_owned(),
                     ));
@@ -191,37 +196,37 @@ impl VolumeJobRunner<'_> {
                 tokio::time::sleep(DISK_RETRY).await;
             }
         }
-        Ok(turns)
+        Ok(locks)
     }
 
     async fn execute(&self) -> JobResult {
         match self.work {
             VolumeWork::Snapshot { name, keep } => {
                 let work = async |disk: Option<&dyn OpenDisk>| {
-                    self.snapshot(self.made(disk)?, name, *keep).await
+                    self.snapshot(self.require_disk(disk)?, name, *keep).await
                 };
                 self.with_disk(&[true], work).await
             }
             VolumeWork::DropSnapshot { name } => {
                 let work = async |disk: Option<&dyn OpenDisk>| {
-                    self.drop_snapshot(self.made(disk)?, name).await
+                    self.drop_snapshot(self.require_disk(disk)?, name).await
                 };
                 self.with_disk(&[true], work).await
             }
             VolumeWork::BackUp { store, name, keep } => {
                 let work = async |disk: Option<&dyn OpenDisk>| {
-                    self.back_up(self.made(disk)?, store, name, *keep).await
+                    self.back_up(self.require_disk(disk)?, store, name, *keep).await
                 };
                 // Fall back to read-only access, because readers may have the disk open.
                 self.with_disk(&[true, false], work).await
             }
             VolumeWork::Revert { snapshot } => {
                 let work = async |disk: Option<&dyn OpenDisk>| {
-                    self.begin_revert(self.made(disk)?, snapshot).await
+                    self.begin_revert(self.require_disk(disk)?, snapshot).await
                 };
                 match self.with_disk(&[true], work).await {
                     (Ok(_), snapshots) => (self.revert(snapshot).await, snapshots),
-                    told => told,
+                    result => result,
                 }
             }
             VolumeWork::Restore { store, backup } => {
@@ -250,52 +255,55 @@ impl VolumeJobRunner<'_> {
     /// of `write_modes` that succeeds (`true` is read-write).
     async fn with_disk(
         &self,
-        ways: &[bool],
+        write_modes: &[bool],
         work: impl AsyncFnOnce(Option<&dyn OpenDisk>) -> JobNote,
     ) -> JobResult {
-        let disk = match self.open(ways).await {
+        let disk = match self.open(write_modes).await {
             Ok(Some(disk)) => disk,
             Ok(None) => return (work(None).await, None),
-            Err(trouble) => return (Err(trouble), None),
+            Err(error) => return (Err(error), None),
         };
-        let done = match self.settle(disk.as_ref()).await {
+        let done = match self.clean_up_disk(disk.as_ref()).await {
             Ok(()) => work(Some(disk.as_ref())).await,
-            Err(trouble) => Err(trouble),
+            Err(error) => Err(error),
         };
-        let settled = self.settle(disk.as_ref()).await;
+        let cleaned_up = self.clean_up_disk(disk.as_ref()).await;
         let snapshots = disk.snapshots().await.ok();
         disk.close().await;
-        (done.and_then(|note| settled.map(|()| note)), snapshots)
+        (done.and_then(|note| cleaned_up.map(|()| note)), snapshots)
     }
 
-    async fn open(&self, ways: &[bool]) -> Result<Option<Box<dyn OpenDisk>>, VolumeJobError> {
-        let is_there = self.has_disk().await?;
+    async fn open(
+        &self,
+        write_modes: &[bool],
+    ) -> Result<Option<Box<dyn OpenDisk>>, VolumeJobError> {
+        let disk_exists = self.has_disk().await?;
         if let Some(run) = &self.run {
-            let gone =
+            let vm_stopped =
                 || VolumeJobError::Again("the VM that had the disk open has stopped".to_owned());
-            let machine = run.machine().ok_or_else(gone)?;
-            let disk = machine.disk(self.volume.id).await.map_err(|error| {
+            let vm = run.machine().ok_or_else(vm_stopped)?;
+            let disk = vm.disk(self.volume.id).await.map_err(|error| {
                 // A retry would get the same malformed response, for example from a disk with an
                 // excessive number of snapshots.
-                let lasts = matches!(error, MonitorError::Malformed(_));
-                if lasts { failed(error) } else { retryable(error) }
+                let is_permanent = matches!(error, MonitorError::Malformed(_));
+                if is_permanent { failed(error) } else { retryable(error) }
             })?;
-            return disk.map(Some).ok_or_else(gone);
+            return disk.map(Some).ok_or_else(vm_stopped);
         }
-        if !is_there {
+        if !disk_exists {
             return Ok(None);
         }
-        let until = Instant::now() + DISK_TIMEOUT;
+        let deadline = Instant::now() + DISK_TIMEOUT;
         loop {
-            for writes in ways {
-                match self.around.hypervisor.open(&self.disk(*writes)?).await {
+            for writes in write_modes {
+                match self.context.hypervisor.open(&self.disk(*writes)?).await {
                     // Check again: the previous holder may have written or moved the disk.
                     Ok(disk) => return Ok(self.has_disk().await?.then_some(disk)),
                     Err(LaunchError::DiskInUse(_)) => {}
                     Err(error) => return Err(failed(error)),
                 }
             }
-            if self.client.has_left() || Instant::now() >= until {
+            if self.client.has_disconnected() || Instant::now() >= deadline {
                 return Err(VolumeJobError::Again("the volume's disk is in use".to_owned()));
             }
             tokio::time::sleep(DISK_RETRY).await;
@@ -306,26 +314,26 @@ impl VolumeJobRunner<'_> {
     /// moved elsewhere, or is partially reverted and this job will not repair it.
     async fn has_disk(&self) -> Result<bool, VolumeJobError> {
         let (home, epoch) = (self.home()?, self.volume.epoch);
-        let goal = if let VolumeWork::Move { to } = self.work { Some(*to) } else { None };
-        let mends = matches!(self.work, VolumeWork::Revert { .. } | VolumeWork::Restore { .. });
-        let look = move || {
-            refuse_later(&home, epoch)?;
-            if !mends {
+        let move_target = if let VolumeWork::Move { to } = self.work { Some(*to) } else { None };
+        let repairs = matches!(self.work, VolumeWork::Revert { .. } | VolumeWork::Restore { .. });
+        let check = move || {
+            refuse_later_epoch(&home, epoch)?;
+            if !repairs {
                 refuse_partial_revert(&home)?;
             }
             match markers::moved_to(&home)? {
-                Some(other) if goal != Some(other) => {
+                Some(other) if move_target != Some(other) => {
                     Err(io::Error::other(format!("the volume was moved to {other}")))
                 }
                 Some(_) | None => home.join(DISK_FILE).try_exists(),
             }
         };
-        blocking(look).await.map_err(failed)
+        blocking(check).await.map_err(failed)
     }
 
     /// Ends the backup exports and mirror jobs that this node, or a crashed node, started in the
     /// process that has the disk open.
-    async fn settle(&self, disk: &dyn OpenDisk) -> Result<(), VolumeJobError> {
+    async fn clean_up_disk(&self, disk: &dyn OpenDisk) -> Result<(), VolumeJobError> {
         let home = self.home()?;
         let moved = blocking(move || markers::moved_to(&home)).await.map_err(failed)?.is_some();
         let hidden = disk.hide(&[]).await;
@@ -343,13 +351,13 @@ impl VolumeJobRunner<'_> {
 
     /// Decides whether a failure is permanent. It is retryable if the VM has stopped, or if the
     /// volume's move has already been committed.
-    async fn judge(&self, why: String) -> VolumeJobError {
+    async fn classify_failure(&self, why: String) -> VolumeJobError {
         let lost = match &self.run {
             None => false,
             Some(run) => {
                 let runs = matches!(*run.phase().borrow(), VmPhase::Running { .. });
                 match run.machine().filter(|_| runs) {
-                    Some(machine) => machine.executing().await.is_err(),
+                    Some(vm) => vm.executing().await.is_err(),
                     None => true,
                 }
             }
@@ -366,12 +374,12 @@ impl VolumeJobRunner<'_> {
     }
 
     /// Returns the datastore and the volume's directory on it.
-    pub fn place_on(
+    pub fn directory_on(
         &self,
         datastore: DatastoreId,
     ) -> Result<(Arc<Datastore>, PathBuf), VolumeJobError> {
         let folder = self.folder()?;
-        let datastore = streams::reach(self.around, datastore).map_err(retryable)?;
+        let datastore = streams::reachable_datastore(self.context, datastore).map_err(retryable)?;
         let directory = datastore.volume(folder, self.volume.id);
         Ok((datastore, directory))
     }
@@ -389,18 +397,21 @@ impl VolumeJobRunner<'_> {
     pub fn home(&self) -> Result<PathBuf, VolumeJobError> {
         let datastore =
             self.volume.datastore().ok_or_else(|| "the volume is not a disk volume".to_owned())?;
-        Ok(self.place_on(datastore)?.1)
+        Ok(self.directory_on(datastore)?.1)
     }
 
     fn disk(&self, writes: bool) -> Result<VolumeDisk, VolumeJobError> {
         Ok(VolumeDisk { volume: self.volume.clone(), directory: self.home()?, writes })
     }
 
-    fn made<'d>(&self, disk: Option<&'d dyn OpenDisk>) -> Result<&'d dyn OpenDisk, VolumeJobError> {
-        disk.ok_or_else(|| VolumeJobError::Failed(self.missing()))
+    fn require_disk<'d>(
+        &self,
+        disk: Option<&'d dyn OpenDisk>,
+    ) -> Result<&'d dyn OpenDisk, VolumeJobError> {
+        disk.ok_or_else(|| VolumeJobError::Failed(self.missing_disk_message()))
     }
 
-    pub fn missing(&self) -> String {
+    pub fn missing_disk_message(&self) -> String {
         match self.volume.state {
             VolumeState::Planned => {
                 "the volume has no disk yet; start a container with it first".to_owned()
@@ -427,26 +438,26 @@ impl VolumeJobRunner<'_> {
     }
 
     async fn snapshot(&self, disk: &dyn OpenDisk, name: &str, keep: u16) -> JobNote {
-        let there = disk.snapshots().await.map_err(failed)?;
-        if !there.iter().any(|snapshot| snapshot.name == name) {
+        let snapshots = disk.snapshots().await.map_err(failed)?;
+        if !snapshots.iter().any(|snapshot| snapshot.name == name) {
             if self.cancelled {
                 return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
             }
             self.frozen(disk.take_snapshot(name)).await?;
         }
-        let Some(own) = series(name).filter(|_| keep > 0) else { return Ok(String::new()) };
-        let mut there = disk.snapshots().await.map_err(failed)?;
-        there.retain(|snapshot| series(&snapshot.name) == Some(own));
-        let surplus = there.len().saturating_sub(usize::from(keep));
-        for old in &there[..surplus] {
+        let Some(own_series) = series(name).filter(|_| keep > 0) else { return Ok(String::new()) };
+        let mut snapshots = disk.snapshots().await.map_err(failed)?;
+        snapshots.retain(|snapshot| series(&snapshot.name) == Some(own_series));
+        let surplus = snapshots.len().saturating_sub(usize::from(keep));
+        for old in &snapshots[..surplus] {
             disk.drop_snapshot(&old.name).await.map_err(failed)?;
         }
         Ok(String::new())
     }
 
     async fn drop_snapshot(&self, disk: &dyn OpenDisk, name: &str) -> JobNote {
-        let there = disk.snapshots().await.map_err(failed)?;
-        if self.cancelled && there.iter().any(|snapshot| snapshot.name == name) {
+        let snapshots = disk.snapshots().await.map_err(failed)?;
+        if self.cancelled && snapshots.iter().any(|snapshot| snapshot.name == name) {
             return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
         }
         disk.drop_snapshot(name).await.map_err(failed)?;
@@ -454,15 +465,15 @@ impl VolumeJobRunner<'_> {
     }
 
     async fn clear(&self, datastore: DatastoreId) -> JobNote {
-        let (datastore, directory) = self.place_on(datastore)?;
+        let (datastore, directory) = self.directory_on(datastore)?;
         let home = self.volume.datastore().unwrap_or(datastore.id);
         let clear = move || {
-            if markers::is_whole(&directory)?
+            if markers::holds_volume(&directory)?
                 && !crate::volumes::mirror_copy::has_left(&directory, home)?
             {
                 return Ok(());
             }
-            delete(datastore.throw_away(&directory)?)
+            delete(datastore.move_to_trash(&directory)?)
         };
         blocking(clear).await.map_err(failed)?;
         Ok(String::new())

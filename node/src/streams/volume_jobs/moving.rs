@@ -48,19 +48,19 @@ pub(crate) async fn run_move(
 ) -> JobNote {
     let home = job.home()?;
     let old = home.clone();
-    let is_decided = blocking(move || moved_to(&old)).await.map_err(failed)?.is_some();
-    if job.cancelled && !is_decided {
+    let is_committed = blocking(move || moved_to(&old)).await.map_err(failed)?.is_some();
+    if job.cancelled && !is_committed {
         return Err(VolumeJobError::Failed(CANCELLED.to_owned()));
     }
-    let (datastore, target) = job.place_on(to)?;
-    if !is_decided {
+    let (datastore, target) = job.directory_on(to)?;
+    if !is_committed {
         if disk.is_none() && job.volume.state != VolumeState::Planned {
-            return Err(VolumeJobError::Failed(job.missing()));
+            return Err(VolumeJobError::Failed(job.missing_disk_message()));
         }
         let (old, new) = (home.clone(), target.clone());
-        blocking(move || begin(&datastore, &old, &new)).await.map_err(failed)?;
+        blocking(move || create_target_directory(&datastore, &old, &new)).await.map_err(failed)?;
         if let Some(disk) = disk {
-            fill(job, disk, home.join(DISK_FILE), target.join(DISK_FILE)).await?;
+            copy_disk(job, disk, home.join(DISK_FILE), target.join(DISK_FILE)).await?;
         }
         let new = target.clone();
         let decide = move || {
@@ -90,11 +90,11 @@ pub(crate) async fn roll_back(
         sync_directory(&home)
     };
     blocking(decide).await.map_err(failed)?;
-    let described = job.place_on(to).map(|(_, target)| target.join(DESCRIPTION_FILE));
+    let description_path = job.directory_on(to).map(|(_, target)| target.join(DESCRIPTION_FILE));
     // With its description file, the copy would count as a volume and never be cleared. Removal is
     // best effort, because the target datastore may be the cause of the failure.
-    if let Ok(described) = described
-        && let Err(error) = blocking(move || fs::remove_file(described)).await
+    if let Ok(description_path) = description_path
+        && let Err(error) = blocking(move || fs::remove_file(description_path)).await
     {
         tracing::warn!(volume = %job.volume.id, %error,
             "cannot clean up an incomplete copy of the volume");
@@ -103,13 +103,13 @@ pub(crate) async fn roll_back(
 }
 
 /// Recreates the target directory. Fails if it already holds a volume.
-fn begin(datastore: &Datastore, old: &Path, new: &Path) -> io::Result<()> {
+fn create_target_directory(datastore: &Datastore, old: &Path, new: &Path) -> io::Result<()> {
     if new.join(DESCRIPTION_FILE).try_exists()? && moved_to(new)?.is_none() {
         let new = new.display();
         let text = format!("{new} already holds a volume; adopt or delete it");
         return Err(io::Error::other(text));
     }
-    crate::volumes::delete(datastore.throw_away(new)?)?;
+    crate::volumes::delete(datastore.move_to_trash(new)?)?;
     make_directory(new)?;
     match owner(old)? {
         Some(owner) => FORMAT.write(&new.join(OWNER_FILE), &owner, true),
@@ -119,7 +119,7 @@ fn begin(datastore: &Datastore, old: &Path, new: &Path) -> io::Result<()> {
 
 /// Copies the disk. Afterwards both disks are identical. If a VM has the disk, it is left paused,
 /// so they stay identical until it resumes.
-async fn fill(
+async fn copy_disk(
     job: &VolumeJobRunner<'_>,
     disk: &dyn OpenDisk,
     from: PathBuf,
@@ -140,9 +140,10 @@ async fn fill(
         );
         return Err(VolumeJobError::Failed(why));
     }
-    let tell = |done: Bytes, all: Bytes| client.tell(done, all);
-    let mirroring = async { disk.mirror(&copy, &tell).await.map_err(|error| with_causes(&error)) };
-    client.while_there(mirroring).await?;
+    let report_progress = |done: Bytes, all: Bytes| client.report_progress(done, all);
+    let mirroring =
+        async { disk.mirror(&copy, &report_progress).await.map_err(|error| with_causes(&error)) };
+    client.until_disconnected(mirroring).await?;
     // Sync before pausing the VM, so that the sync does not add to the guest's downtime.
     blocking(move || File::open(copy)?.sync_all()).await.map_err(failed)?;
     disk.halt().await.map_err(failed)
@@ -150,8 +151,8 @@ async fn fill(
 
 /// Copies a file, skipping holes.
 async fn copy_file(from: PathBuf, to: PathBuf, client: &JobClient) -> Result<(), String> {
-    let shown = to.display().to_string();
-    let failed = |error: io::Error| format!("cannot copy the disk to {shown}: {error}");
+    let destination = to.display().to_string();
+    let failed = |error: io::Error| format!("cannot copy the disk to {destination}: {error}");
     let open = move || {
         let (from, to) = (File::open(from)?, File::create_new(to)?);
         let size = from.metadata()?.len();
@@ -164,11 +165,11 @@ async fn copy_file(from: PathBuf, to: PathBuf, client: &JobClient) -> Result<(),
         while at < size {
             let files = files.clone();
             at = blocking(move || copy_next(&files.0, &files.1, at, size)).await.map_err(failed)?;
-            client.tell(Bytes(at), Bytes(size));
+            client.report_progress(Bytes(at), Bytes(size));
         }
         blocking(move || files.1.sync_all()).await.map_err(failed)
     };
-    client.while_there(copying).await
+    client.until_disconnected(copying).await
 }
 
 /// Copies the next data extent at or after `at`. Returns the offset up to which the copy is then

@@ -12,23 +12,23 @@ const NAME_MAX: usize = 255;
 const MESSAGE_MAX: usize = 500;
 
 pub fn report(end: JobState, mut snapshots: Option<Vec<VolumeSnapshot>>) -> JobReport {
-    let hidden = snapshots.as_mut().map_or(0, keep_known);
-    let say = |text: String| {
-        let left_out = match hidden {
+    let omitted = snapshots.as_mut().map_or(0, retain_storable);
+    let with_omission_note = |text: String| {
+        let left_out = match omitted {
             0 => String::new(),
             1 => "the disk has 1 more snapshot, which is not listed".to_owned(),
             more => format!("the disk has {more} more snapshots, which are not listed"),
         };
-        let mut said: String =
+        let mut message: String =
             text.chars().take(MESSAGE_MAX.saturating_sub(left_out.len() + 2)).collect();
-        if !said.is_empty() && !left_out.is_empty() {
-            said.push_str("; ");
+        if !message.is_empty() && !left_out.is_empty() {
+            message.push_str("; ");
         }
-        said + &left_out
+        message + &left_out
     };
     let state = match end {
-        JobState::Done { note } => JobState::Done { note: say(note) },
-        JobState::Failed { why } => JobState::Failed { why: say(why) },
+        JobState::Done { note } => JobState::Done { note: with_omission_note(note) },
+        JobState::Failed { why } => JobState::Failed { why: with_omission_note(why) },
         JobState::Going { .. } | JobState::Cancelled => end,
     };
     JobReport { state, snapshots }
@@ -36,7 +36,7 @@ pub fn report(end: JobState, mut snapshots: Option<Vec<VolumeSnapshot>>) -> JobR
 
 /// Keeps only the snapshots that the cell can store, and returns the number omitted. Omitted
 /// snapshots appear in the list once others have been deleted.
-pub fn keep_known(snapshots: &mut Vec<VolumeSnapshot>) -> usize {
+pub fn retain_storable(snapshots: &mut Vec<VolumeSnapshot>) -> usize {
     let all = snapshots.len();
     snapshots.retain(|snapshot| is_name(&snapshot.name));
     snapshots.truncate(SNAPSHOTS_MAX);
@@ -61,29 +61,29 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_short_whatever_the_disk_has_and_says_what_it_leaves_out() {
+    fn report_is_bounded_and_counts_omitted_snapshots() {
         let long = (0..2000).map(|number| format!("{number}{}", "x".repeat(1000)));
         let good = (0..70).map(|number| format!("night-{number}"));
         let end = JobState::Failed { why: "é".repeat(10_000) };
-        let told = report(end, snapshots(long.chain(good.clone())));
-        assert!(berth_wire::codec::encode(&told).len() < 64 << 10);
-        assert_eq!(told.snapshots, snapshots(good.take(SNAPSHOTS_MAX)));
-        let JobState::Failed { why } = told.state else { panic!("{:?}", told.state) };
+        let actual = report(end, snapshots(long.chain(good.clone())));
+        assert!(berth_wire::codec::encode(&actual).len() < 64 << 10);
+        assert_eq!(actual.snapshots, snapshots(good.take(SNAPSHOTS_MAX)));
+        let JobState::Failed { why } = actual.state else { panic!("{:?}", actual.state) };
         let left_out = "é; the disk has 2006 more snapshots, which are not listed";
         assert!(why.ends_with(left_out), "{why}");
         assert!(why.chars().count() <= MESSAGE_MAX);
     }
 
     #[test]
-    fn a_usual_report_is_told_as_it_is() {
+    fn ordinary_report_is_passed_through_unchanged() {
         for note in ["", "a full backup"] {
             let end = JobState::Done { note: note.to_owned() };
             let all = snapshots(["a".to_owned()]);
             let expected = JobReport { state: end.clone(), snapshots: all.clone() };
             assert_eq!(report(end, all), expected);
         }
-        let told = report(JobState::Done { note: String::new() }, snapshots(["/".to_owned()]));
+        let actual = report(JobState::Done { note: String::new() }, snapshots(["/".to_owned()]));
         let note = "the disk has 1 more snapshot, which is not listed".to_owned();
-        assert_eq!(told.state, JobState::Done { note });
+        assert_eq!(actual.state, JobState::Done { note });
     }
 }

@@ -39,12 +39,12 @@ const FLUSH_ERROR_MAX: usize = 300;
 
 impl VmActor {
     pub(super) fn find_previous_state(&mut self, context: &mut Context<Self>) {
-        if let Some(unsettled) = self.unsettled.take() {
-            return self.settle_first(unsettled, context);
+        if let Some(pending_migration) = self.pending_migration.take() {
+            return self.resolve_pending_migration(pending_migration, context);
         }
         let (settings, hypervisor) = (self.settings.clone(), self.hypervisor.clone());
         let plan = self.plan.clone();
-        let look = async move {
+        let search = async move {
             loop {
                 match find_previous_run(&settings, &plan, hypervisor.as_ref()).await {
                     Ok(found) => return found,
@@ -58,32 +58,35 @@ impl VmActor {
                 }
             }
         };
-        let look = look.into_actor(self).map(|(left, machine, started_at), actor, context| {
-            actor.started_at = started_at;
-            if let Some(machine) = machine {
-                actor.metrics.began("adopted");
-                actor.vm_launched(machine, context);
-            }
-            // A run that took part in a migration has been launched, even if no trace of it
-            // remains.
-            let has_run = actor.migrated.is_some() && matches!(left, PreviousState::Nothing { .. });
-            let left = if has_run { PreviousState::Nothing { launched: true } } else { left };
-            actor.event(LifecycleEvent::Left(left), context);
-        });
-        context.spawn(look);
+        let search =
+            search.into_actor(self).map(|(previous, machine, started_at), actor, context| {
+                actor.started_at = started_at;
+                if let Some(machine) = machine {
+                    actor.metrics.record_start("adopted");
+                    actor.vm_launched(machine, context);
+                }
+                // A run that took part in a migration has been launched, even if no trace of it
+                // remains.
+                let has_run =
+                    actor.migrated.is_some() && matches!(previous, PreviousState::Nothing { .. });
+                let previous =
+                    if has_run { PreviousState::Nothing { launched: true } } else { previous };
+                actor.event(LifecycleEvent::Left(previous), context);
+            });
+        context.spawn(search);
     }
 
     pub(super) fn prepare(&mut self, context: &mut Context<Self>) {
         let (settings, hypervisor) = (self.settings.clone(), self.hypervisor.clone());
         let plan = self.plan.clone();
-        let most = self.log_most();
-        self.marks.part = Some(Instant::now());
-        self.then(context, async move {
+        let max_log_bytes = self.log_bytes_max();
+        self.timestamps.phase_started_at = Some(Instant::now());
+        self.spawn_event(context, async move {
             let run_directory = settings.run_directory.clone();
             let saved = off_thread(move || {
                 crate::vm_settings::save_settings(&settings)?;
-                records::forget_base(&settings.directory)?;
-                output::forget_runs(&settings.directory, settings.epoch, most)?;
+                records::remove_migrated_base(&settings.directory)?;
+                output::forget_runs(&settings.directory, settings.epoch, max_log_bytes)?;
                 Ok(volumes::describe(&settings.volumes))
             });
             let saved = saved.await.map_err(LaunchError::io("make", &run_directory));
@@ -103,7 +106,7 @@ impl VmActor {
     }
 
     pub(super) fn queue(&mut self, context: &mut Context<Self>) {
-        self.took("delta");
+        self.record_start_phase("delta");
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
         let wait =
             async move { (hypervisor.begin_start(&plan).await, hypervisor.boot_slot().await) };
@@ -115,26 +118,27 @@ impl VmActor {
     }
 
     pub(super) fn launch(&mut self, context: &mut Context<Self>) {
-        self.took("queue");
+        self.record_start_phase("queue");
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
         // An inspection must not end another inspection.
         let home = self.settings.visits.is_none().then(|| self.settings.directory.clone());
         let settings = self.settings.clone();
         let launch = async move {
-            let mut until = Instant::now() + DISK_TIMEOUT;
+            let mut deadline = Instant::now() + DISK_TIMEOUT;
             let mut claim = None;
             loop {
                 let _admission = crate::keeper::admit(&settings).await?;
                 match hypervisor.launch(&plan).await {
-                    Err(LaunchError::DiskInUse(_)) if Instant::now() < until => {}
+                    Err(LaunchError::DiskInUse(_)) if Instant::now() < deadline => {}
                     launched => return launched,
                 }
                 if let Some(home) = &home {
-                    let mut pressing = claim.take().unwrap_or_else(|| DiskClaim::new(home));
-                    let pressed = off_thread(move || Ok((pressing.press(), pressing))).await;
-                    if let Ok((heard, pressing)) = pressed {
-                        claim = Some(pressing);
-                        until = if heard { Instant::now() + DISK_TIMEOUT } else { until };
+                    let mut disk_claim = claim.take().unwrap_or_else(|| DiskClaim::new(home));
+                    let outcome = off_thread(move || Ok((disk_claim.renew(), disk_claim))).await;
+                    if let Ok((marker_refreshed, disk_claim)) = outcome {
+                        claim = Some(disk_claim);
+                        deadline =
+                            if marker_refreshed { Instant::now() + DISK_TIMEOUT } else { deadline };
                     }
                 }
                 tokio::time::sleep(DISK_RETRY).await;
@@ -143,7 +147,7 @@ impl VmActor {
         let launch = launch.into_actor(self).map(|launched, actor, context| {
             let event = match launched {
                 Ok(machine) => {
-                    actor.took("launch");
+                    actor.record_start_phase("launch");
                     actor.vm_launched(machine, context);
                     HypervisorEvent::Launched
                 }
@@ -157,79 +161,80 @@ impl VmActor {
     pub(super) fn vm_launched(&mut self, machine: Arc<dyn RunningVm>, context: &mut Context<Self>) {
         self.metrics.machine_runs(true);
         self.machine.send_replace(Some(machine.clone()));
-        self.weigh(context);
+        self.apply_cpu_shares(context);
         // Register the VM with the switch while it boots. The switch already knows an adopted VM.
         if !self.adopted {
             self.plug();
         }
-        let gone = async move { machine.ended().await };
-        let gone = gone.into_actor(self).map(|ended, actor, context| {
+        let exit = async move { machine.ended().await };
+        let exit = exit.into_actor(self).map(|ended, actor, context| {
             if let Some(link) = actor.link.take() {
                 link.abort();
             }
             actor.machine.send_replace(None);
-            actor.ended_part("power_off");
+            actor.record_stop_phase("power_off");
             actor.metrics.machine_runs(false);
             let last_words = ended.last_words;
             actor.event(LifecycleEvent::Machine(HypervisorEvent::Gone { last_words }), context);
         });
-        context.spawn(gone);
+        context.spawn(exit);
     }
 
     /// Applies the requested CPU shares and follows changes. Updates run in sequence, so the latest
     /// request wins.
-    fn weigh(&self, context: &mut Context<Self>) {
+    fn apply_cpu_shares(&self, context: &mut Context<Self>) {
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
-        let mut wished = self.wished.clone();
-        let weigh = async move {
-            let mut weighed = None;
+        let mut orders_receiver = self.orders_receiver.clone();
+        let apply_cpu_shares = async move {
+            let mut applied_shares = None;
             loop {
-                let shares = wished.borrow_and_update().shares;
-                if let Some(shares) = shares.filter(|_| shares != weighed) {
+                let shares = orders_receiver.borrow_and_update().shares;
+                if let Some(shares) = shares.filter(|_| shares != applied_shares) {
                     hypervisor.weigh(&plan, shares).await;
-                    weighed = Some(shares);
+                    applied_shares = Some(shares);
                 }
-                if wished.changed().await.is_err() {
+                if orders_receiver.changed().await.is_err() {
                     return;
                 }
             }
         };
-        context.spawn(weigh.into_actor(self));
+        context.spawn(apply_cpu_shares.into_actor(self));
     }
 
     pub(super) fn connect(&mut self, context: &mut Context<Self>) {
         let machine = self.machine.borrow().clone();
         let (Some(machine), Some(queues)) = (machine, self.queues.take()) else { return };
-        let (news, heard) = mpsc::channel(GUEST_EVENTS);
+        let (event_sender, events) = mpsc::channel(GUEST_EVENTS);
         let (silence, modules) = (self.hypervisor.deadlines().silence, self.hypervisor.modules());
-        self.link = Some(tokio::spawn(guest_link::run(machine, queues, news, silence, modules)));
-        self.receive_guest_event(heard, context);
+        self.link =
+            Some(tokio::spawn(guest_link::run(machine, queues, event_sender, silence, modules)));
+        self.receive_guest_event(events, context);
     }
 
     /// Waits for the next guest event, handles it, and repeats.
     fn receive_guest_event(
         &mut self,
-        mut heard: mpsc::Receiver<GuestEvent>,
+        mut events: mpsc::Receiver<GuestEvent>,
         context: &mut Context<Self>,
     ) {
-        let next = async move { (heard.recv().await, heard) }.into_actor(self);
-        context.spawn(next.map(|(news, heard), actor, context| {
-            if let Some(news) = news {
-                actor.translate_guest_event(news, context);
-                actor.receive_guest_event(heard, context);
+        let next = async move { (events.recv().await, events) }.into_actor(self);
+        context.spawn(next.map(|(event, events), actor, context| {
+            if let Some(event) = event {
+                actor.translate_guest_event(event, context);
+                actor.receive_guest_event(events, context);
             }
         }));
     }
 
-    fn translate_guest_event(&mut self, news: GuestEvent, context: &mut Context<Self>) {
-        let event = match news {
-            GuestEvent::Ready { kernel, agent, uptime, standing } => {
+    fn translate_guest_event(&mut self, guest_event: GuestEvent, context: &mut Context<Self>) {
+        let event = match guest_event {
+            GuestEvent::Ready { kernel, agent, uptime, status: guest_status } => {
                 let container = self.settings.container;
                 tracing::info!(%container, %kernel, %agent, ?uptime, "guest agent is ready");
-                if let GuestStatus::Exited(status) = &standing {
+                if let GuestStatus::Exited(status) = &guest_status {
                     self.exited = Some(*status);
                 }
-                agent_status_event(standing)
+                agent_status_event(guest_status)
             }
             GuestEvent::Started => GuestAgentEvent::ProcessStarted,
             GuestEvent::StartFailed(failure) => {
@@ -250,7 +255,7 @@ impl VmActor {
                 return;
             }
             GuestEvent::Health(report) => {
-                self.checked(*report, context);
+                self.report_health(*report, context);
                 return;
             }
             GuestEvent::Silent => {
@@ -275,7 +280,7 @@ impl VmActor {
     }
 
     pub(super) fn set_up(&mut self, context: &mut Context<Self>) {
-        self.took("boot");
+        self.record_start_phase("boot");
         let join = self.join();
         if self.settings.volumes.is_empty() && join.is_none() {
             return self.send_setup(context);
@@ -326,7 +331,7 @@ impl VmActor {
 
     /// Queues a message for the guest agent. Messages stay in order even if the link is slow.
     pub(super) fn send_to_guest(&mut self, message: HostToGuest, context: &mut Context<Self>) {
-        self.request(guest_link::GuestLinkRequest::Say(message), context);
+        self.request(guest_link::GuestLinkRequest::Send(message), context);
     }
 
     pub(super) fn request(
@@ -344,7 +349,7 @@ impl VmActor {
 
     pub(super) fn ask_executing(&mut self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
-        self.then(context, async move {
+        self.spawn_event(context, async move {
             let executing = machine.executing().await.unwrap_or(false);
             LifecycleEvent::Machine(HypervisorEvent::Executing(executing))
         });
@@ -353,17 +358,17 @@ impl VmActor {
     pub(super) fn power_off(&mut self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
         // The guest agent reports an exit only after it has unmounted the disks.
-        let at_rest =
+        let disks_unmounted =
             matches!(self.state, LifecycleState::Ending { cause: PowerOffCause::Known(_) });
-        self.marks.end = Some(Instant::now());
+        self.timestamps.stop_phase_started_at = Some(Instant::now());
         // The VM's exit arrives as a separate event.
-        if !at_rest {
+        if !disks_unmounted {
             let off = async move { machine.power_off().await };
             context.spawn(off.into_actor(self));
             return;
         }
-        context.spawn(self.await_log().into_actor(self).map(|whole, actor, context| {
-            if !whole {
+        context.spawn(self.await_log().into_actor(self).map(|is_complete, actor, context| {
+            if !is_complete {
                 let (container, log) = (actor.settings.container, actor.plan.log.display());
                 tracing::warn!(%container, %log, "cannot write the end of a container's output");
                 actor.event(LifecycleEvent::Machine(HypervisorEvent::OutputLost), context);
@@ -376,18 +381,18 @@ impl VmActor {
 
     /// Periodic check: records the VM's resource usage, handles disk errors and stalls, and trims
     /// the files that the guest can grow.
-    pub(super) fn look(&mut self, context: &mut Context<Self>) {
+    pub(super) fn periodic_check(&mut self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
         if let Some(usage) = machine.usage() {
             let (name, cpu) = (&self.settings.order.name, usage.cpu.as_secs_f64());
             self.metrics.hypervisor_used(&self.container, name, cpu, usage.resident.0);
         }
         // During a migration, another host may take over the disks and the log at any moment.
-        if !matches!(*self.whereabouts.borrow(), RunOwner::Here) {
+        if !matches!(*self.owner.borrow(), RunOwner::Here) {
             return;
         }
-        let (asked, plan) = (machine.clone(), self.plan.clone());
-        let lost = async move { asked.has_lost_disk(&plan).await };
+        let (vm, plan) = (machine.clone(), self.plan.clone());
+        let lost = async move { vm.has_lost_disk(&plan).await };
         context.spawn(lost.into_actor(self).map(|is_lost, actor, context| {
             if is_lost {
                 let container = actor.settings.container;

@@ -28,96 +28,118 @@ pub enum PendingMigration {
     /// datastore.
     Ordered(MigrationDirective, BTreeMap<DatastoreId, PathBuf>),
     /// The last migration that a previous node process started. It may already have completed.
-    Begun(MigrationRole),
+    Inherited(MigrationRole),
 }
 
 impl VmActor {
     /// Starts a requested migration once the run is ready for it.
     pub(super) fn consider_sending(&mut self, context: &mut Context<Self>) {
-        let is_new = |part: &MigrationRole| {
-            part.side == MigrationSide::Source
-                && self.migrated.is_none_or(|last| last < part.order.number)
+        let is_new = |role: &MigrationRole| {
+            role.side == MigrationSide::Source
+                && self.migrated.is_none_or(|last| last < role.order.number)
         };
         if matches!(self.state, LifecycleState::Running { stopping: Stopping::No, .. })
-            && self.obeyed.migration.as_ref().is_some_and(|wished| is_new(&wished.part))
+            && self
+                .applied_orders
+                .migration
+                .as_ref()
+                .is_some_and(|directive| is_new(&directive.part))
         {
             self.event(LifecycleEvent::Migrating(MigrationEvent::Ordered), context);
         }
     }
 
     pub(super) fn send(&mut self, context: &mut Context<Self>) {
-        let Some(MigrationDirective { part, passages, twins }) = self.obeyed.migration.clone()
+        let Some(MigrationDirective { part: role, passages: channels, twins: mirrors }) =
+            self.applied_orders.migration.clone()
         else {
             return;
         };
-        if let Some(urging) = self.urging.take() {
-            context.cancel_future(urging);
+        if let Some(resume_retry) = self.resume_retry.take() {
+            context.cancel_future(resume_retry);
         }
         let sending = Sending {
-            passages,
-            patience: self.open(&part),
+            channels,
+            abort_conditions: self.begin_migration(&role),
             requests: self.requests.clone(),
             started_at: self.started_at.unwrap_or_else(berth_node_base::clock::now),
             log_credit: self.log_credit,
-            twins,
+            mirrors,
             facts: self.facts.clone(),
         };
-        let mut party = MigrationParticipant::new(
+        let mut participant = MigrationParticipant::new(
             self.settings.clone(),
-            part,
+            role,
             self.machine.borrow().clone(),
-            self.wished.clone(),
+            self.orders_receiver.clone(),
         );
         // The host that owns the run afterwards resumes syslog forwarding where this host stops.
         let stopped = self.stop_forwarding();
-        let settle = async move {
+        let resolve = async move {
             stopped.await;
-            (party.settle(CopyWork::Send(sending)).await, party)
+            (participant.settle(CopyWork::Send(sending)).await, participant)
         };
-        context.spawn(settle.into_actor(self).map(|(outcome, party), actor, context| {
-            if !actor.settled(outcome, &party, context) {
+        context.spawn(resolve.into_actor(self).map(|(outcome, participant), actor, context| {
+            if !actor.report_outcome(outcome, &participant, context) {
                 return actor.event(LifecycleEvent::Migrating(MigrationEvent::Moved), context);
             }
             actor.request(GuestLinkRequest::Stay, context);
-            actor.resumes_here(&party, context);
+            actor.resumes_here(&participant, context);
             actor.forward_output();
             actor.event(LifecycleEvent::Migrating(MigrationEvent::Stayed), context);
         }));
     }
 
     /// Resolves a pending migration, then reports the run's previous state to the lifecycle.
-    pub(super) fn settle_first(
+    pub(super) fn resolve_pending_migration(
         &mut self,
-        unsettled: PendingMigration,
+        pending: PendingMigration,
         context: &mut Context<Self>,
     ) {
-        let (part, work) = match unsettled {
-            PendingMigration::Ordered(MigrationDirective { part, passages, twins }, bases) => {
-                let (patience, hypervisor) = (self.open(&part), self.hypervisor.clone());
+        let (role, work) = match pending {
+            PendingMigration::Ordered(
+                MigrationDirective { part: role, passages: channels, twins: mirrors },
+                bases,
+            ) => {
+                let (abort_conditions, hypervisor) =
+                    (self.begin_migration(&role), self.hypervisor.clone());
                 (
-                    part,
-                    CopyWork::Receive(Receiving { passages, patience, hypervisor, bases, twins }),
+                    role,
+                    CopyWork::Receive(Receiving {
+                        channels,
+                        abort_conditions,
+                        hypervisor,
+                        bases,
+                        mirrors,
+                    }),
                 )
             }
-            PendingMigration::Begun(part) => (part, CopyWork::Nothing),
+            PendingMigration::Inherited(role) => (role, CopyWork::Nothing),
         };
-        self.migrated = Some(part.order.number);
-        let mut party =
-            MigrationParticipant::new(self.settings.clone(), part, None, self.wished.clone());
+        self.migrated = Some(role.order.number);
+        let mut participant = MigrationParticipant::new(
+            self.settings.clone(),
+            role,
+            None,
+            self.orders_receiver.clone(),
+        );
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
-        let settle = async move {
+        let resolve = async move {
             if matches!(work, CopyWork::Nothing) {
-                party.machine = find(hypervisor.as_ref(), &plan).await;
+                participant.machine = find(hypervisor.as_ref(), &plan).await;
             }
-            (party.settle(work).await, party)
+            (participant.settle(work).await, participant)
         };
-        context.spawn(settle.into_actor(self).map(|(outcome, party), actor, context| {
-            match (actor.settled(outcome, &party, context), party.machine.clone()) {
+        context.spawn(resolve.into_actor(self).map(
+            |(outcome, participant), actor, context| match (
+                actor.report_outcome(outcome, &participant, context),
+                participant.machine.clone(),
+            ) {
                 (false, _) => actor.event(LifecycleEvent::Left(PreviousState::Elsewhere), context),
                 (true, None) => actor.find_previous_state(context),
-                (true, Some(machine)) => actor.take_over(machine, party, context),
-            }
-        }));
+                (true, Some(machine)) => actor.take_over(machine, participant, context),
+            },
+        ));
     }
 
     /// Releases the guest link and the NIC socket of a run that has migrated to another host.
@@ -129,26 +151,30 @@ impl VmActor {
         self.networks.unplug(&self.settings.run_directory);
     }
 
-    fn open(&mut self, part: &MigrationRole) -> AbortConditions {
-        let (container, side) = (self.settings.container, part.side.name());
-        let order = &part.order;
+    fn begin_migration(&mut self, role: &MigrationRole) -> AbortConditions {
+        let (container, side) = (self.settings.container, role.side.name());
+        let order = &role.order;
         tracing::info!(%container, number = %order.number, side, from = %order.from, to = %order.to,
             "migration started");
         self.migrated = Some(order.number);
-        self.whereabouts.send_replace(RunOwner::Open);
-        self.ends.send_replace(false);
-        AbortConditions::new(order.clone(), self.wished.clone(), self.ends.subscribe())
+        self.owner.send_replace(RunOwner::Open);
+        self.abort_migration.send_replace(false);
+        AbortConditions::new(
+            order.clone(),
+            self.orders_receiver.clone(),
+            self.abort_migration.subscribe(),
+        )
     }
 
     /// Logs and reports the migration's outcome. Returns whether this host owns the run.
-    fn settled(
+    fn report_outcome(
         &mut self,
         outcome: MigrationResult,
-        party: &MigrationParticipant,
+        participant: &MigrationParticipant,
         context: &mut Context<Self>,
     ) -> bool {
-        let (part, cost, decision) = (&party.part, party.cost, outcome.decision);
-        let (container, number, side) = (self.settings.container, part.order.number, part.side);
+        let (role, cost, decision) = (&participant.part, participant.cost, outcome.decision);
+        let (container, number, side) = (self.settings.container, role.order.number, role.side);
         match decision {
             MigrationDecision::Moved => {
                 tracing::info!(%container, %number, side = side.name(),
@@ -163,11 +189,11 @@ impl VmActor {
             }
         }
         self.metrics.migration_ended(side.name(), decision.word());
-        if decision == MigrationDecision::Moved && party.link.is_some() {
+        if decision == MigrationDecision::Moved && participant.link.is_some() {
             self.metrics.migration_took("downtime", cost.downtime_ms as f64 / 1e3);
             self.metrics.migration_took("total", cost.total_ms as f64 / 1e3);
         }
-        self.whereabouts.send_replace(part.whereabouts(decision));
+        self.owner.send_replace(role.owner_after(decision));
         self.queue_report(outcome.fact(container, number, cost), context);
         side.keeps(decision)
     }
@@ -176,16 +202,16 @@ impl VmActor {
     fn take_over(
         &mut self,
         machine: Arc<dyn RunningVm>,
-        party: MigrationParticipant,
+        participant: MigrationParticipant,
         context: &mut Context<Self>,
     ) {
         self.started_at = records::started_at(&self.settings.run_directory);
-        self.log_credit = self.log_credit.max(party.log_credit);
+        self.log_credit = self.log_credit.max(participant.log_credit);
         self.vm_launched(machine.clone(), context);
-        self.resumes_here(&party, context);
-        if let Some(link) = party.link {
+        self.resumes_here(&participant, context);
+        if let Some(link) = participant.link {
             if let Some(queues) = &mut self.queues {
-                queues.inherited = Some((party.part.order.number, link));
+                queues.inherited = Some((participant.part.order.number, link));
             }
             // Keep the output for the clients that were attached at the source.
             self.await_late_readers(context);
@@ -197,22 +223,24 @@ impl VmActor {
         );
     }
 
-    fn resumes_here(&mut self, party: &MigrationParticipant, context: &mut Context<Self>) {
+    fn resumes_here(&mut self, participant: &MigrationParticipant, context: &mut Context<Self>) {
         // The guest's clock may have stopped while the VM was paused.
         self.send_to_guest(guest_link::time(), context);
-        let Some(machine) = party.machine.clone().filter(|_| party.is_stuck) else { return };
-        let urge = async move {
-            let again = async {
+        let Some(machine) = participant.machine.clone().filter(|_| participant.is_stuck) else {
+            return;
+        };
+        let resume = async move {
+            let retry = async {
                 while machine.go_on().await.is_err() {
                     tokio::time::sleep(RETRY).await;
                 }
             };
             tokio::select! {
                 _ = machine.ended() => {}
-                () = again => {}
+                () = retry => {}
             }
         };
-        self.urging = Some(context.spawn(urge.into_actor(self)));
+        self.resume_retry = Some(context.spawn(resume.into_actor(self)));
     }
 }
 

@@ -38,7 +38,7 @@ use tokio::time::Instant;
 /// Queue capacities for requests and stdin chunks to the guest link. Senders wait while a queue is
 /// full.
 const REQUESTS: usize = 32;
-const STDIN_PIECES: usize = 4;
+const STDIN_CHUNKS: usize = 4;
 /// Interval between checks of the VM's resource usage and of the files that its guest can grow.
 const TICK: Duration = Duration::from_secs(10);
 
@@ -49,18 +49,18 @@ pub fn spawn(
     facts: VmFacts,
     metrics: VmMetrics,
     first: LifecycleEvent,
-    unsettled: Option<PendingMigration>,
+    pending_migration: Option<PendingMigration>,
 ) -> VmHandle {
     let settings = Arc::new(settings);
-    let (migration, whereabouts) = match &unsettled {
+    let (migration, owner) = match &pending_migration {
         Some(PendingMigration::Ordered(migration, _)) => (Some(migration.clone()), RunOwner::Open),
-        Some(PendingMigration::Begun(_)) => (None, RunOwner::Open),
+        Some(PendingMigration::Inherited(_)) => (None, RunOwner::Open),
         None => (None, RunOwner::Here),
     };
-    let (wishes, wished) = watch::channel(RunOrders { migration, ..RunOrders::default() });
-    let whereabouts = watch::Sender::new(whereabouts);
+    let (orders, orders_receiver) = watch::channel(RunOrders { migration, ..RunOrders::default() });
+    let owner = watch::Sender::new(owner);
     let (requests, requests_end) = mpsc::channel(REQUESTS);
-    let (stdin, stdin_end) = mpsc::channel(STDIN_PIECES);
+    let (stdin, stdin_end) = mpsc::channel(STDIN_CHUNKS);
     let adopted = first == LifecycleEvent::Adopt;
     let (phase, phase_end) =
         watch::channel(if adopted { VmPhase::Adopting } else { VmPhase::Preparing });
@@ -71,11 +71,11 @@ pub fn spawn(
     let readers = Readers::default();
     let handle = VmHandle {
         settings: settings.clone(),
-        wishes: Arc::new(wishes),
+        orders: Arc::new(orders),
         requests: requests.clone(),
         stdin,
         phase: phase_end,
-        whereabouts: whereabouts.subscribe(),
+        owner: owner.subscribe(),
         frozen: frozen_end,
         attached: attached_end,
         halts: Arc::default(),
@@ -98,8 +98,8 @@ pub fn spawn(
         state: LifecycleState::New,
         first: Some(first),
         adopted,
-        wished,
-        obeyed: RunOrders::default(),
+        orders_receiver,
+        applied_orders: RunOrders::default(),
         requests,
         queues: Some(Queues { requests: requests_end, stdin: stdin_end, inherited: None }),
         link: None,
@@ -107,9 +107,9 @@ pub fn spawn(
         start: None,
         timers: BTreeMap::new(),
         outbox: VecDeque::new(),
-        telling: false,
+        is_reporting: false,
         started_at: None,
-        marks: PhaseTimestamps::default(),
+        timestamps: PhaseTimestamps::default(),
         phase,
         frozen,
         attachments: None,
@@ -120,17 +120,17 @@ pub fn spawn(
         readers,
         forwarding: None,
         forwarding_stop: None,
-        unsettled,
+        pending_migration,
         migrated: None,
-        whereabouts,
-        ends: watch::Sender::new(false),
-        urging: None,
+        owner,
+        abort_migration: watch::Sender::new(false),
+        resume_retry: None,
         exited: None,
         flush_error: None,
-        told_health: None,
-        shown: None,
+        reported_health: None,
+        metric_state: None,
         machine,
-        let_go: false,
+        is_released: false,
     };
     // The handle's request sender is the primary sender. The actor uses its clone only for its own
     // messages.
@@ -151,8 +151,8 @@ struct VmActor {
     /// The initial event, taken when the actor starts.
     first: Option<LifecycleEvent>,
     adopted: bool,
-    wished: watch::Receiver<RunOrders>,
-    obeyed: RunOrders,
+    orders_receiver: watch::Receiver<RunOrders>,
+    applied_orders: RunOrders,
     requests: mpsc::Sender<guest_link::GuestLinkRequest>,
     /// Receiving ends of the guest link's queues, taken when the link starts.
     queues: Option<Queues>,
@@ -161,9 +161,9 @@ struct VmActor {
     start: Option<StartGuard>,
     timers: BTreeMap<Timer, SpawnHandle>,
     outbox: VecDeque<Fact>,
-    telling: bool,
+    is_reporting: bool,
     started_at: Option<Timestamp>,
-    marks: PhaseTimestamps,
+    timestamps: PhaseTimestamps,
     phase: watch::Sender<VmPhase>,
     /// Whether the container is frozen, as last reported by the guest agent.
     frozen: watch::Sender<bool>,
@@ -182,32 +182,32 @@ struct VmActor {
     forwarding_stop: Option<oneshot::Sender<()>>,
     /// A migration whose outcome must be resolved first. Taken when the search for the run's
     /// previous state begins.
-    unsettled: Option<PendingMigration>,
+    pending_migration: Option<PendingMigration>,
     /// Number of the last migration that was started on this host.
     migrated: Option<MigrationNumber>,
-    whereabouts: watch::Sender<RunOwner>,
+    owner: watch::Sender<RunOwner>,
     /// Signals to a migration in progress that the run must end.
-    ends: watch::Sender<bool>,
+    abort_migration: watch::Sender<bool>,
     /// The task that retries resuming a paused VM.
-    urging: Option<SpawnHandle>,
+    resume_retry: Option<SpawnHandle>,
     /// The exit status that the guest agent reported.
     exited: Option<ExitStatus>,
     /// The reason why the guest could not flush its cached writes.
     flush_error: Option<String>,
-    told_health: Option<Health>,
+    reported_health: Option<Health>,
     /// The state currently counted in the metrics.
-    shown: Option<&'static str>,
+    metric_state: Option<&'static str>,
     machine: watch::Sender<Option<Arc<dyn RunningVm>>>,
     /// All handles have been dropped.
-    let_go: bool,
+    is_released: bool,
 }
 
 /// The start times of the phases of a start or stop.
 #[derive(Default)]
 struct PhaseTimestamps {
-    begun: Option<Instant>,
-    part: Option<Instant>,
-    end: Option<Instant>,
+    started_at: Option<Instant>,
+    phase_started_at: Option<Instant>,
+    stop_phase_started_at: Option<Instant>,
 }
 
 impl Actor for VmActor {
@@ -215,8 +215,8 @@ impl Actor for VmActor {
 
     fn started(&mut self, context: &mut Self::Context) {
         self.wait_for_orders(context);
-        context.run_interval(TICK, |actor, context| actor.look(context));
-        self.marks.begun = Some(Instant::now());
+        context.run_interval(TICK, |actor, context| actor.periodic_check(context));
+        self.timestamps.started_at = Some(Instant::now());
         if let Some(first) = self.first.take() {
             self.event(first, context);
         }
@@ -228,7 +228,7 @@ impl Drop for VmActor {
         for task in [self.link.take(), self.forwarding.take()].into_iter().flatten() {
             task.abort();
         }
-        self.metrics.moved(self.shown.take(), None);
+        self.metrics.moved(self.metric_state.take(), None);
         self.metrics.forget(&self.container, &self.settings.order.name);
         self.metrics.forget_owner(&self.container, &self.settings.order.endpoint.to_string());
         if self.machine.send_replace(None).is_some() {
@@ -245,7 +245,7 @@ impl VmActor {
         let now = berth_node_base::clock::now();
         let (state, actions) = lifecycle::step(state, event, now, &self.deadlines);
         self.state = state;
-        self.show();
+        self.publish_state();
         for action in actions {
             self.execute_action(action, context);
         }
@@ -275,14 +275,16 @@ impl VmActor {
             }
             LifecycleAction::Disarm(timer) => self.disarm(timer, context),
             LifecycleAction::AskExecuting => self.ask_executing(context),
-            LifecycleAction::LookForEnd => self.look_for_end(context),
+            LifecycleAction::LookForEnd => self.check_for_exit_record(context),
             LifecycleAction::PowerOff => self.power_off(context),
             LifecycleAction::SeekEnd => self.seek_end(context),
             LifecycleAction::Record(verdict) => self.record(verdict, context),
             LifecycleAction::TellStarted(at) => self.report_started(at, context),
             LifecycleAction::TellEnded(verdict) => self.report_ended(&verdict, context),
             LifecycleAction::Send => self.send(context),
-            LifecycleAction::GiveUp => self.ends.send_modify(|ends| *ends = true),
+            LifecycleAction::GiveUp => {
+                self.abort_migration.send_modify(|abort_migration| *abort_migration = true)
+            }
             LifecycleAction::Leave => self.leave(),
             LifecycleAction::Clean => self.clean(context),
             LifecycleAction::Finish => context.stop(),
@@ -290,7 +292,7 @@ impl VmActor {
     }
 
     /// Spawns `work` and feeds the event that it returns to the lifecycle.
-    fn then(
+    fn spawn_event(
         &mut self,
         context: &mut Context<Self>,
         work: impl Future<Output = LifecycleEvent> + 'static,
@@ -306,32 +308,33 @@ impl VmActor {
     }
 
     fn wait_for_orders(&mut self, context: &mut Context<Self>) {
-        let mut wished = self.wished.clone();
-        let next =
-            async move { wished.changed().await.map(|()| wished.borrow_and_update().clone()) };
+        let mut orders_receiver = self.orders_receiver.clone();
+        let next = async move {
+            orders_receiver.changed().await.map(|()| orders_receiver.borrow_and_update().clone())
+        };
         context.spawn(next.into_actor(self).map(|changed, actor, context| match changed {
-            Ok(wishes) => {
-                let before = std::mem::replace(&mut actor.obeyed, wishes.clone());
-                actor.wished.mark_unchanged();
+            Ok(orders) => {
+                let before = std::mem::replace(&mut actor.applied_orders, orders.clone());
+                actor.orders_receiver.mark_unchanged();
                 actor.wait_for_orders(context);
                 if let Some(limits) =
-                    wishes.limits.filter(|now| before.limits.as_ref() != Some(now))
+                    orders.limits.filter(|now| before.limits.as_ref() != Some(now))
                 {
                     actor.limit(limits, context);
                 }
-                if let Some(frozen) = wishes.frozen.filter(|_| before.frozen != wishes.frozen) {
+                if let Some(frozen) = orders.frozen.filter(|_| before.frozen != orders.frozen) {
                     actor.freeze(frozen, context);
                 }
-                if let Some(stop) = wishes.stop.filter(|_| before.stop != wishes.stop) {
+                if let Some(stop) = orders.stop.filter(|_| before.stop != orders.stop) {
                     actor.event(LifecycleEvent::Order(OrderEvent::Stop(stop)), context);
                 }
-                if wishes.kill && !before.kill {
+                if orders.kill && !before.kill {
                     actor.event(LifecycleEvent::Order(OrderEvent::Kill), context);
                 }
                 actor.consider_sending(context);
             }
             Err(_) => {
-                actor.let_go = true;
+                actor.is_released = true;
                 actor.stop_if_released(context);
             }
         }));
@@ -340,7 +343,7 @@ impl VmActor {
     /// Stops the actor after the last handle is dropped. A live run is left for adoption. A run
     /// whose outcome is known is finished first.
     fn stop_if_released(&mut self, context: &mut Context<Self>) {
-        if !self.let_go {
+        if !self.is_released {
             return;
         }
         match self.state {
@@ -365,32 +368,32 @@ impl VmActor {
     }
 
     /// Records the duration of the start phase that has just finished.
-    fn took(&mut self, phase: &str) {
+    fn record_start_phase(&mut self, phase: &str) {
         let now = Instant::now();
-        if let Some(part) = self.marks.part.replace(now) {
-            self.metrics.phase_took(phase, now.duration_since(part).as_secs_f64());
+        if let Some(previous) = self.timestamps.phase_started_at.replace(now) {
+            self.metrics.phase_took(phase, now.duration_since(previous).as_secs_f64());
         }
     }
 
     /// Records the duration of the stop phase that has just finished.
-    fn ended_part(&mut self, phase: &str) {
+    fn record_stop_phase(&mut self, phase: &str) {
         let now = Instant::now();
-        if let Some(part) = self.marks.end.replace(now) {
-            self.metrics.end_phase_took(phase, now.duration_since(part).as_secs_f64());
+        if let Some(previous) = self.timestamps.stop_phase_started_at.replace(now) {
+            self.metrics.end_phase_took(phase, now.duration_since(previous).as_secs_f64());
         }
     }
 
     /// Publishes the state to watchers and metrics.
-    fn show(&mut self) {
+    fn publish_state(&mut self) {
         if !matches!(self.state, LifecycleState::Launching { .. } | LifecycleState::Booting) {
             self.slot = None;
             self.start.take_if(|_| !matches!(self.state, LifecycleState::SettingUp { .. }));
         }
         let phase = phase_of(&self.state);
-        self.phase.send_if_modified(|shown| std::mem::replace(shown, phase) != phase);
-        if self.shown != phase.name() {
-            self.metrics.moved(self.shown, phase.name());
-            self.shown = phase.name();
+        self.phase.send_if_modified(|current| std::mem::replace(current, phase) != phase);
+        if self.metric_state != phase.name() {
+            self.metrics.moved(self.metric_state, phase.name());
+            self.metric_state = phase.name();
         }
     }
 }

@@ -32,34 +32,36 @@ pub(super) struct NetworkAttachment {
     networks: Networks,
     facts: VmFacts,
     /// The VM's NIC socket ID. `None` for a simulated VM.
-    cable: Option<String>,
+    socket_id: Option<String>,
     attached: watch::Sender<Option<BTreeSet<NetworkId>>>,
 }
 
 impl NetworkAttachment {
     fn plug(&self, attachments: &Attachments, leases: &NicLeases) {
-        let Some(word) = &self.cable else { return };
+        let Some(socket_id) = &self.socket_id else { return };
         // Skip entries that are not IP addresses. The API already rejects them.
         let dns = self.settings.order.spec.dns.iter().filter_map(|dns| dns.parse().ok());
         let Attachments { nics, ports, .. } = leases.fill(attachments);
         let container = self.settings.container;
-        self.networks.plug(word, NicSocketSpec { container, nics, dns: dns.collect(), ports });
+        self.networks.plug(socket_id, NicSocketSpec { container, nics, dns: dns.collect(), ports });
     }
 
     /// Registers the NICs with the switch and obtains their DHCP leases. The guest starts without
     /// any lease that does not arrive in time.
     async fn join(&self, attachments: &Attachments, leases: &mut NicLeases) {
-        self.guard(attachments);
+        self.mark_if_exactly_one(attachments);
         leases.keep(attachments);
         self.plug(attachments, leases);
         self.await_switch().await;
         let missing = leases.missing(attachments);
-        let Some(word) = self.cable.as_ref().filter(|_| !missing.is_empty()) else { return };
-        let asked = missing.iter().map(|nic| self.networks.lease(word, nic.slot));
-        let lent = join_all(asked).await;
-        for (nic, lent) in missing.into_iter().zip(lent) {
+        let Some(socket_id) = self.socket_id.as_ref().filter(|_| !missing.is_empty()) else {
+            return;
+        };
+        let requests = missing.iter().map(|nic| self.networks.lease(socket_id, nic.slot));
+        let granted = join_all(requests).await;
+        for (nic, granted) in missing.into_iter().zip(granted) {
             let (container, network) = (self.settings.container, nic.network);
-            let Some((address, lease)) = lent else {
+            let Some((address, lease)) = granted else {
                 tracing::warn!(%container, %network, "no DHCP server granted a lease");
                 continue;
             };
@@ -76,12 +78,12 @@ impl NetworkAttachment {
 
     /// Notifies the keeper if the new attachments make the run exactly-one, which happens when it
     /// gets its own address. The keeper must be notified before the address is used.
-    fn guard(&self, attachments: &Attachments) {
+    fn mark_if_exactly_one(&self, attachments: &Attachments) {
         let mut spec = ContainerSpec::clone(&self.settings.order.spec);
         let before = HaPolicy::of(&spec).promise;
         spec.network = NetworkMode::Attached(Box::new(attachments.clone()));
         if HaPolicy::of(&spec).promise != before
-            && let Err(error) = keeper::guard_from_now_on(&self.settings.run_directory)
+            && let Err(error) = keeper::mark_exactly_one(&self.settings.run_directory)
         {
             let container = self.settings.container;
             tracing::error!(%container, %error, "cannot mark a run as exactly-one for the keeper");
@@ -102,8 +104,8 @@ impl NetworkAttachment {
     /// Waits for the switch to serve the VM. A timeout only logs a warning, because a temporarily
     /// unreachable container is better than a failed start.
     async fn await_switch(&self) {
-        if let Some(word) = &self.cable
-            && !self.networks.served(word).await
+        if let Some(socket_id) = &self.socket_id
+            && !self.networks.served(socket_id).await
         {
             let container = self.settings.container;
             tracing::warn!(%container,
@@ -113,7 +115,7 @@ impl NetworkAttachment {
 
     /// Builds the `SetNics` request for the guest, and a future that publishes the attached
     /// networks once the guest responds.
-    fn ask(
+    fn set_nics_request(
         &self,
         attachments: &Attachments,
         leases: &NicLeases,
@@ -122,25 +124,25 @@ impl NetworkAttachment {
         let (answer, answered) = oneshot::channel::<Vec<u8>>();
         let slots = attachments.nics.iter().map(|nic| (nic.slot, nic.network));
         let (slots, attached) = (slots.collect::<Vec<_>>(), self.attached.clone());
-        let hear = async move {
+        let publish = async move {
             // The response is dropped only if the VM is stopping.
             let Ok(set) = answered.await else { return };
-            let has = slots.into_iter().filter(|(slot, _)| set.contains(slot));
-            attached.send_replace(Some(has.map(|(_, network)| network).collect()));
+            let attached_slots = slots.into_iter().filter(|(slot, _)| set.contains(slot));
+            attached.send_replace(Some(attached_slots.map(|(_, network)| network).collect()));
         };
-        (GuestLinkRequest::SetNics { nics, answer }, hear)
+        (GuestLinkRequest::SetNics { nics, answer }, publish)
     }
 }
 
 impl VmActor {
     /// Returns `None` if there is no VM.
     fn attachment(&self) -> Option<NetworkAttachment> {
-        let cable = self.machine.borrow().as_ref()?.cable();
+        let socket_id = self.machine.borrow().as_ref()?.cable();
         Some(NetworkAttachment {
             settings: self.settings.clone(),
             networks: self.networks.clone(),
             facts: self.facts.clone(),
-            cable,
+            socket_id,
             attached: self.attached.clone(),
         })
     }
@@ -149,23 +151,23 @@ impl VmActor {
     /// there is no VM or the container has no network attachments.
     pub(super) fn plug(&mut self) -> Option<(NetworkAttachment, Attachments)> {
         let ordered = || self.settings.order.spec.network.attachments().cloned();
-        let attachments = self.wished.borrow().attachments.clone().or_else(ordered)?;
-        let way = self.attachment()?;
-        way.plug(&attachments, &self.leases);
+        let attachments = self.orders_receiver.borrow().attachments.clone().or_else(ordered)?;
+        let attachment = self.attachment()?;
+        attachment.plug(&attachments, &self.leases);
         self.attachments = Some(attachments.clone());
-        Some((way, attachments))
+        Some((attachment, attachments))
     }
 
     /// Registers a VM that has migrated to this host with the switch, and then has its guest
     /// announce itself to its neighbours.
     pub(super) fn announce(&mut self, machine: Arc<dyn RunningVm>, context: &mut Context<Self>) {
-        let Some((way, _)) = self.plug() else { return };
+        let Some((attachment, _)) = self.plug() else { return };
         // This host does not know how the guest's NICs were configured.
         self.attachments = None;
         let announce = async move {
-            way.await_switch().await;
+            attachment.await_switch().await;
             if let Err(error) = machine.announce().await {
-                let container = way.settings.container;
+                let container = attachment.settings.container;
                 tracing::warn!(%container, %error,
                     "cannot announce a migrated container VM on its networks");
             }
@@ -176,10 +178,10 @@ impl VmActor {
     /// Joins the networks before the guest is set up. The future returns the DHCP leases to store
     /// in `leases`. Returns `None` if `plug` does.
     pub(super) fn join(&mut self) -> Option<impl Future<Output = NicLeases> + use<>> {
-        let (way, attachments) = self.plug()?;
+        let (attachment, attachments) = self.plug()?;
         Some(async move {
             let mut leases = NicLeases::default();
-            way.join(&attachments, &mut leases).await;
+            attachment.join(&attachments, &mut leases).await;
             leases
         })
     }
@@ -187,10 +189,12 @@ impl VmActor {
     /// Sends the NIC configuration. Call this just before the setup message, because the guest
     /// applies it during setup.
     pub(super) fn send_nics(&mut self, context: &mut Context<Self>) {
-        let (Some(way), Some(attachments)) = (self.attachment(), &self.attachments) else { return };
-        let (request, hear) = way.ask(attachments, &self.leases);
+        let (Some(attachment), Some(attachments)) = (self.attachment(), &self.attachments) else {
+            return;
+        };
+        let (request, publish) = attachment.set_nics_request(attachments, &self.leases);
         self.request(request, context);
-        context.spawn(hear.into_actor(self));
+        context.spawn(publish.into_actor(self));
     }
 
     /// Applies the requested network attachments and follows changes.
@@ -199,13 +203,14 @@ impl VmActor {
             return;
         }
         let machine = self.machine.borrow().clone();
-        let (Some(machine), Some(way)) = (machine, self.attachment()) else { return };
-        let told = self.attachments.clone().map(|told| (told, self.leases.clone()));
-        let (wished, requests) = (self.wished.clone(), self.requests.clone());
+        let (Some(machine), Some(attachment)) = (machine, self.attachment()) else { return };
+        let configured =
+            self.attachments.clone().map(|configured| (configured, self.leases.clone()));
+        let (orders_receiver, requests) = (self.orders_receiver.clone(), self.requests.clone());
         let follow = async move {
             tokio::select! {
                 _ = machine.ended() => {}
-                () = keep_attached(way, told, wished, &requests) => {}
+                () = keep_attached(attachment, configured, orders_receiver, &requests) => {}
             }
         };
         context.spawn(follow.into_actor(self));
@@ -215,38 +220,43 @@ impl VmActor {
 /// Applies orders in sequence, so the latest order wins. Returns when the order channel closes.
 /// `configured` is `None` for a guest that an earlier node process set up.
 async fn keep_attached(
-    way: NetworkAttachment,
-    mut told: Option<(Attachments, NicLeases)>,
-    mut wished: watch::Receiver<RunOrders>,
+    attachment: NetworkAttachment,
+    mut configured: Option<(Attachments, NicLeases)>,
+    mut orders_receiver: watch::Receiver<RunOrders>,
     requests: &mpsc::Sender<GuestLinkRequest>,
 ) {
     loop {
-        let newest = wished.borrow_and_update().attachments.clone();
-        let newest = newest.or_else(|| told.as_ref().map(|(attachments, _)| attachments.clone()));
-        let mut is_whole = true;
+        let newest = orders_receiver.borrow_and_update().attachments.clone();
+        let newest =
+            newest.or_else(|| configured.as_ref().map(|(attachments, _)| attachments.clone()));
+        let mut has_all_leases = true;
         if let Some(attachments) = newest {
-            let mut leases = match &told {
+            let mut leases = match &configured {
                 Some((_, leases)) => leases.clone(),
                 None => NicLeases::of_running(&attachments),
             };
-            let is_new = told.as_ref().is_none_or(|(known, _)| *known != attachments);
+            let is_new = configured.as_ref().is_none_or(|(known, _)| *known != attachments);
             if is_new || !leases.missing(&attachments).is_empty() {
-                way.join(&attachments, &mut leases).await;
+                attachment.join(&attachments, &mut leases).await;
             }
-            is_whole = leases.missing(&attachments).is_empty();
-            let now = (attachments, leases);
-            if told.as_ref() != Some(&now) {
-                let (request, hear) = way.ask(&now.0, &now.1);
+            has_all_leases = leases.missing(&attachments).is_empty();
+            let current = (attachments, leases);
+            if configured.as_ref() != Some(&current) {
+                let (request, publish) = attachment.set_nics_request(&current.0, &current.1);
                 if requests.send(request).await.is_err() {
                     return;
                 }
-                hear.await;
-                told = Some(now);
+                publish.await;
+                configured = Some(current);
             }
         }
-        let news = wished.changed();
-        let news = if is_whole { Ok(news.await) } else { tokio::time::timeout(RETRY, news).await };
-        if let Ok(Err(_)) = news {
+        let changed = orders_receiver.changed();
+        let changed = if has_all_leases {
+            Ok(changed.await)
+        } else {
+            tokio::time::timeout(RETRY, changed).await
+        };
+        if let Ok(Err(_)) = changed {
             return;
         }
     }

@@ -25,35 +25,35 @@ const LATE_READER_GRACE: Duration = Duration::from_secs(30);
 /// is full.
 const LOG_RETRY: Duration = Duration::from_millis(5);
 /// Timeout for checking the log for an exit record. On timeout, the record counts as absent.
-const LOOK_LIMIT: Duration = Duration::from_secs(5);
+const EXIT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for which a stalled syslog server can delay a migration. After a timeout, the
 /// server may get some lines twice.
-const FORWARDING_LIMIT: Duration = Duration::from_secs(2);
+const FORWARDING_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl VmActor {
     /// Trims the files that a guest can grow: its console file and its log.
     pub(super) fn trim(&mut self, context: &mut Context<Self>) {
         let log = self.plan.log.clone();
-        let (most, patience, readers) =
-            (self.log_most(), self.reader_lag_max(), self.readers.clone());
+        let (max_bytes, max_lag, readers) =
+            (self.log_bytes_max(), self.reader_lag_max(), self.readers.clone());
         let console = self.plan.run_directory.join(berth_node_hypervisor::CONSOLE_FILE);
-        let look = off_thread(move || {
+        let work = off_thread(move || {
             let length = |path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
             if length(&console) > CONSOLE_MAX {
                 std::fs::File::options().write(true).open(&console)?.set_len(0)?;
             }
-            output::trim(&log, most, patience, &readers)
+            output::trim(&log, max_bytes, max_lag, &readers)
         });
-        context.spawn(look.into_actor(self).map(|log, actor, context| {
+        context.spawn(work.into_actor(self).map(|log, actor, context| {
             if let Ok(extent) = log {
-                actor.log_is(extent, context);
+                actor.update_log_credit(extent, context);
             }
         }));
     }
 
     /// Grants the guest new log credit equal to the trimmed amount, and reports an overflow if the
     /// guest exceeded its credit.
-    fn log_is(&mut self, extent: LogExtent, context: &mut Context<Self>) {
+    fn update_log_credit(&mut self, extent: LogExtent, context: &mut Context<Self>) {
         let LogExtent { begins, length } = extent;
         let name = &self.settings.order.name;
         self.metrics.log_size(&self.container, name, length - begins);
@@ -69,12 +69,12 @@ impl VmActor {
 
     /// Returns the number of output bytes to keep. The limit applies to this run and, separately,
     /// to all earlier runs together.
-    pub(super) fn log_most(&self) -> u64 {
-        let most = self.reader_lag_max();
+    pub(super) fn log_bytes_max(&self) -> u64 {
+        let max_bytes = self.reader_lag_max();
         match &self.settings.order.spec.log {
-            LogDriver::Kept { most: Some(asked) } => asked.0.min(most),
-            LogDriver::Kept { most: None } | LogDriver::Syslog(_) => most,
-            LogDriver::None => most.min(ATTACHED_ONLY),
+            LogDriver::Kept { most: Some(requested) } => requested.0.min(max_bytes),
+            LogDriver::Kept { most: None } | LogDriver::Syslog(_) => max_bytes,
+            LogDriver::None => max_bytes.min(ATTACHED_ONLY),
         }
     }
 
@@ -86,8 +86,8 @@ impl VmActor {
 
     /// Keeps the beginning of the output for clients that are about to attach.
     pub(super) fn await_late_readers(&mut self, context: &mut Context<Self>) {
-        let place = self.readers.attach();
-        context.run_later(LATE_READER_GRACE, move |_, _| drop(place));
+        let position = self.readers.attach();
+        context.run_later(LATE_READER_GRACE, move |_, _| drop(position));
     }
 
     /// Starts forwarding output to a syslog server, if that is configured and not already running.
@@ -95,7 +95,8 @@ impl VmActor {
         let settings = &self.settings;
         if let (LogDriver::Syslog(to), None) = (&settings.order.spec.log, &self.forwarding) {
             let (directory, readers) = (settings.directory.clone(), self.readers.clone());
-            let (epoch, named) = (settings.epoch, self.hypervisor.syslog().names(&to.server));
+            let (epoch, is_allowlisted) =
+                (settings.epoch, self.hypervisor.syslog().names(&to.server));
             let (stop, stopped) = oneshot::channel();
             // Forwarding outlives this actor, so a dropped sender must not stop it.
             let stopped = async {
@@ -104,7 +105,8 @@ impl VmActor {
                 }
             };
             let to = (**to).clone();
-            let forward = output::syslog::forward(directory, epoch, readers, to, named, stopped);
+            let forward =
+                output::syslog::forward(directory, epoch, readers, to, is_allowlisted, stopped);
             (self.forwarding, self.forwarding_stop) = (Some(tokio::spawn(forward)), Some(stop));
         }
     }
@@ -117,7 +119,7 @@ impl VmActor {
         let _ = stop.map(|stop| stop.send(()));
         async move {
             if let Some(mut forwarding) = forwarding
-                && tokio::time::timeout(FORWARDING_LIMIT, &mut forwarding).await.is_err()
+                && tokio::time::timeout(FORWARDING_STOP_TIMEOUT, &mut forwarding).await.is_err()
             {
                 forwarding.abort();
             }
@@ -125,11 +127,11 @@ impl VmActor {
     }
 
     /// Checks whether the log contains the process's exit record while the VM is still running.
-    pub(super) fn look_for_end(&mut self, context: &mut Context<Self>) {
+    pub(super) fn check_for_exit_record(&mut self, context: &mut Context<Self>) {
         let log = self.plan.log.clone();
-        self.then(context, async move {
-            let look = off_thread(move || Ok(records::end_in_log(&log).is_some()));
-            let found = tokio::time::timeout(LOOK_LIMIT, look).await;
+        self.spawn_event(context, async move {
+            let work = off_thread(move || Ok(records::end_in_log(&log).is_some()));
+            let found = tokio::time::timeout(EXIT_CHECK_TIMEOUT, work).await;
             LifecycleEvent::Machine(HypervisorEvent::EndLogged(matches!(found, Ok(Ok(true)))))
         });
     }
@@ -138,16 +140,17 @@ impl VmActor {
     /// whatever the hypervisor has not yet written. Returns `false` on timeout.
     pub(super) fn await_log(&self) -> impl Future<Output = bool> + use<> {
         let (log, status) = (self.plan.log.clone(), self.exited);
-        let until = Instant::now() + self.hypervisor.deadlines().end;
+        let deadline = Instant::now() + self.hypervisor.deadlines().end;
         async move {
             let Some(status) = status else { return true };
             loop {
                 let log = log.clone();
-                let whole = off_thread(move || Ok(records::is_whole(&log, &status))).await;
-                if matches!(whole, Ok(true)) {
+                let is_complete =
+                    off_thread(move || Ok(records::is_log_complete(&log, &status))).await;
+                if matches!(is_complete, Ok(true)) {
                     return true;
                 }
-                if Instant::now() >= until {
+                if Instant::now() >= deadline {
                     return false;
                 }
                 tokio::time::sleep(LOG_RETRY).await;

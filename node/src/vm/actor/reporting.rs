@@ -19,23 +19,23 @@ async fn with_datastore_timeout<T>(work: impl Future<Output = io::Result<T>>) ->
 impl VmActor {
     pub(super) fn seek_end(&mut self, context: &mut Context<Self>) {
         let log = self.plan.log.clone();
-        self.then(context, async move {
-            let sought = with_datastore_timeout(off_thread(move || Ok(records::end_in_log(&log))));
-            LifecycleEvent::Sought(sought.await.ok().flatten())
+        self.spawn_event(context, async move {
+            let search = with_datastore_timeout(off_thread(move || Ok(records::end_in_log(&log))));
+            LifecycleEvent::Sought(search.await.ok().flatten())
         });
     }
 
-    pub(super) fn record(&mut self, verdict: RunOutcome, context: &mut Context<Self>) {
+    pub(super) fn record(&mut self, outcome: RunOutcome, context: &mut Context<Self>) {
         let exit = RecordedExit {
             container: self.settings.container,
             epoch: self.settings.epoch,
             started_at: self.started_at,
-            verdict,
+            verdict: outcome,
         };
         let directory = self.settings.directory.clone();
         // An auto-removed container's exit status is never needed after a power loss.
         let durable = !self.settings.order.spec.auto_remove;
-        self.then(context, async move {
+        self.spawn_event(context, async move {
             let container = exit.container;
             let record = move || records::record_exit(&directory, &exit, durable);
             if let Err(error) = with_datastore_timeout(off_thread(record)).await {
@@ -49,11 +49,11 @@ impl VmActor {
 
     pub(super) fn report_started(&mut self, at: Timestamp, context: &mut Context<Self>) {
         if !self.adopted {
-            self.took("setup");
-            if let Some(begun) = self.marks.begun {
-                self.metrics.phase_took("total", begun.elapsed().as_secs_f64());
+            self.record_start_phase("setup");
+            if let Some(started_at) = self.timestamps.started_at {
+                self.metrics.phase_took("total", started_at.elapsed().as_secs_f64());
             }
-            self.metrics.began("started");
+            self.metrics.record_start("started");
             self.await_late_readers(context);
         }
         self.forward_output();
@@ -72,14 +72,15 @@ impl VmActor {
 
     /// Stores a health check result on this node, and reports a fact only if the health status
     /// changed.
-    pub(super) fn checked(&mut self, report: HealthReport, context: &mut Context<Self>) {
+    pub(super) fn report_health(&mut self, report: HealthReport, context: &mut Context<Self>) {
         let health = report.health;
         self.health.send_replace(report);
-        if self.told_health == Some(health) || !matches!(self.state, LifecycleState::Running { .. })
+        if self.reported_health == Some(health)
+            || !matches!(self.state, LifecycleState::Running { .. })
         {
             return;
         }
-        self.told_health = Some(health);
+        self.reported_health = Some(health);
         let (container, epoch) = (self.settings.container, self.settings.epoch);
         tracing::info!(%container, health = health.name(), "health status changed");
         self.queue_report(Fact::VmChecked { container, epoch, health }, context);
@@ -88,7 +89,7 @@ impl VmActor {
     pub(super) fn report_ended(&mut self, verdict: &RunOutcome, context: &mut Context<Self>) {
         match verdict.kind {
             lifecycle::RunOutcomeKind::Exited => self.metrics.exited(verdict.exit.code == 0),
-            lifecycle::RunOutcomeKind::StartFailed => self.metrics.began("failed"),
+            lifecycle::RunOutcomeKind::StartFailed => self.metrics.record_start("failed"),
         }
         let exit = RecordedExit {
             container: self.settings.container,
@@ -96,7 +97,7 @@ impl VmActor {
             started_at: self.started_at,
             verdict: verdict.clone(),
         };
-        self.ended_part("record");
+        self.record_stop_phase("record");
         // Unplug before reporting, because the report frees the run's addresses for reuse.
         self.networks.unplug(&self.settings.run_directory);
         // This also ends the readers when the exit could not be recorded.
@@ -116,20 +117,20 @@ impl VmActor {
     /// Queues a fact. Facts are sent one at a time, in order.
     pub(super) fn queue_report(&mut self, fact: Fact, context: &mut Context<Self>) {
         self.outbox.push_back(fact);
-        if !self.telling {
+        if !self.is_reporting {
             self.send_next_report(context);
         }
     }
 
     fn send_next_report(&mut self, context: &mut Context<Self>) {
         let Some(fact) = self.outbox.pop_front() else {
-            self.telling = false;
+            self.is_reporting = false;
             if matches!(self.state, LifecycleState::Telling { .. } | LifecycleState::Leaving) {
                 self.event(LifecycleEvent::Chore(TaskEvent::Told), context);
             }
             return;
         };
-        self.telling = true;
+        self.is_reporting = true;
         let facts = self.facts.clone();
         // This fails only while the node shuts down. The next node process reports the fact from
         // the saved record.
@@ -139,16 +140,16 @@ impl VmActor {
     }
 
     pub(super) fn clean(&mut self, context: &mut Context<Self>) {
-        self.ended_part("tell");
+        self.record_stop_phase("tell");
         let run_directory = self.settings.run_directory.clone();
         let clean = async move {
-            let shown = run_directory.display().to_string();
+            let directory = run_directory.display().to_string();
             if let Err(error) = off_thread(move || records::clean(&run_directory)).await {
-                tracing::warn!(directory = %shown, %error, "cannot remove a run directory");
+                tracing::warn!(directory = %directory, %error, "cannot remove a run directory");
             }
         };
         let forwarding = self.forwarding.take().filter(|task| !task.is_finished());
-        self.then(context, async move {
+        self.spawn_event(context, async move {
             match forwarding {
                 None => clean.await,
                 // Keep the run directory until forwarding ends, so that the next node process can

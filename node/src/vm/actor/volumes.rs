@@ -16,23 +16,23 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 /// Multiplier for the setup timeout of a guest that copies image content into its volumes.
-const FILLING: u32 = 5;
+const POPULATE_TIMEOUT_FACTOR: u32 = 5;
 /// Delay between attempts to grow a volume.
 const RETRY: Duration = Duration::from_secs(10);
 
-pub(super) fn deadlines(usual: Deadlines, spec: &ContainerSpec) -> Deadlines {
+pub(super) fn deadlines(defaults: Deadlines, spec: &ContainerSpec) -> Deadlines {
     let fills = |mount| matches!(mount, Mount::Volume(mount) if mount.copy && !mount.read_only);
     // A file server may have to boot first.
     let is_slow = spec.mounts().any(fills) || spec.shared_volumes().next().is_some();
-    let setup = if is_slow { usual.setup * FILLING } else { usual.setup };
+    let setup = if is_slow { defaults.setup * POPULATE_TIMEOUT_FACTOR } else { defaults.setup };
     // An exiting process writes its open NFS files back, and so waits for their server.
     let writes_nfs = |mount| {
         let Mount::Volume(mount) = mount else { return false };
         !mount.read_only && mount.found.is_some_and(|volume| volume.datastore().is_none())
     };
     let flush = Duration::from_secs(FLUSH_SECONDS);
-    let end = if spec.mounts().any(writes_nfs) { usual.end.max(flush) } else { usual.end };
-    Deadlines { setup, end, ..usual }
+    let end = if spec.mounts().any(writes_nfs) { defaults.end.max(flush) } else { defaults.end };
+    Deadlines { setup, end, ..defaults }
 }
 
 /// Stops a VM whose guest has unmounted its disks. A VM that writes a volume needs an orderly
@@ -60,11 +60,11 @@ impl VmActor {
     pub(super) fn grow_volumes(&self, context: &mut Context<Self>) {
         let Some(machine) = self.machine.borrow().clone() else { return };
         let (container, requests) = (self.settings.container, self.requests.clone());
-        let wished = self.wished.clone();
+        let orders_receiver = self.orders_receiver.clone();
         let grow = async move {
             tokio::select! {
                 _ = machine.ended() => {}
-                () = keep_grown(machine.as_ref(), container, wished, &requests) => {}
+                () = keep_grown(machine.as_ref(), container, orders_receiver, &requests) => {}
             }
         };
         context.spawn(grow.into_actor(self));
@@ -76,12 +76,12 @@ impl VmActor {
 async fn keep_grown(
     machine: &dyn RunningVm,
     container: ContainerId,
-    mut wished: watch::Receiver<RunOrders>,
+    mut orders_receiver: watch::Receiver<RunOrders>,
     requests: &mpsc::Sender<GuestLinkRequest>,
 ) {
     let mut grown = BTreeMap::new();
     loop {
-        let (volumes, mut all) = (wished.borrow_and_update().volumes.clone(), true);
+        let (volumes, mut all_grown) = (orders_receiver.borrow_and_update().volumes.clone(), true);
         for disk in volumes.iter().flatten().filter(|disk| disk.writes) {
             let (volume, size) = (disk.volume.id, disk.volume.size);
             if grown.get(&volume) == Some(&size) {
@@ -89,20 +89,21 @@ async fn keep_grown(
             }
             if let Err(error) = machine.grow(disk).await {
                 tracing::warn!(%container, %volume, %error, "cannot grow a volume; will retry");
-                all = false;
+                all_grown = false;
                 continue;
             }
             // The link is closed only if the VM is stopping.
             drop(
                 requests
-                    .send(GuestLinkRequest::Say(HostToGuest::GrowVolume { volume, size }))
+                    .send(GuestLinkRequest::Send(HostToGuest::GrowVolume { volume, size }))
                     .await,
             );
             grown.insert(volume, size);
         }
-        let news = wished.changed();
-        let news = if all { Ok(news.await) } else { tokio::time::timeout(RETRY, news).await };
-        if let Ok(Err(_)) = news {
+        let changed = orders_receiver.changed();
+        let changed =
+            if all_grown { Ok(changed.await) } else { tokio::time::timeout(RETRY, changed).await };
+        if let Ok(Err(_)) = changed {
             return;
         }
     }
@@ -111,22 +112,22 @@ async fn keep_grown(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stage::{Machine, container, mount};
+    use crate::test_host::{Machine, container, mount};
     use berth_model::{Bytes, VolumeId};
     use berth_node_base::testing::DEADLINE;
     use berth_node_hypervisor::{GuestStream, MonitorError, OpenDisk, ProcessEnd, ProcessUsage};
     use std::sync::Mutex;
 
     #[test]
-    fn a_guest_that_may_have_to_fill_volumes_has_more_time() {
-        let (usual, mut disk) = (Deadlines::default(), Machine::new().volume(1, 1));
+    fn setup_timeout_is_longer_when_volumes_are_populated() {
+        let (defaults, mut disk) = (Deadlines::default(), Machine::new().volume(1, 1));
         let mut spec = berth_node_hypervisor::testing::scripted("true");
-        assert_eq!(deadlines(usual, &spec), usual);
+        assert_eq!(deadlines(defaults, &spec), defaults);
         spec.volumes = vec![mount(&disk)];
-        assert_eq!(deadlines(usual, &spec).setup, usual.setup * FILLING);
+        assert_eq!(deadlines(defaults, &spec).setup, defaults.setup * POPULATE_TIMEOUT_FACTOR);
         disk.writes = false;
         spec.volumes = vec!["/own".to_owned(), mount(&disk)];
-        assert_eq!(deadlines(usual, &spec), usual);
+        assert_eq!(deadlines(defaults, &spec), defaults);
     }
 
     /// [`FakeVm`] refuses to grow a disk to this size.
@@ -134,10 +135,10 @@ mod tests {
 
     /// A fake VM that records the operations called on it.
     #[derive(Default)]
-    struct Witness(Mutex<Vec<&'static str>>);
+    struct FakeVm(Mutex<Vec<&'static str>>);
 
     #[async_trait::async_trait]
-    impl berth_node_hypervisor::Migratable for Witness {
+    impl berth_node_hypervisor::Migratable for FakeVm {
         async fn has_balloon(&self) -> Result<bool, MonitorError> {
             Ok(false)
         }
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[async_trait::async_trait]
-    impl RunningVm for Witness {
+    impl RunningVm for FakeVm {
         async fn power_off(&self) {
             self.0.lock().unwrap().push("in order");
         }
@@ -201,43 +202,43 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_machine_that_writes_a_volume_is_ended_in_order() {
-        let (witness, written) = (Witness::default(), Machine::new().volume(1, 1));
+    async fn only_vm_with_writable_volume_gets_orderly_power_off() {
+        let (fake_vm, written) = (FakeVm::default(), Machine::new().volume(1, 1));
         let read = VolumeDisk { writes: false, ..written.clone() };
-        cut_power(&witness, &[]).await;
-        cut_power(&witness, std::slice::from_ref(&read)).await;
-        cut_power(&witness, &[read, written]).await;
-        assert_eq!(*witness.0.lock().unwrap(), ["at once", "at once", "in order"]);
+        cut_power(&fake_vm, &[]).await;
+        cut_power(&fake_vm, std::slice::from_ref(&read)).await;
+        cut_power(&fake_vm, &[read, written]).await;
+        assert_eq!(*fake_vm.0.lock().unwrap(), ["at once", "at once", "in order"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_volume_that_cannot_grow_holds_up_neither_another_nor_a_newer_wish() {
-        let (witness, machine) = (Witness::default(), Machine::new());
+    async fn failed_grow_blocks_neither_other_volumes_nor_newer_requests() {
+        let (fake_vm, machine) = (FakeVm::default(), Machine::new());
         let disks = |first, second| {
             let mut disks = [1, 2].map(|number| machine.volume(number, 1));
             (disks[0].volume.size, disks[1].volume.size) = (first, second);
             Some(disks.to_vec())
         };
-        let (wishes, wished) = watch::channel(RunOrders::default());
-        let (requests, mut told) = mpsc::channel(1);
-        let next = async |told: &mut mpsc::Receiver<GuestLinkRequest>| {
-            let next = tokio::time::timeout(DEADLINE, told.recv()).await;
-            match next.expect("it grows") {
-                Some(GuestLinkRequest::Say(HostToGuest::GrowVolume { volume, size })) => {
+        let (orders, orders_receiver) = watch::channel(RunOrders::default());
+        let (requests, mut guest_requests) = mpsc::channel(1);
+        let next = async |guest_requests: &mut mpsc::Receiver<GuestLinkRequest>| {
+            let next = tokio::time::timeout(DEADLINE, guest_requests.recv()).await;
+            match next.expect("the volume grows in time") {
+                Some(GuestLinkRequest::Send(HostToGuest::GrowVolume { volume, size })) => {
                     (volume, size)
                 }
                 other => panic!("{other:?}"),
             }
         };
-        let wishing = async {
+        let ordering = async {
             let [first, second] = [1, 2].map(|number| machine.volume(number, 1).volume.id);
-            wishes.send_modify(|wishes| wishes.volumes = disks(TOO_LARGE, Bytes::gib(2)));
-            assert_eq!(next(&mut told).await, (second, Bytes::gib(2)));
-            wishes.send_modify(|wishes| wishes.volumes = disks(Bytes::gib(3), Bytes::gib(2)));
-            assert_eq!(next(&mut told).await, (first, Bytes::gib(3)));
-            drop(wishes);
+            orders.send_modify(|orders| orders.volumes = disks(TOO_LARGE, Bytes::gib(2)));
+            assert_eq!(next(&mut guest_requests).await, (second, Bytes::gib(2)));
+            orders.send_modify(|orders| orders.volumes = disks(Bytes::gib(3), Bytes::gib(2)));
+            assert_eq!(next(&mut guest_requests).await, (first, Bytes::gib(3)));
+            drop(orders);
         };
-        tokio::join!(keep_grown(&witness, container(1), wished, &requests), wishing);
-        assert_eq!(*witness.0.lock().unwrap(), ["too large", "grown", "grown"]);
+        tokio::join!(keep_grown(&fake_vm, container(1), orders_receiver, &requests), ordering);
+        assert_eq!(*fake_vm.0.lock().unwrap(), ["too large", "grown", "grown"]);
     }
 }

@@ -15,12 +15,12 @@ impl GuestLinkTask {
     pub(super) async fn receive(
         &mut self,
         bytes: &[u8],
-        news: &mpsc::Sender<GuestEvent>,
+        events: &mpsc::Sender<GuestEvent>,
     ) -> Result<bool, GuestLinkClosed> {
-        self.heard = Instant::now();
+        self.last_received_at = Instant::now();
         let received = self.endpoint.receive(bytes);
         while let Some(message) = self.endpoint.pop() {
-            let heard = match codec::decode(&message, TO_HOST_MESSAGE_MAX) {
+            let event = match codec::decode(&message, TO_HOST_MESSAGE_MAX) {
                 Ok(GuestToHost::ReadModule(request)) => {
                     self.serve_module(request).await;
                     None
@@ -28,9 +28,9 @@ impl GuestLinkTask {
                 Ok(message) => self.dispatch_message(message),
                 Err(error) => Some(GuestEvent::Broken(format!("invalid message: {error}"))),
             };
-            let Some(heard) = heard else { continue };
-            let broken = matches!(heard, GuestEvent::Broken(_));
-            news.send(heard).await.map_err(|_| GuestLinkClosed)?;
+            let Some(event) = event else { continue };
+            let broken = matches!(event, GuestEvent::Broken(_));
+            events.send(event).await.map_err(|_| GuestLinkClosed)?;
             if broken {
                 return Err(GuestLinkClosed);
             }
@@ -39,7 +39,8 @@ impl GuestLinkTask {
             Ok(()) => Ok(true),
             Err(ChannelError::OutOfStep) => Ok(false),
             Err(error @ (ChannelError::GuestForgot | ChannelError::Protocol { .. })) => {
-                news.send(GuestEvent::Broken(error.to_string()))
+                events
+                    .send(GuestEvent::Broken(error.to_string()))
                     .await
                     .map_err(|_| GuestLinkClosed)?;
                 Err(GuestLinkClosed)
@@ -49,15 +50,15 @@ impl GuestLinkTask {
 
     pub(super) fn dispatch_message(&mut self, message: GuestToHost) -> Option<GuestEvent> {
         match message {
-            GuestToHost::Ready { kernel, agent, uptime_ns, standing } => {
-                if let GuestStatus::Running { stdin_received, stdin_upto, .. } = &standing {
+            GuestToHost::Ready { kernel, agent, uptime_ns, standing: guest_status } => {
+                if let GuestStatus::Running { stdin_received, stdin_upto, .. } = &guest_status {
                     self.started(*stdin_received, *stdin_upto);
                 }
-                if let GuestStatus::Exited(status) = &standing {
+                if let GuestStatus::Exited(status) = &guest_status {
                     self.exited = Some(*status);
                 }
                 let uptime = Duration::from_nanos(uptime_ns);
-                Some(GuestEvent::Ready { kernel, agent, uptime, standing })
+                Some(GuestEvent::Ready { kernel, agent, uptime, status: guest_status })
             }
             GuestToHost::Started { .. } => {
                 // Ignore a repeated `Started` message for a process that is already known to be
@@ -74,7 +75,7 @@ impl GuestLinkTask {
                 None
             }
             GuestToHost::Stats(sample) => {
-                self.asked = None;
+                self.sample_requested_at = None;
                 for waiting in self.samples.drain(..) {
                     // The requester may have dropped its receiver.
                     let _ = waiting.send((*sample).clone());
@@ -91,17 +92,17 @@ impl GuestLinkTask {
                 self.health = Some((*report).clone());
                 Some(GuestEvent::Health(report))
             }
-            GuestToHost::Exec { exec, said } => {
-                self.listeners.hear(exec, said);
+            GuestToHost::Exec { exec, said: exec_message } => {
+                self.exec_sinks.deliver(exec, exec_message);
                 None
             }
             GuestToHost::VolumeFrozen { volume, frozen } => {
                 // A thaw request must not be answered by the confirmation of a freeze that was
                 // requested just before it.
-                let heard = |(asked, still, _): &mut (VolumeId, bool, _)| {
-                    *asked == volume && (*still || !frozen)
+                let is_answered = |(requested, is_freeze, _): &mut (VolumeId, bool, _)| {
+                    *requested == volume && (*is_freeze || !frozen)
                 };
-                for (_, _, answer) in self.freezes.extract_if(.., heard) {
+                for (_, _, answer) in self.freezes.extract_if(.., is_answered) {
                     // The requester may have dropped its receiver.
                     let _ = answer.send(frozen);
                 }

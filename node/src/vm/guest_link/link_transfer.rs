@@ -15,17 +15,17 @@ use berth_wire::channel::Endpoint;
 use tokio::sync::oneshot;
 
 impl GuestLinkTask {
-    pub(super) fn take_exactly_once(&mut self, sure: ExactlyOnce, taken: oneshot::Sender<()>) {
-        if let Some(held) = &mut self.held {
-            return held.push((sure, taken));
+    pub(super) fn take_exactly_once(&mut self, request: ExactlyOnce, taken: oneshot::Sender<()>) {
+        if let Some(deferred) = &mut self.deferred {
+            return deferred.push((request, taken));
         }
-        match sure {
-            ExactlyOnce::Start(listener, say) => {
-                let exec = self.listeners.add(listener);
-                self.take(GuestLinkRequest::Say(HostToGuest::Exec { exec, say }));
+        match request {
+            ExactlyOnce::Start(sink, message) => {
+                let exec = self.exec_sinks.add(sink);
+                self.enqueue(GuestLinkRequest::Send(HostToGuest::Exec { exec, say: message }));
             }
-            ExactlyOnce::Say(exec, say) => {
-                self.take(GuestLinkRequest::Say(HostToGuest::Exec { exec, say }))
+            ExactlyOnce::Send(exec, message) => {
+                self.enqueue(GuestLinkRequest::Send(HostToGuest::Exec { exec, say: message }))
             }
             ExactlyOnce::Nothing => {}
         }
@@ -37,7 +37,7 @@ impl GuestLinkTask {
     /// is acknowledged to its writer at this point.
     pub(super) fn hand_over(&mut self, answer: oneshot::Sender<AgentLink>) {
         let Some(channel) = self.endpoint.save() else { return };
-        self.held.get_or_insert_default();
+        self.deferred.get_or_insert_default();
         let mut stdin_rest = Vec::new();
         if let Some(Stdin::Data { bytes, taken }) = &mut self.stdin {
             stdin_rest = bytes.to_vec();
@@ -58,13 +58,13 @@ impl GuestLinkTask {
             stdin_upto: self.stdin_upto,
             stdin_rest,
             stdin_ends: matches!(self.stdin, Some(Stdin::Eof)),
-            beside: self.listeners.conversations(),
+            beside: self.exec_sinks.channel_states(),
         });
     }
 
     pub(super) fn stay(&mut self) {
-        for (sure, taken) in self.held.take().into_iter().flatten() {
-            self.take_exactly_once(sure, taken);
+        for (request, taken) in self.deferred.take().into_iter().flatten() {
+            self.take_exactly_once(request, taken);
         }
     }
 
@@ -82,16 +82,16 @@ impl GuestLinkTask {
         let rest = Stdin::Data { bytes: saved.stdin_rest.into(), taken: oneshot::channel().0 };
         self.stdin = Some(if saved.stdin_ends { Stdin::Eof } else { rest });
         let mut arrivals = Vec::new();
-        for conversation in saved.beside {
-            if conversation.exec.is_none() {
+        for channel_state in saved.beside {
+            if channel_state.exec.is_none() {
                 // An unnamed exec does not migrate, and its client gets an error.
-                let (exec, say) = (conversation.number, ToExec::Leave);
-                self.waiting.push_back(HostToGuest::Exec { exec, say });
+                let (exec, message) = (channel_state.number, ToExec::Leave);
+                self.waiting.push_back(HostToGuest::Exec { exec, say: message });
                 continue;
             }
-            let (listener, ends) = ExecSink::of(conversation);
-            self.listeners.add(listener);
-            arrivals.push(ends);
+            let (sink, receivers) = ExecSink::of(channel_state);
+            self.exec_sinks.add(sink);
+            arrivals.push(receivers);
         }
         self.arrivals = Some((number, arrivals));
         (self.exited, self.health) = (saved.exited, saved.health.clone());
@@ -104,7 +104,8 @@ impl GuestLinkTask {
         number: MigrationNumber,
         answer: oneshot::Sender<Vec<ExecReceivers>>,
     ) {
-        if let Some((_, arrivals)) = self.arrivals.take_if(|(came_by, _)| *came_by == number) {
+        if let Some((_, arrivals)) = self.arrivals.take_if(|(arrived_in, _)| *arrived_in == number)
+        {
             // The requester may have dropped its receiver.
             let _ = answer.send(arrivals);
         }

@@ -73,7 +73,7 @@ const OLDER_THAN_FILES: &str = "the guest agent is too old to support bind mount
 /// A request to the guest agent.
 #[derive(Debug)]
 pub enum GuestLinkRequest {
-    Say(HostToGuest),
+    Send(HostToGuest),
     Resize {
         rows: u16,
         columns: u16,
@@ -94,7 +94,7 @@ pub enum GuestLinkRequest {
     },
     /// Acknowledged once the message is certain to reach the agent, on whichever host the run
     /// continues. Otherwise never acknowledged.
-    Sure(ExactlyOnce, oneshot::Sender<()>),
+    SendExactlyOnce(ExactlyOnce, oneshot::Sender<()>),
     /// Saves the link's state while the VM is paused for a migration. Until `Stay`, the link reads
     /// nothing from the agent and accepts neither stdin nor `SendExactlyOnce`. Not answered if the
     /// handshake with the agent never completed.
@@ -110,7 +110,7 @@ pub enum GuestLinkRequest {
 pub enum ExactlyOnce {
     /// Starts an exec.
     Start(ExecSink, ToExec),
-    Say(u32, ToExec),
+    Send(u32, ToExec),
     /// Sends nothing. Acts as a barrier for all earlier requests.
     Nothing,
 }
@@ -128,7 +128,7 @@ pub enum GuestEvent {
         kernel: String,
         agent: String,
         uptime: Duration,
-        standing: GuestStatus,
+        status: GuestStatus,
     },
     Started,
     StartFailed(StartFailure),
@@ -166,14 +166,14 @@ pub fn time() -> HostToGuest {
 pub async fn run(
     machine: Arc<dyn RunningVm>,
     mut queues: Queues,
-    news: mpsc::Sender<GuestEvent>,
+    events: mpsc::Sender<GuestEvent>,
     silence: Duration,
     modules: Option<PathBuf>,
 ) {
     let mut link = GuestLinkTask { modules, ..GuestLinkTask::new(silence) };
     let inherited = queues.inherited.take().map(|(number, saved)| link.inherit(number, *saved));
-    for known in inherited.into_iter().flatten() {
-        if news.send(known).await.is_err() {
+    for event in inherited.into_iter().flatten() {
+        if events.send(event).await.is_err() {
             return;
         }
     }
@@ -181,12 +181,12 @@ pub async fn run(
         let Ok(stream) = machine.guest_link().await else {
             // Either the VM is stopping, which also ends this task, or the hypervisor is frozen.
             tokio::time::sleep(RETRY).await;
-            if link.is_unresponsive() && news.send(GuestEvent::Silent).await.is_err() {
+            if link.is_unresponsive() && events.send(GuestEvent::Silent).await.is_err() {
                 return;
             }
             continue;
         };
-        match link.serve(stream, &mut queues, &news).await {
+        match link.serve(stream, &mut queues, &events).await {
             Ok(()) => tokio::time::sleep(RETRY).await,
             Err(GuestLinkClosed) => return,
         }
@@ -220,17 +220,17 @@ struct GuestLinkTask {
     health: Option<HealthReport>,
     /// `Some` while the link is handed over. Holds the exactly-once requests that wait for the
     /// migration's outcome.
-    held: Option<Vec<(ExactlyOnce, oneshot::Sender<()>)>>,
+    deferred: Option<Vec<(ExactlyOnce, oneshot::Sender<()>)>>,
     arrivals: Option<(MigrationNumber, Vec<ExecReceivers>)>,
     samples: Vec<oneshot::Sender<Sample>>,
     /// Pending volume freeze (`true`) and thaw (`false`) requests.
     freezes: Vec<(VolumeId, bool, oneshot::Sender<bool>)>,
     /// Pending `SetNics` requests, in the order sent.
     nics: VecDeque<oneshot::Sender<Vec<u8>>>,
-    listeners: ExecSinks,
+    exec_sinks: ExecSinks,
     /// Time at which the outstanding sample request was sent.
-    asked: Option<Instant>,
-    heard: Instant,
+    sample_requested_at: Option<Instant>,
+    last_received_at: Instant,
 }
 
 impl GuestLinkTask {
@@ -249,14 +249,14 @@ impl GuestLinkTask {
             stdin: None,
             exited: None,
             health: None,
-            held: None,
+            deferred: None,
             arrivals: None,
             samples: Vec::new(),
             freezes: Vec::new(),
             nics: VecDeque::new(),
-            listeners: ExecSinks::default(),
-            asked: None,
-            heard: Instant::now(),
+            exec_sinks: ExecSinks::default(),
+            sample_requested_at: None,
+            last_received_at: Instant::now(),
         }
     }
 
@@ -265,26 +265,26 @@ impl GuestLinkTask {
         &mut self,
         stream: Box<dyn GuestStream>,
         queues: &mut Queues,
-        news: &mpsc::Sender<GuestEvent>,
+        events: &mpsc::Sender<GuestEvent>,
     ) -> Result<(), GuestLinkClosed> {
         let (mut read, mut write) = tokio::io::split(stream);
         let mut buffer = vec![0; 64 << 10];
-        let mut beat = tokio::time::interval(TICK);
-        beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = tokio::time::interval(TICK);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         self.endpoint.reconnected(rand::random());
         loop {
-            self.fill();
-            let is_held = self.held.is_some();
+            self.flush_queue();
+            let is_handed_over = self.deferred.is_some();
             // Keep accepting requests during a handover, so that `Stay` gets through.
-            let room = self.waiting.len() < WAITING_MAX || is_held;
-            let takes_stdin = self.stdin.is_none() && self.running && !is_held;
+            let has_capacity = self.waiting.len() < WAITING_MAX || is_handed_over;
+            let takes_stdin = self.stdin.is_none() && self.running && !is_handed_over;
             let outgoing = self.endpoint.outgoing();
             tokio::select! {
-                count = read_some(&mut read, &mut buffer), if !is_held => {
+                count = read_some(&mut read, &mut buffer), if !is_handed_over => {
                     if count == 0 {
                         return Ok(());
                     }
-                    if !self.receive(&buffer[..count], news).await? {
+                    if !self.receive(&buffer[..count], events).await? {
                         // The channel is out of sync although the socket is still open, so repeat
                         // the handshake.
                         self.endpoint.reconnected(rand::random());
@@ -296,26 +296,26 @@ impl GuestLinkTask {
                         count => self.endpoint.written(count),
                     }
                 }
-                request = queues.requests.recv(), if room => match request {
-                    Some(GuestLinkRequest::Say(HostToGuest::Setup(spec))) => {
+                request = queues.requests.recv(), if has_capacity => match request {
+                    Some(GuestLinkRequest::Send(HostToGuest::Setup(spec))) => {
                         match self.unsupported_feature(&spec.volumes) {
                             Some(text) => {
                                 let text = text.to_owned();
-                                news.send(GuestEvent::SetupFailed { text }).await.map_err(|_| GuestLinkClosed)?;
+                                events.send(GuestEvent::SetupFailed { text }).await.map_err(|_| GuestLinkClosed)?;
                             }
-                            None => self.take(GuestLinkRequest::Say(HostToGuest::Setup(spec))),
+                            None => self.enqueue(GuestLinkRequest::Send(HostToGuest::Setup(spec))),
                         }
                     }
-                    Some(request) => self.take(request),
+                    Some(request) => self.enqueue(request),
                     None => return Err(GuestLinkClosed),
                 },
                 stdin = queues.stdin.recv(), if takes_stdin => match stdin {
                     Some(stdin) => self.stdin = Some(stdin),
                     None => return Err(GuestLinkClosed),
                 },
-                _ = beat.tick() => {
+                _ = ticker.tick() => {
                     if self.is_unresponsive() {
-                        news.send(GuestEvent::Silent).await.map_err(|_| GuestLinkClosed)?;
+                        events.send(GuestEvent::Silent).await.map_err(|_| GuestLinkClosed)?;
                     }
                     self.tick();
                 }
@@ -353,27 +353,29 @@ impl GuestLinkTask {
     /// Sends the time and requests a sample. A guest's clock drifts, and stops while its VM is
     /// paused. An unresponsive agent is skipped, because the time would be stale when it arrived.
     fn tick(&mut self) {
-        if !self.running || self.asked.is_some() {
+        if !self.running || self.sample_requested_at.is_some() {
             return;
         }
         if self.endpoint.protocol().is_some_and(|protocol| protocol >= CLOCKS_SINCE) {
             self.waiting.push_back(time());
         }
-        self.ask();
+        self.request_sample();
     }
 
     /// Requests a usage sample unless a request is outstanding. One response serves all waiting
     /// callers.
-    fn ask(&mut self) {
-        if self.asked.is_none() {
-            self.asked = Some(Instant::now());
+    fn request_sample(&mut self) {
+        if self.sample_requested_at.is_none() {
+            self.sample_requested_at = Some(Instant::now());
             self.waiting.push_back(HostToGuest::SampleStats);
         }
     }
 
     fn is_unresponsive(&self) -> bool {
-        let owes = self.asked.is_some_and(|asked| asked.elapsed() >= self.silence);
-        owes && self.heard.elapsed() >= self.silence
+        let is_overdue = self
+            .sample_requested_at
+            .is_some_and(|requested_at| requested_at.elapsed() >= self.silence);
+        is_overdue && self.last_received_at.elapsed() >= self.silence
     }
 }
 

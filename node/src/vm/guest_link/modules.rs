@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_reads_modules_in_chunks_and_no_other_file() {
+    fn guest_reads_modules_in_chunks_and_cannot_escape_directory() {
         let top = tempfile::tempdir().unwrap();
         let directory = top.path().join("modules");
         std::fs::create_dir_all(directory.join("6.1")).unwrap();

@@ -15,9 +15,9 @@ const OLDER_THAN_COPIES: &str = "the guest agent is too old to copy into a stopp
      assets` on the host and restart the node";
 
 impl GuestLinkTask {
-    pub(super) fn take(&mut self, request: GuestLinkRequest) {
+    pub(super) fn enqueue(&mut self, request: GuestLinkRequest) {
         match request {
-            GuestLinkRequest::Say(HostToGuest::Setup(mut spec)) => {
+            GuestLinkRequest::Send(HostToGuest::Setup(mut spec)) => {
                 if let (Stdio::Terminal { rows, columns, .. }, Some(size)) =
                     (&mut spec.process.stdio, self.size)
                 {
@@ -25,26 +25,28 @@ impl GuestLinkTask {
                 }
                 self.waiting.push_back(HostToGuest::Setup(spec));
             }
-            GuestLinkRequest::Say(HostToGuest::Exec {
+            GuestLinkRequest::Send(HostToGuest::Exec {
                 exec,
                 say: ToExec::Errand(GuestOperation::Files(_) | GuestOperation::Connect { .. }),
             }) if self.is_older_than(FILES_SINCE) => {
                 let failure = StartFailure { code: 128, text: OLDER_THAN_FILES.to_owned() };
-                self.listeners.hear(exec, FromExec::StartFailed(failure));
+                self.exec_sinks.deliver(exec, FromExec::StartFailed(failure));
             }
-            GuestLinkRequest::Say(HostToGuest::Exec { exec, say: ToExec::Errand(operation) })
+            GuestLinkRequest::Send(HostToGuest::Exec { exec, say: ToExec::Errand(operation) })
                 if operation.is_offline_copy() && self.is_older_than(FLUSH_SINCE) =>
             {
                 let failure = StartFailure { code: 128, text: OLDER_THAN_COPIES.to_owned() };
-                self.listeners.hear(exec, FromExec::StartFailed(failure));
+                self.exec_sinks.deliver(exec, FromExec::StartFailed(failure));
             }
-            GuestLinkRequest::Say(message) => {
-                if let HostToGuest::Exec { exec, say } = &message {
-                    self.listeners.said(*exec, say);
+            GuestLinkRequest::Send(message) => {
+                if let HostToGuest::Exec { exec, say: to_exec } = &message {
+                    self.exec_sinks.record_sent(*exec, to_exec);
                 }
                 self.waiting.push_back(message);
             }
-            GuestLinkRequest::Sure(sure, taken) => self.take_exactly_once(sure, taken),
+            GuestLinkRequest::SendExactlyOnce(exactly_once, taken) => {
+                self.take_exactly_once(exactly_once, taken)
+            }
             GuestLinkRequest::HandOver(answer) => self.hand_over(answer),
             GuestLinkRequest::Stay => self.stay(),
             GuestLinkRequest::Arrivals(number, answer) => self.give_arrivals(number, answer),
@@ -68,7 +70,7 @@ impl GuestLinkTask {
             }
             GuestLinkRequest::Sample(answer) => {
                 self.samples.push(answer);
-                self.ask();
+                self.request_sample();
             }
             GuestLinkRequest::FreezeVolume { volume, seconds, answer } => {
                 if self.is_older_than(VOLUMES_SINCE) {
@@ -89,7 +91,7 @@ impl GuestLinkTask {
     }
 
     /// Moves queued messages and stdin into the channel, as far as its window allows.
-    pub(super) fn fill(&mut self) {
+    pub(super) fn flush_queue(&mut self) {
         while let Some(message) = self.waiting.front_mut() {
             if matches!(message, HostToGuest::Clock { .. }) {
                 *message = time();
@@ -130,14 +132,14 @@ impl GuestLinkTask {
     fn send_stdin(&mut self, mut bytes: Bytes, taken: oneshot::Sender<()>) -> Option<Stdin> {
         while !bytes.is_empty() {
             let credit = self.stdin_upto.saturating_sub(self.stdin_sent);
-            let most = usize::try_from(credit).unwrap_or(usize::MAX).min(STDIN_DATA_MAX);
-            let piece = bytes.slice(..bytes.len().min(most));
-            let data = HostToGuest::StdinData { bytes: piece.to_vec() };
-            if piece.is_empty() || self.endpoint.send(&codec::encode(&data)).is_err() {
+            let max_bytes = usize::try_from(credit).unwrap_or(usize::MAX).min(STDIN_DATA_MAX);
+            let chunk = bytes.slice(..bytes.len().min(max_bytes));
+            let data = HostToGuest::StdinData { bytes: chunk.to_vec() };
+            if chunk.is_empty() || self.endpoint.send(&codec::encode(&data)).is_err() {
                 return Some(Stdin::Data { bytes, taken });
             }
-            self.stdin_sent += piece.len() as u64;
-            bytes = bytes.slice(piece.len()..);
+            self.stdin_sent += chunk.len() as u64;
+            bytes = bytes.slice(chunk.len()..);
         }
         // The writer may have dropped its receiver.
         let _ = taken.send(());

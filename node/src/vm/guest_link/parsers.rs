@@ -18,17 +18,17 @@ fn seeds() -> [Vec<GuestToHost>; 2] {
         uptime_ns: 1 << 40,
         standing: GuestStatus::Running { pid: 2, stdin_received: 100, stdin_upto: 1 << 20 },
     };
-    let beside = |said| GuestToHost::Exec { exec: EXEC, said };
+    let exec_message = |decoded| GuestToHost::Exec { exec: EXEC, said: decoded };
     let output = FromExec::Output { stream: OutputStream::Stdout, bytes: vec![7; 300] };
     let ordinary = vec![
         ready.clone(),
         GuestToHost::Started { pid: 2, time_ns: 1 << 60 },
         GuestToHost::StdinCredit { upto: 1 << 30 },
-        beside(FromExec::Started { pid: 300 }),
-        beside(output),
-        beside(FromExec::StdinCredit { upto: 1 << 40 }),
+        exec_message(FromExec::Started { pid: 300 }),
+        exec_message(output),
+        exec_message(FromExec::StdinCredit { upto: 1 << 40 }),
         GuestToHost::Stats(Box::default()),
-        beside(FromExec::Exited(ExitCause::Code(1))),
+        exec_message(FromExec::Exited(ExitCause::Code(1))),
     ];
     [ordinary, vec![ready; 2 * WAITING_MAX]]
 }
@@ -36,25 +36,25 @@ fn seeds() -> [Vec<GuestToHost>; 2] {
 #[test]
 fn conversations() {
     // The credit granted to a guest bounds the data that it can have in flight.
-    let fuzz = Fuzz::new(seeds().map(|said| codec::encode(&said)));
+    let fuzz = Fuzz::new(seeds().map(|decoded| codec::encode(&decoded)));
     fuzz.with_memory(8 << 20, 64).run(|input| -> Result<(), berth_wire::codec::CodecError> {
-        let said: Vec<GuestToHost> = codec::decode(input, TO_HOST_MESSAGE_MAX)?;
+        let decoded: Vec<GuestToHost> = codec::decode(input, TO_HOST_MESSAGE_MAX)?;
         let mut link = GuestLinkTask::new(Duration::from_secs(1));
         link.size = Some((24, 80));
         link.frozen = Some(true);
-        let (listener, ExecReceivers { said: mut heard, .. }) = ExecSink::new(EXEC, None);
-        link.listeners.add(listener);
-        for message in said {
+        let (sink, ExecReceivers { messages: mut received, .. }) = ExecSink::new(EXEC, None);
+        link.exec_sinks.add(sink);
+        for message in decoded {
             // The resulting event is irrelevant here. Only the memory bounds are checked.
             let _ = link.dispatch_message(message);
             let (taken, _) = oneshot::channel();
             link.stdin = Some(Stdin::Data { bytes: Bytes::from_static(b"input"), taken });
-            link.fill();
+            link.flush_queue();
             assert!(link.waiting.len() <= WAITING_MAX, "{} messages wait", link.waiting.len());
         }
         let mut got = 0;
-        while let Ok(said) = heard.try_recv() {
-            if let FromExec::Output { bytes, .. } = said {
+        while let Ok(decoded) = received.try_recv() {
+            if let FromExec::Output { bytes, .. } = decoded {
                 got += bytes.len() as u64;
             }
         }

@@ -34,11 +34,12 @@ pub(super) fn sending(
         event,
         LifecycleEvent::Agent(GuestAgentEvent::Silent) | LifecycleEvent::Migrating(_)
     );
-    let would = running(started_at, Stopping::No, event.clone(), now, deadlines).1;
+    let would_act = running(started_at, Stopping::No, event.clone(), now, deadlines).1;
     // Hold at most one agent event, because a guest can send any number of them.
-    let is_word = |event: &LifecycleEvent| matches!(event, LifecycleEvent::Agent(_));
-    let is_held = held.contains(&event) || (is_word(&event) && held.iter().any(is_word));
-    if !is_expected && !would.is_empty() && !is_held {
+    let is_agent_event = |event: &LifecycleEvent| matches!(event, LifecycleEvent::Agent(_));
+    let is_held =
+        held.contains(&event) || (is_agent_event(&event) && held.iter().any(is_agent_event));
+    if !is_expected && !would_act.is_empty() && !is_held {
         actions.push(LifecycleAction::GiveUp);
         // Powering off is correct whichever host owns the run, and must not wait for a datastore.
         actions.extend(

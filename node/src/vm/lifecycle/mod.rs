@@ -152,10 +152,16 @@ pub fn step(
 ) -> LifecycleStep {
     match state {
         LifecycleState::New => starting::new(event),
-        LifecycleState::Adopting { wish } => starting::adopting(wish, event, now, deadlines),
-        LifecycleState::Preparing { wish } => starting::preparing(wish, event, now, deadlines),
+        LifecycleState::Adopting { wish: deferred } => {
+            starting::adopting(deferred, event, now, deadlines)
+        }
+        LifecycleState::Preparing { wish: deferred } => {
+            starting::preparing(deferred, event, now, deadlines)
+        }
         LifecycleState::Queued => starting::queued(event, now, deadlines),
-        LifecycleState::Launching { wish } => starting::launching(wish, event, now, deadlines),
+        LifecycleState::Launching { wish: deferred } => {
+            starting::launching(deferred, event, now, deadlines)
+        }
         LifecycleState::Booting => starting::booting(event, now, deadlines),
         LifecycleState::SettingUp { stop } => starting::setting_up(stop, event, now, deadlines),
         LifecycleState::Running { started_at, stopping } => {

@@ -93,7 +93,7 @@ impl PowerOffCause {
 
     /// Returns the outcome to report when the log has no exit record.
     pub fn verdict(self, last_words: &str, now: Timestamp, deadlines: &Deadlines) -> RunOutcome {
-        let said = if last_words.is_empty() {
+        let last_output = if last_words.is_empty() {
             String::new()
         } else {
             format!("; last output: {last_words}")
@@ -123,21 +123,21 @@ impl PowerOffCause {
             }
             PowerOffCause::BootTimeout => {
                 let error = format!(
-                    "guest agent did not respond within {} s of the VM's start{said}",
+                    "guest agent did not respond within {} s of the VM's start{last_output}",
                     deadlines.boot.as_secs()
                 );
                 (RunOutcomeKind::StartFailed, NOT_STARTED, error)
             }
             PowerOffCause::SetupTimeout => {
                 let error = format!(
-                    "guest agent did not start the process within {} s{said}",
+                    "guest agent did not start the process within {} s{last_output}",
                     deadlines.setup.as_secs()
                 );
                 (RunOutcomeKind::StartFailed, NOT_STARTED, error)
             }
             PowerOffCause::Silent => {
                 let error = format!(
-                    "guest agent was unresponsive for {} s while the VM was running{said}",
+                    "guest agent was unresponsive for {} s while the VM was running{last_output}",
                     deadlines.silence.as_secs()
                 );
                 (RunOutcomeKind::Exited, LOST, error)
@@ -155,14 +155,14 @@ impl PowerOffCause {
                 (RunOutcomeKind::Exited, LOST, error)
             }
             PowerOffCause::Broken(text) => {
-                (RunOutcomeKind::Exited, LOST, format!("guest agent failed: {text}{said}"))
+                (RunOutcomeKind::Exited, LOST, format!("guest agent failed: {text}{last_output}"))
             }
             PowerOffCause::Vanished { started: true } => {
-                let error = format!("the VM stopped without an exit status{said}");
+                let error = format!("the VM stopped without an exit status{last_output}");
                 (RunOutcomeKind::Exited, LOST, error)
             }
             PowerOffCause::Vanished { started: false } => {
-                let error = format!("the VM stopped before its process started{said}");
+                let error = format!("the VM stopped before its process started{last_output}");
                 (RunOutcomeKind::StartFailed, NOT_STARTED, error)
             }
         };

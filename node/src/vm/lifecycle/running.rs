@@ -23,7 +23,7 @@ pub(super) fn running(
     match event {
         LifecycleEvent::Order(OrderEvent::Stop(order)) => match stopping {
             Stopping::Killing | Stopping::Settling => unchanged,
-            Stopping::Asked(asked) if asked == order => unchanged,
+            Stopping::Asked(current) if current == order => unchanged,
             Stopping::No | Stopping::Asked(_) => {
                 let (stopping, actions) = begin_stop(order, deadlines);
                 (LifecycleState::Running { started_at, stopping }, actions)

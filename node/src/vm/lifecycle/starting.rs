@@ -32,29 +32,30 @@ pub(super) fn new(event: LifecycleEvent) -> LifecycleStep {
 }
 
 pub(super) fn adopting(
-    wish: DeferredOrder,
+    deferred: DeferredOrder,
     event: LifecycleEvent,
     now: Timestamp,
     deadlines: &Deadlines,
 ) -> LifecycleStep {
     match event {
         LifecycleEvent::Order(order) => {
-            (LifecycleState::Adopting { wish: wish.after(&order) }, vec![])
+            (LifecycleState::Adopting { wish: deferred.after(&order) }, vec![])
         }
         LifecycleEvent::Left(PreviousState::Recorded(verdict)) => reporting(verdict),
         LifecycleEvent::Left(PreviousState::Elsewhere) => leave(),
-        LifecycleEvent::Left(PreviousState::Nothing { launched: false }) => match wish {
+        LifecycleEvent::Left(PreviousState::Nothing { launched: false }) => match deferred {
             DeferredOrder::Run => {
-                (LifecycleState::Preparing { wish }, vec![LifecycleAction::Prepare])
+                (LifecycleState::Preparing { wish: deferred }, vec![LifecycleAction::Prepare])
             }
-            DeferredOrder::Stop(_) | DeferredOrder::Kill => never_started(wish, now, deadlines),
+            DeferredOrder::Stop(_) | DeferredOrder::Kill => never_started(deferred, now, deadlines),
         },
         LifecycleEvent::Left(PreviousState::Nothing { launched: true }) => {
             // If the process exited, the log has its status. Without an exit record, it is safer to
             // report that the process ran.
             seek(PowerOffCause::LostWithHost, String::new())
         }
-        LifecycleEvent::Left(PreviousState::Machine { started_at }) => match (wish, started_at) {
+        LifecycleEvent::Left(PreviousState::Machine { started_at }) => match (deferred, started_at)
+        {
             (DeferredOrder::Kill, _) => {
                 power_off(PowerOffCause::Ordered { code: 137, started: started_at.is_some() })
             }
@@ -87,23 +88,23 @@ pub(super) fn adopting(
         | LifecycleEvent::Sought(_)
         | LifecycleEvent::Expired(_)
         | LifecycleEvent::Migrating(_)
-        | LifecycleEvent::Chore(_) => (LifecycleState::Adopting { wish }, vec![]),
+        | LifecycleEvent::Chore(_) => (LifecycleState::Adopting { wish: deferred }, vec![]),
     }
 }
 
 pub(super) fn preparing(
-    wish: DeferredOrder,
+    deferred: DeferredOrder,
     event: LifecycleEvent,
     now: Timestamp,
     deadlines: &Deadlines,
 ) -> LifecycleStep {
     match event {
         LifecycleEvent::Order(order) => {
-            (LifecycleState::Preparing { wish: wish.after(&order) }, vec![])
+            (LifecycleState::Preparing { wish: deferred.after(&order) }, vec![])
         }
-        LifecycleEvent::Machine(HypervisorEvent::Prepared) => match wish {
+        LifecycleEvent::Machine(HypervisorEvent::Prepared) => match deferred {
             DeferredOrder::Run => (LifecycleState::Queued, vec![LifecycleAction::Queue]),
-            DeferredOrder::Stop(_) | DeferredOrder::Kill => never_started(wish, now, deadlines),
+            DeferredOrder::Stop(_) | DeferredOrder::Kill => never_started(deferred, now, deadlines),
         },
         LifecycleEvent::Machine(HypervisorEvent::PrepareFailed(exit)) => {
             record(start_failed(exit, now))
@@ -116,7 +117,7 @@ pub(super) fn preparing(
         | LifecycleEvent::Sought(_)
         | LifecycleEvent::Expired(_)
         | LifecycleEvent::Migrating(_)
-        | LifecycleEvent::Chore(_) => (LifecycleState::Preparing { wish }, vec![]),
+        | LifecycleEvent::Chore(_) => (LifecycleState::Preparing { wish: deferred }, vec![]),
     }
 }
 
@@ -145,18 +146,18 @@ pub(super) fn queued(
 }
 
 pub(super) fn launching(
-    wish: DeferredOrder,
+    deferred: DeferredOrder,
     event: LifecycleEvent,
     now: Timestamp,
     deadlines: &Deadlines,
 ) -> LifecycleStep {
     match event {
         LifecycleEvent::Order(order) => {
-            (LifecycleState::Launching { wish: wish.after(&order) }, vec![])
+            (LifecycleState::Launching { wish: deferred.after(&order) }, vec![])
         }
-        LifecycleEvent::Machine(HypervisorEvent::Launched) => match wish {
+        LifecycleEvent::Machine(HypervisorEvent::Launched) => match deferred {
             DeferredOrder::Run => boot(deadlines),
-            DeferredOrder::Stop(_) | DeferredOrder::Kill => power_off(wish.cause()),
+            DeferredOrder::Stop(_) | DeferredOrder::Kill => power_off(deferred.cause()),
         },
         LifecycleEvent::Machine(HypervisorEvent::LaunchFailed(exit)) => {
             record(start_failed(exit, now))
@@ -169,7 +170,7 @@ pub(super) fn launching(
         | LifecycleEvent::Sought(_)
         | LifecycleEvent::Expired(_)
         | LifecycleEvent::Migrating(_)
-        | LifecycleEvent::Chore(_) => (LifecycleState::Launching { wish }, vec![]),
+        | LifecycleEvent::Chore(_) => (LifecycleState::Launching { wish: deferred }, vec![]),
     }
 }
 
@@ -191,8 +192,8 @@ pub(super) fn booting(
         LifecycleEvent::Agent(GuestAgentEvent::Starting) => {
             (LifecycleState::SettingUp { stop: None }, await_setup(deadlines))
         }
-        LifecycleEvent::Agent(heard) => {
-            early_agent_event(LifecycleState::Booting, None, heard, now, deadlines)
+        LifecycleEvent::Agent(agent_event) => {
+            early_agent_event(LifecycleState::Booting, None, agent_event, now, deadlines)
         }
         LifecycleEvent::Machine(HypervisorEvent::LogOverflow) => {
             power_off(PowerOffCause::LogOverflow)
@@ -248,8 +249,8 @@ pub(super) fn setting_up(
             None => set_up(deadlines),
             Some(order) => power_off(stopped_early(order)),
         },
-        LifecycleEvent::Agent(heard) => {
-            early_agent_event(LifecycleState::SettingUp { stop }, stop, heard, now, deadlines)
+        LifecycleEvent::Agent(agent_event) => {
+            early_agent_event(LifecycleState::SettingUp { stop }, stop, agent_event, now, deadlines)
         }
         LifecycleEvent::Begin
         | LifecycleEvent::Adopt
@@ -266,11 +267,11 @@ pub(super) fn setting_up(
 fn early_agent_event(
     unchanged: LifecycleState,
     stop: Option<StopOrder>,
-    heard: GuestAgentEvent,
+    agent_event: GuestAgentEvent,
     now: Timestamp,
     deadlines: &Deadlines,
 ) -> LifecycleStep {
-    match heard {
+    match agent_event {
         GuestAgentEvent::ProcessStarted => {
             let mut actions = vec![
                 LifecycleAction::Disarm(Timer::Boot),
@@ -319,8 +320,8 @@ fn set_up(deadlines: &Deadlines) -> LifecycleStep {
     (LifecycleState::SettingUp { stop: None }, actions)
 }
 
-fn never_started(wish: DeferredOrder, now: Timestamp, deadlines: &Deadlines) -> LifecycleStep {
-    record(wish.cause().verdict("", now, deadlines))
+fn never_started(deferred: DeferredOrder, now: Timestamp, deadlines: &Deadlines) -> LifecycleStep {
+    record(deferred.cause().verdict("", now, deadlines))
 }
 
 /// Returns the cause for a stop before the process has started. There is no process to signal, so

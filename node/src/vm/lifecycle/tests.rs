@@ -1,6 +1,6 @@
 //! Tests that in every order of events a run ends and produces one terminal fact.
 
-mod moving;
+mod migration;
 mod random;
 
 use super::*;
@@ -53,8 +53,8 @@ impl Run {
         ])
     }
 
-    fn told(&self) -> Vec<&RunOutcome> {
-        let told = self.actions.iter().filter_map(|action| match action {
+    fn reported_outcomes(&self) -> Vec<&RunOutcome> {
+        let outcomes = self.actions.iter().filter_map(|action| match action {
             LifecycleAction::TellEnded(verdict) => Some(verdict),
             LifecycleAction::FindWhatIsLeft
             | LifecycleAction::Prepare
@@ -77,20 +77,20 @@ impl Run {
             | LifecycleAction::Clean
             | LifecycleAction::Finish => None,
         });
-        told.collect()
+        outcomes.collect()
     }
 }
 
-fn gone() -> LifecycleEvent {
+fn vm_gone() -> LifecycleEvent {
     LifecycleEvent::Machine(HypervisorEvent::Gone { last_words: "Kernel panic".to_owned() })
 }
 
 #[test]
-fn an_ordinary_run_tells_start_and_exit() {
+fn ordinary_run_reports_start_and_exit() {
     let mut run = Run::running();
     run.on(LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit(7))));
     assert_eq!(run.actions.last(), Some(&LifecycleAction::PowerOff));
-    run.on(gone());
+    run.on(vm_gone());
     run.on(LifecycleEvent::Chore(TaskEvent::Recorded));
     run.on(LifecycleEvent::Chore(TaskEvent::Told));
     run.on(LifecycleEvent::Chore(TaskEvent::Cleaned));
@@ -98,15 +98,15 @@ fn an_ordinary_run_tells_start_and_exit() {
     assert!(run.actions.contains(&LifecycleAction::TellStarted(Timestamp(1006))));
     let expected =
         RunOutcome { kind: RunOutcomeKind::Exited, exit: exit(7), finished_at: Timestamp(1007) };
-    assert_eq!(run.told(), [&expected]);
+    assert_eq!(run.reported_outcomes(), [&expected]);
 }
 
 #[test]
-fn a_stop_goes_from_signal_over_sigkill_to_the_power() {
+fn stop_escalates_from_signal_to_sigkill_to_power_off() {
     let mut run = Run::running();
-    let asked = run.on(LifecycleEvent::Order(OrderEvent::Stop(STOP)));
+    let actions = run.on(LifecycleEvent::Order(OrderEvent::Stop(STOP)));
     let grace = Duration::from_secs(10);
-    assert_eq!(asked, [LifecycleAction::Signal(15), LifecycleAction::Arm(Timer::Grace, grace)]);
+    assert_eq!(actions, [LifecycleAction::Signal(15), LifecycleAction::Arm(Timer::Grace, grace)]);
     assert_eq!(
         run.on(LifecycleEvent::Order(OrderEvent::Stop(STOP))),
         [],
@@ -117,11 +117,11 @@ fn a_stop_goes_from_signal_over_sigkill_to_the_power() {
     assert_eq!(run.on(LifecycleEvent::Expired(Timer::End)), [LifecycleAction::LookForEnd]);
     let cut = run.on(LifecycleEvent::Machine(HypervisorEvent::EndLogged(false)));
     assert_eq!(cut.last(), Some(&LifecycleAction::PowerOff));
-    run.on(gone());
+    run.on(vm_gone());
     run.on(LifecycleEvent::Sought(None));
     run.on(LifecycleEvent::Chore(TaskEvent::Recorded));
-    assert_eq!(run.told()[0].exit.code, 137);
-    assert!(run.told()[0].exit.may_have_lost_writes());
+    assert_eq!(run.reported_outcomes()[0].exit.code, 137);
+    assert!(run.reported_outcomes()[0].exit.may_have_lost_writes());
 }
 
 /// Returns a run whose process was killed and whose guest is still flushing its disks.
@@ -135,52 +135,55 @@ fn settling() -> Run {
 }
 
 #[test]
-fn a_guest_that_still_writes_its_disk_keeps_its_power() {
+fn flushing_guest_is_not_powered_off() {
     let mut run = settling();
     assert_eq!(run.on(LifecycleEvent::Order(OrderEvent::Stop(STOP))), []);
     let actions = run.on(LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit(137))));
     assert_eq!(actions.last(), Some(&LifecycleAction::PowerOff));
-    run.on(gone());
+    run.on(vm_gone());
     run.on(LifecycleEvent::Chore(TaskEvent::Recorded));
-    assert_eq!(run.told()[0].exit, exit(137));
+    assert_eq!(run.reported_outcomes()[0].exit, exit(137));
 }
 
 #[test]
-fn a_disk_that_never_comes_to_rest_is_told_of() {
+fn flush_timeout_is_reported_as_possible_data_loss() {
     let mut run = settling();
     let actions = run.on(LifecycleEvent::Expired(Timer::End));
     assert_eq!(actions.last(), Some(&LifecycleAction::PowerOff));
-    run.on(gone());
+    run.on(vm_gone());
     run.on(LifecycleEvent::Sought(Some((exit(137), Timestamp(5)))));
     run.on(LifecycleEvent::Chore(TaskEvent::Recorded));
-    let told = &run.told()[0].exit;
-    assert!(told.code == 137 && told.error.contains("may be lost"), "{told:?}");
+    let exit_status = &run.reported_outcomes()[0].exit;
+    assert!(
+        exit_status.code == 137 && exit_status.error.contains("may be lost"),
+        "{exit_status:?}"
+    );
 }
 
 #[test]
-fn output_that_is_lost_is_told_with_the_end() {
+fn lost_output_is_reported_with_exit() {
     let mut run = Run::running();
     run.on(LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit(0))));
     run.on(LifecycleEvent::Machine(HypervisorEvent::OutputLost));
-    run.on(gone());
+    run.on(vm_gone());
     run.on(LifecycleEvent::Chore(TaskEvent::Recorded));
-    let told = &run.told()[0].exit;
-    assert!(told.code == 0 && told.error.contains("datastore"), "{told:?}");
+    let exit_status = &run.reported_outcomes()[0].exit;
+    assert!(exit_status.code == 0 && exit_status.error.contains("datastore"), "{exit_status:?}");
 }
 
 #[test]
-fn a_stop_without_grace_waits_for_ever() {
+fn stop_without_grace_period_waits_indefinitely() {
     let mut run = Run::running();
-    let patient = StopOrder { signal: 15, grace_seconds: None };
-    let asked = run.on(LifecycleEvent::Order(OrderEvent::Stop(patient)));
-    assert_eq!(asked, [LifecycleAction::Signal(15), LifecycleAction::Disarm(Timer::Grace)]);
-    let hurried = StopOrder { signal: 15, grace_seconds: Some(0) };
-    let asked = run.on(LifecycleEvent::Order(OrderEvent::Stop(hurried)));
-    assert_eq!(asked[1], LifecycleAction::Arm(Timer::Grace, Duration::ZERO));
+    let unlimited = StopOrder { signal: 15, grace_seconds: None };
+    let actions = run.on(LifecycleEvent::Order(OrderEvent::Stop(unlimited)));
+    assert_eq!(actions, [LifecycleAction::Signal(15), LifecycleAction::Disarm(Timer::Grace)]);
+    let immediate = StopOrder { signal: 15, grace_seconds: Some(0) };
+    let actions = run.on(LifecycleEvent::Order(OrderEvent::Stop(immediate)));
+    assert_eq!(actions[1], LifecycleAction::Arm(Timer::Grace, Duration::ZERO));
 }
 
 #[test]
-fn a_stop_during_setup_asks_the_process_as_soon_as_it_runs() {
+fn stop_during_setup_signals_process_after_start() {
     let mut run = Run::after([
         LifecycleEvent::Begin,
         LifecycleEvent::Machine(HypervisorEvent::Prepared),
@@ -190,13 +193,14 @@ fn a_stop_during_setup_asks_the_process_as_soon_as_it_runs() {
         LifecycleEvent::Order(OrderEvent::Stop(STOP)),
     ]);
     let actions = run.on(LifecycleEvent::Agent(GuestAgentEvent::ProcessStarted));
-    let told = actions.iter().position(|action| matches!(action, LifecycleAction::TellStarted(_)));
-    let asked = actions.iter().position(|action| *action == LifecycleAction::Signal(15));
-    assert!(told.is_some() && told < asked, "{actions:?}");
+    let reported_at =
+        actions.iter().position(|action| matches!(action, LifecycleAction::TellStarted(_)));
+    let signalled_at = actions.iter().position(|action| *action == LifecycleAction::Signal(15));
+    assert!(reported_at.is_some() && reported_at < signalled_at, "{actions:?}");
 }
 
 #[test]
-fn a_stop_before_the_boot_is_over_starts_nothing() {
+fn stop_before_launch_fails_start_without_launching() {
     let mut run =
         Run::after([LifecycleEvent::Begin, LifecycleEvent::Order(OrderEvent::Stop(STOP))]);
     let actions = run.on(LifecycleEvent::Machine(HypervisorEvent::Prepared));
@@ -205,7 +209,7 @@ fn a_stop_before_the_boot_is_over_starts_nothing() {
 }
 
 #[test]
-fn a_kill_while_others_boot_ends_the_run_at_once() {
+fn kill_while_queued_for_boot_ends_run_immediately() {
     let mut run =
         Run::after([LifecycleEvent::Begin, LifecycleEvent::Machine(HypervisorEvent::Prepared)]);
     assert_eq!(run.actions.last(), Some(&LifecycleAction::Queue));
@@ -219,9 +223,9 @@ fn a_kill_while_others_boot_ends_the_run_at_once() {
 }
 
 #[test]
-fn a_guest_that_panics_is_quoted() {
+fn guest_panic_output_is_included_in_exit_error() {
     let mut run = Run::running();
-    run.on(gone());
+    run.on(vm_gone());
     let actions = run.on(LifecycleEvent::Sought(None));
     let [LifecycleAction::Record(verdict)] = &actions[..] else { panic!("{actions:?}") };
     assert_eq!(verdict.exit.code, 255);
@@ -229,7 +233,7 @@ fn a_guest_that_panics_is_quoted() {
 }
 
 #[test]
-fn an_end_that_only_the_log_tells_is_told() {
+fn adopted_run_reports_exit_found_in_log() {
     let mut run = Run::after([
         LifecycleEvent::Adopt,
         LifecycleEvent::Left(PreviousState::Nothing { launched: true }),
@@ -239,11 +243,11 @@ fn an_end_that_only_the_log_tells_is_told() {
     run.on(LifecycleEvent::Chore(TaskEvent::Recorded));
     let expected =
         RunOutcome { kind: RunOutcomeKind::Exited, exit: exit(3), finished_at: Timestamp(5) };
-    assert_eq!(run.told(), [&expected]);
+    assert_eq!(run.reported_outcomes(), [&expected]);
 }
 
 #[test]
-fn a_silent_agent_is_ended_only_if_its_machine_executes() {
+fn unresponsive_agent_causes_power_off_only_if_vm_executes() {
     let mut run = Run::running();
     assert_eq!(
         run.on(LifecycleEvent::Agent(GuestAgentEvent::Silent)),
@@ -255,7 +259,7 @@ fn a_silent_agent_is_ended_only_if_its_machine_executes() {
 }
 
 #[test]
-fn an_adopted_run_tells_its_start_again() {
+fn adopted_run_reports_start_again() {
     let started_at = Some(Timestamp(9));
     let run = Run::after([
         LifecycleEvent::Adopt,
@@ -270,7 +274,7 @@ fn an_adopted_run_tells_its_start_again() {
 }
 
 #[test]
-fn an_adopted_run_whose_start_was_missed_is_stopped_through_its_agent() {
+fn adopted_run_with_unknown_start_is_stopped_through_agent() {
     let found = LifecycleEvent::Left(PreviousState::Machine { started_at: None });
     let stop = LifecycleEvent::Order(OrderEvent::Stop(STOP));
     for [first, second] in [[found.clone(), stop.clone()], [stop, found]] {
@@ -282,7 +286,7 @@ fn an_adopted_run_whose_start_was_missed_is_stopped_through_its_agent() {
 }
 
 #[test]
-fn sigkill_interrupts_a_setup() {
+fn sigkill_interrupts_setup() {
     let mut run = Run::after([
         LifecycleEvent::Adopt,
         LifecycleEvent::Left(PreviousState::Machine { started_at: None }),
@@ -292,14 +296,14 @@ fn sigkill_interrupts_a_setup() {
     let actions = run.on(LifecycleEvent::Order(OrderEvent::Stop(kill)));
     assert!(actions.contains(&LifecycleAction::Signal(9)), "{actions:?}");
     run.on(LifecycleEvent::Agent(GuestAgentEvent::StartFailed(exit(128))));
-    run.on(gone());
+    run.on(vm_gone());
     run.on(LifecycleEvent::Sought(None));
     run.on(LifecycleEvent::Chore(TaskEvent::Recorded));
-    assert_eq!(run.told()[0].exit.code, 137);
+    assert_eq!(run.reported_outcomes()[0].exit.code, 137);
 }
 
 #[test]
-fn a_run_that_was_ordered_but_never_launched_starts_when_adopted() {
+fn adopted_run_that_never_launched_is_started() {
     let run = Run::after([
         LifecycleEvent::Adopt,
         LifecycleEvent::Left(PreviousState::Nothing { launched: false }),

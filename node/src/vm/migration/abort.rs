@@ -11,20 +11,20 @@ use tokio::time::Instant;
 /// Watches for a reason to abort a migration.
 pub(in crate::vm) struct AbortConditions {
     order: MigrationOrder,
-    began: Instant,
-    wished: watch::Receiver<RunOrders>,
+    started_at: Instant,
+    orders_receiver: watch::Receiver<RunOrders>,
     /// Becomes `true` when the run must stop.
-    ends: watch::Receiver<bool>,
+    must_stop: watch::Receiver<bool>,
 }
 
 impl AbortConditions {
     /// The migration's timeout starts with this call.
     pub fn new(
         order: MigrationOrder,
-        wished: watch::Receiver<RunOrders>,
-        ends: watch::Receiver<bool>,
+        orders_receiver: watch::Receiver<RunOrders>,
+        must_stop: watch::Receiver<bool>,
     ) -> AbortConditions {
-        AbortConditions { order, began: Instant::now(), wished, ends }
+        AbortConditions { order, started_at: Instant::now(), orders_receiver, must_stop }
     }
 
     /// Runs `work`, or returns the reason for aborting if the migration is aborted first.
@@ -33,26 +33,27 @@ impl AbortConditions {
         work: impl Future<Output = Result<T, MigrationError>>,
     ) -> Result<T, MigrationError> {
         let MigrationOrder { number, seconds, .. } = self.order;
-        let objection = |wishes: &RunOrders| {
-            let order = wishes.migration.as_ref().map(|migration| &migration.part.order);
-            match order.filter(|order| order.number == number && !wishes.kill) {
+        let abort_reason = |orders: &RunOrders| {
+            let order = orders.migration.as_ref().map(|migration| &migration.part.order);
+            match order.filter(|order| order.number == number && !orders.kill) {
                 None => Some(MigrationError::Withdrawn),
                 Some(order) => order.cancelled.then_some(MigrationError::Cancelled),
             }
         };
-        let wished = &mut self.wished;
-        let objected = async {
-            let wishes = wished.wait_for(|wishes| objection(wishes).is_some()).await.ok()?;
-            objection(&wishes)
+        let orders_receiver = &mut self.orders_receiver;
+        let aborted = async {
+            let orders =
+                orders_receiver.wait_for(|orders| abort_reason(orders).is_some()).await.ok()?;
+            abort_reason(&orders)
         };
-        let ends = &mut self.ends;
-        let ended = async { ends.wait_for(|ends| *ends).await.is_ok() };
-        let until = self.began + Duration::from_secs(seconds.into());
+        let must_stop = &mut self.must_stop;
+        let ended = async { must_stop.wait_for(|must_stop| *must_stop).await.is_ok() };
+        let deadline = self.started_at + Duration::from_secs(seconds.into());
         tokio::select! {
             biased;
-            Some(reason) = objected => Err(reason),
+            Some(reason) = aborted => Err(reason),
             true = ended => Err(MigrationError::ContainerStopped),
-            () = tokio::time::sleep_until(until) => Err(MigrationError::TimedOut { seconds }),
+            () = tokio::time::sleep_until(deadline) => Err(MigrationError::TimedOut { seconds }),
             done = work => done,
         }
     }

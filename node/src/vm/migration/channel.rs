@@ -39,22 +39,22 @@ pub struct ChannelEnd {
 impl MigrationChannels {
     pub(super) fn open(&self, container: ContainerId, part: MigrationRole) -> ChannelEnd {
         let [(out, theirs), (into, ours)] = [(); 2].map(|()| mpsc::channel(MESSAGES));
-        let conduit = ChannelEnd { sender: into, receiver: theirs };
+        let stream_end = ChannelEnd { sender: into, receiver: theirs };
         self.0.send_modify(|waiting| {
-            waiting.retain(|passage| !passage.conduit.sender.is_closed());
-            waiting.push(MigrationChannel { container, part, conduit });
+            waiting.retain(|channel| !channel.conduit.sender.is_closed());
+            waiting.push(MigrationChannel { container, part, conduit: stream_end });
         });
         ChannelEnd { sender: out, receiver: ours }
     }
 
     /// Waits for a channel that satisfies `matches`, and takes it. Cancel safe.
-    pub async fn take(&self, meant: impl Fn(&MigrationChannel) -> bool) -> MigrationChannel {
+    pub async fn take(&self, matches: impl Fn(&MigrationChannel) -> bool) -> MigrationChannel {
         let mut opened = self.0.subscribe();
         loop {
             let mut taken = None;
             self.0.send_if_modified(|waiting| {
-                waiting.retain(|passage| !passage.conduit.sender.is_closed());
-                taken = waiting.iter().position(&meant).map(|position| waiting.remove(position));
+                waiting.retain(|channel| !channel.conduit.sender.is_closed());
+                taken = waiting.iter().position(&matches).map(|position| waiting.remove(position));
                 false
             });
             if let Some(taken) = taken {
@@ -75,8 +75,8 @@ impl PartialEq for MigrationChannels {
 impl Eq for MigrationChannels {}
 
 impl ChannelEnd {
-    pub(super) async fn send(&mut self, said: Handover) -> Result<(), MigrationError> {
-        if self.sender.send(said).await.is_ok() {
+    pub(super) async fn send(&mut self, message: Handover) -> Result<(), MigrationError> {
+        if self.sender.send(message).await.is_ok() {
             return Ok(());
         }
         // The peer may have sent an abort reason before closing, so read until an error.
@@ -91,7 +91,7 @@ impl ChannelEnd {
             Some(Handover::GivenUp(reason)) => {
                 Err(MigrationError::PeerAborted(reason.chars().take(REASON_MAX).collect()))
             }
-            Some(heard) => Ok(heard),
+            Some(message) => Ok(message),
             None => Err(MigrationError::ConnectionLost),
         }
     }

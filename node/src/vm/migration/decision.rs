@@ -23,8 +23,8 @@ pub fn propose(
     number: MigrationNumber,
     decision: MigrationDecision,
 ) -> io::Result<Option<MigrationDecision>> {
-    let made = std::os::unix::fs::symlink(decision.word(), path(directory, number));
-    match (read(directory, number)?, made) {
+    let created = std::os::unix::fs::symlink(decision.word(), path(directory, number));
+    match (read(directory, number)?, created) {
         (Some(decided), _) => Ok(Some(decided)),
         // If the parent directory is also missing, the datastore is not mounted, which is an error.
         (None, Err(error))
@@ -42,13 +42,13 @@ pub fn propose(
 
 pub fn read(directory: &Path, number: MigrationNumber) -> io::Result<Option<MigrationDecision>> {
     let path = path(directory, number);
-    let word = match std::fs::read_link(&path) {
+    let link_target = match std::fs::read_link(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        word => word?,
+        link_target => link_target?,
     };
     sync_directory(directory)?;
     let known = [MigrationDecision::Moved, MigrationDecision::Stayed];
-    let decision = known.into_iter().find(|known| word.as_os_str() == known.word());
+    let decision = known.into_iter().find(|known| link_target.as_os_str() == known.word());
     let unknown =
         || io::Error::other(format!("{} is not a valid migration decision", path.display()));
     decision.map(Some).ok_or_else(unknown)
@@ -68,18 +68,18 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_first_decides_each_migration() {
+    fn first_written_decision_wins_per_migration() {
         let home = tempfile::tempdir().unwrap();
-        let say = |count, decision| propose(home.path(), number(count), decision).unwrap();
+        let decide = |count, decision| propose(home.path(), number(count), decision).unwrap();
         assert_eq!(read(home.path(), number(1)).unwrap(), None);
-        assert_eq!(say(1, MigrationDecision::Moved), Some(MigrationDecision::Moved));
-        assert_eq!(say(2, MigrationDecision::Stayed), Some(MigrationDecision::Stayed));
-        assert_eq!(say(1, MigrationDecision::Stayed), Some(MigrationDecision::Moved));
-        assert_eq!(say(2, MigrationDecision::Moved), Some(MigrationDecision::Stayed));
+        assert_eq!(decide(1, MigrationDecision::Moved), Some(MigrationDecision::Moved));
+        assert_eq!(decide(2, MigrationDecision::Stayed), Some(MigrationDecision::Stayed));
+        assert_eq!(decide(1, MigrationDecision::Stayed), Some(MigrationDecision::Moved));
+        assert_eq!(decide(2, MigrationDecision::Moved), Some(MigrationDecision::Stayed));
     }
 
     #[test]
-    fn a_datastore_that_is_away_is_no_container_that_was_removed() {
+    fn unmounted_datastore_is_not_mistaken_for_removed_container() {
         let root = tempfile::tempdir().unwrap();
         let home = root.path().join("containers/one");
         assert!(propose(&home, number(1), MigrationDecision::Stayed).is_err());

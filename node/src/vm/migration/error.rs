@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn enospc_from_a_write_or_a_mirror_job_is_reported_as_a_full_datastore() {
+    fn enospc_from_write_or_mirror_job_is_reported_as_full_datastore() {
         let full = || io::Error::from(rustix::io::Errno::NOSPC);
         let other = || io::Error::from(rustix::io::Errno::IO);
         assert!(matches!(MigrationError::from_target_write(full()), TargetDatastoreFull));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn error_of_a_stopped_target_includes_its_output_if_there_is_any() {
+    fn stopped_target_error_includes_any_output() {
         let text = |output: &str| TargetVmStopped { output: output.to_owned() }.to_string();
         assert_eq!(text(""), "the target VM stopped");
         assert_eq!(text("bad state"), "the target VM stopped: bad state");

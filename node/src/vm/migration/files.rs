@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Temporary name of a base disk that is still being received.
-pub(super) const BASE_COMING: &str = "base.coming";
+pub(super) const BASE_INCOMING: &str = "base.coming";
 
 /// The offset up to which the source has sent each file, by the file's name on the target.
 #[derive(Debug, Default)]
@@ -45,21 +45,21 @@ impl OutgoingFiles {
     /// per second.
     pub async fn send(
         &mut self,
-        conduit: &mut ChannelEnd,
+        channel: &mut ChannelEnd,
         (name, path): (&str, &Path),
         bandwidth: Option<Bytes>,
     ) -> Result<(), MigrationError> {
         let mut end = u64::MAX;
         loop {
             let (path, from) = (path.to_owned(), self.0.get(name).copied().unwrap_or(0));
-            let piece = off_thread(move || next_piece(&path, from)).await;
-            let (offset, bytes, length) = piece.map_err(MigrationError::SourceDatastore)?;
+            let chunk = off_thread(move || next_chunk(&path, from)).await;
+            let (offset, bytes, length) = chunk.map_err(MigrationError::SourceDatastore)?;
             let count = bytes.len() as u64;
             // Stop at the initial length, because a guest may write faster than this sends.
             end = end.min(length);
             self.0.insert(name.to_owned(), offset + count);
-            let piece = Handover::File { name: name.to_owned(), offset, bytes };
-            timeout(IDLE_TIMEOUT, conduit.send(piece))
+            let chunk = Handover::File { name: name.to_owned(), offset, bytes };
+            timeout(IDLE_TIMEOUT, channel.send(chunk))
                 .await
                 .map_err(|_| MigrationError::TargetUnresponsive)??;
             if let Some(bandwidth) = bandwidth {
@@ -84,7 +84,7 @@ impl IncomingFiles {
         offset: u64,
         bytes: Vec<u8>,
     ) -> Result<(), MigrationError> {
-        if name != BASE_COMING && !is_transferred(&name) {
+        if name != BASE_INCOMING && !is_transferred(&name) {
             return Err(MigrationError::UnexpectedMessage);
         }
         let path = self.directory.join(&name);
@@ -101,16 +101,16 @@ impl IncomingFiles {
     }
 
     /// Syncs the received files, and gives a complete base disk its final name.
-    pub async fn keep(&mut self) -> Result<(), MigrationError> {
+    pub async fn sync(&mut self) -> Result<(), MigrationError> {
         let (directory, written) = (self.directory.clone(), std::mem::take(&mut self.written));
-        let keep = move || {
+        let sync = move || {
             written.iter().try_for_each(|name| File::open(directory.join(name))?.sync_all())?;
-            if written.contains(BASE_COMING) {
-                fs::rename(directory.join(BASE_COMING), directory.join(BASE_FILE))?;
+            if written.contains(BASE_INCOMING) {
+                fs::rename(directory.join(BASE_INCOMING), directory.join(BASE_FILE))?;
             }
             directory.ancestors().take(2).try_for_each(sync_directory)
         };
-        off_thread(keep).await.map_err(MigrationError::from_target_write)
+        off_thread(sync).await.map_err(MigrationError::from_target_write)
     }
 }
 
@@ -123,7 +123,7 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Removes the files that an unfinished migration may have left. Decision links are kept. Blocks.
-pub(super) fn empty(directory: &Path) -> io::Result<()> {
+pub(super) fn remove_leftovers(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_file() {
@@ -142,7 +142,7 @@ fn is_transferred(name: &str) -> bool {
 
 /// Reads the next data chunk at or after `from`, skipping holes. Returns its offset, its bytes and
 /// the file's length.
-fn next_piece(path: &Path, from: u64) -> io::Result<(u64, Vec<u8>, u64)> {
+fn next_chunk(path: &Path, from: u64) -> io::Result<(u64, Vec<u8>, u64)> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
     let offset = match seek(&file, SeekFrom::Data(from)) {
@@ -160,17 +160,17 @@ mod tests {
     use tokio::sync::mpsc;
 
     #[tokio::test]
-    async fn a_log_that_was_trimmed_and_grows_comes_with_the_same_offsets() {
+    async fn trimmed_and_growing_log_keeps_offsets_on_target() {
         let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let (sender, receiver) = mpsc::channel(16);
-        let (mut conduit, path) = (ChannelEnd { sender, receiver }, source.path().join("log.1"));
+        let (mut channel, path) = (ChannelEnd { sender, receiver }, source.path().join("log.1"));
         let (mut outgoing, mut incoming) =
             (OutgoingFiles::default(), IncomingFiles::new(target.path()));
         let log = File::create(&path).unwrap();
         for (offset, count) in [(1 << 20, DATA_MAX + 5), ((1 << 20) + DATA_MAX as u64 + 5, 7)] {
             log.write_all_at(&vec![7; count], offset).unwrap();
-            outgoing.send(&mut conduit, ("log.1", &path), None).await.unwrap();
-            while let Ok(Handover::File { name, offset, bytes }) = conduit.receiver.try_recv() {
+            outgoing.send(&mut channel, ("log.1", &path), None).await.unwrap();
+            while let Ok(Handover::File { name, offset, bytes }) = channel.receiver.try_recv() {
                 incoming.write(name, offset, bytes).await.unwrap();
             }
             assert!(fs::read(target.path().join("log.1")).unwrap() == fs::read(&path).unwrap());

@@ -99,8 +99,8 @@ pub(super) struct MigrationParticipant {
     pub log_credit: u64,
     /// This host owns the run, but resuming its VM failed.
     pub is_stuck: bool,
-    conduit: Option<ChannelEnd>,
-    wished: watch::Receiver<RunOrders>,
+    channel: Option<ChannelEnd>,
+    orders_receiver: watch::Receiver<RunOrders>,
     /// On a target, the source's decision, once it is known.
     granted: Option<MigrationDecision>,
 }
@@ -129,7 +129,7 @@ pub async fn settle_without_run(
 
 impl MigrationRole {
     /// Returns the run's owner after this decision.
-    pub fn whereabouts(&self, decision: MigrationDecision) -> RunOwner {
+    pub fn owner_after(&self, decision: MigrationDecision) -> RunOwner {
         match (self.side.keeps(decision), self.side) {
             (true, _) => RunOwner::Here,
             (false, MigrationSide::Source) => RunOwner::At(self.order.to),
@@ -143,10 +143,10 @@ impl MigrationParticipant {
         settings: Arc<VmSettings>,
         part: MigrationRole,
         machine: Option<Arc<dyn RunningVm>>,
-        wished: watch::Receiver<RunOrders>,
+        orders_receiver: watch::Receiver<RunOrders>,
     ) -> MigrationParticipant {
         let cost = MigrationCost::default();
-        let (link, conduit) = (None, None);
+        let (link, channel) = (None, None);
         MigrationParticipant {
             settings,
             part,
@@ -155,8 +155,8 @@ impl MigrationParticipant {
             link,
             log_credit: 0,
             is_stuck: false,
-            conduit,
-            wished,
+            channel,
+            orders_receiver,
             granted: None,
         }
     }
@@ -174,14 +174,14 @@ impl MigrationParticipant {
             let action;
             (state, action) = state_machine::step(self.part.side, state, event);
             event = match action {
-                MigrationAction::Look => self.look().await,
+                MigrationAction::Look => self.read_decision().await,
                 MigrationAction::Copy => {
                     let copied = match &mut work {
                         CopyWork::Send(sending) => sending.copy(self).await,
                         CopyWork::Receive(receiving) => receiving.copy(self).await,
                         CopyWork::Nothing => Err(MigrationError::NothingToCopy),
                     };
-                    copied.map_or_else(|error| self.give_up(&error), |()| MigrationInput::Copied)
+                    copied.map_or_else(|error| self.abort(&error), |()| MigrationInput::Copied)
                 }
                 MigrationAction::Propose(decision) => self.propose(decision).await,
                 MigrationAction::GoOn => self.resume_vm().await,
@@ -198,15 +198,15 @@ impl MigrationParticipant {
         }
     }
 
-    fn give_up(&mut self, error: &MigrationError) -> MigrationInput {
+    fn abort(&mut self, error: &MigrationError) -> MigrationInput {
         let reason = error.to_string();
-        if let Some(conduit) = self.conduit.take() {
-            conduit.give_up(&reason);
+        if let Some(channel) = self.channel.take() {
+            channel.give_up(&reason);
         }
         MigrationInput::Trouble(reason)
     }
 
-    async fn look(&self) -> MigrationInput {
+    async fn read_decision(&self) -> MigrationInput {
         let (directory, number) = (self.settings.directory.clone(), self.part.order.number);
         match off_thread(move || decision::read(&directory, number)).await {
             Ok(Some(decision)) => MigrationInput::Decided(decision),
@@ -234,9 +234,9 @@ impl MigrationParticipant {
 
     async fn resume_vm(&mut self) -> MigrationInput {
         let Some(machine) = &self.machine else { return MigrationInput::Acted };
-        let (went_on, conduit) = (machine.go_on().await, self.conduit.take());
-        match (went_on, conduit) {
-            (Ok(()), Some(conduit)) => receiving::finish_handover(conduit, &mut self.cost).await,
+        let (resumed, channel) = (machine.go_on().await, self.channel.take());
+        match (resumed, channel) {
+            (Ok(()), Some(channel)) => receiving::finish_handover(channel, &mut self.cost).await,
             (Ok(()), None) => {}
             (Err(error), _) => {
                 let (container, number) = (self.settings.container, self.part.order.number);
@@ -254,5 +254,13 @@ impl MigrationParticipant {
             machine.ended().await;
         }
         MigrationInput::Acted
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl MigrationRole {
+    pub fn whereabouts(&self, decision: MigrationDecision) -> RunOwner {
+        self.owner_after(decision)
     }
 }

@@ -30,14 +30,14 @@ const ASKED_FILE: &str = "asked";
 
 /// On the source, answers a target that has received everything: records "moved" and sends `Yours`.
 pub(super) async fn grant(
-    conduit: &mut ChannelEnd,
+    channel: &mut ChannelEnd,
     settings: &VmSettings,
     order: &MigrationOrder,
 ) -> Result<(), MigrationError> {
     let (directory, number) = (settings.directory.clone(), order.number);
     match off_thread(move || decision::propose(&directory, number, MigrationDecision::Moved)).await
     {
-        Ok(Some(MigrationDecision::Moved)) => conduit.send(Handover::Yours).await,
+        Ok(Some(MigrationDecision::Moved)) => channel.send(Handover::Yours).await,
         Ok(Some(MigrationDecision::Stayed) | None) => Err(MigrationError::SourceAlreadyAborted),
         Err(error) => Err(MigrationError::SourceDatastore(error)),
     }
@@ -45,13 +45,13 @@ pub(super) async fn grant(
 
 impl MigrationParticipant {
     /// Returns the decision that this host may record, given that it proposes `proposed`.
-    pub(super) async fn granted(&mut self, wished: MigrationDecision) -> MigrationDecision {
+    pub(super) async fn granted(&mut self, proposed: MigrationDecision) -> MigrationDecision {
         if self.part.side == MigrationSide::Source || self.part.order.copies.delta.is_none() {
-            return wished;
+            return proposed;
         }
-        let granted = match (self.granted, wished) {
+        let granted = match (self.granted, proposed) {
             (Some(granted), _) => granted,
-            (None, MigrationDecision::Moved) => self.ask().await,
+            (None, MigrationDecision::Moved) => self.request_ownership().await,
             (None, MigrationDecision::Stayed) if self.is_in_doubt().await => {
                 self.await_cell_decision().await
             }
@@ -60,21 +60,21 @@ impl MigrationParticipant {
         *self.granted.insert(granted)
     }
 
-    async fn ask(&mut self) -> MigrationDecision {
-        let mark = self.settings.run_directory.join(ASKED_FILE);
-        let (Some(conduit), Ok(())) = (&mut self.conduit, std::fs::write(mark, "")) else {
+    async fn request_ownership(&mut self) -> MigrationDecision {
+        let marker = self.settings.run_directory.join(ASKED_FILE);
+        let (Some(channel), Ok(())) = (&mut self.channel, std::fs::write(marker, "")) else {
             return MigrationDecision::Stayed;
         };
         let answer = async {
-            conduit.send(Handover::HasAll).await?;
-            conduit.receive().await
+            channel.send(Handover::HasAll).await?;
+            channel.receive().await
         };
         // An abort from the source proves nothing, because the source may already have recorded
         // "moved".
         if matches!(timeout(IDLE_TIMEOUT, answer).await, Ok(Ok(Handover::Yours))) {
             return MigrationDecision::Moved;
         }
-        self.conduit = None;
+        self.channel = None;
         self.await_cell_decision().await
     }
 
@@ -89,8 +89,8 @@ impl MigrationParticipant {
         let (container, number) = (self.settings.container, self.part.order.number);
         tracing::warn!(%container, %number,
             "the source did not confirm the migration's outcome; waiting for the cell");
-        let heard = self.wished.wait_for(|wishes| decision_of(wishes).is_some()).await;
-        match heard.ok().and_then(|wishes| decision_of(&wishes)) {
+        let decided = self.orders_receiver.wait_for(|orders| decision_of(orders).is_some()).await;
+        match decided.ok().and_then(|orders| decision_of(&orders)) {
             Some(decision) => decision,
             // This node is shutting down. The next node process continues to wait.
             None => std::future::pending().await,
@@ -100,11 +100,11 @@ impl MigrationParticipant {
 
 /// Returns the decision that the cell's orders imply. A cancellation or a timeout implies no
 /// decision.
-fn decision_of(wishes: &RunOrders) -> Option<MigrationDecision> {
-    match wishes.is_ours {
+fn decision_of(orders: &RunOrders) -> Option<MigrationDecision> {
+    match orders.is_ours {
         Some(true) => Some(MigrationDecision::Moved),
         Some(false) => Some(MigrationDecision::Stayed),
-        None => wishes.kill.then_some(MigrationDecision::Stayed),
+        None => orders.kill.then_some(MigrationDecision::Stayed),
     }
 }
 
@@ -112,7 +112,7 @@ fn decision_of(wishes: &RunOrders) -> Option<MigrationDecision> {
 mod tests {
     use super::super::{CopyWork, MigrationRole};
     use super::*;
-    use crate::stage::{Machine, container};
+    use crate::test_host::{Machine, container};
     use berth_model::migration::{Copies, MigrationNumber};
     use berth_model::{EndpointId, Epoch, HostId, Incarnation, RunOrder};
     use std::path::Path;
@@ -120,10 +120,10 @@ mod tests {
     use tokio::sync::{mpsc, watch};
 
     /// Creates a participant with its own directory under `root`.
-    fn party(
+    fn participant(
         root: &Path,
         side: MigrationSide,
-        wishes: &watch::Sender<RunOrders>,
+        orders: &watch::Sender<RunOrders>,
     ) -> MigrationParticipant {
         let (home, datastore) = (root.join(side.name()), Machine::new().datastore.id);
         std::fs::create_dir_all(&home).unwrap();
@@ -160,45 +160,45 @@ mod tests {
             Arc::new(settings),
             MigrationRole { side, order },
             None,
-            wishes.subscribe(),
+            orders.subscribe(),
         )
     }
 
     /// Creates a channel end whose messages are never read and that never receives any.
     fn dead_link() -> (ChannelEnd, impl Sized) {
-        let [(sender, unheard), (mute, receiver)] = [(); 2].map(|()| mpsc::channel(1));
-        (ChannelEnd { sender, receiver }, (unheard, mute))
+        let [(sender, unread), (silent, receiver)] = [(); 2].map(|()| mpsc::channel(1));
+        (ChannelEnd { sender, receiver }, (unread, silent))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_target_without_an_answer_waits_under_any_node_for_what_the_source_has_decided() {
-        for source_heard in [true, false] {
-            let (root, wishes) = (tempfile::tempdir().unwrap(), watch::Sender::default());
-            let party = |side| party(root.path(), side, &wishes);
+    async fn unanswered_target_waits_for_source_decision_even_after_restart() {
+        for source_received in [true, false] {
+            let (root, orders) = (tempfile::tempdir().unwrap(), watch::Sender::default());
+            let participant = |side| participant(root.path(), side, &orders);
             let (mut source, mut target) =
-                (party(MigrationSide::Source), party(MigrationSide::Target));
-            let ((mut back, _far), (there, _near)) = (dead_link(), dead_link());
-            target.conduit = Some(there);
+                (participant(MigrationSide::Source), participant(MigrationSide::Target));
+            let ((mut source_end, _far), (target_end, _near)) = (dead_link(), dead_link());
+            target.channel = Some(target_end);
             let long = IDLE_TIMEOUT * 100;
             assert!(timeout(long, target.granted(MigrationDecision::Moved)).await.is_err());
-            if source_heard {
-                grant(&mut back, &source.settings, &source.part.order).await.unwrap();
+            if source_received {
+                grant(&mut source_end, &source.settings, &source.part.order).await.unwrap();
             }
             let decided = source.settle(CopyWork::Nothing).await.decision;
-            assert_eq!(decided == MigrationDecision::Moved, source_heard);
+            assert_eq!(decided == MigrationDecision::Moved, source_received);
             let late = grant(&mut dead_link().0, &source.settings, &source.part.order).await;
-            assert_eq!(late.is_ok(), source_heard);
+            assert_eq!(late.is_ok(), source_received);
 
-            let mut next = party(MigrationSide::Target);
+            let mut next = participant(MigrationSide::Target);
             assert!(timeout(long, next.settle(CopyWork::Nothing)).await.is_err());
-            wishes.send_modify(|wishes| {
-                (wishes.is_ours, wishes.kill) = (source_heard.then_some(true), !source_heard);
+            orders.send_modify(|orders| {
+                (orders.is_ours, orders.kill) = (source_received.then_some(true), !source_received);
             });
             assert_eq!(next.settle(CopyWork::Nothing).await.decision, decided);
             // The decision is recorded, so later orders from the cell cannot change it.
-            wishes.send_modify(|wishes| wishes.is_ours = Some(!source_heard));
+            orders.send_modify(|orders| orders.is_ours = Some(!source_received));
             assert_eq!(
-                party(MigrationSide::Target).settle(CopyWork::Nothing).await.decision,
+                participant(MigrationSide::Target).settle(CopyWork::Nothing).await.decision,
                 decided
             );
         }

@@ -26,57 +26,59 @@ use tokio::time::{Instant, timeout};
 /// Timeout for the source's next message. An active source sends several messages per second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for the source's cost report, which delays reporting the move to the cell.
-const COST_LIMIT: Duration = Duration::from_millis(250);
+const COST_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time to wait for a VM that stopped accepting state to exit, so that its last output can be
 /// reported.
 const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::vm) struct Receiving {
-    pub passages: MigrationChannels,
-    pub patience: AbortConditions,
+    pub channels: MigrationChannels,
+    pub abort_conditions: AbortConditions,
     pub hypervisor: Arc<dyn Hypervisor>,
     /// Path that the image's base disk would have on each datastore that this host reaches.
     pub bases: BTreeMap<DatastoreId, PathBuf>,
-    pub twins: Vec<MirrorCopy>,
+    pub mirrors: Vec<MirrorCopy>,
 }
 
 impl Receiving {
     /// Receives the migration until the target VM has the source VM's complete state.
     pub(super) async fn copy(
         &mut self,
-        party: &mut MigrationParticipant,
+        participant: &mut MigrationParticipant,
     ) -> Result<(), MigrationError> {
-        let mut unpacking = StorageReceiver::new(party);
-        let copied = self.copy_with(party, &mut unpacking).await;
+        let mut storage = StorageReceiver::new(participant);
+        let copied = self.copy_with(participant, &mut storage).await;
         if copied.is_err() {
-            unpacking.give_up().await;
+            storage.discard().await;
         }
         copied
     }
 
     async fn copy_with(
         &mut self,
-        party: &mut MigrationParticipant,
-        unpacking: &mut StorageReceiver,
+        participant: &mut MigrationParticipant,
+        storage: &mut StorageReceiver,
     ) -> Result<(), MigrationError> {
-        let settings = party.settings.clone();
+        let settings = participant.settings.clone();
 
-        let (kept, part) = (settings.clone(), party.part.clone());
-        let keep = move || {
-            std::fs::create_dir_all(&kept.run_directory)?;
-            records::save_part(&kept.run_directory, &part)?;
-            crate::vm_settings::save_settings(&kept)
+        let (saved_settings, role) = (settings.clone(), participant.part.clone());
+        let save = move || {
+            std::fs::create_dir_all(&saved_settings.run_directory)?;
+            records::save_role(&saved_settings.run_directory, &role)?;
+            crate::vm_settings::save_settings(&saved_settings)
         };
-        off_thread(keep).await.map_err(MigrationError::TargetRunDirectory)?;
-        let opened = self.passages.open(settings.container, party.part.clone());
-        let conduit = party.conduit.insert(opened);
-        let (mut heard, mut model) = (self.patience.during(conduit.receive()).await?, None);
-        if let Handover::Model(named) = heard {
-            (heard, model) = (self.patience.during(conduit.receive()).await?, Some(named));
+        off_thread(save).await.map_err(MigrationError::TargetRunDirectory)?;
+        let opened = self.channels.open(settings.container, participant.part.clone());
+        let channel = participant.channel.insert(opened);
+        let (mut message, mut model) =
+            (self.abort_conditions.during(channel.receive()).await?, None);
+        if let Handover::Model(source_model) = message {
+            (message, model) =
+                (self.abort_conditions.during(channel.receive()).await?, Some(source_model));
         }
-        let Handover::Offer(offer) = heard else { return Err(MigrationError::UnexpectedMessage) };
+        let Handover::Offer(offer) = message else { return Err(MigrationError::UnexpectedMessage) };
         let HandoverOffer { shape, started_at, log_credit } = *offer;
-        party.log_credit = log_credit;
+        participant.log_credit = log_credit;
         records::save_shape(&settings.run_directory, &shape)
             .map_err(MigrationError::TargetRunDirectory)?;
         records::save_started(&settings.run_directory, started_at)
@@ -84,36 +86,38 @@ impl Receiving {
         let plan = self.plan(&settings, &shape)?;
         records::save_base(&settings.run_directory, &plan.base)
             .map_err(MigrationError::TargetRunDirectory)?;
-        unpacking.make_room(&self.twins).await?;
+        storage.create_directories(&self.mirrors).await?;
         // If both hosts share the directory, the base disk may already exist.
         let lacks_base = plan.base.starts_with(&settings.directory) && !plan.base.exists();
-        self.patience.during(unpacking.fetch_files(conduit, lacks_base)).await?;
-        unpacking.make_disks(self.hypervisor.as_ref(), &plan).await?;
+        self.abort_conditions.during(storage.fetch_files(channel, lacks_base)).await?;
+        storage.make_disks(self.hypervisor.as_ref(), &plan).await?;
         let admission =
             crate::keeper::admit(&settings).await.map_err(MigrationError::NotAdmitted)?;
         // Not cancellable: an abort during the launch would leak the VM.
-        let awaiting = match &model {
+        let incoming = match &model {
             Some(model) => {
                 self.hypervisor.receive_as(&plan, shape.balloon, &model.machine_type).await
             }
             None => self.hypervisor.receive(&plan, shape.balloon).await,
         };
         drop(admission);
-        let IncomingVm { machine, state } = awaiting.map_err(MigrationError::StartTargetVm)?;
-        party.machine = Some(machine.clone());
+        let IncomingVm { machine, state } = incoming.map_err(MigrationError::StartTargetVm)?;
+        participant.machine = Some(machine.clone());
         if let Some(model) = model {
             require_cpu(&model, machine.as_ref()).await?;
         }
-        let (cost, link) =
-            self.patience.during(fill(conduit, machine.as_ref(), state, unpacking)).await?;
+        let (cost, link) = self
+            .abort_conditions
+            .during(receive_state(channel, machine.as_ref(), state, storage))
+            .await?;
         // QEMU opened the log before the source wrote its last output, and would otherwise append
         // at the stale file size.
         let reopened = async {
-            let pushed = super::sending::push(&settings).await;
+            let pushed = super::sending::flush_to_datastore(&settings).await;
             pushed.map_err(MigrationError::TargetDatastore)
         };
-        self.patience.during(reopened).await?;
-        (party.cost, party.link) = (cost, Some(link));
+        self.abort_conditions.during(reopened).await?;
+        (participant.cost, participant.link) = (cost, Some(link));
         Ok(())
     }
 
@@ -146,49 +150,49 @@ async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(
 
 /// Notifies the source that the guest has resumed, and receives the migration's cost as measured by
 /// the source's clock.
-pub(super) async fn finish_handover(mut conduit: ChannelEnd, cost: &mut MigrationCost) {
-    let told = async {
-        conduit.send(Handover::WentOn).await?;
-        conduit.receive().await
+pub(super) async fn finish_handover(mut channel: ChannelEnd, cost: &mut MigrationCost) {
+    let cost_report = async {
+        channel.send(Handover::WentOn).await?;
+        channel.receive().await
     };
-    if let Ok(Ok(Handover::Cost(told))) = timeout(COST_LIMIT, told).await {
-        *cost = told;
+    if let Ok(Ok(Handover::Cost(cost_report))) = timeout(COST_TIMEOUT, cost_report).await {
+        *cost = cost_report;
     }
 }
 
-async fn fill(
-    conduit: &mut ChannelEnd,
+async fn receive_state(
+    channel: &mut ChannelEnd,
     machine: &dyn RunningVm,
     mut state: Box<dyn GuestStream>,
-    unpacking: &mut StorageReceiver,
+    storage: &mut StorageReceiver,
 ) -> Result<(MigrationCost, Box<AgentLink>), MigrationError> {
-    unpacking.ready(conduit, machine).await?;
-    let mut taken = 0;
+    storage.ready(channel, machine).await?;
+    let mut received = 0;
     let (mut cost, link) = loop {
-        let silent = |_| MigrationError::SourceUnresponsive(IDLE_TIMEOUT);
-        let heard = timeout(IDLE_TIMEOUT, conduit.receive()).await.map_err(silent)??;
-        if let Handover::Whole { cost, link } = heard {
+        let unresponsive = |_| MigrationError::SourceUnresponsive(IDLE_TIMEOUT);
+        let message = timeout(IDLE_TIMEOUT, channel.receive()).await.map_err(unresponsive)??;
+        if let Handover::Whole { cost, link } = message {
             break (cost, link);
         }
-        let Handover::State(piece) = heard else {
-            unpacking.take(conduit, heard).await?;
+        let Handover::State(chunk) = message else {
+            storage.accept_message(channel, message).await?;
             continue;
         };
-        if let Err(error) = state.write_all(&piece).await {
+        if let Err(error) = state.write_all(&chunk).await {
             return Err(failed(machine, error).await);
         }
-        taken += piece.len() as u64;
-        conduit.send(Handover::Took(taken)).await?;
+        received += chunk.len() as u64;
+        channel.send(Handover::Took(received)).await?;
     };
-    let whole = Instant::now();
+    let completed_at = Instant::now();
     // QEMU may already have closed the stream after reading the complete state.
     let _ = state.shutdown().await;
     if let Err(error) = machine.came_in().await {
         return Err(failed(machine, error).await);
     }
-    unpacking.close(machine).await?;
+    storage.close(machine).await?;
     // Estimate the final cost, in case the source does not send it.
-    let since = u64::try_from(whole.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let since = u64::try_from(completed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
     cost.total_ms = cost.total_ms.saturating_add(since);
     cost.downtime_ms = cost.downtime_ms.saturating_add(since);
     Ok((cost, link))

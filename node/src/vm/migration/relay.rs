@@ -17,22 +17,23 @@ use tokio::sync::mpsc;
 impl ChannelEnd {
     /// Starts relaying these disk streams. Each is connected to the stream at the same index on the
     /// other host.
-    pub(super) fn carry(&mut self, disks: Vec<Box<dyn GuestStream>>) {
+    pub(super) fn relay_disks(&mut self, disks: Vec<Box<dyn GuestStream>>) {
         let (to_run, ours) = mpsc::channel(self.sender.max_capacity());
-        let mut heard = std::mem::replace(&mut self.receiver, ours);
+        let mut incoming = std::mem::replace(&mut self.receiver, ours);
         let sender = self.sender.clone();
         let (readers, mut writers): (Vec<_>, Vec<_>) =
             disks.into_iter().map(tokio::io::split).unzip();
         tokio::spawn(async move {
-            let out = async {
+            let outbound = async {
                 let each = readers.into_iter().zip(0..=u8::MAX);
-                join_all(each.map(|(reader, position)| pass_out(reader, position, &sender))).await;
+                join_all(each.map(|(reader, position)| forward_to_peer(reader, position, &sender)))
+                    .await;
                 to_run.closed().await;
             };
-            let back = async {
-                while let Some(said) = heard.recv().await {
-                    let Handover::Disk { position, bytes } = said else {
-                        drop(to_run.send(said).await);
+            let inbound = async {
+                while let Some(message) = incoming.recv().await {
+                    let Handover::Disk { position, bytes } = message else {
+                        drop(to_run.send(message).await);
                         continue;
                     };
                     let Some(writer) = writers.get_mut(usize::from(position)) else { return };
@@ -45,14 +46,14 @@ impl ChannelEnd {
             };
             tokio::select! {
                 () = to_run.closed() => {}
-                () = back => {}
-                () = out => {}
+                () = inbound => {}
+                () = outbound => {}
             }
         });
     }
 }
 
-async fn pass_out(
+async fn forward_to_peer(
     mut reader: ReadHalf<Box<dyn GuestStream>>,
     position: u8,
     sender: &mpsc::Sender<Handover>,
@@ -60,8 +61,8 @@ async fn pass_out(
     let mut buffer = vec![0; DATA_MAX];
     loop {
         let count = reader.read(&mut buffer).await.unwrap_or(0);
-        let said = Handover::Disk { position, bytes: buffer[..count].to_vec() };
-        if sender.send(said).await.is_err() || count == 0 {
+        let message = Handover::Disk { position, bytes: buffer[..count].to_vec() };
+        if sender.send(message).await.is_err() || count == 0 {
             return;
         }
     }

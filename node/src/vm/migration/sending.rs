@@ -32,15 +32,15 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between progress reports to the cell. Most migrations finish before the first report.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for a request to the guest link.
-const AGENT_LIMIT: Duration = Duration::from_secs(2);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(in crate::vm) struct Sending {
-    pub passages: MigrationChannels,
-    pub patience: AbortConditions,
+    pub channels: MigrationChannels,
+    pub abort_conditions: AbortConditions,
     pub requests: mpsc::Sender<GuestLinkRequest>,
     pub started_at: Timestamp,
     pub log_credit: u64,
-    pub twins: Vec<MirrorCopy>,
+    pub mirrors: Vec<MirrorCopy>,
     pub facts: VmFacts,
 }
 
@@ -48,17 +48,27 @@ impl Sending {
     /// Sends the migration until the target reports that the guest has resumed there.
     pub(super) async fn copy(
         &mut self,
-        party: &mut MigrationParticipant,
+        participant: &mut MigrationParticipant,
     ) -> Result<(), MigrationError> {
-        let Sending { passages, patience, requests, started_at, log_credit, twins, facts } = self;
-        let (mut packing, order) = (StorageSender::new(party), party.part.order.clone());
-        let (began, settings) = (Instant::now(), party.settings.clone());
-        let machine = party.machine.clone().ok_or(MigrationError::SourceVmStopped)?;
-        let kept = records::save_part(&settings.run_directory, &party.part)
+        let Sending {
+            channels,
+            abort_conditions,
+            requests,
+            started_at,
+            log_credit,
+            mirrors,
+            facts,
+        } = self;
+        let (mut storage, order) =
+            (StorageSender::new(participant), participant.part.order.clone());
+        let (copy_started_at, settings) = (Instant::now(), participant.settings.clone());
+        let machine = participant.machine.clone().ok_or(MigrationError::SourceVmStopped)?;
+        let saved = records::save_role(&settings.run_directory, &participant.part)
             .and_then(|()| records::shape(&settings.run_directory));
-        let shape = kept.map_err(MigrationError::SourceRunDirectory)?;
-        let conduit = party.conduit.insert(passages.open(settings.container, party.part.clone()));
-        let (bandwidth, cost) = (party.part.order.bandwidth, &mut party.cost);
+        let shape = saved.map_err(MigrationError::SourceRunDirectory)?;
+        let channel =
+            participant.channel.insert(channels.open(settings.container, participant.part.clone()));
+        let (bandwidth, cost) = (participant.part.order.bandwidth, &mut participant.cost);
         let work = async {
             let shape = match shape {
                 Some(shape) => shape,
@@ -67,43 +77,45 @@ impl Sending {
                 }
             };
             if let Some(model) = machine.model().await.map_err(MigrationError::SendVm)? {
-                conduit.send(Handover::Model(Box::new(model))).await?;
+                channel.send(Handover::Model(Box::new(model))).await?;
             }
             let offer = HandoverOffer { shape, started_at: *started_at, log_credit: *log_credit };
-            conduit.send(Handover::Offer(Box::new(offer))).await?;
+            channel.send(Handover::Offer(Box::new(offer))).await?;
             // The link can be handed over only after its handshake with the agent, so make one
             // round trip.
             let _ = ask(requests, GuestLinkRequest::Sample).await;
-            packing.send_files(conduit, twins).await?;
-            packing.mirror(conduit, machine.as_ref()).await?;
+            storage.send_files(channel, mirrors).await?;
+            storage.mirror(channel, machine.as_ref()).await?;
             let mut state = machine.send(bandwidth).await.map_err(MigrationError::SendVm)?;
-            let gone_out = async { machine.gone_out().await.map_err(MigrationError::SendVm) };
-            let switched = packing.switch_over(machine.as_ref());
+            let state_sent = async { machine.gone_out().await.map_err(MigrationError::SendVm) };
+            let switched = storage.switch_over(machine.as_ref());
             let (sent, halted_at, ()) =
-                tokio::try_join!(stream_state(&mut state, conduit), gone_out, switched)?;
-            packing.send_log(conduit, None).await?;
-            let (link, pushed) =
-                tokio::join!(ask(requests, GuestLinkRequest::HandOver), push(&settings));
-            pushed.map_err(MigrationError::SourceDatastore)?;
+                tokio::try_join!(stream_state(&mut state, channel), state_sent, switched)?;
+            storage.send_log(channel, None).await?;
+            let (link, flushed) = tokio::join!(
+                ask(requests, GuestLinkRequest::HandOver),
+                flush_to_datastore(&settings)
+            );
+            flushed.map_err(MigrationError::SourceDatastore)?;
             let link = link.map(Box::new).ok_or(MigrationError::NoAgentConnection)?;
             let until_now = || MigrationCost {
-                total_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+                total_ms: u64::try_from(copy_started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
                 downtime_ms: berth_node_base::clock::now().0.saturating_sub(halted_at.0),
                 sent,
             };
             *cost = until_now();
-            let whole = Handover::Whole { cost: *cost, link };
-            timeout(IDLE_TIMEOUT, hand_over(conduit, whole, &settings, &order))
+            let final_message = Handover::Whole { cost: *cost, link };
+            timeout(IDLE_TIMEOUT, hand_over(channel, final_message, &settings, &order))
                 .await
                 .map_err(|_| MigrationError::TargetUnresponsive)??;
             *cost = until_now();
-            conduit.send(Handover::Cost(*cost)).await
+            channel.send(Handover::Cost(*cost)).await
         };
         tokio::select! {
-            done = patience.during(work) => done?,
+            done = abort_conditions.during(work) => done?,
             never = report_progress(machine.as_ref(), &settings, order.number, facts) => match never {},
         }
-        party.conduit = None;
+        participant.channel = None;
         Ok(())
     }
 }
@@ -140,17 +152,17 @@ async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<VmSh
 /// Sends the VM's state until its stream ends. Returns the number of bytes sent.
 async fn stream_state(
     state: &mut Box<dyn GuestStream>,
-    conduit: &mut ChannelEnd,
+    channel: &mut ChannelEnd,
 ) -> Result<Bytes, MigrationError> {
-    let (mut sent, mut taken) = (0, 0);
+    let (mut sent, mut acknowledged) = (0, 0);
     let mut buffer = vec![0; DATA_MAX];
     loop {
-        let has_room = sent - taken < WINDOW;
+        let has_room = sent - acknowledged < WINDOW;
         tokio::select! {
             biased;
-            heard = conduit.receive() => {
+            heard = channel.receive() => {
                 let Handover::Took(all) = heard? else { return Err(MigrationError::UnexpectedMessage) };
-                taken = all.min(sent);
+                acknowledged = all.min(sent);
             }
             read = state.read(&mut buffer), if has_room => {
                 let count = read.map_err(|error| MigrationError::SendVm(MonitorError::Io(error)))?;
@@ -158,8 +170,8 @@ async fn stream_state(
                     return Ok(Bytes(sent));
                 }
                 sent += count as u64;
-                let piece = Handover::State(buffer[..count].to_vec());
-                timeout(IDLE_TIMEOUT, conduit.send(piece)).await.map_err(|_| MigrationError::TargetUnresponsive)??;
+                let chunk = Handover::State(buffer[..count].to_vec());
+                timeout(IDLE_TIMEOUT, channel.send(chunk)).await.map_err(|_| MigrationError::TargetUnresponsive)??;
             }
             () = tokio::time::sleep(IDLE_TIMEOUT), if !has_room => return Err(MigrationError::TargetUnresponsive),
         }
@@ -167,29 +179,29 @@ async fn stream_state(
 }
 
 async fn hand_over(
-    conduit: &mut ChannelEnd,
-    whole: Handover,
+    channel: &mut ChannelEnd,
+    final_message: Handover,
     settings: &VmSettings,
     order: &MigrationOrder,
 ) -> Result<(), MigrationError> {
-    conduit.send(whole).await?;
+    channel.send(final_message).await?;
     loop {
-        let heard = conduit.receive().await?;
-        if heard == Handover::WentOn {
+        let message = channel.receive().await?;
+        if message == Handover::WentOn {
             return Ok(());
         }
-        if heard == Handover::HasAll {
-            ownership::grant(conduit, settings, order).await?;
+        if message == Handover::HasAll {
+            ownership::grant(channel, settings, order).await?;
             continue;
         }
-        let Handover::Took(_) = heard else { return Err(MigrationError::UnexpectedMessage) };
+        let Handover::Took(_) = message else { return Err(MigrationError::UnexpectedMessage) };
     }
 }
 
 /// Flushes the VM's writes from this host's cache to the datastore, by opening and closing its
 /// files. A network file system flushes on close, and other file systems need no flush. Opening a
 /// file also makes NFS fetch its current size.
-pub(super) async fn push(settings: &VmSettings) -> std::io::Result<()> {
+pub(super) async fn flush_to_datastore(settings: &VmSettings) -> std::io::Result<()> {
     let plan = settings.plan();
     off_thread(move || {
         for path in [plan.log, plan.delta] {
@@ -213,5 +225,5 @@ async fn ask<T>(
         requests.send(request(answer)).await.ok()?;
         answered.await.ok()
     };
-    timeout(AGENT_LIMIT, asking).await.ok().flatten()
+    timeout(AGENT_TIMEOUT, asking).await.ok().flatten()
 }

@@ -86,7 +86,7 @@ pub enum MigrationAction {
     Tell(MigrationResult),
 }
 
-const BY_THE_OTHER: &str = "the other host aborted the migration";
+const PEER_ABORTED: &str = "the other host aborted the migration";
 
 /// Returns the next state and action for `event`. An unexpected event aborts the migration.
 pub fn step(
@@ -121,7 +121,7 @@ pub fn step(
             (MigrationMachineState::Copying, MigrationAction::Copy)
         }
         (MigrationMachineState::Looking, MigrationInput::Decided(decision)) => {
-            act(decision, BY_THE_OTHER.to_owned())
+            act(decision, PEER_ABORTED.to_owned())
         }
         (MigrationMachineState::Copying, MigrationInput::Copied)
             if side == MigrationSide::Target =>
@@ -143,7 +143,7 @@ pub fn step(
             | MigrationMachineState::Looking
             | MigrationMachineState::Copying,
             _,
-        ) => propose(MigrationDecision::Stayed, BY_THE_OTHER.to_owned()),
+        ) => propose(MigrationDecision::Stayed, PEER_ABORTED.to_owned()),
     }
 }
 
@@ -203,14 +203,14 @@ mod tests {
         side: MigrationSide,
         state: MigrationMachineState,
         action: MigrationAction,
-        goes_on: bool,
-        has_let_go: bool,
+        has_resumed: bool,
+        has_released: bool,
     }
 
     impl Node {
         fn new(side: MigrationSide) -> Node {
             let (state, action) = step(side, MigrationMachineState::New, MigrationInput::Begin);
-            Node { side, state, action, goes_on: false, has_let_go: false }
+            Node { side, state, action, has_resumed: false, has_released: false }
         }
 
         fn restart(&mut self) {
@@ -220,14 +220,14 @@ mod tests {
 
         /// Executes the pending action. With a `fault` of 0 the action fails. With 1, a proposal is
         /// written but appears to fail.
-        fn act(&mut self, kept: &mut Option<MigrationDecision>, luck: u8) {
-            let event = match (&self.action, luck) {
+        fn act(&mut self, stored: &mut Option<MigrationDecision>, fault: u8) {
+            let event = match (&self.action, fault) {
                 (MigrationAction::Tell(_), _) => return,
                 (MigrationAction::Look | MigrationAction::Copy, 0) => {
                     MigrationInput::Trouble("bad luck".into())
                 }
                 (MigrationAction::Look, _) => {
-                    kept.map_or(MigrationInput::Undecided, MigrationInput::Decided)
+                    stored.map_or(MigrationInput::Undecided, MigrationInput::Decided)
                 }
                 (MigrationAction::Copy, _) => MigrationInput::Copied,
                 (MigrationAction::Propose(_), 0) => MigrationInput::Undecided,
@@ -236,56 +236,56 @@ mod tests {
                         *decision == MigrationDecision::Stayed
                             || self.side == MigrationSide::Target
                     );
-                    let decided = *kept.get_or_insert(*decision);
-                    if luck == 1 {
+                    let decided = *stored.get_or_insert(*decision);
+                    if fault == 1 {
                         MigrationInput::Undecided
                     } else {
                         MigrationInput::Decided(decided)
                     }
                 }
                 (MigrationAction::GoOn, _) => {
-                    self.goes_on = true;
+                    self.has_resumed = true;
                     MigrationInput::Acted
                 }
                 (MigrationAction::LetGo, _) => {
-                    self.has_let_go = true;
+                    self.has_released = true;
                     MigrationInput::Acted
                 }
             };
-            let is_whole = event == MigrationInput::Copied;
+            let is_copied = event == MigrationInput::Copied;
             (self.state, self.action) = step(self.side, self.state.clone(), event);
-            assert!(is_whole || self.action != MigrationAction::Propose(MigrationDecision::Moved));
+            assert!(is_copied || self.action != MigrationAction::Propose(MigrationDecision::Moved));
         }
     }
 
     #[test]
-    fn without_trouble_the_run_moves() {
-        let mut kept = None;
+    fn run_moves_when_nothing_fails() {
+        let mut stored = None;
         let mut nodes = [MigrationSide::Target, MigrationSide::Source].map(Node::new);
         for _ in 0..4 {
-            nodes.iter_mut().for_each(|node| node.act(&mut kept, 2));
+            nodes.iter_mut().for_each(|node| node.act(&mut stored, 2));
         }
-        assert_eq!(kept, Some(MigrationDecision::Moved));
-        assert!(nodes[0].goes_on && nodes[1].has_let_go);
+        assert_eq!(stored, Some(MigrationDecision::Moved));
+        assert!(nodes[0].has_resumed && nodes[1].has_released);
     }
 
     proptest! {
         #[test]
-        fn whatever_fails_and_whoever_restarts_one_goes_on_and_both_tell_the_same(
+        fn exactly_one_side_resumes_and_both_agree_despite_faults_and_restarts(
             script in prop::collection::vec((0..2_usize, 0..8_u8), 0..30),
         ) {
-            let mut kept = None;
+            let mut stored = None;
             let mut nodes = [MigrationSide::Source, MigrationSide::Target].map(Node::new);
-            let calm = (0..10).map(|turn| (turn % 2, 2));
-            for (who, luck) in script.into_iter().chain(calm) {
-                if luck == 7 { nodes[who].restart() } else { nodes[who].act(&mut kept, luck) }
-                prop_assert!(!(nodes[0].goes_on && nodes[1].goes_on));
+            let fault_free = (0..10).map(|turn| (turn % 2, 2));
+            for (index, fault) in script.into_iter().chain(fault_free) {
+                if fault == 7 { nodes[index].restart() } else { nodes[index].act(&mut stored, fault) }
+                prop_assert!(!(nodes[0].has_resumed && nodes[1].has_resumed));
             }
             for node in nodes {
                 let MigrationAction::Tell(outcome) = node.action else { panic!("{:?}", node.state) };
-                prop_assert_eq!(Some(outcome.decision), kept);
+                prop_assert_eq!(Some(outcome.decision), stored);
                 let keeps = node.side.keeps(outcome.decision);
-                prop_assert_eq!((node.goes_on, node.has_let_go), (keeps, !keeps));
+                prop_assert_eq!((node.has_resumed, node.has_released), (keeps, !keeps));
             }
         }
     }

@@ -9,7 +9,7 @@
 //! the cell's order, once the cell knows of the move.
 
 use super::MigrationError;
-use super::files::{self, BASE_COMING, IncomingFiles, OutgoingFiles};
+use super::files::{self, BASE_INCOMING, IncomingFiles, OutgoingFiles};
 use super::sending::IDLE_TIMEOUT;
 use super::{ChannelEnd, MigrationParticipant};
 use crate::vm::records::{self, off_thread};
@@ -44,49 +44,50 @@ pub(super) struct StorageReceiver {
     settings: Arc<VmSettings>,
     copies: Copies,
     files: IncomingFiles,
-    rooms: Vec<CopyDirectory>,
+    copy_directories: Vec<CopyDirectory>,
 }
 
 impl StorageSender {
-    pub fn new(party: &MigrationParticipant) -> StorageSender {
-        let (settings, order) = (party.settings.clone(), party.part.order.clone());
+    pub fn new(participant: &MigrationParticipant) -> StorageSender {
+        let (settings, order) = (participant.settings.clone(), participant.part.order.clone());
         StorageSender { settings, order, files: OutgoingFiles::default() }
     }
 
     /// Sends the files that the target requests, and waits until the target is ready.
     pub async fn send_files(
         &mut self,
-        conduit: &mut ChannelEnd,
-        twins: &[MirrorCopy],
+        channel: &mut ChannelEnd,
+        mirrors: &[MirrorCopy],
     ) -> Result<(), MigrationError> {
-        let mut heard = conduit.receive().await?;
-        if let Handover::Wants { base } = heard {
+        let mut message = channel.receive().await?;
+        if let Handover::Wants { base } = message {
             let (settings, bandwidth) = (self.settings.clone(), self.order.bandwidth);
-            let (twins, has_delta) = (all_of(twins, &self.order.copies)?, self.has_delta());
+            let (mirrors, has_delta) =
+                (require_all_mirrors(mirrors, &self.order.copies)?, self.has_delta());
             let directory = settings.directory.clone();
-            let look = move || {
-                twins.iter().try_for_each(MirrorCopy::leaves)?;
+            let list_files = move || {
+                mirrors.iter().try_for_each(MirrorCopy::mark_leaving)?;
                 if has_delta { files::list(&directory) } else { Ok(Vec::new()) }
             };
-            let names = off_thread(look).await;
+            let names = off_thread(list_files).await;
             for name in names.map_err(MigrationError::SourceDatastore)? {
                 let path = settings.directory.join(&name);
-                self.files.send(conduit, (&name, &path), bandwidth).await?;
+                self.files.send(channel, (&name, &path), bandwidth).await?;
             }
             if base {
                 let path = records::base(&settings);
-                self.files.send(conduit, (BASE_COMING, &path), bandwidth).await?;
+                self.files.send(channel, (BASE_INCOMING, &path), bandwidth).await?;
             }
-            keep(conduit).await?;
-            heard = conduit.receive().await?;
+            request_sync(channel).await?;
+            message = channel.receive().await?;
         }
-        if heard == Handover::Ready { Ok(()) } else { Err(MigrationError::UnexpectedMessage) }
+        if message == Handover::Ready { Ok(()) } else { Err(MigrationError::UnexpectedMessage) }
     }
 
     /// Starts the disk mirrors and waits until they are in sync and receive every new write.
     pub async fn mirror(
         &mut self,
-        conduit: &mut ChannelEnd,
+        channel: &mut ChannelEnd,
         machine: &dyn RunningVm,
     ) -> Result<(), MigrationError> {
         let disks = disks(&self.order.copies);
@@ -98,21 +99,21 @@ impl StorageSender {
             (Box::new(ours), (disk, Box::new(theirs)))
         };
         let (ours, theirs) = disks.into_iter().map(pair).unzip();
-        conduit.carry(ours);
+        channel.relay_disks(ours);
         let mirroring = mirroring(machine)?;
         mirroring
             .mirror(theirs, self.order.bandwidth)
             .await
             .map_err(MigrationError::from_mirror_job)?;
         loop {
-            let in_step = mirroring.is_in_step().await.map_err(MigrationError::from_mirror_job);
+            let in_sync = mirroring.is_in_step().await.map_err(MigrationError::from_mirror_job);
             // Check the target first: a lost target is a more useful error than the mirror failure
             // that it causes.
-            timeout(IDLE_TIMEOUT, keep(conduit))
+            timeout(IDLE_TIMEOUT, request_sync(channel))
                 .await
                 .map_err(|_| MigrationError::TargetUnresponsive)??;
-            if in_step? {
-                return self.send_log(conduit, self.order.bandwidth).await;
+            if in_sync? {
+                return self.send_log(channel, self.order.bandwidth).await;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -130,7 +131,7 @@ impl StorageSender {
     /// Sends the output that the guest has logged since the previous call.
     pub async fn send_log(
         &mut self,
-        conduit: &mut ChannelEnd,
+        channel: &mut ChannelEnd,
         bandwidth: Option<Bytes>,
     ) -> Result<(), MigrationError> {
         if !self.has_delta() {
@@ -138,7 +139,7 @@ impl StorageSender {
         }
         let log = crate::output::log_path(&self.settings.directory, self.settings.epoch);
         let name = log.file_name().unwrap_or_default().to_string_lossy();
-        self.files.send(conduit, (&name, &log), bandwidth).await
+        self.files.send(channel, (&name, &log), bandwidth).await
     }
 
     fn has_delta(&self) -> bool {
@@ -147,29 +148,33 @@ impl StorageSender {
 }
 
 impl StorageReceiver {
-    pub fn new(party: &MigrationParticipant) -> StorageReceiver {
-        let (settings, copies) = (party.settings.clone(), party.part.order.copies.clone());
+    pub fn new(participant: &MigrationParticipant) -> StorageReceiver {
+        let (settings, copies) =
+            (participant.settings.clone(), participant.part.order.copies.clone());
         StorageReceiver {
             files: IncomingFiles::new(&settings.directory),
             settings,
             copies,
-            rooms: Vec::new(),
+            copy_directories: Vec::new(),
         }
     }
 
     /// Creates empty directories for all incoming disks.
-    pub async fn make_room(&mut self, twins: &[MirrorCopy]) -> Result<(), MigrationError> {
+    pub async fn create_directories(
+        &mut self,
+        mirrors: &[MirrorCopy],
+    ) -> Result<(), MigrationError> {
         if self.copies.delta.is_some() {
             let directory = self.settings.directory.clone();
-            off_thread(move || files::empty(&directory))
+            off_thread(move || files::remove_leftovers(&directory))
                 .await
                 .map_err(MigrationError::from_target_write)?;
         }
         let (container, epoch) = (self.settings.container, self.settings.epoch);
-        for twin in all_of(twins, &self.copies)? {
-            let disk = twin.disk.clone();
-            let room = off_thread(move || twin.make_room()).await;
-            self.rooms.push(room.map_err(MigrationError::from_target_write)?);
+        for mirror in require_all_mirrors(mirrors, &self.copies)? {
+            let disk = mirror.disk.clone();
+            let copy_directory = off_thread(move || mirror.create_directory()).await;
+            self.copy_directories.push(copy_directory.map_err(MigrationError::from_target_write)?);
             let claim = move || volumes::claim(&[disk], container, epoch).map_err(io::Error::other);
             off_thread(claim).await.map_err(MigrationError::from_target_write)?;
         }
@@ -180,18 +185,18 @@ impl StorageReceiver {
     /// cannot reach it.
     pub async fn fetch_files(
         &mut self,
-        conduit: &mut ChannelEnd,
+        channel: &mut ChannelEnd,
         base: bool,
     ) -> Result<(), MigrationError> {
         if self.copies.is_empty() && !base {
             return Ok(());
         }
-        conduit.send(Handover::Wants { base }).await?;
+        channel.send(Handover::Wants { base }).await?;
         loop {
-            let heard = conduit.receive().await?;
-            let was_all = heard == Handover::Keep;
-            self.take(conduit, heard).await?;
-            if was_all {
+            let message = channel.receive().await?;
+            let is_last = message == Handover::Keep;
+            self.accept_message(channel, message).await?;
+            if is_last {
                 return Ok(());
             }
         }
@@ -224,32 +229,32 @@ impl StorageReceiver {
     /// ready.
     pub async fn ready(
         &self,
-        conduit: &mut ChannelEnd,
+        channel: &mut ChannelEnd,
         machine: &dyn RunningVm,
     ) -> Result<(), MigrationError> {
         if self.copies.is_empty() {
-            return conduit.send(Handover::Ready).await;
+            return channel.send(Handover::Ready).await;
         }
         let streams = mirroring(machine)?
             .take(&disks(&self.copies))
             .await
             .map_err(MigrationError::from_mirror_job)?;
-        conduit.send(Handover::Ready).await?;
-        conduit.carry(streams);
+        channel.send(Handover::Ready).await?;
+        channel.relay_disks(streams);
         Ok(())
     }
 
     /// Handles file data or the request to sync the files. Any other message is an error.
-    pub async fn take(
+    pub async fn accept_message(
         &mut self,
-        conduit: &mut ChannelEnd,
-        heard: Handover,
+        channel: &mut ChannelEnd,
+        message: Handover,
     ) -> Result<(), MigrationError> {
-        if heard == Handover::Keep {
-            self.files.keep().await?;
-            return conduit.send(Handover::Kept).await;
+        if message == Handover::Keep {
+            self.files.sync().await?;
+            return channel.send(Handover::Kept).await;
         }
-        let Handover::File { name, offset, bytes } = heard else {
+        let Handover::File { name, offset, bytes } = message else {
             return Err(MigrationError::UnexpectedMessage);
         };
         self.files.write(name, offset, bytes).await
@@ -264,10 +269,11 @@ impl StorageReceiver {
     }
 
     /// Removes the mirror copies after an aborted migration.
-    pub async fn give_up(self) {
-        let (container, rooms) = (self.settings.container, self.rooms);
+    pub async fn discard(self) {
+        let (container, copy_directories) = (self.settings.container, self.copy_directories);
         let removed =
-            off_thread(move || rooms.into_iter().try_for_each(CopyDirectory::give_up)).await;
+            off_thread(move || copy_directories.into_iter().try_for_each(CopyDirectory::discard))
+                .await;
         if let Err(error) = removed {
             tracing::warn!(%container, %error,
                 "cannot remove the mirror copy of a volume; leaving it for later clean-up");
@@ -283,7 +289,7 @@ impl MigrationParticipant {
         for disk in &self.settings.volumes {
             let (volume, disk) = (disk.volume.id, disk.clone());
             if copies.of_volume(volume).is_some()
-                && let Err(error) = off_thread(move || mirror_copy::has_arrived(&disk)).await
+                && let Err(error) = off_thread(move || mirror_copy::mark_arrived(&disk)).await
             {
                 tracing::warn!(%container, %volume, %error,
                     "cannot write the description of a migrated volume");
@@ -298,14 +304,17 @@ fn disks(copies: &Copies) -> Vec<CopiedDisk> {
     copies.delta.map(|_| CopiedDisk::Delta).into_iter().chain(volumes).collect()
 }
 
-fn all_of(twins: &[MirrorCopy], copies: &Copies) -> Result<Vec<MirrorCopy>, MigrationError> {
-    let are_all = twins.len() == copies.volumes.len();
-    are_all.then(|| twins.to_vec()).ok_or(MigrationError::VolumeUnreachable)
+fn require_all_mirrors(
+    mirrors: &[MirrorCopy],
+    copies: &Copies,
+) -> Result<Vec<MirrorCopy>, MigrationError> {
+    let is_complete = mirrors.len() == copies.volumes.len();
+    is_complete.then(|| mirrors.to_vec()).ok_or(MigrationError::VolumeUnreachable)
 }
 
-async fn keep(conduit: &mut ChannelEnd) -> Result<(), MigrationError> {
-    conduit.send(Handover::Keep).await?;
-    if conduit.receive().await? == Handover::Kept {
+async fn request_sync(channel: &mut ChannelEnd) -> Result<(), MigrationError> {
+    channel.send(Handover::Keep).await?;
+    if channel.receive().await? == Handover::Kept {
         Ok(())
     } else {
         Err(MigrationError::UnexpectedMessage)

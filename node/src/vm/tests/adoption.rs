@@ -5,72 +5,83 @@ use crate::vm::lifecycle::{RunOutcome, RunOutcomeKind};
 use berth_model::{Exit, Shares, Timestamp, VolumeState};
 
 #[actix_rt::test]
-async fn what_an_earlier_node_paused_hears_a_stop() {
-    let mut bench = Bench::new("forever");
-    let handle = bench.start();
-    bench.started().await;
+async fn stop_reaches_container_paused_by_previous_node() {
+    let mut fixture = Fixture::new("forever");
+    let handle = fixture.start();
+    fixture.started().await;
     handle.freeze(true);
     handle.await_frozen(true).await.unwrap();
     drop(handle);
-    let handle = bench.adopt();
-    bench.started().await;
+    let handle = fixture.adopt();
+    fixture.started().await;
     handle.stop(GRACE);
-    assert_eq!(bench.exited().await.code, 143);
-    bench.over(&handle).await;
+    assert_eq!(fixture.exited().await.code, 143);
+    fixture.wait_for_end(&handle).await;
 }
 
 #[actix_rt::test]
-async fn limits_are_told_once_to_what_an_earlier_node_started() {
-    let mut bench = Bench::new("forever");
-    let limits = bench.settings().order.spec.limits();
-    let handle = bench.start();
-    bench.started().await;
+async fn limits_are_resent_to_adopted_run() {
+    let mut fixture = Fixture::new("forever");
+    let limits = fixture.settings().order.spec.limits();
+    let handle = fixture.start();
+    fixture.started().await;
     handle.limit(limits.clone());
-    assert_eq!(handle.wishes.borrow().limits, None, "it was started with them");
+    assert_eq!(handle.orders.borrow().limits, None, "it was started with them");
     drop(handle);
-    let handle = bench.adopt();
-    bench.started().await;
+    let handle = fixture.adopt();
+    fixture.started().await;
     handle.limit(limits.clone());
-    assert_eq!(handle.wishes.borrow().limits, Some(limits), "others may have been told since");
+    assert_eq!(handle.orders.borrow().limits, Some(limits), "others may have been told since");
     handle.kill();
-    bench.exited().await;
+    fixture.exited().await;
 }
 
 #[actix_rt::test]
-async fn a_volume_grows_when_it_is_larger_and_whenever_that_may_not_have_been_done() {
-    let (machine, mut bench) = (crate::stage::Machine::new(), Bench::new("forever"));
+async fn volume_grow_is_ordered_on_size_change_and_after_adoption() {
+    let (machine, mut fixture) = (crate::test_host::Machine::new(), Fixture::new("forever"));
     let mut volumes = vec![machine.volume(1, 1)];
-    let settings = VmSettings { volumes: volumes.clone(), ..bench.settings() };
-    let (hypervisor, tell, metrics) =
-        (bench.hypervisor.clone(), bench.tell.clone(), bench.metrics.clone());
-    let handle =
-        start(settings.clone(), hypervisor.clone(), networks(), tell.clone(), metrics.clone());
-    bench.started().await;
+    let settings = VmSettings { volumes: volumes.clone(), ..fixture.settings() };
+    let (hypervisor, fact_sender, metrics) =
+        (fixture.hypervisor.clone(), fixture.fact_sender.clone(), fixture.metrics.clone());
+    let handle = start(
+        settings.clone(),
+        hypervisor.clone(),
+        networks(),
+        fact_sender.clone(),
+        metrics.clone(),
+    );
+    fixture.started().await;
     volumes[0].volume.state = VolumeState::Ready;
     handle.grow(volumes.clone());
-    assert_eq!(handle.wishes.borrow().volumes, None, "it was started with that size");
+    assert_eq!(handle.orders.borrow().volumes, None, "it was started with that size");
     volumes[0].volume.size = Bytes::gib(2);
     handle.grow(volumes.clone());
-    assert_eq!(handle.wishes.borrow().volumes.as_ref(), Some(&volumes));
+    assert_eq!(handle.orders.borrow().volumes.as_ref(), Some(&volumes));
     drop(handle);
-    let handle = adopt(settings, hypervisor, networks(), tell, metrics);
-    bench.started().await;
+    let handle = adopt(settings, hypervisor, networks(), fact_sender, metrics);
+    fixture.started().await;
     handle.grow(volumes.clone());
-    assert_eq!(handle.wishes.borrow().volumes.as_ref(), Some(&volumes));
+    assert_eq!(handle.orders.borrow().volumes.as_ref(), Some(&volumes));
     handle.kill();
-    bench.exited().await;
+    fixture.exited().await;
 }
 
 #[actix_rt::test]
-async fn an_end_that_was_cut_short_at_any_step_is_told_once_and_the_next_run_has_the_volume() {
+async fn interrupted_exit_is_reported_once_and_next_run_gets_volume() {
     for recorded in [false, true] {
-        let (machine, mut bench) = (crate::stage::Machine::new(), Bench::new("sleep 5; exit 9"));
-        let first = VmSettings { volumes: vec![machine.volume(1, 1)], ..bench.settings() };
-        let (hypervisor, tell, metrics) =
-            (bench.hypervisor.clone(), bench.tell.clone(), bench.metrics.clone());
-        let handle =
-            start(first.clone(), hypervisor.clone(), networks(), tell.clone(), metrics.clone());
-        bench.started().await;
+        let (machine, mut fixture) =
+            (crate::test_host::Machine::new(), Fixture::new("sleep 5; exit 9"));
+        let first = VmSettings { volumes: vec![machine.volume(1, 1)], ..fixture.settings() };
+        let (hypervisor, fact_sender, metrics) =
+            (fixture.hypervisor.clone(), fixture.fact_sender.clone(), fixture.metrics.clone());
+        let handle = start(
+            first.clone(),
+            hypervisor.clone(),
+            networks(),
+            fact_sender.clone(),
+            metrics.clone(),
+        );
+        fixture.started().await;
         let running = handle.machine().unwrap();
         drop(handle);
         tokio::time::sleep(Duration::from_secs(6)).await;
@@ -84,41 +95,49 @@ async fn an_end_that_was_cut_short_at_any_step_is_told_once_and_the_next_run_has
             let exit = RecordedExit { container, epoch, started_at, verdict };
             records::record_exit(&first.directory, &exit, true).unwrap();
         }
-        let handle =
-            adopt(first.clone(), hypervisor.clone(), networks(), tell.clone(), metrics.clone());
-        assert_eq!(bench.exited().await.code, 9);
-        bench.over(&handle).await;
+        let handle = adopt(
+            first.clone(),
+            hypervisor.clone(),
+            networks(),
+            fact_sender.clone(),
+            metrics.clone(),
+        );
+        assert_eq!(fixture.exited().await.code, 9);
+        fixture.wait_for_end(&handle).await;
 
         let run_directory = first.run_directory.with_file_name("2");
         let volumes = vec![machine.volume(1, 2)];
         let next = VmSettings { epoch: Epoch(2), run_directory, volumes, ..first };
-        let handle = start(next, hypervisor, networks(), tell, metrics);
-        bench.started().await;
-        assert_eq!(bench.exited().await.code, 9);
-        bench.over(&handle).await;
+        let handle = start(next, hypervisor, networks(), fact_sender, metrics);
+        fixture.started().await;
+        assert_eq!(fixture.exited().await.code, 9);
+        fixture.wait_for_end(&handle).await;
     }
 }
 
-async fn weighs(bench: &Bench, handle: &VmHandle, cpu: u16) {
-    handle.weigh(Shares { cpu: Some(cpu), memory: None });
-    let mut shares = bench.hypervisor.shares_in(&bench.settings().run_directory).unwrap();
-    let weighed = shares.wait_for(|shares| shares.cpu == Some(cpu));
-    tokio::time::timeout(LIMIT, weighed).await.expect("it weighs so much").unwrap();
+async fn assert_shares_applied(fixture: &Fixture, handle: &VmHandle, cpu: u16) {
+    handle.set_cpu_shares(Shares { cpu: Some(cpu), memory: None });
+    let mut shares = fixture.hypervisor.shares_in(&fixture.settings().run_directory).unwrap();
+    let applied = shares.wait_for(|shares| shares.cpu == Some(cpu));
+    tokio::time::timeout(TIMEOUT, applied)
+        .await
+        .expect("the CPU shares are applied in time")
+        .unwrap();
 }
 
 #[actix_rt::test]
-async fn what_runs_is_weighed_anew_whoever_started_it() {
-    let mut bench = Bench::new("forever");
-    let handle = bench.start();
+async fn cpu_shares_apply_to_started_and_adopted_runs() {
+    let mut fixture = Fixture::new("forever");
+    let handle = fixture.start();
     // Set the shares before the VM exists.
-    handle.weigh(Shares { cpu: Some(50), memory: None });
-    bench.started().await;
-    weighs(&bench, &handle, 50).await;
-    weighs(&bench, &handle, 60).await;
+    handle.set_cpu_shares(Shares { cpu: Some(50), memory: None });
+    fixture.started().await;
+    assert_shares_applied(&fixture, &handle, 50).await;
+    assert_shares_applied(&fixture, &handle, 60).await;
     drop(handle);
-    let handle = bench.adopt();
-    bench.started().await;
-    weighs(&bench, &handle, 70).await;
+    let handle = fixture.adopt();
+    fixture.started().await;
+    assert_shares_applied(&fixture, &handle, 70).await;
     handle.kill();
-    bench.exited().await;
+    fixture.exited().await;
 }

@@ -60,10 +60,10 @@ fn attached(networks: &[Network]) -> Attachments {
 }
 
 #[test]
-fn a_guest_asks_the_gateway_that_it_goes_out_by() {
+fn guest_uses_default_gateway_as_name_server() {
     let (inner, outer) = (network(18, true), network(19, false));
     let spec = scripted("true");
-    for (networks, way_out, asked) in [
+    for (networks, default_route, name_servers) in [
         (vec![inner.clone(), outer.clone()], Some(&outer), Some(&outer)),
         (vec![inner.clone()], None, Some(&inner)),
         (vec![], None, None),
@@ -73,27 +73,28 @@ fn a_guest_asks_the_gateway_that_it_goes_out_by() {
         let gateways: Vec<Ipv4Addr> = nics.nics.iter().filter_map(|nic| nic.gateway).collect();
         assert_eq!(
             gateways,
-            way_out.map(|network| network.gateway).into_iter().collect::<Vec<_>>()
+            default_route.map(|network| network.gateway).into_iter().collect::<Vec<_>>()
         );
-        let dns: Vec<IpAddr> = asked.map(|network| network.gateway.into()).into_iter().collect();
+        let dns: Vec<IpAddr> =
+            name_servers.map(|network| network.gateway.into()).into_iter().collect();
         assert_eq!(nics.dns, dns);
     }
 }
 
 #[test]
-fn a_guest_asks_name_servers_on_its_networks_itself_after_the_gateway() {
+fn directly_reachable_name_servers_are_listed_after_gateway() {
     let attachments = attached(&[network(18, false)]);
     let mut spec = scripted("true");
-    for (named, asked) in [
+    for (configured, name_servers) in [
         ("192.0.2.53", "172.18.0.1"),
         ("172.18.0.1", "172.18.0.1"),
         ("127.0.0.1", "172.18.0.1 127.0.0.1"),
         ("192.0.2.53 172.18.0.9 192.0.2.54", "172.18.0.1 172.18.0.9 192.0.2.54"),
     ] {
-        spec.dns = named.split(' ').map(str::to_owned).collect();
-        let told = guest_spec::guest_nics(&spec, &attachments, &NicLeases::default()).dns;
-        let told: Vec<String> = told.iter().map(IpAddr::to_string).collect();
-        assert_eq!(told.join(" "), asked, "{named}");
+        spec.dns = configured.split(' ').map(str::to_owned).collect();
+        let actual = guest_spec::guest_nics(&spec, &attachments, &NicLeases::default()).dns;
+        let actual: Vec<String> = actual.iter().map(IpAddr::to_string).collect();
+        assert_eq!(actual.join(" "), name_servers, "{configured}");
     }
 }
 
@@ -108,22 +109,22 @@ fn resolver(number: u8) -> IpAddr {
 }
 
 #[test]
-fn on_networks_of_the_building_alone_a_guest_asks_their_name_servers() {
+fn guest_with_only_external_networks_uses_external_name_servers() {
     let (ours, lan, other) =
         (network(18, true), container_network(19, false), container_network(20, false));
     let mut spec = scripted("true");
-    let asked = |spec: &ContainerSpec, networks: &[&Network]| {
+    let name_servers = |spec: &ContainerSpec, networks: &[&Network]| {
         let networks: Vec<Network> = networks.iter().copied().cloned().collect();
         guest_spec::guest_nics(spec, &attached(&networks), &NicLeases::default()).dns
     };
-    assert_eq!(asked(&spec, &[&lan, &other]), [resolver(19), resolver(20)]);
-    assert_eq!(asked(&spec, &[&lan, &ours]), [IpAddr::from(ours.gateway)]);
+    assert_eq!(name_servers(&spec, &[&lan, &other]), [resolver(19), resolver(20)]);
+    assert_eq!(name_servers(&spec, &[&lan, &ours]), [IpAddr::from(ours.gateway)]);
     spec.dns = vec!["192.0.2.53".to_owned()];
-    assert_eq!(asked(&spec, &[&lan]), [IpAddr::from([192, 0, 2, 53])]);
+    assert_eq!(name_servers(&spec, &[&lan]), [IpAddr::from([192, 0, 2, 53])]);
 }
 
 #[test]
-fn neighbours_are_asked_for_before_search_domains_are_tried() {
+fn ndots_zero_is_set_on_networks_with_container_names() {
     let mut spec = scripted("true");
     let options = |spec: &ContainerSpec, network: Network| {
         guest_spec::guest_nics(spec, &attached(&[network]), &NicLeases::default()).dns_options
@@ -139,37 +140,37 @@ fn neighbours_are_asked_for_before_search_domains_are_tried() {
 }
 
 #[test]
-fn an_ipv6_address_follows_from_the_other() {
+fn ipv6_address_is_derived_from_ipv4_address() {
     let subnet6 = Some("fd00:1::/64".parse().unwrap());
     let networks = [Network { subnet6, ..network(18, false) }, network(19, true)];
-    let told =
+    let config =
         guest_spec::guest_nics(&scripted("true"), &attached(&networks), &NicLeases::default());
-    let [first, second] = told.nics.try_into().unwrap();
+    let [first, second] = config.nics.try_into().unwrap();
     assert_eq!(first.address6, Some(("fd00:1::ac12:2".parse().unwrap(), 64)));
     assert_eq!(first.gateway6, Some("fd00:1::ac12:1".parse().unwrap()));
     assert_eq!((second.address6, second.gateway6), (None, None));
 }
 
 #[test]
-fn a_guest_gets_a_nic_once_a_server_has_given_it_an_address() {
+fn dhcp_nic_is_configured_only_after_valid_lease() {
     let mut attachments = attached(&[network(18, false), container_network(19, true)]);
     attachments.nics[1].address = Ipv4Addr::UNSPECIFIED;
     let (mut leases, spec) = (NicLeases::default(), scripted("true"));
-    let told = |leases: &NicLeases, attachments: &Attachments| -> Vec<GuestNic> {
+    let guest_nics = |leases: &NicLeases, attachments: &Attachments| -> Vec<GuestNic> {
         guest_spec::guest_nics(&spec, attachments, leases).nics
     };
     let slots = |nics: &[GuestNic]| nics.iter().map(|nic| nic.slot).collect::<Vec<u8>>();
-    assert_eq!(slots(&told(&leases, &attachments)), [0]);
+    assert_eq!(slots(&guest_nics(&leases, &attachments)), [0]);
 
     let nic = attachments.nics[1].clone();
     assert_eq!(leases.missing(&attachments), [&nic]);
     let lease = GuestLease { server: Ipv4Addr::new(172, 19, 0, 1), seconds: 600 };
-    for (address, is_taken) in
+    for (address, is_accepted) in
         [([10, 0, 0, 7], false), ([172, 19, 0, 1], false), ([172, 19, 0, 7], true)]
     {
-        assert_eq!(leases.add(&nic, address.into(), lease), is_taken, "{address:?}");
+        assert_eq!(leases.add(&nic, address.into(), lease), is_accepted, "{address:?}");
     }
-    let nics = told(&leases, &attachments);
+    let nics = guest_nics(&leases, &attachments);
     assert_eq!(slots(&nics), [0, 1]);
     assert_eq!((nics[1].address, nics[1].lease), ([172, 19, 0, 7].into(), Some(lease)));
     assert_eq!(leases.fill(&attachments).nics[1].address, nics[1].address);
@@ -177,7 +178,7 @@ fn a_guest_gets_a_nic_once_a_server_has_given_it_an_address() {
     // The next node process learns the address from the cell. Only the guest knows the lease
     // duration.
     let attachments = leases.fill(&attachments);
-    let next = told(&NicLeases::of_running(&attachments), &attachments);
+    let next = guest_nics(&NicLeases::of_running(&attachments), &attachments);
     let unknown = GuestLease { server: Ipv4Addr::UNSPECIFIED, seconds: 0 };
     assert_eq!(next[1], GuestNic { lease: Some(unknown), ..nics[1] });
 
@@ -186,29 +187,34 @@ fn a_guest_gets_a_nic_once_a_server_has_given_it_an_address() {
 }
 
 #[actix_rt::test]
-async fn a_container_joins_and_leaves_networks_while_it_runs_also_under_the_next_node() {
-    let mut bench = Bench::new("forever");
+async fn networks_can_be_changed_while_running_and_after_adoption() {
+    let mut fixture = Fixture::new("forever");
     let [first, second] = [18, 19].map(|number| network(number, false));
     let ids = |networks: &[&Network]| networks.iter().map(|it| it.id).collect::<BTreeSet<_>>();
-    let mut settings = bench.settings();
+    let mut settings = fixture.settings();
     let network = NetworkMode::Attached(Box::new(attached(std::slice::from_ref(&first))));
     settings.order.spec = ContainerSpec { network, ..scripted("forever") }.into();
-    let (hypervisor, tell, metrics) =
-        (bench.hypervisor.clone(), bench.tell.clone(), bench.metrics.clone());
-    let handle =
-        start(settings.clone(), hypervisor.clone(), networks(), tell.clone(), metrics.clone());
-    bench.started().await;
+    let (hypervisor, fact_sender, metrics) =
+        (fixture.hypervisor.clone(), fixture.fact_sender.clone(), fixture.metrics.clone());
+    let handle = start(
+        settings.clone(),
+        hypervisor.clone(),
+        networks(),
+        fact_sender.clone(),
+        metrics.clone(),
+    );
+    fixture.started().await;
     handle.await_nics(&ids(&[&first])).await.unwrap();
     handle.attach(&attached(&[first.clone(), second.clone()]));
     handle.await_nics(&ids(&[&first, &second])).await.unwrap();
     drop(handle);
 
-    let handle = adopt(settings, hypervisor, networks(), tell, metrics);
-    bench.started().await;
+    let handle = adopt(settings, hypervisor, networks(), fact_sender, metrics);
+    fixture.started().await;
     handle.attach(&attached(&[]));
     handle.await_nics(&ids(&[])).await.unwrap();
     assert_eq!(handle.await_nics(&ids(&[&first])).await, Err(VmError::Silent));
     handle.kill();
-    bench.exited().await;
-    bench.over(&handle).await;
+    fixture.exited().await;
+    fixture.wait_for_end(&handle).await;
 }

@@ -6,14 +6,20 @@ use berth_model::container::log_driver::{Syslog, SyslogFormat, SyslogServer};
 use berth_node_base::syslog::SyslogOptions;
 
 #[actix_rt::test]
-async fn who_is_attached_misses_nothing_though_output_is_not_kept() {
-    let mut bench = Bench::new("cat; forever");
-    bench.hypervisor = Arc::new(Simulated::new(Deadlines::default(), Bytes::mib(8)));
-    let mut settings = bench.settings();
+async fn attached_client_gets_all_output_when_logging_is_disabled() {
+    let mut fixture = Fixture::new("cat; forever");
+    fixture.hypervisor = Arc::new(Simulated::new(Deadlines::default(), Bytes::mib(8)));
+    let mut settings = fixture.settings();
     Arc::make_mut(&mut settings.order.spec).log = LogDriver::None;
-    let (directory, hypervisor) = (settings.directory.clone(), bench.hypervisor.clone());
-    let handle = start(settings, hypervisor, networks(), bench.tell.clone(), bench.metrics.clone());
-    bench.started().await;
+    let (directory, hypervisor) = (settings.directory.clone(), fixture.hypervisor.clone());
+    let handle = start(
+        settings,
+        hypervisor,
+        networks(),
+        fixture.fact_sender.clone(),
+        fixture.metrics.clone(),
+    );
+    fixture.started().await;
     let from = OutputFrom::Start;
     let mut reader = Reader::attach(&directory, Epoch(1), from, handle.readers()).await.unwrap();
     let line = "0123456789abcde\n".repeat(1 << 10);
@@ -23,10 +29,10 @@ async fn who_is_attached_misses_nothing_though_output_is_not_kept() {
     // The log is trimmed several times during this sleep.
     tokio::time::sleep(Duration::from_secs(60)).await;
     handle.kill();
-    assert_eq!(bench.exited().await.code, 137);
+    assert_eq!(fixture.exited().await.code, 137);
     let mut length = 0;
-    while let Some(piece) = reader.next().await {
-        length += piece.unwrap().data.len();
+    while let Some(chunk) = reader.next().await {
+        length += chunk.unwrap().data.len();
     }
     assert_eq!(length, 192 * line.len());
 }
@@ -37,44 +43,49 @@ fn syslog(server: SyslogServer) -> LogDriver {
 }
 
 #[actix_rt::test]
-async fn whose_output_is_to_go_to_the_host_itself_does_not_start_unless_the_options_say_so() {
-    let mut bench = Bench::new("forever");
-    let mut settings = bench.settings();
+async fn start_fails_when_syslog_server_is_local_and_not_allowlisted() {
+    let mut fixture = Fixture::new("forever");
+    let mut settings = fixture.settings();
     let server = SyslogServer::Unix("/dev/log".to_owned());
     Arc::make_mut(&mut settings.order.spec).log = syslog(server);
-    let (hypervisor, tell) = (bench.hypervisor.clone(), bench.tell.clone());
-    let handle = start(settings, hypervisor, networks(), tell, bench.metrics.clone());
-    let exit = bench.start_failed().await;
+    let (hypervisor, fact_sender) = (fixture.hypervisor.clone(), fixture.fact_sender.clone());
+    let handle = start(settings, hypervisor, networks(), fact_sender, fixture.metrics.clone());
+    let exit = fixture.start_failed().await;
     assert_eq!(exit.code, 128);
-    let words = "unix:///dev/log is on the host itself";
-    assert!(exit.error.contains(words), "{}", exit.error);
-    bench.over(&handle).await;
+    let message = "unix:///dev/log is on the host itself";
+    assert!(exit.error.contains(message), "{}", exit.error);
+    fixture.wait_for_end(&handle).await;
 }
 
 #[actix_rt::test]
-async fn the_last_lines_of_a_run_that_no_node_saw_end_go_to_syslog() {
+async fn output_written_while_node_was_down_is_forwarded_to_syslog() {
     let server = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = server.local_addr().unwrap().to_string();
-    let mut bench = Bench::new("sleep 5; print late; exit 0");
+    let mut fixture = Fixture::new("sleep 5; print late; exit 0");
     let options = SyslogOptions { servers: vec![format!("udp://{address}")] };
     let simulated = Simulated::new(Deadlines::default(), Bytes::mib(1));
-    bench.hypervisor = Arc::new(simulated.with_syslog(options));
-    let mut settings = bench.settings();
+    fixture.hypervisor = Arc::new(simulated.with_syslog(options));
+    let mut settings = fixture.settings();
     Arc::make_mut(&mut settings.order.spec).log = syslog(SyslogServer::Udp(address));
-    let around = || (bench.hypervisor.clone(), bench.tell.clone(), bench.metrics.clone());
-    let (hypervisor, tell, metrics) = around();
-    let handle = start(settings.clone(), hypervisor, networks(), tell, metrics);
-    let (hypervisor, tell, metrics) = around();
-    bench.started().await;
+    let dependencies =
+        || (fixture.hypervisor.clone(), fixture.fact_sender.clone(), fixture.metrics.clone());
+    let (hypervisor, fact_sender, metrics) = dependencies();
+    let handle = start(settings.clone(), hypervisor, networks(), fact_sender, metrics);
+    let (hypervisor, fact_sender, metrics) = dependencies();
+    fixture.started().await;
     let machine = handle.machine().unwrap();
     drop(handle);
     tokio::time::sleep(Duration::from_secs(6)).await;
     machine.power_off().await;
     machine.ended().await;
 
-    let _handle = adopt(settings, hypervisor, networks(), tell, metrics);
-    assert_eq!(bench.exited().await.code, 0);
-    let mut heard = [0; 1000];
-    let count = server.recv(&mut heard).await.unwrap();
-    assert!(heard[..count].ends_with(b": late"), "{:?}", String::from_utf8_lossy(&heard[..count]));
+    let _handle = adopt(settings, hypervisor, networks(), fact_sender, metrics);
+    assert_eq!(fixture.exited().await.code, 0);
+    let mut buffer = [0; 1000];
+    let count = server.recv(&mut buffer).await.unwrap();
+    assert!(
+        buffer[..count].ends_with(b": late"),
+        "{:?}",
+        String::from_utf8_lossy(&buffer[..count])
+    );
 }

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_comes_back_as_it_was_or_not_at_all() {
+    fn chunk_round_trips_and_corruption_is_detected() {
         let content = b"what a disk holds".repeat(1000);
         let (digest, packed) = (Digest::of(&content), pack(&content));
         assert!(packed.len() < content.len() / 10);
@@ -70,14 +70,14 @@ mod tests {
     }
 
     #[test]
-    fn a_length_above_that_of_a_piece_is_refused_before_memory_is_taken() {
+    fn oversized_length_is_refused_before_allocation() {
         let mut packed = pack(b"small");
         packed[..4].copy_from_slice(&u32::MAX.to_le_bytes());
         assert_eq!(unpack(&packed, Digest::of(b"small")), None);
     }
 
     #[test]
-    fn a_digest_survives_its_text() {
+    fn digest_round_trips_through_hex() {
         let digest = Digest::of(b"");
         assert_eq!(Digest::try_from(digest.to_string()), Ok(digest));
         assert!(Digest::try_from("../../etc/passwd".to_owned()).is_err());

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_fill_in_for_options_without_credentials() {
+    fn aws_variables_apply_only_when_options_have_no_credentials() {
         let settings = check(&[("region", "eu-1"), ("endpoint", "https://s3.example")]);
         assert_eq!(settings.get(Key::AccessKeyId), Some("variable-id"));
         assert_eq!(settings.get(Key::Region), Some("eu-1"));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_http_endpoint_allows_http_unless_that_is_forbidden() {
+    fn http_endpoint_allows_http_unless_explicitly_forbidden() {
         let plain = ("endpoint", "http://minio:9000");
         assert_eq!(check(&[plain]).get(ALLOW_HTTP), Some("true"));
         assert_eq!(check(&[plain, ("allow_http", "false")]).get(ALLOW_HTTP), Some("false"));

@@ -33,9 +33,9 @@ const CHUNKS: &str = "chunks";
 /// Suffix that turns a chunk's name into the name of its corruption marker.
 const CORRUPT: &str = ".corrupt";
 /// Maximum number of chunks that are compressed and uploaded, or downloaded, concurrently.
-const UNDER_WAY: usize = 4;
+const CHUNKS_IN_FLIGHT: usize = 4;
 /// Maximum number of folders that are listed concurrently.
-const LOOKS: usize = 16;
+const LISTINGS_IN_FLIGHT: usize = 16;
 /// Separates a file's name from a random number in a temporary name, used until the data is synced.
 /// object_store ignores such files.
 const DRAFT: char = '#';
@@ -100,7 +100,7 @@ impl BackupStore {
                 }
                 let secrets = settings.secrets();
                 let bucket = Bucket::open(&url, &settings);
-                let bucket = bucket.map_err(|error| conceal(error.to_string(), &secrets))?;
+                let bucket = bucket.map_err(|error| redact(error.to_string(), &secrets))?;
                 let (objects, bucket) = (Arc::new(bucket.objects.clone()), Some(Arc::new(bucket)));
                 Ok(BackupStore { name, objects, root, directory: None, bucket, secrets })
             }
@@ -110,8 +110,9 @@ impl BackupStore {
 
     /// Returns whether a backup with this name exists and belongs to this volume ID.
     pub async fn has(&self, volume: &Volume, name: &str) -> Result<bool, String> {
-        let list = self.list_of(&self.folder(volume.endpoint(), &volume.name), name).await?;
-        Ok(list.is_some_and(|list| list.volume.id == volume.id))
+        let manifest =
+            self.read_manifest(&self.folder(volume.endpoint(), &volume.name), name).await?;
+        Ok(manifest.is_some_and(|manifest| manifest.volume.id == volume.id))
     }
 
     /// Lists the endpoint's backups as `volume/name`, in ascending order.
@@ -120,7 +121,7 @@ impl BackupStore {
         let volumes = self.objects.list_with_delimiter(Some(&endpoint)).await;
         let volumes = volumes.map_err(|error| self.describe_error(&error))?.common_prefixes;
         let mut backups = Vec::new();
-        for volumes in volumes.chunks(LOOKS) {
+        for volumes in volumes.chunks(LISTINGS_IN_FLIGHT) {
             let names = try_join_all(volumes.iter().map(|volume| self.names(volume))).await?;
             for (volume, names) in volumes.iter().zip(names) {
                 let volume = volume.filename().unwrap_or_default();
@@ -139,8 +140,8 @@ impl BackupStore {
     ) -> Result<(Path, BackupManifest), String> {
         if let Some((volume, name)) = backup.split_once('/') {
             let folder = self.folder(endpoint, volume);
-            if let Some(list) = self.list_of(&folder, name).await? {
-                return Ok((folder, list));
+            if let Some(manifest) = self.read_manifest(&folder, name).await? {
+                return Ok((folder, manifest));
             }
         }
         Err(format!("no backup {backup} in {}", self.name))
@@ -150,12 +151,16 @@ impl BackupStore {
         self.root.clone().join(endpoint.to_string()).join(volume)
     }
 
-    async fn list_of(&self, folder: &Path, name: &str) -> Result<Option<BackupManifest>, String> {
-        let path = list_path(folder, name);
+    async fn read_manifest(
+        &self,
+        folder: &Path,
+        name: &str,
+    ) -> Result<Option<BackupManifest>, String> {
+        let path = manifest_path(folder, name);
         let text = self.get(&path).await.map_err(|error| self.describe_error(&error))?;
         let Some(text) = text else { return Ok(None) };
-        let list = parse(&text).map_err(|why| format!("{path} in {}: {why}", self.name))?;
-        Ok(Some(list))
+        let manifest = parse(&text).map_err(|why| format!("{path} in {}: {why}", self.name))?;
+        Ok(Some(manifest))
     }
 
     /// Lists the names of the backups in a volume's folder, in ascending order.
@@ -178,8 +183,9 @@ impl BackupStore {
             if let Some(name) = name.strip_suffix(CORRUPT) {
                 listing.marked.extend(Digest::try_from(name.to_owned()).ok());
             } else if let Ok(digest) = Digest::try_from(name.to_owned()) {
-                let came = u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0);
-                listing.chunks.insert(digest, Timestamp(came));
+                let modified_ms =
+                    u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0);
+                listing.chunks.insert(digest, Timestamp(modified_ms));
             }
         }
         Ok(listing)
@@ -215,13 +221,13 @@ impl BackupStore {
     }
 
     /// Removes temporary files that were left when a node or a host crashed during a write.
-    async fn forget_drafts(&self, folder: &Path) -> Result<(), String> {
+    async fn remove_drafts(&self, folder: &Path) -> Result<(), String> {
         let Some(folder) = self.file_of(folder) else { return Ok(()) };
-        let forget = move || {
+        let remove = move || {
             remove_files(&folder, |name| name.contains(DRAFT))?;
             remove_files(&folder.join(CHUNKS), |name| name.contains(DRAFT))
         };
-        blocking(forget).await.map_err(|error| format!("backup store {}: {error}", self.name))
+        blocking(remove).await.map_err(|error| format!("backup store {}: {error}", self.name))
     }
 
     /// Makes all writes to a directory store durable. Fails if the directory does not exist.
@@ -232,7 +238,7 @@ impl BackupStore {
     }
 
     fn describe_error(&self, error: &impl std::fmt::Display) -> String {
-        conceal(format!("backup store {}: {error}", self.name), &self.secrets)
+        redact(format!("backup store {}: {error}", self.name), &self.secrets)
     }
 }
 
@@ -251,7 +257,7 @@ fn write_file(path: &std::path::Path, content: &[u8]) -> io::Result<()> {
     written
 }
 
-fn conceal(text: String, secrets: &[String]) -> String {
+fn redact(text: String, secrets: &[String]) -> String {
     secrets.iter().fold(text, |text, secret| text.replace(secret, "…"))
 }
 
@@ -268,7 +274,7 @@ fn parse(text: &[u8]) -> Result<BackupManifest, String> {
     serde_json::from_slice(text).map_err(|error| error.to_string())
 }
 
-fn list_path(folder: &Path, name: &str) -> Path {
+fn manifest_path(folder: &Path, name: &str) -> Path {
     folder.clone().join(format!("{name}.json"))
 }
 
@@ -281,9 +287,9 @@ fn marker_path(folder: &Path, digest: Digest) -> Path {
 }
 
 async fn next_of<T: 'static>(
-    under_way: &mut JoinSet<Result<T, String>>,
+    in_flight: &mut JoinSet<Result<T, String>>,
 ) -> Result<Option<T>, String> {
-    match under_way.join_next().await {
+    match in_flight.join_next().await {
         None => Ok(None),
         Some(Ok(outcome)) => outcome.map(Some),
         Some(Err(panic)) => Err(panic.to_string()),
@@ -302,10 +308,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_writes_a_piece_that_others_still_write_is_not_disturbed() {
+    fn concurrent_writes_of_same_chunk_all_succeed() {
         let directory = tempfile::tempdir().unwrap();
-        let piece = directory.path().join("piece");
-        let write = || (0..20).try_for_each(|_| write_file(&piece, &[7; 4096]));
+        let chunk = directory.path().join("piece");
+        let write = || (0..20).try_for_each(|_| write_file(&chunk, &[7; 4096]));
         std::thread::scope(|scope| {
             let writers = [(); 4].map(|()| scope.spawn(write));
             writers.into_iter().for_each(|writer| writer.join().unwrap().unwrap());

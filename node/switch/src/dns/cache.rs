@@ -25,8 +25,8 @@ pub struct DnsCache {
 
 struct CachedResponse {
     message: Message,
-    since: Instant,
-    until: Instant,
+    cached_at: Instant,
+    expires_at: Instant,
 }
 
 impl DnsCacheKey {
@@ -38,10 +38,10 @@ impl DnsCacheKey {
 
 impl DnsCache {
     /// Returns the cached response, with its TTLs reduced by its age.
-    pub fn find(&self, question: &DnsCacheKey) -> Option<Vec<u8>> {
-        let kept = self.answers.get(question).filter(|kept| kept.until > Instant::now())?;
-        let age = u32::try_from(kept.since.elapsed().as_secs()).unwrap_or(u32::MAX);
-        let mut message = kept.message.clone();
+    pub fn find(&self, key: &DnsCacheKey) -> Option<Vec<u8>> {
+        let cached = self.answers.get(key).filter(|cached| cached.expires_at > Instant::now())?;
+        let age = u32::try_from(cached.cached_at.elapsed().as_secs()).unwrap_or(u32::MAX);
+        let mut message = cached.message.clone();
         let Message { answers, authorities, additionals, .. } = &mut message;
         for record in answers.iter_mut().chain(authorities).chain(additionals) {
             record.decrement_ttl(age);
@@ -49,22 +49,22 @@ impl DnsCache {
         message.to_vec().ok()
     }
 
-    pub fn keep(&mut self, question: DnsCacheKey, answer: &[u8]) {
-        if question.query.len().max(answer.len()) > BYTES_MAX {
+    pub fn insert(&mut self, key: DnsCacheKey, answer: &[u8]) {
+        if key.query.len().max(answer.len()) > BYTES_MAX {
             return;
         }
         let Ok(message) = Message::from_vec(answer) else { return };
         let Some(ttl) = ttl(&message).filter(|ttl| *ttl > 0) else { return };
         let now = Instant::now();
         if self.answers.len() >= ANSWERS_MAX {
-            self.answers.retain(|_, kept| kept.until > now);
+            self.answers.retain(|_, cached| cached.expires_at > now);
         }
         if self.answers.len() >= ANSWERS_MAX {
             // Clearing the cache is cheaper than LRU tracking, and the servers can answer again.
             self.answers.clear();
         }
-        let until = now + Duration::from_secs(ttl.into());
-        self.answers.insert(question, CachedResponse { message, since: now, until });
+        let expires_at = now + Duration::from_secs(ttl.into());
+        self.answers.insert(key, CachedResponse { message, cached_at: now, expires_at });
     }
 }
 

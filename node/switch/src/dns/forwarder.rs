@@ -28,39 +28,39 @@ pub struct DnsForwarder {
     resolv_conf: PathBuf,
     port: u16,
     /// Timeout for one attempt on one server.
-    patience: Duration,
-    kept: Mutex<DnsCache>,
+    attempt_timeout: Duration,
+    cache: Mutex<DnsCache>,
     pending: Mutex<BTreeMap<String, usize>>,
 }
 
 impl DnsForwarder {
-    pub fn new(resolv_conf: PathBuf, port: u16, patience: Duration) -> DnsForwarder {
-        let (kept, pending) = (Mutex::default(), Mutex::default());
-        DnsForwarder { resolv_conf, port, patience, kept, pending }
+    pub fn new(resolv_conf: PathBuf, port: u16, attempt_timeout: Duration) -> DnsForwarder {
+        let (cache, pending) = (Mutex::default(), Mutex::default());
+        DnsForwarder { resolv_conf, port, attempt_timeout, cache, pending }
     }
 
     /// Forwards `query` to `servers`, or to the host's name servers if the list is empty. Returns
     /// `None` if no server responds or too many queries are pending.
-    pub async fn ask(
+    pub async fn forward(
         &self,
-        cable: &str,
+        socket_id: &str,
         mut servers: Vec<IpAddr>,
         query: &[u8],
-        stream: bool,
+        over_tcp: bool,
     ) -> Option<Vec<u8>> {
         if servers.is_empty() {
             // Reread `resolv.conf` for each query: it is short and may change at any time.
             servers = name_servers(&std::fs::read_to_string(&self.resolv_conf).unwrap_or_default());
         }
         servers.truncate(SERVERS_MAX);
-        let question = DnsCacheKey::new(&servers, query);
-        let kept = locked(&self.kept).find(&question);
-        let mut answer = match kept {
+        let key = DnsCacheKey::new(&servers, query);
+        let cached = locked(&self.cache).find(&key);
+        let mut answer = match cached {
             Some(answer) => answer,
             None => {
-                let _turn = PendingQuery::take(&self.pending, cable)?;
-                let answer = self.ask_all(&servers, query, stream).await?;
-                locked(&self.kept).keep(question, &answer);
+                let _permit = PendingQuery::take(&self.pending, socket_id)?;
+                let answer = self.query_servers(&servers, query, over_tcp).await?;
+                locked(&self.cache).insert(key, &answer);
                 answer
             }
         };
@@ -70,31 +70,41 @@ impl DnsForwarder {
 
     /// Tries the servers in order. An error response such as SERVFAIL is returned only if no server
     /// gives a definite answer.
-    async fn ask_all(&self, servers: &[IpAddr], query: &[u8], stream: bool) -> Option<Vec<u8>> {
-        let mut helpless = None;
+    async fn query_servers(
+        &self,
+        servers: &[IpAddr],
+        query: &[u8],
+        over_tcp: bool,
+    ) -> Option<Vec<u8>> {
+        let mut error_response = None;
         for server in std::iter::repeat_n(servers, ROUNDS).flatten() {
             let server = SocketAddr::new(*server, self.port);
-            match self.ask_one(server, query, stream).await {
-                Ok(answer) if helps(&answer) => return Some(answer),
-                Ok(answer) => helpless = Some(answer),
+            match self.query_server(server, query, over_tcp).await {
+                Ok(answer) if is_definite(&answer) => return Some(answer),
+                Ok(answer) => error_response = Some(answer),
                 Err(error) => tracing::debug!(%server, %error, "DNS query failed"),
             }
         }
-        helpless
+        error_response
     }
 
-    async fn ask_one(&self, server: SocketAddr, query: &[u8], stream: bool) -> io::Result<Vec<u8>> {
+    async fn query_server(
+        &self,
+        server: SocketAddr,
+        query: &[u8],
+        over_tcp: bool,
+    ) -> io::Result<Vec<u8>> {
         let mut query = query.to_vec();
         query[..2].copy_from_slice(&rand::random::<[u8; 2]>());
-        if stream {
-            return timeout(self.patience, by_tcp(server, &query)).await?;
+        if over_tcp {
+            return timeout(self.attempt_timeout, by_tcp(server, &query)).await?;
         }
-        let answer = timeout(self.patience, by_udp(server, &query)).await??;
-        if !opening(&answer).is_some_and(|(head, _)| head.metadata.truncation) {
+        let answer = timeout(self.attempt_timeout, by_udp(server, &query)).await??;
+        if !header_and_question(&answer).is_some_and(|(header, _)| header.metadata.truncation) {
             return Ok(answer);
         }
-        match timeout(self.patience, by_tcp(server, &query)).await {
-            Ok(Ok(whole)) => Ok(whole),
+        match timeout(self.attempt_timeout, by_tcp(server, &query)).await {
+            Ok(Ok(complete)) => Ok(complete),
             Ok(Err(_)) | Err(_) => Ok(answer),
         }
     }
@@ -108,12 +118,12 @@ async fn by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(query).await?;
-    let mut room = vec![0; usize::from(u16::MAX)];
+    let mut buffer = vec![0; usize::from(u16::MAX)];
     loop {
-        let length = socket.recv(&mut room).await?;
-        if answers(query, &room[..length]) {
-            room.truncate(length);
-            return Ok(room);
+        let length = socket.recv(&mut buffer).await?;
+        if is_response_to(query, &buffer[..length]) {
+            buffer.truncate(length);
+            return Ok(buffer);
         }
     }
 }
@@ -125,33 +135,33 @@ async fn by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
-    if answers(query, &answer) {
+    if is_response_to(query, &answer) {
         Ok(answer)
     } else {
         Err(invalid("DNS response does not match the query"))
     }
 }
 
-fn answers(query: &[u8], answer: &[u8]) -> bool {
-    let Some((asked, question)) = opening(query) else { return false };
-    opening(answer).is_some_and(|(told, same)| {
-        told.metadata.message_type == MessageType::Response
-            && told.metadata.id == asked.metadata.id
-            && same == question
+fn is_response_to(query: &[u8], answer: &[u8]) -> bool {
+    let Some((query_header, question)) = header_and_question(query) else { return false };
+    header_and_question(answer).is_some_and(|(response_header, echoed_question)| {
+        response_header.metadata.message_type == MessageType::Response
+            && response_header.metadata.id == query_header.metadata.id
+            && echoed_question == question
     })
 }
 
-fn helps(answer: &[u8]) -> bool {
-    opening(answer).is_some_and(|(head, _)| {
-        matches!(head.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain)
+fn is_definite(answer: &[u8]) -> bool {
+    header_and_question(answer).is_some_and(|(header, _)| {
+        matches!(header.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain)
     })
 }
 
 /// Parses only the header and first question of a DNS message. The guest parses the rest.
-fn opening(message: &[u8]) -> Option<(Header, Query)> {
+fn header_and_question(message: &[u8]) -> Option<(Header, Query)> {
     let mut decoder = BinDecoder::new(message);
-    let head = Header::read(&mut decoder).ok()?;
-    Some((head, Query::read(&mut decoder).ok()?))
+    let header = Header::read(&mut decoder).ok()?;
+    Some((header, Query::read(&mut decoder).ok()?))
 }
 
 /// Parses the name servers in a `resolv.conf`. Defaults to localhost, as libc does.
@@ -168,28 +178,31 @@ fn name_servers(text: &str) -> Vec<IpAddr> {
 /// A query in progress, across all servers tried.
 struct PendingQuery<'a> {
     pending: &'a Mutex<BTreeMap<String, usize>>,
-    cable: String,
+    socket_id: String,
 }
 
 impl<'a> PendingQuery<'a> {
-    fn take(pending: &'a Mutex<BTreeMap<String, usize>>, cable: &str) -> Option<PendingQuery<'a>> {
+    fn take(
+        pending: &'a Mutex<BTreeMap<String, usize>>,
+        socket_id: &str,
+    ) -> Option<PendingQuery<'a>> {
         let mut counts = locked(pending);
-        let own = counts.get(cable).copied().unwrap_or_default();
+        let own = counts.get(socket_id).copied().unwrap_or_default();
         if own >= PENDING_EACH || counts.values().sum::<usize>() >= PENDING_ALL {
             return None;
         }
-        counts.insert(cable.to_owned(), own + 1);
-        Some(PendingQuery { pending, cable: cable.to_owned() })
+        counts.insert(socket_id.to_owned(), own + 1);
+        Some(PendingQuery { pending, socket_id: socket_id.to_owned() })
     }
 }
 
 impl Drop for PendingQuery<'_> {
     fn drop(&mut self) {
         let mut counts = locked(self.pending);
-        match counts.get_mut(&self.cable) {
+        match counts.get_mut(&self.socket_id) {
             Some(own) if *own > 1 => *own -= 1,
             Some(_) | None => {
-                counts.remove(&self.cable);
+                counts.remove(&self.socket_id);
             }
         }
     }
@@ -204,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resolv_conf_names_servers_and_without_any_the_host_is_asked() {
+    fn resolv_conf_lists_name_servers_or_defaults_to_localhost() {
         let text = "# nameserver 1.1.1.1\nsearch x\nnameserver 192.0.2.1\nnameserver\tfd00::1\nnameserver x\n";
         let expected: [IpAddr; 2] = ["192.0.2.1".parse().unwrap(), "fd00::1".parse().unwrap()];
         assert_eq!(name_servers(text), expected);
@@ -212,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn one_container_leaves_room_for_the_questions_of_others() {
+    fn pending_queries_are_limited_per_container() {
         let pending = Mutex::default();
-        let turns: Vec<_> =
+        let permits: Vec<_> =
             (0..PENDING_EACH).map(|_| PendingQuery::take(&pending, "one")).collect();
-        assert!(turns.iter().all(Option::is_some));
+        assert!(permits.iter().all(Option::is_some));
         assert!(PendingQuery::take(&pending, "one").is_none());
         assert!(PendingQuery::take(&pending, "other").is_some());
-        drop(turns);
+        drop(permits);
         assert!(locked(&pending).is_empty());
     }
 }

@@ -13,34 +13,34 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 pub struct NameIndex {
     pub state: Arc<NetworkState>,
     networks: Mutex<BTreeMap<NetworkId, Arc<NetworkMembers>>>,
-    reach: OnceLock<EgressPolicy>,
+    egress_policy: OnceLock<EgressPolicy>,
 }
 
 /// The index of one network.
 #[derive(Default)]
 struct NetworkMembers {
-    named: BTreeMap<String, Vec<Ipv4Addr>>,
-    of_containers: BTreeMap<ContainerId, Vec<Ipv4Addr>>,
+    by_name: BTreeMap<String, Vec<Ipv4Addr>>,
+    by_container: BTreeMap<ContainerId, Vec<Ipv4Addr>>,
 }
 
 impl NameIndex {
     pub fn new(state: Arc<NetworkState>) -> NameIndex {
-        NameIndex { state, networks: Mutex::default(), reach: OnceLock::new() }
+        NameIndex { state, networks: Mutex::default(), egress_policy: OnceLock::new() }
     }
 
     /// Returns the addresses of all containers on `network` named `name`, which must be in lower
     /// case.
     pub fn find(&self, network: NetworkId, name: &str) -> Vec<Ipv4Addr> {
-        self.members(network).named.get(name).cloned().unwrap_or_default()
+        self.members(network).by_name.get(name).cloned().unwrap_or_default()
     }
 
     pub fn of_container(&self, network: NetworkId, container: ContainerId) -> Vec<Ipv4Addr> {
-        self.members(network).of_containers.get(&container).cloned().unwrap_or_default()
+        self.members(network).by_container.get(&container).cloned().unwrap_or_default()
     }
 
     /// The policy that decides which addresses guests may reach.
-    pub fn reach(&self) -> &EgressPolicy {
-        self.reach.get_or_init(|| EgressPolicy::new(&self.state, false))
+    pub fn egress_policy(&self) -> &EgressPolicy {
+        self.egress_policy.get_or_init(|| EgressPolicy::new(&self.state, false))
     }
 
     fn members(&self, network: NetworkId) -> Arc<NetworkMembers> {
@@ -55,9 +55,9 @@ impl NetworkMembers {
         let all = (network, Ipv4Addr::UNSPECIFIED)..=(network, Ipv4Addr::BROADCAST);
         let mut members = NetworkMembers::default();
         for (&(_, address), neighbour) in state.directory.neighbours.range(all) {
-            members.of_containers.entry(neighbour.container).or_default().push(address);
+            members.by_container.entry(neighbour.container).or_default().push(address);
             for name in &neighbour.names {
-                let named = members.named.entry(name.clone()).or_default();
+                let named = members.by_name.entry(name.clone()).or_default();
                 // A container may list the same name twice.
                 if named.last() != Some(&address) {
                     named.push(address);

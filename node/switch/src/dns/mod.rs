@@ -37,20 +37,24 @@ const TTL: u32 = 5;
 const DATAGRAM_MAX: u16 = 1232;
 
 pub struct DnsServer {
-    outside: DnsForwarder,
+    forwarder: DnsForwarder,
     /// Name index of the network state that the latest query used.
     index: Mutex<Option<Arc<NameIndex>>>,
     /// Round-robin counter that selects the first address of a response.
-    turn: AtomicUsize,
+    rotation: AtomicUsize,
 }
 
 impl DnsServer {
     pub fn new() -> Arc<DnsServer> {
-        DnsServer::asking(DnsForwarder::new("/etc/resolv.conf".into(), 53, Duration::from_secs(2)))
+        DnsServer::with_forwarder(DnsForwarder::new(
+            "/etc/resolv.conf".into(),
+            53,
+            Duration::from_secs(2),
+        ))
     }
 
-    fn asking(outside: DnsForwarder) -> Arc<DnsServer> {
-        Arc::new(DnsServer { outside, index: Mutex::default(), turn: AtomicUsize::new(0) })
+    fn with_forwarder(forwarder: DnsForwarder) -> Arc<DnsServer> {
+        Arc::new(DnsServer { forwarder, index: Mutex::default(), rotation: AtomicUsize::new(0) })
     }
 
     /// Answers one DNS message from the container on NIC socket `socket_id`. If `over_tcp`, the
@@ -58,38 +62,39 @@ impl DnsServer {
     pub async fn answer(
         &self,
         state: &Arc<NetworkState>,
-        cable: &str,
+        socket_id: &str,
         query: &[u8],
-        stream: bool,
+        over_tcp: bool,
     ) -> Option<Vec<u8>> {
-        let cable_state = state.cables.get(cable)?;
-        let asked = match read(query)? {
-            Ok(asked) => asked,
+        let nic_socket = state.cables.get(socket_id)?;
+        let request = match parse_query(query)? {
+            Ok(request) => request,
             Err(refusal) => return refusal.to_vec().ok(),
         };
-        let datagram = asked.edns.as_ref().map_or(512, Edns::max_payload).clamp(512, DATAGRAM_MAX);
-        let room = if stream { u16::MAX } else { datagram };
+        let datagram =
+            request.edns.as_ref().map_or(512, Edns::max_payload).clamp(512, DATAGRAM_MAX);
+        let max_size = if over_tcp { u16::MAX } else { datagram };
         let index = self.index(state);
-        if let Some(answers) = self.neighbours(&index, cable_state, &asked) {
-            return encode(&reply(&asked, ResponseCode::NoError, answers), room);
+        if let Some(answers) = self.neighbours(&index, nic_socket, &request) {
+            return encode(&reply(&request, ResponseCode::NoError, answers), max_size);
         }
-        let servers = visible_names::servers(&index, cable_state);
+        let servers = visible_names::servers(&index, nic_socket);
         let found = match servers {
-            Some(servers) => self.outside.ask(cable, servers, query, stream).await,
+            Some(servers) => self.forwarder.forward(socket_id, servers, query, over_tcp).await,
             None => None,
         };
         match found {
-            Some(answer) if answer.len() <= usize::from(room) => Some(answer),
+            Some(answer) if answer.len() <= usize::from(max_size) => Some(answer),
             // Truncate the response, so that the guest retries over TCP.
-            Some(answer) => encode(&Message::from_vec(&answer).ok()?.truncate(), room),
-            None => encode(&reply(&asked, ResponseCode::ServFail, Vec::new()), room),
+            Some(answer) => encode(&Message::from_vec(&answer).ok()?.truncate(), max_size),
+            None => encode(&reply(&request, ResponseCode::ServFail, Vec::new()), max_size),
         }
     }
 
     fn index(&self, state: &Arc<NetworkState>) -> Arc<NameIndex> {
         let mut last = self.index.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = last.take().filter(|index| Arc::ptr_eq(&index.state, state));
-        let index = known.unwrap_or_else(|| Arc::new(NameIndex::new(Arc::clone(state))));
+        let cached = last.take().filter(|index| Arc::ptr_eq(&index.state, state));
+        let index = cached.unwrap_or_else(|| Arc::new(NameIndex::new(Arc::clone(state))));
         Arc::clone(last.insert(index))
     }
 
@@ -97,30 +102,31 @@ impl DnsServer {
     fn neighbours(
         &self,
         index: &NameIndex,
-        cable: &NicSocketSpec,
-        asked: &Message,
+        nic_socket: &NicSocketSpec,
+        request: &Message,
     ) -> Option<Vec<Record>> {
-        let question = asked.queries.first()?;
+        let question = request.queries.first()?;
         if question.query_class != DNSClass::IN {
             return None;
         }
         let record = |data| Record::from_rdata(question.name.clone(), TTL, data);
-        let known = VisibleNames { index, cable };
+        let visible = VisibleNames { index, nic_socket };
         if question.query_type == RecordType::PTR {
-            let whose = question.name.parse_arpa_name().ok()?;
-            let bits = if whose.addr().is_ipv4() { 32 } else { 128 };
-            let name = known.name(whose.addr()).filter(|_| whose.prefix_len() == bits)?;
+            let subnet = question.name.parse_arpa_name().ok()?;
+            let bits = if subnet.addr().is_ipv4() { 32 } else { 128 };
+            let name = visible.name(subnet.addr()).filter(|_| subnet.prefix_len() == bits)?;
             let name = Name::from_labels(name.split('.').map(str::as_bytes)).ok()?;
             return Some(vec![record(RData::PTR(PTR(name)))]);
         }
-        let mut addresses = known.addresses(&text(&question.name));
+        let mut addresses = visible.addresses(&normalized_name(&question.name));
         if addresses.is_empty() {
             return None;
         }
         let wants = |kind| [kind, RecordType::ANY].contains(&question.query_type);
         // Resolvers query A and AAAA together, so only A queries advance the rotation.
-        let turn = self.turn.fetch_add(usize::from(wants(RecordType::A)), Ordering::Relaxed);
-        let first = turn % addresses.len();
+        let rotation =
+            self.rotation.fetch_add(usize::from(wants(RecordType::A)), Ordering::Relaxed);
+        let first = rotation % addresses.len();
         addresses.rotate_left(first);
         let ipv4 = addresses.iter().map(|it| RData::A(A(it.ipv4)));
         let ipv6 = addresses.iter().filter_map(|it| Some(RData::AAAA(AAAA(it.ipv6?))));
@@ -132,13 +138,13 @@ impl DnsServer {
 
 /// Parses a DNS query. Returns the error response for an invalid or unsupported query, and `None`
 /// for input that is not a query and must be ignored.
-fn read(query: &[u8]) -> Option<Result<Message, Message>> {
-    let head = Header::read(&mut BinDecoder::new(query)).ok()?.metadata;
-    if head.message_type == MessageType::Response {
+fn parse_query(query: &[u8]) -> Option<Result<Message, Message>> {
+    let header = Header::read(&mut BinDecoder::new(query)).ok()?.metadata;
+    if header.message_type == MessageType::Response {
         return None;
     }
-    let refusal = |code| Some(Err(Message::error_msg(head.id, head.op_code, code)));
-    if head.op_code != OpCode::Query {
+    let refusal = |code| Some(Err(Message::error_msg(header.id, header.op_code, code)));
+    if header.op_code != OpCode::Query {
         return refusal(ResponseCode::NotImp);
     }
     let Ok(message) = Message::from_vec(query) else { return refusal(ResponseCode::FormErr) };
@@ -149,13 +155,13 @@ fn read(query: &[u8]) -> Option<Result<Message, Message>> {
     Some(Ok(message))
 }
 
-fn reply(asked: &Message, code: ResponseCode, answers: Vec<Record>) -> Message {
-    let mut reply = Message::error_msg(asked.metadata.id, asked.metadata.op_code, code);
-    reply.metadata.recursion_desired = asked.metadata.recursion_desired;
+fn reply(request: &Message, code: ResponseCode, answers: Vec<Record>) -> Message {
+    let mut reply = Message::error_msg(request.metadata.id, request.metadata.op_code, code);
+    reply.metadata.recursion_desired = request.metadata.recursion_desired;
     reply.metadata.recursion_available = true;
-    reply.queries = asked.queries.clone();
+    reply.queries = request.queries.clone();
     reply.answers = answers;
-    if asked.edns.is_some() {
+    if request.edns.is_some() {
         let mut edns = Edns::new();
         edns.set_max_payload(DATAGRAM_MAX);
         reply.edns = Some(edns);
@@ -165,16 +171,16 @@ fn reply(asked: &Message, code: ResponseCode, answers: Vec<Record>) -> Message {
 
 /// Encodes a DNS message. Records beyond `max_size` bytes are omitted, and the truncation flag is
 /// set.
-fn encode(message: &Message, room: u16) -> Option<Vec<u8>> {
+fn encode(message: &Message, max_size: u16) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut encoder = BinEncoder::new(&mut bytes);
-    encoder.set_max_size(room);
+    encoder.set_max_size(max_size);
     message.emit(&mut encoder).ok()?;
     Some(bytes)
 }
 
 /// Formats a DNS name in lower case and without the trailing dot, such as `web.front`.
-fn text(name: &Name) -> String {
+fn normalized_name(name: &Name) -> String {
     let labels: Vec<_> = name.iter().map(String::from_utf8_lossy).collect();
     labels.join(".").to_lowercase()
 }

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 #[derive(Clone, Copy)]
 pub struct VisibleNames<'a> {
     pub index: &'a NameIndex,
-    pub cable: &'a NicSocketSpec,
+    pub nic_socket: &'a NicSocketSpec,
 }
 
 /// The addresses of one neighbouring container.
@@ -27,13 +27,13 @@ impl<'a> VisibleNames<'a> {
     /// take precedence over neighbour names.
     pub fn addresses(self, name: &str) -> Vec<Addresses> {
         let mut linked = Vec::new();
-        for nic in &self.cable.nics {
-            for (_, whom) in nic.links.iter().filter(|(own, _)| own.eq_ignore_ascii_case(name)) {
-                let there = match whom {
+        for nic in &self.nic_socket.nics {
+            for (_, target) in nic.links.iter().filter(|(own, _)| own.eq_ignore_ascii_case(name)) {
+                let found = match target {
                     LinkTarget::Container(id) => self.index.of_container(nic.network, *id),
                     LinkTarget::Named(other) => self.index.find(nic.network, &other.to_lowercase()),
                 };
-                linked.extend(addresses(there, network(&self.index.state, nic)));
+                linked.extend(addresses(found, network(&self.index.state, nic)));
             }
         }
         if !linked.is_empty() {
@@ -41,14 +41,14 @@ impl<'a> VisibleNames<'a> {
         }
         let mut named = Vec::new();
         for (nic, network) in self.named_networks() {
-            let within = format!(".{}", network.name.to_lowercase());
-            let mut there = self.index.find(nic.network, name);
-            if let Some(short) = name.strip_suffix(&within) {
-                there.extend(self.index.find(nic.network, short));
-                there.sort_unstable();
-                there.dedup();
+            let suffix = format!(".{}", network.name.to_lowercase());
+            let mut found = self.index.find(nic.network, name);
+            if let Some(short) = name.strip_suffix(&suffix) {
+                found.extend(self.index.find(nic.network, short));
+                found.sort_unstable();
+                found.dedup();
             }
-            named.extend(addresses(there, Some(network)));
+            named.extend(addresses(found, Some(network)));
         }
         named
     }
@@ -58,7 +58,7 @@ impl<'a> VisibleNames<'a> {
         self.named_networks().find_map(|(nic, network)| {
             let address = match address {
                 IpAddr::V4(address) => address,
-                IpAddr::V6(address) => network.subnet6?.whose(address)?,
+                IpAddr::V6(address) => network.subnet6?.embedded_ipv4(address)?,
             };
             let neighbours = &self.index.state.directory.neighbours;
             let neighbour = neighbours.get(&(nic.network, address))?;
@@ -70,35 +70,37 @@ impl<'a> VisibleNames<'a> {
     /// network.
     fn named_networks(self) -> impl Iterator<Item = (&'a Nic, &'a Network)> {
         let state = &self.index.state;
-        let nics = self.cable.nics.iter();
+        let nics = self.nic_socket.nics.iter();
         let networks = nics.filter_map(move |nic| Some((nic, network(state, nic)?)));
         networks.filter(|(_, network)| !network.is_default())
     }
 }
 
-fn addresses(there: Vec<Ipv4Addr>, on: Option<&Network>) -> impl Iterator<Item = Addresses> {
+fn addresses(found: Vec<Ipv4Addr>, on: Option<&Network>) -> impl Iterator<Item = Addresses> {
     let subnet: Option<Subnet6> = on.and_then(|network| network.subnet6);
-    there.into_iter().map(move |ipv4| Addresses { ipv4, ipv6: subnet.map(|it| it.of(ipv4)) })
+    found.into_iter().map(move |ipv4| Addresses { ipv4, ipv6: subnet.map(|it| it.of(ipv4)) })
 }
 
 /// Returns the name servers to forward a container's queries to. An empty list selects the host's
 /// servers. `None` means no forwarding: the container has no outside access, or must query its
 /// servers directly. Servers that guests may not reach are excluded.
-pub fn servers(index: &NameIndex, cable: &NicSocketSpec) -> Option<Vec<IpAddr>> {
+pub fn servers(index: &NameIndex, nic_socket: &NicSocketSpec) -> Option<Vec<IpAddr>> {
     let state = &index.state;
     // A forwarded query could leak data to the name server of its zone.
-    let goes_out = |nic: &Nic| {
-        network(state, nic).is_some_and(|on| !on.internal && on.trust_of(nic).goes_out())
+    let has_egress = |nic: &Nic| {
+        network(state, nic).is_some_and(|on| !on.internal && on.trust_of(nic).allows_outbound())
     };
-    if !state.way_out || !cable.nics.iter().any(goes_out) {
+    if !state.way_out || !nic_socket.nics.iter().any(has_egress) {
         return None;
     }
-    let networks: Vec<&Network> = cable.nics.iter().filter_map(|nic| network(state, nic)).collect();
-    let NameServers { mut by_gateway, by_guest } = NameServers::divide(&cable.dns, &networks);
-    let names_none = by_gateway.is_empty() && by_guest.is_empty();
-    by_gateway
-        .retain(|server| index.reach().place(state, *server, is_own) == AddressClass::Outside);
-    (names_none || !by_gateway.is_empty()).then_some(by_gateway)
+    let networks: Vec<&Network> =
+        nic_socket.nics.iter().filter_map(|nic| network(state, nic)).collect();
+    let NameServers { mut by_gateway, by_guest } = NameServers::divide(&nic_socket.dns, &networks);
+    let uses_host_servers = by_gateway.is_empty() && by_guest.is_empty();
+    by_gateway.retain(|server| {
+        index.egress_policy().classify(state, *server, is_own) == AddressClass::Outside
+    });
+    (uses_host_servers || !by_gateway.is_empty()).then_some(by_gateway)
 }
 
 fn network<'a>(state: &'a NetworkState, nic: &'a Nic) -> Option<&'a Network> {

@@ -19,18 +19,18 @@ use smoltcp::wire::{
 };
 use std::net::Ipv4Addr;
 
-const TO_ALL: [u8; 6] = [0xff; 6];
+const BROADCAST_MAC: [u8; 6] = [0xff; 6];
 /// Minimum DHCP message size. Some servers and relays drop shorter messages.
 const MESSAGE_MIN: usize = 300;
 /// DHCP options to request: the subnet mask, which some servers need to see requested, and the
 /// lease time.
-const ASKED: [u8; 2] = [1, 51];
+const REQUESTED_OPTIONS: [u8; 2] = [1, 51];
 
 /// One attempt to obtain a lease.
 pub struct DhcpExchange {
     mac: [u8; 6],
     /// Distinguishes the replies to this exchange from replies to other clients.
-    number: u32,
+    transaction_id: u32,
     wanted: Option<Ipv4Addr>,
     offer: Option<Offer>,
 }
@@ -51,19 +51,19 @@ pub enum DhcpExchangeEvent {
 
 impl DhcpExchange {
     /// Starts an exchange for the interface with `mac`. `transaction_id` should be random.
-    pub fn new(mac: [u8; 6], number: u32, wanted: Option<Ipv4Addr>) -> DhcpExchange {
-        DhcpExchange { mac, number, wanted, offer: None }
+    pub fn new(mac: [u8; 6], transaction_id: u32, wanted: Option<Ipv4Addr>) -> DhcpExchange {
+        DhcpExchange { mac, transaction_id, wanted, offer: None }
     }
 
     /// Returns the frame to send, and to retransmit until a server replies.
-    pub fn question(&self) -> Vec<u8> {
+    pub fn request(&self) -> Vec<u8> {
         let offer = self.offer;
         let message = encode(&DhcpRepr {
             message_type: match offer {
                 Some(_) => DhcpMessageType::Request,
                 None => DhcpMessageType::Discover,
             },
-            transaction_id: self.number,
+            transaction_id: self.transaction_id,
             secs: 0,
             // Switches with anti-spoofing checks require this to match the frame's source MAC.
             client_hardware_address: EthernetAddress(self.mac),
@@ -79,7 +79,7 @@ impl DhcpExchange {
             // Must match the identifier in the guest's renewals, because servers key leases by it.
             client_identifier: Some(EthernetAddress(self.mac)),
             server_identifier: offer.map(|offer| offer.server),
-            parameter_request_list: Some(&ASKED),
+            parameter_request_list: Some(&REQUESTED_OPTIONS),
             dns_servers: None,
             max_size: None,
             lease_duration: None,
@@ -89,24 +89,25 @@ impl DhcpExchange {
         });
         let ports = UdpRepr { src_port: DHCP_CLIENT_PORT, dst_port: DHCP_SERVER_PORT };
         let packet = datagram(Ipv4Addr::UNSPECIFIED, ports, &message);
-        framed(&packet, self.mac, TO_ALL)
+        framed(&packet, self.mac, BROADCAST_MAC)
     }
 
     /// Processes a DHCP message extracted by [`message`]. Returns `None` if the caller has nothing
     /// to do.
-    pub fn hear(&mut self, message: &[u8]) -> Option<DhcpExchangeEvent> {
+    pub fn receive(&mut self, message: &[u8]) -> Option<DhcpExchangeEvent> {
         let packet = DhcpPacket::new_checked(message).ok()?;
-        let said = DhcpRepr::parse(&packet).ok()?;
-        if said.transaction_id != self.number || said.client_hardware_address.0 != self.mac {
+        let repr = DhcpRepr::parse(&packet).ok()?;
+        if repr.transaction_id != self.transaction_id || repr.client_hardware_address.0 != self.mac
+        {
             return None;
         }
-        let (server, address) = (said.server_identifier?, said.your_ip);
+        let (server, address) = (repr.server_identifier?, repr.your_ip);
         let Some(offer) = self.offer else {
-            let is_one = !(address.is_unspecified()
+            let is_usable = !(address.is_unspecified()
                 || address.is_loopback()
                 || address.is_multicast()
                 || address.is_broadcast());
-            if said.message_type != DhcpMessageType::Offer || !is_one {
+            if repr.message_type != DhcpMessageType::Offer || !is_usable {
                 return None;
             }
             self.offer = Some(Offer { server, address });
@@ -115,22 +116,22 @@ impl DhcpExchange {
         if offer.server != server {
             return None;
         }
-        if said.message_type == DhcpMessageType::Nak {
+        if repr.message_type == DhcpMessageType::Nak {
             // Restart at the next retransmission, so that a server that always refuses does not
             // cause a busy loop.
             (self.wanted, self.offer) = (None, None);
             return None;
         }
-        let is_given = said.message_type == DhcpMessageType::Ack && offer.address == address;
-        let seconds = said.lease_duration.filter(|_| is_given)?;
+        let is_granted = repr.message_type == DhcpMessageType::Ack && offer.address == address;
+        let seconds = repr.lease_duration.filter(|_| is_granted)?;
         Some(DhcpExchangeEvent::Leased(address, GuestLease { server, seconds }))
     }
 }
 
 /// Extracts the DHCP message from a frame, if the frame is a server's reply.
 pub fn message(frame: &[u8]) -> Option<&[u8]> {
-    let head = EthernetFrame::new_checked(frame).ok()?;
-    if head.ethertype() != EthernetProtocol::Ipv4 {
+    let header = EthernetFrame::new_checked(frame).ok()?;
+    if header.ethertype() != EthernetProtocol::Ipv4 {
         return None;
     }
     let packet = Ipv4Packet::new_checked(packet(frame)?).ok()?;
@@ -142,32 +143,32 @@ pub fn message(frame: &[u8]) -> Option<&[u8]> {
     (ports == (DHCP_SERVER_PORT, DHCP_CLIENT_PORT)).then(|| datagram.payload())
 }
 
-fn encode(said: &DhcpRepr<'_>) -> Vec<u8> {
-    let mut message = vec![0; said.buffer_len().max(MESSAGE_MIN)];
-    let _always_fits = said.emit(&mut DhcpPacket::new_unchecked(message.as_mut_slice()));
+fn encode(repr: &DhcpRepr<'_>) -> Vec<u8> {
+    let mut message = vec![0; repr.buffer_len().max(MESSAGE_MIN)];
+    let _always_fits = repr.emit(&mut DhcpPacket::new_unchecked(message.as_mut_slice()));
     message
 }
 
 /// Builds a broadcast UDP datagram in an IPv4 packet.
 fn datagram(from: Ipv4Addr, ports: UdpRepr, content: &[u8]) -> Vec<u8> {
-    let (to, sums) = (Ipv4Addr::BROADCAST, ChecksumCapabilities::default());
-    let head = Ipv4Repr {
+    let (to, checksums) = (Ipv4Addr::BROADCAST, ChecksumCapabilities::default());
+    let header = Ipv4Repr {
         src_addr: from,
         dst_addr: to,
         next_header: IpProtocol::Udp,
         payload_len: UDP_HEADER_LEN + content.len(),
         hop_limit: 64,
     };
-    let mut bytes = vec![0; head.buffer_len() + head.payload_len];
+    let mut bytes = vec![0; header.buffer_len() + header.payload_len];
     let mut packet = Ipv4Packet::new_unchecked(bytes.as_mut_slice());
-    head.emit(&mut packet, &sums);
+    header.emit(&mut packet, &checksums);
     ports.emit(
         &mut UdpPacket::new_unchecked(packet.payload_mut()),
         &IpAddress::Ipv4(from),
         &IpAddress::Ipv4(to),
         content.len(),
-        |room| room.copy_from_slice(content),
-        &sums,
+        |payload| payload.copy_from_slice(content),
+        &checksums,
     );
     bytes
 }
@@ -184,8 +185,8 @@ pub mod server {
     pub const LEASE: GuestLease = GuestLease { server: ADDRESS, seconds: SECONDS };
 
     /// Builds the reply frame for `request`, with message type `kind` and the assigned `address`.
-    pub fn answer(question: &[u8], kind: DhcpMessageType, address: Ipv4Addr) -> Vec<u8> {
-        let asked = DhcpPacket::new_checked(asked(question)).unwrap();
+    pub fn answer(request: &[u8], kind: DhcpMessageType, address: Ipv4Addr) -> Vec<u8> {
+        let parsed = DhcpPacket::new_checked(request_payload(request)).unwrap();
         let message = encode(&DhcpRepr {
             message_type: kind,
             your_ip: address,
@@ -193,21 +194,21 @@ pub mod server {
             requested_ip: None,
             parameter_request_list: None,
             lease_duration: Some(SECONDS),
-            ..DhcpRepr::parse(&asked).unwrap()
+            ..DhcpRepr::parse(&parsed).unwrap()
         });
         let ports = UdpRepr { src_port: DHCP_SERVER_PORT, dst_port: DHCP_CLIENT_PORT };
-        framed(&datagram(ADDRESS, ports, &message), [2; 6], TO_ALL)
+        framed(&datagram(ADDRESS, ports, &message), [2; 6], BROADCAST_MAC)
     }
 
     /// Returns the message type and the requested address of a client's frame.
-    pub fn read(question: &[u8]) -> (DhcpMessageType, Option<Ipv4Addr>) {
-        let asked = DhcpPacket::new_checked(asked(question)).unwrap();
-        let asked = DhcpRepr::parse(&asked).unwrap();
-        (asked.message_type, asked.requested_ip)
+    pub fn read(request: &[u8]) -> (DhcpMessageType, Option<Ipv4Addr>) {
+        let parsed = DhcpPacket::new_checked(request_payload(request)).unwrap();
+        let parsed = DhcpRepr::parse(&parsed).unwrap();
+        (parsed.message_type, parsed.requested_ip)
     }
 
-    fn asked(question: &[u8]) -> &[u8] {
-        let packet = Ipv4Packet::new_checked(packet(question).unwrap()).unwrap();
+    fn request_payload(request: &[u8]) -> &[u8] {
+        let packet = Ipv4Packet::new_checked(packet(request).unwrap()).unwrap();
         UdpPacket::new_checked(packet.payload()).unwrap().payload()
     }
 }
@@ -221,44 +222,44 @@ mod tests {
     const FIRST: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 9);
     const SECOND: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 10);
 
-    fn hear(exchange: &mut DhcpExchange, frame: &[u8]) -> Option<DhcpExchangeEvent> {
-        exchange.hear(message(frame).expect("a server says something"))
+    fn receive(exchange: &mut DhcpExchange, frame: &[u8]) -> Option<DhcpExchangeEvent> {
+        exchange.receive(message(frame).expect("the frame is a DHCP reply"))
     }
 
     #[test]
-    fn what_a_server_offers_is_asked_for_and_then_lent() {
+    fn offered_address_is_requested_and_leased() {
         let mut exchange = DhcpExchange::new(MAC, 7, Some(FIRST));
-        let question = exchange.question();
-        assert_eq!(read(&question), (DhcpMessageType::Discover, Some(FIRST)));
-        let early = answer(&question, DhcpMessageType::Ack, FIRST);
-        assert_eq!(hear(&mut exchange, &early), None);
-        let offer = answer(&question, DhcpMessageType::Offer, SECOND);
-        assert_eq!(hear(&mut exchange, &offer), Some(DhcpExchangeEvent::Offered));
+        let request = exchange.request();
+        assert_eq!(read(&request), (DhcpMessageType::Discover, Some(FIRST)));
+        let early = answer(&request, DhcpMessageType::Ack, FIRST);
+        assert_eq!(receive(&mut exchange, &early), None);
+        let offer = answer(&request, DhcpMessageType::Offer, SECOND);
+        assert_eq!(receive(&mut exchange, &offer), Some(DhcpExchangeEvent::Offered));
 
-        let question = exchange.question();
-        assert_eq!(read(&question), (DhcpMessageType::Request, Some(SECOND)));
-        assert_eq!(hear(&mut exchange, &answer(&question, DhcpMessageType::Ack, FIRST)), None);
-        let given = answer(&question, DhcpMessageType::Ack, SECOND);
-        assert_eq!(hear(&mut exchange, &given), Some(DhcpExchangeEvent::Leased(SECOND, LEASE)));
+        let request = exchange.request();
+        assert_eq!(read(&request), (DhcpMessageType::Request, Some(SECOND)));
+        assert_eq!(receive(&mut exchange, &answer(&request, DhcpMessageType::Ack, FIRST)), None);
+        let ack = answer(&request, DhcpMessageType::Ack, SECOND);
+        assert_eq!(receive(&mut exchange, &ack), Some(DhcpExchangeEvent::Leased(SECOND, LEASE)));
     }
 
     #[test]
-    fn who_is_refused_begins_again_without_the_old_address() {
+    fn nak_restarts_discovery_without_old_address() {
         let mut exchange = DhcpExchange::new(MAC, 7, Some(FIRST));
-        let offer = answer(&exchange.question(), DhcpMessageType::Offer, FIRST);
-        assert_eq!(hear(&mut exchange, &offer), Some(DhcpExchangeEvent::Offered));
-        let refusal = answer(&exchange.question(), DhcpMessageType::Nak, Ipv4Addr::UNSPECIFIED);
-        assert_eq!(hear(&mut exchange, &refusal), None);
-        assert_eq!(read(&exchange.question()), (DhcpMessageType::Discover, None));
+        let offer = answer(&exchange.request(), DhcpMessageType::Offer, FIRST);
+        assert_eq!(receive(&mut exchange, &offer), Some(DhcpExchangeEvent::Offered));
+        let refusal = answer(&exchange.request(), DhcpMessageType::Nak, Ipv4Addr::UNSPECIFIED);
+        assert_eq!(receive(&mut exchange, &refusal), None);
+        assert_eq!(read(&exchange.request()), (DhcpMessageType::Discover, None));
     }
 
     #[test]
-    fn answers_to_others_are_not_heard() {
+    fn replies_to_other_clients_are_ignored() {
         let mut exchange = DhcpExchange::new(MAC, 7, None);
         for other in [DhcpExchange::new(MAC, 8, None), DhcpExchange::new([2; 6], 7, None)] {
-            let offer = answer(&other.question(), DhcpMessageType::Offer, FIRST);
-            assert_eq!(hear(&mut exchange, &offer), None);
+            let offer = answer(&other.request(), DhcpMessageType::Offer, FIRST);
+            assert_eq!(receive(&mut exchange, &offer), None);
         }
-        assert_eq!(message(&exchange.question()), None, "it is a question");
+        assert_eq!(message(&exchange.request()), None, "it is a question");
     }
 }

@@ -36,17 +36,17 @@ const FRAME_MAX: usize = 4096;
 const PERIOD: Duration = Duration::from_secs(1);
 /// Timeout for obtaining a DHCP lease. A server may probe an address for a while before offering
 /// it.
-const LEASE_LIMIT: Duration = Duration::from_secs(10);
+const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retransmission interval for unanswered DHCP requests.
-const REPEAT: Duration = Duration::from_secs(2);
+const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(2);
 /// The capacity of the queue for DHCP replies.
-const ANSWERS: usize = 64;
+const REPLY_QUEUE_CAPACITY: usize = 64;
 
 /// The uplinks to external networks. Each is a tap created by this process or by the operator.
 pub struct Uplinks {
     uplinks: BTreeMap<String, Arc<Uplink>>,
     /// Uplinks that local VMs need but that are not configured. Each is logged once.
-    missed: Mutex<BTreeSet<String>>,
+    unconfigured: Mutex<BTreeSet<String>>,
     /// Background tasks, aborted on drop.
     _tasks: Vec<Task>,
 }
@@ -56,33 +56,36 @@ struct Uplink {
     /// `None` while the tap is not open.
     tap: Mutex<Option<Arc<Trunk>>>,
     /// Publishes the DHCP server replies received on this uplink.
-    answers: broadcast::Sender<Vec<u8>>,
+    replies: broadcast::Sender<Vec<u8>>,
 }
 
 impl Uplinks {
     /// Starts a task per uplink that opens its tap and retries on failure.
-    pub fn open(options: &BTreeMap<String, UplinkOptions>, wires: &Arc<Datapath>) -> Arc<Uplinks> {
+    pub fn open(
+        options: &BTreeMap<String, UplinkOptions>,
+        datapath: &Arc<Datapath>,
+    ) -> Arc<Uplinks> {
         let (mut uplinks, mut tasks) = (BTreeMap::new(), Vec::new());
         for (name, options) in options {
             let uplink = Arc::new(Uplink::new(name));
-            let serving = Arc::clone(&uplink).serve(options.clone(), Arc::downgrade(wires));
+            let serving = Arc::clone(&uplink).serve(options.clone(), Arc::downgrade(datapath));
             tasks.push(Task::spawn(serving));
             uplinks.insert(name.clone(), uplink);
         }
         if !uplinks.is_empty() {
-            tasks.push(Task::spawn(count(Arc::downgrade(wires))));
+            tasks.push(Task::spawn(update_lease_count(Arc::downgrade(datapath))));
         }
-        Arc::new(Uplinks { uplinks, missed: Mutex::default(), _tasks: tasks })
+        Arc::new(Uplinks { uplinks, unconfigured: Mutex::default(), _tasks: tasks })
     }
 
     /// Warns once about each external network that a local VM is attached to but that has no
     /// uplink.
     pub fn follow(&self, fabric: &Fabric) {
-        let nics = fabric.state().cables.values().flat_map(|cable| &cable.nics);
+        let nics = fabric.state().cables.values().flat_map(|nic_socket| &nic_socket.nics);
         let networks = nics.filter_map(|nic| fabric.network_of(nic)?.outer.as_ref());
-        let mut missed = self.missed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unconfigured = self.unconfigured.lock().unwrap_or_else(PoisonError::into_inner);
         for ExternalNetwork { uplink, .. } in networks {
-            if !self.uplinks.contains_key(uplink) && missed.insert(uplink.clone()) {
+            if !self.uplinks.contains_key(uplink) && unconfigured.insert(uplink.clone()) {
                 let advice = "add the uplink to the switch's `uplinks`, or remove it from the \
                     node's `networks`";
                 tracing::warn!(
@@ -108,20 +111,20 @@ impl Uplinks {
         wanted: Option<Ipv4Addr>,
     ) -> Option<(Ipv4Addr, GuestLease)> {
         let uplink = self.uplinks.get(uplink)?;
-        let (exchange, answers) =
-            (DhcpExchange::new(mac, rand::random(), wanted), uplink.answers.subscribe());
-        let asked = ask(exchange, answers, |question| {
+        let (exchange, replies) =
+            (DhcpExchange::new(mac, rand::random(), wanted), uplink.replies.subscribe());
+        let leasing = run_exchange(exchange, replies, |request| {
             // A request that cannot be sent is retransmitted later.
-            let _ = uplink.send(question);
+            let _ = uplink.send(request);
         });
-        tokio::time::timeout(LEASE_LIMIT, asked).await.ok()
+        tokio::time::timeout(LEASE_TIMEOUT, leasing).await.ok()
     }
 }
 
 impl Uplink {
     fn new(name: &str) -> Uplink {
-        let (answers, _) = broadcast::channel(ANSWERS);
-        Uplink { name: name.to_owned(), tap: Mutex::default(), answers }
+        let (replies, _) = broadcast::channel(REPLY_QUEUE_CAPACITY);
+        Uplink { name: name.to_owned(), tap: Mutex::default(), replies }
     }
 
     fn send(&self, frame: &[u8]) -> Result<(), DropReason> {
@@ -132,53 +135,53 @@ impl Uplink {
     }
 
     /// Reads frames from the tap, and reopens the tap after any error.
-    async fn serve(self: Arc<Self>, options: UplinkOptions, wires: Weak<Datapath>) {
-        let mut said = None;
+    async fn serve(self: Arc<Self>, options: UplinkOptions, datapath: Weak<Datapath>) {
+        let mut last_error = None;
         loop {
-            let trouble = match open(&self.name, &options).await {
+            let failure = match open(&self.name, &options).await {
                 Ok(tap) => {
                     let tap = Arc::new(tap);
                     *self.tap() = Some(Arc::clone(&tap));
-                    said = None;
-                    let Err(error) = self.read(&tap, &wires).await else { return };
+                    last_error = None;
+                    let Err(error) = self.read(&tap, &datapath).await else { return };
                     *self.tap() = None;
                     error.to_string()
                 }
-                Err(trouble) => trouble,
+                Err(failure) => failure,
             };
-            if said.as_ref() != Some(&trouble) {
+            if last_error.as_ref() != Some(&failure) {
                 let uplink = &self.name;
                 tracing::warn!(
                     uplink,
-                    trouble,
+                    trouble = failure,
                     "cannot connect to the external network; will retry"
                 );
-                said = Some(trouble);
+                last_error = Some(failure);
             }
             tokio::time::sleep(PERIOD).await;
         }
     }
 
     /// Passes frames from the tap to the datapath. Returns `Ok` once the datapath has been dropped.
-    async fn read(&self, tap: &Trunk, wires: &Weak<Datapath>) -> io::Result<()> {
-        let mut room = vec![0; FRAME_MAX];
+    async fn read(&self, tap: &Trunk, datapath: &Weak<Datapath>) -> io::Result<()> {
+        let mut buffer = vec![0; FRAME_MAX];
         loop {
-            let length = tap.read(&mut room).await?;
-            let Some(wires) = wires.upgrade() else { return Ok(()) };
-            let frame = &room[..length];
+            let length = tap.read(&mut buffer).await?;
+            let Some(datapath) = datapath.upgrade() else { return Ok(()) };
+            let frame = &buffer[..length];
             self.snoop(frame);
-            wires.take_from_uplink(&self.name, frame.to_vec());
+            datapath.receive_from_uplink(&self.name, frame.to_vec());
         }
     }
 
     /// Copies a DHCP reply to the pending exchanges. The caller still forwards the frame, because
     /// it may be meant for a guest.
     fn snoop(&self, frame: &[u8]) {
-        if self.answers.receiver_count() > 0
+        if self.replies.receiver_count() > 0
             && let Some(message) = dhcp::message(frame)
         {
             // The last exchange may have just ended.
-            let _ = self.answers.send(message.to_vec());
+            let _ = self.replies.send(message.to_vec());
         }
     }
 
@@ -205,15 +208,17 @@ async fn open(uplink: &str, options: &UplinkOptions) -> Result<Trunk, String> {
 }
 
 /// Runs a DHCP exchange, with retransmissions, until a server grants a lease.
-async fn ask(
+async fn run_exchange(
     mut exchange: DhcpExchange,
-    mut answers: broadcast::Receiver<Vec<u8>>,
-    say: impl Fn(&[u8]),
+    mut replies: broadcast::Receiver<Vec<u8>>,
+    send: impl Fn(&[u8]),
 ) -> (Ipv4Addr, GuestLease) {
     loop {
-        say(&exchange.question());
-        let heard = tokio::time::timeout(REPEAT, receive_reply(&mut exchange, &mut answers)).await;
-        if let Ok(DhcpExchangeEvent::Leased(address, lease)) = heard {
+        send(&exchange.request());
+        let event =
+            tokio::time::timeout(RETRANSMIT_INTERVAL, receive_reply(&mut exchange, &mut replies))
+                .await;
+        if let Ok(DhcpExchangeEvent::Leased(address, lease)) = event {
             return (address, lease);
         }
     }
@@ -221,13 +226,13 @@ async fn ask(
 
 async fn receive_reply(
     exchange: &mut DhcpExchange,
-    answers: &mut broadcast::Receiver<Vec<u8>>,
+    replies: &mut broadcast::Receiver<Vec<u8>>,
 ) -> DhcpExchangeEvent {
     loop {
-        match answers.recv().await {
+        match replies.recv().await {
             Ok(message) => {
-                if let Some(heard) = exchange.hear(&message) {
-                    return heard;
+                if let Some(event) = exchange.receive(&message) {
+                    return event;
                 }
             }
             // A missed reply is harmless, because the request is retransmitted.
@@ -239,23 +244,23 @@ async fn receive_reply(
 
 /// Periodically updates the lease count from the network state. Guests renew their own leases, even
 /// while no node runs.
-async fn count(wires: Weak<Datapath>) {
+async fn update_lease_count(datapath: Weak<Datapath>) {
     let mut clock = tokio::time::interval(PERIOD);
     loop {
         clock.tick().await;
-        let Some(wires) = wires.upgrade() else { return };
-        wires.leases.store(leased(&wires.fabric()), Ordering::Relaxed);
+        let Some(datapath) = datapath.upgrade() else { return };
+        datapath.leases.store(leased(&datapath.fabric()), Ordering::Relaxed);
     }
 }
 
 /// Counts the local NICs that have a DHCP-assigned address.
 fn leased(fabric: &Fabric) -> u64 {
-    let nics = fabric.state().cables.values().flat_map(|cable| &cable.nics);
-    let lent = nics.filter(|nic| {
-        let outer = fabric.network_of(nic).and_then(|network| network.outer.as_ref());
-        outer.is_some_and(|outer| outer.dhcp) && !nic.address.is_unspecified()
+    let nics = fabric.state().cables.values().flat_map(|nic_socket| &nic_socket.nics);
+    let leased_nics = nics.filter(|nic| {
+        let external = fabric.network_of(nic).and_then(|network| network.outer.as_ref());
+        external.is_some_and(|external| external.dhcp) && !nic.address.is_unspecified()
     });
-    lent.map(|_| 1).sum()
+    leased_nics.map(|_| 1).sum()
 }
 
 /// The name of an external network's tap: `bu` and 8 digits.
@@ -266,8 +271,8 @@ pub fn tap_name(uplink: &str) -> String {
 /// The name of the host's bridge on an external network: the configured bridge, or a generated name
 /// if only an interface is configured. `None` if there is only an operator-supplied tap.
 pub fn bridge_of(uplink: &str, options: &UplinkOptions) -> Option<String> {
-    let made = || options.interface.as_ref().map(|_| format!("bi{}", digits(uplink)));
-    options.bridge.clone().or_else(made)
+    let generated = || options.interface.as_ref().map(|_| format!("bi{}", digits(uplink)));
+    options.bridge.clone().or_else(generated)
 }
 
 fn digits(uplink: &str) -> String {

@@ -18,8 +18,8 @@ const LAN: &str = "lan";
 async fn lease_after(refusals: u32) -> (Ipv4Addr, GuestLease) {
     let (uplink, left) = (Uplink::new(LAN), Cell::new(refusals));
     let exchange = DhcpExchange::new(mac_of(ADDRESS), 7, None);
-    let serve = |question: &[u8]| {
-        let (kind, address) = if read(question).0 == DhcpMessageType::Discover {
+    let serve = |request: &[u8]| {
+        let (kind, address) = if read(request).0 == DhcpMessageType::Discover {
             (DhcpMessageType::Offer, ADDRESS)
         } else if left.get() > 0 {
             left.set(left.get() - 1);
@@ -27,13 +27,13 @@ async fn lease_after(refusals: u32) -> (Ipv4Addr, GuestLease) {
         } else {
             (DhcpMessageType::Ack, ADDRESS)
         };
-        uplink.snoop(&answer(question, kind, address));
+        uplink.snoop(&answer(request, kind, address));
     };
-    ask(exchange, uplink.answers.subscribe(), serve).await
+    run_exchange(exchange, uplink.replies.subscribe(), serve).await
 }
 
 #[actix_rt::test]
-async fn an_address_is_asked_for_until_it_is_given() {
+async fn dhcp_exchange_retries_until_lease_is_granted() {
     tokio::time::pause();
     for refusals in [0, 1, 3] {
         assert_eq!(lease_after(refusals).await, (ADDRESS, LEASE));
@@ -41,10 +41,10 @@ async fn an_address_is_asked_for_until_it_is_given() {
 }
 
 #[actix_rt::test]
-async fn a_silent_network_gives_no_address_and_takes_no_frame() {
+async fn unavailable_uplink_grants_no_lease_and_drops_frames() {
     tokio::time::pause();
     let uplinks = [(LAN.to_owned(), Arc::new(Uplink::new(LAN)))].into();
-    let uplinks = Uplinks { uplinks, missed: Mutex::default(), _tasks: Vec::new() };
+    let uplinks = Uplinks { uplinks, unconfigured: Mutex::default(), _tasks: Vec::new() };
     for uplink in [LAN, "other"] {
         assert_eq!(uplinks.lease(uplink, mac_of(ADDRESS), None).await, None);
         assert_eq!(uplinks.send(uplink, &[0; 60]), Err(DropReason::Receiver));
@@ -79,7 +79,7 @@ fn network(id: u8, dhcp: bool) -> Network {
 }
 
 #[test]
-fn addresses_of_servers_are_counted_once_given_and_networks_without_a_way_are_known() {
+fn granted_leases_are_counted_and_unconfigured_uplinks_recorded() {
     let nic = |slot: u8, address: Ipv4Addr, network: Network| Nic {
         network: network.id,
         address,
@@ -99,27 +99,28 @@ fn addresses_of_servers_are_counted_once_given_and_networks_without_a_way_are_kn
         nic(2, ADDRESS, network(3, false)),
     ];
     let container = ContainerId::from_bytes([1; 32]);
-    let cable = NicSocketSpec { container, nics, dns: Vec::new(), ports: Vec::new() };
-    let cables = [("00000000000000aa".to_owned(), cable)].into();
-    let state = NetworkState { cables, ..NetworkState::default() };
+    let nic_socket = NicSocketSpec { container, nics, dns: Vec::new(), ports: Vec::new() };
+    let nic_sockets = [("00000000000000aa".to_owned(), nic_socket)].into();
+    let state = NetworkState { cables: nic_sockets, ..NetworkState::default() };
     let fabric = Fabric::new(Arc::new(state), None);
     assert_eq!(leased(&fabric), 1);
 
     for (known, missed) in [(vec![LAN], vec![]), (vec!["other"], vec![LAN])] {
         let uplinks = known.into_iter().map(|name| (name.to_owned(), Arc::new(Uplink::new(name))));
         let (uplinks, missing) = (uplinks.collect(), Mutex::default());
-        let uplinks = Uplinks { uplinks, missed: missing, _tasks: Vec::new() };
+        let uplinks = Uplinks { uplinks, unconfigured: missing, _tasks: Vec::new() };
         uplinks.follow(&fabric);
-        assert_eq!(uplinks.missed.lock().unwrap().iter().collect::<Vec<_>>(), missed);
+        assert_eq!(uplinks.unconfigured.lock().unwrap().iter().collect::<Vec<_>>(), missed);
     }
 }
 
 #[test]
-fn interfaces_have_names_that_the_kernel_takes() {
+fn interface_names_fit_kernel_length_limit() {
     let name = "a network of the building with a long name";
     let (tap, interface) = (tap_name(name), Some("eth1".to_owned()));
-    let made = bridge_of(name, &UplinkOptions { interface, ..UplinkOptions::default() }).unwrap();
-    assert!(tap.len() < 16 && made.len() < 16 && tap != made && tap != tap_name(LAN));
+    let generated =
+        bridge_of(name, &UplinkOptions { interface, ..UplinkOptions::default() }).unwrap();
+    assert!(tap.len() < 16 && generated.len() < 16 && tap != generated && tap != tap_name(LAN));
     let bridge = Some("br0".to_owned());
     let options = UplinkOptions { bridge: bridge.clone(), ..UplinkOptions::default() };
     assert_eq!(bridge_of(name, &options), bridge);
@@ -131,12 +132,12 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn answers_of_dhcp_servers() {
-        let asked = || DhcpExchange::new(mac_of(ADDRESS), 7, None);
-        let offer = answer(&asked().question(), DhcpMessageType::Offer, ADDRESS);
+    fn dhcp_server_replies() {
+        let new_exchange = || DhcpExchange::new(mac_of(ADDRESS), 7, None);
+        let offer = answer(&new_exchange().request(), DhcpMessageType::Offer, ADDRESS);
         Fuzz::new([offer]).run(|input| {
             let message = dhcp::message(input).ok_or("no answer")?;
-            asked().hear(message).ok_or("not for it")
+            new_exchange().receive(message).ok_or("not for it")
         });
     }
 }

@@ -9,20 +9,20 @@ use smoltcp::wire::{
 use std::net::Ipv4Addr;
 
 /// Offset of the EtherType in a frame, or of the VLAN tag if there is one.
-const KIND: usize = 12;
+const ETHERTYPE_OFFSET: usize = 12;
 /// The EtherType that starts an 802.1Q tag. Two more bytes of tag follow.
-const TAGGED: [u8; 2] = [0x81, 0x00];
+const VLAN_ETHERTYPE: [u8; 2] = [0x81, 0x00];
 const TAG_BYTES: usize = 4;
 
 /// Removes the VLAN tag from a frame and returns the VLAN id, or 0 for an untagged frame.
 pub fn untag(frame: &mut Vec<u8>) -> Result<u16, DropReason> {
-    if frame.get(KIND..KIND + 2) != Some(TAGGED.as_slice()) {
+    if frame.get(ETHERTYPE_OFFSET..ETHERTYPE_OFFSET + 2) != Some(VLAN_ETHERTYPE.as_slice()) {
         return Ok(0);
     }
-    let Some(&[high, low]) = frame.get(KIND + 2..KIND + TAG_BYTES) else {
+    let Some(&[high, low]) = frame.get(ETHERTYPE_OFFSET + 2..ETHERTYPE_OFFSET + TAG_BYTES) else {
         return Err(DropReason::Malformed);
     };
-    frame.drain(KIND..KIND + TAG_BYTES);
+    frame.drain(ETHERTYPE_OFFSET..ETHERTYPE_OFFSET + TAG_BYTES);
     // The low 12 bits are the VLAN id. The other bits encode the priority.
     match u16::from_be_bytes([high, low]) & 0x0fff {
         0 => Err(DropReason::Tag),
@@ -32,18 +32,19 @@ pub fn untag(frame: &mut Vec<u8>) -> Result<u16, DropReason> {
 
 /// Returns the NIC slot in the VLAN tag of a VM's frame, or 0 for an untagged frame.
 pub fn slot(frame: &[u8]) -> u8 {
-    match frame.get(KIND..KIND + TAG_BYTES) {
-        Some(&[first, second, _, slot]) if [first, second] == TAGGED => slot,
+    match frame.get(ETHERTYPE_OFFSET..ETHERTYPE_OFFSET + TAG_BYTES) {
+        Some(&[first, second, _, slot]) if [first, second] == VLAN_ETHERTYPE => slot,
         Some(_) | None => 0,
     }
 }
 
 /// Tags a frame for the NIC in `slot` of a NIC socket.
 pub fn tagged(frame: &[u8], slot: u8) -> Vec<u8> {
-    let Some((addresses, rest)) = frame.split_at_checked(KIND).filter(|_| slot != 0) else {
+    let Some((addresses, rest)) = frame.split_at_checked(ETHERTYPE_OFFSET).filter(|_| slot != 0)
+    else {
         return frame.to_vec();
     };
-    [addresses, &TAGGED, &[0, slot], rest].concat()
+    [addresses, &VLAN_ETHERTYPE, &[0, slot], rest].concat()
 }
 
 /// Wraps an IP packet in an Ethernet frame.
@@ -72,10 +73,10 @@ pub fn packet(frame: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns the frame's payload if its EtherType is `kind` and its source MAC is `from`.
-pub fn said_as(kind: EthernetProtocol, from: [u8; 6], frame: &[u8]) -> Option<&[u8]> {
+pub fn payload_if_matches(kind: EthernetProtocol, from: [u8; 6], frame: &[u8]) -> Option<&[u8]> {
     let frame = EthernetFrame::new_checked(frame).ok()?;
-    let is_such = frame.ethertype() == kind && frame.src_addr().0 == from;
-    is_such.then(|| frame.payload())
+    let is_match = frame.ethertype() == kind && frame.src_addr().0 == from;
+    is_match.then(|| frame.payload())
 }
 
 /// Returns the source address of an IPv4 packet.
@@ -87,8 +88,8 @@ pub fn source(packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
 }
 
 /// Returns the target address of a NIC's ARP request.
-pub fn asked(nic: &Nic, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
-    match said(nic, packet)? {
+pub fn arp_request_target(nic: &Nic, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
+    match parse_arp(nic, packet)? {
         (ArpOperation::Request, wanted) if wanted != nic.address => Ok(wanted),
         (ArpOperation::Request | ArpOperation::Reply | ArpOperation::Unknown(_), _) => {
             Err(DropReason::Receiver)
@@ -98,7 +99,7 @@ pub fn asked(nic: &Nic, packet: &[u8]) -> Result<Ipv4Addr, DropReason> {
 
 /// Parses a NIC's ARP packet into its operation and target address. Rejects a sender MAC or address
 /// that does not belong to the NIC.
-pub fn said(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), DropReason> {
+pub fn parse_arp(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), DropReason> {
     let packet = ArpPacket::new_checked(packet).map_err(|_| DropReason::Malformed)?;
     let Ok(ArpRepr::EthernetIpv4 {
         operation,
@@ -122,19 +123,19 @@ pub fn said(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), DropRe
 }
 
 /// Builds an ARP reply to `nic` that maps `address` to `mac`.
-pub fn answer(nic: &Nic, address: Ipv4Addr, mac: [u8; 6]) -> Vec<u8> {
-    let said = ArpRepr::EthernetIpv4 {
+pub fn arp_reply(nic: &Nic, address: Ipv4Addr, mac: [u8; 6]) -> Vec<u8> {
+    let reply = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Reply,
         source_hardware_addr: EthernetAddress(mac),
         source_protocol_addr: address,
         target_hardware_addr: EthernetAddress(nic.mac),
         target_protocol_addr: nic.address,
     };
-    let mut bytes = vec![0; ETHERNET_HEADER_LEN + said.buffer_len()];
+    let mut bytes = vec![0; ETHERNET_HEADER_LEN + reply.buffer_len()];
     let mut frame = EthernetFrame::new_unchecked(bytes.as_mut_slice());
     frame.set_src_addr(EthernetAddress(mac));
     frame.set_dst_addr(EthernetAddress(nic.mac));
     frame.set_ethertype(EthernetProtocol::Arp);
-    said.emit(&mut ArpPacket::new_unchecked(frame.payload_mut()));
+    reply.emit(&mut ArpPacket::new_unchecked(frame.payload_mut()));
     tagged(&bytes, nic.slot)
 }

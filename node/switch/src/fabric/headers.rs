@@ -15,7 +15,7 @@ const ICMP: u8 = 1;
 pub const ICMPV6: u8 = 58;
 const FRAGMENT: u8 = 44;
 /// Offset of the flags in the TCP header, followed by the flag bits.
-const FLAGS: usize = 13;
+const TCP_FLAGS_OFFSET: usize = 13;
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 /// Offsets of the checksum in the TCP and UDP headers.
@@ -41,7 +41,7 @@ pub enum PacketKind {
         protocol: Protocol,
         from: u16,
         to: u16,
-        call: bool,
+        is_syn: bool,
     },
     /// An ICMP echo request.
     Ping,
@@ -50,7 +50,7 @@ pub enum PacketKind {
     /// An IPv6 neighbour or router discovery message.
     Discovery,
     /// A non-initial fragment, which has no transport header.
-    Rest,
+    LaterFragment,
     Other,
 }
 
@@ -63,32 +63,36 @@ pub enum PacketEnd {
 
 impl IpHeader {
     pub fn read(packet: &[u8]) -> Option<IpHeader> {
-        let (from, to, protocol, start, is_rest) = match packet.first()? >> 4 {
+        let (from, to, protocol, start, is_later_fragment) = match packet.first()? >> 4 {
             4 => ipv4(packet)?,
             6 => ipv6(packet)?,
             _ => return None,
         };
-        let kind = if is_rest { PacketKind::Rest } else { kind(protocol, packet.get(start..)?)? };
+        let kind = if is_later_fragment {
+            PacketKind::LaterFragment
+        } else {
+            kind(protocol, packet.get(start..)?)?
+        };
         Some(IpHeader { from, to, kind, start })
     }
 
     /// Rewrites the source or destination port and updates the checksum as in RFC 1624.
-    pub fn renumber(&self, packet: &mut [u8], end: PacketEnd, port: u16) {
+    pub fn rewrite_port(&self, packet: &mut [u8], end: PacketEnd, port: u16) {
         let PacketKind::Ports { protocol, from, to, .. } = self.kind else { return };
         let (old, at) = match end {
             PacketEnd::From => (from, 0),
             PacketEnd::To => (to, 2),
         };
-        let Some(rest) = packet.get_mut(self.start..) else { return };
-        if let Some(place) = rest.get_mut(at..at + 2) {
-            place.copy_from_slice(&port.to_be_bytes());
+        let Some(payload) = packet.get_mut(self.start..) else { return };
+        if let Some(field) = payload.get_mut(at..at + 2) {
+            field.copy_from_slice(&port.to_be_bytes());
         }
         let at = match protocol {
             Protocol::Tcp => TCP_CHECKSUM,
             Protocol::Udp => UDP_CHECKSUM,
         };
-        let Some(place) = rest.get_mut(at..at + 2) else { return };
-        let before = u16::from_be_bytes([place[0], place[1]]);
+        let Some(field) = payload.get_mut(at..at + 2) else { return };
+        let before = u16::from_be_bytes([field[0], field[1]]);
         // A zero UDP checksum means that the datagram has no checksum.
         if protocol == Protocol::Udp && before == 0 {
             return;
@@ -101,7 +105,7 @@ impl IpHeader {
             (Protocol::Udp, [0, 0]) => [0xff, 0xff],
             (_, after) => after,
         };
-        place.copy_from_slice(&after);
+        field.copy_from_slice(&after);
     }
 }
 
@@ -110,26 +114,26 @@ impl IpHeader {
 type IpFields = (IpAddr, IpAddr, u8, usize, bool);
 
 fn ipv4(packet: &[u8]) -> Option<IpFields> {
-    let head = packet.first_chunk::<IPV4_BYTES>()?;
-    let start = usize::from(head[0] & 0x0f) * 4;
+    let header = packet.first_chunk::<IPV4_BYTES>()?;
+    let start = usize::from(header[0] & 0x0f) * 4;
     if start < IPV4_BYTES {
         return None;
     }
-    let [a, b, c, d] = [head[12], head[13], head[14], head[15]];
+    let [a, b, c, d] = [header[12], header[13], header[14], header[15]];
     let from = Ipv4Addr::new(a, b, c, d).into();
-    let [a, b, c, d] = [head[16], head[17], head[18], head[19]];
+    let [a, b, c, d] = [header[16], header[17], header[18], header[19]];
     let to = Ipv4Addr::new(a, b, c, d).into();
-    let offset = u16::from_be_bytes([head[6], head[7]]) & 0x1fff;
-    Some((from, to, head[9], start, offset != 0))
+    let offset = u16::from_be_bytes([header[6], header[7]]) & 0x1fff;
+    Some((from, to, header[9], start, offset != 0))
 }
 
 fn ipv6(packet: &[u8]) -> Option<IpFields> {
-    let head = packet.first_chunk::<IPV6_BYTES>()?;
+    let header = packet.first_chunk::<IPV6_BYTES>()?;
     let address = |at: usize| {
-        let bytes: [u8; 16] = head[at..at + 16].try_into().ok()?;
+        let bytes: [u8; 16] = header[at..at + 16].try_into().ok()?;
         Some(IpAddr::from(Ipv6Addr::from(bytes)))
     };
-    let (from, to, next) = (address(8)?, address(24)?, head[6]);
+    let (from, to, next) = (address(8)?, address(24)?, header[6]);
     if next != FRAGMENT {
         return Some((from, to, next, IPV6_BYTES, false));
     }
@@ -140,17 +144,17 @@ fn ipv6(packet: &[u8]) -> Option<IpFields> {
 
 /// Classifies an IP payload. Returns `None` if its header is truncated, so that truncation cannot
 /// bypass the filter.
-fn kind(protocol: u8, rest: &[u8]) -> Option<PacketKind> {
-    let ports = |protocol: Protocol, call: bool| {
-        let &[a, b, c, d] = rest.first_chunk::<4>()?;
+fn kind(protocol: u8, payload: &[u8]) -> Option<PacketKind> {
+    let ports = |protocol: Protocol, is_syn: bool| {
+        let &[a, b, c, d] = payload.first_chunk::<4>()?;
         let (from, to) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
-        Some(PacketKind::Ports { protocol, from, to, call })
+        Some(PacketKind::Ports { protocol, from, to, is_syn })
     };
     match protocol {
-        TCP => ports(Protocol::Tcp, rest.get(FLAGS)? & (SYN | ACK) == SYN),
+        TCP => ports(Protocol::Tcp, payload.get(TCP_FLAGS_OFFSET)? & (SYN | ACK) == SYN),
         UDP => ports(Protocol::Udp, false),
-        ICMP => Some(if *rest.first()? == 8 { PacketKind::Ping } else { PacketKind::Notice }),
-        ICMPV6 => Some(match *rest.first()? {
+        ICMP => Some(if *payload.first()? == 8 { PacketKind::Ping } else { PacketKind::Notice }),
+        ICMPV6 => Some(match *payload.first()? {
             128 => PacketKind::Ping,
             133..=137 => PacketKind::Discovery,
             _ => PacketKind::Notice,
@@ -170,39 +174,40 @@ mod tests {
     const FROM: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
     const TO: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
 
-    fn packet(protocol: IpProtocol, rest: &[u8]) -> Vec<u8> {
-        let head = Ipv4Repr {
+    fn packet(protocol: IpProtocol, payload: &[u8]) -> Vec<u8> {
+        let header = Ipv4Repr {
             src_addr: FROM,
             dst_addr: TO,
             next_header: protocol,
-            payload_len: rest.len(),
+            payload_len: payload.len(),
             hop_limit: 64,
         };
-        let mut bytes = vec![0; 20 + rest.len()];
+        let mut bytes = vec![0; 20 + payload.len()];
         let mut packet = Ipv4Packet::new_unchecked(bytes.as_mut_slice());
-        head.emit(&mut packet, &ChecksumCapabilities::default());
-        packet.payload_mut().copy_from_slice(rest);
+        header.emit(&mut packet, &ChecksumCapabilities::default());
+        packet.payload_mut().copy_from_slice(payload);
         bytes
     }
 
     #[test]
-    fn what_was_sent_is_read_and_cut_heads_are_none() {
-        let mut call = vec![0; 20];
-        call[..4].copy_from_slice(&[0x12, 0x34, 0, 80]);
-        call[13] = SYN;
-        let call = packet(IpProtocol::Tcp, &call);
-        let head = IpHeader::read(&call).unwrap();
-        let kind = |call| PacketKind::Ports { protocol: Protocol::Tcp, from: 0x1234, to: 80, call };
-        assert_eq!((head.from, head.to, head.kind), (FROM.into(), TO.into(), kind(true)));
+    fn headers_are_parsed_and_truncated_headers_rejected() {
+        let mut syn = vec![0; 20];
+        syn[..4].copy_from_slice(&[0x12, 0x34, 0, 80]);
+        syn[13] = SYN;
+        let syn = packet(IpProtocol::Tcp, &syn);
+        let header = IpHeader::read(&syn).unwrap();
+        let kind =
+            |syn| PacketKind::Ports { protocol: Protocol::Tcp, from: 0x1234, to: 80, is_syn: syn };
+        assert_eq!((header.from, header.to, header.kind), (FROM.into(), TO.into(), kind(true)));
         for length in 0..34 {
-            assert_eq!(IpHeader::read(&call[..length]), None, "{length}");
+            assert_eq!(IpHeader::read(&syn[..length]), None, "{length}");
         }
-        let mut answer = call.clone();
+        let mut answer = syn.clone();
         answer[33] |= ACK;
         assert_eq!(IpHeader::read(&answer).unwrap().kind, kind(false));
         // A non-initial fragment has no TCP header, regardless of its payload.
         answer[7] = 1;
-        assert_eq!(IpHeader::read(&answer).unwrap().kind, PacketKind::Rest);
+        assert_eq!(IpHeader::read(&answer).unwrap().kind, PacketKind::LaterFragment);
         assert_eq!(IpHeader::read(&packet(IpProtocol::Icmp, &[8])).unwrap().kind, PacketKind::Ping);
         assert_eq!(
             IpHeader::read(&packet(IpProtocol::Icmp, &[0])).unwrap().kind,
@@ -211,17 +216,17 @@ mod tests {
     }
 
     #[test]
-    fn checksums_follow_the_port() {
+    fn port_rewrite_keeps_checksums_valid() {
         let (from, to) = (IpAddress::from(FROM), IpAddress::from(TO));
         for port in [0, 1, 80, 8080, 0xfffe, 0xffff] {
             let mut bytes = vec![0; 10];
-            let said = UdpRepr { src_port: 8080, dst_port: 53 };
+            let repr = UdpRepr { src_port: 8080, dst_port: 53 };
             let capabilities = ChecksumCapabilities::default();
             let mut datagram = UdpPacket::new_unchecked(bytes.as_mut_slice());
-            said.emit(&mut datagram, &from, &to, 2, |room| room.fill(7), &capabilities);
+            repr.emit(&mut datagram, &from, &to, 2, |payload| payload.fill(7), &capabilities);
             let mut sent = packet(IpProtocol::Udp, &bytes);
             for end in [PacketEnd::From, PacketEnd::To] {
-                IpHeader::read(&sent).unwrap().renumber(&mut sent, end, port);
+                IpHeader::read(&sent).unwrap().rewrite_port(&mut sent, end, port);
                 let datagram = UdpPacket::new_unchecked(&sent[20..]);
                 assert!(datagram.verify_checksum(&from, &to), "{port}");
             }
@@ -233,7 +238,7 @@ mod tests {
             segment.set_header_len(20);
             segment.fill_checksum(&from, &to);
             let mut sent = packet(IpProtocol::Tcp, &bytes);
-            IpHeader::read(&sent).unwrap().renumber(&mut sent, PacketEnd::From, port);
+            IpHeader::read(&sent).unwrap().rewrite_port(&mut sent, PacketEnd::From, port);
             assert!(TcpPacket::new_unchecked(&sent[20..]).verify_checksum(&from, &to), "{port}");
         }
     }

@@ -16,10 +16,10 @@
 //! There is no connection tracking. Packets are classified by their headers.
 
 #[cfg(test)]
-mod rows;
+mod trust_table;
 
 #[cfg(test)]
-pub use rows::ROWS;
+pub use trust_table::ROWS;
 
 use super::headers::{IpHeader, PacketEnd, PacketKind};
 use super::nic_policy::{NicPolicy, PeerKind};
@@ -31,18 +31,18 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 /// Time during which UDP replies are accepted after the guest's last datagram.
-const ANSWER: Duration = Duration::from_secs(60);
+const UDP_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of UDP peers tracked per NIC. Replies from untracked peers are not recognised.
 const UDP_PEERS_MAX: usize = 16_384;
 const DNS_PORT: u16 = 53;
 /// Protocol, source port and destination port of a DHCP server's reply.
-const DHCP_ANSWER: (Protocol, u16, u16) = (Protocol::Udp, 67, 68);
+const DHCP_REPLY: (Protocol, u16, u16) = (Protocol::Udp, 67, 68);
 
 /// The filter's state: the UDP peers that guests have sent to.
 #[derive(Default)]
 pub struct PacketFilter {
-    spoken: BTreeMap<(NetworkId, Ipv4Addr), BTreeMap<DatagramPeer, Duration>>,
-    swept: Duration,
+    udp_peers: BTreeMap<(NetworkId, Ipv4Addr), BTreeMap<DatagramPeer, Duration>>,
+    swept_at: Duration,
 }
 
 /// The peer's address and port, and the guest's port as the peer sees it.
@@ -51,115 +51,119 @@ type DatagramPeer = (IpAddr, u16, u16);
 impl PacketFilter {
     /// Returns whether a NIC may send this untagged frame. Rewrites a remapped source port to its
     /// published port.
-    pub fn leaves(&mut self, gate: &NicPolicy, frame: &mut [u8], now: Duration) -> bool {
-        if gate.trust == Trust::Closed {
+    pub fn filter_egress(&mut self, policy: &NicPolicy, frame: &mut [u8], now: Duration) -> bool {
+        if policy.trust == Trust::Closed {
             return false;
         }
         let by_gateway = frame.get(..6) == Some(GATEWAY_MAC.as_slice());
         let Some(packet) = packet(frame) else { return true };
-        let Some(head) = IpHeader::read(packet) else { return false };
-        if head.kind == PacketKind::Discovery {
+        let Some(header) = IpHeader::read(packet) else { return false };
+        if header.kind == PacketKind::Discovery {
             return true;
         }
-        let may = match (gate.trust, gate.whence(head.to, by_gateway)) {
+        let allowed = match (policy.trust, policy.classify_peer(header.to, by_gateway)) {
             (Trust::Closed, _)
             | (Trust::Outbound, PeerKind::Peer)
             | (Trust::Peers, PeerKind::Outside) => false,
             // The gateway's address also serves published ports, which count as outside. Allow only
             // DNS.
-            (Trust::Peers, PeerKind::Gateway) => match head.kind {
+            (Trust::Peers, PeerKind::Gateway) => match header.kind {
                 PacketKind::Ports { to, .. } => to == DNS_PORT,
                 PacketKind::Ping
                 | PacketKind::Notice
                 | PacketKind::Discovery
-                | PacketKind::Rest => true,
+                | PacketKind::LaterFragment => true,
                 PacketKind::Other => false,
             },
             (Trust::Outbound, PeerKind::Gateway | PeerKind::Outside)
             | (Trust::Peers, PeerKind::Peer)
             | (Trust::Published | Trust::Open, _) => true,
         };
-        let PacketKind::Ports { protocol, from, to, .. } = head.kind else { return may };
+        let PacketKind::Ports { protocol, from, to, .. } = header.kind else { return allowed };
         let mut seen_from = from;
-        if let Some(door) = gate.door_of(protocol, from) {
-            head.renumber(packet, PacketEnd::From, door);
-            seen_from = door;
+        if let Some(published) = policy.published_port_of(protocol, from) {
+            header.rewrite_port(packet, PacketEnd::From, published);
+            seen_from = published;
         }
-        if may && protocol == Protocol::Udp && gate.trust != Trust::Open {
-            self.know(gate, (head.to, to, seen_from), now);
+        if allowed && protocol == Protocol::Udp && policy.trust != Trust::Open {
+            self.record_udp_peer(policy, (header.to, to, seen_from), now);
         }
-        may
+        allowed
     }
 
     /// Returns whether this untagged frame may reach a NIC. Rewrites a published destination port
     /// to its container port.
-    pub fn enters(&mut self, gate: &NicPolicy, frame: &mut [u8], now: Duration) -> bool {
+    pub fn filter_ingress(&mut self, policy: &NicPolicy, frame: &mut [u8], now: Duration) -> bool {
         let by_gateway = frame.get(6..12) == Some(GATEWAY_MAC.as_slice());
         let Some(packet) = packet(frame) else { return true };
-        let Some(head) = IpHeader::read(packet) else { return false };
-        let may_begin = match gate.trust {
+        let Some(header) = IpHeader::read(packet) else { return false };
+        let may_initiate = match policy.trust {
             Trust::Closed => return false,
             Trust::Outbound => false,
-            Trust::Peers => gate.whence(head.from, by_gateway) == PeerKind::Peer,
-            Trust::Published => match head.kind {
-                PacketKind::Ports { protocol, to, .. } => gate.doors.contains_key(&(protocol, to)),
+            Trust::Peers => policy.classify_peer(header.from, by_gateway) == PeerKind::Peer,
+            Trust::Published => match header.kind {
+                PacketKind::Ports { protocol, to, .. } => {
+                    policy.published_ports.contains_key(&(protocol, to))
+                }
                 PacketKind::Ping
                 | PacketKind::Notice
                 | PacketKind::Discovery
-                | PacketKind::Rest
+                | PacketKind::LaterFragment
                 | PacketKind::Other => false,
             },
             Trust::Open => true,
         };
-        let PacketKind::Ports { protocol, from, to, call } = head.kind else {
-            return match head.kind {
-                PacketKind::Ping | PacketKind::Other => may_begin,
+        let PacketKind::Ports { protocol, from, to, is_syn } = header.kind else {
+            return match header.kind {
+                PacketKind::Ping | PacketKind::Other => may_initiate,
                 PacketKind::Ports { .. }
                 | PacketKind::Notice
                 | PacketKind::Discovery
-                | PacketKind::Rest => true,
+                | PacketKind::LaterFragment => true,
             };
         };
         // A different DHCP server may answer the renewal of a lease.
-        if gate.lent && (protocol, from, to) == DHCP_ANSWER {
+        if policy.uses_dhcp && (protocol, from, to) == DHCP_REPLY {
             return true;
         }
-        let begins = match protocol {
-            Protocol::Tcp => call,
-            Protocol::Udp => !may_begin && !self.knows(gate, (head.from, from, to), now),
+        let initiates = match protocol {
+            Protocol::Tcp => is_syn,
+            Protocol::Udp => {
+                !may_initiate && !self.is_known_udp_peer(policy, (header.from, from, to), now)
+            }
         };
-        if begins && !may_begin {
+        if initiates && !may_initiate {
             return false;
         }
-        if !gate.renumbers() {
+        if !policy.remaps_ports() {
             return true;
         }
-        match gate.doors.get(&(protocol, to)) {
-            Some(port) => head.renumber(packet, PacketEnd::To, *port),
+        match policy.published_ports.get(&(protocol, to)) {
+            Some(port) => header.rewrite_port(packet, PacketEnd::To, *port),
             // Reject a direct connection to a remapped container port: the replies would come from
             // the published port.
-            None if call && gate.door_of(protocol, to).is_some() => return false,
+            None if is_syn && policy.published_port_of(protocol, to).is_some() => return false,
             None => {}
         }
         true
     }
 
-    fn know(&mut self, gate: &NicPolicy, talk: DatagramPeer, now: Duration) {
-        if now >= self.swept + ANSWER {
-            self.swept = now;
-            self.spoken.retain(|_, talks| {
-                talks.retain(|_, until| *until > now);
-                !talks.is_empty()
+    fn record_udp_peer(&mut self, policy: &NicPolicy, peer: DatagramPeer, now: Duration) {
+        if now >= self.swept_at + UDP_REPLY_TIMEOUT {
+            self.swept_at = now;
+            self.udp_peers.retain(|_, peers| {
+                peers.retain(|_, until| *until > now);
+                !peers.is_empty()
             });
         }
-        let talks = self.spoken.entry(gate.nic).or_default();
-        if talks.len() < UDP_PEERS_MAX || talks.contains_key(&talk) {
-            talks.insert(talk, now + ANSWER);
+        let peers = self.udp_peers.entry(policy.nic).or_default();
+        if peers.len() < UDP_PEERS_MAX || peers.contains_key(&peer) {
+            peers.insert(peer, now + UDP_REPLY_TIMEOUT);
         }
     }
 
-    fn knows(&self, gate: &NicPolicy, talk: DatagramPeer, now: Duration) -> bool {
-        let until = self.spoken.get(&gate.nic).and_then(|talks| talks.get(&talk));
+    fn is_known_udp_peer(&self, policy: &NicPolicy, peer: DatagramPeer, now: Duration) -> bool {
+        let until = self.udp_peers.get(&policy.nic).and_then(|peers| peers.get(&peer));
         until.is_some_and(|until| *until > now)
     }
 }

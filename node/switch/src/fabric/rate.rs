@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Burst tolerance: how far a NIC may run ahead of its rate. It must exceed the timer latency.
-const AHEAD: Duration = Duration::from_millis(20);
+const BURST_TOLERANCE: Duration = Duration::from_millis(20);
 
 /// The rate limiter of one NIC, in one direction.
 pub struct NicRateLimiter {
     /// The rate limit in bytes per second.
     bytes: u64,
-    through: Duration,
+    busy_until: Duration,
 }
 
 /// The rate limiters of a VM's NICs, in one direction.
@@ -24,7 +24,7 @@ pub struct NicRateLimiters(BTreeMap<u8, NicRateLimiter>);
 impl NicRateLimiter {
     /// `bytes` is the limit per second, or 0 for no limit.
     pub fn new(bytes: u64) -> NicRateLimiter {
-        NicRateLimiter { bytes, through: Duration::ZERO }
+        NicRateLimiter { bytes, busy_until: Duration::ZERO }
     }
 
     /// Accounts for a frame and returns how long to wait before the next frame.
@@ -33,9 +33,9 @@ impl NicRateLimiter {
             return Duration::ZERO;
         }
         let length = u64::try_from(length).unwrap_or(u64::MAX);
-        let takes = Duration::from_nanos(length.saturating_mul(1_000_000_000) / self.bytes);
-        self.through = self.through.max(now).saturating_add(takes);
-        self.through.saturating_sub(now + AHEAD)
+        let send_time = Duration::from_nanos(length.saturating_mul(1_000_000_000) / self.bytes);
+        self.busy_until = self.busy_until.max(now).saturating_add(send_time);
+        self.busy_until.saturating_sub(now + BURST_TOLERANCE)
     }
 }
 
@@ -61,7 +61,7 @@ mod tests {
 
     /// Simulates sending `frames` frames of 1000 bytes, oversleeping each pause by `late`. Returns
     /// the elapsed time.
-    fn sending(mut bucket: NicRateLimiter, frames: u32, late: Duration) -> Duration {
+    fn time_to_send(mut bucket: NicRateLimiter, frames: u32, late: Duration) -> Duration {
         let mut now = Duration::from_secs(7);
         for _ in 0..frames {
             let pause = bucket.pause(1000, now);
@@ -71,23 +71,23 @@ mod tests {
     }
 
     #[test]
-    fn a_nic_sends_as_much_as_it_may_also_if_timers_are_late() {
+    fn nic_reaches_configured_rate_despite_late_timers() {
         for late in [0, 1, 10].map(Duration::from_millis) {
             // Send 1 MB at 1 MB/s.
-            let took = sending(NicRateLimiter::new(1_000_000), 1000, late);
-            let expected = Duration::from_secs(1) - AHEAD;
+            let took = time_to_send(NicRateLimiter::new(1_000_000), 1000, late);
+            let expected = Duration::from_secs(1) - BURST_TOLERANCE;
             assert!((expected..=expected + late).contains(&took), "{took:?}");
         }
-        assert_eq!(sending(NicRateLimiter::new(0), 1000, Duration::ZERO), Duration::ZERO);
+        assert_eq!(time_to_send(NicRateLimiter::new(0), 1000, Duration::ZERO), Duration::ZERO);
     }
 
     #[test]
-    fn each_nic_has_its_own_and_a_new_limit_counts_at_once() {
+    fn limits_are_per_nic_and_changes_apply_immediately() {
         let mut buckets = NicRateLimiters::default();
         let now = Duration::from_secs(1);
-        assert_eq!(buckets.pause(0, 1000, 1000, now), Duration::from_secs(1) - AHEAD);
+        assert_eq!(buckets.pause(0, 1000, 1000, now), Duration::from_secs(1) - BURST_TOLERANCE);
         assert_eq!(buckets.pause(1, 0, 1000, now), Duration::ZERO);
         assert_eq!(buckets.pause(1, 100_000, 1000, now), Duration::ZERO);
-        assert_eq!(buckets.pause(0, 2000, 1000, now), Duration::from_millis(500) - AHEAD);
+        assert_eq!(buckets.pause(0, 2000, 1000, now), Duration::from_millis(500) - BURST_TOLERANCE);
     }
 }

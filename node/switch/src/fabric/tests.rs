@@ -42,7 +42,7 @@ pub fn nic(on: u8, last: u8, slot: u8) -> Nic {
     }
 }
 
-pub fn cable(nics: Vec<Nic>) -> NicSocketSpec {
+pub fn nic_socket(nics: Vec<Nic>) -> NicSocketSpec {
     NicSocketSpec { container: ContainerId::from_bytes([0; 32]), nics, dns: vec![], ports: vec![] }
 }
 
@@ -56,9 +56,9 @@ fn neighbour(last: u8, at: u8) -> Neighbour {
 /// leads to 10.0.0.9 on network 3. Host 4 runs nothing.
 fn fabric() -> Fabric {
     let mut state = NetworkState::default();
-    state.cables.insert("a".into(), cable(vec![nic(1, 2, 0), nic(2, 3, 1)]));
-    state.cables.insert("b".into(), cable(vec![nic(1, 4, 0)]));
-    state.cables.insert("c".into(), cable(vec![nic(1, 5, 2)]));
+    state.cables.insert("a".into(), nic_socket(vec![nic(1, 2, 0), nic(2, 3, 1)]));
+    state.cables.insert("b".into(), nic_socket(vec![nic(1, 4, 0)]));
+    state.cables.insert("c".into(), nic_socket(vec![nic(1, 5, 2)]));
     for (last, at) in [(2, 1), (6, 2), (7, 2), (8, 3)] {
         let key = (network(1), address(last));
         state.directory.neighbours.insert(key, neighbour(last, at));
@@ -100,20 +100,23 @@ fn to(last: u8) -> [u8; 6] {
     mac_of(address(last))
 }
 
-fn at(word: &str, slot: u8) -> FrameRoute {
-    FrameRoute::Cable { word: word.into(), slot }
+fn at(socket_id: &str, slot: u8) -> FrameRoute {
+    FrameRoute::NicSocket { socket_id: socket_id.into(), slot }
 }
 
-fn check(cable: &str, frame: Vec<u8>, expected: Result<Vec<FrameRoute>, DropReason>) {
-    assert_eq!(fabric().forward_from_cable(cable, frame).map(|passage| passage.ways), expected);
+fn check(socket_id: &str, frame: Vec<u8>, expected: Result<Vec<FrameRoute>, DropReason>) {
+    assert_eq!(
+        fabric().forward_from_vm(socket_id, frame).map(|accepted| accepted.routes),
+        expected
+    );
 }
 
-fn ask(from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
-    say(ArpOperation::Request, from, wanted)
+fn arp_request(from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
+    arp_frame(ArpOperation::Request, from, wanted)
 }
 
 /// Builds a broadcast ARP frame.
-fn say(operation: ArpOperation, from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
+fn arp_frame(operation: ArpOperation, from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
     let question = ArpRepr::EthernetIpv4 {
         operation,
         source_hardware_addr: EthernetAddress(to(2)),
@@ -129,7 +132,7 @@ fn say(operation: ArpOperation, from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
 }
 
 /// Builds the directory entry of network `number`.
-pub fn told(number: u8, outer: Option<ExternalNetwork>) -> Network {
+pub fn directory_network(number: u8, external: Option<ExternalNetwork>) -> Network {
     Network {
         id: network(number),
         name: number.to_string(),
@@ -151,7 +154,7 @@ pub fn told(number: u8, outer: Option<ExternalNetwork>) -> Network {
         number: 6 + u32::from(number),
         trust: Trust::Open,
         subnet6: None,
-        outer,
+        outer: external,
     }
 }
 
@@ -160,15 +163,15 @@ pub fn told(number: u8, outer: Option<ExternalNetwork>) -> Network {
 fn with_lan() -> Fabric {
     let lan = ExternalNetwork { uplink: "lan".into(), dhcp: false, dns: vec![] };
     let mut state = NetworkState::clone(fabric().state());
-    let networks = [told(1, Some(lan)), told(2, None)];
+    let networks = [directory_network(1, Some(lan)), directory_network(2, None)];
     state.directory.networks = networks.map(|network| (network.id, network)).into();
     Fabric::new(Arc::new(state), Some(host(1)))
 }
 
 #[test]
-fn what_comes_from_the_building_reaches_nics_that_are_there_and_nobody_else() {
+fn uplink_frames_reach_only_nics_on_external_network() {
     let check = |uplink: &str, frame: Vec<u8>, expected: Result<Vec<FrameRoute>, DropReason>| {
-        let passed = with_lan().forward_from_uplink(uplink, frame).map(|passage| passage.ways);
+        let passed = with_lan().forward_from_uplink(uplink, frame).map(|accepted| accepted.routes);
         assert_eq!(passed, expected);
     };
     check("lan", frame(77, to(4)), Ok(vec![at("b", 0)]));
@@ -180,9 +183,12 @@ fn what_comes_from_the_building_reaches_nics_that_are_there_and_nobody_else() {
 }
 
 #[test]
-fn what_goes_to_the_building_reaches_nics_here_or_the_uplink_and_no_other_host() {
+fn external_network_frames_reach_local_nics_or_uplink_only() {
     let check = |frame: Vec<u8>, expected: Result<Vec<FrameRoute>, DropReason>| {
-        assert_eq!(with_lan().forward_from_cable("a", frame).map(|passage| passage.ways), expected);
+        assert_eq!(
+            with_lan().forward_from_vm("a", frame).map(|accepted| accepted.routes),
+            expected
+        );
     };
     let lan = || FrameRoute::Uplink("lan".into());
     check(frame(2, to(4)), Ok(vec![at("b", 0)]));
@@ -192,10 +198,10 @@ fn what_goes_to_the_building_reaches_nics_here_or_the_uplink_and_no_other_host()
     }
     check(frame(2, BROADCAST), Ok(vec![at("b", 0), at("c", 2), lan()]));
     // Each member answers ARP requests itself, including this VM.
-    check(ask(address(2), address(4)), Ok(vec![at("b", 0), at("c", 2), lan()]));
-    let answer = say(ArpOperation::Reply, address(2), address(77));
+    check(arp_request(address(2), address(4)), Ok(vec![at("b", 0), at("c", 2), lan()]));
+    let answer = arp_frame(ArpOperation::Reply, address(2), address(77));
     check(answer, Ok(vec![at("b", 0), at("c", 2), lan()]));
-    check(ask(address(4), address(77)), Err(DropReason::Address));
+    check(arp_request(address(4), address(77)), Err(DropReason::Address));
     check(framed(&ipv4(address(4), address(77)), to(2), to(77)), Err(DropReason::Address));
     check(frame(2, GATEWAY_MAC), Err(DropReason::Receiver));
     let passed = with_lan().forward_from_host(&host(2), [1; 16], frame(6, to(4)));
@@ -203,11 +209,11 @@ fn what_goes_to_the_building_reaches_nics_here_or_the_uplink_and_no_other_host()
 }
 
 #[test]
-fn packets_of_ipv6_go_where_those_of_ipv4_go_if_the_network_has_it() {
+fn ipv6_is_routed_like_ipv4_when_enabled() {
     let mut state = NetworkState::clone(fabric().state());
     let subnet: Subnet6 = "fd00:1::/64".parse().unwrap();
     state.directory.networks =
-        [(network(1), Network { subnet6: Some(subnet), ..told(1, None) })].into();
+        [(network(1), Network { subnet6: Some(subnet), ..directory_network(1, None) })].into();
     let fabric = Fabric::new(Arc::new(state), Some(host(1)));
     let packet = |from: u8, next: u8| {
         let mut packet = vec![0x60, 0, 0, 0, 0, 20, next, 64];
@@ -216,8 +222,8 @@ fn packets_of_ipv6_go_where_those_of_ipv4_go_if_the_network_has_it() {
         packet
     };
     let sent = |from: u8, receiver| {
-        let passed = fabric.forward_from_cable("a", framed(&packet(from, 6), to(2), receiver));
-        passed.map(|passage| passage.ways)
+        let passed = fabric.forward_from_vm("a", framed(&packet(from, 6), to(2), receiver));
+        passed.map(|accepted| accepted.routes)
     };
     assert_eq!(sent(2, to(4)), Ok(vec![at("b", 0)]));
     assert_eq!(sent(2, to(7)), Ok(vec![FrameRoute::Host(host(2))]));
@@ -225,45 +231,48 @@ fn packets_of_ipv6_go_where_those_of_ipv4_go_if_the_network_has_it() {
     assert_eq!(sent(4, to(5)), Err(DropReason::Address));
     assert_eq!(sent(2, [0x33, 0x33, 0, 0, 0, 1]), Err(DropReason::Receiver));
     assert_eq!(fabric.sender(network(1), &packet(7, 17)), Ok(address(7)));
-    let heard = |from: u8, sender: [u8; 6]| {
+    let from_host = |from: u8, sender: [u8; 6]| {
         let passed =
             fabric.forward_from_host(&host(2), [1; 16], framed(&packet(from, 6), sender, to(4)));
-        passed.map(|passage| passage.ways)
+        passed.map(|accepted| accepted.routes)
     };
-    assert_eq!(heard(6, to(6)), Ok(vec![at("b", 0)]));
-    assert_eq!(heard(7, to(6)), Err(DropReason::Address));
-    assert_eq!(heard(99, GATEWAY_MAC), Ok(vec![at("b", 0)]));
+    assert_eq!(from_host(6, to(6)), Ok(vec![at("b", 0)]));
+    assert_eq!(from_host(7, to(6)), Err(DropReason::Address));
+    assert_eq!(from_host(99, GATEWAY_MAC), Ok(vec![at("b", 0)]));
 }
 
 #[test]
-fn notes_of_gateways_are_heard_where_the_network_has_somebody() {
-    let mut note = framed(&[7; 9], GATEWAY_MAC, GATEWAY_MAC);
-    note[12..14].copy_from_slice(&[0x88, 0xb5]);
+fn gateway_notices_are_accepted_only_for_networks_with_members() {
+    let mut notice = framed(&[7; 9], GATEWAY_MAC, GATEWAY_MAC);
+    notice[12..14].copy_from_slice(&[0x88, 0xb5]);
     let fabric = fabric();
-    assert_eq!(fabric.note(0x88b5, [1; 16], &note), Some((network(1), &[7; 9][..])));
-    assert_eq!(fabric.note(0x88b5, [9; 16], &note), None);
-    note[6..12].copy_from_slice(&to(6));
-    assert_eq!(fabric.note(0x88b5, [1; 16], &note), None, "only gateways write them");
-    assert_eq!(fabric.forward_from_host(&host(2), [1; 16], note).err(), Some(DropReason::Receiver));
+    assert_eq!(fabric.parse_notice(0x88b5, [1; 16], &notice), Some((network(1), &[7; 9][..])));
+    assert_eq!(fabric.parse_notice(0x88b5, [9; 16], &notice), None);
+    notice[6..12].copy_from_slice(&to(6));
+    assert_eq!(fabric.parse_notice(0x88b5, [1; 16], &notice), None, "only gateways write them");
+    assert_eq!(
+        fabric.forward_from_host(&host(2), [1; 16], notice).err(),
+        Some(DropReason::Receiver)
+    );
 }
 
 #[test]
-fn a_machine_is_found_by_its_first_network_and_the_nic_that_speaks() {
+fn vm_is_found_by_home_network_slot_and_mac() {
     let fabric = with_lan();
     for (number, slot, last, expected) in
         [(7, 0, 2, Some("a")), (7, 1, 3, Some("a")), (8, 1, 3, None), (7, 2, 5, Some("c"))]
     {
-        assert_eq!(fabric.machine(number, slot, to(last)), expected, "{number} {slot} {last}");
+        assert_eq!(fabric.find_vm(number, slot, to(last)), expected, "{number} {slot} {last}");
     }
     let mut state = NetworkState::clone(fabric.state());
-    state.cables.insert("d".into(), cable(vec![nic(1, 8, 0), nic(2, 5, 2)]));
+    state.cables.insert("d".into(), nic_socket(vec![nic(1, 8, 0), nic(2, 5, 2)]));
     let fabric = Fabric::new(Arc::new(state), Some(host(1)));
-    assert_eq!(fabric.machine(7, 2, to(5)), None, "nobody can tell which of two it is");
+    assert_eq!(fabric.find_vm(7, 2, to(5)), None, "nobody can tell which of two it is");
     assert_eq!([frame(2, to(4)), tagged(&frame(3, to(4)), 1)].map(|frame| slot(&frame)), [0, 1]);
 }
 
 #[test]
-fn unicast_reaches_a_cable_a_host_or_the_gateway() {
+fn unicast_reaches_local_nic_remote_host_or_gateway() {
     check("a", frame(2, to(4)), Ok(vec![at("b", 0)]));
     check("a", frame(2, to(5)), Ok(vec![at("c", 2)]));
     check("a", frame(2, to(7)), Ok(vec![FrameRoute::Host(host(2))]));
@@ -272,7 +281,7 @@ fn unicast_reaches_a_cable_a_host_or_the_gateway() {
 }
 
 #[test]
-fn a_broadcast_reaches_each_other_nic_and_each_host_once() {
+fn broadcast_reaches_every_other_nic_and_host_once() {
     let hosts = [FrameRoute::Host(host(2)), FrameRoute::Host(host(3))];
     let all = [vec![at("b", 0), at("c", 2)], hosts.to_vec()].concat();
     check("a", frame(2, BROADCAST), Ok(all));
@@ -280,25 +289,25 @@ fn a_broadcast_reaches_each_other_nic_and_each_host_once() {
 }
 
 #[test]
-fn who_is_not_there_gets_nothing() {
+fn frames_without_valid_receiver_are_dropped() {
     check("a", frame(2, to(77)), Err(DropReason::Receiver));
     check("a", frame(2, to(2)), Err(DropReason::Receiver));
     check("a", tagged(&frame(3, to(4)), 1), Err(DropReason::Receiver));
 }
 
 #[test]
-fn senders_have_their_own_tag_mac_and_address() {
+fn spoofed_tag_mac_or_address_is_dropped() {
     check("z", frame(2, to(4)), Err(DropReason::Unplugged));
     check("a", tagged(&frame(2, to(4)), 3), Err(DropReason::Tag));
     check("c", frame(5, to(4)), Err(DropReason::Tag));
     check("a", frame(4, to(5)), Err(DropReason::Mac));
-    let lie = framed(&ipv4(address(4), address(5)), to(2), to(5));
-    check("a", lie, Err(DropReason::Address));
+    let spoofed = framed(&ipv4(address(4), address(5)), to(2), to(5));
+    check("a", spoofed, Err(DropReason::Address));
     check("a", vec![0; 13], Err(DropReason::Malformed));
 }
 
 #[test]
-fn neither_ipv4_nor_arp_goes_nowhere() {
+fn ipv6_frames_are_dropped_on_ipv4_only_network() {
     for receiver in [to(4), BROADCAST] {
         let mut other = frame(2, receiver);
         other[12..14].copy_from_slice(&[0x86, 0xdd]);
@@ -307,24 +316,24 @@ fn neither_ipv4_nor_arp_goes_nowhere() {
 }
 
 #[test]
-fn arp_is_answered_here() {
-    let answered = fabric().forward_from_cable("a", ask(address(2), address(8))).unwrap();
-    assert!(!answered.is_for_all());
-    let [FrameRoute::Back(answer)] = answered.ways.as_slice() else { panic!("{answered:?}") };
+fn switch_answers_arp_requests_locally() {
+    let answered = fabric().forward_from_vm("a", arp_request(address(2), address(8))).unwrap();
+    assert!(!answered.is_broadcast());
+    let [FrameRoute::Reply(answer)] = answered.routes.as_slice() else { panic!("{answered:?}") };
     let packet = ArpPacket::new_checked(&answer[14..]).unwrap();
     assert_eq!(packet.operation(), ArpOperation::Reply);
     assert_eq!(packet.source_hardware_addr(), to(8));
-    check("a", ask(address(2), address(77)), Err(DropReason::Receiver));
-    check("a", ask(address(2), address(2)), Err(DropReason::Receiver));
-    check("a", ask(address(4), address(8)), Err(DropReason::Address));
-    check("a", ask(Ipv4Addr::UNSPECIFIED, address(2)), Err(DropReason::Address));
+    check("a", arp_request(address(2), address(77)), Err(DropReason::Receiver));
+    check("a", arp_request(address(2), address(2)), Err(DropReason::Receiver));
+    check("a", arp_request(address(4), address(8)), Err(DropReason::Address));
+    check("a", arp_request(Ipv4Addr::UNSPECIFIED, address(2)), Err(DropReason::Address));
 }
 
 #[test]
-fn hosts_speak_only_for_who_is_there() {
+fn remote_hosts_may_send_only_for_own_vms() {
     let check = |from, on: u8, frame, expected| {
         let passed = fabric().forward_from_host(&host(from), [on; 16], frame);
-        assert_eq!(passed.map(|passage| passage.ways), expected);
+        assert_eq!(passed.map(|accepted| accepted.routes), expected);
     };
     check(2, 1, frame(6, to(4)), Ok(vec![at("b", 0)]));
     check(2, 1, frame(6, BROADCAST), Ok(vec![at("a", 0), at("b", 0), at("c", 2)]));
@@ -339,80 +348,80 @@ fn hosts_speak_only_for_who_is_there() {
 }
 
 #[test]
-fn ways_lead_to_cables_then_neighbours_then_targets_of_ports() {
+fn route_lookup_prefers_local_nics_then_neighbours_then_port_targets() {
     let fabric = fabric();
-    assert_eq!(fabric.way_to(network(1), address(2)), Some((at("a", 0), to(2))));
-    assert_eq!(fabric.way_to(network(1), address(8)), Some((FrameRoute::Host(host(3)), to(8))));
-    assert_eq!(fabric.way_to(network(3), address(9)), Some((FrameRoute::Host(host(2)), to(9))));
-    assert_eq!(fabric.way_to(network(2), address(4)), None);
+    assert_eq!(fabric.route_to(network(1), address(2)), Some((at("a", 0), to(2))));
+    assert_eq!(fabric.route_to(network(1), address(8)), Some((FrameRoute::Host(host(3)), to(8))));
+    assert_eq!(fabric.route_to(network(3), address(9)), Some((FrameRoute::Host(host(2)), to(9))));
+    assert_eq!(fabric.route_to(network(2), address(4)), None);
 }
 
 /// A cluster host that shares no network with this host is still a peer, because it may serve a
 /// published port of a local VM.
 #[test]
-fn a_host_speaks_with_all_of_its_cluster_and_with_neighbours_elsewhere() {
+fn peer_hosts_include_cluster_members_and_remote_neighbours() {
     assert_eq!(fabric().hosts(), BTreeSet::from([2, 3, 4].map(host)));
     let port = framed(&ipv4(address(200), address(4)), GATEWAY_MAC, to(4));
     let passed = fabric().forward_from_host(&host(4), [1; 16], port);
-    assert_eq!(passed.map(|passage| passage.ways), Ok(vec![at("b", 0)]));
+    assert_eq!(passed.map(|accepted| accepted.routes), Ok(vec![at("b", 0)]));
 }
 
 /// Random NIC sockets, each with NICs on a subset of four networks. Addresses are unique.
-fn cables() -> impl Strategy<Value = Vec<Vec<u8>>> {
+fn nic_sockets() -> impl Strategy<Value = Vec<Vec<u8>>> {
     let networks = proptest::sample::subsequence(vec![1_u8, 2, 3, 4], 0..=4);
     proptest::collection::vec(networks, 1..8)
 }
 
 /// Occasionally a spoofed address.
-fn lie() -> impl Strategy<Value = Option<u8>> {
+fn spoofed() -> impl Strategy<Value = Option<u8>> {
     proptest::option::weighted(0.2, 1_u8..9)
 }
 
 proptest! {
     #[test]
-    fn no_frame_leaks(
-        cables in cables(),
+    fn frames_never_leak_between_networks(
+        nic_sockets in nic_sockets(),
         sender in 1_u8..9,
-        claimed in lie(),
-        source in lie(),
+        claimed in spoofed(),
+        source in spoofed(),
         receiver in prop_oneof![(1_u8..9).prop_map(to), Just(BROADCAST), Just(GATEWAY_MAC)],
         slot in 0_u8..5,
     ) {
         let mut state = NetworkState::default();
-        for (number, networks) in (1_u8..).zip(&cables) {
+        for (number, networks) in (1_u8..).zip(&nic_sockets) {
             let nics = (0_u8..).zip(networks).map(|(slot, on)| nic(*on, number, slot)).collect();
-            state.cables.insert(number.to_string(), cable(nics));
+            state.cables.insert(number.to_string(), nic_socket(nics));
         }
-        let word = sender.to_string();
+        let socket_id = sender.to_string();
         let (claimed, source) = (claimed.unwrap_or(sender), source.unwrap_or(sender));
         let fabric = Fabric::new(Arc::new(state), None);
         let sent = framed(&ipv4(address(source), address(99)), to(claimed), receiver);
-        let Ok(passage) = fabric.forward_from_cable(&word, tagged(&sent, slot)) else { return Ok(()) };
+        let Ok(accepted) = fabric.forward_from_vm(&socket_id, tagged(&sent, slot)) else { return Ok(()) };
         prop_assert_eq!((claimed, source), (sender, sender));
-        prop_assert_eq!(&passage.frame, &sent);
-        let cables = &fabric.state().cables;
-        let mine = cables[&word].nics.iter().find(|nic| nic.slot == slot).unwrap();
-        prop_assert_eq!(mine.network, passage.network);
-        let ways: BTreeSet<&FrameRoute> = passage.ways.iter().collect();
-        prop_assert_eq!(ways.len(), passage.ways.len(), "never twice");
-        for way in ways {
-            let FrameRoute::Cable { word: other, slot } = way else {
-                prop_assert_eq!((way, receiver), (&FrameRoute::Gateway, GATEWAY_MAC));
+        prop_assert_eq!(&accepted.frame, &sent);
+        let nic_sockets = &fabric.state().cables;
+        let mine = nic_sockets[&socket_id].nics.iter().find(|nic| nic.slot == slot).unwrap();
+        prop_assert_eq!(mine.network, accepted.network);
+        let routes: BTreeSet<&FrameRoute> = accepted.routes.iter().collect();
+        prop_assert_eq!(routes.len(), accepted.routes.len(), "never twice");
+        for route in routes {
+            let FrameRoute::NicSocket { socket_id: other, slot } = route else {
+                prop_assert_eq!((route, receiver), (&FrameRoute::Gateway, GATEWAY_MAC));
                 continue;
             };
-            prop_assert_ne!(other, &word);
-            let theirs = cables[other].nics.iter().find(|nic| nic.slot == *slot).unwrap();
-            prop_assert_eq!(theirs.network, passage.network);
+            prop_assert_ne!(other, &socket_id);
+            let theirs = nic_sockets[other].nics.iter().find(|nic| nic.slot == *slot).unwrap();
+            prop_assert_eq!(theirs.network, accepted.network);
             prop_assert!(receiver == BROADCAST || receiver == theirs.mac);
         }
     }
 
     #[test]
-    fn any_bytes_pass_or_are_lost(bytes: Vec<u8>, head in 0_usize..40) {
+    fn forwarding_arbitrary_bytes_never_panics(bytes: Vec<u8>, head in 0_usize..40) {
         let fabric = fabric();
         let own = [&frame(2, to(4))[..head.min(38)], &bytes].concat();
         for frame in [bytes, own] {
-            let _passed = fabric.forward_from_cable("a", frame.clone());
+            let _passed = fabric.forward_from_vm("a", frame.clone());
             let _passed = with_lan().forward_from_uplink("lan", frame.clone());
             let _passed = fabric.forward_from_host(&host(2), [1; 16], frame);
         }

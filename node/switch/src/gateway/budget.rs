@@ -17,9 +17,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Memory limit for the flow buffers of one VM, in bytes.
 const BUFFERS_MAX: usize = 64 << 20;
 /// Limit on the queued, unprocessed packets of one VM, in bytes.
-const WAITING_MAX: usize = 8 << 20;
+const QUEUED_BYTES_MAX: usize = 8 << 20;
 /// Memory charged per flow in addition to its buffers, in bytes.
-const EACH: usize = 4 << 10;
+const FLOW_OVERHEAD: usize = 4 << 10;
 /// Upper bound on the open file limit. Also used if `RLIMIT_NOFILE` is unlimited.
 const FILES_MAX: u64 = 1 << 20;
 
@@ -27,24 +27,24 @@ pub struct Budget {
     accounts: Mutex<BTreeMap<BudgetOwner, Weak<Account>>>,
     /// File descriptors shared by all flows. Each flow may need one descriptor.
     files: Arc<Semaphore>,
-    files_each: usize,
+    files_per_vm: usize,
 }
 
 /// The account that a flow is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BudgetOwner {
     /// A local VM, identified by its NIC socket id.
-    Cable(String),
+    NicSocket(String),
     /// A VM on another host that is the target of a published port.
-    Elsewhere(NetworkId, Ipv4Addr),
+    Remote(NetworkId, Ipv4Addr),
 }
 
 /// The remaining budget of one VM.
 pub struct Account {
     buffers: Arc<Semaphore>,
-    waiting: Arc<Semaphore>,
+    queued: Arc<Semaphore>,
     files: Arc<Semaphore>,
-    files_of_all: Arc<Semaphore>,
+    total_files: Arc<Semaphore>,
 }
 
 /// A part of a budget, returned on drop.
@@ -79,7 +79,7 @@ impl Budget {
         // A quarter is reserved for listeners, DNS queries and NIC sockets.
         let files = usize::try_from(open.min(FILES_MAX) / 4 * 3).unwrap_or_default();
         let accounts = Mutex::default();
-        Budget { accounts, files: Arc::new(Semaphore::new(files)), files_each: files / 4 }
+        Budget { accounts, files: Arc::new(Semaphore::new(files)), files_per_vm: files / 4 }
     }
 
     pub fn account(&self, payer: BudgetOwner) -> Arc<Account> {
@@ -89,9 +89,9 @@ impl Budget {
         }
         let account = Arc::new(Account {
             buffers: Arc::new(Semaphore::new(BUFFERS_MAX)),
-            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
-            files: Arc::new(Semaphore::new(self.files_each)),
-            files_of_all: Arc::clone(&self.files),
+            queued: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
+            files: Arc::new(Semaphore::new(self.files_per_vm)),
+            total_files: Arc::clone(&self.files),
         });
         accounts.insert(payer, Arc::downgrade(&account));
         account
@@ -114,14 +114,14 @@ impl Account {
             FlowProtocol::Tcp => buffers(self.buffers.available_permits()),
             FlowProtocol::Udp | FlowProtocol::Echo => (0, 0),
         };
-        let buffers = take(&self.buffers, EACH + from_guest + to_guest)?;
-        let files = [take(&self.files, 1)?, take(&self.files_of_all, 1)?];
+        let buffers = take(&self.buffers, FLOW_OVERHEAD + from_guest + to_guest)?;
+        let files = [take(&self.files, 1)?, take(&self.total_files, 1)?];
         Some(FlowAllowance { from_guest, to_guest, _buffers: buffers, files })
     }
 
     /// Reserves `length` bytes for a queued packet.
     pub fn hold(&self, length: usize) -> Option<BudgetPermit> {
-        take(&self.waiting, length)
+        take(&self.queued, length)
     }
 }
 
@@ -148,45 +148,46 @@ fn take(from: &Arc<Semaphore>, count: usize) -> Option<BudgetPermit> {
 mod tests {
     use super::*;
 
-    fn payer(word: &str) -> BudgetOwner {
-        BudgetOwner::Cable(word.to_owned())
+    fn payer(socket_id: &str) -> BudgetOwner {
+        BudgetOwner::NicSocket(socket_id.to_owned())
     }
 
     #[test]
-    fn a_machine_has_many_connections_and_not_more_memory_than_its_own() {
+    fn vm_opens_many_connections_within_memory_budget() {
         let budget = Budget::with_files(FILES_MAX);
         let greedy = budget.account(payer("greedy"));
-        let rooms: Vec<FlowAllowance> =
+        let allowances: Vec<FlowAllowance> =
             std::iter::from_fn(|| greedy.open(FlowProtocol::Tcp)).collect();
-        assert!(rooms.len() > 1024, "{}", rooms.len());
-        let bytes: usize = rooms.iter().map(|room| room.from_guest + room.to_guest).sum();
+        assert!(allowances.len() > 1024, "{}", allowances.len());
+        let bytes: usize =
+            allowances.iter().map(|allowance| allowance.from_guest + allowance.to_guest).sum();
         assert!(bytes <= BUFFERS_MAX, "{bytes}");
-        assert!(rooms[0].from_guest > rooms[1024].from_guest);
+        assert!(allowances[0].from_guest > allowances[1024].from_guest);
         let rest: Vec<FlowAllowance> =
             std::iter::from_fn(|| greedy.open(FlowProtocol::Udp)).collect();
         assert!(budget.account(payer("greedy")).open(FlowProtocol::Udp).is_none());
         assert!(budget.account(payer("other")).open(FlowProtocol::Tcp).is_some());
-        drop((rooms, rest));
+        drop((allowances, rest));
         assert_eq!(greedy.open(FlowProtocol::Tcp).unwrap().from_guest, 512 << 10);
     }
 
     #[test]
-    fn files_are_left_for_others_and_for_listeners() {
+    fn file_descriptors_are_reserved_for_other_vms_and_listeners() {
         let budget = Budget::with_files(1024);
-        let machines = ["a", "b", "c", "d", "e"].map(|word| budget.account(payer(word)));
+        let accounts = ["a", "b", "c", "d", "e"].map(|socket_id| budget.account(payer(socket_id)));
         let open = |account: &Arc<Account>| -> Vec<FlowAllowance> {
             std::iter::from_fn(|| account.open(FlowProtocol::Udp)).collect()
         };
-        let rooms = machines.each_ref().map(open);
-        assert_eq!(rooms.map(|rooms| rooms.len()), [192, 192, 192, 192, 0]);
+        let allowances = accounts.each_ref().map(open);
+        assert_eq!(allowances.map(|allowances| allowances.len()), [192, 192, 192, 192, 0]);
     }
 
     #[test]
-    fn packets_that_wait_are_counted_until_somebody_looks() {
+    fn queued_packets_are_charged_until_released() {
         let budget = Budget::with_files(1024);
         let account = budget.account(payer("a"));
         let held: Vec<BudgetPermit> = std::iter::from_fn(|| account.hold(1400)).collect();
-        assert_eq!(held.len(), WAITING_MAX / 1400);
+        assert_eq!(held.len(), QUEUED_BYTES_MAX / 1400);
         drop(held);
         assert!(account.hold(1400).is_some());
         drop(account);

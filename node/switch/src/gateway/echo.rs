@@ -13,18 +13,18 @@ use std::net::{IpAddr, SocketAddr};
 use tokio::net::UdpSocket;
 
 /// ICMP types of echo request and echo reply, for IPv4 and then IPv6.
-const TYPES: [u8; 4] = [8, 0, 128, 129];
+const ECHO_TYPES: [u8; 4] = [8, 0, 128, 129];
 /// Length of the ICMP echo header: type, code, checksum, identifier and sequence number.
-const HEAD: usize = 8;
+const HEADER_LEN: usize = 8;
 
 /// Builds the reply to a ping of the gateway itself.
 pub fn answer(flow: &Flow, packet: &[u8]) -> Option<Vec<u8>> {
     reply(flow, packets::content(packet)?)
 }
 
-pub async fn serve(conversation: FlowHandle) {
-    if let Ok(socket) = connect(conversation.flow.remote.ip()).await {
-        udp::exchange(conversation, &socket, packets::content, reply).await;
+pub async fn serve(handle: FlowHandle) {
+    if let Ok(socket) = connect(handle.flow.remote.ip()).await {
+        udp::exchange(handle, &socket, packets::content, reply).await;
     }
 }
 
@@ -44,22 +44,22 @@ async fn connect(remote: IpAddr) -> io::Result<UdpSocket> {
 
 /// Converts an echo request or reply into an echo reply with the guest's identifier.
 fn reply(flow: &Flow, message: &[u8]) -> Option<Vec<u8>> {
-    if message.len() < HEAD || !TYPES.contains(&message[0]) {
+    if message.len() < HEADER_LEN || !ECHO_TYPES.contains(&message[0]) {
         return None;
     }
-    let (protocol, answer) = match flow.remote.ip() {
+    let (protocol, reply_type) = match flow.remote.ip() {
         IpAddr::V4(_) => (IpProtocol::Icmp, 0),
         IpAddr::V6(_) => (IpProtocol::Icmpv6, 129),
     };
-    packets::packet(flow, protocol, message.len(), |room| {
-        room.copy_from_slice(message);
-        room[..2].copy_from_slice(&[answer, 0]);
-        room[4..6].copy_from_slice(&flow.guest.port().to_be_bytes());
+    packets::packet(flow, protocol, message.len(), |buffer| {
+        buffer.copy_from_slice(message);
+        buffer[..2].copy_from_slice(&[reply_type, 0]);
+        buffer[4..6].copy_from_slice(&flow.guest.port().to_be_bytes());
         match (flow.remote.ip(), flow.guest.ip()) {
             (IpAddr::V6(from), IpAddr::V6(to)) => {
-                Icmpv6Packet::new_unchecked(room).fill_checksum(&from, &to);
+                Icmpv6Packet::new_unchecked(buffer).fill_checksum(&from, &to);
             }
-            _ => Icmpv4Packet::new_unchecked(room).fill_checksum(),
+            _ => Icmpv4Packet::new_unchecked(buffer).fill_checksum(),
         }
     })
 }

@@ -19,7 +19,7 @@ use smoltcp::wire::{ETHERNET_HEADER_LEN, EthernetAddress, EthernetFrame, Etherne
 use std::net::SocketAddr;
 
 /// EtherType of flow notices. Both the source and destination MAC are [`GATEWAY_MAC`].
-pub const NOTE: u16 = 0x88b5;
+pub const NOTICE_ETHERTYPE: u16 = 0x88b5;
 /// Maximum number of flows per notice. An encoded flow takes at most 41 bytes.
 const FLOWS_MAX: usize = 32;
 
@@ -28,41 +28,42 @@ type AnnouncedFlow = (FlowProtocol, SocketAddr, SocketAddr);
 
 impl Gateway {
     /// Handles a flow notice from `host`'s gateway. `notice` is the frame's payload. Never blocks.
-    pub fn note(&self, host: &SwitchAddress, network: NetworkId, note: &[u8]) {
-        for flow in read(network, note) {
-            self.flows.leave(&flow);
-            self.passages.know(flow, host);
+    pub fn receive_notice(&self, host: &SwitchAddress, network: NetworkId, notice: &[u8]) {
+        for flow in read(network, notice) {
+            self.flows.close(&flow);
+            self.return_paths.record(flow, host);
         }
     }
 
     /// Notifies the gateway of `host` that this gateway owns `flows`.
     pub(super) fn announce_flows(&self, host: &SwitchAddress, network: NetworkId, flows: &[Flow]) {
         for frame in frames(flows) {
-            self.flows.wires().to_host(host, network, frame);
+            self.flows.datapath().to_host(host, network, frame);
         }
     }
 }
 
 fn frames(flows: &[Flow]) -> impl Iterator<Item = Vec<u8>> {
     // Ping flows are not worth announcing.
-    let told = flows.iter().filter(|flow| flow.kind != FlowProtocol::Echo);
-    let told: Vec<AnnouncedFlow> = told.map(|flow| (flow.kind, flow.guest, flow.remote)).collect();
-    let notes: Vec<_> = told.chunks(FLOWS_MAX).map(|flows| codec::encode(&flows)).collect();
-    notes.into_iter().map(|note| {
-        let mut bytes = vec![0; ETHERNET_HEADER_LEN + note.len()];
+    let announced = flows.iter().filter(|flow| flow.kind != FlowProtocol::Echo);
+    let announced: Vec<AnnouncedFlow> =
+        announced.map(|flow| (flow.kind, flow.guest, flow.remote)).collect();
+    let notices: Vec<_> = announced.chunks(FLOWS_MAX).map(|flows| codec::encode(&flows)).collect();
+    notices.into_iter().map(|notice| {
+        let mut bytes = vec![0; ETHERNET_HEADER_LEN + notice.len()];
         let mut frame = EthernetFrame::new_unchecked(bytes.as_mut_slice());
         frame.set_src_addr(EthernetAddress(GATEWAY_MAC));
         frame.set_dst_addr(EthernetAddress(GATEWAY_MAC));
-        frame.set_ethertype(EthernetProtocol::Unknown(NOTE));
-        frame.payload_mut().copy_from_slice(&note);
+        frame.set_ethertype(EthernetProtocol::Unknown(NOTICE_ETHERTYPE));
+        frame.payload_mut().copy_from_slice(&notice);
         bytes
     })
 }
 
 /// Decodes a flow notice. An unreadable notice, such as a newer switch may send, yields no flows.
-fn read(network: NetworkId, note: &[u8]) -> impl Iterator<Item = Flow> {
-    let told: Vec<AnnouncedFlow> = codec::decode(note, usize::from(MTU)).unwrap_or_default();
-    told.into_iter().map(move |(kind, guest, remote)| Flow { kind, network, guest, remote })
+fn read(network: NetworkId, notice: &[u8]) -> impl Iterator<Item = Flow> {
+    let announced: Vec<AnnouncedFlow> = codec::decode(notice, usize::from(MTU)).unwrap_or_default();
+    announced.into_iter().map(move |(kind, guest, remote)| Flow { kind, network, guest, remote })
 }
 
 #[cfg(test)]
@@ -72,7 +73,7 @@ mod tests {
     const NETWORK: NetworkId = NetworkId::from_bytes([1; 32]);
 
     #[test]
-    fn flows_are_told_as_they_are_in_frames_that_fit() {
+    fn flow_notices_round_trip_and_fit_mtu() {
         let flow = |port: u16| {
             let guest = SocketAddr::new("fd00:1::ac12:2".parse().unwrap(), port);
             let remote = SocketAddr::new("2001:db8::9".parse().unwrap(), 65_535);
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_of_any_form_are_read_or_passed_over() {
+    fn arbitrary_notices_are_parsed_or_ignored() {
         let flow =
             (FlowProtocol::Udp, "172.18.0.2:9".parse().unwrap(), "192.0.2.1:53".parse().unwrap());
         let seed = codec::encode::<Vec<AnnouncedFlow>>(&vec![flow]);

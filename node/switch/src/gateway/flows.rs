@@ -23,9 +23,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 /// Maximum number of UDP flows per guest address. The same limit applies to ping flows.
-const PAIRS_MAX: usize = 1024;
+const DATAGRAM_FLOWS_MAX: usize = 1024;
 /// Packet queue capacity of one flow: a TCP window plus some slack.
-const WAITING_MAX: usize = 512;
+const QUEUE_CAPACITY: usize = 512;
 
 /// A guest's address and protocol.
 type FlowOwner = (FlowProtocol, NetworkId, Ipv4Addr);
@@ -33,7 +33,7 @@ type FlowOwner = (FlowProtocol, NetworkId, Ipv4Addr);
 type FlowEnds = (SocketAddr, SocketAddr);
 
 pub struct Flows {
-    wires: Arc<Datapath>,
+    datapath: Arc<Datapath>,
     budget: Budget,
     pub kernel: OnceLock<Arc<KernelStack>>,
     open: Mutex<BTreeMap<FlowOwner, GuestFlows>>,
@@ -50,7 +50,7 @@ struct GuestFlows {
 struct OpenFlow {
     packets: mpsc::Sender<QueuedPacket>,
     account: Arc<Account>,
-    used: Instant,
+    last_used: Instant,
 }
 
 /// A packet queued for its flow's handler.
@@ -62,40 +62,40 @@ struct QueuedPacket {
 /// The gateway's end of a flow. Dropping it closes the flow.
 pub struct FlowHandle {
     pub flow: Flow,
-    pub room: FlowAllowance,
+    pub allowance: FlowAllowance,
     flows: Arc<Flows>,
     packets: mpsc::Receiver<QueuedPacket>,
 }
 
 impl Flows {
-    pub fn new(wires: Arc<Datapath>) -> Arc<Flows> {
+    pub fn new(datapath: Arc<Datapath>) -> Arc<Flows> {
         Arc::new(Flows {
-            wires,
+            datapath,
             budget: Budget::new(),
             kernel: OnceLock::new(),
             open: Mutex::default(),
         })
     }
 
-    pub fn wires(&self) -> &Arc<Datapath> {
-        &self.wires
+    pub fn datapath(&self) -> &Arc<Datapath> {
+        &self.datapath
     }
 
     /// The kernel's TCP stack, unless the guest is on this host and has the driver `switch`.
     pub fn kernel_stack(&self, flow: &Flow) -> Option<Arc<KernelStack>> {
-        let route = self.wires.fabric().way_to(flow.network, flow.holder());
-        let in_user_space = matches!(route, Some((FrameRoute::Cable { word, .. }, _)) if self.wires.is_in_user_space(&word));
+        let route = self.datapath.fabric().route_to(flow.network, flow.guest_ipv4());
+        let in_user_space = matches!(route, Some((FrameRoute::NicSocket { socket_id: word, .. }, _)) if self.datapath.is_in_user_space(&word));
         self.kernel.get().filter(|_| !in_user_space).cloned()
     }
 
     /// Passes a guest's packet to the handler of its flow. Returns `false` if the flow is not open.
-    pub fn hand(&self, flow: &Flow, packet: &[u8]) -> bool {
+    pub fn deliver(&self, flow: &Flow, packet: &[u8]) -> bool {
         let mut open = self.lock();
         let of_guest = open.get_mut(&flow_owner(flow));
         let Some(found) = of_guest.and_then(|guest| guest.flows.get_mut(&ends(flow))) else {
             return false;
         };
-        found.used = Instant::now();
+        found.last_used = Instant::now();
         if found.packets.is_closed() {
             return false;
         }
@@ -110,45 +110,53 @@ impl Flows {
     /// Returns `None` if the flow is already open or the VM's budget is exhausted. For protocols
     /// other than TCP, the least recently used flow is evicted.
     pub fn open(self: &Arc<Self>, flow: Flow) -> Option<FlowHandle> {
-        let way = self.wires.fabric().way_to(flow.network, flow.holder()).map(|(way, _)| way);
-        let account = self.budget.account(budget_owner(&flow, way.as_ref()));
+        let route = self
+            .datapath
+            .fabric()
+            .route_to(flow.network, flow.guest_ipv4())
+            .map(|(route, _)| route);
+        let account = self.budget.account(budget_owner(&flow, route.as_ref()));
         let mut open = self.lock();
-        let new = || GuestFlows { at: host(way.as_ref()), flows: BTreeMap::new() };
+        let new = || GuestFlows { at: host(route.as_ref()), flows: BTreeMap::new() };
         let guest = open.entry(flow_owner(&flow)).or_insert_with(new);
         if guest.flows.contains_key(&ends(&flow)) {
             return None;
         }
-        let room = account.open(flow.kind);
-        if flow.kind != FlowProtocol::Tcp && (room.is_none() || guest.flows.len() >= PAIRS_MAX) {
-            let least = guest.flows.iter().min_by_key(|(_, open)| open.used);
-            if let Some(least) = least.map(|(ends, _)| *ends) {
-                guest.flows.remove(&least);
+        let allowance = account.open(flow.kind);
+        if flow.kind != FlowProtocol::Tcp
+            && (allowance.is_none() || guest.flows.len() >= DATAGRAM_FLOWS_MAX)
+        {
+            let oldest = guest.flows.iter().min_by_key(|(_, open)| open.last_used);
+            if let Some(oldest) = oldest.map(|(ends, _)| *ends) {
+                guest.flows.remove(&oldest);
             }
         }
-        let Some(room) = room else {
+        let Some(allowance) = allowance else {
             if guest.flows.is_empty() {
                 open.remove(&flow_owner(&flow));
             }
             return None;
         };
-        let (sender, packets) = mpsc::channel(WAITING_MAX);
+        let (sender, packets) = mpsc::channel(QUEUE_CAPACITY);
         guest
             .flows
-            .insert(ends(&flow), OpenFlow { packets: sender, account, used: Instant::now() });
-        self.wires.connections.fetch_add(1, Ordering::Relaxed);
-        Some(FlowHandle { flow, room, flows: Arc::clone(self), packets })
+            .insert(ends(&flow), OpenFlow { packets: sender, account, last_used: Instant::now() });
+        self.datapath.connections.fetch_add(1, Ordering::Relaxed);
+        Some(FlowHandle { flow, allowance, flows: Arc::clone(self), packets })
     }
 
     /// Sends a packet to the guest, fragmenting it if it does not fit in a frame.
-    pub fn say(&self, flow: &Flow, packet: &[u8]) {
-        let (network, to) = (flow.network, flow.holder());
-        if let Err(lost) = fragments::cut(packet, |part| self.wires.to_guest(network, to, part)) {
-            self.wires.lose(lost);
+    pub fn send_to_guest(&self, flow: &Flow, packet: &[u8]) {
+        let (network, to) = (flow.network, flow.guest_ipv4());
+        if let Err(reason) =
+            fragments::fragment(packet, |part| self.datapath.to_guest(network, to, part))
+        {
+            self.datapath.count_drop(reason);
         }
     }
 
     /// Closes a flow that another host's gateway has taken over.
-    pub fn leave(&self, flow: &Flow) {
+    pub fn close(&self, flow: &Flow) {
         if let Some(guest) = self.lock().get_mut(&flow_owner(flow)) {
             guest.flows.remove(&ends(flow));
         }
@@ -159,12 +167,12 @@ impl Flows {
     pub fn follow(&self, fabric: &Fabric) -> BTreeMap<(SwitchAddress, NetworkId), Vec<Flow>> {
         let mut moved: BTreeMap<_, Vec<Flow>> = BTreeMap::new();
         self.lock().retain(|&(kind, network, address), guest| {
-            let Some((way, _)) = fabric.way_to(network, address) else {
+            let Some((route, _)) = fabric.route_to(network, address) else {
                 // A migrated VM loses its NIC socket here before the directory has its new
                 // location.
                 return fabric.state().directory.neighbours.contains_key(&(network, address));
             };
-            let before = std::mem::replace(&mut guest.at, host(Some(&way)));
+            let before = std::mem::replace(&mut guest.at, host(Some(&route)));
             if let Some(now) = guest.at.filter(|_| guest.at != before) {
                 let flows = guest.flows.keys();
                 let flows = flows.map(|&(guest, remote)| Flow { kind, network, guest, remote });
@@ -183,17 +191,17 @@ impl Flows {
 
 impl FlowHandle {
     /// Waits for the guest's next packet. Returns `None` if the flow was closed.
-    pub async fn hear(&mut self) -> Option<Vec<u8>> {
-        self.packets.recv().await.map(|waiting| waiting.packet)
+    pub async fn receive(&mut self) -> Option<Vec<u8>> {
+        self.packets.recv().await.map(|queued| queued.packet)
     }
 
     /// Returns the guest's next packet if one is already queued.
-    pub fn heard(&mut self) -> Option<Vec<u8>> {
-        self.packets.try_recv().ok().map(|waiting| waiting.packet)
+    pub fn try_receive(&mut self) -> Option<Vec<u8>> {
+        self.packets.try_recv().ok().map(|queued| queued.packet)
     }
 
-    pub fn say(&self, packet: &[u8]) {
-        self.flows.say(&self.flow, packet);
+    pub fn send_to_guest(&self, packet: &[u8]) {
+        self.flows.send_to_guest(&self.flow, packet);
     }
 
     pub fn flows(&self) -> &Arc<Flows> {
@@ -204,22 +212,22 @@ impl FlowHandle {
 impl Drop for FlowHandle {
     fn drop(&mut self) {
         self.packets.close();
-        self.flows.wires.connections.fetch_sub(1, Ordering::Relaxed);
+        self.flows.datapath.connections.fetch_sub(1, Ordering::Relaxed);
         let mut open = self.flows.lock();
-        let holder = flow_owner(&self.flow);
-        let Some(guest) = open.get_mut(&holder) else { return };
+        let owner = flow_owner(&self.flow);
+        let Some(guest) = open.get_mut(&owner) else { return };
         // If this flow was evicted, a newer flow may have the same endpoints.
         if guest.flows.get(&ends(&self.flow)).is_some_and(|open| open.packets.is_closed()) {
             guest.flows.remove(&ends(&self.flow));
         }
         if guest.flows.is_empty() {
-            open.remove(&holder);
+            open.remove(&owner);
         }
     }
 }
 
 fn flow_owner(flow: &Flow) -> FlowOwner {
-    (flow.kind, flow.network, flow.holder())
+    (flow.kind, flow.network, flow.guest_ipv4())
 }
 
 fn ends(flow: &Flow) -> FlowEnds {
@@ -227,22 +235,25 @@ fn ends(flow: &Flow) -> FlowEnds {
 }
 
 /// Returns the remote host that `route` leads to, if any.
-fn host(way: Option<&FrameRoute>) -> Option<SwitchAddress> {
-    match way? {
+fn host(route: Option<&FrameRoute>) -> Option<SwitchAddress> {
+    match route? {
         FrameRoute::Host(host) => Some(*host),
-        FrameRoute::Cable { .. }
+        FrameRoute::NicSocket { .. }
         | FrameRoute::Gateway
-        | FrameRoute::Back(_)
+        | FrameRoute::Reply(_)
         | FrameRoute::Uplink(_) => None,
     }
 }
 
-fn budget_owner(flow: &Flow, way: Option<&FrameRoute>) -> BudgetOwner {
-    match way {
-        Some(FrameRoute::Cable { word, .. }) => BudgetOwner::Cable(word.clone()),
+fn budget_owner(flow: &Flow, route: Option<&FrameRoute>) -> BudgetOwner {
+    match route {
+        Some(FrameRoute::NicSocket { socket_id, .. }) => BudgetOwner::NicSocket(socket_id.clone()),
         Some(
-            FrameRoute::Host(_) | FrameRoute::Gateway | FrameRoute::Back(_) | FrameRoute::Uplink(_),
+            FrameRoute::Host(_)
+            | FrameRoute::Gateway
+            | FrameRoute::Reply(_)
+            | FrameRoute::Uplink(_),
         )
-        | None => BudgetOwner::Elsewhere(flow.network, flow.holder()),
+        | None => BudgetOwner::Remote(flow.network, flow.guest_ipv4()),
     }
 }

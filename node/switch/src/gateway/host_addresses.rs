@@ -8,29 +8,29 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// Arbitrary port for the `connect` check. No datagram is sent to it.
-const NO_MATTER: u16 = 9;
+const DISCARD_PORT: u16 = 9;
 /// The kernel's list of IPv6 addresses. Each line starts with an address as 32 hex digits.
 const ADDRESSES6: &str = "/proc/thread-self/net/if_inet6";
 
 /// Whether this host owns `address`. Returns `true` on errors such as EMFILE, so that a failed
 /// check cannot expose the host to guests.
-pub fn has(address: IpAddr) -> bool {
+pub fn is_local(address: IpAddr) -> bool {
     match address {
-        IpAddr::V4(address) => has4(address),
-        IpAddr::V6(address) => has6(address),
+        IpAddr::V4(address) => is_local4(address),
+        IpAddr::V6(address) => is_local6(address),
     }
 }
 
-fn has4(address: Ipv4Addr) -> bool {
+fn is_local4(address: Ipv4Addr) -> bool {
     let socket = UdpSocket::bind((address, 0));
     // Even where `bind` accepts any address, `connect` fails from a non-local source address.
-    let tried = socket.and_then(|socket| socket.connect((address, NO_MATTER)));
-    let elsewhere = [io::ErrorKind::AddrNotAvailable, io::ErrorKind::NetworkUnreachable];
-    !tried.is_err_and(|error| elsewhere.contains(&error.kind()))
+    let result = socket.and_then(|socket| socket.connect((address, DISCARD_PORT)));
+    let nonlocal = [io::ErrorKind::AddrNotAvailable, io::ErrorKind::NetworkUnreachable];
+    !result.is_err_and(|error| nonlocal.contains(&error.kind()))
 }
 
 /// Reads the kernel's address list, because IPv6 may allow `connect` from any source address.
-fn has6(address: Ipv6Addr) -> bool {
+fn is_local6(address: Ipv6Addr) -> bool {
     let digits = hex::encode(address.octets());
     match std::fs::read_to_string(ADDRESSES6) {
         Ok(addresses) => addresses.lines().any(|line| line.starts_with(&digits)),
@@ -42,7 +42,7 @@ fn has6(address: Ipv6Addr) -> bool {
 /// Calls `bind` if `address` is the wildcard or belongs to this host. Otherwise fails with
 /// `AddrNotAvailable`.
 pub fn bind<S>(address: SocketAddr, bind: fn(SocketAddr) -> io::Result<S>) -> io::Result<S> {
-    if !address.ip().is_unspecified() && !has(address.ip()) {
+    if !address.ip().is_unspecified() && !is_local(address.ip()) {
         return Err(io::ErrorKind::AddrNotAvailable.into());
     }
     bind(address)
@@ -55,26 +55,26 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn an_address_that_can_be_bound_may_be_another_hosts() {
-        if !is_alone(module_path!(), "an_address_that_can_be_bound_may_be_another_hosts") {
+    fn bindable_nonlocal_address_is_not_treated_as_local() {
+        if !is_alone(module_path!(), "bindable_nonlocal_address_is_not_treated_as_local") {
             return;
         }
         let setting = "ip link set lo up; ip -6 route add default dev lo; \
             for it in 4 6; do echo 1 > /proc/sys/net/ipv$it/ip_nonlocal_bind; done";
         let set = Command::new("sh").args(["-ec", setting]).output().expect("there is a shell");
         assert!(set.status.success(), "{set:?}");
-        let elsewhere: [IpAddr; 2] = ["192.0.2.9", "2001:db8::9"].map(|it| it.parse().unwrap());
+        let nonlocal: [IpAddr; 2] = ["192.0.2.9", "2001:db8::9"].map(|it| it.parse().unwrap());
         let own = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-        let tried = |address| bind(SocketAddr::new(address, 0), UdpSocket::bind);
-        for address in elsewhere {
+        let try_bind = |address| bind(SocketAddr::new(address, 0), UdpSocket::bind);
+        for address in nonlocal {
             UdpSocket::bind((address, 0)).expect("any address can be bound here");
-            assert!(!has(address), "{address}");
-            assert_eq!(tried(address).unwrap_err().kind(), io::ErrorKind::AddrNotAvailable);
+            assert!(!is_local(address), "{address}");
+            assert_eq!(try_bind(address).unwrap_err().kind(), io::ErrorKind::AddrNotAvailable);
         }
         for address in own {
-            assert!(has(address), "{address}");
-            tried(address).unwrap();
+            assert!(is_local(address), "{address}");
+            try_bind(address).unwrap();
         }
-        tried(Ipv4Addr::UNSPECIFIED.into()).unwrap();
+        try_bind(Ipv4Addr::UNSPECIFIED.into()).unwrap();
     }
 }

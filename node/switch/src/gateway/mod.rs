@@ -29,8 +29,8 @@ mod rules;
 mod tcp;
 mod udp;
 
-pub use flow_notices::NOTE;
-pub use host_addresses::has as is_own;
+pub use flow_notices::NOTICE_ETHERTYPE;
+pub use host_addresses::is_local as is_own;
 pub use published::PublishOptions;
 pub use reach::{AddressClass, EgressPolicy};
 
@@ -52,15 +52,15 @@ use tokio::time::Instant;
 
 /// Grace period in which another host's gateway claims the connections of a newly arrived VM.
 /// Gateways probe idle connections at a shorter interval.
-const RECALL: Duration = Duration::from_secs(20);
+const CLAIM_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 pub struct Gateway {
     flows: Arc<Flows>,
     fragments: Fragments,
-    names: Arc<DnsServer>,
-    passages: ReturnPaths,
+    dns: Arc<DnsServer>,
+    return_paths: ReturnPaths,
     published: Published,
-    known: RwLock<GatewayView>,
+    view: RwLock<GatewayView>,
     /// Allows guests to connect to loopback addresses. Only tests set this, because their servers
     /// listen there.
     loopback: bool,
@@ -70,13 +70,13 @@ pub struct Gateway {
 struct GatewayView {
     rules: GatewayRules,
     /// When each NIC socket appeared on this host. Its VM may have run on another host before.
-    plugged: BTreeMap<String, Instant>,
+    attached_at: BTreeMap<String, Instant>,
 }
 
 /// The source of a guest's packet.
 pub enum Origin {
     /// A local VM, identified by its NIC socket id.
-    Cable(String),
+    NicSocket(String),
     /// A remote VM, whose packet another host forwarded.
     Host,
 }
@@ -85,42 +85,42 @@ pub enum Origin {
 enum RemoteEnd {
     Outside,
     Published(PortTarget),
-    Names(DnsQueries),
+    Dns(DnsQueries),
 }
 
 /// The DNS queries of one container VM.
 struct DnsQueries {
-    names: Arc<DnsServer>,
-    wires: Arc<Datapath>,
-    cable: String,
+    dns: Arc<DnsServer>,
+    datapath: Arc<Datapath>,
+    socket_id: String,
 }
 
 impl Gateway {
     pub fn new(
-        wires: Arc<Datapath>,
-        names: Arc<DnsServer>,
+        datapath: Arc<Datapath>,
+        dns: Arc<DnsServer>,
         publishing: PublishOptions,
     ) -> Arc<Gateway> {
-        Gateway::with(wires, names, publishing, false)
+        Gateway::with(datapath, dns, publishing, false)
     }
 
     fn with(
-        wires: Arc<Datapath>,
-        names: Arc<DnsServer>,
+        datapath: Arc<Datapath>,
+        dns: Arc<DnsServer>,
         publishing: PublishOptions,
         loopback: bool,
     ) -> Arc<Gateway> {
-        let rules = GatewayRules::new(&wires.fabric(), loopback);
-        let known = RwLock::new(GatewayView { rules, plugged: BTreeMap::new() });
-        let flows = Flows::new(wires);
+        let rules = GatewayRules::new(&datapath.fabric(), loopback);
+        let view = RwLock::new(GatewayView { rules, attached_at: BTreeMap::new() });
+        let flows = Flows::new(datapath);
         let published = Published::new(Arc::clone(&flows), publishing);
-        let (fragments, passages) = (Fragments::default(), ReturnPaths::default());
-        Arc::new(Gateway { flows, fragments, names, passages, published, known, loopback })
+        let (fragments, return_paths) = (Fragments::default(), ReturnPaths::default());
+        Arc::new(Gateway { flows, fragments, dns, return_paths, published, view, loopback })
     }
 
     /// Lets the host's kernel terminate new TCP connections; see [`kernel_tcp`].
     pub async fn use_kernel_tcp(&self) -> std::io::Result<()> {
-        let stack = kernel_tcp::KernelStack::open(self.flows.wires()).await?;
+        let stack = kernel_tcp::KernelStack::open(self.flows.datapath()).await?;
         self.flows.kernel.get_or_init(|| stack);
         Ok(())
     }
@@ -128,7 +128,7 @@ impl Gateway {
     /// Applies a new network state: updates the listeners of published ports, closes the flows of
     /// removed guests, and announces the flows of migrated guests to their new hosts.
     pub fn follow(&self, fabric: &Fabric) {
-        self.learn(fabric);
+        self.update_view(fabric);
         self.fragments.follow(fabric);
         for ((host, network), flows) in self.flows.follow(fabric) {
             self.announce_flows(&host, network, &flows);
@@ -136,34 +136,35 @@ impl Gateway {
         self.published.follow(fabric);
     }
 
-    fn learn(&self, fabric: &Fabric) {
+    fn update_view(&self, fabric: &Fabric) {
         let (rules, now) = (GatewayRules::new(fabric, self.loopback), Instant::now());
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        let cables = fabric.state().cables.keys();
-        let since = |word: &String| known.plugged.get(word).copied().unwrap_or(now);
-        let plugged = cables.map(|word| (word.clone(), since(word))).collect();
-        *known = GatewayView { rules, plugged };
+        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        let socket_ids = fabric.state().cables.keys();
+        let since = |socket_id: &String| view.attached_at.get(socket_id).copied().unwrap_or(now);
+        let attached_at =
+            socket_ids.map(|socket_id| (socket_id.clone(), since(socket_id))).collect();
+        *view = GatewayView { rules, attached_at };
     }
 
     /// Handles a packet from a guest. Never blocks.
-    pub fn take(&self, origin: Origin, network: NetworkId, packet: &[u8]) {
-        let packet = match self.fragments.join(network, packet) {
+    pub fn receive(&self, origin: Origin, network: NetworkId, packet: &[u8]) {
+        let packet = match self.fragments.reassemble(network, packet) {
             Ok(Some(packet)) => packet,
             Ok(None) => return,
-            Err(lost) => return self.flows.wires().lose(lost),
+            Err(reason) => return self.flows.datapath().count_drop(reason),
         };
         let packet = packet.as_ref();
         let Some(flow) = Flow::sent(network, packet) else { return };
-        if self.flows.hand(&flow, packet) {
+        if self.flows.deliver(&flow, packet) {
             return;
         }
         match origin {
-            Origin::Cable(cable) => match self.passages.host(&flow) {
+            Origin::NicSocket(socket_id) => match self.return_paths.host(&flow) {
                 Some(host) if flow.kind == FlowProtocol::Tcp => {
-                    self.flows.wires().to_gateway(&host, network, packet);
+                    self.flows.datapath().to_gateway(&host, network, packet);
                 }
-                Some(host) => self.pass(&host, network, packet),
-                None => self.begin(cable, flow, packet),
+                Some(host) => self.forward_to_host(&host, network, packet),
+                None => self.open_flow(socket_id, flow, packet),
             },
             // This gateway owned the flow but has since closed it.
             Origin::Host => self.refuse(&flow, packet),
@@ -172,70 +173,76 @@ impl Gateway {
 
     /// Records that `host`'s gateway sent this packet to a local guest. Replies on the flow return
     /// to that host, even if the local gateway served the client before.
-    pub fn passes(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
+    pub fn record_return_path(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
         if let Some(flow) = Flow::received(network, packet) {
-            self.flows.leave(&flow);
-            self.passages.know(flow, host);
+            self.flows.close(&flow);
+            self.return_paths.record(flow, host);
         }
     }
 
-    fn pass(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
-        let wires = self.flows.wires();
-        if let Err(lost) = fragments::cut(packet, |part| wires.to_gateway(host, network, part)) {
-            wires.lose(lost);
+    fn forward_to_host(&self, host: &SwitchAddress, network: NetworkId, packet: &[u8]) {
+        let datapath = self.flows.datapath();
+        if let Err(reason) =
+            fragments::fragment(packet, |part| datapath.to_gateway(host, network, part))
+        {
+            datapath.count_drop(reason);
         }
     }
 
-    fn begin(&self, cable: String, flow: Flow, packet: &[u8]) {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+    fn open_flow(&self, socket_id: String, flow: Flow, packet: &[u8]) {
+        let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
         if flow.kind == FlowProtocol::Tcp && !packets::is_syn(packet) {
             // The connection predates this switch or the VM's arrival. If another gateway owns it,
             // that gateway claims it within the grace period.
-            if known.plugged.get(&cable).is_some_and(|since| since.elapsed() > RECALL) {
-                drop(known);
+            if view
+                .attached_at
+                .get(&socket_id)
+                .is_some_and(|since| since.elapsed() > CLAIM_GRACE_PERIOD)
+            {
+                drop(view);
                 self.refuse(&flow, packet);
             }
             return;
         }
-        let answer = known.rules.answer(&cable, &flow, host_addresses::has);
-        drop(known);
-        let far = match answer {
+        let verdict = view.rules.decide(&socket_id, &flow, host_addresses::is_local);
+        drop(view);
+        let remote = match verdict {
             FlowVerdict::Outside => RemoteEnd::Outside,
             FlowVerdict::Published(target) => RemoteEnd::Published(target),
-            FlowVerdict::Names => {
-                let (names, wires) = (Arc::clone(&self.names), Arc::clone(self.flows.wires()));
-                RemoteEnd::Names(DnsQueries { names, wires, cable })
+            FlowVerdict::Dns => {
+                let (dns, datapath) = (Arc::clone(&self.dns), Arc::clone(self.flows.datapath()));
+                RemoteEnd::Dns(DnsQueries { dns, datapath, socket_id })
             }
             FlowVerdict::Pong => {
                 if let Some(pong) = echo::answer(&flow, packet) {
-                    self.flows.say(&flow, &pong);
+                    self.flows.send_to_guest(&flow, &pong);
                 }
                 return;
             }
             FlowVerdict::Refused => return self.refuse(&flow, packet),
         };
-        let Some(conversation) = self.flows.open(flow) else { return self.refuse(&flow, packet) };
-        self.flows.hand(&flow, packet);
+        let Some(handle) = self.flows.open(flow) else { return self.refuse(&flow, packet) };
+        self.flows.deliver(&flow, packet);
         match flow.kind {
-            FlowProtocol::Tcp => actix_rt::spawn(tcp::serve(conversation, far)),
-            FlowProtocol::Udp => actix_rt::spawn(udp::serve(conversation, far)),
-            FlowProtocol::Echo => actix_rt::spawn(echo::serve(conversation)),
+            FlowProtocol::Tcp => actix_rt::spawn(tcp::serve(handle, remote)),
+            FlowProtocol::Udp => actix_rt::spawn(udp::serve(handle, remote)),
+            FlowProtocol::Echo => actix_rt::spawn(echo::serve(handle)),
         };
     }
 
     /// Resets a TCP connection. Packets of other protocols are dropped silently.
     fn refuse(&self, flow: &Flow, packet: &[u8]) {
         if flow.kind == FlowProtocol::Tcp {
-            tcp::refuse(self.flows.wires(), flow, packet.to_vec());
+            tcp::refuse(self.flows.datapath(), flow, packet.to_vec());
         }
     }
 }
 
 impl DnsQueries {
     /// Answers a DNS query that arrived over TCP or UDP.
-    async fn ask(&self, query: &[u8], stream: bool) -> Option<Vec<u8>> {
-        let fabric = self.wires.fabric();
-        self.names.answer(fabric.state(), &self.cable, query, stream).await
+    async fn resolve(&self, query: &[u8], over_tcp: bool) -> Option<Vec<u8>> {
+        let fabric = self.datapath.fabric();
+        self.dns.answer(fabric.state(), &self.socket_id, query, over_tcp).await
     }
 }
 

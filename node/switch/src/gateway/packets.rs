@@ -58,7 +58,7 @@ impl Flow {
 
     /// The guest's IPv4 address, which identifies it on its network. The guest's IPv6 address ends
     /// with the same four bytes.
-    pub fn holder(&self) -> Ipv4Addr {
+    pub fn guest_ipv4(&self) -> Ipv4Addr {
         match self.guest.ip() {
             IpAddr::V4(address) => address,
             IpAddr::V6(address) => {
@@ -69,7 +69,7 @@ impl Flow {
     }
 }
 
-fn open(packet: &[u8]) -> Option<ParsedPacket<'_>> {
+fn parse(packet: &[u8]) -> Option<ParsedPacket<'_>> {
     match packet.first()? >> 4 {
         4 => {
             let packet = Ipv4Packet::new_checked(packet).ok().filter(|it| it.frag_offset() == 0)?;
@@ -91,9 +91,9 @@ fn open(packet: &[u8]) -> Option<ParsedPacket<'_>> {
 }
 
 fn ends(packet: &[u8]) -> Option<(FlowProtocol, SocketAddr, SocketAddr)> {
-    let ParsedPacket { from, to, protocol, content } = open(packet)?;
-    let is_one = |it: IpAddr| !(it.is_unspecified() || it.is_multicast());
-    if !is_one(from) || !is_one(to) {
+    let ParsedPacket { from, to, protocol, content } = parse(packet)?;
+    let is_unicast = |it: IpAddr| !(it.is_unspecified() || it.is_multicast());
+    if !is_unicast(from) || !is_unicast(to) {
         return None;
     }
     let (kind, from_port, to_port) = if protocol == IpProtocol::Tcp || protocol == IpProtocol::Udp {
@@ -102,7 +102,7 @@ fn ends(packet: &[u8]) -> Option<(FlowProtocol, SocketAddr, SocketAddr)> {
         let &[a, b, c, d] = content.first_chunk()?;
         (kind, u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]))
     } else {
-        (FlowProtocol::Echo, ping(protocol, content)?, 0)
+        (FlowProtocol::Echo, echo_ident(protocol, content)?, 0)
     };
     if kind != FlowProtocol::Echo && (from_port == 0 || to_port == 0) {
         return None;
@@ -111,13 +111,13 @@ fn ends(packet: &[u8]) -> Option<(FlowProtocol, SocketAddr, SocketAddr)> {
 }
 
 /// Returns the identifier of an ICMP echo request.
-fn ping(protocol: IpProtocol, content: &[u8]) -> Option<u16> {
+fn echo_ident(protocol: IpProtocol, content: &[u8]) -> Option<u16> {
     if protocol == IpProtocol::Icmp {
-        let head = Icmpv4Packet::new_checked(content).ok()?;
-        (head.msg_type() == Icmpv4Message::EchoRequest).then(|| head.echo_ident())
+        let header = Icmpv4Packet::new_checked(content).ok()?;
+        (header.msg_type() == Icmpv4Message::EchoRequest).then(|| header.echo_ident())
     } else if protocol == IpProtocol::Icmpv6 {
-        let head = Icmpv6Packet::new_checked(content).ok()?;
-        (head.msg_type() == Icmpv6Message::EchoRequest).then(|| head.echo_ident())
+        let header = Icmpv6Packet::new_checked(content).ok()?;
+        (header.msg_type() == Icmpv6Message::EchoRequest).then(|| header.echo_ident())
     } else {
         None
     }
@@ -125,8 +125,8 @@ fn ping(protocol: IpProtocol, content: &[u8]) -> Option<u16> {
 
 /// Whether `packet` is the initial SYN of a TCP connection.
 pub fn is_syn(packet: &[u8]) -> bool {
-    let head = content(packet).and_then(|content| TcpPacket::new_checked(content).ok());
-    head.is_some_and(|head| head.syn() && !head.ack())
+    let header = content(packet).and_then(|content| TcpPacket::new_checked(content).ok());
+    header.is_some_and(|header| header.syn() && !header.ack())
 }
 
 pub fn is_reset(packet: &[u8]) -> bool {
@@ -135,7 +135,7 @@ pub fn is_reset(packet: &[u8]) -> bool {
 
 /// Returns the payload of an IP packet.
 pub fn content(packet: &[u8]) -> Option<&[u8]> {
-    Some(open(packet)?.content)
+    Some(parse(packet)?.content)
 }
 
 /// Returns the payload of a UDP packet.
@@ -146,12 +146,12 @@ pub fn datagram(packet: &[u8]) -> Option<&[u8]> {
 /// Builds a UDP packet to the guest. Returns `None` if it would exceed [`PACKET_MAX`].
 pub fn udp(flow: &Flow, content: &[u8]) -> Option<Vec<u8>> {
     let (from, to) = (IpAddress::from(flow.remote.ip()), IpAddress::from(flow.guest.ip()));
-    let head = UdpRepr { src_port: flow.remote.port(), dst_port: flow.guest.port() };
-    packet(flow, IpProtocol::Udp, UDP_HEADER_LEN + content.len(), |room| {
-        let fill = |room: &mut [u8]| room.copy_from_slice(content);
-        let mut packet = UdpPacket::new_unchecked(room);
-        let sums = ChecksumCapabilities::default();
-        head.emit(&mut packet, &from, &to, content.len(), fill, &sums);
+    let header = UdpRepr { src_port: flow.remote.port(), dst_port: flow.guest.port() };
+    packet(flow, IpProtocol::Udp, UDP_HEADER_LEN + content.len(), |buffer| {
+        let fill = |buffer: &mut [u8]| buffer.copy_from_slice(content);
+        let mut packet = UdpPacket::new_unchecked(buffer);
+        let checksums = ChecksumCapabilities::default();
+        header.emit(&mut packet, &from, &to, content.len(), fill, &checksums);
     })
 }
 
@@ -166,16 +166,16 @@ pub fn packet(
     let (next_header, payload_len, hop_limit) = (protocol, length, 64);
     let mut packet = match (flow.remote.ip(), flow.guest.ip()) {
         (IpAddr::V4(src_addr), IpAddr::V4(dst_addr)) => {
-            let head = Ipv4Repr { src_addr, dst_addr, next_header, payload_len, hop_limit };
-            let mut packet = room_for(head.buffer_len(), length)?;
-            let sums = ChecksumCapabilities::default();
-            head.emit(&mut Ipv4Packet::new_unchecked(packet.as_mut_slice()), &sums);
+            let header = Ipv4Repr { src_addr, dst_addr, next_header, payload_len, hop_limit };
+            let mut packet = allocate_packet(header.buffer_len(), length)?;
+            let checksums = ChecksumCapabilities::default();
+            header.emit(&mut Ipv4Packet::new_unchecked(packet.as_mut_slice()), &checksums);
             packet
         }
         (IpAddr::V6(src_addr), IpAddr::V6(dst_addr)) => {
-            let head = Ipv6Repr { src_addr, dst_addr, next_header, payload_len, hop_limit };
-            let mut packet = room_for(head.buffer_len(), length)?;
-            head.emit(&mut Ipv6Packet::new_unchecked(packet.as_mut_slice()));
+            let header = Ipv6Repr { src_addr, dst_addr, next_header, payload_len, hop_limit };
+            let mut packet = allocate_packet(header.buffer_len(), length)?;
+            header.emit(&mut Ipv6Packet::new_unchecked(packet.as_mut_slice()));
             packet
         }
         (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return None,
@@ -185,7 +185,7 @@ pub fn packet(
     Some(packet)
 }
 
-fn room_for(head: usize, content: usize) -> Option<Vec<u8>> {
-    let length = head + content;
+fn allocate_packet(header: usize, content: usize) -> Option<Vec<u8>> {
+    let length = header + content;
     (length <= PACKET_MAX).then(|| vec![0; length])
 }

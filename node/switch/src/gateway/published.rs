@@ -39,7 +39,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The listen backlog. The kernel may cap it at a lower value.
 const BACKLOG: i32 = 4096;
 /// Datagram queue capacity per client.
-const WAITING_MAX: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// Number of clients per UDP port at which the entries of closed flows are purged.
 const CLIENTS_MAX: usize = 2048;
 
@@ -82,8 +82,8 @@ impl Published {
                 continue;
             }
             let (sender, target) = watch::channel(target.clone());
-            let every = port.address.is_unspecified().then_some(Ipv6Addr::UNSPECIFIED.into());
-            for address in [Some(IpAddr::V4(port.address)), every].into_iter().flatten() {
+            let wildcard6 = port.address.is_unspecified().then_some(Ipv6Addr::UNSPECIFIED.into());
+            for address in [Some(IpAddr::V4(port.address)), wildcard6].into_iter().flatten() {
                 let (address, protocol) = (SocketAddr::new(address, port.port), port.protocol);
                 let (flows, options) = (Arc::clone(&self.flows), Arc::clone(&self.options));
                 let target = target.clone();
@@ -105,16 +105,18 @@ pub fn connect_to_guest(
     target: &PortTarget,
     client: Option<SocketAddr>,
 ) -> Option<FlowHandle> {
-    let is_far = |address: IpAddr| match address {
+    let replies_via_gateway = |address: IpAddr| match address {
         IpAddr::V4(near) => {
-            !(near.is_loopback() || target.subnet.contains(near) || host_addresses::has(address))
+            !(near.is_loopback()
+                || target.subnet.contains(near)
+                || host_addresses::is_local(address))
         }
         // The target is always reached over IPv4.
         IpAddr::V6(_) => false,
     };
     let gateway = || SocketAddr::new(target.gateway.into(), rand::random_range(32_768..61_000));
-    let names = client.filter(|client| is_far(client.ip())).into_iter();
-    names.chain(std::iter::repeat_with(gateway).take(16)).find_map(|remote| {
+    let sources = client.filter(|client| replies_via_gateway(client.ip())).into_iter();
+    sources.chain(std::iter::repeat_with(gateway).take(16)).find_map(|remote| {
         let guest = SocketAddr::new(target.address.into(), target.port);
         flows.open(Flow { kind, network: target.network, guest, remote })
     })
@@ -154,11 +156,11 @@ impl PortListener {
         adopt: fn(S) -> io::Result<T>,
     ) -> Option<T> {
         let address = self.address;
-        let wires = Arc::clone(self.flows.wires());
+        let datapath = Arc::clone(self.flows.datapath());
         let mut is_counted = false;
         let socket = loop {
             let bind: fn(SocketAddr) -> io::Result<S> =
-                if self.is_hosts_own() { refuse } else { bind };
+                if self.is_reserved_for_host() { refuse } else { bind };
             let namespace = self.options.namespace.as_deref();
             match bind_in(namespace, address, bind).await.and_then(adopt) {
                 Ok(socket) => break Some(socket),
@@ -169,7 +171,7 @@ impl PortListener {
                 Err(error) if !is_counted && address.is_ipv4() => {
                     tracing::warn!(%error, %address,
                         "cannot listen on a published port; will retry");
-                    wires.ports_unserved.fetch_add(1, Ordering::Relaxed);
+                    datapath.ports_unserved.fetch_add(1, Ordering::Relaxed);
                     is_counted = true;
                 }
                 Err(_) => {}
@@ -180,16 +182,16 @@ impl PortListener {
             }
         };
         if is_counted {
-            wires.ports_unserved.fetch_sub(1, Ordering::Relaxed);
+            datapath.ports_unserved.fetch_sub(1, Ordering::Relaxed);
         }
         socket
     }
 
     /// Whether the port is reserved for the host. Checked on every attempt, because the node may
     /// report its ports after the port was published.
-    fn is_hosts_own(&self) -> bool {
+    fn is_reserved_for_host(&self) -> bool {
         let port = &self.address.port();
-        let fabric = self.flows.wires().fabric();
+        let fabric = self.flows.datapath().fabric();
         self.options.own_ports.contains(port) || fabric.state().own_ports.contains(port)
     }
 
@@ -207,10 +209,10 @@ impl PortListener {
     }
 
     fn admit(&self, stream: TcpStream, client: SocketAddr) {
-        if let Some(called) =
+        if let Some(guest_flow) =
             connect_to_guest(&self.flows, FlowProtocol::Tcp, &self.target.borrow(), Some(client))
         {
-            actix_rt::spawn(tcp::join(called, tcp::Initiator::Remote, stream));
+            actix_rt::spawn(tcp::relay_to_host_socket(guest_flow, tcp::Initiator::Remote, stream));
         } else {
             let _gone = stream.set_zero_linger();
         }
@@ -222,7 +224,7 @@ impl PortListener {
             tokio::select! {
                 ready = socket.readable() => match ready.and_then(|()| read(socket)) {
                     Ok((asked, datagram)) => {
-                        self.take(&mut clients, socket, asked, datagram);
+                        self.dispatch(&mut clients, socket, asked, datagram);
                         // Yield, so that a flood of datagrams cannot starve other tasks.
                         consume_budget().await;
                     }
@@ -240,53 +242,53 @@ impl PortListener {
         }
     }
 
-    fn take(
+    fn dispatch(
         &self,
         clients: &mut BTreeMap<DatagramAddresses, mpsc::Sender<Vec<u8>>>,
         socket: &Arc<UdpSocket>,
-        asked: DatagramAddresses,
+        addresses: DatagramAddresses,
         datagram: Vec<u8>,
     ) {
-        if let Some(known) = clients.get(&asked).filter(|known| !known.is_closed()) {
+        if let Some(known) = clients.get(&addresses).filter(|known| !known.is_closed()) {
             let _lost = known.try_send(datagram);
             return;
         }
         if clients.len() >= CLIENTS_MAX {
             clients.retain(|_, known| !known.is_closed());
         }
-        let called = connect_to_guest(
+        let guest_flow = connect_to_guest(
             &self.flows,
             FlowProtocol::Udp,
             &self.target.borrow(),
-            Some(asked.client),
+            Some(addresses.client),
         );
-        let Some(called) = called else { return };
-        let (sender, datagrams) = mpsc::channel(WAITING_MAX);
+        let Some(guest_flow) = guest_flow else { return };
+        let (sender, datagrams) = mpsc::channel(QUEUE_CAPACITY);
         let _fits = sender.try_send(datagram);
-        clients.insert(asked, sender);
-        actix_rt::spawn(carry(called, Arc::clone(socket), asked, datagrams));
+        clients.insert(addresses, sender);
+        actix_rt::spawn(relay(guest_flow, Arc::clone(socket), addresses, datagrams));
     }
 }
 
 /// Relays datagrams between a client and the guest.
-async fn carry(
-    mut called: FlowHandle,
+async fn relay(
+    mut guest_flow: FlowHandle,
     socket: Arc<UdpSocket>,
-    asked: DatagramAddresses,
+    addresses: DatagramAddresses,
     mut datagrams: mpsc::Receiver<Vec<u8>>,
 ) {
     loop {
         tokio::select! {
             datagram = datagrams.recv() => {
                 let Some(datagram) = datagram else { return };
-                if let Some(packet) = packets::udp(&called.flow, &datagram) {
-                    called.say(&packet);
+                if let Some(packet) = packets::udp(&guest_flow.flow, &datagram) {
+                    guest_flow.send_to_guest(&packet);
                 }
             }
-            heard = called.hear() => {
-                let Some(heard) = heard else { return };
-                if let Some(content) = packets::datagram(&heard) {
-                    let _lost = pktinfo::answer(&*socket, content, asked);
+            reply = guest_flow.receive() => {
+                let Some(reply) = reply else { return };
+                if let Some(content) = packets::datagram(&reply) {
+                    let _lost = pktinfo::send_reply(&*socket, content, addresses);
                 }
             }
             () = sleep(udp::IDLE_TIMEOUT) => return,
@@ -296,10 +298,10 @@ async fn carry(
 
 /// Reads the next datagram without blocking.
 fn read(socket: &UdpSocket) -> io::Result<(DatagramAddresses, Vec<u8>)> {
-    let mut room = [0; PACKET_MAX];
-    let (length, asked) =
-        socket.try_io(Interest::READABLE, || pktinfo::receive(socket, &mut room))?;
-    Ok((asked, room[..length].to_vec()))
+    let mut buffer = [0; PACKET_MAX];
+    let (length, addresses) =
+        socket.try_io(Interest::READABLE, || pktinfo::receive(socket, &mut buffer))?;
+    Ok((addresses, buffer[..length].to_vec()))
 }
 
 fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
@@ -347,8 +349,8 @@ async fn bind_in<S: Send + 'static>(
     // Use a temporary thread, because a thread that entered the namespace cannot be reused.
     std::thread::Builder::new().name("publish".into()).spawn(move || {
         let kind = Some(LinkNameSpaceType::Network);
-        let gone = move_into_link_name_space(namespace.as_fd(), kind).map_err(io::Error::from);
-        drop(sender.send(gone.and_then(|()| host_addresses::bind(address, bind))));
+        let entered = move_into_link_name_space(namespace.as_fd(), kind).map_err(io::Error::from);
+        drop(sender.send(entered.and_then(|()| host_addresses::bind(address, bind))));
     })?;
     bound.await.map_err(io::Error::other)?
 }

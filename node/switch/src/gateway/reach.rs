@@ -21,7 +21,7 @@ const METADATA6: [Ipv6Addr; 4] = [
     Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
 ];
 /// The NAT64 prefix `64:ff9b::/96`. A router on the path translates these addresses to IPv4.
-const TRANSLATED: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
+const NAT64_PREFIX: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// The class of an address, from a guest's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,8 +52,8 @@ impl EgressPolicy {
         let mut hosts: BTreeSet<IpAddr> = switches.map(|at| at.address.ip()).collect();
         let mut closed = BTreeSet::new();
         for (host, addresses) in &directory.addresses {
-            let is_fellow = directory.hosts.contains_key(host);
-            let known = if is_fellow { &mut hosts } else { &mut closed };
+            let is_in_cluster = directory.hosts.contains_key(host);
+            let known = if is_in_cluster { &mut hosts } else { &mut closed };
             known.extend(&addresses.all);
         }
         EgressPolicy { hosts, closed, loopback }
@@ -61,7 +61,7 @@ impl EgressPolicy {
 
     /// Classifies `address`. `state` must be the state that this policy was built from. `is_own`
     /// checks whether this host owns an address.
-    pub fn place(
+    pub fn classify(
         &self,
         state: &NetworkState,
         address: IpAddr,
@@ -79,8 +79,8 @@ impl EgressPolicy {
         }
         let is_closed = match address {
             IpAddr::V4(address) => state.closed_subnets.iter().any(|it| it.contains(address)),
-            IpAddr::V6(address) => translated(address).is_some_and(|behind| {
-                self.place(state, behind.into(), is_own) != AddressClass::Outside
+            IpAddr::V6(address) => nat64_target(address).is_some_and(|ipv4| {
+                self.classify(state, ipv4.into(), is_own) != AddressClass::Outside
             }),
         };
         if is_closed { AddressClass::Closed } else { AddressClass::Outside }
@@ -107,8 +107,8 @@ impl EgressPolicy {
     }
 }
 
-fn translated(address: Ipv6Addr) -> Option<Ipv4Addr> {
+fn nat64_target(address: Ipv6Addr) -> Option<Ipv4Addr> {
     let octets = address.octets();
-    let (front, behind) = octets.split_last_chunk::<4>()?;
-    (front == TRANSLATED).then(|| Ipv4Addr::from(*behind))
+    let (prefix, ipv4) = octets.split_last_chunk::<4>()?;
+    (prefix == NAT64_PREFIX).then(|| Ipv4Addr::from(*ipv4))
 }

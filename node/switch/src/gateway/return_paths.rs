@@ -17,42 +17,42 @@ use tokio::time::Instant;
 /// A return path expires after this long without traffic.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Table size below which expired entries are not swept.
-const FEW: usize = 1024;
+const SWEEP_SIZE_MIN: usize = 1024;
 
 /// The table of return paths.
 #[derive(Default)]
-pub struct ReturnPaths(Mutex<ReturnPath>);
+pub struct ReturnPaths(Mutex<ReturnPathTable>);
 
 /// The return paths by flow, each with the time of its last use.
 #[derive(Default)]
-struct ReturnPath {
+struct ReturnPathTable {
     hosts: BTreeMap<Flow, (SwitchAddress, Instant)>,
     /// Table size that triggers the next sweep.
-    many: usize,
+    sweep_threshold: usize,
 }
 
 impl ReturnPaths {
     /// Records that `host`'s gateway handles `flow` of a local guest.
-    pub fn know(&self, flow: Flow, host: &SwitchAddress) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn record(&self, flow: Flow, host: &SwitchAddress) {
+        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        known.hosts.insert(flow, (*host, now));
-        if known.hosts.len() > known.many.max(FEW) {
-            known.hosts.retain(|_, (_, used)| now - *used < IDLE_TIMEOUT);
-            known.many = 2 * known.hosts.len();
+        table.hosts.insert(flow, (*host, now));
+        if table.hosts.len() > table.sweep_threshold.max(SWEEP_SIZE_MIN) {
+            table.hosts.retain(|_, (_, last_used)| now - *last_used < IDLE_TIMEOUT);
+            table.sweep_threshold = 2 * table.hosts.len();
         }
     }
 
     /// Returns the host whose gateway expects the guest's packets on `flow`, and refreshes the
     /// entry.
     pub fn host(&self, flow: &Flow) -> Option<SwitchAddress> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (host, used) = known.hosts.get_mut(flow)?;
+        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (host, last_used) = table.hosts.get_mut(flow)?;
         let now = Instant::now();
-        if now - *used >= IDLE_TIMEOUT {
+        if now - *last_used >= IDLE_TIMEOUT {
             return None;
         }
-        *used = now;
+        *last_used = now;
         Some(*host)
     }
 }

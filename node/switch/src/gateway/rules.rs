@@ -21,14 +21,14 @@ const DNS_PORT: u16 = 53;
 /// The inputs of the gateway's access decisions.
 pub struct GatewayRules {
     state: Arc<NetworkState>,
-    reach: EgressPolicy,
+    egress_policy: EgressPolicy,
 }
 
 /// The decision on a flow that a guest opens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FlowVerdict {
     /// The gateway answers the flow's DNS queries.
-    Names,
+    Dns,
     /// The gateway answers the ping itself.
     Pong,
     Published(PortTarget),
@@ -39,18 +39,21 @@ pub enum FlowVerdict {
 impl GatewayRules {
     pub fn new(fabric: &Fabric, loopback: bool) -> GatewayRules {
         let state = Arc::clone(fabric.state());
-        GatewayRules { reach: EgressPolicy::new(&state, loopback), state }
+        GatewayRules { egress_policy: EgressPolicy::new(&state, loopback), state }
     }
 
     /// Decides how to handle a new flow from a local VM. `is_own` checks whether this host owns an
     /// address.
-    pub fn answer(&self, cable: &str, flow: &Flow, is_own: fn(IpAddr) -> bool) -> FlowVerdict {
-        let Some((nic, network)) = self.nic(cable, flow.network) else {
+    pub fn decide(&self, socket_id: &str, flow: &Flow, is_own: fn(IpAddr) -> bool) -> FlowVerdict {
+        let Some((nic, network)) = self.nic(socket_id, flow.network) else {
             return FlowVerdict::Refused;
         };
         let trust = network.trust_of(nic);
         // An external network has its own router.
-        if trust == Trust::Closed || network.outer.is_some() || !is_of(flow, nic, network) {
+        if trust == Trust::Closed
+            || network.outer.is_some()
+            || !has_valid_source(flow, nic, network)
+        {
             return FlowVerdict::Refused;
         }
         let to = flow.remote.ip();
@@ -59,14 +62,17 @@ impl GatewayRules {
             return FlowVerdict::Pong;
         }
         if to_gateway && flow.remote.port() == DNS_PORT {
-            return FlowVerdict::Names;
+            return FlowVerdict::Dns;
         }
         if network.internal || trust == Trust::Peers {
             return FlowVerdict::Refused;
         }
-        let place =
-            if to_gateway { AddressClass::Host } else { self.reach.place(&self.state, to, is_own) };
-        match place {
+        let class = if to_gateway {
+            AddressClass::Host
+        } else {
+            self.egress_policy.classify(&self.state, to, is_own)
+        };
+        match class {
             AddressClass::Host => {
                 self.published(flow).map_or(FlowVerdict::Refused, FlowVerdict::Published)
             }
@@ -77,8 +83,8 @@ impl GatewayRules {
 
     /// Returns the VM's NIC on network `id`, and that network's record from the directory, or from
     /// the node's assignment until the directory has it.
-    fn nic(&self, cable: &str, id: NetworkId) -> Option<(&Nic, &Network)> {
-        let nic = self.state.cables.get(cable)?.nics.iter().find(|nic| nic.network == id)?;
+    fn nic(&self, socket_id: &str, id: NetworkId) -> Option<(&Nic, &Network)> {
+        let nic = self.state.cables.get(socket_id)?.nics.iter().find(|nic| nic.network == id)?;
         let network = self.state.directory.networks.get(&id).or(nic.found.as_deref())?;
         Some((nic, network))
     }
@@ -103,7 +109,7 @@ impl GatewayRules {
 
 /// Whether the flow's source is the NIC's address. Replies are routed by the last four bytes alone,
 /// so the full IPv6 address must be checked.
-fn is_of(flow: &Flow, nic: &Nic, network: &Network) -> bool {
+fn has_valid_source(flow: &Flow, nic: &Nic, network: &Network) -> bool {
     flow.guest.ip() == address(network, nic.address, flow.guest.ip())
 }
 

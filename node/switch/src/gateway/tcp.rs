@@ -40,7 +40,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
 /// Size of the in-memory pipe for a connection whose two ends both terminate in the gateway.
-const BETWEEN: usize = 16 << 10;
+const PIPE_CAPACITY: usize = 16 << 10;
 /// This stack has no congestion control, and sends a whole window in one burst.
 const WINDOW_MAX: usize = 256 << 10;
 /// Timeout for a guest to complete a handshake.
@@ -55,11 +55,11 @@ const REMOTE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const REMOTE_KEEPALIVE_PROBES: u32 = 4;
 /// Maximum packets sent per poll. Otherwise a guest that requests tiny segments could stall all
 /// other flows.
-const AT_ONCE_MAX: usize = 256;
+const PACKETS_PER_POLL_MAX: usize = 256;
 
 /// A guest's TCP connection, terminated in the gateway's user-space stack.
 pub struct Connection {
-    conversation: FlowHandle,
+    handle: FlowHandle,
     stack: Stack,
 }
 
@@ -74,41 +74,45 @@ pub enum Initiator {
 struct Reset;
 
 /// Relays a TCP connection that the guest opened.
-pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
-    match far {
-        RemoteEnd::Outside => match TcpStream::connect(conversation.flow.remote).await {
-            Ok(stream) => join(conversation, Initiator::Guest, stream).await,
-            Err(_) => refuse_syn(conversation),
+pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
+    match remote {
+        RemoteEnd::Outside => match TcpStream::connect(handle.flow.remote).await {
+            Ok(stream) => relay_to_host_socket(handle, Initiator::Guest, stream).await,
+            Err(_) => refuse_syn(handle),
         },
         RemoteEnd::Published(target) => {
-            let kind = conversation.flow.kind;
-            let called = published::connect_to_guest(conversation.flows(), kind, &target, None);
-            let Some(called) = called else { return refuse_syn(conversation) };
-            let mut called = Connection::call(called);
-            if !called.is_answered().await {
-                return refuse_syn(conversation);
+            let kind = handle.flow.kind;
+            let callee = published::connect_to_guest(handle.flows(), kind, &target, None);
+            let Some(callee) = callee else { return refuse_syn(handle) };
+            let mut callee = Connection::connect(callee);
+            if !callee.wait_connected().await {
+                return refuse_syn(handle);
             }
-            let mut caller = Connection::answer(conversation);
-            let (mut one, mut other) = duplex(BETWEEN);
-            let ended = tokio::try_join!(caller.relay(&mut one), called.relay(&mut other));
+            let mut caller = Connection::accept(handle);
+            let (mut one, mut other) = duplex(PIPE_CAPACITY);
+            let ended = tokio::try_join!(caller.relay(&mut one), callee.relay(&mut other));
             if ended.is_err() {
                 caller.abort();
-                called.abort();
+                callee.abort();
             }
         }
-        RemoteEnd::Names(questions) => {
-            let (mut one, other) = duplex(BETWEEN);
+        RemoteEnd::Dns(queries) => {
+            let (mut one, other) = duplex(PIPE_CAPACITY);
             // Each future drops its end of the pipe when it finishes, which stops the other future.
             let _ended = tokio::join!(
-                async move { Connection::answer(conversation).relay(&mut one).await },
-                resolve(questions, other),
+                async move { Connection::accept(handle).relay(&mut one).await },
+                resolve(queries, other),
             );
         }
     }
 }
 
 /// Relays between the guest and a peer of the host, in the kernel's TCP stack if possible.
-pub async fn join(mut flow: FlowHandle, initiator: Initiator, mut stream: TcpStream) {
+pub async fn relay_to_host_socket(
+    mut flow: FlowHandle,
+    initiator: Initiator,
+    mut stream: TcpStream,
+) {
     // An error here means that the peer is gone, which the next read reports too.
     let _gone = stream.set_nodelay(true);
     let _gone = enable_keepalive(&stream);
@@ -116,8 +120,8 @@ pub async fn join(mut flow: FlowHandle, initiator: Initiator, mut stream: TcpStr
         return socket.relay(flow, initiator, stream).await;
     }
     let mut connection = match initiator {
-        Initiator::Guest => Connection::answer(flow),
-        Initiator::Remote => Connection::call(flow),
+        Initiator::Guest => Connection::accept(flow),
+        Initiator::Remote => Connection::connect(flow),
     };
     if connection.relay(&mut stream).await.is_err() {
         let _gone = stream.set_zero_linger();
@@ -125,25 +129,25 @@ pub async fn join(mut flow: FlowHandle, initiator: Initiator, mut stream: TcpStr
 }
 
 /// Resets the connection that `packet` belongs to.
-pub fn refuse(wires: &Arc<Datapath>, flow: &Flow, packet: Vec<u8>) {
-    let mut wire = GuestDevice::new(wires, flow);
-    wire.heard.push_back(packet);
+pub fn refuse(datapath: &Arc<Datapath>, flow: &Flow, packet: Vec<u8>) {
+    let mut device = GuestDevice::new(datapath, flow);
+    device.received.push_back(packet);
     // An interface without sockets answers the packet with a reset.
-    interface(&mut wire, flow).poll(Moment::ZERO, &mut wire, &mut SocketSet::new(Vec::new()));
+    interface(&mut device, flow).poll(Moment::ZERO, &mut device, &mut SocketSet::new(Vec::new()));
 }
 
-fn refuse_syn(mut conversation: FlowHandle) {
-    if let Some(call) = conversation.heard() {
-        refuse(conversation.flows().wires(), &conversation.flow, call);
+fn refuse_syn(mut handle: FlowHandle) {
+    if let Some(syn) = handle.try_receive() {
+        refuse(handle.flows().datapath(), &handle.flow, syn);
     }
 }
 
 /// Answers length-prefixed DNS queries until the guest closes the stream.
-async fn resolve(questions: DnsQueries, mut stream: DuplexStream) -> io::Result<()> {
+async fn resolve(queries: DnsQueries, mut stream: DuplexStream) -> io::Result<()> {
     loop {
         let mut query = vec![0; usize::from(stream.read_u16().await?)];
         stream.read_exact(&mut query).await?;
-        let Some(answer) = questions.ask(&query, true).await else { return Ok(()) };
+        let Some(answer) = queries.resolve(&query, true).await else { return Ok(()) };
         stream.write_u16(u16::try_from(answer.len()).map_err(io::Error::other)?).await?;
         stream.write_all(&answer).await?;
     }
@@ -151,46 +155,49 @@ async fn resolve(questions: DnsQueries, mut stream: DuplexStream) -> io::Result<
 
 impl Connection {
     /// Accepts the guest's connection on behalf of the remote endpoint.
-    pub fn answer(conversation: FlowHandle) -> Connection {
-        let mut stack = Stack::new(&conversation);
+    pub fn accept(handle: FlowHandle) -> Connection {
+        let mut stack = Stack::new(&handle);
         // If `listen` fails, the socket stays closed and the connection counts as reset.
-        let remote = conversation.flow.remote;
+        let remote = handle.flow.remote;
         let _closed = stack.socket().listen(remote);
-        let mut connection = Connection { conversation, stack };
+        let mut connection = Connection { handle, stack };
         connection.take_received();
         connection
     }
 
     /// Connects to the guest on behalf of the remote endpoint.
-    pub fn call(conversation: FlowHandle) -> Connection {
-        let mut stack = Stack::new(&conversation);
-        let Flow { guest, remote, .. } = conversation.flow;
+    pub fn connect(handle: FlowHandle) -> Connection {
+        let mut stack = Stack::new(&handle);
+        let Flow { guest, remote, .. } = handle.flow;
         let Stack { interface, sockets, socket, .. } = &mut stack;
         let socket = sockets.get_mut::<Socket>(*socket);
         let _closed = socket.connect(interface.context(), guest, remote);
-        Connection { conversation, stack }
+        Connection { handle, stack }
     }
 
     /// Relays bytes between the guest and `remote` until both directions have closed.
-    async fn relay<F: AsyncRead + AsyncWrite + Unpin>(&mut self, far: &mut F) -> Result<(), Reset> {
+    async fn relay<F: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        remote: &mut F,
+    ) -> Result<(), Reset> {
         loop {
-            let pause = self.stack.turn();
-            if let Some(end) = self.stack.end() {
-                return end;
+            let delay = self.stack.poll();
+            if let Some(outcome) = self.stack.outcome() {
+                return outcome;
             }
             tokio::select! {
-                heard = self.conversation.hear() => {
-                    let Some(packet) = heard else { return Err(Reset) };
-                    self.stack.wire.heard.push_back(packet);
+                received = self.handle.receive() => {
+                    let Some(packet) = received else { return Err(Reset) };
+                    self.stack.device.received.push_back(packet);
                     self.take_received();
                 }
-                carried = poll_fn(|context| self.stack.carry(context, far)) => {
-                    if carried.is_err() {
+                progress = poll_fn(|context| self.stack.poll_copy(context, remote)) => {
+                    if progress.is_err() {
                         self.abort();
                         return Err(Reset);
                     }
                 }
-                () = sleep(pause) => {}
+                () = sleep(delay) => {}
             }
         }
     }
@@ -198,32 +205,32 @@ impl Connection {
     /// Sends a reset to the guest.
     fn abort(&mut self) {
         self.stack.socket().abort();
-        self.stack.turn();
+        self.stack.poll();
     }
 
     /// Waits for the guest to accept the connection. Returns `false` if the handshake fails.
-    async fn is_answered(&mut self) -> bool {
+    async fn wait_connected(&mut self) -> bool {
         loop {
-            let pause = self.stack.turn();
+            let delay = self.stack.poll();
             if self.stack.socket().may_send() {
                 return true;
             }
-            if self.stack.end().is_some() {
+            if self.stack.outcome().is_some() {
                 return false;
             }
             tokio::select! {
-                heard = self.conversation.hear() => {
-                    let Some(packet) = heard else { return false };
-                    self.stack.wire.heard.push_back(packet);
+                received = self.handle.receive() => {
+                    let Some(packet) = received else { return false };
+                    self.stack.device.received.push_back(packet);
                 }
-                () = sleep(pause) => {}
+                () = sleep(delay) => {}
             }
         }
     }
 
     fn take_received(&mut self) {
-        while let Some(packet) = self.conversation.heard() {
-            self.stack.wire.heard.push_back(packet);
+        while let Some(packet) = self.handle.try_receive() {
+            self.stack.device.received.push_back(packet);
         }
     }
 }
@@ -240,20 +247,20 @@ struct Stack {
     interface: Interface,
     sockets: SocketSet<'static>,
     socket: SocketHandle,
-    wire: GuestDevice,
-    began: Instant,
+    device: GuestDevice,
+    started_at: Instant,
     now: Moment,
     /// The guest has closed its direction, and the shutdown was passed to the remote end.
     guest_ended: bool,
     /// The remote end has closed its direction.
-    far_ended: bool,
+    remote_ended: bool,
 }
 
 impl Stack {
-    fn new(conversation: &FlowHandle) -> Stack {
-        let mut wire = GuestDevice::new(conversation.flows().wires(), &conversation.flow);
-        let interface = interface(&mut wire, &conversation.flow);
-        let FlowAllowance { from_guest, to_guest, .. } = conversation.room;
+    fn new(handle: &FlowHandle) -> Stack {
+        let mut device = GuestDevice::new(handle.flows().datapath(), &handle.flow);
+        let interface = interface(&mut device, &handle.flow);
+        let FlowAllowance { from_guest, to_guest, .. } = handle.allowance;
         let [received, sent] = [from_guest, to_guest].map(|size| vec![0; size.min(WINDOW_MAX)]);
         let mut socket = Socket::new(SocketBuffer::new(received), SocketBuffer::new(sent));
         socket.set_nagle_enabled(false);
@@ -263,8 +270,17 @@ impl Stack {
         socket.set_keep_alive(Some(KEEP_ALIVE.into()));
         let mut sockets = SocketSet::new(Vec::new());
         let socket = sockets.add(socket);
-        let (began, now) = (Instant::now(), Moment::ZERO);
-        Stack { interface, sockets, socket, wire, began, now, guest_ended: false, far_ended: false }
+        let (started_at, now) = (Instant::now(), Moment::ZERO);
+        Stack {
+            interface,
+            sockets,
+            socket,
+            device,
+            started_at,
+            now,
+            guest_ended: false,
+            remote_ended: false,
+        }
     }
 
     fn socket(&mut self) -> &mut Socket<'static> {
@@ -273,75 +289,76 @@ impl Stack {
 
     /// Processes received packets and sends pending packets. Returns the maximum delay until the
     /// next call.
-    fn turn(&mut self) -> Duration {
+    fn poll(&mut self) -> Duration {
         // Stop the clock in TIME-WAIT: leaving that state would discard data that the remote end
         // has not read yet.
         if self.socket().state() != State::TimeWait {
-            let passed = self.began.elapsed().as_micros();
-            self.now = Moment::from_micros(i64::try_from(passed).unwrap_or(i64::MAX));
+            let elapsed = self.started_at.elapsed().as_micros();
+            self.now = Moment::from_micros(i64::try_from(elapsed).unwrap_or(i64::MAX));
         }
-        let Stack { interface, sockets, wire, now, .. } = self;
+        let Stack { interface, sockets, device, now, .. } = self;
         // Each poll sends one packet.
-        for _ in 0..AT_ONCE_MAX {
-            if interface.poll(*now, wire, sockets) == PollResult::None {
+        for _ in 0..PACKETS_PER_POLL_MAX {
+            if interface.poll(*now, device, sockets) == PollResult::None {
                 break;
             }
         }
-        let pause = interface.poll_delay(*now, sockets).map_or(KEEP_ALIVE, Duration::from);
+        let delay = interface.poll_delay(*now, sockets).map_or(KEEP_ALIVE, Duration::from);
         if self.socket().may_send() {
             // Once connected, the guest may be unresponsive indefinitely, for example while paused.
             self.socket().set_timeout(None);
         }
-        pause.max(Duration::from_millis(1))
+        delay.max(Duration::from_millis(1))
     }
 
-    fn end(&mut self) -> Option<Result<(), Reset>> {
-        let (guest_ended, far_ended) = (self.guest_ended, self.far_ended);
+    fn outcome(&mut self) -> Option<Result<(), Reset>> {
+        let (guest_ended, remote_ended) = (self.guest_ended, self.remote_ended);
         let socket = self.socket();
         let state = socket.state();
         if !matches!(state, State::Closed | State::TimeWait | State::Listen) {
             return None;
         }
-        if guest_ended && far_ended {
+        if guest_ended && remote_ended {
             return Some(Ok(()));
         }
         // Both sides have closed, but the remote end has not read the remaining data.
-        let is_left = far_ended && socket.recv(|_| (0, ())) != Err(RecvError::InvalidState);
-        if is_left { None } else { Some(Err(Reset)) }
+        let has_unread_data =
+            remote_ended && socket.recv(|_| (0, ())) != Err(RecvError::InvalidState);
+        if has_unread_data { None } else { Some(Err(Reset)) }
     }
 
     /// Copies available data in both directions. Returns `Ready` on progress or if the remote end
     /// failed.
-    fn carry<F: AsyncRead + AsyncWrite + Unpin>(
+    fn poll_copy<F: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         context: &mut Context<'_>,
-        far: &mut F,
+        remote: &mut F,
     ) -> Poll<io::Result<()>> {
-        let (mut far, mut carried) = (Pin::new(far), false);
+        let (mut remote, mut progress) = (Pin::new(remote), false);
         let socket = self.sockets.get_mut::<Socket>(self.socket);
         if socket.can_recv() {
-            let written = socket.recv(|bytes| match far.as_mut().poll_write(context, bytes) {
+            let written = socket.recv(|bytes| match remote.as_mut().poll_write(context, bytes) {
                 Poll::Ready(Ok(length)) => (length, Poll::Ready(Ok(()))),
                 Poll::Ready(Err(error)) => (0, Poll::Ready(Err(error))),
                 Poll::Pending => (0, Poll::Pending),
             });
             if let Ok(Poll::Ready(written)) = written {
                 written?;
-                carried = true;
+                progress = true;
             }
         } else if !self.guest_ended
             && socket.recv(|_| (0, ())) == Err(RecvError::Finished)
-            && let Poll::Ready(ended) = far.as_mut().poll_shutdown(context)
+            && let Poll::Ready(ended) = remote.as_mut().poll_shutdown(context)
         {
             ended?;
-            (self.guest_ended, carried) = (true, true);
+            (self.guest_ended, progress) = (true, true);
         }
-        if !self.far_ended && socket.can_send() {
-            let read = socket.send(|room| {
-                let mut room = ReadBuf::new(room);
-                match far.as_mut().poll_read(context, &mut room) {
+        if !self.remote_ended && socket.can_send() {
+            let read = socket.send(|buffer| {
+                let mut buffer = ReadBuf::new(buffer);
+                match remote.as_mut().poll_read(context, &mut buffer) {
                     Poll::Ready(Ok(())) => {
-                        (room.filled().len(), Poll::Ready(Ok(room.filled().len())))
+                        (buffer.filled().len(), Poll::Ready(Ok(buffer.filled().len())))
                     }
                     Poll::Ready(Err(error)) => (0, Poll::Ready(Err(error))),
                     Poll::Pending => (0, Poll::Pending),
@@ -349,21 +366,21 @@ impl Stack {
             });
             if let Ok(Poll::Ready(read)) = read {
                 if read? == 0 {
-                    self.far_ended = true;
+                    self.remote_ended = true;
                     socket.close();
                 }
-                carried = true;
+                progress = true;
             }
         }
-        if carried { Poll::Ready(Ok(())) } else { Poll::Pending }
+        if progress { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 }
 
 /// Creates an interface that owns the flow's remote address.
-fn interface(wire: &mut GuestDevice, flow: &Flow) -> Interface {
+fn interface(device: &mut GuestDevice, flow: &Flow) -> Interface {
     let mut config = Config::new(HardwareAddress::Ip);
     config.random_seed = rand::random();
-    let mut interface = Interface::new(config, wire, Moment::ZERO);
+    let mut interface = Interface::new(config, device, Moment::ZERO);
     interface.update_ip_addrs(|addresses| {
         let prefix = if flow.remote.is_ipv4() { 32 } else { 128 };
         let address = IpCidr::new(IpAddress::from(flow.remote.ip()), prefix);
@@ -374,10 +391,10 @@ fn interface(wire: &mut GuestDevice, flow: &Flow) -> Interface {
 
 /// The virtual network device that leads to one guest.
 struct GuestDevice {
-    wires: Arc<Datapath>,
+    datapath: Arc<Datapath>,
     network: NetworkId,
     guest: Ipv4Addr,
-    heard: VecDeque<Vec<u8>>,
+    received: VecDeque<Vec<u8>>,
 }
 
 /// The receive token of [`GuestDevice`].
@@ -387,9 +404,9 @@ struct ReceiveToken(Vec<u8>);
 struct TransmitToken<'a>(&'a GuestDevice);
 
 impl GuestDevice {
-    fn new(wires: &Arc<Datapath>, flow: &Flow) -> GuestDevice {
-        let (network, guest) = (flow.network, flow.holder());
-        GuestDevice { wires: Arc::clone(wires), network, guest, heard: VecDeque::new() }
+    fn new(datapath: &Arc<Datapath>, flow: &Flow) -> GuestDevice {
+        let (network, guest) = (flow.network, flow.guest_ipv4());
+        GuestDevice { datapath: Arc::clone(datapath), network, guest, received: VecDeque::new() }
     }
 }
 
@@ -398,7 +415,7 @@ impl Device for GuestDevice {
     type TxToken<'a> = TransmitToken<'a>;
 
     fn receive(&mut self, _: Moment) -> Option<(ReceiveToken, TransmitToken<'_>)> {
-        let packet = self.heard.pop_front()?;
+        let packet = self.received.pop_front()?;
         Some((ReceiveToken(packet), TransmitToken(self)))
     }
 
@@ -427,7 +444,7 @@ impl TxToken for TransmitToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, fill: F) -> R {
         let mut packet = vec![0; length];
         let filled = fill(&mut packet);
-        self.0.wires.to_guest(self.0.network, self.0.guest, &packet);
+        self.0.datapath.to_guest(self.0.network, self.0.guest, &packet);
         filled
     }
 }

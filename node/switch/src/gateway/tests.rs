@@ -23,12 +23,12 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::{sleep, timeout};
 
 mod kernel;
-mod moving;
+mod migration;
 mod ports;
-mod rows;
+mod verdicts;
 
 const NETWORK: NetworkId = NetworkId::from_bytes([1; 32]);
-const CABLE: &str = "00000000000000aa";
+const SOCKET_ID: &str = "00000000000000aa";
 const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(172, 18, 0, 0), prefix: 16 };
 /// `fd00:1::/64`.
 const SUBNET6: Subnet6 =
@@ -37,7 +37,7 @@ const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 1);
 const GUEST: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 2);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Polling interval for conditions that have no notification.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Packets = UnboundedReceiver<(NetworkId, Ipv4Addr, Vec<u8>)>;
 
@@ -97,23 +97,23 @@ fn state() -> NetworkState {
         ..Directory::default()
     };
     let container = ContainerId::from_bytes([2; 32]);
-    let cable = NicSocketSpec { container, nics: vec![nic], dns: vec![], ports: vec![] };
-    let cables = [(CABLE.to_owned(), cable)].into();
-    NetworkState { cables, directory, way_out: true, ..NetworkState::default() }
+    let nic_socket = NicSocketSpec { container, nics: vec![nic], dns: vec![], ports: vec![] };
+    let nic_sockets = [(SOCKET_ID.to_owned(), nic_socket)].into();
+    NetworkState { cables: nic_sockets, directory, way_out: true, ..NetworkState::default() }
 }
 
 fn gateway(state: NetworkState, own: SwitchAddress) -> (Arc<Gateway>, Packets) {
-    serving(state, own, PublishOptions::default())
+    gateway_with_options(state, own, PublishOptions::default())
 }
 
-fn serving(
+fn gateway_with_options(
     state: NetworkState,
     own: SwitchAddress,
     publishing: PublishOptions,
 ) -> (Arc<Gateway>, Packets) {
-    let (wires, packets) = Datapath::loose(Fabric::new(Arc::new(state), Some(own)));
-    let gateway = Gateway::with(Arc::clone(&wires), DnsServer::new(), publishing, true);
-    gateway.follow(&wires.fabric());
+    let (datapath, packets) = Datapath::test_sink(Fabric::new(Arc::new(state), Some(own)));
+    let gateway = Gateway::with(Arc::clone(&datapath), DnsServer::new(), publishing, true);
+    gateway.follow(&datapath.fabric());
     (gateway, packets)
 }
 
@@ -122,31 +122,31 @@ struct Guest {
     interface: Interface,
     sockets: SocketSet<'static>,
     socket: SocketHandle,
-    wire: Wire,
+    device: TestDevice,
     packets: Packets,
-    began: Instant,
+    started_at: Instant,
 }
 
-struct Wire {
+struct TestDevice {
     gateway: Arc<Gateway>,
-    heard: VecDeque<Vec<u8>>,
+    received: VecDeque<Vec<u8>>,
 }
 
-struct Heard(Vec<u8>);
+struct TestRxToken(Vec<u8>);
 
-struct Saying<'a>(&'a Gateway);
+struct TestTxToken<'a>(&'a Gateway);
 
-impl phy::Device for Wire {
-    type RxToken<'a> = Heard;
-    type TxToken<'a> = Saying<'a>;
+impl phy::Device for TestDevice {
+    type RxToken<'a> = TestRxToken;
+    type TxToken<'a> = TestTxToken<'a>;
 
-    fn receive(&mut self, _: Moment) -> Option<(Heard, Saying<'_>)> {
-        let packet = self.heard.pop_front()?;
-        Some((Heard(packet), Saying(&self.gateway)))
+    fn receive(&mut self, _: Moment) -> Option<(TestRxToken, TestTxToken<'_>)> {
+        let packet = self.received.pop_front()?;
+        Some((TestRxToken(packet), TestTxToken(&self.gateway)))
     }
 
-    fn transmit(&mut self, _: Moment) -> Option<Saying<'_>> {
-        Some(Saying(&self.gateway))
+    fn transmit(&mut self, _: Moment) -> Option<TestTxToken<'_>> {
+        Some(TestTxToken(&self.gateway))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -157,26 +157,26 @@ impl phy::Device for Wire {
     }
 }
 
-impl phy::RxToken for Heard {
+impl phy::RxToken for TestRxToken {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, take: F) -> R {
         take(&self.0)
     }
 }
 
-impl phy::TxToken for Saying<'_> {
+impl phy::TxToken for TestTxToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, fill: F) -> R {
         let mut packet = vec![0; length];
         let filled = fill(&mut packet);
-        self.0.take(Origin::Cable(CABLE.into()), NETWORK, &packet);
+        self.0.receive(Origin::NicSocket(SOCKET_ID.into()), NETWORK, &packet);
         filled
     }
 }
 
 impl Guest {
     fn new(gateway: Arc<Gateway>, packets: Packets) -> Guest {
-        let mut wire = Wire { gateway, heard: VecDeque::new() };
+        let mut device = TestDevice { gateway, received: VecDeque::new() };
         let config = Config::new(HardwareAddress::Ip);
-        let mut interface = Interface::new(config, &mut wire, Moment::ZERO);
+        let mut interface = Interface::new(config, &mut device, Moment::ZERO);
         interface.update_ip_addrs(|addresses| {
             addresses.push(IpCidr::new(IpAddress::Ipv4(GUEST), 16)).unwrap();
             addresses.push(IpCidr::new(IpAddress::Ipv6(SUBNET6.of(GUEST)), 64)).unwrap();
@@ -184,18 +184,18 @@ impl Guest {
         let buffer = || SocketBuffer::new(vec![0; 64 << 10]);
         let mut sockets = SocketSet::new(Vec::new());
         let socket = sockets.add(Socket::new(buffer(), buffer()));
-        Guest { interface, sockets, socket, wire, packets, began: Instant::now() }
+        Guest { interface, sockets, socket, device, packets, started_at: Instant::now() }
     }
 
-    fn alone() -> Guest {
+    fn with_own_gateway() -> Guest {
         let (gateway, packets) = gateway(state(), host(1));
         Guest::new(gateway, packets)
     }
 
-    fn call(&mut self, to: impl Into<SocketAddr>) {
+    fn connect(&mut self, to: impl Into<SocketAddr>) {
         let to = to.into();
         let socket = self.sockets.get_mut::<Socket>(self.socket);
-        socket.connect(self.interface.context(), to, guest_beside(to)).unwrap();
+        socket.connect(self.interface.context(), to, guest_endpoint_for(to)).unwrap();
     }
 
     fn listen(&mut self, port: u16) {
@@ -204,43 +204,44 @@ impl Guest {
 
     /// Runs the guest's TCP stack until `check` returns a value. `check` is called after every
     /// event.
-    async fn until<T>(&mut self, mut look: impl FnMut(&mut Socket<'static>) -> Option<T>) -> T {
-        let living = async {
+    async fn until<T>(&mut self, mut check: impl FnMut(&mut Socket<'static>) -> Option<T>) -> T {
+        let running = async {
             loop {
-                let now = Moment::from_micros(self.began.elapsed().as_micros() as i64);
-                let Guest { interface, sockets, wire, .. } = self;
-                while interface.poll(now, wire, sockets) == PollResult::SocketStateChanged {}
-                let found = look(sockets.get_mut(self.socket));
+                let now = Moment::from_micros(self.started_at.elapsed().as_micros() as i64);
+                let Guest { interface, sockets, device, .. } = self;
+                while interface.poll(now, device, sockets) == PollResult::SocketStateChanged {}
+                let found = check(sockets.get_mut(self.socket));
                 // Send the packets that `check` queued.
-                while interface.poll(now, wire, sockets) == PollResult::SocketStateChanged {}
+                while interface.poll(now, device, sockets) == PollResult::SocketStateChanged {}
                 if let Some(found) = found {
                     return found;
                 }
-                let pause = interface.poll_delay(now, sockets).map_or(PAUSE, Duration::from);
+                let pause =
+                    interface.poll_delay(now, sockets).map_or(POLL_INTERVAL, Duration::from);
                 tokio::select! {
                     Some((_, _, packet)) = self.packets.recv() => {
-                        self.wire.heard.push_back(packet);
+                        self.device.received.push_back(packet);
                         while let Ok((_, _, packet)) = self.packets.try_recv() {
-                            self.wire.heard.push_back(packet);
+                            self.device.received.push_back(packet);
                         }
                     }
-                    () = sleep(pause.clamp(Duration::from_millis(1), PAUSE)) => {}
+                    () = sleep(pause.clamp(Duration::from_millis(1), POLL_INTERVAL)) => {}
                 }
             }
         };
-        timeout(WAIT_TIMEOUT, living).await.expect("it never came")
+        timeout(WAIT_TIMEOUT, running).await.expect("timed out waiting for the socket condition")
     }
 }
 
 /// The guest's local endpoint, in the address family of `other`.
-fn guest_beside(other: SocketAddr) -> SocketAddr {
+fn guest_endpoint_for(other: SocketAddr) -> SocketAddr {
     let address: IpAddr = if other.is_ipv4() { GUEST.into() } else { SUBNET6.of(GUEST).into() };
     SocketAddr::new(address, 40_000)
 }
 
 /// The test pattern's byte at `offset`. The period of 251 does not divide any buffer size.
-fn byte(place: usize) -> u8 {
-    (place % 251) as u8
+fn byte(offset: usize) -> u8 {
+    (offset % 251) as u8
 }
 
 async fn server() -> (TcpListener, SocketAddrV4) {
@@ -252,16 +253,16 @@ async fn server() -> (TcpListener, SocketAddrV4) {
 /// Returns a guest with an open connection, and the host socket at the other end.
 async fn connected() -> (Guest, TcpStream) {
     let (listener, address) = server().await;
-    let mut guest = Guest::alone();
-    kernel::choose_stack(&guest.wire.gateway).await;
-    guest.call(address);
+    let mut guest = Guest::with_own_gateway();
+    kernel::choose_stack(&guest.device.gateway).await;
+    guest.connect(address);
     guest.until(|socket| socket.may_send().then_some(())).await;
     let (peer, _) = listener.accept().await.unwrap();
     (guest, peer)
 }
 
 #[actix_rt::test]
-async fn sixteen_mebibytes_go_there_and_back() {
+async fn sixteen_mebibytes_are_echoed_intact() {
     const ALL: usize = 16 << 20;
     let (mut guest, mut peer) = connected().await;
     let echo = actix_rt::spawn(async move {
@@ -273,26 +274,26 @@ async fn sixteen_mebibytes_go_there_and_back() {
     guest
         .until(|socket| {
             while sent < ALL && socket.can_send() {
-                let said = socket.send(|room| {
-                    let length = room.len().min(ALL - sent);
-                    for (place, there) in room[..length].iter_mut().enumerate() {
-                        *there = byte(sent + place);
+                let bytes_written = socket.send(|buffer| {
+                    let length = buffer.len().min(ALL - sent);
+                    for (offset, slot) in buffer[..length].iter_mut().enumerate() {
+                        *slot = byte(sent + offset);
                     }
                     (length, length)
                 });
-                sent += said.unwrap();
+                sent += bytes_written.unwrap();
                 if sent == ALL {
                     socket.close();
                 }
             }
             while socket.can_recv() {
-                let heard = socket.recv(|bytes| {
-                    let right =
-                        (received..).zip(&*bytes).all(|(place, found)| byte(place) == *found);
-                    assert!(right, "damaged after {received} bytes");
+                let bytes_read = socket.recv(|bytes| {
+                    let is_intact =
+                        (received..).zip(&*bytes).all(|(offset, found)| byte(offset) == *found);
+                    assert!(is_intact, "damaged after {received} bytes");
                     (bytes.len(), bytes.len())
                 });
-                received += heard.unwrap();
+                received += bytes_read.unwrap();
             }
             (socket.recv(|_| (0, ())) == Err(RecvError::Finished)).then_some(())
         })
@@ -302,15 +303,15 @@ async fn sixteen_mebibytes_go_there_and_back() {
 }
 
 #[actix_rt::test]
-async fn a_call_that_is_refused_is_refused() {
+async fn connection_to_closed_port_is_refused() {
     let (_reserved, address) = berth_node_base::testing::reserved_port();
-    let mut guest = Guest::alone();
-    guest.call(address);
+    let mut guest = Guest::with_own_gateway();
+    guest.connect(address);
     guest.until(|socket| (socket.state() == State::Closed).then_some(())).await;
 }
 
 #[actix_rt::test]
-async fn a_reset_reaches_the_other_end() {
+async fn reset_propagates_in_both_directions() {
     let (mut guest, peer) = connected().await;
     peer.set_zero_linger().unwrap();
     drop(peer);
@@ -329,22 +330,22 @@ async fn a_reset_reaches_the_other_end() {
 }
 
 #[actix_rt::test]
-async fn one_direction_ends_and_the_other_goes_on() {
+async fn half_closed_connection_keeps_other_direction_open() {
     let (mut guest, mut peer) = connected().await;
     peer.write_all(b"all").await.unwrap();
     peer.shutdown().await.unwrap();
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     guest
         .until(|socket| {
-            let said = socket.recv(|bytes| {
-                heard.extend_from_slice(bytes);
+            let output = socket.recv(|bytes| {
+                received.extend_from_slice(bytes);
                 (bytes.len(), ())
             });
-            (said == Err(RecvError::Finished)).then_some(())
+            (output == Err(RecvError::Finished)).then_some(())
         })
         .await;
-    assert_eq!(heard, b"all");
-    let mut said = String::new();
+    assert_eq!(received, b"all");
+    let mut output = String::new();
     guest
         .until(|socket| {
             socket.send_slice(b"still here").unwrap();
@@ -353,34 +354,34 @@ async fn one_direction_ends_and_the_other_goes_on() {
         })
         .await;
     tokio::select! {
-        read = peer.read_to_string(&mut said) => assert_eq!(read.unwrap(), 10),
+        read = peer.read_to_string(&mut output) => assert_eq!(read.unwrap(), 10),
         () = guest.until(|_| None) => {}
     }
-    assert_eq!(said, "still here");
+    assert_eq!(output, "still here");
     // The guest's FIN must be acknowledged, well before it would be reset as an unknown flow.
     let closed = guest.until(|socket| (socket.state() == State::Closed).then_some(()));
-    timeout(RECALL / 2, closed).await.expect("the guest's end was not heard");
+    timeout(CLAIM_GRACE_PERIOD / 2, closed).await.expect("the guest's FIN was not acknowledged");
 }
 
 #[actix_rt::test]
-async fn a_slow_reader_holds_the_writer() {
+async fn slow_reader_applies_backpressure_to_writer() {
     const ALL: usize = 64 << 20;
     let (mut guest, mut peer) = connected().await;
     let (mut sent, mut rounds) = (0, 0);
     let chunk = vec![7_u8; 64 << 10];
     guest
         .until(|socket| {
-            let said = socket.send_slice(&chunk).unwrap();
-            sent += said;
-            rounds = if said == 0 { rounds + 1 } else { 0 };
+            let written = socket.send_slice(&chunk).unwrap();
+            sent += written;
+            rounds = if written == 0 { rounds + 1 } else { 0 };
             (rounds == 20 || sent >= ALL).then_some(())
         })
         .await;
     assert!(sent < ALL, "nobody read, and all was taken");
     let reading = actix_rt::spawn(async move {
-        let mut heard = Vec::new();
-        peer.read_to_end(&mut heard).await.unwrap();
-        heard.len()
+        let mut received = Vec::new();
+        peer.read_to_end(&mut received).await.unwrap();
+        received.len()
     });
     guest
         .until(|socket| {

@@ -21,42 +21,42 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const QUERIES_MAX: usize = 64;
 
 /// Relays a UDP flow that the guest opened.
-pub async fn serve(conversation: FlowHandle, far: RemoteEnd) {
-    match far {
+pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
+    match remote {
         RemoteEnd::Outside => {
-            if let Ok(socket) = connect(conversation.flow.remote).await {
-                exchange(conversation, &socket, packets::datagram, packets::udp).await;
+            if let Ok(socket) = connect(handle.flow.remote).await {
+                exchange(handle, &socket, packets::datagram, packets::udp).await;
             }
         }
         RemoteEnd::Published(target) => {
-            let kind = conversation.flow.kind;
-            let called = published::connect_to_guest(conversation.flows(), kind, &target, None);
-            if let Some(called) = called {
-                pass(conversation, called).await;
+            let kind = handle.flow.kind;
+            let callee = published::connect_to_guest(handle.flows(), kind, &target, None);
+            if let Some(callee) = callee {
+                relay_between_guests(handle, callee).await;
             }
         }
-        RemoteEnd::Names(questions) => resolve(conversation, &questions).await,
+        RemoteEnd::Dns(queries) => resolve(handle, &queries).await,
     }
 }
 
 /// Relays datagrams between the guest and `socket`. `content` extracts the payload of a guest's
 /// packet, and `packet` builds the packet for a reply.
 pub async fn exchange(
-    mut conversation: FlowHandle,
+    mut handle: FlowHandle,
     socket: &UdpSocket,
     content: fn(&[u8]) -> Option<&[u8]>,
     packet: fn(&Flow, &[u8]) -> Option<Vec<u8>>,
 ) {
     loop {
         tokio::select! {
-            heard = conversation.hear() => {
-                let Some(heard) = heard else { return };
-                if let Some(content) = content(&heard) {
+            received = handle.receive() => {
+                let Some(received) = received else { return };
+                if let Some(content) = content(&received) {
                     let _lost = socket.send(content).await;
                 }
             }
             ready = socket.readable() => {
-                if ready.and_then(|()| receive(&conversation, socket, packet)).is_err() {
+                if ready.and_then(|()| receive(&handle, socket, packet)).is_err() {
                     return;
                 }
                 // Yield, so that a flood of datagrams cannot starve other tasks.
@@ -70,15 +70,15 @@ pub async fn exchange(
 /// Forwards one datagram from `socket` to the guest. The buffer exists only during the read,
 /// because many flows are idle.
 fn receive(
-    conversation: &FlowHandle,
+    handle: &FlowHandle,
     socket: &UdpSocket,
     packet: fn(&Flow, &[u8]) -> Option<Vec<u8>>,
 ) -> io::Result<()> {
-    let mut room = [0; PACKET_MAX];
-    match socket.try_recv(&mut room) {
+    let mut buffer = [0; PACKET_MAX];
+    match socket.try_recv(&mut buffer) {
         Ok(length) => {
-            if let Some(packet) = packet(&conversation.flow, &room[..length]) {
-                conversation.say(&packet);
+            if let Some(packet) = packet(&handle.flow, &buffer[..length]) {
+                handle.send_to_guest(&packet);
             }
             Ok(())
         }
@@ -100,36 +100,36 @@ async fn connect(remote: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Relays datagrams between two guests.
-async fn pass(mut one: FlowHandle, mut other: FlowHandle) {
+async fn relay_between_guests(mut one: FlowHandle, mut other: FlowHandle) {
     loop {
-        let (heard, to) = tokio::select! {
-            heard = one.hear() => (heard, &other),
-            heard = other.hear() => (heard, &one),
+        let (received, to) = tokio::select! {
+            received = one.receive() => (received, &other),
+            received = other.receive() => (received, &one),
             () = sleep(IDLE_TIMEOUT) => return,
         };
-        let Some(heard) = heard else { return };
-        let content = packets::datagram(&heard);
+        let Some(received) = received else { return };
+        let content = packets::datagram(&received);
         if let Some(packet) = content.and_then(|content| packets::udp(&to.flow, content)) {
-            to.say(&packet);
+            to.send_to_guest(&packet);
         }
     }
 }
 
 /// Resolves a flow's DNS queries concurrently, and sends each response when it is ready.
-async fn resolve(mut conversation: FlowHandle, questions: &DnsQueries) {
-    let mut asked = FuturesUnordered::new();
+async fn resolve(mut handle: FlowHandle, queries: &DnsQueries) {
+    let mut pending = FuturesUnordered::new();
     loop {
         tokio::select! {
-            heard = conversation.hear(), if asked.len() < QUERIES_MAX => {
-                let Some(heard) = heard else { return };
-                asked.push(async move {
-                    questions.ask(packets::datagram(&heard)?, false).await
+            received = handle.receive(), if pending.len() < QUERIES_MAX => {
+                let Some(received) = received else { return };
+                pending.push(async move {
+                    queries.resolve(packets::datagram(&received)?, false).await
                 });
             }
-            Some(answer) = asked.next() => {
-                let packet = answer.and_then(|answer| packets::udp(&conversation.flow, &answer));
+            Some(answer) = pending.next() => {
+                let packet = answer.and_then(|answer| packets::udp(&handle.flow, &answer));
                 if let Some(packet) = packet {
-                    conversation.say(&packet);
+                    handle.send_to_guest(&packet);
                 }
             }
             () = sleep(IDLE_TIMEOUT) => return,

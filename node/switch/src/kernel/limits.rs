@@ -10,14 +10,14 @@ use tokio::time::Instant;
 /// The direction of traffic, from the guest's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TrafficDirection {
-    Others,
-    Guest,
+    FromGuest,
+    ToGuest,
 }
 
 pub struct TapRateLimits {
-    began: Instant,
+    started_at: Instant,
     /// Limiters by NIC socket id, slot and direction.
-    held: Mutex<BTreeMap<(String, u8, TrafficDirection), TapRateLimit>>,
+    limiters: Mutex<BTreeMap<(String, u8, TrafficDirection), TapRateLimit>>,
 }
 
 struct TapRateLimit {
@@ -25,45 +25,46 @@ struct TapRateLimit {
     bytes: u64,
     bucket: NicRateLimiter,
     /// The earliest time at which the next frame may pass.
-    open: Duration,
+    next_allowed_at: Duration,
 }
 
 impl TapRateLimits {
     pub fn new() -> TapRateLimits {
-        TapRateLimits { began: Instant::now(), held: Mutex::default() }
+        TapRateLimits { started_at: Instant::now(), limiters: Mutex::default() }
     }
 
     /// Whether a frame of `length` bytes is within the limit of `bytes` per second. A limit of 0
     /// means unlimited.
     pub fn passes(
         &self,
-        word: &str,
+        socket_id: &str,
         slot: u8,
-        toward: TrafficDirection,
+        direction: TrafficDirection,
         bytes: u64,
         length: usize,
     ) -> bool {
         if bytes == 0 {
             return true;
         }
-        let now = self.began.elapsed();
-        let new = || TapRateLimit { bytes, bucket: NicRateLimiter::new(bytes), open: now };
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        let limit = held.entry((word.to_owned(), slot, toward)).or_insert_with(new);
+        let now = self.started_at.elapsed();
+        let new =
+            || TapRateLimit { bytes, bucket: NicRateLimiter::new(bytes), next_allowed_at: now };
+        let mut limiters = self.limiters.lock().unwrap_or_else(PoisonError::into_inner);
+        let limit = limiters.entry((socket_id.to_owned(), slot, direction)).or_insert_with(new);
         if limit.bytes != bytes {
             *limit = new();
         }
-        let passes = limit.open <= now;
+        let passes = limit.next_allowed_at <= now;
         if passes {
-            limit.open = now + limit.bucket.pause(length, now);
+            limit.next_allowed_at = now + limit.bucket.pause(length, now);
         }
         passes
     }
 
     /// Drops the limiters of removed VMs.
-    pub fn keep(&self, is_there: impl Fn(&str) -> bool) {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        held.retain(|(word, ..), _| is_there(word));
+    pub fn retain(&self, exists: impl Fn(&str) -> bool) {
+        let mut limiters = self.limiters.lock().unwrap_or_else(PoisonError::into_inner);
+        limiters.retain(|(socket_id, ..), _| exists(socket_id));
     }
 }
 
@@ -72,18 +73,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_nic_gets_through_what_it_may_and_no_more() {
+    async fn excess_frames_are_dropped_per_nic_and_direction() {
         tokio::time::pause();
         let limits = TapRateLimits::new();
         let mut passed = 0;
         for _ in 0..10_000 {
-            passed += u32::from(limits.passes("a", 1, TrafficDirection::Others, 1_000_000, 1000));
-            assert!(limits.passes("a", 2, TrafficDirection::Others, 0, 1000));
+            passed +=
+                u32::from(limits.passes("a", 1, TrafficDirection::FromGuest, 1_000_000, 1000));
+            assert!(limits.passes("a", 2, TrafficDirection::FromGuest, 0, 1000));
             tokio::time::advance(Duration::from_micros(100)).await;
         }
         // The loop offered ten times the limit over one second.
         assert!((950..=1050).contains(&passed), "{passed}");
-        assert!(limits.passes("b", 1, TrafficDirection::Others, 1_000_000, 1000));
-        assert!(limits.passes("a", 1, TrafficDirection::Guest, 1_000_000, 1000));
+        assert!(limits.passes("b", 1, TrafficDirection::FromGuest, 1_000_000, 1000));
+        assert!(limits.passes("a", 1, TrafficDirection::ToGuest, 1_000_000, 1000));
     }
 }

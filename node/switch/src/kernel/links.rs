@@ -30,12 +30,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::pin::pin;
 
 /// The `arp_ignore` value that disables all ARP replies.
-const ANSWER_NOBODY: i32 = 8;
+const ARP_IGNORE_ALL: i32 = 8;
 
 pub struct Links {
     handle: Handle,
     /// The task that drives the netlink connection.
-    _answering: Task,
+    _netlink_task: Task,
 }
 
 /// A failed operation on a network interface.
@@ -53,20 +53,23 @@ impl Links {
     /// connection's task.
     pub fn open() -> io::Result<Links> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
-        Ok(Links { handle, _answering: Task::spawn(connection) })
+        Ok(Links { handle, _netlink_task: Task::spawn(connection) })
     }
 
     /// Reconciles the kernel's links with `plan`. Missing taps are skipped.
-    pub async fn follow(&self, plan: &KernelPlan) -> Result<(), LinkSetupError> {
-        let mut seen = ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
+    pub async fn reconcile(&self, plan: &KernelPlan) -> Result<(), LinkSetupError> {
+        let mut observed =
+            ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
         let ports: BTreeSet<&String> =
             plan.bridges.values().flat_map(|bridge| bridge.ports.keys()).collect();
-        self.remove(&mut seen, |name, _| ports.contains(name) || plan.bridges.contains_key(name))
-            .await?;
+        self.remove(&mut observed, |name, _| {
+            ports.contains(name) || plan.bridges.contains_key(name)
+        })
+        .await?;
         let mut first = Ok(());
         for (name, bridge) in &plan.bridges {
-            let made = self.make(name, bridge, &seen).await;
-            first = first.and(made);
+            let created = self.reconcile_bridge(name, bridge, &observed).await;
+            first = first.and(created);
         }
         first
     }
@@ -78,7 +81,7 @@ impl Links {
                 self.bring_up(bridge, found.index).await?;
                 found.index
             }
-            Err(_) => self.make_bridge(bridge).await?,
+            Err(_) => self.ensure_bridge(bridge).await?,
         };
         let port = self.find(interface).await.map_err(cannot("find", interface))?;
         self.join(interface, &port, index, &[]).await
@@ -86,95 +89,96 @@ impl Links {
 
     /// Removes the bridges of a previous switch that have no VM attached.
     pub async fn sweep(&self) -> Result<(), LinkSetupError> {
-        let mut seen = ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
-        let taps = seen.links.iter().filter(|(name, _)| is_machine(name));
+        let mut observed =
+            ObservedLinks::read(&self.handle).await.map_err(cannot("read", "list"))?;
+        let taps = observed.links.iter().filter(|(name, _)| is_vm_tap(name));
         let used: BTreeSet<u32> = taps.filter_map(|(_, tap)| tap.bridge).collect();
         let is_used = |link: &ObservedLink| {
             used.contains(&link.index) || link.bridge.is_some_and(|bridge| used.contains(&bridge))
         };
-        self.remove(&mut seen, |_, link| is_used(link)).await
+        self.remove(&mut observed, |_, link| is_used(link)).await
     }
 
     /// Deletes berth's interfaces and detaches VM taps from their bridges, except where `stays`
     /// returns true.
     async fn remove(
         &self,
-        seen: &mut ObservedLinks,
+        observed: &mut ObservedLinks,
         stays: impl Fn(&String, &ObservedLink) -> bool,
     ) -> Result<(), LinkSetupError> {
-        let gone: Vec<String> = seen
+        let obsolete: Vec<String> = observed
             .links
             .iter()
             .filter(|(name, link)| {
-                let is_on = is_machine(name) && link.bridge.is_some();
-                (is_on || is_made(name)) && !stays(name, link)
+                let is_attached_tap = is_vm_tap(name) && link.bridge.is_some();
+                (is_attached_tap || is_managed(name)) && !stays(name, link)
             })
             .map(|(name, _)| name.clone())
             .collect();
-        for name in gone {
-            let Some(link) = seen.links.get(&name) else { continue };
-            let done = if is_made(&name) {
+        for name in obsolete {
+            let Some(link) = observed.links.get(&name) else { continue };
+            let done = if is_managed(&name) {
                 self.handle.link().del(link.index).execute().await
             } else {
-                let alone = LinkUnspec::new_with_index(link.index).nocontroller().down().build();
-                self.handle.link().change(alone).execute().await
+                let detached = LinkUnspec::new_with_index(link.index).nocontroller().down().build();
+                self.handle.link().change(detached).execute().await
             };
             // The interface may have disappeared with its veth peer or its VM.
-            done.or_else(unless(libc::ENODEV)).map_err(cannot("remove", &name))?;
-            seen.links.remove(&name);
+            done.or_else(ignore_errno(libc::ENODEV)).map_err(cannot("remove", &name))?;
+            observed.links.remove(&name);
         }
         Ok(())
     }
 
-    async fn make(
+    async fn reconcile_bridge(
         &self,
         name: &str,
         bridge: &Bridge,
-        seen: &ObservedLinks,
+        observed: &ObservedLinks,
     ) -> Result<(), LinkSetupError> {
-        let index = match seen.links.get(name) {
+        let index = match observed.links.get(name) {
             Some(link) if link.is_up => link.index,
-            Some(_) | None => self.make_bridge(name).await?,
+            Some(_) | None => self.ensure_bridge(name).await?,
         };
         let mut ports = BTreeMap::new();
         for (name, port) in &bridge.ports {
-            if let Some(link) = self.make_port(name, port, bridge, seen).await? {
+            if let Some(link) = self.ensure_port(name, port, bridge, observed).await? {
                 self.join(name, &link, index, &options(port)).await?;
                 ports.insert(name.as_str(), (link.index, port));
             }
         }
-        self.set_macs(name, index, bridge, &ports, seen).await?;
-        self.set_neighbours(name, index, bridge, seen).await
+        self.set_macs(name, index, bridge, &ports, observed).await?;
+        self.set_neighbours(name, index, bridge, observed).await
     }
 
     /// Creates a bridge if it is missing, brings it up and returns its index.
-    async fn make_bridge(&self, name: &str) -> Result<u32, LinkSetupError> {
+    async fn ensure_bridge(&self, name: &str) -> Result<u32, LinkSetupError> {
         let bridge = LinkMessageBuilder::<LinkBridge>::new(name)
             .stp_state(BridgeStpState::Disabled)
             .forward_delay(0)
             .mcast_snooping(false);
-        let made = self.handle.link().add(bridge.build()).execute().await;
-        made.or_else(unless(libc::EEXIST)).map_err(cannot("make", name))?;
+        let created = self.handle.link().add(bridge.build()).execute().await;
+        created.or_else(ignore_errno(libc::EEXIST)).map_err(cannot("make", name))?;
         let index = self.find(name).await.map_err(cannot("find", name))?.index;
-        self.silence(index).await;
+        self.disable_host_addressing(index).await;
         self.bring_up(name, index).await?;
         Ok(index)
     }
 
     /// Finds or creates the interface of a bridge port. Returns `None` for a tap that does not
     /// exist.
-    async fn make_port(
+    async fn ensure_port(
         &self,
         name: &str,
         port: &Port,
         bridge: &Bridge,
-        seen: &ObservedLinks,
+        observed: &ObservedLinks,
     ) -> Result<Option<ObservedLink>, LinkSetupError> {
-        let there = seen.links.get(name);
+        let existing = observed.links.get(name);
         match port {
-            Port::Machine { .. } | Port::Trunk => return Ok(there.cloned()),
+            Port::Vm { .. } | Port::Trunk => return Ok(existing.cloned()),
             Port::Vxlan { id, port, from } => {
-                if let Some(link) = there {
+                if let Some(link) = existing {
                     let has = |option| link.vxlan.contains(&option);
                     if has(InfoVxlan::Port(*port)) && from.map(InfoVxlan::Local).is_none_or(has) {
                         return Ok(Some(link.clone()));
@@ -184,15 +188,15 @@ impl Links {
                 }
                 let vxlan = LinkVxlan::new(name, *id).port(*port).learning(false);
                 let vxlan = vxlan.local(from.unwrap_or(Ipv4Addr::UNSPECIFIED));
-                let made = self.handle.link().add(vxlan.build()).execute().await;
-                made.map_err(cannot("make", name))?;
+                let created = self.handle.link().add(vxlan.build()).execute().await;
+                created.map_err(cannot("make", name))?;
             }
             Port::Uplink { bridge: host } => {
                 let far = far_name(bridge.number);
-                if there.is_none() {
+                if existing.is_none() {
                     let pair = LinkVeth::new(name, &far).build();
-                    let made = self.handle.link().add(pair).execute().await;
-                    made.map_err(cannot("make", name))?;
+                    let created = self.handle.link().add(pair).execute().await;
+                    created.map_err(cannot("make", name))?;
                 }
                 let host = self.find(host).await.map_err(cannot("find", host))?;
                 let end = self.find(&far).await.map_err(cannot("find", &far))?;
@@ -227,15 +231,15 @@ impl Links {
         if link.is_up {
             return Ok(());
         }
-        self.silence(link.index).await;
+        self.disable_host_addressing(link.index).await;
         self.bring_up(name, link.index).await
     }
 
     /// Disables ARP replies and IPv6 address generation on an interface, because the host is not a
     /// member of these networks.
-    async fn silence(&self, index: u32) {
+    async fn disable_host_addressing(&self, index: u32) {
         let mut quiet = InetDevConf::default();
-        quiet.arp_ignore = ANSWER_NOBODY;
+        quiet.arp_ignore = ARP_IGNORE_ALL;
         let quiet = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(quiet)]);
         let none = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
         for part in [quiet, AfSpecUnspec::Inet6(vec![none])] {
@@ -259,37 +263,43 @@ impl Links {
         index: u32,
         bridge: &Bridge,
         ports: &BTreeMap<&str, (u32, &Port)>,
-        seen: &ObservedLinks,
+        observed: &ObservedLinks,
     ) -> Result<(), LinkSetupError> {
         let vxlan = ports.values().find_map(|(index, port)| match port {
             Port::Vxlan { port, .. } => Some((*index, *port)),
-            Port::Machine { .. } | Port::Trunk | Port::Uplink { .. } => None,
+            Port::Vm { .. } | Port::Trunk | Port::Uplink { .. } => None,
         });
-        let told = seen.fdb.iter().filter(|((on, _), _)| *on == index);
-        for ((_, mac), port) in told.filter(|((_, mac), _)| !bridge.fdb.contains_key(mac)) {
-            self.forget(*port, *mac, NeighbourFlags::Controller).await.map_err(telling(name))?;
+        let installed = observed.fdb.iter().filter(|((on, _), _)| *on == index);
+        for ((_, mac), port) in installed.filter(|((_, mac), _)| !bridge.fdb.contains_key(mac)) {
+            self.delete_fdb_entry(*port, *mac, NeighbourFlags::Controller)
+                .await
+                .map_err(neighbour_error(name))?;
         }
-        let is_afar = |mac: &[u8; 6]| matches!(bridge.fdb.get(mac), Some(PortBacking::Vxlan(_)));
-        for (on, mac) in seen.afar.keys().filter(|(_, mac)| !is_afar(mac)) {
+        let is_remote = |mac: &[u8; 6]| matches!(bridge.fdb.get(mac), Some(PortBacking::Vxlan(_)));
+        for (on, mac) in observed.vxlan_fdb.keys().filter(|(_, mac)| !is_remote(mac)) {
             if vxlan.is_some_and(|(vxlan, _)| vxlan == *on) {
-                self.forget(*on, *mac, NeighbourFlags::Own).await.map_err(telling(name))?;
+                self.delete_fdb_entry(*on, *mac, NeighbourFlags::Own)
+                    .await
+                    .map_err(neighbour_error(name))?;
             }
         }
-        for (mac, behind) in &bridge.fdb {
-            let port = match behind {
+        for (mac, backing) in &bridge.fdb {
+            let port = match backing {
                 PortBacking::Port(port) => ports.get(port.as_str()).map(|(port, _)| *port),
                 PortBacking::Vxlan(at) => {
                     let Some((vxlan, own_port)) = vxlan else { continue };
-                    if !seen.finds(vxlan, *mac, *at, own_port) {
-                        self.set_host_entry(vxlan, *mac, *at).await.map_err(telling(name))?;
+                    if !observed.has_vxlan_entry(vxlan, *mac, *at, own_port) {
+                        self.set_host_entry(vxlan, *mac, *at)
+                            .await
+                            .map_err(neighbour_error(name))?;
                     }
                     Some(vxlan)
                 }
             };
-            if let Some(port) = port.filter(|port| seen.fdb.get(&(index, *mac)) != Some(port)) {
+            if let Some(port) = port.filter(|port| observed.fdb.get(&(index, *mac)) != Some(port)) {
                 let entry = self.handle.neighbours().add_bridge(port, mac);
                 let entry = entry.state(NeighbourState::Noarp).flags(NeighbourFlags::Controller);
-                entry.replace().execute().await.map_err(telling(name))?;
+                entry.replace().execute().await.map_err(neighbour_error(name))?;
             }
         }
         Ok(())
@@ -308,13 +318,18 @@ impl Links {
         entry.replace().execute().await
     }
 
-    async fn forget(&self, at: u32, mac: [u8; 6], whose: NeighbourFlags) -> Result<(), Error> {
+    async fn delete_fdb_entry(
+        &self,
+        at: u32,
+        mac: [u8; 6],
+        flags: NeighbourFlags,
+    ) -> Result<(), Error> {
         let mut entry = NeighbourMessage::default();
         entry.header.family = AddressFamily::Bridge;
         entry.header.ifindex = at;
-        entry.header.flags = whose;
+        entry.header.flags = flags;
         entry.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
-        self.handle.neighbours().del(entry).execute().await.or_else(unless(libc::ENOENT))
+        self.handle.neighbours().del(entry).execute().await.or_else(ignore_errno(libc::ENOENT))
     }
 
     /// Reconciles the neighbour entries from which the bridge answers ARP requests.
@@ -323,23 +338,23 @@ impl Links {
         name: &str,
         index: u32,
         bridge: &Bridge,
-        seen: &ObservedLinks,
+        observed: &ObservedLinks,
     ) -> Result<(), LinkSetupError> {
-        let known = seen.neighbours.keys().filter(|(on, _)| *on == index);
+        let known = observed.neighbours.keys().filter(|(on, _)| *on == index);
         for (_, address) in known.filter(|(_, address)| !bridge.neighbours.contains_key(address)) {
             let mut entry = NeighbourMessage::default();
             entry.header.family = AddressFamily::Inet;
             entry.header.ifindex = index;
             let address = NeighbourAddress::Inet(*address);
             entry.attributes.push(NeighbourAttribute::Destination(address));
-            let gone = self.handle.neighbours().del(entry).execute().await;
-            gone.or_else(unless(libc::ENOENT)).map_err(telling(name))?;
+            let deleted = self.handle.neighbours().del(entry).execute().await;
+            deleted.or_else(ignore_errno(libc::ENOENT)).map_err(neighbour_error(name))?;
         }
         for (address, mac) in &bridge.neighbours {
-            if seen.neighbours.get(&(index, *address)) != Some(mac) {
+            if observed.neighbours.get(&(index, *address)) != Some(mac) {
                 let entry = self.handle.neighbours().add(index, IpAddr::V4(*address));
                 let entry = entry.link_layer_address(mac).replace();
-                entry.execute().await.map_err(telling(name))?;
+                entry.execute().await.map_err(neighbour_error(name))?;
             }
         }
         Ok(())
@@ -359,7 +374,7 @@ fn options(port: &Port) -> Vec<InfoBridgePort> {
         BroadcastFlood, Learning, MulticastFlood, ProxyARP, ProxyARPWifi, UnicastFlood,
     };
     match port {
-        Port::Machine { asks } => vec![Learning(false), UnicastFlood(false), ProxyARP(!asks)],
+        Port::Vm { floods } => vec![Learning(false), UnicastFlood(false), ProxyARP(!floods)],
         Port::Trunk => vec![Learning(false), UnicastFlood(true), ProxyARPWifi(true)],
         Port::Vxlan { .. } => {
             vec![Learning(false), UnicastFlood(false), BroadcastFlood(false), MulticastFlood(false)]
@@ -369,13 +384,13 @@ fn options(port: &Port) -> Vec<InfoBridgePort> {
 }
 
 /// Whether `name` is a bridge, VXLAN device or veth pair that only [`Links`] creates.
-fn is_made(name: &str) -> bool {
+fn is_managed(name: &str) -> bool {
     let mut numbers = ["bn", "bx", "bp"].into_iter().filter_map(|kind| name.strip_prefix(kind));
     numbers.any(|number| number.parse::<u32>().is_ok())
 }
 
 /// Whether `name` is a VM's tap.
-fn is_machine(name: &str) -> bool {
+fn is_vm_tap(name: &str) -> bool {
     let digits = name.strip_prefix("b0").filter(|digits| digits.len() == 12);
     digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
@@ -385,15 +400,16 @@ fn cannot(what: &'static str, interface: &str) -> impl FnOnce(Error) -> LinkSetu
     move |source| LinkSetupError { what, interface, source: Box::new(source) }
 }
 
-fn telling(bridge: &str) -> impl FnOnce(Error) -> LinkSetupError + use<> {
+fn neighbour_error(bridge: &str) -> impl FnOnce(Error) -> LinkSetupError + use<> {
     cannot("set neighbour entries on", bridge)
 }
 
 /// Returns an error handler that treats the errno `code` as success.
-fn unless(code: i32) -> impl FnOnce(Error) -> Result<(), Error> {
+fn ignore_errno(code: i32) -> impl FnOnce(Error) -> Result<(), Error> {
     move |error| {
-        let is_it = matches!(&error, Error::NetlinkError(message) if message.raw_code() == -code);
-        if is_it { Ok(()) } else { Err(error) }
+        let is_match =
+            matches!(&error, Error::NetlinkError(message) if message.raw_code() == -code);
+        if is_match { Ok(()) } else { Err(error) }
     }
 }
 

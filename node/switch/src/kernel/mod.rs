@@ -59,7 +59,7 @@ pub struct KernelDriver {
     /// A self-reference for the tasks that read trunks.
     own: Weak<KernelDriver>,
     /// Weak, because the datapath owns the driver.
-    wires: Weak<Datapath>,
+    datapath: Weak<Datapath>,
     /// This host's VXLAN port.
     vxlan: Option<u16>,
     /// The host's bridges, by external network name.
@@ -67,15 +67,15 @@ pub struct KernelDriver {
     links: Links,
     output: Arc<Output>,
     limits: TapRateLimits,
-    wanted: Mutex<DesiredKernelState>,
-    guarding: Mutex<FilterState>,
+    desired: Mutex<DesiredKernelState>,
+    filter_state: Mutex<FilterState>,
     /// Trunks by network number.
     trunks: Mutex<BTreeMap<u32, TrunkReader>>,
-    news: Arc<Notify>,
+    changed: Arc<Notify>,
     /// Whether the newest plan has been applied, or has failed.
     attempted: watch::Sender<bool>,
     /// The reconciliation task, aborted on drop.
-    _working: Task,
+    _reconciler: Task,
 }
 
 /// The most recently requested state.
@@ -86,7 +86,7 @@ struct DesiredKernelState {
     taps: BTreeMap<String, u32>,
     plan: Arc<KernelPlan>,
     /// Whether `plan` has been applied to the kernel.
-    is_done: bool,
+    is_applied: bool,
 }
 
 /// The state of the nftables filter.
@@ -94,7 +94,7 @@ struct DesiredKernelState {
 struct FilterState {
     /// `None` until a VM first needs filter rules.
     filter: Option<NftFilter>,
-    holds: FilterSpec,
+    installed: FilterSpec,
 }
 
 /// A trunk that is being read.
@@ -107,7 +107,7 @@ impl KernelDriver {
     /// Fails on the first operation that this process is not permitted to perform. `vxlan` is the
     /// VXLAN port. `uplinks` names the host bridges that lead to external networks.
     pub fn open(
-        wires: &Arc<Datapath>,
+        datapath: &Arc<Datapath>,
         vxlan: Option<u16>,
         uplinks: &BTreeMap<String, UplinkOptions>,
     ) -> io::Result<Arc<KernelDriver>> {
@@ -116,52 +116,52 @@ impl KernelDriver {
             let bridge = bridge_of(name, options)?;
             Some((name.clone(), bridge))
         });
-        let (uplinks, news) = (bridges.collect(), Arc::new(Notify::new()));
+        let (uplinks, changed) = (bridges.collect(), Arc::new(Notify::new()));
         Ok(Arc::new_cyclic(|own| KernelDriver {
             own: Weak::clone(own),
-            wires: Arc::downgrade(wires),
+            datapath: Arc::downgrade(datapath),
             vxlan,
             uplinks,
             links,
-            output: Output::new(packets, Arc::downgrade(wires)),
+            output: Output::new(packets, Arc::downgrade(datapath)),
             limits: TapRateLimits::new(),
-            wanted: Mutex::default(),
-            guarding: Mutex::default(),
+            desired: Mutex::default(),
+            filter_state: Mutex::default(),
             trunks: Mutex::default(),
-            news: Arc::clone(&news),
+            changed: Arc::clone(&changed),
             attempted: watch::Sender::new(true),
-            _working: Task::spawn(work(Weak::clone(own), news)),
+            _reconciler: Task::spawn(reconcile_loop(Weak::clone(own), changed)),
         }))
     }
 
     /// Applies the latest plan to the kernel. The error is a message for the log.
     async fn apply_plan(&self) -> Result<(), String> {
-        let plan = Arc::clone(&lock(&self.wanted).plan);
-        let has_begun = lock(&self.guarding).filter.is_some();
-        if has_begun || !plan.bridges.is_empty() {
+        let plan = Arc::clone(&lock(&self.desired).plan);
+        let has_filter = lock(&self.filter_state).filter.is_some();
+        if has_filter || !plan.bridges.is_empty() {
             // Keep the old rules until taps have left their bridges, and add the new rules before
             // taps join.
-            self.guard(&plan.guards, true)
+            self.update_filter(&plan.filter, true)
                 .map_err(|error| format!("cannot install filter rules for taps: {error}"))?;
             self.open_trunks(&plan).map_err(|error| format!("cannot open a trunk: {error}"))?;
-            self.links.follow(&plan).await.map_err(|error| with_causes(&error))?;
-            self.guard(&plan.guards, false)
+            self.links.reconcile(&plan).await.map_err(|error| with_causes(&error))?;
+            self.update_filter(&plan.filter, false)
                 .map_err(|error| format!("cannot install filter rules for taps: {error}"))?;
         } else {
             self.links.sweep().await.map_err(|error| with_causes(&error))?;
         }
-        if let Some(wires) = self.wires.upgrade() {
+        if let Some(datapath) = self.datapath.upgrade() {
             let count = u64::try_from(plan.bridges.len()).unwrap_or(u64::MAX);
-            wires.kernel_networks.store(count, Ordering::Relaxed);
+            datapath.kernel_networks.store(count, Ordering::Relaxed);
         }
-        let mut wanted = lock(&self.wanted);
-        wanted.is_done = Arc::ptr_eq(&wanted.plan, &plan);
+        let mut desired = lock(&self.desired);
+        desired.is_applied = Arc::ptr_eq(&desired.plan, &plan);
         Ok(())
     }
 
-    fn guard(&self, wanted: &FilterSpec, and_before: bool) -> io::Result<()> {
-        let mut guarding = lock(&self.guarding);
-        let FilterState { filter, holds } = &mut *guarding;
+    fn update_filter(&self, desired: &FilterSpec, keep_previous: bool) -> io::Result<()> {
+        let mut filter_state = lock(&self.filter_state);
+        let FilterState { filter, installed } = &mut *filter_state;
         let filter = match filter {
             Some(filter) => filter,
             None => {
@@ -169,16 +169,16 @@ impl KernelDriver {
                 filter.insert(NftFilter::open()?)
             }
         };
-        let mut guards = wanted.clone();
-        if and_before {
-            for (tap, guard) in &holds.machines {
-                guards.machines.entry(tap.clone()).or_insert_with(|| guard.clone());
+        let mut guards = desired.clone();
+        if keep_previous {
+            for (tap, guard) in &installed.vms {
+                guards.vms.entry(tap.clone()).or_insert_with(|| guard.clone());
             }
-            guards.sealed.extend(holds.sealed.iter().cloned());
+            guards.sealed.extend(installed.sealed.iter().cloned());
         }
-        if guards != *holds || !filter.is_there() {
-            filter.follow(&guards)?;
-            *holds = guards;
+        if guards != *installed || !filter.is_installed() {
+            filter.apply(&guards)?;
+            *installed = guards;
         }
         Ok(())
     }
@@ -189,7 +189,7 @@ impl KernelDriver {
         let bridges = plan.bridges.values().filter(|bridge| has_trunk(&bridge.ports));
         let numbers: BTreeSet<u32> = bridges.map(|bridge| bridge.number).collect();
         let mut trunks = lock(&self.trunks);
-        trunks.retain(|number, line| numbers.contains(number) && !line.reading.is_over());
+        trunks.retain(|number, reader| numbers.contains(number) && !reader.reading.is_finished());
         for number in numbers {
             if let Entry::Vacant(vacant) = trunks.entry(number) {
                 let trunk = Arc::new(Trunk::with_offloads(&trunk_name(number))?);
@@ -201,35 +201,37 @@ impl KernelDriver {
     }
 
     /// Handles a frame that bridge `number` forwarded to its trunk.
-    fn take(&self, number: u32, frame: Vec<u8>) {
+    fn receive_from_trunk(&self, number: u32, frame: Vec<u8>) {
         let source = frame.get(6..).and_then(|rest| rest.first_chunk::<6>());
-        let (Some(wires), Some(source)) = (self.wires.upgrade(), source) else { return };
-        let plan = Arc::clone(&lock(&self.wanted).plan);
+        let (Some(datapath), Some(source)) = (self.datapath.upgrade(), source) else { return };
+        let plan = Arc::clone(&lock(&self.desired).plan);
         let slot = fabric::slot(&frame);
-        let fabric = wires.fabric();
-        let sender = fabric.machine(number, slot, *source);
-        if let Some((word, home)) = sender.and_then(|word| Some((word, plan.machines.get(word)?))) {
+        let fabric = datapath.fabric();
+        let sender = fabric.find_vm(number, slot, *source);
+        if let Some((socket_id, home)) =
+            sender.and_then(|socket_id| Some((socket_id, plan.vms.get(socket_id)?)))
+        {
             // nftables enforces the rate limit of the first NIC.
-            let rate = fabric.gate(word, slot).filter(|_| slot != 0);
-            let rate = rate.map_or(0, |gate| gate.rates.out);
-            if slot == 0 && home.first == FirstNicNetwork::Outer {
+            let rate = fabric.nic_policy(socket_id, slot).filter(|_| slot != 0);
+            let rate = rate.map_or(0, |policy| policy.rates.out);
+            if slot == 0 && home.first == FirstNicNetwork::External {
                 return; // The bridge forwards it to the external network.
             }
-            if self.limits.passes(word, slot, TrafficDirection::Others, rate, frame.len()) {
-                wires.take_from_machine(word, frame);
+            if self.limits.passes(socket_id, slot, TrafficDirection::FromGuest, rate, frame.len()) {
+                datapath.receive_from_vm(socket_id, frame);
             } else {
-                wires.lose(DropReason::Full);
+                datapath.count_drop(DropReason::Full);
             }
-        } else if slot != 0 && fabric.machine(number, 0, *source).is_some() {
+        } else if slot != 0 && fabric.find_vm(number, 0, *source).is_some() {
             // A broadcast with an unknown tag goes only to the trunk, so nftables does not count
             // it.
-            wires.lose(DropReason::Tag);
+            datapath.count_drop(DropReason::Tag);
         } else if let Some(bridge) = plan.bridges.get(&plan::bridge_name(number))
-            && let Some((network, host)) = bridge.afar.get(source)
+            && let Some((network, host)) = bridge.remote_senders.get(source)
             && let Some(network) = network.as_bytes().first_chunk()
         {
             // The frame arrived over VXLAN for a local NIC that has no tap on this bridge.
-            wires.take_from_host(*host, *network, frame);
+            datapath.receive_from_host(*host, *network, frame);
         }
         // Any other frame comes from a device on the external network, or from the host itself.
     }
@@ -237,7 +239,7 @@ impl KernelDriver {
 
 impl Driver for KernelDriver {
     fn follow(&self, fabric: &Arc<Fabric>) {
-        let names = fabric.state().cables.keys().map(|word| tap_name(word));
+        let names = fabric.state().cables.keys().map(|socket_id| tap_name(socket_id));
         let names: Vec<String> = names.collect();
         let names = berth_node_base::tap::existing(names.iter().cloned()).unwrap_or(names);
         let taps = names.into_iter().filter_map(|tap| {
@@ -245,25 +247,26 @@ impl Driver for KernelDriver {
             Some((tap, index))
         });
         let taps: BTreeMap<String, u32> = taps.collect();
-        let mut wanted = lock(&self.wanted);
-        let is_known = wanted.fabric.as_ref().is_some_and(|known| Arc::ptr_eq(known, fabric));
-        if !is_known || wanted.taps != taps {
+        let mut desired = lock(&self.desired);
+        let is_known = desired.fabric.as_ref().is_some_and(|known| Arc::ptr_eq(known, fabric));
+        if !is_known || desired.taps != taps {
             let names = taps.keys().cloned().collect();
             let plan = plan::plan(fabric, &names, self.vxlan, &self.uplinks);
-            self.limits.keep(|word| plan.machines.contains_key(word));
+            self.limits.retain(|socket_id| plan.vms.contains_key(socket_id));
             // Most state changes do not affect the kernel plan.
-            if wanted.taps != taps || *wanted.plan != plan {
-                (wanted.plan, wanted.is_done) = (Arc::new(plan), false);
+            if desired.taps != taps || *desired.plan != plan {
+                (desired.plan, desired.is_applied) = (Arc::new(plan), false);
                 self.attempted.send_replace(false);
             }
-            (wanted.fabric, wanted.taps) = (Some(Arc::clone(fabric)), taps);
+            (desired.fabric, desired.taps) = (Some(Arc::clone(fabric)), taps);
         }
         // Firewall services flush all nftables tables when they start.
-        let is_gone = |filter: &mut NftFilter| !filter.is_there();
-        let is_open = lock(&self.guarding).filter.as_mut().is_some_and(is_gone);
-        let is_cut = lock(&self.trunks).values().any(|line| line.reading.is_over());
-        if !wanted.is_done || is_open || is_cut {
-            self.news.notify_one();
+        let is_gone = |filter: &mut NftFilter| !filter.is_installed();
+        let is_filter_missing = lock(&self.filter_state).filter.as_mut().is_some_and(is_gone);
+        let is_reader_stopped =
+            lock(&self.trunks).values().any(|reader| reader.reading.is_finished());
+        if !desired.is_applied || is_filter_missing || is_reader_stopped {
+            self.changed.notify_one();
         }
     }
 
@@ -271,73 +274,76 @@ impl Driver for KernelDriver {
         Some(self.attempted.subscribe())
     }
 
-    fn serves(&self, word: &str) -> bool {
-        lock(&self.wanted).plan.machines.contains_key(word)
+    fn serves(&self, socket_id: &str) -> bool {
+        lock(&self.desired).plan.vms.contains_key(socket_id)
     }
 
-    fn give(&self, word: &str, frame: Vec<u8>) -> Result<(), DropReason> {
-        let wanted = lock(&self.wanted);
-        let home = wanted.plan.machines.get(word).ok_or(DropReason::Unplugged)?;
-        let tap = *wanted.taps.get(&home.tap).ok_or(DropReason::Unplugged)?;
+    fn deliver(&self, socket_id: &str, frame: Vec<u8>) -> Result<(), DropReason> {
+        let desired = lock(&self.desired);
+        let home = desired.plan.vms.get(socket_id).ok_or(DropReason::Unplugged)?;
+        let tap = *desired.taps.get(&home.tap).ok_or(DropReason::Unplugged)?;
         let slot = fabric::slot(&frame);
-        let is_for_all = frame.first().is_some_and(|first| first & 1 == 1);
+        let is_broadcast = frame.first().is_some_and(|first| first & 1 == 1);
         // Prefer the bridge, where nftables enforces rate limits. The bridge forwards neither
         // tagged frames nor broadcasts to VMs.
-        let by_bridge = slot == 0 && !is_for_all && home.first == FirstNicNetwork::Ours;
+        let by_bridge = slot == 0 && !is_broadcast && home.first == FirstNicNetwork::Overlay;
         let trunks = lock(&self.trunks);
         let trunk = trunks.get(&home.number).filter(|_| by_bridge).map(|it| Arc::clone(&it.trunk));
-        let gate = wanted.fabric.as_ref().and_then(|fabric| fabric.gate(word, slot));
-        let rate = gate.map_or(0, |gate| gate.rates.into);
+        let policy = desired.fabric.as_ref().and_then(|fabric| fabric.nic_policy(socket_id, slot));
+        let rate = policy.map_or(0, |policy| policy.rates.into);
         if trunk.is_none()
-            && !self.limits.passes(word, slot, TrafficDirection::Guest, rate, frame.len())
+            && !self.limits.passes(socket_id, slot, TrafficDirection::ToGuest, rate, frame.len())
         {
             return Err(DropReason::Full);
         }
         // A merged frame could exceed the burst of a rate limit. The guest also trusts its checksum,
         // so frames that crossed an external network are not merged.
-        let coalesce = rate == 0 && gate.is_some_and(|gate| gate.uplink.is_none());
+        let coalesce = rate == 0 && policy.is_some_and(|policy| policy.uplink.is_none());
         self.output.send(Target { tap, trunk }, &frame, coalesce)
     }
 
     /// True only for routes to external networks. Any other frame on the trunk has not been
     /// delivered, because bridges forward nothing to VMs that they do not know.
-    fn has_carried(&self, from: &str, slot: u8, way: &FrameRoute) -> bool {
-        let wanted = lock(&self.wanted);
-        let home = wanted.plan.machines.get(from);
-        let is_there = home.is_some_and(|home| home.first == FirstNicNetwork::Outer);
-        slot == 0 && is_there && matches!(way, FrameRoute::Uplink(_))
+    fn has_carried(&self, from: &str, slot: u8, route: &FrameRoute) -> bool {
+        let desired = lock(&self.desired);
+        let home = desired.plan.vms.get(from);
+        let is_external = home.is_some_and(|home| home.first == FirstNicNetwork::External);
+        slot == 0 && is_external && matches!(route, FrameRoute::Uplink(_))
     }
 
     fn dropped(&self) -> BTreeMap<String, u64> {
-        let guarding = lock(&self.guarding);
-        let counted = guarding.filter.as_ref().and_then(|filter| filter.dropped().ok());
+        let filter_state = lock(&self.filter_state);
+        let counted = filter_state.filter.as_ref().and_then(|filter| filter.dropped().ok());
         counted.unwrap_or_default()
     }
 }
 
 /// Applies the latest plan each time it is notified, one plan at a time.
-async fn work(kernel: Weak<KernelDriver>, news: Arc<Notify>) {
-    let mut said = None;
+async fn reconcile_loop(kernel: Weak<KernelDriver>, changed: Arc<Notify>) {
+    let mut last_error = None;
     loop {
-        news.notified().await;
+        changed.notified().await;
         let Some(kernel) = kernel.upgrade() else { return };
-        let trouble = kernel.apply_plan().await.err();
-        kernel.attempted.send_replace(trouble.is_some() || lock(&kernel.wanted).is_done);
-        if let Some(trouble) = &trouble
-            && said.as_ref() != Some(trouble)
+        let failure = kernel.apply_plan().await.err();
+        kernel.attempted.send_replace(failure.is_some() || lock(&kernel.desired).is_applied);
+        if let Some(failure) = &failure
+            && last_error.as_ref() != Some(failure)
         {
-            tracing::warn!(trouble, "cannot fully configure kernel forwarding; will retry");
+            tracing::warn!(
+                trouble = failure,
+                "cannot fully configure kernel forwarding; will retry"
+            );
         }
-        said = trouble;
+        last_error = failure;
     }
 }
 
 /// Reads frames from a trunk and passes them to the driver.
 async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
-    let mut room = vec![0; offload::READ_MAX];
+    let mut buffer = vec![0; offload::READ_MAX];
     let mut frames = 0;
     loop {
-        let length = match trunk.read(&mut room).await {
+        let length = match trunk.read(&mut buffer).await {
             Ok(length) => length,
             Err(error) => {
                 tracing::warn!(%error, number, "cannot read from a network's trunk");
@@ -347,12 +353,12 @@ async fn read(trunk: Arc<Trunk>, number: u32, kernel: Weak<KernelDriver>) {
         let Some(kernel) = kernel.upgrade() else { return };
         let take = |frame: Vec<u8>| {
             frames += frame.len().div_ceil(FRAME_MAX);
-            kernel.take(number, frame);
+            kernel.receive_from_trunk(number, frame);
         };
-        if let Err(reason) = offload::segment(&room[..length], take)
-            && let Some(datapath) = kernel.wires.upgrade()
+        if let Err(reason) = offload::segment(&buffer[..length], take)
+            && let Some(datapath) = kernel.datapath.upgrade()
         {
-            datapath.lose(reason);
+            datapath.count_drop(reason);
         }
         drop(kernel);
         if frames >= offload::FRAMES_PER_TURN {

@@ -24,7 +24,7 @@ pub struct ObservedLinks {
     pub fdb: BTreeMap<(u32, [u8; 6]), u32>,
     /// The remote host's address and port, by VXLAN device and MAC. Without a port, the device's
     /// own port applies.
-    pub afar: BTreeMap<(u32, [u8; 6]), (Ipv4Addr, Option<u16>)>,
+    pub vxlan_fdb: BTreeMap<(u32, [u8; 6]), (Ipv4Addr, Option<u16>)>,
     /// Permanent neighbour entries: the MAC by interface and IP address.
     pub neighbours: BTreeMap<(u32, Ipv4Addr), [u8; 6]>,
 }
@@ -44,30 +44,36 @@ pub struct ObservedLink {
 
 impl ObservedLinks {
     pub async fn read(handle: &Handle) -> Result<ObservedLinks, Error> {
-        let mut seen = ObservedLinks::default();
+        let mut observed = ObservedLinks::default();
         let mut links = pin!(handle.link().get().execute());
         while let Some(message) = links.try_next().await? {
             if let Some((name, link)) = link(message) {
-                seen.links.insert(name, link);
+                observed.links.insert(name, link);
             }
         }
         for family in [AddressFamily::Bridge, AddressFamily::Inet] {
             let all = handle.neighbours().get().set_address_family(family);
             let mut entries = pin!(all.execute());
             while let Some(message) = entries.try_next().await? {
-                seen.take(&message);
+                observed.add_entry(&message);
             }
         }
-        Ok(seen)
+        Ok(observed)
     }
 
     /// Whether the VXLAN device `index` sends frames for `mac` to `at`.
-    pub fn finds(&self, index: u32, mac: [u8; 6], at: SocketAddrV4, own_port: u16) -> bool {
-        let known = self.afar.get(&(index, mac));
+    pub fn has_vxlan_entry(
+        &self,
+        index: u32,
+        mac: [u8; 6],
+        at: SocketAddrV4,
+        own_port: u16,
+    ) -> bool {
+        let known = self.vxlan_fdb.get(&(index, mac));
         known.is_some_and(|(ip, port)| ip == at.ip() && port.unwrap_or(own_port) == at.port())
     }
 
-    fn take(&mut self, message: &NeighbourMessage) {
+    fn add_entry(&mut self, message: &NeighbourMessage) {
         let header = &message.header;
         let (mut mac, mut bridge, mut address, mut port) = (None, None, None, None);
         for attribute in &message.attributes {
@@ -82,20 +88,20 @@ impl ObservedLinks {
             }
         }
         let (index, Some(mac)) = (header.ifindex, mac) else { return };
-        let (is_told, stays) =
+        let (is_static, is_permanent) =
             (header.state == NeighbourState::Noarp, header.state == NeighbourState::Permanent);
         if header.family == AddressFamily::Inet {
-            if let Some(address) = address.filter(|_| stays) {
+            if let Some(address) = address.filter(|_| is_permanent) {
                 self.neighbours.insert((index, address), mac);
             }
         } else if let Some(bridge) = bridge {
-            if is_told {
+            if is_static {
                 self.fdb.insert((bridge, mac), index);
             }
         } else if let Some(address) = address
             && header.flags.contains(NeighbourFlags::Own)
         {
-            self.afar.insert((index, mac), (address, port));
+            self.vxlan_fdb.insert((index, mac), (address, port));
         }
     }
 }
@@ -110,11 +116,11 @@ pub fn link(message: LinkMessage) -> Option<(String, ObservedLink)> {
             name = Some(text);
         } else if let LinkAttribute::Controller(bridge) = attribute {
             link.bridge = Some(bridge);
-        } else if let LinkAttribute::LinkInfo(about) = attribute {
-            for about in about {
-                if let LinkInfo::PortData(InfoPortData::BridgePort(options)) = about {
+        } else if let LinkAttribute::LinkInfo(info) = attribute {
+            for info in info {
+                if let LinkInfo::PortData(InfoPortData::BridgePort(options)) = info {
                     link.options = options;
-                } else if let LinkInfo::Data(InfoData::Vxlan(options)) = about {
+                } else if let LinkInfo::Data(InfoData::Vxlan(options)) = info {
                     link.vxlan = options;
                 }
             }

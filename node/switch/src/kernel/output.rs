@@ -57,7 +57,7 @@ impl Output {
             && let Err(reason) = self.write(&target, frame)
             && let Some(datapath) = self.datapath.upgrade()
         {
-            datapath.lose(reason);
+            datapath.count_drop(reason);
         }
     }
 

@@ -13,12 +13,12 @@ impl PacketSocket {
     pub fn open() -> io::Result<PacketSocket> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
-        let (yes, length): (libc::c_int, _) = (1, size_of::<libc::c_int>() as libc::socklen_t);
-        let (number, yes) = (socket.as_raw_fd(), (&raw const yes).cast());
+        let (enabled, length): (libc::c_int, _) = (1, size_of::<libc::c_int>() as libc::socklen_t);
+        let (fd, enabled) = (socket.as_raw_fd(), (&raw const enabled).cast());
         // SAFETY: the kernel reads one integer, which outlives the call.
         #[expect(unsafe_code, reason = "rustix does not know this option")]
         let set = unsafe {
-            libc::setsockopt(number, libc::SOL_PACKET, libc::PACKET_VNET_HDR, yes, length)
+            libc::setsockopt(fd, libc::SOL_PACKET, libc::PACKET_VNET_HDR, enabled, length)
         };
         if set == 0 { Ok(PacketSocket(socket)) } else { Err(io::Error::last_os_error()) }
     }
@@ -43,7 +43,7 @@ impl PacketSocket {
         let length = libc::socklen_t::try_from(size_of_val(&to)).map_err(io::Error::other)?;
         let (socket, to) = (self.0.as_raw_fd(), (&raw const to).cast());
         // SAFETY: the frame and the address outlive the call, and the lengths passed match them.
-        #[expect(unsafe_code, reason = "there is no safe call with the address of an interface")]
+        #[expect(unsafe_code, reason = "there is no safe sendto for a link-layer address")]
         let sent =
             unsafe { libc::sendto(socket, frame.as_ptr().cast(), frame.len(), 0, to, length) };
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

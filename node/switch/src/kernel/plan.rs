@@ -24,9 +24,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 pub struct KernelPlan {
     /// Bridges by name.
     pub bridges: BTreeMap<String, Bridge>,
-    pub guards: FilterSpec,
+    pub filter: FilterSpec,
     /// The VMs that have taps, by NIC socket id.
-    pub machines: BTreeMap<String, TapBridge>,
+    pub vms: BTreeMap<String, TapBridge>,
 }
 
 /// The bridge of network `number`. Bridge 0 holds the VMs that have no network.
@@ -40,15 +40,15 @@ pub struct Bridge {
     /// Neighbour entries from which the bridge answers ARP requests.
     pub neighbours: BTreeMap<Ipv4Addr, [u8; 6]>,
     /// The network and host of each MAC whose frames may arrive over VXLAN.
-    pub afar: BTreeMap<[u8; 6], (NetworkId, SwitchAddress)>,
+    pub remote_senders: BTreeMap<[u8; 6], (NetworkId, SwitchAddress)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Port {
-    Machine {
+    Vm {
         /// If true, the VM's broadcasts are flooded to all ports. Otherwise they go only to the
         /// trunk, and the bridge answers the VM's ARP requests.
-        asks: bool,
+        floods: bool,
     },
     Trunk,
     Vxlan {
@@ -83,9 +83,9 @@ pub struct TapBridge {
 /// The network of a VM's first NIC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstNicNetwork {
-    Ours,
+    Overlay,
     /// An external network that the bridge reaches without the switch.
-    Outer,
+    External,
     /// The VM has left the network, or it is an external network that only the switch reaches.
     Elsewhere,
 }
@@ -99,34 +99,34 @@ pub fn plan(
     uplinks: &BTreeMap<String, String>,
 ) -> KernelPlan {
     let mut plan = KernelPlan::default();
-    for (word, cable) in &fabric.state().cables {
-        let tap = tap_name(word);
+    for (socket_id, nic_socket) in &fabric.state().cables {
+        let tap = tap_name(socket_id);
         if taps.contains(&tap) {
-            plan.connect(fabric, word, tap, cable, uplinks);
+            plan.connect(fabric, socket_id, tap, nic_socket, uplinks);
         }
     }
-    let afar = vxlan.map(|_| afar(fabric)).unwrap_or_default();
+    let vxlan_peers = vxlan.map(|_| vxlan_peers(fabric)).unwrap_or_default();
     if let Some(port) = vxlan {
         let from = fabric.own().and_then(|own| match own.address.ip() {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         });
         // Other hosts do not know which local VMs have taps, so they use VXLAN for every local VM.
-        let nics = fabric.state().cables.values().flat_map(|cable| &cable.nics);
-        for network in nics.filter_map(|nic| fabric.network_of(nic)).filter(|it| is_ours(it)) {
+        let nics = fabric.state().cables.values().flat_map(|nic_socket| &nic_socket.nics);
+        for network in nics.filter_map(|nic| fabric.network_of(nic)).filter(|it| is_overlay(it)) {
             let bridge = plan.bridge(network.number);
             bridge.ports.insert(trunk_name(network.number), Port::Trunk);
             let vxlan = Port::Vxlan { id: network.number, port, from };
             bridge.ports.insert(vxlan_name(network.number), vxlan);
         }
-        let hosts = afar.values().map(|at| IpAddr::V4(*at.ip())).collect();
-        plan.guards.vxlan = Some((port, hosts));
+        let hosts = vxlan_peers.values().map(|at| IpAddr::V4(*at.ip())).collect();
+        plan.filter.vxlan = Some((port, hosts));
     }
     plan.add_local_vms(fabric);
-    plan.add_remote_vms(fabric, &afar);
+    plan.add_remote_vms(fabric, &vxlan_peers);
     let mut answers_arp = BTreeMap::new();
-    for tap in plan.machines.values() {
-        *answers_arp.entry(tap.number).or_insert(true) &= tap.first == FirstNicNetwork::Ours;
+    for tap in plan.vms.values() {
+        *answers_arp.entry(tap.number).or_insert(true) &= tap.first == FirstNicNetwork::Overlay;
     }
     for bridge in plan.bridges.values_mut() {
         // A bridge answers ARP without a tag, which only a first NIC receives. A file server has none,
@@ -136,11 +136,11 @@ pub fn plan(
         }
         let trunk = trunk_name(bridge.number);
         if bridge.ports.contains_key(&trunk) {
-            plan.guards.trunks.insert(trunk);
+            plan.filter.trunks.insert(trunk);
         }
         // The host answers ARP on all its interfaces, so seal them against guest traffic.
         let ports = bridge.ports.keys().cloned();
-        plan.guards.sealed.extend(ports.chain([far_name(bridge.number)]));
+        plan.filter.sealed.extend(ports.chain([far_name(bridge.number)]));
     }
     plan
 }
@@ -155,55 +155,58 @@ impl KernelPlan {
     fn connect(
         &mut self,
         fabric: &Fabric,
-        word: &str,
+        socket_id: &str,
         tap: String,
-        cable: &NicSocketSpec,
+        nic_socket: &NicSocketSpec,
         uplinks: &BTreeMap<String, String>,
     ) {
-        let first = cable.nics.iter().find(|nic| nic.slot == 0);
+        let first = nic_socket.nics.iter().find(|nic| nic.slot == 0);
         let first = first.and_then(|nic| Some((nic, fabric.network_of(nic)?)));
         let network = first.map(|(_, network)| network);
-        let number = fabric.home(cable).map_or(0, |network| network.number);
-        let outer = network.and_then(|network| network.outer.as_ref());
-        let uplink = outer.and_then(|outer| uplinks.get(&outer.uplink));
-        let first_is = match (network, uplink) {
-            (_, Some(_)) => FirstNicNetwork::Outer,
-            (Some(network), None) if is_ours(network) => FirstNicNetwork::Ours,
+        let number = fabric.home(nic_socket).map_or(0, |network| network.number);
+        let external = network.and_then(|network| network.outer.as_ref());
+        let uplink = external.and_then(|external| uplinks.get(&external.uplink));
+        let first_network = match (network, uplink) {
+            (_, Some(_)) => FirstNicNetwork::External,
+            (Some(network), None) if is_overlay(network) => FirstNicNetwork::Overlay,
             (Some(_) | None, None) => FirstNicNetwork::Elsewhere,
         };
         let bridge = self.bridge(number);
-        let asks = uplink.is_some();
-        bridge.ports.insert(tap.clone(), Port::Machine { asks });
+        let floods = uplink.is_some();
+        bridge.ports.insert(tap.clone(), Port::Vm { floods });
         if let Some(uplink) = uplink {
             let port = Port::Uplink { bridge: uplink.clone() };
             bridge.ports.insert(near_name(number), port);
         }
         // Omit the trunk where possible, because it would receive every broadcast of the external
         // network.
-        if uplink.is_none() || cable.nics.len() > 1 {
+        if uplink.is_none() || nic_socket.nics.len() > 1 {
             bridge.ports.insert(trunk_name(number), Port::Trunk);
         }
-        let guard = NicFilterSpec { asks, ..guard(cable, first, fabric.gate(word, 0)) };
-        self.guards.machines.insert(tap.clone(), guard);
-        self.machines.insert(word.to_owned(), TapBridge { tap, number, first: first_is });
+        let filter_spec = NicFilterSpec {
+            floods,
+            ..filter_spec(nic_socket, first, fabric.nic_policy(socket_id, 0))
+        };
+        self.filter.vms.insert(tap.clone(), filter_spec);
+        self.vms.insert(socket_id.to_owned(), TapBridge { tap, number, first: first_network });
     }
 
     /// Adds the entries of local NICs, with or without a tap, to the planned bridges.
     fn add_local_vms(&mut self, fabric: &Fabric) {
-        for (word, cable) in &fabric.state().cables {
-            for nic in &cable.nics {
+        for (socket_id, nic_socket) in &fabric.state().cables {
+            for nic in &nic_socket.nics {
                 let Some(network) = fabric.network_of(nic) else { continue };
-                let home = self.machines.get(word).filter(|_| nic.slot == 0);
+                let home = self.vms.get(socket_id).filter(|_| nic.slot == 0);
                 let Some(bridge) = self.bridges.get_mut(&bridge_name(network.number)) else {
                     continue;
                 };
                 // On an external network, all other members are found by ARP.
-                if home.is_none() && !is_ours(network) {
+                if home.is_none() && !is_overlay(network) {
                     continue;
                 }
                 let port = home.map_or_else(|| trunk_name(network.number), |it| it.tap.clone());
                 bridge.fdb.insert(nic.mac, PortBacking::Port(port));
-                if is_ours(network) {
+                if is_overlay(network) {
                     bridge.neighbours.insert(nic.address, nic.mac);
                     bridge.add_gateway(network);
                 }
@@ -213,23 +216,27 @@ impl KernelPlan {
 
     /// Adds the entries of VMs on other hosts. `vxlan_peers` lists the hosts that are reachable
     /// over VXLAN.
-    fn add_remote_vms(&mut self, fabric: &Fabric, afar: &BTreeMap<SwitchAddress, SocketAddrV4>) {
+    fn add_remote_vms(
+        &mut self,
+        fabric: &Fabric,
+        vxlan_peers: &BTreeMap<SwitchAddress, SocketAddrV4>,
+    ) {
         let directory = &fabric.state().directory;
         for &(id, address) in directory.neighbours.keys() {
-            let network = directory.networks.get(&id).filter(|network| is_ours(network));
+            let network = directory.networks.get(&id).filter(|network| is_overlay(network));
             let bridge =
                 network.and_then(|network| self.bridges.get_mut(&bridge_name(network.number)));
             let Some(bridge) = bridge else { continue };
             // Local members are handled through their NIC sockets.
-            let Some((FrameRoute::Host(at), mac)) = fabric.way_to(id, address) else { continue };
-            let behind = match afar.get(&at) {
+            let Some((FrameRoute::Host(at), mac)) = fabric.route_to(id, address) else { continue };
+            let backing = match vxlan_peers.get(&at) {
                 Some(host) => {
-                    bridge.afar.insert(mac, (id, at));
+                    bridge.remote_senders.insert(mac, (id, at));
                     PortBacking::Vxlan(*host)
                 }
                 None => PortBacking::Port(trunk_name(bridge.number)),
             };
-            bridge.fdb.insert(mac, behind);
+            bridge.fdb.insert(mac, backing);
             bridge.neighbours.insert(address, mac);
         }
     }
@@ -243,21 +250,21 @@ impl Bridge {
 }
 
 /// Builds a VM's filter configuration from the policy of its first NIC. The caller sets `floods`.
-fn guard(
-    cable: &NicSocketSpec,
+fn filter_spec(
+    nic_socket: &NicSocketSpec,
     first: Option<(&Nic, &Network)>,
-    gate: Option<&NicPolicy>,
+    policy: Option<&NicPolicy>,
 ) -> NicFilterSpec {
-    let macs = cable.nics.iter().map(|nic| nic.mac).collect();
-    let (Some((nic, network)), Some(gate)) = (first, gate) else {
+    let macs = nic_socket.nics.iter().map(|nic| nic.mac).collect();
+    let (Some((nic, network)), Some(policy)) = (first, policy) else {
         return NicFilterSpec {
             macs,
             sender: None,
             trust: Trust::Closed,
             ports: BTreeMap::new(),
-            fellows: None,
-            lent: false,
-            asks: false,
+            peer_subnet: None,
+            uses_dhcp: false,
+            floods: false,
             rates: Rates::default(),
         };
     };
@@ -265,22 +272,22 @@ fn guard(
     NicFilterSpec {
         macs,
         sender: Some((nic.mac, nic.address, address6)),
-        trust: gate.trust,
-        ports: gate.doors.clone(),
-        fellows: match gate.trust {
+        trust: policy.trust,
+        ports: policy.published_ports.clone(),
+        peer_subnet: match policy.trust {
             Trust::Peers => Some(network.subnet),
-            Trust::Outbound => is_ours(network).then_some(network.subnet),
+            Trust::Outbound => is_overlay(network).then_some(network.subnet),
             Trust::Closed | Trust::Published | Trust::Open => None,
         },
-        lent: gate.lent,
-        asks: false,
-        rates: gate.rates,
+        uses_dhcp: policy.uses_dhcp,
+        floods: false,
+        rates: policy.rates,
     }
 }
 
 /// Returns the VXLAN endpoints of other hosts. berth's VXLAN devices use only IPv4, so hosts
 /// without an IPv4 endpoint are reached through the tunnel.
-fn afar(fabric: &Fabric) -> BTreeMap<SwitchAddress, SocketAddrV4> {
+fn vxlan_peers(fabric: &Fabric) -> BTreeMap<SwitchAddress, SocketAddrV4> {
     let directory = &fabric.state().directory;
     let hosts = directory.hosts.iter().filter_map(|(id, at)| {
         let SocketAddr::V4(vxlan) = directory.addresses.get(id)?.vxlan? else { return None };
@@ -291,7 +298,7 @@ fn afar(fabric: &Fabric) -> BTreeMap<SwitchAddress, SocketAddrV4> {
 }
 
 /// Whether `network` is a berth network rather than an external network.
-fn is_ours(network: &Network) -> bool {
+fn is_overlay(network: &Network) -> bool {
     network.outer.is_none()
 }
 

@@ -15,7 +15,7 @@ pub fn probe_kernel_driver() -> io::Result<()> {
         }
         PacketSocket::open()?;
         berth_node_base::tap::open("probe", true)?;
-        NftFilter::open()?.follow(&FilterSpec::default())
+        NftFilter::open()?.apply(&FilterSpec::default())
     });
     probe.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -65,17 +65,17 @@ pub fn nic(on: u8, last: u8, slot: u8) -> Nic {
     }
 }
 
-pub fn cable(nics: Vec<Nic>) -> NicSocketSpec {
+pub fn nic_socket(nics: Vec<Nic>) -> NicSocketSpec {
     NicSocketSpec { container: ContainerId::from_bytes([0; 32]), nics, dns: vec![], ports: vec![] }
 }
 
 /// The NIC socket id of the test VM named `vm`.
-pub fn word(machine: char) -> String {
-    format!("{machine}000000000000000")
+pub fn socket_id(vm: char) -> String {
+    format!("{vm}000000000000000")
 }
 
-pub fn tap(machine: char) -> String {
-    tap_name(&word(machine))
+pub fn tap(vm: char) -> String {
+    tap_name(&socket_id(vm))
 }
 
 /// Builds a frame from 10.0.0.`from` with `mark` as its payload.
@@ -93,7 +93,7 @@ pub fn frame(from: u8, to: [u8; 6], mark: u8) -> Vec<u8> {
 }
 
 /// Builds an ARP request from 10.0.0.`from` for 10.0.0.`wanted`.
-fn ask(from: u8, wanted: u8) -> Vec<u8> {
+fn arp_request(from: u8, wanted: u8) -> Vec<u8> {
     let question = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Request,
         source_hardware_addr: EthernetAddress(mac_of(address(from))),
@@ -109,26 +109,26 @@ fn ask(from: u8, wanted: u8) -> Vec<u8> {
 }
 
 /// Returns the next frame that a VM receives, skipping the host's own IPv6 traffic.
-pub async fn next(machine: &Trunk) -> Vec<u8> {
-    let mut room = vec![0; crate::driver::FRAME_MAX];
+pub async fn next(vm: &Trunk) -> Vec<u8> {
+    let mut buffer = vec![0; crate::driver::FRAME_MAX];
     let next = async {
         loop {
-            let length = machine.read(&mut room).await.unwrap();
-            if room[12..14] != [0x86, 0xdd] {
-                return room[..length].to_vec();
+            let length = vm.read(&mut buffer).await.unwrap();
+            if buffer[12..14] != [0x86, 0xdd] {
+                return buffer[..length].to_vec();
             }
         }
     };
-    tokio::time::timeout(DEADLINE, next).await.expect("nothing comes")
+    tokio::time::timeout(DEADLINE, next).await.expect("timed out waiting for a frame")
 }
 
-async fn mark(machine: &Trunk) -> u8 {
-    next(machine).await[MARK]
+async fn mark(vm: &Trunk) -> u8 {
+    next(vm).await[MARK]
 }
 
-pub async fn until(what: &str, is_so: impl Fn() -> bool) {
+pub async fn until(what: &str, condition: impl Fn() -> bool) {
     let wait = async {
-        while !is_so() {
+        while !condition() {
             tokio::task::yield_now().await;
         }
     };
@@ -145,30 +145,30 @@ fn state() -> NetworkState {
     }
     let (a, b) = (vec![nic(7, 2, 0), nic(8, 3, 1)], vec![nic(7, 4, 0)]);
     let nics = [a, b, vec![nic(8, 5, 0)], vec![nic(8, 6, 0)]];
-    state.cables = "abcd".chars().map(word).zip(nics.map(cable)).collect();
+    state.cables = "abcd".chars().map(socket_id).zip(nics.map(nic_socket)).collect();
     state
 }
 
 async fn started() -> (Arc<Datapath>, Arc<KernelDriver>) {
-    let wires = Arc::new(Datapath::new(Fabric::new(Arc::new(state()), None), None));
-    let kernel = KernelDriver::open(&wires, None, &BTreeMap::new()).unwrap();
-    wires.drive(vec![Arc::clone(&kernel) as Arc<dyn Driver>]);
+    let datapath = Arc::new(Datapath::new(Fabric::new(Arc::new(state()), None), None));
+    let kernel = KernelDriver::open(&datapath, None, &BTreeMap::new()).unwrap();
+    datapath.set_drivers(vec![Arc::clone(&kernel) as Arc<dyn Driver>]);
     let is_done = || {
-        wires.plug_in();
-        lock(&kernel.wanted).is_done
+        datapath.sync_drivers();
+        lock(&kernel.desired).is_applied
     };
     until("the kernel refuses", is_done).await;
-    (wires, kernel)
+    (datapath, kernel)
 }
 
 #[actix_rt::test]
-async fn frames_come_out_on_their_network_alone() {
-    if !is_alone(module_path!(), "frames_come_out_on_their_network_alone") {
+async fn frames_stay_on_own_network() {
+    if !is_alone(module_path!(), "frames_stay_on_own_network") {
         return;
     }
     let [a, b, c, d] = ['a', 'b', 'c', 'd'].map(|each| Trunk::open(&tap(each)).unwrap());
-    let (wires, _kernel) = started().await;
-    assert_eq!(wires.counts().kernel_networks, 2);
+    let (datapath, _kernel) = started().await;
+    assert_eq!(datapath.counts().kernel_networks, 2);
     let to = |last| mac_of(address(last));
     a.write(&frame(2, to(4), 1)).unwrap();
     assert_eq!(mark(&b).await, 1);
@@ -177,9 +177,10 @@ async fn frames_come_out_on_their_network_alone() {
     a.write(&frame(2, to(5), 2)).unwrap();
     a.write(&fabric::tagged(&frame(2, to(4), 3), 5)).unwrap();
     a.write(&frame(4, to(4), 4)).unwrap();
-    let is_lost = |reason: &str| wires.counts().dropped.get(reason).is_some_and(|count| *count > 0);
+    let is_lost =
+        |reason: &str| datapath.counts().dropped.get(reason).is_some_and(|count| *count > 0);
     until("not all are dropped", || ["receiver", "tag", "mac"].into_iter().all(is_lost)).await;
-    let tags = || wires.counts().dropped.get("tag").copied().unwrap_or_default();
+    let tags = || datapath.counts().dropped.get("tag").copied().unwrap_or_default();
     let before = tags();
     a.write(&fabric::tagged(&frame(2, [0xff; 6], 3), 5)).unwrap();
     until("one for all is not dropped", || tags() > before).await;
@@ -198,19 +199,19 @@ async fn frames_come_out_on_their_network_alone() {
 }
 
 #[actix_rt::test]
-async fn without_the_switch_machines_find_and_reach_each_other() {
-    if !is_alone(module_path!(), "without_the_switch_machines_find_and_reach_each_other") {
+async fn vms_resolve_and_reach_each_other_without_switch() {
+    if !is_alone(module_path!(), "vms_resolve_and_reach_each_other_without_switch") {
         return;
     }
     let [a, b] = ['a', 'b'].map(|each| Trunk::open(&tap(each)).unwrap());
     drop(started().await);
-    a.write(&ask(2, 4)).unwrap();
+    a.write(&arp_request(2, 4)).unwrap();
     assert_eq!(next(&a).await[6..12], mac_of(address(4)));
     a.write(&frame(2, mac_of(address(4)), 1)).unwrap();
     assert_eq!(mark(&b).await, 1);
 
     // A restarted switch adopts the existing kernel state.
-    let (_wires, _kernel) = started().await;
+    let (_datapath, _kernel) = started().await;
     b.write(&frame(4, mac_of(address(2)), 2)).unwrap();
     assert_eq!(mark(&a).await, 2);
 }

@@ -4,7 +4,7 @@
 //! tap to the other, so it sees all traffic. The switches have no tunnel, so there is no other
 //! path.
 
-use super::tests::{address, cable, frame, network, next, nic, tap, until, word};
+use super::tests::{address, frame, network, next, nic, nic_socket, socket_id, tap, until};
 use super::*;
 use crate::state::NetworkState;
 use berth_model::network::{HostAddresses, MTU, Neighbour, Nic, SwitchAddress, mac_of};
@@ -27,7 +27,7 @@ struct Host {
     number: u8,
     namespace: File,
     link: Trunk,
-    machines: BTreeMap<char, Trunk>,
+    vms: BTreeMap<char, Trunk>,
     /// `None` once the switch is stopped.
     switch: Option<(Arc<Datapath>, Arc<KernelDriver>)>,
 }
@@ -36,11 +36,11 @@ impl Host {
     /// Starts a host in a new network namespace. The calling thread stays in that namespace.
     async fn start(number: u8) -> Host {
         // SAFETY: `unshare` is unsafe only for the file descriptor table, which stays shared.
-        #[expect(unsafe_code, reason = "there is no safe call that makes a namespace")]
+        #[expect(unsafe_code, reason = "there is no safe call that creates a namespace")]
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.unwrap();
         let namespace = File::open("/proc/thread-self/ns/net").unwrap();
         let (link, other) = (Trunk::open("wire").unwrap(), 3 - number);
-        for words in [
+        for arguments in [
             // A decoy: by default the kernel uses its first address as the source, and no other
             // host knows this address.
             format!("addr add 192.0.2.10{number}/24 dev wire"),
@@ -48,34 +48,34 @@ impl Host {
             format!("link set wire address 02:00:00:00:00:0{number} up"),
             format!("neigh add 192.0.2.{other} lladdr 02:00:00:00:00:0{other} dev wire"),
         ] {
-            assert!(Command::new("ip").args(words.split(' ')).status().unwrap().success());
+            assert!(Command::new("ip").args(arguments.split(' ')).status().unwrap().success());
         }
-        let own = machines().into_iter().filter(|(_, host, _)| *host == number);
-        let machines = own.map(|(each, ..)| (each, Trunk::open(&tap(each)).unwrap())).collect();
+        let own = vms().into_iter().filter(|(_, host, _)| *host == number);
+        let vms = own.map(|(each, ..)| (each, Trunk::open(&tap(each)).unwrap())).collect();
         let fabric = Fabric::new(Arc::new(state(number)), Some(switch(number)));
-        let wires = Arc::new(Datapath::new(fabric, None));
+        let datapath = Arc::new(Datapath::new(fabric, None));
         let kernel =
-            KernelDriver::open(&wires, Some(vxlan(number).port()), &BTreeMap::new()).unwrap();
-        wires.drive(vec![Arc::clone(&kernel) as Arc<dyn Driver>]);
+            KernelDriver::open(&datapath, Some(vxlan(number).port()), &BTreeMap::new()).unwrap();
+        datapath.set_drivers(vec![Arc::clone(&kernel) as Arc<dyn Driver>]);
         let is_done = || {
-            wires.plug_in();
-            lock(&kernel.wanted).is_done
+            datapath.sync_drivers();
+            lock(&kernel.desired).is_applied
         };
         until("the kernel refuses; does it have vxlan?", is_done).await;
-        Host { number, namespace, link, machines, switch: Some((wires, kernel)) }
+        Host { number, namespace, link, vms, switch: Some((datapath, kernel)) }
     }
 
-    fn send(&self, machine: char, frame: &[u8]) {
-        self.machines[&machine].write(frame).unwrap();
+    fn send(&self, vm: char, frame: &[u8]) {
+        self.vms[&vm].write(frame).unwrap();
     }
 
-    async fn heard(&self, machine: char) -> Vec<u8> {
-        next(&self.machines[&machine]).await
+    async fn receive(&self, vm: char) -> Vec<u8> {
+        next(&self.vms[&vm]).await
     }
 
     /// Returns the next datagram on the link, and asserts that it is `frame` in a VXLAN header for
     /// `network`.
-    async fn wrapped(&self, network: u8, frame: &[u8]) -> Vec<u8> {
+    async fn expect_encapsulated(&self, network: u8, frame: &[u8]) -> Vec<u8> {
         let sent = next(&self.link).await;
         let (packet, to) = (Ipv4Packet::new_checked(&sent[IP..]).unwrap(), vxlan(3 - self.number));
         assert_eq!(packet.next_header(), IpProtocol::Udp, "{sent:?}");
@@ -88,22 +88,22 @@ impl Host {
     }
 
     /// Sends a frame from a local VM and forwards the resulting VXLAN datagram to the other host.
-    async fn say(&self, machine: char, network: u8, frame: &[u8], other: &Host) {
-        self.send(machine, frame);
-        other.link.write(&self.wrapped(network, frame).await).unwrap();
+    async fn send_across(&self, vm: char, network: u8, frame: &[u8], other: &Host) {
+        self.send(vm, frame);
+        other.link.write(&self.expect_encapsulated(network, frame).await).unwrap();
     }
 
     async fn until_dropped(&self, reason: &str) {
         // The kernel's counters can be read only from inside the host's namespace.
         move_into_link_name_space(self.namespace.as_fd(), None).unwrap();
-        let (wires, _) = self.switch.as_ref().unwrap();
-        let is_dropped = || wires.counts().dropped.get(reason).is_some_and(|count| *count > 0);
+        let (datapath, _) = self.switch.as_ref().unwrap();
+        let is_dropped = || datapath.counts().dropped.get(reason).is_some_and(|count| *count > 0);
         until(&format!("host {} drops nothing for {reason}", self.number), is_dropped).await;
     }
 }
 
 /// The name, host and NICs of each VM. Networks 7 and 8 use the same IP and MAC addresses.
-fn machines() -> [(char, u8, Vec<Nic>); 5] {
+fn vms() -> [(char, u8, Vec<Nic>); 5] {
     [
         ('a', 1, vec![nic(7, 2, 0)]),
         ('b', 2, vec![nic(7, 4, 0)]),
@@ -132,23 +132,23 @@ fn state(own: u8) -> NetworkState {
         let addresses = HostAddresses { all: BTreeSet::new(), vxlan: Some(vxlan(host)) };
         directory.addresses.insert(id, addresses);
     }
-    for (machine, host, nics) in machines() {
+    for (vm, host, nics) in vms() {
         for nic in &nics {
             let container = ContainerId::from_bytes([0; 32]);
             let neighbour = Neighbour { container, mac: nic.mac, names: vec![], at: switch(host) };
             directory.neighbours.insert((nic.network, nic.address), neighbour);
         }
         if host == own {
-            state.cables.insert(word(machine), cable(nics));
+            state.cables.insert(socket_id(vm), nic_socket(nics));
         }
     }
     state
 }
 
 /// An MTU-sized frame from 10.0.0.`from` to 10.0.0.`to`.
-fn full(from: u8, to: u8, mark: u8) -> Vec<u8> {
-    let mut frame = frame(from, mac_of(address(to)), mark);
-    frame.resize(IP + usize::from(MTU), mark);
+fn full_frame(from: u8, to: u8, marker: u8) -> Vec<u8> {
+    let mut frame = frame(from, mac_of(address(to)), marker);
+    frame.resize(IP + usize::from(MTU), marker);
     let mut packet = Ipv4Packet::new_unchecked(&mut frame[IP..]);
     packet.set_total_len(MTU);
     packet.fill_checksum();
@@ -158,31 +158,31 @@ fn full(from: u8, to: u8, mark: u8) -> Vec<u8> {
 /// Each step uses a different marker byte, so a misdelivered frame fails the receiver's next
 /// assertion.
 #[actix_rt::test]
-async fn frames_go_by_vxlan_and_come_out_on_their_network_alone() {
-    if !is_alone(module_path!(), "frames_go_by_vxlan_and_come_out_on_their_network_alone") {
+async fn vxlan_delivers_frames_only_within_their_network() {
+    if !is_alone(module_path!(), "vxlan_delivers_frames_only_within_their_network") {
         return;
     }
     let (mut one, mut two) = (Host::start(1).await, Host::start(2).await);
-    for (near, far, network, mark) in [('a', 'b', 7, 1), ('c', 'd', 8, 2), ('a', 'b', 7, 3)] {
-        one.say(near, network, &full(2, 4, mark), &two).await;
-        assert_eq!(two.heard(far).await, full(2, 4, mark));
-        two.say(far, network, &full(4, 2, mark), &one).await;
-        assert_eq!(one.heard(near).await, full(4, 2, mark));
+    for (near, far, network, marker) in [('a', 'b', 7, 1), ('c', 'd', 8, 2), ('a', 'b', 7, 3)] {
+        one.send_across(near, network, &full_frame(2, 4, marker), &two).await;
+        assert_eq!(two.receive(far).await, full_frame(2, 4, marker));
+        two.send_across(far, network, &full_frame(4, 2, marker), &one).await;
+        assert_eq!(one.receive(near).await, full_frame(4, 2, marker));
     }
 
     // A frame for an address on the other network is dropped on the sender's host.
-    one.send('a', &full(2, 6, 4));
+    one.send('a', &full_frame(2, 6, 4));
     one.until_dropped("receiver").await;
-    one.say('c', 8, &full(2, 6, 5), &two).await;
-    assert_eq!(two.heard('e').await, full(2, 6, 5));
+    one.send_across('c', 8, &full_frame(2, 6, 5), &two).await;
+    assert_eq!(two.receive('e').await, full_frame(2, 6, 5));
 
     // A second NIC has no tap, so the switch does the final delivery.
-    one.say('a', 7, &full(2, 5, 6), &two).await;
-    assert_eq!(two.heard('e').await, fabric::tagged(&full(2, 5, 6), 1));
+    one.send_across('a', 7, &full_frame(2, 5, 6), &two).await;
+    assert_eq!(two.receive('e').await, fabric::tagged(&full_frame(2, 5, 6), 1));
 
     // Datagrams from an address outside the cell are dropped.
-    one.send('a', &full(2, 4, 7));
-    let mut forged = one.wrapped(7, &full(2, 4, 7)).await;
+    one.send('a', &full_frame(2, 4, 7));
+    let mut forged = one.expect_encapsulated(7, &full_frame(2, 4, 7)).await;
     let mut packet = Ipv4Packet::new_unchecked(&mut forged[IP..]);
     packet.set_src_addr(Ipv4Addr::new(192, 0, 2, 66));
     packet.fill_checksum();
@@ -192,10 +192,10 @@ async fn frames_go_by_vxlan_and_come_out_on_their_network_alone() {
 
     // The kernel keeps forwarding after both switches have stopped.
     drop((one.switch.take(), two.switch.take()));
-    for (near, far, network, mark) in [('a', 'b', 7, 8), ('c', 'd', 8, 9)] {
-        one.say(near, network, &full(2, 4, mark), &two).await;
-        assert_eq!(two.heard(far).await, full(2, 4, mark));
-        two.say(far, network, &full(4, 2, mark), &one).await;
-        assert_eq!(one.heard(near).await, full(4, 2, mark));
+    for (near, far, network, marker) in [('a', 'b', 7, 8), ('c', 'd', 8, 9)] {
+        one.send_across(near, network, &full_frame(2, 4, marker), &two).await;
+        assert_eq!(two.receive(far).await, full_frame(2, 4, marker));
+        two.send_across(far, network, &full_frame(4, 2, marker), &one).await;
+        assert_eq!(one.receive(near).await, full_frame(4, 2, marker));
     }
 }

@@ -53,9 +53,9 @@ impl Coalesced {
             && layout.sequence(next) == layout.sequence(frame).wrapping_add(length as u32)
             && have_same_headers(layout, frame, next);
         if continues {
-            let its_sum = !headers_sum(layout, next);
-            let its_sum = if length.is_multiple_of(2) { its_sum } else { its_sum.swap_bytes() };
-            self.payload_sum = add(self.payload_sum, its_sum);
+            let next_sum = !headers_sum(layout, next);
+            let next_sum = if length.is_multiple_of(2) { next_sum } else { next_sum.swap_bytes() };
+            self.payload_sum = add(self.payload_sum, next_sum);
             self.bytes[VNET_HEADER + layout.tcp + FLAGS] |= next[layout.tcp + FLAGS];
             self.bytes.reserve_exact(VNET_HEADER + MERGED_MAX - self.bytes.len());
             self.bytes.extend_from_slice(payload);

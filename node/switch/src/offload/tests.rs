@@ -66,7 +66,7 @@ proptest! {
     }
 
     #[test]
-    fn a_plain_frame_is_valid_only_if_its_segments_were(
+    fn coalesced_frame_is_valid_only_if_all_segments_were(
         payload in prop::collection::vec(any::<u8>(), 1400..5000), size in 8_usize..1400,
     ) {
         let mut frames = stream(true, &payload, size);
@@ -77,7 +77,7 @@ proptest! {
 }
 
 #[test]
-fn segments_that_differ_in_a_header_stay_apart() {
+fn segments_with_different_headers_are_not_merged() {
     // The IPv4 ID and the checksums may differ.
     for (is_ipv4, free) in [(true, vec![18, 19, 24, 25, 50, 51]), (false, vec![70, 71])] {
         let frames = stream(is_ipv4, &[7; 200], 100);
@@ -91,19 +91,19 @@ fn segments_that_differ_in_a_header_stay_apart() {
 }
 
 #[test]
-fn a_merged_frame_stays_below_64_kib() {
+fn merged_frame_stays_below_64_kib() {
     let frames = stream(true, &vec![7; 70_000], 1000);
     assert!(!merged(&frames[..65]).append(&frames[65]));
 }
 
 #[test]
-fn only_an_unfinished_burst_is_waited_for() {
+fn coalescing_waits_only_for_unfinished_burst() {
     let frames = stream(true, &[7; 300], 100);
     assert_eq!([2, 3].map(|count| merged(&frames[..count]).expects_more()), [true, false]);
 }
 
 #[test]
-fn a_partial_checksum_is_completed() {
+fn partial_checksum_is_completed() {
     let mut read = merged(&stream(true, &[7; 201], 100)).with_vnet_header().to_vec();
     read[1] = GSO_NONE;
     assert_eq!(segments(&read), Ok(stream(true, &[7; 201], 201)));
@@ -129,7 +129,7 @@ fn bad_offload_requests_are_rejected() {
 }
 
 #[test]
-fn a_large_segment_is_split_to_the_mtu_unless_the_gateway_takes_it() {
+fn large_segment_is_split_to_mtu_unless_sent_to_gateway() {
     let (mut frames, expected) = (Vec::new(), stream(true, &[7; 5000], 1260));
     fit(&stream(true, &[7; 5000], 5000)[0], 1300, |frame| frames.push(frame)).unwrap();
     assert_eq!(frames, expected);
@@ -150,7 +150,7 @@ pub fn syn(options: [u8; 8]) -> Vec<u8> {
 }
 
 #[test]
-fn the_mss_is_raised_only_if_the_peer_takes_full_unsigned_packets() {
+fn mss_is_raised_only_if_peer_accepts_full_unsigned_packets() {
     let ([a, b], [c, d]) = (1360_u16.to_be_bytes(), 14_840_u16.to_be_bytes());
     for (options, raised) in [
         ([2, 4, a, b, 1, 1, 4, 2], Some([2, 4, c, d, 1, 1, 4, 2])),

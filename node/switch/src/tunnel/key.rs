@@ -10,11 +10,11 @@ use std::path::Path;
 const FILE: &str = "switch.key";
 
 /// Loads the private key, or generates it if the file is missing. Errors include the file's path.
-pub fn load_or_make(directory: &Path) -> io::Result<StaticSecret> {
+pub fn load_or_generate(directory: &Path) -> io::Result<StaticSecret> {
     let path = directory.join(FILE);
     let loaded = match fs::read_to_string(&path) {
         Ok(text) => read(&text),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => make(directory),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => generate(directory),
         Err(error) => Err(error),
     };
     loaded.map(StaticSecret::from).map_err(|error| {
@@ -31,17 +31,18 @@ fn read(text: &str) -> io::Result<[u8; 32]> {
     Ok(key)
 }
 
-fn make(directory: &Path) -> io::Result<[u8; 32]> {
+fn generate(directory: &Path) -> io::Result<[u8; 32]> {
     let key: [u8; 32] = rand::random();
-    let draft = directory.join(format!("{FILE}.new"));
-    match fs::remove_file(&draft) {
+    let temporary = directory.join(format!("{FILE}.new"));
+    match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
+    let mut file =
+        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     writeln!(file, "{}", hex::encode(key))?;
     file.sync_all()?;
-    fs::rename(&draft, directory.join(FILE))?;
+    fs::rename(&temporary, directory.join(FILE))?;
     sync_directory(directory)?;
     Ok(key)
 }
@@ -52,19 +53,19 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn a_key_is_made_once_and_only_its_owner_reads_it() {
+    fn key_is_generated_once_and_readable_only_by_owner() {
         let directory = tempfile::tempdir().unwrap();
-        let made = load_or_make(directory.path()).unwrap();
-        assert_eq!(load_or_make(directory.path()).unwrap().to_bytes(), made.to_bytes());
+        let generated = load_or_generate(directory.path()).unwrap();
+        assert_eq!(load_or_generate(directory.path()).unwrap().to_bytes(), generated.to_bytes());
         let mode = fs::metadata(directory.path().join(FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
-    fn a_damaged_key_is_named_and_not_replaced() {
+    fn damaged_key_file_is_reported_and_not_replaced() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join(FILE), "damaged").unwrap();
-        let error = load_or_make(directory.path()).err().unwrap().to_string();
+        let error = load_or_generate(directory.path()).err().unwrap().to_string();
         assert!(error.contains(FILE) && error.contains("delete it"), "{error}");
     }
 }

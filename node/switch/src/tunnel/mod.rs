@@ -38,25 +38,25 @@ use std::time::Duration;
 
 /// Size of a datagram buffer. It exceeds any valid datagram, because a frame has at most 1,414
 /// bytes.
-const ROOM: usize = 2048;
+const BUFFER_SIZE: usize = 2048;
 /// Length of the header before each frame. The WireGuard library parses it as an IPv4 header.
-const HEAD: usize = 20;
+const HEADER_SIZE: usize = 20;
 /// Bytes that encryption adds to a packet.
-const SEAL: usize = 32;
+const ENCRYPTION_OVERHEAD: usize = 32;
 /// Timer interval. The WireGuard library counts its timers in quarters of a second.
-const BEAT: Duration = Duration::from_millis(250);
+const TIMER_PERIOD: Duration = Duration::from_millis(250);
 /// Handshake initiations per second, from all senders. Above this rate, a sender must prove that it
 /// receives responses. Each initiation costs a quarter of a millisecond.
-const GREETINGS: u64 = 500;
+const HANDSHAKES_PER_SECOND: u64 = 500;
 /// For this long after a handshake, an unreadable message does not trigger a new handshake, because
 /// its source address may be spoofed.
-const QUIET: Duration = Duration::from_secs(10);
+const HANDSHAKE_COOLDOWN: Duration = Duration::from_secs(10);
 
 pub struct Tunnel {
     socket: Arc<BatchSocket>,
     own: SwitchAddress,
     secret: StaticSecret,
-    gate: RateLimiter,
+    rate_limiter: RateLimiter,
     peers: Mutex<Peers>,
 }
 
@@ -64,17 +64,17 @@ impl Tunnel {
     /// Binds the tunnel's socket. Creates the key `<state_directory>/switch.key` (mode 0600) if it
     /// is missing.
     pub async fn open(address: SocketAddr, state_directory: &Path) -> io::Result<Arc<Tunnel>> {
-        let secret = key::load_or_make(state_directory)?;
+        let secret = key::load_or_generate(state_directory)?;
         let public = PublicKey::from(&secret);
         let socket = BatchSocket::bind(address).await?;
         let tunnel = Arc::new(Tunnel {
             own: SwitchAddress { address: socket.address()?, key: public.to_bytes() },
             socket,
-            gate: RateLimiter::new(&public, GREETINGS),
+            rate_limiter: RateLimiter::new(&public, HANDSHAKES_PER_SECOND),
             peers: Mutex::new(Peers::new(secret.clone())),
             secret,
         });
-        actix_rt::spawn(beat(Arc::downgrade(&tunnel)));
+        actix_rt::spawn(run_timers(Arc::downgrade(&tunnel)));
         Ok(tunnel)
     }
 
@@ -83,17 +83,17 @@ impl Tunnel {
     }
 
     /// Sets the allowed peers. No traffic is sent to or accepted from any other switch.
-    pub fn know(&self, others: BTreeSet<SwitchAddress>) {
+    pub fn set_peers(&self, others: BTreeSet<SwitchAddress>) {
         let others = others.into_iter().filter(|other| other.key != self.own.key).collect();
-        self.peers().follow(others);
+        self.peers().set_allowed(others);
     }
 
     /// Sends a frame to a peer. Until the handshake completes, up to 256 frames are queued.
     pub fn send(&self, to: &SwitchAddress, network: NetworkId, frame: &[u8]) {
         let Some(packet) = wrap(network, frame) else { return };
-        let mut room = [0; ROOM];
+        let mut buffer = [0; BUFFER_SIZE];
         if let Some(peer) = self.peers().with_key(&to.key) {
-            let sealed = peer.tunnel.encapsulate(&packet, &mut room);
+            let sealed = peer.tunnel.encapsulate(&packet, &mut buffer);
             self.transmit(peer.at, sealed);
         }
     }
@@ -103,9 +103,9 @@ impl Tunnel {
         loop {
             match self.socket.receive().await {
                 // The library panics if a message exceeds the buffer that it decrypts into.
-                Ok((datagram, _)) if datagram.len() > ROOM => {}
+                Ok((datagram, _)) if datagram.len() > BUFFER_SIZE => {}
                 Ok((datagram, from)) => {
-                    if let Some(received) = self.take(from, &datagram) {
+                    if let Some(received) = self.decrypt(from, &datagram) {
                         return received;
                     }
                 }
@@ -117,7 +117,7 @@ impl Tunnel {
         }
     }
 
-    fn take(
+    fn decrypt(
         &self,
         from: SocketAddr,
         datagram: &[u8],
@@ -126,26 +126,26 @@ impl Tunnel {
         // its sessions.
         let number = |index: u32| index >> 8;
         let packet = Tunn::parse_incoming_packet(datagram).ok()?;
-        let greets = matches!(packet, Packet::HandshakeInit(_));
-        let speaks = matches!(packet, Packet::PacketData(_));
+        let is_initiation = matches!(packet, Packet::HandshakeInit(_));
+        let is_data = matches!(packet, Packet::PacketData(_));
         let mut peers = self.peers();
         let found = match packet {
-            Packet::HandshakeInit(_) => peers.with_key(&self.caller(from, datagram)?),
+            Packet::HandshakeInit(_) => peers.with_key(&self.initiator_key(from, datagram)?),
             Packet::HandshakeResponse(response) => peers.numbered(number(response.receiver_idx)),
             Packet::PacketCookieReply(reply) => peers.numbered(number(reply.receiver_idx)),
             Packet::PacketData(data) => peers.numbered(number(data.receiver_idx)),
         };
         let Some(peer) = found else {
-            if speaks {
-                self.greet(&mut peers, from);
+            if is_data {
+                self.start_handshake(&mut peers, from);
             }
             return None;
         };
-        let mut room = [0; ROOM];
-        let received = match peer.tunnel.decapsulate(Some(from.ip()), datagram, &mut room) {
+        let mut buffer = [0; BUFFER_SIZE];
+        let received = match peer.tunnel.decapsulate(Some(from.ip()), datagram, &mut buffer) {
             TunnResult::WriteToTunnelV4(packet, _) => unwrap(packet),
-            TunnResult::Err(_) if speaks => {
-                self.greet(&mut peers, from);
+            TunnResult::Err(_) if is_data => {
+                self.start_handshake(&mut peers, from);
                 return None;
             }
             TunnResult::Err(_) | TunnResult::WriteToTunnelV6(..) => return None,
@@ -154,13 +154,13 @@ impl Tunnel {
                 None
             }
         };
-        if greets {
+        if is_initiation {
             // The initiator sends the first message of the new session.
             return None;
         }
         // A handshake may have just completed, so send any queued frames.
         while let waiting @ TunnResult::WriteToNetwork(_) =
-            peer.tunnel.decapsulate(None, &[], &mut room)
+            peer.tunnel.decapsulate(None, &[], &mut buffer)
         {
             self.transmit(peer.at, waiting);
         }
@@ -169,24 +169,24 @@ impl Tunnel {
 
     /// Starts a handshake with a peer that uses an unknown session. Such a session predates this
     /// switch process.
-    fn greet(&self, peers: &mut Peers, from: SocketAddr) {
+    fn start_handshake(&self, peers: &mut Peers, from: SocketAddr) {
         let Some(peer) = peers.at(from) else { return };
-        if peer.tunnel.time_since_last_handshake().is_some_and(|since| since < QUIET) {
+        if peer.tunnel.time_since_last_handshake().is_some_and(|since| since < HANDSHAKE_COOLDOWN) {
             return;
         }
-        let mut room = [0; ROOM];
-        let greeting = peer.tunnel.format_handshake_initiation(&mut room, false);
-        self.transmit(peer.at, greeting);
+        let mut buffer = [0; BUFFER_SIZE];
+        let initiation = peer.tunnel.format_handshake_initiation(&mut buffer, false);
+        self.transmit(peer.at, initiation);
     }
 
     /// Returns the public key of the sender of a handshake initiation. The sender must prove that
     /// it knows our public key before any expensive work is done.
-    fn caller(&self, from: SocketAddr, datagram: &[u8]) -> Option<[u8; 32]> {
-        let mut room = [0; ROOM];
-        match self.gate.verify_packet(Some(from.ip()), datagram, &mut room) {
-            Ok(Packet::HandshakeInit(greeting)) => {
+    fn initiator_key(&self, from: SocketAddr, datagram: &[u8]) -> Option<[u8; 32]> {
+        let mut buffer = [0; BUFFER_SIZE];
+        match self.rate_limiter.verify_packet(Some(from.ip()), datagram, &mut buffer) {
+            Ok(Packet::HandshakeInit(initiation)) => {
                 let public = PublicKey::from(self.own.key);
-                let caller = parse_handshake_anon(&self.secret, &public, &greeting).ok()?;
+                let caller = parse_handshake_anon(&self.secret, &public, &initiation).ok()?;
                 Some(caller.peer_static_public)
             }
             Err(TunnResult::WriteToNetwork(cookie)) => {
@@ -204,10 +204,10 @@ impl Tunnel {
     }
 
     fn tick(&self) {
-        self.gate.reset_count();
+        self.rate_limiter.reset_count();
         for peer in self.peers().all() {
-            let mut room = [0; ROOM];
-            let due = peer.tunnel.update_timers(&mut room);
+            let mut buffer = [0; BUFFER_SIZE];
+            let due = peer.tunnel.update_timers(&mut buffer);
             self.transmit(peer.at, due);
         }
     }
@@ -218,8 +218,8 @@ impl Tunnel {
 }
 
 /// Runs the tunnel's timers until the tunnel is dropped.
-async fn beat(tunnel: Weak<Tunnel>) {
-    let mut clock = tokio::time::interval(BEAT);
+async fn run_timers(tunnel: Weak<Tunnel>) {
+    let mut clock = tokio::time::interval(TIMER_PERIOD);
     clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         clock.tick().await;
@@ -232,8 +232,8 @@ async fn beat(tunnel: Weak<Tunnel>) {
 
 /// Prepends the tunnel header. Returns `None` if the frame is too long for a datagram.
 fn wrap(network: NetworkId, frame: &[u8]) -> Option<Vec<u8>> {
-    let length = HEAD + frame.len();
-    if length > ROOM - SEAL {
+    let length = HEADER_SIZE + frame.len();
+    if length > BUFFER_SIZE - ENCRYPTION_OVERHEAD {
         return None;
     }
     let mut packet = Vec::with_capacity(length);
@@ -245,8 +245,8 @@ fn wrap(network: NetworkId, frame: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn unwrap(packet: &[u8]) -> Option<([u8; 16], Vec<u8>)> {
-    let network = packet.get(4..HEAD)?.try_into().ok()?;
-    Some((network, packet[HEAD..].to_vec()))
+    let network = packet.get(4..HEADER_SIZE)?.try_into().ok()?;
+    Some((network, packet[HEADER_SIZE..].to_vec()))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub struct Peers {
     /// The allowed peers, by public key.
     known: BTreeMap<[u8; 32], SwitchAddress>,
     /// The public keys of the allowed peers, by socket address.
-    places: BTreeMap<SocketAddr, [u8; 32]>,
+    keys_by_address: BTreeMap<SocketAddr, [u8; 32]>,
     peers: BTreeMap<u32, Peer>,
     numbers: BTreeMap<[u8; 32], u32>,
     last: u32,
@@ -32,14 +32,21 @@ pub struct Peer {
 impl Peers {
     /// Creates an empty peer table.
     pub fn new(secret: StaticSecret) -> Peers {
-        let (known, places) = (BTreeMap::new(), BTreeMap::new());
-        Peers { secret, known, places, peers: BTreeMap::new(), numbers: BTreeMap::new(), last: 0 }
+        let (known, keys_by_address) = (BTreeMap::new(), BTreeMap::new());
+        Peers {
+            secret,
+            known,
+            keys_by_address,
+            peers: BTreeMap::new(),
+            numbers: BTreeMap::new(),
+            last: 0,
+        }
     }
 
     /// Sets the allowed peers and drops the sessions of all other peers. New sessions are created
     /// on demand.
-    pub fn follow(&mut self, others: BTreeSet<SwitchAddress>) {
-        self.places = others.iter().map(|other| (other.address, other.key)).collect();
+    pub fn set_allowed(&mut self, others: BTreeSet<SwitchAddress>) {
+        self.keys_by_address = others.iter().map(|other| (other.address, other.key)).collect();
         self.known = others.into_iter().map(|other| (other.key, other)).collect();
         let known = &self.known;
         self.peers.retain(|_, peer| match known.get(&peer.at.key) {
@@ -63,8 +70,8 @@ impl Peers {
     }
 
     /// Returns the allowed peer at this socket address.
-    pub fn at(&mut self, place: SocketAddr) -> Option<&mut Peer> {
-        let key = *self.places.get(&place)?;
+    pub fn at(&mut self, address: SocketAddr) -> Option<&mut Peer> {
+        let key = *self.keys_by_address.get(&address)?;
         self.with_key(&key)
     }
 

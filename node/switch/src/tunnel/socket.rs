@@ -136,7 +136,7 @@ mod tests {
     use std::time::Duration;
 
     #[actix_rt::test]
-    async fn datagrams_keep_their_bounds_and_order_with_and_without_offloads() {
+    async fn datagrams_keep_boundaries_and_order_with_and_without_gro() {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let lengths = [vec![1400; 50], vec![90, 1400, 1401, 1], vec![32; 70]].concat();
         let datagrams: Vec<_> =

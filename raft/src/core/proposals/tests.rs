@@ -22,10 +22,10 @@ fn applied(index: u64, answer: u8) -> ProposalAnswer {
 }
 
 #[test]
-fn commands_of_one_entry_get_their_own_answers() {
+fn batched_commands_each_get_own_answer() {
     let mut proposals = proposals(10);
-    assert!(proposals.take(proposal(1)).is_none());
-    assert!(proposals.take(proposal(2)).is_none());
+    assert!(proposals.submit(proposal(1)).is_none());
+    assert!(proposals.submit(proposal(2)).is_none());
     let pack = proposals.pack().unwrap();
     assert_eq!(proposals.proposed(at(5, 2), pack), []);
     assert_eq!(proposals.in_flight(), 2);
@@ -35,9 +35,9 @@ fn commands_of_one_entry_get_their_own_answers() {
 }
 
 #[test]
-fn an_entry_of_another_leader_leaves_the_outcome_unknown() {
+fn entry_from_another_leader_yields_unknown() {
     let mut proposals = proposals(10);
-    proposals.take(proposal(1));
+    proposals.submit(proposal(1));
     let pack = proposals.pack().unwrap();
     assert_eq!(proposals.proposed(at(5, 2), pack), []);
     let answers = proposals.applied(at(5, 3), vec![vec![8]]);
@@ -45,14 +45,14 @@ fn an_entry_of_another_leader_leaves_the_outcome_unknown() {
 }
 
 #[test]
-fn a_second_reign_answers_what_it_overwrites_and_then_its_own() {
+fn reelected_leader_fails_overwritten_proposals_and_answers_others() {
     let mut proposals = proposals(10);
     for (index, reply) in [(5, 1), (6, 2), (7, 3)] {
-        proposals.take(proposal(reply));
+        proposals.submit(proposal(reply));
         let pack = proposals.pack().unwrap();
         assert_eq!(proposals.proposed(at(index, 2), pack), []);
     }
-    proposals.take(proposal(4));
+    proposals.submit(proposal(4));
     let pack = proposals.pack().unwrap();
     let mut overwritten = proposals.proposed(at(6, 4), pack);
     overwritten.sort_by_key(|(reply, _)| *reply);
@@ -64,38 +64,38 @@ fn a_second_reign_answers_what_it_overwrites_and_then_its_own() {
 }
 
 #[test]
-fn more_than_the_limit_is_full_but_urgent_commands_still_fit() {
+fn full_queue_still_accepts_urgent_commands() {
     let mut proposals = proposals(4);
     for reply in 0..4 {
-        assert!(proposals.take(proposal(reply)).is_none());
+        assert!(proposals.submit(proposal(reply)).is_none());
     }
-    assert_eq!(proposals.take(proposal(4)), Some((4, Err(ProposeError::Full))));
+    assert_eq!(proposals.submit(proposal(4)), Some((4, Err(ProposeError::Full))));
     let urgent = PendingProposal { urgency: Urgency::Urgent, ..proposal(5) };
-    assert!(proposals.take(urgent).is_none());
+    assert!(proposals.submit(urgent).is_none());
     let pack = proposals.pack().unwrap();
     assert!(matches!(&pack.waiters[0], Some(waiter) if waiter.reply == 5));
 }
 
 #[test]
-fn an_entry_is_bounded_in_commands_and_bytes() {
+fn entry_size_is_limited_in_commands_and_bytes() {
     let mut proposals = proposals(10_000);
     for reply in 0..1000 {
-        proposals.take(proposal(reply));
+        proposals.submit(proposal(reply));
     }
     assert_eq!(proposals.pack().unwrap().commands.len(), ENTRY_COMMANDS);
     let mut proposals = self::proposals(10);
     for reply in 0..3 {
         let command = Bytes::from(vec![0; 200 << 10]);
-        proposals.take(PendingProposal { command, ..proposal(reply) });
+        proposals.submit(PendingProposal { command, ..proposal(reply) });
     }
     assert_eq!(proposals.pack().unwrap().commands.len(), 1);
 }
 
 #[test]
-fn a_pack_that_was_not_proposed_waits_again_in_order() {
+fn unproposed_batch_is_requeued_in_order() {
     let mut proposals = proposals(10);
     for reply in 0..3 {
-        proposals.take(proposal(reply));
+        proposals.submit(proposal(reply));
     }
     let pack = proposals.pack().unwrap();
     proposals.unpack(pack);
@@ -105,10 +105,10 @@ fn a_pack_that_was_not_proposed_waits_again_in_order() {
 }
 
 #[test]
-fn a_forwarded_command_waits_again_only_when_it_was_surely_not_proposed() {
+fn forwarded_command_is_requeued_only_if_definitely_not_proposed() {
     let mut proposals = proposals(10);
     let request = proposals.forward(2, proposal(1));
-    assert!(proposals.answered_by(3, request).is_none(), "3 was not asked");
+    assert!(proposals.take_forwarded(3, request).is_none(), "3 was not asked");
     proposals.not_leader(2, request);
     assert_eq!(proposals.waiting(), 1);
     let again = proposals.next().unwrap();
@@ -118,16 +118,16 @@ fn a_forwarded_command_waits_again_only_when_it_was_surely_not_proposed() {
 }
 
 #[test]
-fn deadlines_tell_what_was_never_proposed_from_what_may_have_been() {
+fn expiry_distinguishes_unproposed_from_possibly_proposed_commands() {
     let mut proposals = proposals(10);
     let now = clock::now();
-    let late = |reply| PendingProposal { deadline: now, ..proposal(reply) };
-    proposals.take(late(1));
+    let expired = |reply| PendingProposal { deadline: now, ..proposal(reply) };
+    proposals.submit(expired(1));
     let pack = proposals.pack().unwrap();
     assert_eq!(proposals.proposed(at(5, 2), pack), []);
-    proposals.take(late(2));
-    proposals.take(proposal(3));
-    proposals.forward(2, late(4));
+    proposals.submit(expired(2));
+    proposals.submit(proposal(3));
+    proposals.forward(2, expired(4));
     let mut answers = proposals.expire(now);
     answers.sort_by_key(|(reply, _)| *reply);
     let expected = [
@@ -141,12 +141,12 @@ fn deadlines_tell_what_was_never_proposed_from_what_may_have_been() {
 }
 
 #[test]
-fn a_stop_answers_everything() {
+fn stop_answers_all_pending_commands() {
     let mut proposals = proposals(10);
-    proposals.take(proposal(1));
+    proposals.submit(proposal(1));
     let pack = proposals.pack().unwrap();
     assert_eq!(proposals.proposed(at(5, 2), pack), []);
-    proposals.take(proposal(2));
+    proposals.submit(proposal(2));
     proposals.forward(2, proposal(3));
     assert_eq!(proposals.stop().len(), 3);
     assert_eq!(proposals.in_flight(), 0);

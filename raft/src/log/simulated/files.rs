@@ -7,49 +7,49 @@ use std::sync::Arc;
 
 use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
-use super::{Bytes, Naming, SimulatedDisk, SimulatedDiskContent, UnsyncedChange};
+use super::{Bytes, DirectoryChange, SimulatedDisk, SimulatedDiskContent, UnsyncedChange};
 
 /// One process's view of the simulated disk. After that process has crashed, its operations have no
 /// effect, including writes from destructors.
 #[derive(Clone)]
 pub struct SimulatedFiles {
     pub(super) disk: SimulatedDisk,
-    pub(super) life: u32,
+    pub(super) generation: u32,
 }
 
 impl fmt::Debug for SimulatedFiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimulatedFiles").field("life", &self.life).finish_non_exhaustive()
+        f.debug_struct("SimulatedFiles").field("life", &self.generation).finish_non_exhaustive()
     }
 }
 
 impl SimulatedFiles {
     /// Opens a file read-only.
-    pub(crate) fn look(&self, path: &Path) -> io::Result<SimulatedFile> {
+    pub(crate) fn open_read_only(&self, path: &Path) -> io::Result<SimulatedFile> {
         self.open(path, Permission::ReadOnly)
     }
 
     /// Lists the files directly in `directory`.
     pub(crate) fn list(&self, directory: &Path) -> Vec<PathBuf> {
         let content = self.disk.content();
-        let here = content.names.keys().filter(|path| path.parent() == Some(directory));
-        here.cloned().collect()
+        let children = content.names.keys().filter(|path| path.parent() == Some(directory));
+        children.cloned().collect()
     }
 
     /// Makes all directory changes durable.
     pub(crate) fn sync_names(&self) -> io::Result<()> {
-        self.name(|content| {
+        self.with_directory(|content| {
             content.sync_names();
             Ok(())
         })
     }
 
-    fn name(
+    fn with_directory(
         &self,
         work: impl FnOnce(&mut SimulatedDiskContent) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut content = self.disk.content();
-        if content.life != self.life {
+        if content.generation != self.generation {
             return Ok(());
         }
         content.step()?;
@@ -64,14 +64,14 @@ impl FileSystem for SimulatedFiles {
 
     fn create<P: AsRef<Path>>(&self, path: P) -> io::Result<SimulatedFile> {
         let path = path.as_ref();
-        self.name(|content| {
+        self.with_directory(|content| {
             if content.names.contains_key(path) {
                 return Ok(());
             }
-            content.made += 1;
-            let file = content.made;
+            content.last_file_id += 1;
+            let file = content.last_file_id;
             content.files.insert(file, Bytes::default());
-            content.name(Naming::Made { path: path.to_owned(), file })
+            content.change_directory(DirectoryChange::Made { path: path.to_owned(), file })
         })?;
         self.open(path, Permission::ReadWrite)
     }
@@ -79,54 +79,58 @@ impl FileSystem for SimulatedFiles {
     fn open<P: AsRef<Path>>(&self, path: P, _: Permission) -> io::Result<SimulatedFile> {
         let content = self.disk.content();
         let file = *content.names.get(path.as_ref()).ok_or(io::ErrorKind::NotFound)?;
-        Ok(SimulatedFile { disk: self.disk.clone(), life: self.life, file, offset: 0 })
+        Ok(SimulatedFile { disk: self.disk.clone(), generation: self.generation, file, offset: 0 })
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
-        self.name(|content| content.name(Naming::Gone(path.as_ref().to_owned())))
+        self.with_directory(|content| {
+            content.change_directory(DirectoryChange::Gone(path.as_ref().to_owned()))
+        })
     }
 
     fn rename<P: AsRef<Path>>(&self, from: P, to: P) -> io::Result<()> {
         let (from, to) = (from.as_ref().to_owned(), to.as_ref().to_owned());
-        self.name(|content| content.name(Naming::Renamed { from, to }))
+        self.with_directory(|content| {
+            content.change_directory(DirectoryChange::Renamed { from, to })
+        })
     }
 
     fn new_reader(&self, handle: Arc<SimulatedFile>) -> io::Result<SimulatedFile> {
-        Ok(handle.another())
+        Ok(handle.duplicate())
     }
 
     fn new_writer(&self, handle: Arc<SimulatedFile>) -> io::Result<SimulatedFile> {
-        Ok(handle.another())
+        Ok(handle.duplicate())
     }
 }
 
 /// An open file on the simulated disk.
 pub struct SimulatedFile {
     disk: SimulatedDisk,
-    life: u32,
+    generation: u32,
     file: u64,
     offset: usize,
 }
 
 impl SimulatedFile {
-    fn another(&self) -> Self {
-        Self { disk: self.disk.clone(), life: self.life, file: self.file, offset: 0 }
+    fn duplicate(&self) -> Self {
+        Self { disk: self.disk.clone(), generation: self.generation, file: self.file, offset: 0 }
     }
 
     /// Applies a change to the file. Does nothing if the process that opened the file has crashed.
     fn change(&self, change: UnsyncedChange) -> io::Result<()> {
         let mut content = self.disk.content();
-        if content.life != self.life {
+        if content.generation != self.generation {
             return Ok(());
         }
-        let (used, room) = (content.used(), content.room);
+        let (used, capacity) = (content.used(), content.capacity);
         let bytes = content.files.get(&self.file).ok_or(io::ErrorKind::NotFound)?;
         let end = match &change {
             UnsyncedChange::Length(length) => *length,
             UnsyncedChange::Write { at, bytes } => at + bytes.len(),
         };
-        let more = end.saturating_sub(bytes.now.len());
-        if more > 0 && room.is_some_and(|room| used + more as u64 > room) {
+        let growth = end.saturating_sub(bytes.current.len());
+        if growth > 0 && capacity.is_some_and(|capacity| used + growth as u64 > capacity) {
             // raft-engine detects a full disk by the text "nospace".
             return content.fail(io::Error::new(io::ErrorKind::StorageFull, "nospace"));
         }
@@ -145,12 +149,12 @@ impl Handle for SimulatedFile {
 
     fn file_size(&self) -> io::Result<usize> {
         let content = self.disk.content();
-        Ok(content.files.get(&self.file).map_or(0, |bytes| bytes.now.len()))
+        Ok(content.files.get(&self.file).map_or(0, |bytes| bytes.current.len()))
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut content = self.disk.content();
-        if content.life != self.life {
+        if content.generation != self.generation {
             return Ok(());
         }
         content.step()?;
@@ -171,10 +175,10 @@ impl Handle for SimulatedFile {
 impl Read for SimulatedFile {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let content = self.disk.content();
-        let bytes = content.files.get(&self.file).map_or(&[][..], |bytes| &bytes.now);
-        let left = bytes.get(self.offset..).unwrap_or_default();
-        let length = left.len().min(into.len());
-        into[..length].copy_from_slice(&left[..length]);
+        let bytes = content.files.get(&self.file).map_or(&[][..], |bytes| &bytes.current);
+        let remaining = bytes.get(self.offset..).unwrap_or_default();
+        let length = remaining.len().min(into.len());
+        into[..length].copy_from_slice(&remaining[..length]);
         self.offset += length;
         Ok(length)
     }

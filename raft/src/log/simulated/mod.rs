@@ -39,16 +39,16 @@ pub struct SimulatedDisk {
 struct SimulatedDiskContent {
     names: BTreeMap<PathBuf, u64>,
     files: BTreeMap<u64, Bytes>,
-    made: u64,
+    last_file_id: u64,
     /// The durable directory entries. A power cut keeps these plus a random prefix of
     /// `unsynced_names`.
     synced_names: BTreeMap<PathBuf, u64>,
-    renamed: Vec<Naming>,
-    dice: u64,
+    unsynced_names: Vec<DirectoryChange>,
+    rng_state: u64,
     /// Counts simulated crashes. A file opened with an older value belongs to a dead process.
-    life: u32,
-    room: Option<u64>,
-    power_for: Option<u64>,
+    generation: u32,
+    capacity: Option<u64>,
+    steps_until_power_cut: Option<u64>,
     failing_sync: bool,
     /// Whether an operation has failed since the last simulated crash.
     failed: bool,
@@ -56,7 +56,7 @@ struct SimulatedDiskContent {
 
 #[derive(Default)]
 struct Bytes {
-    now: Vec<u8>,
+    current: Vec<u8>,
     synced: Vec<u8>,
     changes: Vec<UnsyncedChange>,
 }
@@ -67,7 +67,7 @@ enum UnsyncedChange {
     Write { at: usize, bytes: Vec<u8> },
 }
 
-enum Naming {
+enum DirectoryChange {
     Made { path: PathBuf, file: u64 },
     Renamed { from: PathBuf, to: PathBuf },
     Gone(PathBuf),
@@ -88,13 +88,13 @@ impl SimulatedDisk {
         let content = SimulatedDiskContent {
             names: BTreeMap::new(),
             files: BTreeMap::new(),
-            made: 0,
+            last_file_id: 0,
             synced_names: BTreeMap::new(),
-            renamed: Vec::new(),
-            dice: seed,
-            life: 0,
-            room: None,
-            power_for: None,
+            unsynced_names: Vec::new(),
+            rng_state: seed,
+            generation: 0,
+            capacity: None,
+            steps_until_power_cut: None,
             failing_sync: false,
             failed: false,
         };
@@ -103,7 +103,7 @@ impl SimulatedDisk {
 
     /// Returns the file system as seen by a process that starts at this point.
     pub fn files(&self) -> SimulatedFiles {
-        SimulatedFiles { disk: self.clone(), life: self.content().life }
+        SimulatedFiles { disk: self.clone(), generation: self.content().generation }
     }
 
     /// Simulates a process crash. All written data stays readable, but a later power cut may lose
@@ -123,7 +123,7 @@ impl SimulatedDisk {
     /// The failures last until [`Self::lose_power`] treats them as a power cut, or [`Self::kill`]
     /// as a process crash.
     pub fn lose_power_after(&self, steps: u64) {
-        self.content().power_for = Some(steps);
+        self.content().steps_until_power_cut = Some(steps);
     }
 
     /// Simulates the kernel's periodic writeback, which makes all data durable.
@@ -146,8 +146,8 @@ impl SimulatedDisk {
 
     /// Limits the total size of all files, in bytes. A write beyond the limit fails. `None` means
     /// unlimited.
-    pub fn set_room(&self, room: Option<u64>) {
-        self.content().room = room;
+    pub fn set_room(&self, capacity: Option<u64>) {
+        self.content().capacity = capacity;
     }
 
     /// Returns the total size of all files, in bytes.
@@ -174,8 +174,8 @@ impl SimulatedDisk {
 impl SimulatedDiskContent {
     fn random_below(&mut self, below: u64) -> u64 {
         // SplitMix64, by Steele, Lea and Flood.
-        self.dice = self.dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.dice;
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut bits = self.rng_state;
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         (bits ^ (bits >> 31)) % below.max(1)
@@ -184,7 +184,7 @@ impl SimulatedDiskContent {
     fn used(&self) -> u64 {
         // Unlinked files do not count.
         let named = self.names.values().filter_map(|file| self.files.get(file));
-        named.map(|bytes| bytes.now.len() as u64).sum()
+        named.map(|bytes| bytes.current.len() as u64).sum()
     }
 
     fn fail<T>(&mut self, error: io::Error) -> io::Result<T> {
@@ -194,7 +194,7 @@ impl SimulatedDiskContent {
 
     /// Counts one step towards the scheduled power cut. Fails once the power is off.
     fn step(&mut self) -> io::Result<()> {
-        match &mut self.power_for {
+        match &mut self.steps_until_power_cut {
             Some(0) => return self.fail(io::Error::other("there is no power")),
             Some(steps) => *steps -= 1,
             None => {}
@@ -202,43 +202,44 @@ impl SimulatedDiskContent {
         Ok(())
     }
 
-    fn name(&mut self, naming: Naming) -> io::Result<()> {
-        match &naming {
-            Naming::Made { path, .. } if is_real(path) => fs::write(path, [])?,
-            Naming::Renamed { from, to } if is_real(from) => fs::rename(from, to)?,
-            Naming::Gone(path) if is_real(path) => fs::remove_file(path)?,
-            Naming::Made { .. } => {}
-            Naming::Renamed { from: path, .. } | Naming::Gone(path) => {
+    fn change_directory(&mut self, change: DirectoryChange) -> io::Result<()> {
+        match &change {
+            DirectoryChange::Made { path, .. } if has_placeholder(path) => fs::write(path, [])?,
+            DirectoryChange::Renamed { from, to } if has_placeholder(from) => fs::rename(from, to)?,
+            DirectoryChange::Gone(path) if has_placeholder(path) => fs::remove_file(path)?,
+            DirectoryChange::Made { .. } => {}
+            DirectoryChange::Renamed { from: path, .. } | DirectoryChange::Gone(path) => {
                 if !self.names.contains_key(path) {
                     return Err(io::ErrorKind::NotFound.into());
                 }
             }
         }
-        naming.apply(&mut self.names);
-        self.renamed.push(naming);
+        change.apply(&mut self.names);
+        self.unsynced_names.push(change);
         Ok(())
     }
 
     fn sync_names(&mut self) {
-        for naming in std::mem::take(&mut self.renamed) {
-            naming.apply(&mut self.synced_names);
+        for change in std::mem::take(&mut self.unsynced_names) {
+            change.apply(&mut self.synced_names);
         }
         let (names, synced) = (&self.names, &self.synced_names);
         self.files.retain(|file, _| names.values().chain(synced.values()).any(|own| own == file));
     }
 
     fn kill(&mut self) {
-        (self.life, self.power_for, self.failed) = (self.life + 1, None, false);
+        (self.generation, self.steps_until_power_cut, self.failed) =
+            (self.generation + 1, None, false);
     }
 
     fn lose_power(&mut self) {
         self.kill();
-        let mut renamed = std::mem::take(&mut self.renamed);
-        let kept = self.random_below(renamed.len() as u64 + 1) as usize;
-        renamed.truncate(kept);
-        renamed.iter().for_each(|naming| naming.apply(&mut self.synced_names));
+        let mut unsynced_names = std::mem::take(&mut self.unsynced_names);
+        let surviving_count = self.random_below(unsynced_names.len() as u64 + 1) as usize;
+        unsynced_names.truncate(surviving_count);
+        unsynced_names.iter().for_each(|change| change.apply(&mut self.synced_names));
         // If a file name cannot be repaired, the next log fails to open.
-        let real = |path: &&PathBuf| is_real(path);
+        let real = |path: &&PathBuf| has_placeholder(path);
         for path in self.names.keys().filter(real) {
             if !self.synced_names.contains_key(path) {
                 let _ = fs::remove_file(path);
@@ -252,20 +253,21 @@ impl SimulatedDiskContent {
         self.names = self.synced_names.clone();
         let mut files = std::mem::take(&mut self.files);
         for bytes in files.values_mut() {
-            let leaves = match self.random_below(4) {
+            let survival = match self.random_below(4) {
                 0 => PowerCutSurvival::Nothing,
                 1 => PowerCutSurvival::All,
                 2 => PowerCutSurvival::First(self.random_below(bytes.pieces())),
                 _ => PowerCutSurvival::Any,
             };
-            bytes.lose(leaves, || self.random_below(2) == 0);
+            bytes.apply_power_cut(survival, || self.random_below(2) == 0);
         }
         self.files = files;
     }
 
     fn flip_bit(&mut self) -> Option<PathBuf> {
         let is_log = |path: &PathBuf| {
-            path.extension().is_some_and(|own| own == "raftlog" || own == "rewrite")
+            path.extension()
+                .is_some_and(|extension| extension == "raftlog" || extension == "rewrite")
         };
         let mut logs = Vec::new();
         for (path, file) in self.names.iter().filter(|(path, _)| is_log(path)) {
@@ -277,7 +279,7 @@ impl SimulatedDiskContent {
         let (at, bit) = (self.random_below(length) as usize, self.random_below(8));
         let bytes = self.files.get_mut(&file)?;
         *bytes.synced.get_mut(at)? ^= 1 << bit;
-        if let Some(byte) = bytes.now.get_mut(at) {
+        if let Some(byte) = bytes.current.get_mut(at) {
             *byte ^= 1 << bit;
         }
         Some(path)
@@ -285,20 +287,20 @@ impl SimulatedDiskContent {
 }
 
 /// Returns whether `path` has an empty placeholder file in the real file system.
-fn is_real(path: &Path) -> bool {
+fn has_placeholder(path: &Path) -> bool {
     path.is_absolute()
 }
 
-impl Naming {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<PathBuf, u64>) {
         match self {
-            Naming::Made { path, file } => drop(names.insert(path.clone(), *file)),
-            Naming::Renamed { from, to } => {
+            DirectoryChange::Made { path, file } => drop(names.insert(path.clone(), *file)),
+            DirectoryChange::Renamed { from, to } => {
                 if let Some(file) = names.remove(from) {
                     names.insert(to.clone(), file);
                 }
             }
-            Naming::Gone(path) => drop(names.remove(path)),
+            DirectoryChange::Gone(path) => drop(names.remove(path)),
         }
     }
 }
@@ -322,7 +324,7 @@ fn write(to: &mut Vec<u8>, at: usize, bytes: &[u8]) {
 
 impl Bytes {
     fn change(&mut self, change: UnsyncedChange) {
-        change.apply(&mut self.now);
+        change.apply(&mut self.current);
         self.changes.push(change);
     }
 
@@ -341,37 +343,41 @@ impl Bytes {
         self.changes.iter().map(pieces).sum()
     }
 
-    fn lose(&mut self, leaves: PowerCutSurvival, mut toss: impl FnMut() -> bool) {
+    fn apply_power_cut(
+        &mut self,
+        survival: PowerCutSurvival,
+        mut random_bool: impl FnMut() -> bool,
+    ) {
         let mut piece = 0;
-        let mut stays = || {
+        let mut survives = || {
             piece += 1;
-            match leaves {
+            match survival {
                 PowerCutSurvival::Nothing => false,
                 PowerCutSurvival::All => true,
                 PowerCutSurvival::First(count) => piece <= count,
-                PowerCutSurvival::Any => toss(),
+                PowerCutSurvival::Any => random_bool(),
             }
         };
         // Tracks the file's content after each change. The kernel writes whole sectors, so a sector
         // never has a later change without the earlier changes.
-        let mut whole = self.synced.clone();
+        let mut current = self.synced.clone();
         for change in self.changes.drain(..) {
-            change.apply(&mut whole);
+            change.apply(&mut current);
             match change {
-                UnsyncedChange::Length(_) if !stays() => {}
+                UnsyncedChange::Length(_) if !survives() => {}
                 UnsyncedChange::Length(_) => change.apply(&mut self.synced),
                 UnsyncedChange::Write { at, bytes } => {
                     let end = at + bytes.len();
                     for sector in (at - at % SECTOR..end).step_by(SECTOR) {
-                        if stays() {
-                            let until = whole.len().min(sector + SECTOR);
-                            write(&mut self.synced, sector, &whole[sector..until]);
+                        if survives() {
+                            let until = current.len().min(sector + SECTOR);
+                            write(&mut self.synced, sector, &current[sector..until]);
                         }
                     }
                 }
             }
         }
-        self.now = self.synced.clone();
+        self.current = self.synced.clone();
     }
 }
 

@@ -14,7 +14,7 @@ const KINDS_MAX: usize = 3;
 /// Returns the most common kinds of VM on the watched hosts, most frequent first.
 pub fn kinds(fleet: &Fleet, watched: &[WatchedLease]) -> Vec<MachineKind> {
     let hosts: BTreeSet<HostId> = watched.iter().map(|one| one.host).collect();
-    let mut counted: Vec<(MachineKind, usize)> = Vec::new();
+    let mut counts: Vec<(MachineKind, usize)> = Vec::new();
     for host in hosts.into_iter().filter_map(|id| fleet.host(id)) {
         let Some(cluster) = fleet.cluster(host.cluster) else { continue };
         for vm in fleet.placed_on(host.id) {
@@ -24,12 +24,12 @@ pub fn kinds(fleet: &Fleet, watched: &[WatchedLease]) -> Vec<MachineKind> {
                 cpu_model: cluster.cpu_model_on(&host.facts),
                 network: vm.spec.network.kind(),
             };
-            match counted.iter_mut().find(|(known, _)| *known == kind) {
+            match counts.iter_mut().find(|(known, _)| *known == kind) {
                 Some((_, count)) => *count += 1,
-                None => counted.push((kind, 1)),
+                None => counts.push((kind, 1)),
             }
         }
     }
-    counted.sort_by_key(|(_, count)| Reverse(*count));
-    counted.into_iter().map(|(kind, _)| kind).take(KINDS_MAX).collect()
+    counts.sort_by_key(|(_, count)| Reverse(*count));
+    counts.into_iter().map(|(kind, _)| kind).take(KINDS_MAX).collect()
 }

@@ -58,24 +58,24 @@ pub enum DetectorAction {
 #[derive(Clone, Debug, Default)]
 pub struct Detector {
     /// Names of hosts that have a fence command.
-    switchable: BTreeSet<String>,
+    fence_command_hosts: BTreeSet<String>,
     suspects: BTreeMap<HostId, Suspect>,
     /// The leases that each witness must watch. No list is empty.
     watched: BTreeMap<HostId, Vec<WatchedLease>>,
     /// Witnesses whose list of watched leases has changed and must be resent.
-    uninformed: BTreeSet<HostId>,
-    looked: Option<u64>,
+    changed_witnesses: BTreeSet<HostId>,
+    last_poll: Option<u64>,
 }
 
 impl Detector {
     /// `switchable` are the names of hosts that have a fence command.
-    pub fn new(switchable: BTreeSet<String>) -> Detector {
-        Detector { switchable, ..Detector::default() }
+    pub fn new(fence_command_hosts: BTreeSet<String>) -> Detector {
+        Detector { fence_command_hosts, ..Detector::default() }
     }
 
     /// Clears all detection state. Called when this replica gains or loses leadership.
     pub fn forget(&mut self) {
-        *self = Detector::new(std::mem::take(&mut self.switchable));
+        *self = Detector::new(std::mem::take(&mut self.fence_command_hosts));
     }
 
     /// Advances failure detection and returns the actions to take. Call it at least once a second,
@@ -83,22 +83,23 @@ impl Detector {
     ///
     /// `now` is a monotonic time in milliseconds. `quiet` lists the hosts without a heartbeat for
     /// [`QUIET_MS`]. `is_present` returns whether a host has a session.
-    pub fn look(
+    pub fn poll(
         &mut self,
         fleet: &Fleet,
         now: u64,
         quiet: &[HostId],
         is_present: impl Fn(HostId) -> bool,
     ) -> Vec<DetectorAction> {
-        let mut steps = Vec::new();
-        let away = self.looked.replace(now).map_or(0, |before| now.saturating_sub(before));
-        if away > STALL_MS {
+        let mut actions = Vec::new();
+        let gap = self.last_poll.replace(now).map_or(0, |before| now.saturating_sub(before));
+        if gap > STALL_MS {
             self.suspects.clear();
-            steps.push(DetectorAction::Stalled { ms: away });
+            actions.push(DetectorAction::Stalled { ms: gap });
         }
         let mut hosts = suspects(fleet, quiet);
         // A host that has only lost a datastore can still be a witness on its other datastores.
-        let is_only_cut = |host: &HostId| fleet.cut_of(*host).is_some() && !quiet.contains(host);
+        let only_lost_datastore =
+            |host: &HostId| fleet.datastore_loss_of(*host).is_some() && !quiet.contains(host);
         // Until its incident is committed, a disconnected host is neither in `quiet` nor silent in
         // the fleet. Keep it as a suspect so that its witnesses' timers continue.
         hosts.extend(
@@ -107,46 +108,53 @@ impl Detector {
         self.suspects.retain(|host, _| hosts.contains(host));
         // Hold the timers while no host responds. Otherwise the first host to reconnect would
         // receive the VMs of all the others.
-        let is_deaf = hosts.len() > 1 && !fleet.hosts().any(|host| is_present(host.id));
+        let no_host_responds = hosts.len() > 1 && !fleet.hosts().any(|host| is_present(host.id));
         for host in hosts.iter().filter_map(|id| fleet.host(*id)) {
             let suspect = self.suspects.entry(host.id).or_insert_with(|| Suspect::new(now));
             suspect.choose_witnesses(fleet, host, |other| {
-                is_present(other) && (!hosts.contains(&other) || is_only_cut(&other))
+                is_present(other) && (!hosts.contains(&other) || only_lost_datastore(&other))
             });
-            if let Some(incident) = fleet.cut_of(host.id) {
+            if let Some(incident) = fleet.datastore_loss_of(host.id) {
                 // The host still responds. If it becomes unresponsive, its timers must start at
                 // that moment.
-                if is_only_cut(&host.id) {
+                if only_lost_datastore(&host.id) {
                     suspect.since = now;
                 }
-                let command =
-                    fleet.roll_call().is_none().then(|| next_of_cut(fleet, incident, suspect, now));
-                steps.extend(command.flatten().map(DetectorAction::Propose));
+                let command = fleet
+                    .roll_call()
+                    .is_none()
+                    .then(|| next_command_for_lost_datastore(fleet, incident, suspect, now));
+                actions.extend(command.flatten().map(DetectorAction::Propose));
             }
-            if is_deaf || fleet.is_braked(host.cluster) {
+            if no_host_responds || fleet.is_braked(host.cluster) {
                 suspect.since = now;
             }
             if let Some(incident) =
                 fleet.incident_of(host.id).filter(|_| fleet.roll_call().is_none())
             {
-                steps.extend(
+                actions.extend(
                     next_command(fleet, incident, suspect, now).map(DetectorAction::Propose),
                 );
-                if self.switchable.contains(&incident.host_name) {
-                    steps.extend(switch_off(fleet, incident, suspect, now));
+                if self.fence_command_hosts.contains(&incident.host_name) {
+                    actions.extend(switch_off(fleet, incident, suspect, now));
                 }
             }
         }
         self.assign(fleet);
-        steps
+        actions
     }
 
     /// Records a witness's lease observations. Ignores leases that the witness was not asked to
     /// watch.
-    pub fn sighted(&mut self, witness: HostId, sightings: &[LeaseObservation], now: u64) {
-        for sighting in sightings {
-            if let Some(suspect) = self.suspects.get_mut(&sighting.host) {
-                suspect.sighted(witness, *sighting, now);
+    pub fn record_observations(
+        &mut self,
+        witness: HostId,
+        observations: &[LeaseObservation],
+        now: u64,
+    ) {
+        for observation in observations {
+            if let Some(suspect) = self.suspects.get_mut(&observation.host) {
+                suspect.record_observation(witness, *observation, now);
             }
         }
     }
@@ -157,14 +165,14 @@ impl Detector {
     }
 
     /// Returns the witnesses whose watched leases have changed since the last call.
-    pub fn take_uninformed(&mut self) -> BTreeSet<HostId> {
-        std::mem::take(&mut self.uninformed)
+    pub fn take_changed_witnesses(&mut self) -> BTreeSet<HostId> {
+        std::mem::take(&mut self.changed_witnesses)
     }
 
     fn assign(&mut self, fleet: &Fleet) {
         let mut watched: BTreeMap<HostId, Vec<WatchedLease>> = BTreeMap::new();
         for (host, suspect) in &self.suspects {
-            let incident = fleet.incident_of(*host).or(fleet.cut_of(*host));
+            let incident = fleet.incident_of(*host).or(fleet.datastore_loss_of(*host));
             let fence = incident.and_then(|incident| fleet.fence_of(incident));
             for (datastore, witness) in suspect.witnesses() {
                 let one = WatchedLease { host: *host, datastore, fence: fence.clone() };
@@ -172,7 +180,8 @@ impl Detector {
             }
         }
         let witnesses = watched.keys().chain(self.watched.keys());
-        self.uninformed.extend(witnesses.filter(|one| watched.get(one) != self.watched.get(one)));
+        self.changed_witnesses
+            .extend(witnesses.filter(|one| watched.get(one) != self.watched.get(one)));
         self.watched = watched;
     }
 }
@@ -180,7 +189,7 @@ impl Detector {
 /// Builds the complete lease watch message for `host`. Returns `None` unless both its node and the
 /// cell's feature level support HA.
 pub fn watch_for(fleet: &Fleet, host: HostId, watched: Vec<WatchedLease>) -> Option<LeaseWatch> {
-    let host = fleet.host(host).filter(|host| suspect::knows_fences(host))?;
+    let host = fleet.host(host).filter(|host| suspect::supports_fencing(host))?;
     if fleet.feature_level() < FeatureLevel::AVAILABILITY {
         return None;
     }
@@ -194,8 +203,9 @@ pub fn watch_for(fleet: &Fleet, host: HostId, watched: Vec<WatchedLease>) -> Opt
 }
 
 fn suspects(fleet: &Fleet, quiet: &[HostId]) -> BTreeSet<HostId> {
-    let troubled = fleet.silences().chain(fleet.cuts()).map(|incident| incident.host);
-    let all = troubled.chain(quiet.iter().copied());
+    let with_incident =
+        fleet.silences().chain(fleet.datastore_losses()).map(|incident| incident.host);
+    let all = with_incident.chain(quiet.iter().copied());
     let (busy, idle): (Vec<HostId>, Vec<HostId>) =
         all.partition(|host| fleet.placed_on(*host).next().is_some());
     busy.into_iter().chain(idle).take(SUSPECTS_MAX).collect()
@@ -218,9 +228,9 @@ fn next_command(
             (found.filter(|_| incident.off.is_none())?, suspect.evidence(now));
         // Record a lease that expires later than the others: an exactly-one VM may be waiting for
         // that lease.
-        let is_news =
-            finding != incident.finding || suspect::has_more_ends(&evidence, &incident.evidence);
-        is_news.then_some(CommandBody::JudgeHost { incident: number, finding, evidence })
+        let has_changed = finding != incident.finding
+            || suspect::has_newly_expired_lease(&evidence, &incident.evidence);
+        has_changed.then_some(CommandBody::JudgeHost { incident: number, finding, evidence })
     };
     let command = confirm.or_else(judge).or_else(|| {
         let is_sure = incident.off.is_some() || found == Some(incident.finding);
@@ -231,7 +241,7 @@ fn next_command(
 
 /// Returns the next command for a host that has lost a datastore. Its runs are fenced only while
 /// the expired leases recorded in the incident match the current observations.
-fn next_of_cut(
+fn next_command_for_lost_datastore(
     fleet: &Fleet,
     incident: &Incident,
     suspect: &mut Suspect,
@@ -239,9 +249,9 @@ fn next_of_cut(
 ) -> Option<CommandBody> {
     let command = confirmation(fleet, incident, suspect, None, now).or_else(|| {
         let (evidence, recorded) =
-            (suspect.ends(&fleet.lost_by(incident.host), now), &incident.evidence);
-        if suspect::has_more_ends(&evidence, recorded)
-            || suspect::has_more_ends(recorded, &evidence)
+            (suspect.expired_leases(&fleet.lost_by(incident.host), now), &incident.evidence);
+        if suspect::has_newly_expired_lease(&evidence, recorded)
+            || suspect::has_newly_expired_lease(recorded, &evidence)
         {
             let (incident, finding) = (incident.number, Finding::DatastoreLost);
             return Some(CommandBody::JudgeHost { incident, finding, evidence });
@@ -288,9 +298,10 @@ fn switch_off(
 ) -> Option<DetectorAction> {
     let policy = fleet.availability_policy(incident.cluster);
     let is_lost = matches!(suspect.finding(policy, now), Some(Finding::Dead | Finding::Unheard));
-    let may = policy.armed && !fleet.is_braked(incident.cluster) && incident.off.is_none();
-    let is_due = suspect.switched.is_none_or(|then| now >= then + FENCE_COMMAND_RETRY_MS);
-    if !(is_lost && may && is_due) {
+    let is_allowed = policy.armed && !fleet.is_braked(incident.cluster) && incident.off.is_none();
+    let is_due =
+        suspect.fence_command_run_at.is_none_or(|then| now >= then + FENCE_COMMAND_RETRY_MS);
+    if !(is_lost && is_allowed && is_due) {
         return None;
     }
     let waits = |vm| {
@@ -302,9 +313,31 @@ fn switch_off(
     if incident.casualties.is_empty() && !fleet.placed_on(incident.host).any(waits) {
         return None;
     }
-    suspect.switched = Some(now);
+    suspect.fence_command_run_at = Some(now);
     Some(DetectorAction::SwitchOff {
         incident: incident.number,
         host_name: incident.host_name.clone(),
     })
+}
+
+// Released names.
+#[doc(hidden)]
+impl Detector {
+    pub fn take_uninformed(&mut self) -> BTreeSet<HostId> {
+        self.take_changed_witnesses()
+    }
+
+    pub fn sighted(&mut self, witness: HostId, observations: &[LeaseObservation], now: u64) {
+        self.record_observations(witness, observations, now)
+    }
+
+    pub fn look(
+        &mut self,
+        fleet: &Fleet,
+        now: u64,
+        quiet: &[HostId],
+        is_present: impl Fn(HostId) -> bool,
+    ) -> Vec<DetectorAction> {
+        self.poll(fleet, now, quiet, is_present)
+    }
 }

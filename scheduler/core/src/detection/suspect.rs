@@ -20,24 +20,31 @@ pub(super) struct Suspect {
     /// Start time of the timers for the isolated and unheard findings.
     pub since: u64,
     /// When the host's fence command was last run.
-    pub switched: Option<u64>,
+    pub fence_command_run_at: Option<u64>,
     /// The latest lease observation and its arrival time, by datastore and witness.
-    seen: BTreeMap<(DatastoreId, HostId), Option<(LeaseObservation, u64)>>,
+    observations: BTreeMap<(DatastoreId, HostId), Option<(LeaseObservation, u64)>>,
     /// When a witness last saw the host renew a lease.
     renewed: Option<u64>,
     proposed: Option<(CommandBody, u64)>,
     /// The value of `Fleet::availability_changed` and the time at the last scan for runs to fence.
-    examined: Option<(u64, u64)>,
+    last_scan: Option<(u64, u64)>,
 }
 
 impl Suspect {
     pub fn new(now: u64) -> Suspect {
         let seen = BTreeMap::new();
-        Suspect { since: now, switched: None, seen, renewed: None, proposed: None, examined: None }
+        Suspect {
+            since: now,
+            fence_command_run_at: None,
+            observations: seen,
+            renewed: None,
+            proposed: None,
+            last_scan: None,
+        }
     }
 
     pub fn witnesses(&self) -> impl Iterator<Item = (DatastoreId, HostId)> {
-        self.seen.keys().copied()
+        self.observations.keys().copied()
     }
 
     /// Updates the set of witnesses. Witnesses that are still eligible are kept, because their
@@ -47,38 +54,41 @@ impl Suspect {
         &mut self,
         fleet: &Fleet,
         host: &Host,
-        is_heard: impl Fn(HostId) -> bool,
+        is_responsive: impl Fn(HostId) -> bool,
     ) {
-        let will_do = |datastore: &DatastoreId, other: HostId| {
+        let is_eligible = |datastore: &DatastoreId, other: HostId| {
             let reaches = |other: &Host| {
-                knows_fences(other) && other.facts.datastores.contains_key(datastore)
+                supports_fencing(other) && other.facts.datastores.contains_key(datastore)
             };
-            is_heard(other) && fleet.host(other).is_some_and(reaches)
+            is_responsive(other) && fleet.host(other).is_some_and(reaches)
         };
         // The host's lease on a datastore that it has lost is as valid a proof as any other lease.
         let mut datastores = fleet.lost_by(host.id);
-        if !is_heard(host.id) {
+        if !is_responsive(host.id) {
             datastores.extend(host.facts.datastores.keys());
         }
-        self.seen.retain(|(datastore, witness), _| {
-            will_do(datastore, *witness) && datastores.contains(datastore)
+        self.observations.retain(|(datastore, witness), _| {
+            is_eligible(datastore, *witness) && datastores.contains(datastore)
         });
-        let datastores = datastores.iter().filter(|_| knows_fences(host));
+        let datastores = datastores.iter().filter(|_| supports_fencing(host));
         for datastore in datastores.filter_map(|id| fleet.datastore(*id)) {
-            let has = self.seen.keys().filter(|(of, _)| *of == datastore.id).count();
-            let around = datastore.hosts.range(host.id..).chain(datastore.hosts.range(..host.id));
-            let candidates = around.take(CANDIDATES_MAX).map(|other| (datastore.id, *other));
-            let more =
-                candidates.filter(|key| will_do(&key.0, key.1) && !self.seen.contains_key(key));
-            let more: Vec<_> = more.take(WITNESSES.saturating_sub(has)).collect();
-            self.seen.extend(more.into_iter().map(|key| (key, None)));
+            let witness_count =
+                self.observations.keys().filter(|(of, _)| *of == datastore.id).count();
+            let ring = datastore.hosts.range(host.id..).chain(datastore.hosts.range(..host.id));
+            let candidates = ring.take(CANDIDATES_MAX).map(|other| (datastore.id, *other));
+            let more = candidates
+                .filter(|key| is_eligible(&key.0, key.1) && !self.observations.contains_key(key));
+            let more: Vec<_> = more.take(WITNESSES.saturating_sub(witness_count)).collect();
+            self.observations.extend(more.into_iter().map(|key| (key, None)));
         }
     }
 
-    pub fn sighted(&mut self, witness: HostId, sighting: LeaseObservation, now: u64) {
-        let Some(seen) = self.seen.get_mut(&(sighting.datastore, witness)) else { return };
-        *seen = Some((sighting, now));
-        if matches!(sighting.lease, LeaseStatus::Renewed(_)) {
+    pub fn record_observation(&mut self, witness: HostId, observation: LeaseObservation, now: u64) {
+        let Some(seen) = self.observations.get_mut(&(observation.datastore, witness)) else {
+            return;
+        };
+        *seen = Some((observation, now));
+        if matches!(observation.lease, LeaseStatus::Renewed(_)) {
             self.renewed = Some(now);
         }
     }
@@ -88,20 +98,22 @@ impl Suspect {
         let has_lasted =
             |since: u64, seconds: u32| now.saturating_sub(since) >= u64::from(seconds) * 1000;
         let leases = self.leases(now);
-        let says = |standing| leases.values().any(|lease| *lease == LeaseStatus::Renewed(standing));
-        let is = |seen| leases.values().any(|lease| *lease == seen);
-        if says(HostConnectivity::Connected) {
+        let is_renewed_as = |connectivity| {
+            leases.values().any(|lease| *lease == LeaseStatus::Renewed(connectivity))
+        };
+        let has_status = |seen| leases.values().any(|lease| *lease == seen);
+        if is_renewed_as(HostConnectivity::Connected) {
             None
-        } else if says(HostConnectivity::AgentDown) {
+        } else if is_renewed_as(HostConnectivity::AgentDown) {
             Some(Finding::AgentDown)
-        } else if says(HostConnectivity::Partitioned) {
+        } else if is_renewed_as(HostConnectivity::Partitioned) {
             Some(Finding::Partitioned)
-        } else if says(HostConnectivity::Isolated) {
+        } else if is_renewed_as(HostConnectivity::Isolated) {
             // Tolerate a link outage that is shorter than one lease period.
             has_lasted(self.since, policy.lease_seconds).then_some(Finding::Isolated)
-        } else if is(LeaseStatus::Stale) {
+        } else if has_status(LeaseStatus::Stale) {
             None
-        } else if is(LeaseStatus::Ended) {
+        } else if has_status(LeaseStatus::Ended) {
             Some(Finding::Dead)
         } else {
             let sign_of_life = self.renewed.map_or(self.since, |renewed| renewed.max(self.since));
@@ -120,7 +132,7 @@ impl Suspect {
 
     /// Returns the evidence for the leases on `datastores` that have expired and that no witness
     /// sees renewed.
-    pub fn ends(&self, datastores: &[DatastoreId], now: u64) -> Vec<Evidence> {
+    pub fn expired_leases(&self, datastores: &[DatastoreId], now: u64) -> Vec<Evidence> {
         let (leases, mut evidence) = (self.leases(now), self.evidence(now));
         evidence.retain(|seen| {
             datastores.contains(&seen.datastore)
@@ -134,20 +146,24 @@ impl Suspect {
         let leases = self.leases(now);
         let after =
             || self.fresh(now).map(|(_, seen)| seen).filter(|seen| seen.fence == Some(fence));
-        let obeyed = after().any(|seen| seen.obeyed).then_some(Proof::Obeyed);
+        let acknowledged = after().any(|seen| seen.obeyed).then_some(Proof::Obeyed);
         let ended = after().filter(|seen| {
             seen.lease == LeaseStatus::Ended
                 && leases.get(&seen.datastore) == Some(&LeaseStatus::Ended)
         });
-        obeyed.into_iter().chain(ended.map(|seen| Proof::LeaseEnded(seen.datastore))).collect()
+        acknowledged
+            .into_iter()
+            .chain(ended.map(|seen| Proof::LeaseEnded(seen.datastore)))
+            .collect()
     }
 
     /// Rate-limits the scan for runs to fence: true once per change to the incidents, and every
     /// `again_ms` to catch other changes.
     pub fn is_due_to_fence(&mut self, changed: u64, now: u64, again_ms: u64) -> bool {
-        let is_due = self.examined.is_none_or(|(at, then)| at != changed || now >= then + again_ms);
+        let is_due =
+            self.last_scan.is_none_or(|(at, then)| at != changed || now >= then + again_ms);
         if is_due {
-            self.examined = Some((changed, now));
+            self.last_scan = Some((changed, now));
         }
         is_due
     }
@@ -164,9 +180,9 @@ impl Suspect {
     }
 
     fn fresh(&self, now: u64) -> impl Iterator<Item = (HostId, &LeaseObservation)> {
-        self.seen.iter().filter_map(move |((_, witness), seen)| {
-            let (sighting, at) = seen.as_ref()?;
-            (now <= at + FRESH_MS).then_some((*witness, sighting))
+        self.observations.iter().filter_map(move |((_, witness), seen)| {
+            let (observation, at) = seen.as_ref()?;
+            (now <= at + FRESH_MS).then_some((*witness, observation))
         })
     }
 
@@ -188,12 +204,12 @@ impl Suspect {
     }
 }
 
-pub(super) fn knows_fences(host: &Host) -> bool {
+pub(super) fn supports_fencing(host: &Host) -> bool {
     host.facts.labels.contains_key(FENCES_LABEL)
 }
 
 /// Returns whether `now` has an expired lease that is not expired in `recorded`.
-pub(super) fn has_more_ends(now: &[Evidence], recorded: &[Evidence]) -> bool {
+pub(super) fn has_newly_expired_lease(now: &[Evidence], recorded: &[Evidence]) -> bool {
     let has_ended = |one: &&Evidence| one.lease == LeaseStatus::Ended;
     let was_known = |one: &Evidence| {
         recorded.iter().filter(has_ended).any(|then| then.datastore == one.datastore)

@@ -40,12 +40,12 @@ impl<'a> HostAllocation<'a> {
         Some(HostAllocation { host, charge, numa: vm.numa, demand })
     }
 
-    fn of_reservation(held: &'a Reservation) -> HostAllocation<'a> {
+    fn of_reservation(reservation: &'a Reservation) -> HostAllocation<'a> {
         HostAllocation {
-            host: held.place.host,
-            charge: held.charge,
-            numa: held.place.numa,
-            demand: &held.wish.demand,
+            host: reservation.place.host,
+            charge: reservation.charge,
+            numa: reservation.place.numa,
+            demand: &reservation.wish.demand,
         }
     }
 
@@ -61,7 +61,7 @@ impl<'a> HostAllocation<'a> {
 
 impl Fleet {
     pub(super) fn add_container(&mut self, at: ApplyContext, vm: ContainerVm) {
-        self.hash.add(hash::container_made(&vm));
+        self.hash.add(hash::container_creation(&vm));
         let more = Usage { disk: vm.spec.demand.disk_total(), containers: 1, ..Usage::default() };
         self.account_usage(vm.endpoint(), more, Way::In);
         self.indexes.add_user(&vm);
@@ -84,13 +84,13 @@ impl Fleet {
         after.meta.modified = at.index;
         self.container_out(at.index, &before, Some(&after));
         self.container_in(at.index, &after, Some(&before));
-        let gave_back =
+        let released =
             before.state.charged().is_some_and(|held| after.state.charged() != Some(held));
-        if gave_back {
+        if released {
             self.note_opportunity(at.index);
         }
-        if let Some(what) = event_for(&before, &after) {
-            self.emit(at, after.endpoint(), Subject::ContainerVm(id), what);
+        if let Some(kind) = event_for(&before, &after) {
+            self.emit(at, after.endpoint(), Subject::ContainerVm(id), kind);
         }
         self.emit_actions(at, &before, &after);
         self.follow_client(at, &before, Some(&after));
@@ -100,7 +100,7 @@ impl Fleet {
 
     pub(super) fn drop_container(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(vm) = self.containers.remove(&id) else { return };
-        self.hash.take(hash::container_made(&vm));
+        self.hash.take(hash::container_creation(&vm));
         let less = Usage { disk: vm.spec.demand.disk_total(), containers: 1, ..Usage::default() };
         self.account_usage(vm.endpoint(), less, Way::Out);
         self.indexes.take_user(&vm);
@@ -113,8 +113,8 @@ impl Fleet {
         if !is_reported_destroyed(&vm.state) {
             self.emit_container_event(at, &vm, DockerAction::Removed);
         }
-        if let Some(held) = vm.reservation {
-            self.end_reservation(at, held, FleetEventKind::Removed);
+        if let Some(reservation) = vm.reservation {
+            self.end_reservation(at, reservation, FleetEventKind::Removed);
         }
     }
 
@@ -124,22 +124,27 @@ impl Fleet {
 
     /// Adds a reservation and charges its resources. The caller computes `matched` and `spec_hash`
     /// from the spec, once for many reservations.
-    pub(super) fn hold(&mut self, held: Reservation, matched: &MatchedRules, wish_hash: u64) {
-        let mut held = ReservationRecord::new(held, wish_hash);
-        self.hash.add(held.hash);
-        self.indexes.add_reservation(&held);
-        self.account_reservation(&held, matched, Way::In);
-        held.row = self.hosts.get(&held.place.host).map_or(u32::MAX, |host| host.row);
-        self.reservations.insert(held.id, Arc::new(held));
+    pub(super) fn hold(
+        &mut self,
+        reservation: Reservation,
+        matched: &MatchedRules,
+        spec_hash: u64,
+    ) {
+        let mut reservation = ReservationRecord::new(reservation, spec_hash);
+        self.hash.add(reservation.hash);
+        self.indexes.add_reservation(&reservation);
+        self.account_reservation(&reservation, matched, Way::In);
+        reservation.row = self.hosts.get(&reservation.place.host).map_or(u32::MAX, |host| host.row);
+        self.reservations.insert(reservation.id, Arc::new(reservation));
     }
 
     /// Removes a reservation and releases its resources. No container VM may still claim it.
-    pub(super) fn remove_reservation(&mut self, held: &ReservationRecord) {
-        let matched = self.matched(held.meta.endpoint, &held.wish.labels);
-        self.hash.take(held.hash);
-        self.indexes.take_reservation(held);
-        self.account_reservation(held, &matched, Way::Out);
-        self.reservations.remove(&held.id);
+    pub(super) fn remove_reservation(&mut self, reservation: &ReservationRecord) {
+        let matched = self.matched(reservation.meta.endpoint, &reservation.wish.labels);
+        self.hash.take(reservation.hash);
+        self.indexes.take_reservation(reservation);
+        self.account_reservation(reservation, &matched, Way::Out);
+        self.reservations.remove(&reservation.id);
     }
 
     /// Changes a reservation without changing its host charge. Only the expiry and the datastore of
@@ -196,22 +201,22 @@ impl Fleet {
     /// Adds or subtracts the allocations of `vm`. Skips any allocation that is identical in
     /// `other`.
     fn account_container(&mut self, vm: &ContainerVm, other: Option<&ContainerVm>, way: Way) {
-        let hold = HostAllocation::of(vm).filter(|hold| {
-            !other.and_then(HostAllocation::of).is_some_and(|other| hold.same(&other))
+        let allocation = HostAllocation::of(vm).filter(|allocation| {
+            !other.and_then(HostAllocation::of).is_some_and(|other| allocation.same(&other))
         });
-        let lies_elsewhere = |other: &ContainerVm| {
+        let has_other_disks = |other: &ContainerVm| {
             other.datastore != vm.datastore || other.spec.demand.disks != vm.spec.demand.disks
         };
-        let datastore = vm.datastore.filter(|_| other.is_none_or(lies_elsewhere));
-        if hold.is_none() && datastore.is_none() {
+        let datastore = vm.datastore.filter(|_| other.is_none_or(has_other_disks));
+        if allocation.is_none() && datastore.is_none() {
             return;
         }
         let matched = self.matched(vm.endpoint(), vm.labels());
-        if let Some(hold) = hold {
-            self.hold_on_host(hold, way);
-            let Resources { cpu, memory } = hold.charge;
+        if let Some(allocation) = allocation {
+            self.hold_on_host(allocation, way);
+            let Resources { cpu, memory } = allocation.charge;
             self.account_usage(vm.endpoint(), Usage { cpu, memory, ..Usage::default() }, way);
-            self.count_on_host(&matched, hold.host, way);
+            self.count_on_host(&matched, allocation.host, way);
         }
         if let Some(datastore) = datastore {
             self.hold_disk(datastore, vm.spec.demand.disk, way);
@@ -221,25 +226,25 @@ impl Fleet {
         }
     }
 
-    fn account_reservation(&mut self, held: &Reservation, matched: &MatchedRules, way: Way) {
-        self.hold_on_host(HostAllocation::of_reservation(held), way);
-        self.count_on_host(matched, held.place.host, way);
-        self.hold_disks(held, matched, way);
-        if held.is_for_migration() {
+    fn account_reservation(&mut self, reservation: &Reservation, matched: &MatchedRules, way: Way) {
+        self.hold_on_host(HostAllocation::of_reservation(reservation), way);
+        self.count_on_host(matched, reservation.place.host, way);
+        self.hold_disks(reservation, matched, way);
+        if reservation.is_for_migration() {
             return;
         }
-        let Resources { cpu, memory } = held.charge;
-        let demand = &held.wish.demand;
+        let Resources { cpu, memory } = reservation.charge;
+        let demand = &reservation.wish.demand;
         let usage = Usage { cpu, memory, disk: demand.disk_total(), containers: 1 };
-        self.account_usage(held.meta.endpoint, usage, way);
+        self.account_usage(reservation.meta.endpoint, usage, way);
     }
 
-    fn hold_disks(&mut self, held: &Reservation, matched: &MatchedRules, way: Way) {
-        for (datastore, size) in disks_of(held) {
+    fn hold_disks(&mut self, reservation: &Reservation, matched: &MatchedRules, way: Way) {
+        for (datastore, size) in disks_of(reservation) {
             self.hold_disk(datastore, size, way);
         }
         if !matched.is_empty() {
-            self.count_on_datastores(matched, &datastores_of(&held.place), way);
+            self.count_on_datastores(matched, &datastores_of(&reservation.place), way);
         }
     }
 
@@ -247,17 +252,17 @@ impl Fleet {
     /// the reservation in the endpoint's disk and container usage. The reservation still holds CPU
     /// and memory until the VM is placed.
     fn claim(&mut self, id: ReservationId, by: ContainerId, way: Way) {
-        let Some(held) = self.reservations.get(&id).cloned() else { return };
-        let disk = held.wish.demand.disk_total();
+        let Some(reservation) = self.reservations.get(&id).cloned() else { return };
+        let disk = reservation.wish.demand.disk_total();
         let counted = Usage { disk, containers: 1, ..Usage::default() };
         match way {
             Way::In => {
                 self.indexes.claims.insert(id, by);
-                self.account_usage(held.meta.endpoint, counted, Way::Out);
+                self.account_usage(reservation.meta.endpoint, counted, Way::Out);
             }
             Way::Out => {
                 if self.indexes.claims.remove(&id).is_some() {
-                    self.account_usage(held.meta.endpoint, counted, Way::In);
+                    self.account_usage(reservation.meta.endpoint, counted, Way::In);
                 }
             }
         }
@@ -266,48 +271,48 @@ impl Fleet {
     /// Fills the empty host load table from the current placements.
     pub(super) fn rebuild_host_loads(&mut self) {
         for vm in self.containers.clone().values() {
-            if let Some(hold) = HostAllocation::of(vm) {
-                self.hold_on_host(hold, Way::In);
+            if let Some(allocation) = HostAllocation::of(vm) {
+                self.hold_on_host(allocation, Way::In);
             }
         }
-        for (id, held) in &self.reservations.clone() {
-            self.hold_on_host(HostAllocation::of_reservation(held), Way::In);
-            let row = self.hosts.get(&held.place.host).map_or(u32::MAX, |host| host.row);
+        for (id, reservation) in &self.reservations.clone() {
+            self.hold_on_host(HostAllocation::of_reservation(reservation), Way::In);
+            let row = self.hosts.get(&reservation.place.host).map_or(u32::MAX, |host| host.row);
             if let Some(record) = self.reservations.get_mut(id) {
                 Arc::make_mut(record).row = row;
             }
         }
     }
 
-    fn hold_on_host(&mut self, hold: HostAllocation<'_>, way: Way) {
-        let Some(host) = self.hosts.get(&hold.host) else { return };
+    fn hold_on_host(&mut self, allocation: HostAllocation<'_>, way: Way) {
+        let Some(host) = self.hosts.get(&allocation.host) else { return };
         let (row, cluster, available) = (host.row, host.cluster, is_available(host));
-        self.hash.take(hash::host_charge(host, self.books.load(row)));
-        self.books.change(row, |load| match way {
+        self.hash.take(hash::host_charge(host, self.host_loads.load(row)));
+        self.host_loads.change(row, |load| match way {
             Way::In => {
-                load.charged = load.charged + hold.charge;
-                load.reserved += hold.demand.memory_reservation;
+                load.charged = load.charged + allocation.charge;
+                load.reserved += allocation.demand.memory_reservation;
                 load.placed += 1;
             }
             Way::Out => {
-                load.charged = load.charged - hold.charge;
-                load.reserved -= hold.demand.memory_reservation;
+                load.charged = load.charged - allocation.charge;
+                load.reserved -= allocation.demand.memory_reservation;
                 load.placed -= 1;
             }
         });
         // Few demands have countable resources or NUMA binding, so the host record is copied only
         // for those.
-        if !hold.demand.resources.is_empty() || !hold.numa.is_empty() {
-            let Some(host) = self.hosts.get_mut(&hold.host) else { return };
+        if !allocation.demand.resources.is_empty() || !allocation.numa.is_empty() {
+            let Some(host) = self.hosts.get_mut(&allocation.host) else { return };
             let host = Arc::make_mut(host);
-            hold_resources(host, hold.demand, way);
-            hold_nodes(host, &hold, way);
+            hold_resources(host, allocation.demand, way);
+            hold_nodes(host, &allocation, way);
         }
-        if let Some(host) = self.hosts.get(&hold.host) {
-            self.hash.add(hash::host_charge(host, self.books.load(row)));
+        if let Some(host) = self.hosts.get(&allocation.host) {
+            self.hash.add(hash::host_charge(host, self.host_loads.load(row)));
         }
         if available {
-            self.load(cluster, hold.charge, way);
+            self.load(cluster, allocation.charge, way);
         }
     }
 
@@ -381,10 +386,10 @@ fn hold_resources(host: &mut Host, demand: &Demand, way: Way) {
     }
 }
 
-fn hold_nodes(host: &mut Host, hold: &HostAllocation<'_>, way: Way) {
-    let share = numa_share(hold.charge, hold.numa.count());
+fn hold_nodes(host: &mut Host, allocation: &HostAllocation<'_>, way: Way) {
+    let share = numa_share(allocation.charge, allocation.numa.count());
     let held = &mut host.held.numa;
-    for position in hold.numa.positions() {
+    for position in allocation.numa.positions() {
         if held.len() <= position {
             held.resize(position + 1, Resources::default());
         }

@@ -46,7 +46,7 @@ impl Fleet {
             .collect();
         Diff {
             hosts: self.changed_hosts(older),
-            loads: self.books.changed(&older.books),
+            loads: self.host_loads.changed(&older.host_loads),
             datastores: changed(&older.datastores, &self.datastores).collect(),
             groups: changed(&older.groups, &self.groups).collect(),
             endpoints: endpoints.into_iter().collect(),

@@ -81,12 +81,12 @@ impl<T: Retained> EventReserve<T> {
     pub fn keep(&mut self, owner: EndpointId, event: T) {
         let empty = || Share { events: Vector::new(), dropped: 0, text: 0 };
         let share = self.shares.entry(owner).or_insert_with(empty);
-        self.hash.add(hash::kept(&event));
+        self.hash.add(hash::auxiliary_entry(&event));
         share.text += event.text_bytes();
         share.events.push_back(event);
         while share.events.len() > RESERVE_MAX || share.text > TEXT_MAX {
             let Some(oldest) = share.events.pop_front() else { break };
-            self.hash.take(hash::kept(&oldest));
+            self.hash.take(hash::auxiliary_entry(&oldest));
             share.text -= oldest.text_bytes();
             share.dropped = oldest.index();
         }
@@ -94,7 +94,7 @@ impl<T: Retained> EventReserve<T> {
 
     pub fn forget(&mut self, owner: EndpointId) {
         for event in self.shares.remove(&owner).into_iter().flat_map(|share| share.events) {
-            self.hash.take(hash::kept(&event));
+            self.hash.take(hash::auxiliary_entry(&event));
         }
     }
 

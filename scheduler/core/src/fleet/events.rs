@@ -87,8 +87,8 @@ impl EventLog {
 }
 
 /// Returns a distinct number for each event kind and payload, for the state hash.
-pub(super) fn code(what: FleetEventKind) -> u64 {
-    match what {
+pub(super) fn code(kind: FleetEventKind) -> u64 {
+    match kind {
         FleetEventKind::Created => 1,
         FleetEventKind::Changed => 2,
         FleetEventKind::Removed => 3,
@@ -226,19 +226,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_given_from_any_index_and_what_is_gone_is_said_to_be() {
+    fn retained_events_are_served_and_dropped_events_report_compaction() {
         let mut log = EventLog::default();
-        let most = EVENTS_MAX as u64;
-        for index in 1..=most {
+        let max = EVENTS_MAX as u64;
+        for index in 1..=max {
             log.push(event(index / 2));
         }
         let after = |log: &EventLog, index| log.after(index).map(Iterator::count);
-        assert_eq!(after(&log, most / 2), Ok(0));
-        assert_eq!(after(&log, most / 2 - 1), Ok(1));
+        assert_eq!(after(&log, max / 2), Ok(0));
+        assert_eq!(after(&log, max / 2 - 1), Ok(1));
         assert_eq!(after(&log, 10), Ok(EVENTS_MAX - 21));
         assert_eq!(after(&log, 0), Ok(EVENTS_MAX - 1));
         for index in 0..10 {
-            let oldest = log.push(event(most + index)).unwrap();
+            let oldest = log.push(event(max + index)).unwrap();
             log.reserve.skip(&oldest);
         }
         assert_eq!(after(&log, 4), Err(Compacted { oldest: 5 }));

@@ -47,17 +47,17 @@ enum HashedKind {
     Datastore,
     DatastoreCharge,
     Image,
-    ContainerMade,
+    ContainerCreation,
     ContainerState,
     Reservation,
-    Wish,
+    Spec,
     Rule,
     Event,
-    Kept,
+    AuxiliaryEntry,
     State,
     Volume,
     VolumeStore,
-    DatastoreShut,
+    DatastoreMaintenance,
     VolumeSchedule,
     Network,
 }
@@ -165,8 +165,8 @@ pub(super) fn datastore_charge(datastore: &Datastore) -> u64 {
 
 /// An additional hash for a datastore in maintenance. It is separate so that a cell with no such
 /// datastore has the same state hash as in the first release.
-pub(super) fn datastore_shut(id: DatastoreId) -> u64 {
-    Mixer::new(HashedKind::DatastoreShut).id(id.as_bytes()).end()
+pub(super) fn datastore_maintenance(id: DatastoreId) -> u64 {
+    Mixer::new(HashedKind::DatastoreMaintenance).id(id.as_bytes()).end()
 }
 
 pub(super) fn volume(volume: &Volume) -> u64 {
@@ -190,10 +190,10 @@ pub(super) fn image(image: &Image) -> u64 {
 }
 
 /// The hash of a container VM's creation data. Code that changes the data must replace the hash.
-pub(super) fn container_made(vm: &ContainerVm) -> u64 {
+pub(super) fn container_creation(vm: &ContainerVm) -> u64 {
     let meta = &vm.meta;
     encoded(
-        HashedKind::ContainerMade,
+        HashedKind::ContainerCreation,
         &(&vm.id, &vm.name, &vm.spec, meta.endpoint, meta.created, meta.created_at, &meta.labels),
     )
 }
@@ -220,21 +220,21 @@ pub(super) fn container_state(vm: &ContainerVm) -> u64 {
     // If these fields are unset, the hash equals the hash that the first release computes.
     match (vm.comes_back, vm.ended_before, &*vm.failed_on) {
         (false, None, []) => state,
-        besides => encoded(HashedKind::ContainerState, &(state, besides)),
+        extras => encoded(HashedKind::ContainerState, &(state, extras)),
     }
 }
 
-pub(super) fn placement_spec(wish: &PlacementSpec) -> u64 {
-    encoded(HashedKind::Wish, wish)
+pub(super) fn placement_spec(spec: &PlacementSpec) -> u64 {
+    encoded(HashedKind::Spec, spec)
 }
 
 /// `spec_hash` is the hash of the reservation's spec, which many reservations share.
-pub(super) fn reservation(held: &Reservation, wish: u64) -> u64 {
+pub(super) fn reservation(held: &Reservation, spec_hash: u64) -> u64 {
     let place = &held.place;
     let zero = [0; 16];
     let mut mixer = Mixer::new(HashedKind::Reservation)
         .id(held.id.as_bytes())
-        .number(wish)
+        .number(spec_hash)
         .id(held.gang.as_ref().map_or(&zero, |gang| gang.as_bytes()))
         .id(place.host.as_bytes())
         .number(place.numa.0.into())
@@ -279,8 +279,8 @@ pub(super) fn event(event: &Event) -> u64 {
 
 /// Hashes an auxiliary entry, such as an idempotency key, a removed container VM's exit, a token or
 /// a replica.
-pub(super) fn kept(entry: &impl Serialize) -> u64 {
-    encoded(HashedKind::Kept, entry)
+pub(super) fn auxiliary_entry(entry: &impl Serialize) -> u64 {
+    encoded(HashedKind::AuxiliaryEntry, entry)
 }
 
 impl Fleet {
@@ -291,11 +291,13 @@ impl Fleet {
         let awaited = self.roll_call.iter().flat_map(|call| &call.awaited);
         let mixer =
             awaited.fold(Mixer::new(HashedKind::State), |mixer, host| mixer.id(host.as_bytes()));
-        let mixer =
-            self.api_addresses.iter().fold(mixer, |mixer, entry| mixer.number(kept(&entry)));
-        self.speakers
+        let mixer = self
+            .api_addresses
             .iter()
-            .fold(mixer, |mixer, speaker| mixer.number(kept(&speaker)))
+            .fold(mixer, |mixer, entry| mixer.number(auxiliary_entry(&entry)));
+        self.replica_infos
+            .iter()
+            .fold(mixer, |mixer, speaker| mixer.number(auxiliary_entry(&speaker)))
             .number(self.index)
             .number(self.time.0)
             .id(&cell)
@@ -307,13 +309,13 @@ impl Fleet {
                     .wrapping_add(self.availability.hash())
                     .wrapping_add(self.migrations.hash())
                     .wrapping_add(self.events.reserve.hash().0)
-                    .wrapping_add(self.happenings.reserve.hash().0),
+                    .wrapping_add(self.docker_events.reserve.hash().0),
             )
             .number(self.keys.hash().0)
             .number(self.departed.hash().0)
             .number(self.events.hash().0)
             .number(self.events.dropped())
-            .number(self.happenings.hash().0)
+            .number(self.docker_events.hash().0)
             .number(self.tokens.hash().0)
             .number(self.revoked.hash())
             .end()
@@ -332,7 +334,7 @@ impl Fleet {
             sum.add(datastore(one));
             sum.add(datastore_charge(one));
             if one.maintenance {
-                sum.add(datastore_shut(one.id));
+                sum.add(datastore_maintenance(one.id));
             }
         }
         self.volumes().for_each(|one| sum.add(volume(one)));
@@ -341,12 +343,12 @@ impl Fleet {
         self.networks.values().for_each(|one| sum.add(network(one)));
         self.images.values().for_each(|one| sum.add(image(one)));
         for one in self.containers() {
-            sum.add(container_made(one));
+            sum.add(container_creation(one));
             sum.add(container_state(one));
         }
         self.reservations().for_each(|one| sum.add(reservation(one, placement_spec(&one.wish))));
         self.rules().for_each(|one| sum.add(rule(one)));
-        self.promises.iter().for_each(|promise| sum.add(kept(&promise)));
+        self.last_placements.iter().for_each(|promise| sum.add(auxiliary_entry(&promise)));
         sum
     }
 }

@@ -41,7 +41,7 @@ struct HostLoadRow {
     placed: u32,
     /// Incremented on every change, so that replacing a placement with an equal placement is also
     /// detected.
-    turns: u32,
+    version: u32,
 }
 
 impl HostLoadRow {
@@ -61,7 +61,7 @@ pub(super) struct HostLoadTable {
 
 impl HostLoadTable {
     /// Allocates an empty row for a host, and returns the row number.
-    pub fn enter(&mut self, host: HostId) -> u32 {
+    pub fn add_host(&mut self, host: HostId) -> u32 {
         let hosts = Arc::make_mut(&mut self.hosts);
         let Some(number) = self.vacant.pop_back() else {
             self.rows.push_back(HostLoadRow::default());
@@ -75,9 +75,9 @@ impl HostLoadTable {
     }
 
     /// Frees the row of a removed host, which must have no allocations left.
-    pub fn leave(&mut self, number: u32) {
+    pub fn remove_host(&mut self, number: u32) {
         if let Some(row) = self.rows.get_mut(number as usize) {
-            row.turns = row.turns.wrapping_add(1);
+            row.version = row.version.wrapping_add(1);
             self.vacant.push_back(number);
         }
     }
@@ -96,7 +96,7 @@ impl HostLoadTable {
             let mut load = row.load();
             change(&mut load);
             let HostLoad { charged, reserved, placed } = load;
-            *row = HostLoadRow { charged, reserved, placed, turns: row.turns.wrapping_add(1) };
+            *row = HostLoadRow { charged, reserved, placed, version: row.version.wrapping_add(1) };
         }
     }
 
@@ -173,47 +173,47 @@ mod tests {
 
     proptest! {
         #[test]
-        fn books_hold_what_a_plain_map_holds_and_tell_every_change(
+        fn load_table_matches_map_model_and_reports_every_change(
             steps in prop::collection::vec(step(), 1..600),
         ) {
-            let mut books = HostLoadTable::default();
+            let mut table = HostLoadTable::default();
             // The model, by row: the host, its number of placements, and its number of changes.
-            let mut plain: BTreeMap<u32, (HostId, u32, u32)> = BTreeMap::new();
-            let mut published = (books.clone(), plain.clone());
+            let mut model: BTreeMap<u32, (HostId, u32, u32)> = BTreeMap::new();
+            let mut published = (table.clone(), model.clone());
             for (number, step) in (0..).zip(steps) {
-                let rows: Vec<u32> = plain.keys().copied().collect();
+                let rows: Vec<u32> = model.keys().copied().collect();
                 let pick = |which: usize| (!rows.is_empty()).then(|| rows[which % rows.len()]);
                 match step {
                     Step::Enter => {
-                        let row = books.enter(host(number));
-                        prop_assert!(plain.insert(row, (host(number), 0, 0)).is_none());
+                        let row = table.add_host(host(number));
+                        prop_assert!(model.insert(row, (host(number), 0, 0)).is_none());
                     }
                     Step::Leave(which) => {
                         if let Some(row) = pick(which) {
-                            books.leave(row);
-                            plain.remove(&row);
+                            table.remove_host(row);
+                            model.remove(&row);
                         }
                     }
                     Step::Hold(which) => {
                         if let Some(row) = pick(which) {
-                            books.change(row, |load| load.placed += 1);
-                            let (_, placed, touched) = plain.get_mut(&row).expect("a known row");
+                            table.change(row, |load| load.placed += 1);
+                            let (_, placed, touched) = model.get_mut(&row).expect("a known row");
                             *placed += 1;
                             *touched += 1;
                         }
                     }
                     Step::Swap(which) => {
                         if let Some(row) = pick(which) {
-                            books.change(row, |load| load.placed += 1);
-                            books.change(row, |load| load.placed -= 1);
-                            plain.get_mut(&row).expect("a known row").2 += 1;
+                            table.change(row, |load| load.placed += 1);
+                            table.change(row, |load| load.placed -= 1);
+                            model.get_mut(&row).expect("a known row").2 += 1;
                         }
                     }
-                    Step::Publish => published = (books.clone(), plain.clone()),
+                    Step::Publish => published = (table.clone(), model.clone()),
                 }
-                let changes = books.changed(&published.0);
-                for (row, (host, placed, touched)) in &plain {
-                    prop_assert_eq!(books.load(*row).placed, *placed);
+                let changes = table.changed(&published.0);
+                for (row, (host, placed, touched)) in &model {
+                    prop_assert_eq!(table.load(*row).placed, *placed);
                     let before = published.1.get(row).filter(|(before, ..)| before == host);
                     if before != Some(&(*host, *placed, *touched)) {
                         let change = changes.iter().find(|change| change.row == *row);

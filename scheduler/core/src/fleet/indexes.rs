@@ -39,11 +39,11 @@ pub(super) struct Indexes {
     pub unplaced: OrdSet<QueuePosition>,
     pub unplaced_of: OrdMap<EndpointId, OrdSet<QueuePosition>>,
     /// Container VMs that are being removed, and whose files no connected host reaches.
-    pub homeless: OrdSet<ContainerId>,
+    pub unassigned_removals: OrdSet<ContainerId>,
     /// The container VMs that reference each volume. Unused volumes have no entry.
     pub volume_users: OrdMap<VolumeId, OrdSet<ContainerId>>,
     /// Volumes with a job in progress.
-    pub volumes_at_work: OrdSet<VolumeId>,
+    pub busy_volumes: OrdSet<VolumeId>,
     /// Space charged to volumes, by endpoint and volume store label. Has no zero entries.
     pub store_usage: OrdMap<(EndpointId, String), Bytes>,
     pub containers: OrdSet<(EndpointId, ContainerId)>,
@@ -135,8 +135,8 @@ pub(super) struct ReservationRecord {
 
 impl ReservationRecord {
     /// `spec_hash` is the hash of the reservation's spec.
-    pub fn new(held: Reservation, wish: u64) -> Self {
-        let hash = hash::reservation(&held, wish);
+    pub fn new(held: Reservation, spec_hash: u64) -> Self {
+        let hash = hash::reservation(&held, spec_hash);
         Self { held, hash, row: u32::MAX }
     }
 }
@@ -224,7 +224,7 @@ impl Indexes {
 
     pub fn add_volume(&mut self, volume: &Volume) {
         if volume.work().is_some() {
-            self.volumes_at_work.insert(volume.id);
+            self.busy_volumes.insert(volume.id);
         }
         let charge = volume.charge();
         if charge > Bytes::ZERO {
@@ -234,7 +234,7 @@ impl Indexes {
     }
 
     pub fn take_volume(&mut self, volume: &Volume) {
-        self.volumes_at_work.remove(&volume.id);
+        self.busy_volumes.remove(&volume.id);
         let store = (volume.endpoint(), volume.store.clone());
         let Some(usage) = self.store_usage.get_mut(&store) else { return };
         *usage -= volume.charge();
@@ -248,11 +248,11 @@ impl Indexes {
             self.restarts.insert((due, vm.id));
         }
         if waits_for_place(&vm.state) {
-            self.unplaced.insert(turn(vm));
-            self.unplaced_of.entry(vm.endpoint()).or_default().insert(turn(vm));
+            self.unplaced.insert(queue_position(vm));
+            self.unplaced_of.entry(vm.endpoint()).or_default().insert(queue_position(vm));
         }
         if is_unassigned_removal(&vm.state) {
-            self.homeless.insert(vm.id);
+            self.unassigned_removals.insert(vm.id);
         }
         self.counts[usize::from(state_code(&vm.state))] += 1;
     }
@@ -262,16 +262,16 @@ impl Indexes {
             self.restarts.remove(&(due, vm.id));
         }
         if waits_for_place(&vm.state) {
-            self.unplaced.remove(&turn(vm));
+            self.unplaced.remove(&queue_position(vm));
             if let Some(waiting) = self.unplaced_of.get_mut(&vm.endpoint()) {
-                waiting.remove(&turn(vm));
+                waiting.remove(&queue_position(vm));
                 if waiting.is_empty() {
                     self.unplaced_of.remove(&vm.endpoint());
                 }
             }
         }
         if is_unassigned_removal(&vm.state) {
-            self.homeless.remove(&vm.id);
+            self.unassigned_removals.remove(&vm.id);
         }
         self.counts[usize::from(state_code(&vm.state))] -= 1;
     }
@@ -297,7 +297,7 @@ pub(super) fn disks_of(held: &Reservation) -> impl Iterator<Item = (DatastoreId,
     delta.into_iter().chain(others)
 }
 
-fn turn(vm: &ContainerVm) -> QueuePosition {
+fn queue_position(vm: &ContainerVm) -> QueuePosition {
     (-i32::from(vm.spec.demand.priority), vm.meta.created, vm.id)
 }
 
@@ -354,10 +354,10 @@ impl Fleet {
         self.indexes =
             Indexes { opportunity: self.index, topology: (self.index, 0), ..Indexes::default() };
         self.levels = Levels::default();
-        self.books = HostLoadTable::default();
+        self.host_loads = HostLoadTable::default();
         let hosts: Vec<Arc<HostRecord>> = self.hosts.values().cloned().collect();
         for host in &hosts {
-            let row = self.books.enter(host.id);
+            let row = self.host_loads.add_host(host.id);
             let bare = Host { held: HostAllocations::default(), row, ..host.host.clone() };
             let record = HostRecord { changed: self.index, ..HostRecord::new(bare) };
             self.hosts.insert(host.id, Arc::new(record));
@@ -367,7 +367,7 @@ impl Fleet {
             self.levels.put(host.id, HostPosition::of(host, false));
         }
         for host in &hosts {
-            if self.is_kept(host) {
+            if self.is_reserved_for_failover(host) {
                 self.levels.put(host.id, HostPosition::of(host, true));
             }
         }

@@ -54,9 +54,9 @@ impl Fleet {
         }
         for host in self.hosts() {
             let sum = on_hosts.remove(&host.id).unwrap_or_default();
-            let kept = HostTotals { load: self.load_of_host(host), held: host.held.clone() };
-            if kept != sum {
-                return Err(format!("{} says {kept:?}, its parts sum up to {sum:?}", host.id));
+            let stored = HostTotals { load: self.load_of_host(host), held: host.held.clone() };
+            if stored != sum {
+                return Err(format!("{} says {stored:?}, its parts sum up to {sum:?}", host.id));
             }
         }
         for datastore in self.datastores() {
@@ -161,7 +161,7 @@ impl Fleet {
         if fresh.names != self.names {
             return Err(format!("names are {:?}, should be {:?}", self.names, fresh.names));
         }
-        let timeless = |indexes: &Indexes| Indexes {
+        let without_history = |indexes: &Indexes| Indexes {
             host_changes: Default::default(),
             opportunity: 0,
             topology: (0, 0),
@@ -169,15 +169,15 @@ impl Fleet {
             free_ports: Default::default(),
             ..indexes.clone()
         };
-        if timeless(&fresh.indexes) != timeless(&self.indexes) {
+        if without_history(&fresh.indexes) != without_history(&self.indexes) {
             return Err(format!("indexes are {:?}, should be {:?}", self.indexes, fresh.indexes));
         }
-        for (kept, other) in self.hosts.values().zip(fresh.hosts.values()) {
-            if kept.vms != other.vms {
-                return Err(format!("{kept:?} should list {other:?}"));
+        for (stored, other) in self.hosts.values().zip(fresh.hosts.values()) {
+            if stored.vms != other.vms {
+                return Err(format!("{stored:?} should list {other:?}"));
             }
-            if !self.indexes.host_changes.contains(&(kept.changed, kept.id)) {
-                return Err(format!("{} is not found by its last change", kept.id));
+            if !self.indexes.host_changes.contains(&(stored.changed, stored.id)) {
+                return Err(format!("{} is not found by its last change", stored.id));
             }
         }
         if self.indexes.host_changes.len() != self.hosts.len() {

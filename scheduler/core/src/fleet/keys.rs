@@ -23,7 +23,7 @@ use std::time::Duration;
 
 pub(super) const KEYS_MAX: usize = 524_288;
 /// Maximum number of keys in cells below [`FeatureLevel::LASTING_KEYS`].
-const KEYS_MAX_ONCE: usize = 65_536;
+const LEGACY_KEYS_MAX: usize = 65_536;
 pub(super) const RETENTION_MS: u64 = 10 * 60 * 1000;
 
 /// How long a command without a client-supplied key may be retried.
@@ -45,7 +45,7 @@ pub(super) struct KeyRecord {
 /// The idempotency keys that the cell remembers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct IdempotencyKeys {
-    kept: OrdMap<IdempotencyKey, KeyRecord>,
+    records: OrdMap<IdempotencyKey, KeyRecord>,
     /// The keys ordered by age, oldest first.
     by_age: OrdSet<(Timestamp, IdempotencyKey)>,
     hash: HashSum,
@@ -72,7 +72,7 @@ fn is_transient(level: FeatureLevel, key: &IdempotencyKey) -> bool {
 
 impl IdempotencyKeys {
     pub fn has(&self, key: &IdempotencyKey) -> bool {
-        self.kept.contains_key(key)
+        self.records.contains_key(key)
     }
 
     /// Returns the stored answer if the key has been used before.
@@ -82,11 +82,11 @@ impl IdempotencyKeys {
         key: &IdempotencyKey,
         fingerprint: &Fingerprint,
     ) -> Option<Answer> {
-        let kept = self.kept.get(key)?;
+        let record = self.records.get(key)?;
         // A transient key may have been stored with a fingerprint, before the feature level was
         // raised.
-        Some(if kept.fingerprint == *fingerprint || is_transient(level, key) {
-            Ok(kept.change.clone())
+        Some(if record.fingerprint == *fingerprint || is_transient(level, key) {
+            Ok(record.change.clone())
         } else {
             Err(Rejection::KeyReused)
         })
@@ -99,21 +99,21 @@ impl IdempotencyKeys {
         (fingerprint, change): (Fingerprint, Change),
         now: Timestamp,
     ) {
-        let early = if is_transient(level, &key) { RETENTION_MS - TRANSIENT_MS } else { 0 };
-        let used_at = Timestamp(now.0.saturating_sub(early));
+        let backdate_ms = if is_transient(level, &key) { RETENTION_MS - TRANSIENT_MS } else { 0 };
+        let used_at = Timestamp(now.0.saturating_sub(backdate_ms));
         self.put(key, KeyRecord { fingerprint, change, used_at });
-        let most = if level < FeatureLevel::LASTING_KEYS { KEYS_MAX_ONCE } else { KEYS_MAX };
-        while self.kept.len() > most {
+        let max = if level < FeatureLevel::LASTING_KEYS { LEGACY_KEYS_MAX } else { KEYS_MAX };
+        while self.records.len() > max {
             let Some((used_at, oldest)) = self.by_age.get_min().copied() else { break };
             self.forget(used_at, oldest);
         }
     }
 
-    pub fn put(&mut self, key: IdempotencyKey, kept: KeyRecord) {
-        let used_at = kept.used_at;
-        self.hash.add(hash::kept(&(key, &kept)));
-        if let Some(before) = self.kept.insert(key, kept) {
-            self.hash.take(hash::kept(&(key, &before)));
+    pub fn put(&mut self, key: IdempotencyKey, record: KeyRecord) {
+        let used_at = record.used_at;
+        self.hash.add(hash::auxiliary_entry(&(key, &record)));
+        if let Some(before) = self.records.insert(key, record) {
+            self.hash.take(hash::auxiliary_entry(&(key, &before)));
             self.by_age.remove(&(before.used_at, key));
         }
         self.by_age.insert((used_at, key));
@@ -130,8 +130,8 @@ impl IdempotencyKeys {
 
     fn forget(&mut self, used_at: Timestamp, key: IdempotencyKey) {
         self.by_age.remove(&(used_at, key));
-        if let Some(kept) = self.kept.remove(&key) {
-            self.hash.take(hash::kept(&(key, &kept)));
+        if let Some(record) = self.records.remove(&key) {
+            self.hash.take(hash::auxiliary_entry(&(key, &record)));
         }
     }
 
@@ -140,6 +140,6 @@ impl IdempotencyKeys {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&IdempotencyKey, &KeyRecord)> {
-        self.kept.iter()
+        self.records.iter()
     }
 }

@@ -115,17 +115,17 @@ pub struct Fleet {
     keys: IdempotencyKeys,
     events: EventLog,
     /// Events for the `docker events` stream of each endpoint.
-    happenings: DockerEventLog,
+    docker_events: DockerEventLog,
     /// The last placement in each cluster that reserves failover capacity. Detects concurrent
     /// placements.
-    promises: OrdMap<ClusterId, cluster::placement_conflicts::LastPlacement>,
+    last_placements: OrdMap<ClusterId, cluster::placement_conflicts::LastPlacement>,
     availability: cluster::availability::Availability,
     migrations: container::migrations::Migrations,
     /// Set after a restore, until every host has reported its running VMs.
     roll_call: Option<RollCall>,
     feature_level: FeatureLevel,
     /// The info that each replica has published, by replica id.
-    speakers: OrdMap<u64, ReplicaInfo>,
+    replica_infos: OrdMap<u64, ReplicaInfo>,
     api_addresses: OrdMap<u64, ListenAddress>,
     tokens: Tokens,
     revoked: RevocationList,
@@ -134,7 +134,7 @@ pub struct Fleet {
     indexes: Indexes,
     levels: Levels,
     /// The resources allocated on each host.
-    books: HostLoadTable,
+    host_loads: HostLoadTable,
     /// Placement counts for each rule group.
     groups: OrdMap<GroupKey, Arc<GroupCounts>>,
     /// Hash sum of all objects above, except the collections that maintain their own sum.
@@ -322,8 +322,10 @@ impl Fleet {
             }
             CommandBody::SignalContainer { id, signal } => self.signal_container(at, id, signal),
             CommandBody::VisitContainer { id } => self.inspect_container(at, id),
-            CommandBody::Tell { told } => {
-                told.into_iter().for_each(|told| self.emit_docker_event(at, at.endpoint, told));
+            CommandBody::Tell { told: events } => {
+                events
+                    .into_iter()
+                    .for_each(|events| self.emit_docker_event(at, at.endpoint, events));
                 Ok(Change::Nothing)
             }
             CommandBody::TagImage { id, reference } => self.tag_image(at, id, reference),

@@ -35,20 +35,20 @@ pub(super) struct ObjectNames {
 /// Checks that a name is safe to show anywhere: it has only letters, digits, `_`, `.` and `-`, and
 /// starts with a letter or digit.
 pub(super) fn check_name(kind: NameKind, name: &str) -> Result<(), Rejection> {
-    let wrong = |rule: String| Rejection::Invalid {
+    let invalid_name = |rule: String| Rejection::Invalid {
         what: format!("{kind} name"),
         value: name.chars().take(80).collect(),
         rule,
     };
     if name.is_empty() || name.len() > NAME_MAX {
-        return Err(wrong(format!("must be 1 to {NAME_MAX} characters")));
+        return Err(invalid_name(format!("must be 1 to {NAME_MAX} characters")));
     }
     let starts_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
     let all_fit = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'));
     if starts_well && all_fit {
         Ok(())
     } else {
-        Err(wrong(
+        Err(invalid_name(
             "must contain only letters, digits, `_`, `.` and `-`, and start with a letter or digit"
                 .to_owned(),
         ))

@@ -37,10 +37,10 @@ impl Fleet {
     }
 
     pub(crate) fn project_hosts(&mut self, hosts: impl IntoIterator<Item = ProjectedHostLoad>) {
-        for books in hosts {
-            let ProjectedHostLoad { id, load, held } = books;
+        for projected in hosts {
+            let ProjectedHostLoad { id, load, held } = projected;
             let Some(host) = self.hosts.get(&id) else { continue };
-            self.books.change(host.row, |kept| *kept = load);
+            self.host_loads.change(host.row, |row| *row = load);
             if host.held != held
                 && let Some(host) = self.hosts.get_mut(&id)
             {
@@ -70,7 +70,7 @@ impl Fleet {
     }
 
     /// Adds projected usage to endpoints, and projected load to clusters.
-    pub(crate) fn project_more<'a>(
+    pub(crate) fn project_added_usage<'a>(
         &mut self,
         usage: impl IntoIterator<Item = (&'a EndpointId, &'a Usage)>,
         loads: impl IntoIterator<Item = (ClusterId, Resources)>,
@@ -118,7 +118,7 @@ impl Fleet {
     /// Returns a copy with an additional empty host like `like`: in the same position, on the same
     /// shared datastores, and with new datastores in place of the local datastores. Returns `None`
     /// if `like` does not exist or the new host is rejected.
-    pub(crate) fn with_one_like(&self, like: HostId) -> Option<(Fleet, HostId)> {
+    pub(crate) fn with_additional_host(&self, like: HostId) -> Option<(Fleet, HostId)> {
         let host = self.host(like)?;
         let fresh = |mut bytes: [u8; 16]| {
             bytes.iter_mut().for_each(|byte| *byte = !*byte);

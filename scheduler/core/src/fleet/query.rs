@@ -116,7 +116,7 @@ impl Fleet {
     }
 
     pub(crate) fn load_of_row(&self, row: u32) -> HostLoad {
-        self.books.load(row)
+        self.host_loads.load(row)
     }
 
     pub fn host_named(&self, name: &str) -> Option<&Host> {
@@ -206,7 +206,7 @@ impl Fleet {
     /// removed.
     pub fn containers_of(&self, endpoint: EndpointId) -> impl Iterator<Item = &ContainerVm> {
         let vms = all_or_own(endpoint, || self.containers(), self.owned_containers(endpoint));
-        vms.filter(move |vm| is_seen_by(vm, endpoint))
+        vms.filter(move |vm| is_visible_to(vm, endpoint))
     }
 
     /// The container VMs that `owner` owns, including VMs that are being removed, ordered by id.
@@ -242,7 +242,7 @@ impl Fleet {
                 .range(ContainerId::from_bytes(first)..)
                 .take_while(|(id, _)| id.to_string().starts_with(prefix))
                 .map(|(_, vm)| vm.as_ref())
-                .filter(|vm| is_seen_by(vm, endpoint)),
+                .filter(|vm| is_visible_to(vm, endpoint)),
         )
     }
 
@@ -287,7 +287,7 @@ impl Fleet {
 
     /// All reservations, grouped by host.
     pub fn reservations_by_host(&self) -> ReservationsByHost<'_> {
-        let mut by_row = vec![Vec::new(); self.books.rows()];
+        let mut by_row = vec![Vec::new(); self.host_loads.rows()];
         for record in self.reservations.values() {
             if let Some(here) = by_row.get_mut(record.row as usize) {
                 here.push(&***record);
@@ -390,7 +390,7 @@ pub(super) fn all_or_own<T, All: Iterator<Item = T>>(
     is_all.then(all).into_iter().flatten().chain((!is_all).then_some(own).into_iter().flatten())
 }
 
-fn is_seen_by(vm: &ContainerVm, endpoint: EndpointId) -> bool {
+fn is_visible_to(vm: &ContainerVm, endpoint: EndpointId) -> bool {
     (endpoint == EndpointId::SYSTEM || vm.endpoint() == endpoint)
         && !matches!(vm.state, VmState::Removing { .. })
 }

@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 /// One placement spec of a `Reserve` command, evaluated once for all items that share it.
 struct ReserveShape {
-    wish: Arc<PlacementSpec>,
+    spec: Arc<PlacementSpec>,
     checked: Result<(), Rejection>,
     hash: u64,
     /// The matched rules, cached for the endpoint of the previous item.
@@ -37,21 +37,21 @@ struct ReserveShape {
 
 impl Fleet {
     pub(super) fn reserve(&mut self, at: ApplyContext, reserve: Reserve) -> Answer {
-        let Reserve { planned, wishes, items, gang } = reserve;
+        let Reserve { planned, wishes: specs, items, gang } = reserve;
         let mut shapes: Vec<ReserveShape> =
-            wishes.into_iter().map(|wish| self.shape(wish)).collect();
+            specs.into_iter().map(|spec| self.shape(spec)).collect();
         let before = gang.map(|_| self.clone());
         let repeated = self.ended_requests(&items);
         let mut answers = Vec::with_capacity(items.len());
         for item in items {
-            let again = item.id.request().is_some_and(|request| repeated.contains(&request));
-            answers.push(self.reserve_one(at, planned, &mut shapes, item, (gang, again)));
+            let is_replay = item.id.request().is_some_and(|request| repeated.contains(&request));
+            answers.push(self.reserve_one(at, planned, &mut shapes, item, (gang, is_replay)));
         }
-        let broken = answers.iter().find_map(|answer| answer.as_ref().err()).cloned();
-        if let (Some(before), Some(broken)) = (before, broken) {
+        let first_error = answers.iter().find_map(|answer| answer.as_ref().err()).cloned();
+        if let (Some(before), Some(first_error)) = (before, first_error) {
             *self = before;
             for answer in answers.iter_mut().filter(|answer| answer.is_ok()) {
-                *answer = Err(Rejection::GangBroken(Box::new(broken.clone())));
+                *answer = Err(Rejection::GangBroken(Box::new(first_error.clone())));
             }
         }
         Ok(Change::Reserved { items: answers })
@@ -69,10 +69,10 @@ impl Fleet {
         items.iter().filter(has_ended).filter_map(|item| item.id.request()).collect()
     }
 
-    fn shape(&self, wish: Arc<PlacementSpec>) -> ReserveShape {
-        let checked = self.check_demand(&wish.demand);
-        let hash = hash::placement_spec(&wish);
-        ReserveShape { wish, checked, hash, matched: None }
+    fn shape(&self, spec: Arc<PlacementSpec>) -> ReserveShape {
+        let checked = self.check_demand(&spec.demand);
+        let hash = hash::placement_spec(&spec);
+        ReserveShape { spec, checked, hash, matched: None }
     }
 
     fn reserve_one(
@@ -81,32 +81,32 @@ impl Fleet {
         planned: Planned,
         shapes: &mut [ReserveShape],
         item: ReserveItem,
-        (gang, again): (Option<GangId>, bool),
+        (gang, is_replay): (Option<GangId>, bool),
     ) -> Result<ReservationId, Rejection> {
-        let ReserveItem { id, wish, endpoint, place, hold_ms, victims } = item;
+        let ReserveItem { id, wish: spec_index, endpoint, place, hold_ms, victims } = item;
         let known = endpoint == EndpointId::SYSTEM
             || self.endpoint(endpoint).is_some_and(|endpoint| !endpoint.deleting);
         if !known || !at.may_touch(endpoint) {
             return Err(Rejection::NoSuchEndpoint);
         }
-        let position = usize::try_from(wish).unwrap_or(usize::MAX);
+        let position = usize::try_from(spec_index).unwrap_or(usize::MAX);
         let shape = shapes.get_mut(position).ok_or_else(|| Rejection::Invalid {
             what: "placement spec index".to_owned(),
-            value: wish.to_string(),
+            value: spec_index.to_string(),
             rule: "must refer to a spec in the command".to_owned(),
         })?;
         if let Some(held) = self.reservations.get(&id) {
-            let same = held.meta.endpoint == endpoint && held.wish == shape.wish;
+            let same = held.meta.endpoint == endpoint && held.wish == shape.spec;
             return if same { Ok(id) } else { Err(Rejection::OtherReservation(id)) };
         }
-        if again {
+        if is_replay {
             return Err(Rejection::NoSuchReservation(id));
         }
         shape.checked.clone()?;
-        let demand = &shape.wish.demand;
+        let demand = &shape.spec.demand;
         check_shape(demand, &place)?;
         if shape.matched.as_ref().is_none_or(|(owner, _)| *owner != endpoint) {
-            shape.matched = Some((endpoint, self.matched(endpoint, &shape.wish.labels)));
+            shape.matched = Some((endpoint, self.matched(endpoint, &shape.spec.labels)));
         }
         let matched = shape.matched.as_ref().map_or(MatchedRules::NONE, |(_, matched)| matched);
         let charge = if victims.is_empty() {
@@ -130,7 +130,7 @@ impl Fleet {
         let held = Reservation {
             id,
             charge,
-            wish: Arc::clone(&shape.wish),
+            wish: Arc::clone(&shape.spec),
             gang,
             place,
             expires_at: hold_ms.map(|hold| Timestamp(self.time.0.saturating_add(hold))),
@@ -150,7 +150,7 @@ impl Fleet {
         matched: &MatchedRules,
     ) -> Result<Resources, Rejection> {
         let host = self.host(place.host).ok_or(Rejection::NoSuchHost)?;
-        let wish = AdmissionRequest {
+        let request = AdmissionRequest {
             endpoint,
             matched,
             delta: place.delta.map_or(Delta::Anywhere, Delta::New),
@@ -160,7 +160,7 @@ impl Fleet {
             ..AdmissionRequest::create(demand, None)
         };
         check_pins(demand, place)?;
-        self.admit(host, &wish)
+        self.admit(host, &request)
             .map_err(|refusal| Rejection::HostRefuses { host: place.host, refusal })?;
         Ok(demand.charge(host.facts.vm_overhead))
     }
@@ -191,11 +191,11 @@ impl Fleet {
         priority: i16,
         id: ReservationId,
     ) -> Result<(), Rejection> {
-        let may = self.preempts(host)
+        let may_preempt = self.preempts(host)
             && self.reservation(id).is_some_and(|held| {
                 held.place.host == host && held.wish.demand.priority < priority
             });
-        if !may {
+        if !may_preempt {
             return Err(Rejection::NotDisplaceable(id.to_string()));
         }
         self.end_reservation(at, id, FleetEventKind::Displaced);
@@ -341,20 +341,19 @@ impl Fleet {
 }
 
 /// Whether the `reserved` demand covers the `requested` demand.
-fn covers(held: &Demand, asked: &Demand) -> bool {
-    asked.cpu <= held.cpu
-        && asked.memory_class() <= held.memory_class()
-        && asked.memory_reservation <= held.memory_reservation
-        && asked.disk <= held.disk
-        && asked.disks.is_empty()
-        && held.disks.is_empty()
-        && asked.numa == held.numa
-        && asked.networks.is_subset(&held.networks)
-        && asked
-            .resources
-            .iter()
-            .all(|(name, amount)| held.resources.get(name).is_some_and(|held| amount <= held))
-        && (!asked.shares.any() || held.shares.any())
+fn covers(reserved: &Demand, requested: &Demand) -> bool {
+    requested.cpu <= reserved.cpu
+        && requested.memory_class() <= reserved.memory_class()
+        && requested.memory_reservation <= reserved.memory_reservation
+        && requested.disk <= reserved.disk
+        && requested.disks.is_empty()
+        && reserved.disks.is_empty()
+        && requested.numa == reserved.numa
+        && requested.networks.is_subset(&reserved.networks)
+        && requested.resources.iter().all(|(name, amount)| {
+            reserved.resources.get(name).is_some_and(|reserved| amount <= reserved)
+        })
+        && (!requested.shares.any() || reserved.shares.any())
 }
 
 /// Checks the demand's datastore pins. The filters check only the chosen datastores, and ignore the

@@ -48,7 +48,7 @@ pub fn host_id(n: u8) -> HostId {
 
 /// The address at which nodes connect to a replica.
 pub fn nodes_of(replica: u64) -> SocketAddr {
-    let port = u16::try_from(replica).expect("tests count few replicas");
+    let port = u16::try_from(replica).expect("replica ids in tests fit into a port number");
     SocketAddr::from(([192, 0, 2, 1], port))
 }
 
@@ -143,8 +143,8 @@ pub fn facts(n: u8, cluster: &str, datastores: &[u8]) -> HostFacts {
 }
 
 /// The label with which a host reports a fault of a datastore from [`facts`].
-pub fn problem_label(datastore: u8, trouble: DatastoreFault) -> (String, String) {
-    (format!("{DATASTORE_LABEL}store-{datastore}"), trouble.name().to_owned())
+pub fn problem_label(datastore: u8, fault: DatastoreFault) -> (String, String) {
+    (format!("{DATASTORE_LABEL}store-{datastore}"), fault.name().to_owned())
 }
 
 /// An unpinned demand for one CPU, the 1 GiB memory class and a 10 GiB disk.
@@ -326,21 +326,22 @@ impl Cell {
     pub fn reserve(
         &mut self,
         n: u8,
-        wish: PlacementSpec,
+        spec: PlacementSpec,
         place: Placement,
     ) -> Result<ReservationId, Rejection> {
         let item = reserve_item(n, place);
-        self.reserve_all(vec![wish], vec![item], None).remove(0)
+        self.reserve_all(vec![spec], vec![item], None).remove(0)
     }
 
     pub fn reserve_all(
         &mut self,
-        wishes: Vec<PlacementSpec>,
+        specs: Vec<PlacementSpec>,
         items: Vec<ReserveItem>,
         gang: Option<GangId>,
     ) -> Vec<Result<ReservationId, Rejection>> {
-        let wishes = wishes.into_iter().map(Arc::new).collect();
-        let reserve = Reserve { planned: Planned { at: self.index, by: 0 }, wishes, items, gang };
+        let specs = specs.into_iter().map(Arc::new).collect();
+        let reserve =
+            Reserve { planned: Planned { at: self.index, by: 0 }, wishes: specs, items, gang };
         match self.apply(CommandBody::Reserve(Box::new(reserve))) {
             Ok(Change::Reserved { items }) => items,
             other => panic!("{other:?}"),

@@ -6,7 +6,7 @@
 
 use super::cluster_plan::{self, ClusterPlan, LoadMetric};
 use super::history::MigrationHistory;
-use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, manner_of};
+use super::move_group::{MoveGroup, MoveInitiator, MoveTarget, migration_mode};
 use super::round::{MoveAttempt, MoveProposal, Round, in_drain_order};
 use super::usage::Usage;
 use crate::fleet::{Fleet, immovable};
@@ -97,20 +97,21 @@ pub fn moves_for(
     cold: bool,
 ) -> Result<Vec<Move>, Rejection> {
     let vm = fleet.container(id).ok_or(Rejection::NoSuchContainer(id))?;
-    let party = MoveGroup::of(fleet, id, MoveInitiator::Named { cold });
-    let party = party.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
+    let group = MoveGroup::of(fleet, id, MoveInitiator::Operator { cold });
+    let group = group.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
 
     if let Some(to) = to {
         let host = fleet.host(to).ok_or(Rejection::NoSuchHost)?.facts.name.clone();
-        let moves = party.sent_to(to)?;
+        let moves = group.moves_to_named_host(to)?;
         if moves.is_empty() {
             return Err(immovable(vm, MigrationBlocker::AlreadyThere { host }));
         }
         return check(fleet, &moves).map(|()| moves);
     }
     fleet.may_leave(vm).map_err(|why| immovable(vm, why))?;
-    let shunned = MigrationHistory::of(fleet, fleet.time()).failure(id).map(|failure| failure.to);
-    first_accepted(fleet, party.targets(|host| host.id != party.first().from, shunned)?)
+    let failed_target =
+        MigrationHistory::of(fleet, fleet.time()).failure(id).map(|failure| failure.to);
+    first_accepted(fleet, group.targets(|host| host.id != group.first().from, failed_target)?)
 }
 
 /// Like [`moves_for`], but targets the best host of another cluster. A container VM that is pinned
@@ -125,33 +126,34 @@ pub fn moves_to_cluster(
     let vm = fleet.container(id).ok_or(Rejection::NoSuchContainer(id))?;
     let cluster = fleet.cluster(to).ok_or_else(|| Rejection::NoSuchCluster(to.to_string()))?;
     fleet.may_leave(vm).map_err(|why| immovable(vm, why))?;
-    let party = MoveGroup::of(fleet, id, MoveInitiator::Named { cold });
-    let mut party = party.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
-    if party.first().cluster == to {
+    let group = MoveGroup::of(fleet, id, MoveInitiator::Operator { cold });
+    let mut group = group.ok_or_else(|| immovable(vm, MigrationBlocker::NotRunning))?;
+    if group.first().cluster == to {
         let host = format!("a host of cluster {}", cluster.name);
         return Err(immovable(vm, MigrationBlocker::AlreadyThere { host }));
     }
-    let shunned = MigrationHistory::of(fleet, fleet.time()).failure(id).map(|failure| failure.to);
-    first_accepted(fleet, party.targets_abroad(Some(to), true, shunned)?)
+    let failed_target =
+        MigrationHistory::of(fleet, fleet.time()).failure(id).map(|failure| failure.to);
+    first_accepted(fleet, group.targets_in_other_clusters(Some(to), true, failed_target)?)
 }
 
 /// Returns the moves to the best target that `apply` would accept. If it accepts none, returns the
 /// rejection of the best target.
 fn first_accepted(fleet: &Fleet, mut targets: Vec<MoveTarget>) -> Result<Vec<Move>, Rejection> {
-    let taken = targets.iter().take(TRIES_MAX).position(|it| check(fleet, &it.moves).is_ok());
-    let moves = targets.swap_remove(taken.unwrap_or(0)).moves;
+    let accepted = targets.iter().take(TRIES_MAX).position(|it| check(fleet, &it.moves).is_ok());
+    let moves = targets.swap_remove(accepted.unwrap_or(0)).moves;
     check(fleet, &moves).map(|()| moves)
 }
 
 fn check(fleet: &Fleet, moves: &[Move]) -> Result<(), Rejection> {
-    fleet.clone().project_begun(moves, MigrationReason::new(Cause::Operator, ""))
+    fleet.clone().project_migrations(moves, MigrationReason::new(Cause::Operator, ""))
 }
 
 /// Returns the drain status of a host, or `None` if the host does not exist.
 pub fn drain_status(fleet: &Fleet, host: HostId, now: Timestamp) -> Option<DrainStatus> {
     fleet.host(host)?;
-    let record = MigrationHistory::of(fleet, now);
-    let mut round = Round::sooner_or_later(fleet, &record, now, SEARCHES_MAX);
+    let history = MigrationHistory::of(fleet, now);
+    let mut round = Round::without_limits(fleet, &history, now, SEARCHES_MAX);
     let leaving = |id| (id, leaving(&mut round, id, host));
     let mut left: Vec<_> = in_drain_order(fleet, host).into_iter().map(leaving).collect();
     let arriving = fleet.migrations_to(host);
@@ -174,18 +176,18 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
     }
     // Report a blocker of the VM itself first, even if no other host exists.
     if let Some(vm) = round.fleet.container(id)
-        && let Err(why) = manner_of(round.fleet, vm, MoveInitiator::Drain)
+        && let Err(why) = migration_mode(round.fleet, vm, MoveInitiator::Drain)
     {
         return Leaving::Held(immovable(vm, why));
     }
     match round.drain(id, host) {
-        MoveAttempt::Begun | MoveAttempt::Needless | MoveAttempt::Waits => {
+        MoveAttempt::Proposed | MoveAttempt::NotNeeded | MoveAttempt::Deferred => {
             let mut moves = round.proposals.iter().rev().flat_map(|proposal| &proposal.moves);
             moves.find(|one| one.container == id).map_or(Leaving::Later, |one| Leaving::Next(*one))
         }
-        MoveAttempt::BacksOff => {
-            let companions = round.ahead.rack_move_members(id);
-            let failures = companions.iter().filter_map(|id| round.record.failure(*id));
+        MoveAttempt::InBackoff => {
+            let companions = round.projected.rack_move_members(id);
+            let failures = companions.iter().filter_map(|id| round.history.failure(*id));
             failures.max_by_key(|failure| failure.until).map_or(Leaving::Later, |failure| {
                 Leaving::Failed { why: failure.why.clone(), until: failure.until }
             })
@@ -200,16 +202,16 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
 pub fn advise(fleet: &Fleet, usage: &Usage, cluster: ClusterId, now: Timestamp) -> Option<Advice> {
     fleet.cluster(cluster)?;
     let policy = fleet.availability_policy(cluster).balancing;
-    let record = MigrationHistory::of(fleet, now);
-    let mut round = Round::sooner_or_later(fleet, &record, now, SEARCHES_MAX);
-    let (scale, goal) = match LoadMetric::of(fleet, cluster, usage) {
-        Some(scale) => (scale, policy.goal),
+    let history = MigrationHistory::of(fleet, now);
+    let mut round = Round::without_limits(fleet, &history, now, SEARCHES_MAX);
+    let (metric, goal) = match LoadMetric::of(fleet, cluster, usage) {
+        Some(metric) => (metric, policy.goal),
         None => (LoadMetric::Charges, BalancingGoal::Reservations),
     };
-    let before = scale.imbalance(&round.ahead, cluster);
-    do_duties(&mut round, cluster);
+    let before = metric.imbalance(&round.projected, cluster);
+    plan_priority_moves(&mut round, cluster);
     let could_be_emptied = cluster_plan::pack(&round, cluster, true).emptied;
-    let scheme = match (policy.mode, goal) {
+    let plan = match (policy.mode, goal) {
         (BalancingMode::Off, _) => ClusterPlan::default(),
         (BalancingMode::Advise | BalancingMode::Automatic, BalancingGoal::Pack) => {
             cluster_plan::pack(&round, cluster, false)
@@ -217,18 +219,18 @@ pub fn advise(fleet: &Fleet, usage: &Usage, cluster: ClusterId, now: Timestamp) 
         (
             BalancingMode::Advise | BalancingMode::Automatic,
             BalancingGoal::Reservations | BalancingGoal::Use,
-        ) => cluster_plan::balance(&round, cluster, scale),
+        ) => cluster_plan::balance(&round, cluster, metric),
     };
-    for step in scheme.steps {
+    for step in plan.steps {
         round.send(step.container, step.to, step.reason);
     }
-    let after = scale.imbalance(&round.ahead, cluster);
+    let after = metric.imbalance(&round.projected, cluster);
     let (revision_index, proposals) = (fleet.index(), round.proposals);
     Some(Advice { revision_index, goal, before, after, proposals, could_be_emptied })
 }
 
 /// Plans the moves that take priority over balancing: drains, rule repairs and moves back.
-fn do_duties(round: &mut Round<'_>, cluster: ClusterId) {
+fn plan_priority_moves(round: &mut Round<'_>, cluster: ClusterId) {
     let fleet = round.fleet;
     let hosts: Vec<HostId> = fleet.hosts_of(cluster).map(|host| host.id).collect();
     for host in hosts.iter().filter(|host| fleet.drain_of(**host).is_some_and(Drain::migrates)) {
@@ -237,9 +239,9 @@ fn do_duties(round: &mut Round<'_>, cluster: ClusterId) {
         }
     }
     if fleet.rules().len() > 0 {
-        for duty in [Round::repair, Round::fail_back] {
+        for step in [Round::repair, Round::fail_back] {
             for vm in hosts.iter().flat_map(|host| fleet.placed_on(*host)) {
-                duty(round, vm.id);
+                step(round, vm.id);
             }
         }
     }

@@ -20,7 +20,7 @@ use berth_model::{ClusterId, Timestamp};
 const CHECK_INTERVAL_MS: u64 = 5_000;
 const CHECK_INTERVAL_MS_PER_HOST: u64 = 20;
 /// Multiplier for the check interval after planning found nothing to move.
-const FRUITLESS: u64 = 6;
+const EMPTY_PLAN_INTERVAL_FACTOR: u64 = 6;
 /// Age at which the remaining steps of a plan are discarded as stale.
 const PLAN_TIMEOUT_MS: u64 = 600_000;
 
@@ -29,7 +29,7 @@ pub(super) struct Balancer {
     /// The balancing policy under which the other fields were computed. A policy change resets
     /// them.
     policy: Option<Balancing>,
-    next_look: Timestamp,
+    next_check: Timestamp,
     /// Log index at which the cluster's charges were last found to be even.
     even_at: Option<u64>,
     uneven_since: Option<Timestamp>,
@@ -46,26 +46,26 @@ impl Balancer {
         if later(self.planned_at, PLAN_TIMEOUT_MS) < round.now {
             self.steps.clear();
         }
-        let is_due = self.next_look <= round.now && self.even_at != Some(round.fleet.index());
+        let is_due = self.next_check <= round.now && self.even_at != Some(round.fleet.index());
         if self.steps.is_empty() && is_due && !round.is_busy(cluster) {
-            self.look(round, cluster, policy, usage);
+            self.check(round, cluster, policy, usage);
         }
-        self.carry_out(round);
+        self.execute_steps(round);
     }
 
-    fn look(&mut self, round: &Round<'_>, cluster: ClusterId, policy: Balancing, usage: &Usage) {
-        let (fleet, now) = (&round.ahead, round.now);
+    fn check(&mut self, round: &Round<'_>, cluster: ClusterId, policy: Balancing, usage: &Usage) {
+        let (fleet, now) = (&round.projected, round.now);
         let hosts = u64::from(fleet.load_of_cluster(cluster).hosts);
-        let pause = CHECK_INTERVAL_MS + CHECK_INTERVAL_MS_PER_HOST * hosts;
-        self.next_look = later(now, pause);
-        let scale = LoadMetric::of(fleet, cluster, usage).filter(|scale| match policy.goal {
-            BalancingGoal::Reservations | BalancingGoal::Use => scale.is_uneven(fleet, cluster),
+        let interval_ms = CHECK_INTERVAL_MS + CHECK_INTERVAL_MS_PER_HOST * hosts;
+        self.next_check = later(now, interval_ms);
+        let metric = LoadMetric::of(fleet, cluster, usage).filter(|metric| match policy.goal {
+            BalancingGoal::Reservations | BalancingGoal::Use => metric.is_uneven(fleet, cluster),
             BalancingGoal::Pack => {
                 let hosts = cluster_plan::hosts_in(fleet, cluster);
                 hosts.filter(|host| fleet.load_of_host(host).placed > 0).nth(1).is_some()
             }
         });
-        let Some(scale) = scale else {
+        let Some(metric) = metric else {
             self.uneven_since = None;
             self.even_at = (policy.goal != BalancingGoal::Use).then_some(fleet.index());
             return;
@@ -74,35 +74,35 @@ impl Balancer {
         if now < later(since, u64::from(policy.hold_seconds) * 1000) {
             return;
         }
-        let scheme = match policy.goal {
+        let plan = match policy.goal {
             BalancingGoal::Reservations | BalancingGoal::Use => {
-                cluster_plan::balance(round, cluster, scale)
+                cluster_plan::balance(round, cluster, metric)
             }
             BalancingGoal::Pack => cluster_plan::pack(round, cluster, false),
         };
-        if scheme.steps.is_empty() {
-            self.next_look = later(now, FRUITLESS * pause);
+        if plan.steps.is_empty() {
+            self.next_check = later(now, EMPTY_PLAN_INTERVAL_FACTOR * interval_ms);
         }
-        (self.steps, self.planned_at, self.uneven_since) = (scheme.steps, now, None);
+        (self.steps, self.planned_at, self.uneven_since) = (plan.steps, now, None);
     }
 
     /// Starts every step that can start now. A stuck step is kept if an earlier step is waiting,
     /// because the earlier step may free the capacity that it needs.
-    fn carry_out(&mut self, round: &mut Round<'_>) {
+    fn execute_steps(&mut self, round: &mut Round<'_>) {
         let mut waits = false;
         self.steps.retain(|ClusterPlanStep { container, from, to, reason }| {
             if round.host_of(*container) != Some(*from) {
                 return false;
             }
-            let tried = if round.has_turn(*to) {
+            let attempt = if round.can_start_migration(*to) {
                 round.send(*container, *to, reason.clone())
             } else {
-                MoveAttempt::Waits
+                MoveAttempt::Deferred
             };
-            waits |= tried == MoveAttempt::Waits;
-            match tried {
-                MoveAttempt::Waits | MoveAttempt::Stuck(_) => waits,
-                MoveAttempt::Begun | MoveAttempt::Needless | MoveAttempt::BacksOff => false,
+            waits |= attempt == MoveAttempt::Deferred;
+            match attempt {
+                MoveAttempt::Deferred | MoveAttempt::Stuck(_) => waits,
+                MoveAttempt::Proposed | MoveAttempt::NotNeeded | MoveAttempt::InBackoff => false,
             }
         });
     }

@@ -6,7 +6,7 @@
 //! host that it left within the hour. Balancing by usage works on averages, and a plan must also
 //! improve the latest measurements.
 
-use super::move_group::{MoveGroup, MoveInitiator, Penalty, manner_of};
+use super::move_group::{MoveGroup, MoveInitiator, Penalty, migration_mode};
 use super::round::Round;
 use super::usage::Usage;
 use crate::fleet::Fleet;
@@ -37,7 +37,7 @@ const THRESHOLDS: [(u32, u32, Permille); 5] = [
 
 /// Idle utilization for each balancing threshold setting, 1 to 5. If no host's CPU or memory usage
 /// exceeds it, no container VM would run better elsewhere.
-const IDLE: [Permille; 5] =
+const IDLE_UTILIZATION: [Permille; 5] =
     [Permille(500), Permille(400), Permille(350), Permille(200), Permille(0)];
 
 /// The quantity that counts as a container VM's load.
@@ -75,10 +75,10 @@ struct SolverRows<'a> {
     host_rows: Vec<balancing::HostRow>,
     vm_rows: Vec<balancing::VmRow>,
     /// The first container VM of the move group of each row in `vm_rows`.
-    firsts: Vec<ContainerId>,
+    first_members: Vec<ContainerId>,
     /// The move group of each row in `vm_rows`. Computed lazily, because a solver queries only a
     /// few rows.
-    parties: Vec<OnceCell<Option<Box<ScoredVm>>>>,
+    groups: Vec<OnceCell<Option<Box<ScoredVm>>>>,
 }
 
 impl<'a> LoadMetric<'a> {
@@ -105,15 +105,15 @@ impl<'a> LoadMetric<'a> {
     pub fn is_uneven(self, fleet: &Fleet, cluster: ClusterId) -> bool {
         let balancing = fleet.availability_policy(cluster).balancing;
         let (threshold, ..) = threshold_of(balancing);
-        let idle = IDLE[usize::from(balancing.threshold.clamp(1, 5)) - 1];
-        let is_busy = |scale: LoadMetric<'_>, host| {
-            let balancing::HostRow { size, held_load, .. } = scale.row(fleet, host);
+        let idle = IDLE_UTILIZATION[usize::from(balancing.threshold.clamp(1, 5)) - 1];
+        let is_busy = |metric: LoadMetric<'_>, host| {
+            let balancing::HostRow { size, held_load, .. } = metric.row(fleet, host);
             held_load.cpu > size.cpu.permille(idle) || held_load.memory > size.memory.permille(idle)
         };
-        self.and_latest().all(|scale| {
-            scale.imbalance(fleet, cluster).sum() > u64::from(threshold)
-                && (matches!(scale, LoadMetric::Charges)
-                    || hosts_in(fleet, cluster).any(|host| is_busy(scale, host)))
+        self.and_latest().all(|metric| {
+            metric.imbalance(fleet, cluster).sum() > u64::from(threshold)
+                && (matches!(metric, LoadMetric::Charges)
+                    || hosts_in(fleet, cluster).any(|host| is_busy(metric, host)))
         })
     }
 
@@ -159,9 +159,13 @@ impl<'a> LoadMetric<'a> {
 
 /// Plans moves that even out the load of a cluster's hosts. The plan is empty while the imbalance
 /// is within the threshold.
-pub(super) fn balance(round: &Round<'_>, cluster: ClusterId, scale: LoadMetric<'_>) -> ClusterPlan {
-    let fleet = &round.ahead;
-    if !scale.is_uneven(fleet, cluster) {
+pub(super) fn balance(
+    round: &Round<'_>,
+    cluster: ClusterId,
+    metric: LoadMetric<'_>,
+) -> ClusterPlan {
+    let fleet = &round.projected;
+    if !metric.is_uneven(fleet, cluster) {
         return ClusterPlan::default();
     }
     let (threshold, cost, _) = threshold_of(fleet.availability_policy(cluster).balancing);
@@ -173,17 +177,18 @@ pub(super) fn balance(round: &Round<'_>, cluster: ClusterId, scale: LoadMetric<'
         moves: MOVES_MAX,
         ..balancing::Settings::default()
     };
-    let rows = SolverRows::of(round, cluster, scale);
+    let rows = SolverRows::of(round, cluster, metric);
     let allowed = |vm, host, _: &[usize]| rows.allows(vm, host);
     let plan = balancing::plan(&rows.host_rows, &rows.vm_rows, &settings, allowed);
     let (mut steps, after) = rows.replay(plan.moves.iter().map(|one| (one.vm, one.to)));
-    let sums =
-        |scale: LoadMetric<'_>| [fleet, &after].map(|fleet| scale.imbalance(fleet, cluster).sum());
-    if !scale.and_latest().map(sums).all(|[before, after]| after < before) {
+    let sums = |metric: LoadMetric<'_>| {
+        [fleet, &after].map(|fleet| metric.imbalance(fleet, cluster).sum())
+    };
+    if !metric.and_latest().map(sums).all(|[before, after]| after < before) {
         return ClusterPlan::default();
     }
-    let [before, after] = sums(scale).map(|sum| format!("{}.{}", sum / 10_000, sum / 1_000 % 10));
-    let what = if matches!(scale, LoadMetric::Charges) { "reservations" } else { "use" };
+    let [before, after] = sums(metric).map(|sum| format!("{}.{}", sum / 10_000, sum / 1_000 % 10));
+    let what = if matches!(metric, LoadMetric::Charges) { "reservations" } else { "use" };
     let text =
         format!("part of a plan that reduces the imbalance of {what} from {before} % to {after} %");
     steps.iter_mut().for_each(|step| step.reason.text.clone_from(&text));
@@ -192,15 +197,15 @@ pub(super) fn balance(round: &Round<'_>, cluster: ClusterId, scale: LoadMetric<'
 
 /// Plans moves that empty hosts of a cluster. Only hosts below the threshold's fill level are
 /// emptied, unless `any_host` is set.
-pub(super) fn pack(round: &Round<'_>, cluster: ClusterId, any: bool) -> ClusterPlan {
-    let (.., share) = threshold_of(round.ahead.availability_policy(cluster).balancing);
+pub(super) fn pack(round: &Round<'_>, cluster: ClusterId, any_host: bool) -> ClusterPlan {
+    let (.., share) = threshold_of(round.projected.availability_policy(cluster).balancing);
     let rows = SolverRows::of(round, cluster, LoadMetric::Charges);
     let hosts = rows.hosts.iter().zip(&rows.host_rows).map(|(host, row)| {
-        let (charged, limit) = (round.ahead.load_of_host(host).charged, row.limit);
+        let (charged, limit) = (round.projected.load_of_host(host).charged, row.limit);
         let is_light = charged.cpu <= limit.cpu.permille(share)
             && charged.memory <= limit.memory.permille(share);
         let (held, may_receive) = (row.held_charge, row.may_receive);
-        packing::HostRow { limit, held, may_give: any || is_light, may_receive }
+        packing::HostRow { limit, held, may_give: any_host || is_light, may_receive }
     });
     let vms =
         rows.vm_rows.iter().map(|&balancing::VmRow { host, charge, memory, movable, .. }| {
@@ -228,23 +233,23 @@ pub(super) fn pack(round: &Round<'_>, cluster: ClusterId, any: bool) -> ClusterP
 }
 
 impl<'a> SolverRows<'a> {
-    fn of(round: &'a Round<'a>, cluster: ClusterId, scale: LoadMetric<'_>) -> SolverRows<'a> {
-        let fleet = &round.ahead;
+    fn of(round: &'a Round<'a>, cluster: ClusterId, metric: LoadMetric<'_>) -> SolverRows<'a> {
+        let fleet = &round.projected;
         let budget = fleet.availability_policy(cluster).balancing.moves_per_hour as usize;
         let hosts: Vec<&Host> = hosts_in(fleet, cluster).collect();
-        let (mut host_rows, mut vm_rows, mut firsts) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut host_rows, mut vm_rows, mut first_members) = (Vec::new(), Vec::new(), Vec::new());
         let mut seen = BTreeSet::new();
         for (position, host) in hosts.iter().enumerate() {
             // All load starts out as immovable. The load of each movable VM is subtracted below.
-            let mut row = scale.row(fleet, host);
+            let mut row = metric.row(fleet, host);
             row.may_receive = round.is_settled(host.id);
             let weigh = |id: ContainerId| {
                 let vm = fleet.container(id)?;
                 let (_, charge) = vm.state.charged().filter(|(on, _)| *on == host.id)?;
-                let may = manner_of(fleet, vm, MoveInitiator::Unasked).is_ok()
-                    && !round.record.backs_off(id, round.now)
-                    && round.record.balanced(id) < budget;
-                Some((scale.measure(id, charge).filter(|_| may)?, charge))
+                let is_movable = migration_mode(fleet, vm, MoveInitiator::Automatic).is_ok()
+                    && !round.history.backs_off(id, round.now)
+                    && round.history.balancing_move_count(id) < budget;
+                Some((metric.measure(id, charge).filter(|_| is_movable)?, charge))
             };
             for vm in fleet.placed_on(host.id) {
                 if seen.contains(&vm.id) {
@@ -267,12 +272,12 @@ impl<'a> SolverRows<'a> {
                     memory,
                     movable: true,
                 });
-                firsts.push(vm.id);
+                first_members.push(vm.id);
             }
             host_rows.push(row);
         }
-        let parties = firsts.iter().map(|_| OnceCell::new()).collect();
-        SolverRows { round, hosts, host_rows, vm_rows, firsts, parties }
+        let groups = first_members.iter().map(|_| OnceCell::new()).collect();
+        SolverRows { round, hosts, host_rows, vm_rows, first_members, groups }
     }
 
     /// Returns whether a row's move group may move to a host, ignoring current load and all other
@@ -281,31 +286,35 @@ impl<'a> SolverRows<'a> {
         if self.vm_rows[vm].host == host {
             return true;
         }
-        let party = self.parties[vm].get_or_init(|| {
-            let party = MoveGroup::of(&self.round.ahead, self.firsts[vm], MoveInitiator::Unasked)?;
-            let penalty = party.penalty();
-            Some(Box::new((party, penalty)))
+        let group = self.groups[vm].get_or_init(|| {
+            let group = MoveGroup::of(
+                &self.round.projected,
+                self.first_members[vm],
+                MoveInitiator::Automatic,
+            )?;
+            let penalty = group.penalty();
+            Some(Box::new((group, penalty)))
         });
-        let (Some((party, now)), host) = (party.as_deref(), self.hosts[host]) else { return false };
-        party
+        let (Some((group, now)), host) = (group.as_deref(), self.hosts[host]) else { return false };
+        group
             .to(host, LoadBasis::Ever)
             .is_some_and(|(_, then)| then.all <= now.all && then.hosts <= now.hosts)
-            && !party.ids().any(|id| self.round.record.has_left(id, host.id))
+            && !group.ids().any(|id| self.round.history.has_left(id, host.id))
     }
 
     /// Applies a solver's moves to a copy of the fleet. Returns the accepted moves and the
     /// resulting fleet.
     fn replay(&self, moves: impl Iterator<Item = (usize, usize)>) -> (Vec<ClusterPlanStep>, Fleet) {
-        let (mut steps, mut fleet) = (Vec::new(), self.round.ahead.clone());
+        let (mut steps, mut fleet) = (Vec::new(), self.round.projected.clone());
         for (vm, to) in moves {
-            let (container, to) = (self.firsts[vm], self.hosts[to].id);
-            let Some(party) = MoveGroup::of(&fleet, container, MoveInitiator::Unasked) else {
+            let (container, to) = (self.first_members[vm], self.hosts[to].id);
+            let Some(group) = MoveGroup::of(&fleet, container, MoveInitiator::Automatic) else {
                 continue;
             };
-            let moves = fleet.host(to).and_then(|host| party.to(host, LoadBasis::Now));
+            let moves = fleet.host(to).and_then(|host| group.to(host, LoadBasis::Now));
             if let Some(Ok(after)) = moves.map(|(moves, _)| fleet.after_moves(&moves)) {
                 let reason = MigrationReason::new(Cause::Balance, "");
-                steps.push(ClusterPlanStep { container, from: party.first().from, to, reason });
+                steps.push(ClusterPlanStep { container, from: group.first().from, to, reason });
                 fleet = after;
             }
         }
@@ -316,7 +325,9 @@ impl<'a> SolverRows<'a> {
 /// Returns the cluster's hosts that are connected, not in maintenance, and not reserved as failover
 /// hosts.
 pub(super) fn hosts_in(fleet: &Fleet, cluster: ClusterId) -> impl Iterator<Item = &Host> {
-    fleet.hosts_of(cluster).filter(|host| fleet.stand(host.id).is_some_and(|stand| stand.open))
+    fleet
+        .hosts_of(cluster)
+        .filter(|host| fleet.host_position(host.id).is_some_and(|availability| availability.open))
 }
 
 fn threshold_of(balancing: Balancing) -> (u32, u32, Permille) {

@@ -6,7 +6,7 @@
 //!
 //! Does not: backtrack. A domain that could hold the VMs only in another arrangement is skipped.
 
-use super::move_group::{MoveInitiator, MoveTarget, manner_of};
+use super::move_group::{MoveInitiator, MoveTarget, migration_mode};
 use crate::fleet::rules::RuleMatch;
 use crate::fleet::{Fleet, MigrationCandidate};
 use berth_model::cluster::ClusterDrain;
@@ -38,18 +38,19 @@ pub(super) fn targets(
     let clusters = fleet.clusters().map(|cluster| cluster.id).filter(is_wanted);
     let hosts = clusters.flat_map(|cluster| fleet.hosts_of(cluster));
     let mut domains: BTreeMap<_, Vec<&Host>> = BTreeMap::new();
-    for host in hosts.filter(|host| fleet.stand(host.id).is_some_and(|it| it.open)) {
+    for host in hosts.filter(|host| fleet.host_position(host.id).is_some_and(|it| it.open)) {
         domains.entry((host.cluster, &host.facts.supply.domain)).or_default().push(host);
     }
     let found = domains.into_values().take(DOMAINS_MAX).filter_map(|mut hosts| {
         let members = members(fleet, id, hosts[0], drain.is_some_and(|it| it.move_pinned));
-        let lifted = fleet.lifted(&members);
+        let without_members = fleet.without_candidates(&members);
         hosts.sort_by_key(|host| Reverse(fleet.free_on_host(host).memory));
         let singles = hosts.iter().take(SINGLE_HOSTS_MAX).map(|host| vec![*host]);
         let moves = [hosts.clone()].into_iter().chain(singles).find_map(|hosts| {
-            assign_hosts(lifted.clone(), &members, hosts).filter(|it| fleet.after_moves(it).is_ok())
+            assign_hosts(without_members.clone(), &members, hosts)
+                .filter(|it| fleet.after_moves(it).is_ok())
         })?;
-        Some(MoveTarget::of_convoy(moves.first()?.to, moves))
+        Some(MoveTarget::spread_over_hosts(moves.first()?.to, moves))
     });
     let mut found: Vec<MoveTarget> = found.collect();
     found.sort_by_key(MoveTarget::class);
@@ -72,7 +73,7 @@ fn members(
 }
 
 fn assign_hosts(
-    mut lifted: Fleet,
+    mut without_members: Fleet,
     members: &[MigrationCandidate],
     mut hosts: Vec<&Host>,
 ) -> Option<Vec<Move>> {
@@ -80,11 +81,11 @@ fn assign_hosts(
     let (mut moves, mut waiting) = (Vec::new(), members.to_vec());
     MigrationCandidate::link(&mut Vec::from_iter(&mut waiting), has_one_target);
     while !waiting.is_empty() {
-        hosts.sort_by_key(|host| Reverse(lifted.free_on_host(host).memory));
+        hosts.sort_by_key(|host| Reverse(without_members.free_on_host(host).memory));
         // The subject of a `near` rule is admitted only after its peer, so take the first member
         // that can be placed.
         let (position, next) = waiting.iter().enumerate().find_map(|(position, one)| {
-            Some((position, assign_host(&mut lifted, one, &hosts, moves.len())?))
+            Some((position, assign_host(&mut without_members, one, &hosts, moves.len())?))
         })?;
         waiting.remove(position);
         moves.push(next);
@@ -95,15 +96,19 @@ fn assign_hosts(
 /// Reserves capacity in `fleet` on the first host that admits the candidate, and returns the move
 /// to that host.
 fn assign_host(
-    lifted: &mut Fleet,
+    fleet: &mut Fleet,
     one: &MigrationCandidate,
     hosts: &[&Host],
     others: usize,
 ) -> Option<Move> {
-    let manner = manner_of(lifted, &one.vm, MoveInitiator::Drain).ok()?;
+    let mode = migration_mode(fleet, &one.vm, MoveInitiator::Drain).ok()?;
     hosts.iter().filter(|host| host.id != one.from).find_map(|host| {
-        let manner = if lifted.are_alike(one.from, host).is_ok() { manner } else { Manner::Cold };
-        let is_taken = lifted.project_capacity(one, (host.id, manner), others);
-        is_taken.then_some(Move { container: one.vm.id, to: host.id, manner })
+        let mode = if fleet.check_migration_compatible(one.from, host).is_ok() {
+            mode
+        } else {
+            Manner::Cold
+        };
+        let is_admitted = fleet.project_capacity(one, (host.id, mode), others);
+        is_admitted.then_some(Move { container: one.vm.id, to: host.id, manner: mode })
     })
 }

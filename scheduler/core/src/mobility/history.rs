@@ -16,14 +16,14 @@ const HOUR_MS: u64 = 3_600_000;
 const BACK_OFF_MS: u64 = 10_000;
 const DOUBLINGS_MAX: u32 = 6;
 /// Interval at which entries older than an hour are dropped.
-const PRUNING_MS: u64 = 60_000;
+const PRUNE_INTERVAL_MS: u64 = 60_000;
 
 /// Recent moves and failures, by container VM.
 #[derive(Debug, Default)]
 pub(super) struct MigrationHistory {
     /// The fleet's count of ended migrations at the last update.
-    seen: u64,
-    pruned: Timestamp,
+    processed_count: u64,
+    pruned_at: Timestamp,
     failures: BTreeMap<ContainerId, Failure>,
     /// The time, source host and cause of each container VM's completed migrations.
     moves: BTreeMap<ContainerId, Vec<(Timestamp, HostId, Cause)>>,
@@ -42,16 +42,18 @@ pub(super) struct Failure {
 
 impl MigrationHistory {
     pub fn of(fleet: &Fleet, now: Timestamp) -> MigrationHistory {
-        let mut record = MigrationHistory::default();
-        record.follow(fleet, now);
-        record
+        let mut history = MigrationHistory::default();
+        history.update(fleet, now);
+        history
     }
 
-    pub fn follow(&mut self, fleet: &Fleet, now: Timestamp) {
-        fleet.migrations_ended_after(self.seen).for_each(|migration| self.note(migration));
-        self.seen = fleet.ended_migration_count();
-        if later(self.pruned, PRUNING_MS) <= now {
-            self.pruned = now;
+    pub fn update(&mut self, fleet: &Fleet, now: Timestamp) {
+        fleet
+            .migrations_ended_after(self.processed_count)
+            .for_each(|migration| self.record_migration(migration));
+        self.processed_count = fleet.ended_migration_count();
+        if later(self.pruned_at, PRUNE_INTERVAL_MS) <= now {
+            self.pruned_at = now;
             self.failures.retain(|_, failure| now < later(failure.until, HOUR_MS));
             self.moves.retain(|_, moves| {
                 moves.retain(|(at, ..)| now < later(*at, HOUR_MS));
@@ -60,7 +62,7 @@ impl MigrationHistory {
         }
     }
 
-    fn note(&mut self, migration: &Migration) {
+    fn record_migration(&mut self, migration: &Migration) {
         let Some((at, outcome)) = &migration.ended else { return };
         let id = migration.container;
         let before = self.failures.remove(&id).map_or(0, |failure| failure.count);
@@ -89,7 +91,7 @@ impl MigrationHistory {
     }
 
     /// Returns how many times balancing moved the container VM in the last hour.
-    pub fn balanced(&self, id: ContainerId) -> usize {
+    pub fn balancing_move_count(&self, id: ContainerId) -> usize {
         self.moves_of(id).filter(|(.., cause)| *cause == Cause::Balance).count()
     }
 

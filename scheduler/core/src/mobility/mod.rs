@@ -44,17 +44,17 @@ use violations::ViolationScan;
 /// cluster.
 const SEARCHES_MAX: u32 = 32;
 /// Initial backoff for a container VM for which no target was found. It doubles with each failure.
-const REST_MIN_MS: u64 = 1_000;
-const REST_MAX_MS: u64 = 32_000;
+const BACKOFF_MIN_MS: u64 = 1_000;
+const BACKOFF_MAX_MS: u64 = 32_000;
 
 /// The migration planner. See the module documentation.
 #[derive(Debug, Default)]
 pub struct Mover {
-    record: MigrationHistory,
-    suspects: ViolationScan,
+    history: MigrationHistory,
+    violations: ViolationScan,
     /// Deadline and duration in milliseconds of the current backoff, by container VM and purpose of
     /// the move.
-    resting: BTreeMap<(ContainerId, Duty), (Timestamp, u64)>,
+    backoffs: BTreeMap<(ContainerId, MovePurpose), (Timestamp, u64)>,
     topology: (u64, u64),
     balancers: BTreeMap<ClusterId, Balancer>,
 }
@@ -77,43 +77,45 @@ impl Mover {
         &mut self,
         fleet: &Fleet,
         now: Timestamp,
-        other_duties: impl FnOnce(&mut Mover, &mut Round<'_>),
+        other_steps: impl FnOnce(&mut Mover, &mut Round<'_>),
     ) -> Vec<MoveProposal> {
         if fleet.roll_call().is_some() || fleet.check_level(FeatureLevel::AVAILABILITY).is_err() {
             return Vec::new();
         }
         if std::mem::replace(&mut self.topology, fleet.topology()) != fleet.topology() {
-            self.resting.clear();
+            self.backoffs.clear();
         }
-        self.resting.retain(|_, (until, _)| now.0 < until.0.saturating_add(REST_MAX_MS));
-        self.record.follow(fleet, now);
-        let record = std::mem::take(&mut self.record);
-        let mut round = Round::within_limits(fleet, &record, now, SEARCHES_MAX);
+        self.backoffs.retain(|_, (until, _)| now.0 < until.0.saturating_add(BACKOFF_MAX_MS));
+        self.history.update(fleet, now);
+        let history = std::mem::take(&mut self.history);
+        let mut round = Round::within_limits(fleet, &history, now, SEARCHES_MAX);
         for (host, _) in fleet.drains().filter(|(_, drain)| drain.migrates()) {
             self.drain(&mut round, host);
         }
-        other_duties(self, &mut round);
+        other_steps(self, &mut round);
         let proposals = round.proposals;
-        self.record = record;
+        self.history = history;
         proposals
     }
 
     /// Plans rule repairs, moves back to preferred or former hosts, and balancing (steps 2 to 4).
     fn improve(&mut self, round: &mut Round<'_>, usage: &Usage) {
-        self.suspects.sweep(&mut round.ahead, round.now);
+        self.violations.sweep(&mut round.projected, round.now);
         round.searches_left = SEARCHES_MAX;
-        for id in self.suspects.broken() {
-            self.attempt(round, (id, Duty::Repair), Round::repair);
+        for id in self.violations.broken() {
+            self.attempt(round, (id, MovePurpose::Repair), Round::repair);
         }
         round.searches_left = SEARCHES_MAX;
-        for id in self.suspects.misplaced() {
-            self.attempt(round, (id, Duty::MoveBack), Round::fail_back);
+        for id in self.violations.misplaced() {
+            self.attempt(round, (id, MovePurpose::MoveBack), Round::fail_back);
         }
         round.searches_left = SEARCHES_MAX;
         let mut is_open = BTreeMap::new();
         for (id, home) in round.fleet.homes() {
             if *is_open.entry(home).or_insert_with(|| round.is_settled(home)) {
-                self.attempt(round, (id, Duty::MoveBack), |round, id| round.move_back(id, home));
+                self.attempt(round, (id, MovePurpose::MoveBack), |round, id| {
+                    round.move_back(id, home)
+                });
             }
         }
         round.searches_left = SEARCHES_MAX;
@@ -122,20 +124,20 @@ impl Mover {
 
     /// Backs off the container VMs of a proposal that was rejected or whose outcome is unknown.
     pub fn refused(&mut self, proposal: &MoveProposal, now: Timestamp) {
-        for duty in [Duty::Drain, Duty::Repair, Duty::MoveBack] {
-            proposal.moves.iter().for_each(|one| self.rest((one.container, duty), now));
+        for purpose in [MovePurpose::Drain, MovePurpose::Repair, MovePurpose::MoveBack] {
+            proposal.moves.iter().for_each(|one| self.back_off((one.container, purpose), now));
         }
     }
 
     fn drain(&mut self, round: &mut Round<'_>, host: HostId) {
-        if !round.has_turn(host) {
+        if !round.can_start_migration(host) {
             return;
         }
         for id in in_drain_order(round.fleet, host) {
             // Stop at the first container VM that has to wait, so that later VMs do not overtake
             // it.
-            if self.attempt(round, (id, Duty::Drain), |round, id| round.drain(id, host))
-                == MoveAttempt::Waits
+            if self.attempt(round, (id, MovePurpose::Drain), |round, id| round.drain(id, host))
+                == MoveAttempt::Deferred
             {
                 return;
             }
@@ -145,32 +147,32 @@ impl Mover {
     fn attempt<'a>(
         &mut self,
         round: &mut Round<'a>,
-        (id, duty): (ContainerId, Duty),
+        (id, purpose): (ContainerId, MovePurpose),
         search: impl FnOnce(&mut Round<'a>, ContainerId) -> MoveAttempt,
     ) -> MoveAttempt {
-        if self.resting.get(&(id, duty)).is_some_and(|(until, _)| round.now < *until) {
-            return MoveAttempt::Needless;
+        if self.backoffs.get(&(id, purpose)).is_some_and(|(until, _)| round.now < *until) {
+            return MoveAttempt::NotNeeded;
         }
-        let tried = search(round, id);
-        match &tried {
-            MoveAttempt::Stuck(_) => self.rest((id, duty), round.now),
-            MoveAttempt::Needless => self.suspects.acquit(&mut round.ahead, id),
-            MoveAttempt::Begun | MoveAttempt::Waits | MoveAttempt::BacksOff => {}
+        let outcome = search(round, id);
+        match &outcome {
+            MoveAttempt::Stuck(_) => self.back_off((id, purpose), round.now),
+            MoveAttempt::NotNeeded => self.violations.recheck(&mut round.projected, id),
+            MoveAttempt::Proposed | MoveAttempt::Deferred | MoveAttempt::InBackoff => {}
         }
-        tried
+        outcome
     }
 
-    fn rest(&mut self, key: (ContainerId, Duty), now: Timestamp) {
-        let before = self.resting.get(&key).map_or(0, |(_, ms)| *ms);
-        let ms = (2 * before).clamp(REST_MIN_MS, REST_MAX_MS);
-        self.resting.insert(key, (later(now, ms), ms));
+    fn back_off(&mut self, key: (ContainerId, MovePurpose), now: Timestamp) {
+        let before = self.backoffs.get(&key).map_or(0, |(_, ms)| *ms);
+        let ms = (2 * before).clamp(BACKOFF_MIN_MS, BACKOFF_MAX_MS);
+        self.backoffs.insert(key, (later(now, ms), ms));
     }
 
     fn balance(&mut self, round: &mut Round<'_>, usage: &Usage) {
         let fleet = round.fleet;
         let is_automatic = |cluster: &ClusterId| {
             fleet.availability_policy(*cluster).balancing.mode == BalancingMode::Automatic
-                && fleet.moves_unasked(*cluster)
+                && fleet.allows_automatic_moves(*cluster)
         };
         let clusters: BTreeSet<_> =
             fleet.clusters().map(|one| one.id).filter(is_automatic).collect();
@@ -184,7 +186,7 @@ impl Mover {
 /// The reason for a target search. Each purpose has its own backoff, so that a stuck search does
 /// not starve the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Duty {
+enum MovePurpose {
     Drain,
     Repair,
     MoveBack,

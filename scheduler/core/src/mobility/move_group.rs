@@ -21,12 +21,12 @@ use berth_model::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MoveInitiator {
     /// An operator requested the migration of one member of the group.
-    Named { cold: bool },
+    Operator { cold: bool },
     /// A drain. Members that cannot migrate live fall back to cold migration.
     Drain,
     /// An automatic move. It is cold only if a label requires that, and targets only hosts from
     /// which no rule would move the group again.
-    Unasked,
+    Automatic,
 }
 
 /// Container VMs that migrate together.
@@ -34,17 +34,17 @@ pub(super) enum MoveInitiator {
 pub(super) struct MoveGroup {
     /// The first member is the container VM for which the group was built.
     members: Vec<MoveGroupMember>,
-    licence: MoveInitiator,
+    initiator: MoveInitiator,
     /// A copy of the fleet in which rules do not count the group's members.
-    lifted: Fleet,
+    without_members: Fleet,
 }
 
 /// One container VM of a move group.
 #[derive(Debug)]
 struct MoveGroupMember {
-    traveller: MigrationCandidate,
+    candidate: MigrationCandidate,
     /// The least disruptive migration mode that the VM allows, regardless of the target.
-    manner: Result<Manner, MigrationBlocker>,
+    mode: Result<Manner, MigrationBlocker>,
     fails_back: bool,
 }
 
@@ -75,13 +75,13 @@ pub(super) struct MoveTarget {
 enum TargetRefusal {
     Refused(PlacementRefusal),
     /// The member at this position cannot migrate to the host.
-    Held(usize, MigrationBlocker),
+    Blocked(usize, MigrationBlocker),
 }
 
 impl MoveTarget {
     /// Builds the target of a group that is spread over several hosts. `host` is the first member's
     /// target. Preferred rules are ignored.
-    pub fn of_convoy(host: HostId, moves: Vec<Move>) -> MoveTarget {
+    pub fn spread_over_hosts(host: HostId, moves: Vec<Move>) -> MoveTarget {
         MoveTarget {
             host,
             moves,
@@ -104,41 +104,49 @@ impl MoveTarget {
 impl MoveGroup {
     /// Builds the group of a container VM and the VMs that must move with it. Returns `None` if the
     /// VM is not on a host.
-    pub fn of(fleet: &Fleet, id: ContainerId, licence: MoveInitiator) -> Option<MoveGroup> {
+    pub fn of(fleet: &Fleet, id: ContainerId, initiator: MoveInitiator) -> Option<MoveGroup> {
         let others = fleet.companions(id).into_iter().filter(|other| *other != id);
-        let mut travellers = vec![fleet.migration_candidate(id)?];
-        travellers.extend(others.filter_map(|other| fleet.migration_candidate(other)));
-        let lifted = fleet.lifted(&travellers);
+        let mut candidates = vec![fleet.migration_candidate(id)?];
+        candidates.extend(others.filter_map(|other| fleet.migration_candidate(other)));
+        let without_members = fleet.without_candidates(&candidates);
         // Skip `near` rules whose peer is in the group: the peer moves too, but is not counted when
         // each member is checked alone.
-        let rules = travellers.iter().flat_map(|one| &one.matched.required);
+        let rules = candidates.iter().flat_map(|one| &one.matched.required);
         let is_near = |kind: &RuleKind| matches!(kind, RuleKind::Near { .. });
-        let peers = rules.filter(|spoken| spoken.peer && is_near(spoken.kind()));
-        let company: Vec<_> = peers.filter(|_| travellers.len() > 1).map(|one| one.key()).collect();
+        let peers = rules.filter(|rule_match| rule_match.peer && is_near(rule_match.kind()));
+        let internal_near_rules: Vec<_> =
+            peers.filter(|_| candidates.len() > 1).map(|one| one.key()).collect();
 
-        let member = |mut traveller: MigrationCandidate| {
-            traveller.matched.required.retain(|spoken| !company.contains(&spoken.key()));
-            let manner = manner_of(fleet, &traveller.vm, licence);
+        let member = |mut candidate: MigrationCandidate| {
+            candidate
+                .matched
+                .required
+                .retain(|rule_match| !internal_near_rules.contains(&rule_match.key()));
+            let mode = migration_mode(fleet, &candidate.vm, initiator);
             MoveGroupMember {
-                manner,
-                fails_back: HaPolicy::of(&traveller.vm.spec).fails_back,
-                traveller,
+                mode,
+                fails_back: HaPolicy::of(&candidate.vm.spec).fails_back,
+                candidate,
             }
         };
-        Some(MoveGroup { members: travellers.into_iter().map(member).collect(), licence, lifted })
+        Some(MoveGroup {
+            members: candidates.into_iter().map(member).collect(),
+            initiator,
+            without_members,
+        })
     }
 
     pub fn first(&self) -> &MigrationCandidate {
-        &self.members[0].traveller
+        &self.members[0].candidate
     }
 
     pub fn ids(&self) -> impl Iterator<Item = ContainerId> {
-        self.members.iter().map(|member| member.traveller.vm.id)
+        self.members.iter().map(|member| member.candidate.vm.id)
     }
 
     /// Returns the group's penalty on its current hosts.
     pub fn penalty(&self) -> Penalty {
-        self.penalty_at(|member| self.lifted.host(member.from))
+        self.penalty_at(|member| self.without_members.host(member.from))
     }
 
     /// Returns the moves that bring all members to `host` and the group's penalty there, or `None`
@@ -150,11 +158,11 @@ impl MoveGroup {
 
     /// Returns the moves to a host that an operator named. The caller must have the fleet check
     /// that the host admits them.
-    pub fn sent_to(&self, host: HostId) -> Result<Vec<Move>, Rejection> {
-        let away = self.members.iter().filter(|member| member.traveller.from != host);
-        away.map(|MoveGroupMember { traveller, manner, .. }| {
-            let manner = manner.clone().map_err(|why| immovable(&traveller.vm, why))?;
-            Ok(Move { container: traveller.vm.id, to: host, manner })
+    pub fn moves_to_named_host(&self, host: HostId) -> Result<Vec<Move>, Rejection> {
+        let away = self.members.iter().filter(|member| member.candidate.from != host);
+        away.map(|MoveGroupMember { candidate, mode, .. }| {
+            let mode = mode.clone().map_err(|why| immovable(&candidate.vm, why))?;
+            Ok(Move { container: candidate.vm.id, to: host, manner: mode })
         })
         .collect()
     }
@@ -164,51 +172,51 @@ impl MoveGroup {
     pub fn targets(
         &self,
         is_wanted: impl Fn(&Host) -> bool,
-        shunned: Option<HostId>,
+        failed_target: Option<HostId>,
     ) -> Result<Vec<MoveTarget>, Rejection> {
-        let hosts = self.lifted.hosts_of(self.first().cluster);
-        self.best_of(hosts.filter(|host| is_wanted(host)), shunned)
+        let hosts = self.without_members.hosts_of(self.first().cluster);
+        self.best_of(hosts.filter(|host| is_wanted(host)), failed_target)
     }
 
     /// Like [`Self::targets`], but searches the cluster `to`, or else all other clusters that the
     /// group's endpoint may use.
-    pub fn targets_abroad(
+    pub fn targets_in_other_clusters(
         &mut self,
         to: Option<ClusterId>,
         move_pinned: bool,
-        shunned: Option<HostId>,
+        failed_target: Option<HostId>,
     ) -> Result<Vec<MoveTarget>, Rejection> {
-        for MoveGroupMember { traveller, .. } in &mut self.members {
-            if traveller.demand.cluster.take().is_some() && !move_pinned {
-                return Err(immovable(&traveller.vm, MigrationBlocker::PinnedToCluster));
+        for MoveGroupMember { candidate, .. } in &mut self.members {
+            if candidate.demand.cluster.take().is_some() && !move_pinned {
+                return Err(immovable(&candidate.vm, MigrationBlocker::PinnedToCluster));
             }
-            let allowed =
-                to.map_or(Ok(()), |to| self.lifted.check_target_cluster(&traveller.vm, to));
-            allowed.map_err(|why| immovable(&traveller.vm, why))?;
+            let allowed = to
+                .map_or(Ok(()), |to| self.without_members.check_target_cluster(&candidate.vm, to));
+            allowed.map_err(|why| immovable(&candidate.vm, why))?;
         }
-        let (fleet, first) = (&self.lifted, self.first());
+        let (fleet, first) = (&self.without_members, self.first());
         let is_wanted = |id: &ClusterId| to.map_or(*id != first.cluster, |to| to == *id);
         let clusters = fleet.clusters_of(first.vm.endpoint()).map(|it| it.id).filter(is_wanted);
-        self.best_of(clusters.flat_map(|cluster| fleet.hosts_of(cluster)), shunned)
+        self.best_of(clusters.flat_map(|cluster| fleet.hosts_of(cluster)), failed_target)
     }
 
     fn best_of<'a>(
         &self,
         hosts: impl Iterator<Item = &'a Host>,
-        shunned: Option<HostId>,
+        failed_target: Option<HostId>,
     ) -> Result<Vec<MoveTarget>, Rejection> {
-        let (fleet, guides) = (&self.lifted, Guides::default());
-        let (mut found, mut nowhere, mut held) = (Vec::new(), Explanation::default(), None);
+        let (fleet, guides) = (&self.without_members, Guides::default());
+        let (mut found, mut refusals, mut blocked) = (Vec::new(), Explanation::default(), None);
         for host in hosts {
             match self.screen(host, LoadBasis::Now) {
                 Ok(moves) if moves.is_empty() => {}
                 Ok(moves) => {
                     let score = scan::fill_score(fleet, &guides, host, self.charge_on(host)).key();
                     let penalty = self.penalty_at(|_| Some(host));
-                    let is_laden = |one: &&MoveGroupMember| {
-                        matches!(fleet.disk_transfer(host, &one.traveller), Ok(Some(_)))
+                    let needs_copy = |one: &&MoveGroupMember| {
+                        matches!(fleet.disk_transfer(host, &one.candidate), Ok(Some(_)))
                     };
-                    let copies = self.members.iter().filter(is_laden).count();
+                    let copies = self.members.iter().filter(needs_copy).count();
                     let violated = fleet.violated_on(host, self.first());
                     let violated = violated.iter().map(|it| it.rule.id).collect();
                     found.push(MoveTarget {
@@ -220,52 +228,59 @@ impl MoveGroup {
                         score,
                     });
                 }
-                Err(TargetRefusal::Refused(refusal)) => nowhere.refuse(host.id, refusal),
-                Err(TargetRefusal::Held(position, why)) => held = held.or(Some((position, why))),
+                Err(TargetRefusal::Refused(refusal)) => refusals.refuse(host.id, refusal),
+                Err(TargetRefusal::Blocked(position, why)) => {
+                    blocked = blocked.or(Some((position, why)))
+                }
             }
         }
         if found.is_empty() {
-            let (position, why) = held.unwrap_or((0, MigrationBlocker::Nowhere(nowhere)));
-            return Err(immovable(&self.members[position].traveller.vm, why));
+            let (position, why) = blocked.unwrap_or((0, MigrationBlocker::Nowhere(refusals)));
+            return Err(immovable(&self.members[position].candidate.vm, why));
         }
-        found.sort_by_key(|one| (one.class(), Some(one.host) == shunned, one.score, one.host));
+        found
+            .sort_by_key(|one| (one.class(), Some(one.host) == failed_target, one.score, one.host));
         Ok(found)
     }
 
     fn screen(&self, host: &Host, load: LoadBasis) -> Result<Vec<Move>, TargetRefusal> {
-        let fleet = &self.lifted;
+        let fleet = &self.without_members;
         let mut moves = Vec::new();
-        for (position, MoveGroupMember { traveller, manner, .. }) in self.members.iter().enumerate()
-        {
-            if traveller.from != host.id {
-                let manner = manner.clone().map_err(|why| TargetRefusal::Held(position, why))?;
-                let alike = fleet.are_alike(traveller.from, host);
-                let luggage = match manner == Manner::Live && self.licence != MoveInitiator::Unasked
-                {
-                    true if alike.is_ok() => fleet.disk_transfer(host, traveller),
-                    true | false => Ok(None),
-                };
-                let taken = match luggage.map_err(|why| TargetRefusal::Held(position, why))? {
-                    Some(luggage) => fleet.admits_with_copies(host, traveller, &luggage, load),
-                    None => fleet.takes(host, traveller, load),
-                };
-                let copies_nothing = manner == Manner::Cold || alike.is_err();
-                if host.cluster != traveller.cluster
+        for (position, MoveGroupMember { candidate, mode, .. }) in self.members.iter().enumerate() {
+            if candidate.from != host.id {
+                let mode = mode.clone().map_err(|why| TargetRefusal::Blocked(position, why))?;
+                let compatible = fleet.check_migration_compatible(candidate.from, host);
+                let disk_transfer =
+                    match mode == Manner::Live && self.initiator != MoveInitiator::Automatic {
+                        true if compatible.is_ok() => fleet.disk_transfer(host, candidate),
+                        true | false => Ok(None),
+                    };
+                let admitted =
+                    match disk_transfer.map_err(|why| TargetRefusal::Blocked(position, why))? {
+                        Some(disk_transfer) => {
+                            fleet.admits_with_copies(host, candidate, &disk_transfer, load)
+                        }
+                        None => fleet.admit_candidate(host, candidate, load),
+                    };
+                let copies_nothing = mode == Manner::Cold || compatible.is_err();
+                if host.cluster != candidate.cluster
                     && copies_nothing
-                    && let Some(why) = fleet.unreached_disk(host, &traveller.vm)
+                    && let Some(why) = fleet.unreached_disk(host, &candidate.vm)
                 {
-                    return Err(TargetRefusal::Held(position, why));
+                    return Err(TargetRefusal::Blocked(position, why));
                 }
-                taken.map_err(TargetRefusal::Refused)?;
-                let manner = match (manner, alike) {
-                    (Manner::Cold, _) | (Manner::Live, Ok(())) => manner,
-                    (Manner::Live, Err(_)) if self.licence == MoveInitiator::Drain => Manner::Cold,
-                    (Manner::Live, Err(why)) => return Err(TargetRefusal::Held(position, why)),
+                admitted.map_err(TargetRefusal::Refused)?;
+                let mode = match (mode, compatible) {
+                    (Manner::Cold, _) | (Manner::Live, Ok(())) => mode,
+                    (Manner::Live, Err(_)) if self.initiator == MoveInitiator::Drain => {
+                        Manner::Cold
+                    }
+                    (Manner::Live, Err(why)) => return Err(TargetRefusal::Blocked(position, why)),
                 };
-                moves.push(Move { container: traveller.vm.id, to: host.id, manner });
+                moves.push(Move { container: candidate.vm.id, to: host.id, manner: mode });
             }
-            if self.licence == MoveInitiator::Unasked {
-                fleet.check_stable_target(host, traveller).map_err(TargetRefusal::Refused)?;
+            if self.initiator == MoveInitiator::Automatic {
+                fleet.check_stable_target(host, candidate).map_err(TargetRefusal::Refused)?;
             }
         }
         if load == LoadBasis::Now && moves.len() > 1 {
@@ -286,22 +301,22 @@ impl MoveGroup {
 
     /// Returns the total charge on `host` of the members that are not already there.
     fn charge_on(&self, host: &Host) -> Resources {
-        let away = self.members.iter().filter(|member| member.traveller.from != host.id);
-        let charges = away.map(|member| member.traveller.demand.charge(host.facts.vm_overhead));
+        let away = self.members.iter().filter(|member| member.candidate.from != host.id);
+        let charges = away.map(|member| member.candidate.demand.charge(host.facts.vm_overhead));
         charges.fold(Resources::default(), |sum, charge| sum + charge)
     }
 
     fn penalty_at<'a>(&self, host_of: impl Fn(&MigrationCandidate) -> Option<&'a Host>) -> Penalty {
         let mut penalty = Penalty::default();
-        for MoveGroupMember { traveller, fails_back, .. } in &self.members {
-            let MigrationCandidate { vm, demand, matched, .. } = traveller;
-            let Some(host) = host_of(traveller).filter(|_| !matched.preferred.is_empty()) else {
+        for MoveGroupMember { candidate, fails_back, .. } in &self.members {
+            let MigrationCandidate { vm, demand, matched, .. } = candidate;
+            let Some(host) = host_of(candidate).filter(|_| !matched.preferred.is_empty()) else {
                 continue;
             };
-            let ask = PlacementQuery::run(vm.endpoint(), demand, vm.labels(), None);
-            penalty.all += u64::from(scan::penalty(&self.lifted, host, &ask, matched));
+            let query = PlacementQuery::run(vm.endpoint(), demand, vm.labels(), None);
+            penalty.all += u64::from(scan::penalty(&self.without_members, host, &query, matched));
             if *fails_back {
-                penalty.hosts += host_penalty(&self.lifted, matched, host);
+                penalty.hosts += host_penalty(&self.without_members, matched, host);
             }
         }
         penalty
@@ -312,28 +327,30 @@ impl MoveGroup {
 pub(super) fn host_penalty(fleet: &Fleet, matched: &MatchedRules, host: &Host) -> u64 {
     let cluster = fleet.cluster(host.cluster).map_or("", |cluster| cluster.name.as_str());
     let rules = matched.preferred.iter();
-    rules.map(|spoken| u64::from(cost(spoken, host_breaks(spoken, host, cluster)))).sum()
+    rules
+        .map(|rule_match| u64::from(cost(rule_match, host_breaks(rule_match, host, cluster))))
+        .sum()
 }
 
 /// Returns the migration mode (live or cold) for a container VM, regardless of the target, or the
 /// reason why the VM cannot move.
-pub(super) fn manner_of(
+pub(super) fn migration_mode(
     fleet: &Fleet,
     vm: &ContainerVm,
-    licence: MoveInitiator,
+    initiator: MoveInitiator,
 ) -> Result<Manner, MigrationBlocker> {
     fleet.may_leave(vm)?;
-    let manner = match (licence, HaPolicy::of(&vm.spec).mobility) {
-        (MoveInitiator::Named { cold: true }, _)
-        | (MoveInitiator::Named { .. }, Mobility::Cold) => {
+    let mode = match (initiator, HaPolicy::of(&vm.spec).mobility) {
+        (MoveInitiator::Operator { cold: true }, _)
+        | (MoveInitiator::Operator { .. }, Mobility::Cold) => {
             return Ok(Manner::Cold);
         }
-        (MoveInitiator::Drain | MoveInitiator::Unasked, Mobility::Never) => {
+        (MoveInitiator::Drain | MoveInitiator::Automatic, Mobility::Never) => {
             return Err(MigrationBlocker::Never);
         }
-        (MoveInitiator::Drain | MoveInitiator::Unasked, Mobility::Cold) => Manner::Cold,
-        (MoveInitiator::Named { .. }, Mobility::Never) | (_, Mobility::Live) => Manner::Live,
+        (MoveInitiator::Drain | MoveInitiator::Automatic, Mobility::Cold) => Manner::Cold,
+        (MoveInitiator::Operator { .. }, Mobility::Never) | (_, Mobility::Live) => Manner::Live,
     };
     // Only a cold migration requested by an operator may interrupt a pause or a volume job.
-    fleet.is_undisturbed(vm).map(|()| manner)
+    fleet.check_live_migratable(vm).map(|()| mode)
 }

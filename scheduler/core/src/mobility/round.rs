@@ -35,26 +35,26 @@ pub struct MoveProposal {
 /// The result of trying to plan a move for one container VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MoveAttempt {
-    Begun,
+    Proposed,
     /// The container VM does not need to move.
-    Needless,
+    NotNeeded,
     /// The move must wait for a concurrency limit, for capacity that another migration is freeing,
     /// or for the next pass.
-    Waits,
+    Deferred,
     /// A member of the move group is in use, or its last migration failed recently.
-    BacksOff,
+    InBackoff,
     Stuck(Rejection),
 }
 
 pub(super) struct Round<'a> {
     pub fleet: &'a Fleet,
-    pub record: &'a MigrationHistory,
+    pub history: &'a MigrationHistory,
     pub now: Timestamp,
     /// The fleet after all running and proposed migrations have finished.
-    pub ahead: Fleet,
+    pub projected: Fleet,
     /// The fleet just after the proposed migrations have started. `None` if the pass ignores when a
     /// move could start.
-    begun: Option<Fleet>,
+    in_flight: Option<Fleet>,
     pub proposals: Vec<MoveProposal>,
     pub searches_left: u32,
 }
@@ -69,28 +69,39 @@ impl<'a> Round<'a> {
     /// Creates a pass that proposes only moves that can start now.
     pub fn within_limits(
         fleet: &'a Fleet,
-        record: &'a MigrationHistory,
+        history: &'a MigrationHistory,
         now: Timestamp,
-        most: u32,
+        max_searches: u32,
     ) -> Self {
-        Round { begun: Some(fleet.clone()), ..Round::sooner_or_later(fleet, record, now, most) }
+        Round {
+            in_flight: Some(fleet.clone()),
+            ..Round::without_limits(fleet, history, now, max_searches)
+        }
     }
 
     /// Creates a pass that ignores concurrency limits, as if the moves ran one after another.
-    pub fn sooner_or_later(
+    pub fn without_limits(
         fleet: &'a Fleet,
-        record: &'a MigrationHistory,
+        history: &'a MigrationHistory,
         now: Timestamp,
-        most: u32,
+        max_searches: u32,
     ) -> Self {
-        let (ahead, proposals) = (fleet.settled(), Vec::new());
-        Round { fleet, record, now, ahead, begun: None, proposals, searches_left: most }
+        let (projected, proposals) = (fleet.settled(), Vec::new());
+        Round {
+            fleet,
+            history,
+            now,
+            projected,
+            in_flight: None,
+            proposals,
+            searches_left: max_searches,
+        }
     }
 
     /// Plans a move off a host that is being drained.
     pub fn drain(&mut self, id: ContainerId, host: HostId) -> MoveAttempt {
         if self.host_of(id) != Some(host) {
-            return MoveAttempt::Needless;
+            return MoveAttempt::NotNeeded;
         }
         let name = self.fleet.host(host).map_or("", |host| host.facts.name.as_str());
         let reason = MigrationReason::new(Cause::Drain, format!("{name} is being drained"));
@@ -100,15 +111,15 @@ impl<'a> Round<'a> {
     /// Plans a move to a host on which the container VM violates fewer required rules, and no
     /// additional rule.
     pub fn repair(&mut self, id: ContainerId) -> MoveAttempt {
-        let violated = self.ahead.violated_by(id);
-        let Some(first) = violated.first() else { return MoveAttempt::Needless };
+        let violated = self.projected.violated_by(id);
+        let Some(first) = violated.first() else { return MoveAttempt::NotNeeded };
         let text = format!("rule {} ({}) is violated", first.name, first.spec.kind.name());
-        let ahead = self.ahead.clone();
+        let projected = self.projected.clone();
         let is_better = |group: &MoveGroup, target: &MoveTarget| {
             // `MoveTarget::violated` omits violations among the members of a group, so simulate the
             // move for a group of several VMs.
             let left: Vec<RuleId> =
-                match group.ids().nth(1).map(|_| ahead.after_moves(&target.moves)) {
+                match group.ids().nth(1).map(|_| projected.after_moves(&target.moves)) {
                     Some(Ok(mut after)) => {
                         after.violated_by(id).iter().map(|rule| rule.id).collect()
                     }
@@ -123,17 +134,17 @@ impl<'a> Round<'a> {
 
     /// Plans a move to a host that the container VM's rules prefer.
     pub fn fail_back(&mut self, id: ContainerId) -> MoveAttempt {
-        let Some((matched, here)) = misplacement(&self.ahead, id) else {
-            return MoveAttempt::Needless;
+        let Some((matched, current_penalty)) = misplacement(&self.projected, id) else {
+            return MoveAttempt::NotNeeded;
         };
         // A host that is better only for another member of the move group is found by that member's
         // own search.
         let is_preferred = |round: &Self, host: &Host| {
-            host_penalty(round.fleet, &matched, host) < here && round.is_settled(host.id)
+            host_penalty(round.fleet, &matched, host) < current_penalty && round.is_settled(host.id)
         };
         let reason = MigrationReason::new(Cause::MoveBack, "its rules prefer that host");
-        let is_better = |party: &MoveGroup, target: &MoveTarget| {
-            let now = party.penalty();
+        let is_better = |group: &MoveGroup, target: &MoveTarget| {
+            let now = group.penalty();
             target.penalty.hosts < now.hosts && target.penalty.all <= now.all
         };
         self.search(id, reason, is_preferred, is_better)
@@ -143,7 +154,7 @@ impl<'a> Round<'a> {
     pub fn move_back(&mut self, id: ContainerId, home: HostId) -> MoveAttempt {
         let cluster = self.fleet.host(home).map(|home| home.cluster);
         if !cluster.is_some_and(|cluster| self.fleet.availability_policy(cluster).move_back) {
-            return MoveAttempt::Needless;
+            return MoveAttempt::NotNeeded;
         }
         self.send(
             id,
@@ -159,10 +170,10 @@ impl<'a> Round<'a> {
     /// preferred rule.
     pub fn send(&mut self, id: ContainerId, to: HostId, reason: MigrationReason) -> MoveAttempt {
         if self.host_of(id).is_none_or(|host| host == to) {
-            return MoveAttempt::Needless;
+            return MoveAttempt::NotNeeded;
         }
-        let is_no_worse = |party: &MoveGroup, target: &MoveTarget| {
-            let now = party.penalty();
+        let is_no_worse = |group: &MoveGroup, target: &MoveTarget| {
+            let now = group.penalty();
             target.penalty.hosts <= now.hosts && target.penalty.all <= now.all
         };
         self.search(id, reason, |round, host| host.id == to && round.is_settled(to), is_no_worse)
@@ -170,7 +181,7 @@ impl<'a> Round<'a> {
 
     /// Returns the container VM's host after all running and proposed migrations.
     pub fn host_of(&self, id: ContainerId) -> Option<HostId> {
-        self.ahead.container(id)?.state.charged().map(|(host, _)| host)
+        self.projected.container(id)?.state.charged().map(|(host, _)| host)
     }
 
     /// Returns whether a move would interrupt a transfer or build on a system VM. Returns false
@@ -195,14 +206,16 @@ impl<'a> Round<'a> {
 
     /// Returns whether this pass has searches left and the concurrency limits allow another
     /// migration on the host.
-    pub fn has_turn(&self, host: HostId) -> bool {
-        let within = |begun: &Fleet| begun.host(host).is_some_and(|host| begun.has_turn(host));
-        self.searches_left > 0 && self.begun.as_ref().is_none_or(within)
+    pub fn can_start_migration(&self, host: HostId) -> bool {
+        let within = |in_flight: &Fleet| {
+            in_flight.host(host).is_some_and(|host| in_flight.may_start_migration_from(host))
+        };
+        self.searches_left > 0 && self.in_flight.as_ref().is_none_or(within)
     }
 
     /// Returns whether the cluster has a running or proposed migration.
     pub fn is_busy(&self, cluster: ClusterId) -> bool {
-        self.begun.as_ref().unwrap_or(self.fleet).migrations().any(|one| one.cluster == cluster)
+        self.in_flight.as_ref().unwrap_or(self.fleet).migrations().any(|one| one.cluster == cluster)
     }
 
     fn search(
@@ -212,62 +225,64 @@ impl<'a> Round<'a> {
         is_wanted: impl Fn(&Self, &Host) -> bool,
         is_good: impl Fn(&MoveGroup, &MoveTarget) -> bool,
     ) -> MoveAttempt {
-        let licence = if reason.cause == Cause::Drain {
+        let initiator = if reason.cause == Cause::Drain {
             MoveInitiator::Drain
         } else {
-            MoveInitiator::Unasked
+            MoveInitiator::Automatic
         };
         let Some(from) = self.host_of(id).and_then(|host| self.fleet.host(host)) else {
-            return MoveAttempt::Needless;
+            return MoveAttempt::NotNeeded;
         };
-        if self.record.backs_off(id, self.now) || self.is_in_use(id) {
-            return MoveAttempt::BacksOff;
+        if self.history.backs_off(id, self.now) || self.is_in_use(id) {
+            return MoveAttempt::InBackoff;
         }
-        let is_barred =
-            licence == MoveInitiator::Unasked && !self.fleet.moves_unasked(from.cluster);
-        if is_barred || !self.has_turn(from.id) {
-            return MoveAttempt::Waits;
+        let is_barred = initiator == MoveInitiator::Automatic
+            && !self.fleet.allows_automatic_moves(from.cluster);
+        if is_barred || !self.can_start_migration(from.id) {
+            return MoveAttempt::Deferred;
         }
         self.searches_left -= 1;
-        let Some(mut party) = MoveGroup::of(&self.ahead, id, licence) else {
-            return MoveAttempt::Needless;
+        let Some(mut group) = MoveGroup::of(&self.projected, id, initiator) else {
+            return MoveAttempt::NotNeeded;
         };
-        if party.ids().any(|id| self.record.backs_off(id, self.now) || self.is_in_use(id)) {
-            return MoveAttempt::BacksOff;
+        if group.ids().any(|id| self.history.backs_off(id, self.now) || self.is_in_use(id)) {
+            return MoveAttempt::InBackoff;
         }
-        let shunned = self.record.failure(id).map(|failure| failure.to);
+        let failed_target = self.history.failure(id).map(|failure| failure.to);
         let drain = self.fleet.cluster(from.cluster).and_then(|cluster| cluster.drain.as_ref());
-        let targets = match drain.filter(|_| licence == MoveInitiator::Drain) {
-            Some(drain) => party.targets_abroad(drain.to, drain.move_pinned, shunned),
-            None => party.targets(|host| is_wanted(self, host), shunned),
+        let targets = match drain.filter(|_| initiator == MoveInitiator::Drain) {
+            Some(drain) => {
+                group.targets_in_other_clusters(drain.to, drain.move_pinned, failed_target)
+            }
+            None => group.targets(|host| is_wanted(self, host), failed_target),
         };
         let attempt = match targets {
             Ok(mut targets) => {
-                targets.retain(|target| is_good(&party, target));
-                self.offer(&party, targets, reason.clone())
+                targets.retain(|target| is_good(&group, target));
+                self.propose_best_target(&group, targets, reason.clone())
             }
             Err(rejection) => MoveAttempt::Stuck(rejection),
         };
-        if licence != MoveInitiator::Drain || !matches!(attempt, MoveAttempt::Stuck(_)) {
+        if initiator != MoveInitiator::Drain || !matches!(attempt, MoveAttempt::Stuck(_)) {
             return attempt;
         }
-        let targets = group_move::targets(&self.ahead, id, drain);
+        let targets = group_move::targets(&self.projected, id, drain);
         let mut moves = targets.iter().take(1).flat_map(|target| &target.moves);
-        if moves.any(|one| self.record.backs_off(one.container, self.now)) {
-            return MoveAttempt::BacksOff;
+        if moves.any(|one| self.history.backs_off(one.container, self.now)) {
+            return MoveAttempt::InBackoff;
         }
-        match self.offer(&party, targets, reason) {
+        match self.propose_best_target(&group, targets, reason) {
             MoveAttempt::Stuck(_) => attempt,
-            other @ (MoveAttempt::Begun
-            | MoveAttempt::Needless
-            | MoveAttempt::Waits
-            | MoveAttempt::BacksOff) => other,
+            other @ (MoveAttempt::Proposed
+            | MoveAttempt::NotNeeded
+            | MoveAttempt::Deferred
+            | MoveAttempt::InBackoff) => other,
         }
     }
 
-    fn offer(
+    fn propose_best_target(
         &mut self,
-        party: &MoveGroup,
+        group: &MoveGroup,
         targets: Vec<MoveTarget>,
         reason: MigrationReason,
     ) -> MoveAttempt {
@@ -276,17 +291,17 @@ impl<'a> Round<'a> {
             if awaited.is_some_and(|class| class != target.class()) {
                 break;
             }
-            let after = match self.ahead.after_moves(&target.moves) {
+            let after = match self.projected.after_moves(&target.moves) {
                 Ok(after) => after,
                 Err(rejection) => {
                     refused = refused.or(Some(rejection));
                     continue;
                 }
             };
-            let mut begun = self.begun.clone();
-            if begun
+            let mut in_flight = self.in_flight.clone();
+            if in_flight
                 .as_mut()
-                .is_some_and(|it| it.project_begun(&target.moves, reason.clone()).is_err())
+                .is_some_and(|it| it.project_migrations(&target.moves, reason.clone()).is_err())
             {
                 awaited = Some(target.class());
                 continue;
@@ -294,38 +309,42 @@ impl<'a> Round<'a> {
             // Check failover capacity only for the chosen host: the check costs as much as the rest
             // of the search.
             if matches!(reason.cause, Cause::Balance | Cause::MoveBack)
-                && let Err(why) = self.keeps_failover(&target)
+                && let Err(why) = self.check_failover_capacity(&target)
             {
-                return MoveAttempt::Stuck(immovable(&party.first().vm, why));
+                return MoveAttempt::Stuck(immovable(&group.first().vm, why));
             }
-            (self.ahead, self.begun) = (after, begun);
+            (self.projected, self.in_flight) = (after, in_flight);
             self.proposals.push(MoveProposal { moves: target.moves, reason });
-            return MoveAttempt::Begun;
+            return MoveAttempt::Proposed;
         }
         if awaited.is_some() {
-            return MoveAttempt::Waits;
+            return MoveAttempt::Deferred;
         }
         let nowhere =
-            || immovable(&party.first().vm, MigrationBlocker::Nowhere(Explanation::default()));
+            || immovable(&group.first().vm, MigrationBlocker::Nowhere(Explanation::default()));
         MoveAttempt::Stuck(refused.unwrap_or_else(nowhere))
     }
 
     /// Checks that the cluster still has its failover capacity after the moves.
-    fn keeps_failover(&self, target: &MoveTarget) -> Result<(), MigrationBlocker> {
-        let Some(host) = self.ahead.host(target.host) else { return Ok(()) };
-        let cluster = self.ahead.cluster(host.cluster);
-        if !cluster.is_some_and(|cluster| FailoverCapacity::is_asked(&cluster.policy.admission)) {
+    fn check_failover_capacity(&self, target: &MoveTarget) -> Result<(), MigrationBlocker> {
+        let Some(host) = self.projected.host(target.host) else { return Ok(()) };
+        let cluster = self.projected.cluster(host.cluster);
+        if !cluster
+            .is_some_and(|cluster| FailoverCapacity::is_needed_for(&cluster.policy.admission))
+        {
             return Ok(());
         }
         let ids = target.moves.iter().map(|one| one.container);
-        let without = self.ahead.without(&ids.clone().map(Victim::ContainerVm).collect::<Vec<_>>());
-        let mut keeping = FailoverCapacity::of(&without);
-        let newcomers = ids.filter_map(|id| MemberSpec::of_container(self.ahead.container(id)?));
+        let without =
+            self.projected.without(&ids.clone().map(Victim::ContainerVm).collect::<Vec<_>>());
+        let mut failover = FailoverCapacity::of(&without);
+        let newcomers =
+            ids.filter_map(|id| MemberSpec::of_container(self.projected.container(id)?));
         for (newcomer, ticket) in newcomers.zip(0..) {
             let refused =
                 |refusal| MigrationBlocker::Refused { host: host.facts.name.clone(), refusal };
-            keeping.admit(&without, host, &newcomer).map_err(refused)?;
-            keeping.take(&without, host, ticket, &newcomer);
+            failover.admit(&without, host, &newcomer).map_err(refused)?;
+            failover.take(&without, host, ticket, &newcomer);
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ struct World {
     /// Live migrations to this host fail.
     broken: Option<u8>,
     /// Peak number of concurrent migrations.
-    most_open: usize,
+    peak_migrations: usize,
 }
 
 impl World {
@@ -30,7 +30,13 @@ impl World {
             cell.run_under(n, *host, labels);
         }
         cell.time += 60_000;
-        World { cell, mover: Mover::default(), usage: Usage::default(), broken: None, most_open: 0 }
+        World {
+            cell,
+            mover: Mover::default(),
+            usage: Usage::default(),
+            broken: None,
+            peak_migrations: 0,
+        }
     }
 
     fn apply(&mut self, body: CommandBody) {
@@ -41,22 +47,22 @@ impl World {
         Timestamp(self.cell.time)
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.cell.time += 1000;
             for proposal in self.mover.plan(&self.cell.fleet, &self.usage, self.now()) {
                 self.cell.apply_as_system(proposal.command()).unwrap();
             }
             let open: Vec<Migration> = self.cell.fleet.migrations().cloned().collect();
-            self.most_open = self.most_open.max(open.len());
+            self.peak_migrations = self.peak_migrations.max(open.len());
             open.iter().for_each(|migration| self.settle(migration));
         }
     }
 
     fn settle(&mut self, migration: &Migration) {
-        let Migration { container, from, to, epoch, manner, .. } = *migration;
+        let Migration { container, from, to, epoch, manner: mode, .. } = *migration;
         let (n, from, to) = (container.as_bytes()[0], from.as_bytes()[0], to.as_bytes()[0]);
-        match manner {
+        match mode {
             Manner::Live if self.broken == Some(to) => self.cell.stayed(n, from),
             Manner::Live => self.cell.moved(n, to),
             Manner::Cold => {
@@ -102,93 +108,96 @@ fn prefer(labels: &str, host: u8) -> CommandBody {
     CommandBody::CreateRule(Box::new(NewRule { spec, ..*new }))
 }
 
-fn held(leaving: &Leaving) -> &MigrationBlocker {
+fn blocker(leaving: &Leaving) -> &MigrationBlocker {
     let Leaving::Held(Rejection::Immovable { why, .. }) = leaving else { panic!("{leaving:?}") };
     why
 }
 
 #[test]
-fn a_drain_empties_a_host_within_limits_even_if_disarmed_and_maintenance_moves_nothing() {
+fn drain_respects_limits_even_if_disarmed_and_maintenance_moves_nothing() {
     let mut world = World::new(3, &[(1, ""); 4]);
     world.cell.change_availability(|policy| policy.armed = false);
     world.apply(maintenance(1, true));
-    world.pass(5);
+    world.advance(5);
     assert_eq!(world.causes(), []);
     world.apply(drain(1));
     assert!(world.left(1).iter().all(|leaving| matches!(leaving, Leaving::Next(_))));
-    world.pass(2);
-    assert_eq!((world.hosts(), world.most_open, world.left(1)), (vec![2, 3, 2, 3], 2, Vec::new()));
+    world.advance(2);
+    assert_eq!(
+        (world.hosts(), world.peak_migrations, world.left(1)),
+        (vec![2, 3, 2, 3], 2, Vec::new())
+    );
 }
 
 #[test]
-fn a_drain_names_what_holds_each_and_goes_on_when_there_is_room() {
+fn drain_reports_blockers_and_resumes_when_capacity_frees() {
     let full = [(2, ""); 4];
     let mut world =
         World::new(2, &[&[(1, "berth.ha.move=never"), (1, ""), (1, "")], &full[..]].concat());
     world.apply(CommandBody::PauseContainer { id: vm_id(2), paused: true });
     world.apply(drain(1));
-    world.pass(10);
+    world.advance(10);
     let left = world.left(1);
     assert_eq!(
-        [held(&left[0]), held(&left[1])],
+        [blocker(&left[0]), blocker(&left[1])],
         [&MigrationBlocker::Never, &MigrationBlocker::Paused]
     );
-    assert!(held(&left[2]).to_string().contains("1 refused by capacity"), "{left:?}");
+    assert!(blocker(&left[2]).to_string().contains("1 refused by capacity"), "{left:?}");
     world.cell.exited(4, 2, berth_model::Epoch(1), 0);
-    world.pass(40);
+    world.advance(40);
     assert_eq!(world.hosts()[..3], [1, 1, 2]);
 }
 
 #[test]
-fn what_cannot_go_live_goes_cold_in_a_drain_and_only_if_no_host_takes_it_live() {
+fn drain_migrates_cold_only_if_no_host_accepts_live_migration() {
     let mut world = World::new(2, &[(1, ""), (1, ""), (2, ""), (2, ""), (2, "")]);
     world.cell.host(3, storing(3, &[100]));
     world.apply(drain(1));
-    world.pass(3);
+    world.advance(3);
     let manners: Vec<_> = world.cell.fleet.ended_migrations().map(|one| one.manner).collect();
     assert_eq!((manners, &world.hosts()[..2]), (vec![Manner::Live, Manner::Cold], &[2, 3][..]));
     world.apply(prefer("", 1));
     world.apply(maintenance(1, false));
-    world.pass(60);
+    world.advance(60);
     assert_eq!(world.hosts()[..2], [1, 3], "nothing is stopped for a preference");
 }
 
 #[test]
-fn after_a_failure_it_backs_off_for_longer_each_time_and_tries_another_host() {
+fn failed_migration_backs_off_exponentially_and_tries_another_host() {
     let mut world = World::new(2, &[(1, "")]);
     world.broken = Some(2);
     world.apply(drain(1));
-    world.pass(60);
+    world.advance(60);
     assert_eq!(world.causes().len(), 3, "at once, after 10 s, after 20 s more");
     assert!(matches!(&world.left(1)[0], Leaving::Failed { why, .. } if why == "the link broke"));
     world.cell.host(3, Cell::mobile_facts(3));
     // Simulate a leader change.
     world.mover = Mover::default();
-    world.pass(5);
+    world.advance(5);
     assert_eq!(world.hosts(), [1]);
-    world.pass(20);
+    world.advance(20);
     assert_eq!(world.hosts(), [3]);
 }
 
 #[test]
-fn what_left_for_a_maintenance_returns_if_the_policy_says_so_and_nobody_moved_it_since() {
+fn drained_vms_move_back_if_enabled_and_not_migrated_since() {
     for move_back in [false, true] {
         let mut world = World::new(3, &[(1, ""), (1, "berth.ha.move=cold"), (1, "")]);
         world.cell.change_availability(|policy| policy.move_back = move_back);
         world.apply(drain(1));
-        world.pass(5);
+        world.advance(5);
         assert_eq!(world.hosts(), [2, 3, 2]);
         world.apply(migrate(&[(3, 3)], Manner::Live));
-        world.pass(1);
+        world.advance(1);
         world.apply(maintenance(1, false));
-        world.pass(5);
+        world.advance(5);
         assert_eq!(world.hosts(), if move_back { [1, 1, 3] } else { [2, 3, 3] });
         assert_eq!(world.cell.fleet.homes().count(), 0);
     }
 }
 
 #[test]
-fn rules_that_came_later_are_repaired_with_few_moves_once_the_cluster_is_armed() {
+fn violations_of_new_rules_are_repaired_with_few_moves_once_armed() {
     let [a, b] = ["with=a", "with=b"];
     let vms = [(1, "with=a,far=x"), (3, a), (1, a), (1, "with=b,far=x"), (2, b), (1, b)];
     let mut world = World::new(3, &vms);
@@ -196,10 +205,10 @@ fn rules_that_came_later_are_repaired_with_few_moves_once_the_cluster_is_armed()
     world.apply(rule(1, a, TOGETHER));
     world.apply(rule(2, b, TOGETHER));
     world.apply(rule(3, "far=x", APART));
-    world.pass(10);
+    world.advance(10);
     assert_eq!(world.causes(), []);
     world.cell.change_availability(|policy| policy.armed = true);
-    world.pass(60);
+    world.advance(60);
     assert_eq!(
         (world.cell.fleet.broken_rules(), world.causes()),
         (Vec::new(), vec![Cause::Rule; 3])
@@ -207,30 +216,30 @@ fn rules_that_came_later_are_repaired_with_few_moves_once_the_cluster_is_armed()
 }
 
 #[test]
-fn of_two_that_are_to_be_apart_one_moves_and_of_too_many_as_many_as_help() {
+fn anti_affinity_repair_moves_only_vms_that_reduce_violations() {
     let mut world = World::new(2, &[(1, "app=a"); 3]);
     world.apply(rule(1, "app=a", APART));
-    world.pass(120);
+    world.advance(120);
     assert_eq!(world.hosts(), [2, 1, 1]);
 }
 
 #[test]
-fn one_fails_back_with_its_companions_to_a_preferred_host_that_has_been_there_for_a_while() {
+fn affinity_group_fails_back_once_preferred_host_is_stable() {
     let vms = [(2, "app=a,home=x"), (2, "app=a"), (2, "home=x,berth.ha.failback=false")];
     let mut world = World::new(3, &vms);
     world.apply(CommandBody::HostSilent { host: host_id(1) });
     world.apply(rule(1, "app=a", TOGETHER));
     world.apply(prefer("home=x", 1));
-    world.pass(100);
+    world.advance(100);
     world.cell.host(1, Cell::mobile_facts(1));
-    world.pass(9);
+    world.advance(9);
     assert_eq!(world.causes(), []);
-    world.pass(11);
+    world.advance(11);
     assert_eq!((world.hosts(), world.causes()), (vec![1, 1, 2], vec![Cause::MoveBack; 2]));
 }
 
 #[test]
-fn an_operator_who_names_one_gets_the_best_host_for_it_and_its_companions() {
+fn manual_migration_picks_best_host_and_moves_affine_vms_too() {
     let vms = [(1, "app=db,berth.ha.move=never"), (1, "app=web,berth.ha.move=cold"), (2, "")];
     let mut world = World::new(3, &vms);
     world.apply(rule(
@@ -238,22 +247,25 @@ fn an_operator_who_names_one_gets_the_best_host_for_it_and_its_companions() {
         "app=web",
         RuleKind::Near { scope: Scope::Host, with: selector("app=db") },
     ));
-    let ask = |world: &World, n, to: Option<u8>, cold| {
+    let plan_moves = |world: &World, n, to: Option<u8>, cold| {
         let moves = moves_for(&world.cell.fleet, vm_id(n), to.map(host_id), cold);
-        let told = |one: &berth_model::mobility::Move| (one.to.as_bytes()[0], one.manner);
-        moves.map(|moves| moves.iter().map(told).collect::<Vec<_>>()).map_err(|no| no.to_string())
+        let target_and_mode =
+            |one: &berth_model::mobility::Move| (one.to.as_bytes()[0], one.manner);
+        moves
+            .map(|moves| moves.iter().map(target_and_mode).collect::<Vec<_>>())
+            .map_err(|no| no.to_string())
     };
-    assert_eq!(ask(&world, 1, None, false), Ok(vec![(3, Manner::Live), (3, Manner::Cold)]));
-    assert_eq!(ask(&world, 2, Some(2), true), Ok(vec![(2, Manner::Cold); 2]));
-    let there = "container vm-3 cannot be moved: it is already on host-2";
-    assert_eq!(ask(&world, 3, Some(2), false), Err(there.to_owned()));
+    assert_eq!(plan_moves(&world, 1, None, false), Ok(vec![(3, Manner::Live), (3, Manner::Cold)]));
+    assert_eq!(plan_moves(&world, 2, Some(2), true), Ok(vec![(2, Manner::Cold); 2]));
+    let already_there = "container vm-3 cannot be moved: it is already on host-2";
+    assert_eq!(plan_moves(&world, 3, Some(2), false), Err(already_there.to_owned()));
     world.apply(maintenance(1, true));
     world.apply(maintenance(3, true));
-    assert!(ask(&world, 3, None, false).unwrap_err().contains("2 refused by availability"));
+    assert!(plan_moves(&world, 3, None, false).unwrap_err().contains("2 refused by availability"));
 }
 
 #[test]
-fn those_that_are_kept_in_one_rack_leave_it_together_when_a_drain_leaves_them_no_room_there() {
+fn drain_moves_rack_affinity_group_together_if_rack_has_no_room() {
     let mut world = World::new(4, &[(1, "app=a"), (2, "app=a")]);
     for (host, rack) in [(1, "a"), (2, "a"), (3, "b"), (4, "b")] {
         let mut facts = Cell::mobile_facts(host);
@@ -264,6 +276,6 @@ fn those_that_are_kept_in_one_rack_leave_it_together_when_a_drain_leaves_them_no
     world.apply(rule(2, "app=a", APART));
     world.cell.change_availability(|policy| policy.migration.per_cluster = 1);
     world.apply(drain(1));
-    world.pass(2);
-    assert_eq!((world.hosts(), world.most_open), (vec![3, 4], 2));
+    world.advance(2);
+    assert_eq!((world.hosts(), world.peak_migrations), (vec![3, 4], 2));
 }

@@ -40,13 +40,13 @@ impl Usage {
         samples: &[(ContainerId, Resources)],
         now: Timestamp,
     ) {
-        let Some(most) = fleet.host(host).map(|host| host.facts.capacity) else { return };
+        let Some(capacity) = fleet.host(host).map(|host| host.facts.capacity) else { return };
         for (id, used) in samples {
             let placed = fleet.container(*id).and_then(|vm| vm.state.charged());
             if placed.is_none_or(|(on, _)| on != host) {
                 continue;
             }
-            let (cpu, memory) = (used.cpu.min(most.cpu), used.memory.min(most.memory));
+            let (cpu, memory) = (used.cpu.min(capacity.cpu), used.memory.min(capacity.memory));
             let sample = [cpu.0, memory.0].map(|amount| i128::from(amount) * 1000);
             let latest = Resources { cpu, memory };
             let mut next = VmUsageEstimate { latest, mean: sample, since: now, at: now };

@@ -57,7 +57,7 @@ impl ViolationScan {
     }
 
     /// Rechecks a container VM and removes it from the sets that it has stopped belonging to.
-    pub fn acquit(&mut self, fleet: &mut Fleet, id: ContainerId) {
+    pub fn recheck(&mut self, fleet: &mut Fleet, id: ContainerId) {
         if self.broken.contains(&id) && !is_broken(fleet, id) {
             self.broken.remove(&id);
         }
@@ -76,10 +76,10 @@ impl ViolationScan {
 }
 
 fn is_broken(fleet: &mut Fleet, id: ContainerId) -> bool {
-    let is_ruled = fleet
+    let has_required_rules = fleet
         .container(id)
         .is_some_and(|vm| !fleet.matched(vm.endpoint(), vm.labels()).required.is_empty());
-    is_ruled && !fleet.violated_by(id).is_empty()
+    has_required_rules && !fleet.violated_by(id).is_empty()
 }
 
 /// If a container VM has failback enabled and its preferred rules favour another host, returns its

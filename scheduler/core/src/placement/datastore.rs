@@ -29,36 +29,36 @@ pub struct ChosenDatastores {
 pub fn choose(
     fleet: &Fleet,
     host: &Host,
-    ask: &PlacementQuery<'_>,
+    query: &PlacementQuery<'_>,
     matched: &MatchedRules,
 ) -> Option<ChosenDatastores> {
-    let wish = ask.wish(matched);
-    let mut choice = Choice { fleet, host, wish, taken: BTreeMap::new(), penalty: 0 };
-    let delta = match ask.delta {
+    let request = query.admission_request(matched);
+    let mut choice = Choice { fleet, host, request, allocated: BTreeMap::new(), penalty: 0 };
+    let delta = match query.delta {
         Delta::Placed(id) => Some(id),
-        Delta::Anywhere if ask.demand.disk == Bytes::ZERO => None,
-        Delta::Anywhere | Delta::New(_) => Some(choice.best(ask.demand.disk, |id| {
-            let only = match ask.delta {
+        Delta::Anywhere if query.demand.disk == Bytes::ZERO => None,
+        Delta::Anywhere | Delta::New(_) => Some(choice.best(query.demand.disk, |id| {
+            let only = match query.delta {
                 Delta::New(only) => only == id,
                 Delta::Anywhere | Delta::Placed(_) => true,
             };
             only && fleet
-                .choose_disks(host, &AdmissionRequest { delta: Delta::New(id), ..wish })
+                .choose_disks(host, &AdmissionRequest { delta: Delta::New(id), ..request })
                 .is_ok()
         })?),
     };
-    let wish = AdmissionRequest {
-        delta: delta.map_or(ask.delta, |id| fixed_delta(ask.delta, id)),
-        ..wish
+    let request = AdmissionRequest {
+        delta: delta.map_or(query.delta, |id| fixed_delta(query.delta, id)),
+        ..request
     };
-    let mut disks = Vec::with_capacity(ask.demand.disks.len());
-    for disk in &ask.demand.disks {
+    let mut disks = Vec::with_capacity(query.demand.disks.len());
+    for disk in &query.demand.disks {
         let id = choice.best(disk.size, |id| {
             let mut prefix = disks.clone();
             prefix.push(id);
             disk.datastore.is_none_or(|only| only == id)
                 && fleet
-                    .choose_disks(host, &AdmissionRequest { disks: Disks::At(&prefix), ..wish })
+                    .choose_disks(host, &AdmissionRequest { disks: Disks::At(&prefix), ..request })
                     .is_ok()
         })?;
         disks.push(id);
@@ -77,9 +77,9 @@ fn fixed_delta(delta: Delta, id: DatastoreId) -> Delta {
 struct Choice<'a> {
     fleet: &'a Fleet,
     host: &'a Host,
-    wish: AdmissionRequest<'a>,
+    request: AdmissionRequest<'a>,
     /// Space allocated to the request's earlier disks.
-    taken: BTreeMap<DatastoreId, Bytes>,
+    allocated: BTreeMap<DatastoreId, Bytes>,
     penalty: u32,
 }
 
@@ -91,16 +91,16 @@ impl Choice<'_> {
             reached.map(|store| self.score(store, size)).collect();
         scores.sort_unstable();
         let best = scores.into_iter().find(|score| fits(score.datastore))?;
-        *self.taken.entry(best.datastore).or_default() += size;
+        *self.allocated.entry(best.datastore).or_default() += size;
         self.penalty = self.penalty.saturating_add(best.rule_penalty);
         Some(best.datastore)
     }
 
     fn score(&self, store: &Datastore, size: Bytes) -> DatastoreScore {
-        let taken = self.taken.get(&store.id).copied().unwrap_or_default();
-        let charged = store.charged + taken + size;
+        let allocated = self.allocated.get(&store.id).copied().unwrap_or_default();
+        let charged = store.charged + allocated + size;
         DatastoreScore {
-            rule_penalty: penalty(self.fleet, store, &self.wish),
+            rule_penalty: penalty(self.fleet, store, &self.request),
             crowded: false,
             hosts: Reverse(u32::try_from(store.hosts.len()).unwrap_or(u32::MAX)),
             load: DatastoreScore::load(charged.0, self.fleet.limit_of_datastore(store).0),
@@ -110,16 +110,16 @@ impl Choice<'_> {
 }
 
 /// Penalty from preferred rules for creating a disk on the datastore.
-pub fn penalty(fleet: &Fleet, store: &Datastore, wish: &AdmissionRequest<'_>) -> u32 {
-    if !wish.is_new() {
+pub fn penalty(fleet: &Fleet, store: &Datastore, request: &AdmissionRequest<'_>) -> u32 {
+    if !request.is_new() {
         return 0;
     }
-    let costs = wish.matched.preferred.iter().map(|spoken| match spoken.scope() {
-        None => cost(spoken, datastore_breaks(spoken, store)),
+    let costs = request.matched.preferred.iter().map(|rule_match| match rule_match.scope() {
+        None => cost(rule_match, datastore_breaks(rule_match, store)),
         Some(Scope::Datastore) => {
-            let group = fleet.group_of(spoken);
-            let least = match spoken.kind() {
-                RuleKind::Spread { .. } => fleet.least(spoken, group, wish),
+            let group = fleet.group_of(rule_match);
+            let least = match rule_match.kind() {
+                RuleKind::Spread { .. } => fleet.least(rule_match, group, request),
                 RuleKind::Together { .. }
                 | RuleKind::Apart { .. }
                 | RuleKind::AtMost { .. }
@@ -129,7 +129,7 @@ pub fn penalty(fleet: &Fleet, store: &Datastore, wish: &AdmissionRequest<'_>) ->
                 | RuleKind::Datastores { .. } => 0,
             };
             let bucket = [Bucket::datastore(store.id)];
-            cost(spoken, breaks(spoken, group, PlacementBuckets::In(&bucket), least))
+            cost(rule_match, breaks(rule_match, group, PlacementBuckets::In(&bucket), least))
         }
         Some(Scope::Host | Scope::Domain(_) | Scope::Cluster) => 0,
     });

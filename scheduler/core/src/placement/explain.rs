@@ -15,17 +15,17 @@ use std::borrow::Cow;
 
 /// Returns how many hosts each filter refused, the reasons for the first `hosts_max` hosts, and the
 /// smallest change that would make the request fit. Call it when no host passes the filters.
-pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Explanation {
-    let taken_over = ask.instead_of.filter(|id| fleet.reservation(*id).is_some());
-    let fleet = match taken_over {
+pub fn explain(fleet: &Fleet, query: &PlacementQuery<'_>, hosts_max: usize) -> Explanation {
+    let replaced_reservation = query.instead_of.filter(|id| fleet.reservation(*id).is_some());
+    let fleet = match replaced_reservation {
         Some(id) => Cow::Owned(fleet.without(&[Victim::Reservation(id)])),
         None => Cow::Borrowed(fleet),
     };
-    let matched = ask.matched(&fleet);
+    let matched = query.matched(&fleet);
     let mut explanation = Explanation::default();
-    let mut judge = HostJudge::new(&fleet, ask, &matched);
+    let mut judge = HostJudge::new(&fleet, query, &matched);
     // Hosts outside the endpoint's clusters are left out of the explanation.
-    for host in fleet.hosts().filter(|host| fleet.allows_cluster(ask.endpoint, host.cluster)) {
+    for host in fleet.hosts().filter(|host| fleet.allows_cluster(query.endpoint, host.cluster)) {
         if let Err(refusal) = judge.admit(host) {
             explanation.considered += 1;
             *explanation.refused.entry(refusal.filter()).or_default() += 1;
@@ -35,11 +35,11 @@ pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Exp
         }
     }
     let needs_only_failover_capacity = judge.has_refused_for_failover
-        && relax::fits_without_admission(&fleet, &ask.wish(&matched));
+        && relax::fits_without_admission(&fleet, &query.admission_request(&matched));
     explanation.relaxation = if needs_only_failover_capacity {
         Some(Relaxation::WithoutAdmission)
     } else {
-        relax::smallest(&fleet, ask, &matched, !judge.failover.is_empty())
+        relax::smallest(&fleet, query, &matched, !judge.failover.is_empty())
     };
     explanation
 }
@@ -47,29 +47,29 @@ pub fn explain(fleet: &Fleet, ask: &PlacementQuery<'_>, hosts_max: usize) -> Exp
 /// Checks hosts against the filters, and against the failover capacity of their clusters.
 pub(super) struct HostJudge<'a> {
     fleet: &'a Fleet,
-    ask: &'a PlacementQuery<'a>,
+    query: &'a PlacementQuery<'a>,
     matched: &'a MatchedRules,
     failover: FailoverCapacity,
     has_refused_for_failover: bool,
 }
 
 impl<'a> HostJudge<'a> {
-    pub fn new(fleet: &'a Fleet, ask: &'a PlacementQuery<'a>, matched: &'a MatchedRules) -> Self {
-        let failover = match ask.is_under_admission() {
+    pub fn new(fleet: &'a Fleet, query: &'a PlacementQuery<'a>, matched: &'a MatchedRules) -> Self {
+        let failover = match query.is_under_admission() {
             true => FailoverCapacity::of(fleet),
             false => FailoverCapacity::default(),
         };
-        HostJudge { fleet, ask, matched, failover, has_refused_for_failover: false }
+        HostJudge { fleet, query, matched, failover, has_refused_for_failover: false }
     }
 
     pub fn admit(&mut self, host: &Host) -> Result<(), PlacementRefusal> {
-        let HostJudge { fleet, ask, matched, .. } = *self;
-        fleet.admit(host, &ask.wish(matched))?;
+        let HostJudge { fleet, query, matched, .. } = *self;
+        fleet.admit(host, &query.admission_request(matched))?;
         if self.failover.is_empty() {
             return Ok(());
         }
-        let Some(chosen) = datastore::choose(fleet, host, ask, matched) else { return Ok(()) };
-        let newcomer = ask.newcomer(host.facts.vm_overhead, chosen.delta, &chosen.disks);
+        let Some(chosen) = datastore::choose(fleet, host, query, matched) else { return Ok(()) };
+        let newcomer = query.newcomer(host.facts.vm_overhead, chosen.delta, &chosen.disks);
         let result = self.failover.admit(fleet, host, &newcomer);
         self.has_refused_for_failover |= result.is_err();
         result

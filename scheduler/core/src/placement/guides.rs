@@ -18,7 +18,7 @@ const PLACED_MIN: u64 = 64;
 
 /// Maximum sample size. Larger fleets are sampled at a fixed stride. Ids are random, so the sample
 /// is both unbiased and deterministic.
-const LOOKED_AT_MAX: usize = 1 << 14;
+const SAMPLE_MAX: usize = 1 << 14;
 
 /// The learned packing guide. Falls back to best fit while there are too few placements.
 #[derive(Clone, Debug, Default)]
@@ -54,11 +54,11 @@ impl Guides {
     /// case, reweights it by the current idle capacity.
     pub fn learn_again(mut self, fleet: &Fleet) -> Guides {
         let packing = packing_clusters(fleet);
-        let Some(seen) = look(fleet, &packing) else { return Guides::default() };
-        let kept = self.learned.take().filter(|(old, _)| near(old, &seen));
-        let (seen, guide) = kept.unwrap_or_else(|| {
-            let guide = guide_of(&seen);
-            (seen, guide)
+        let Some(sample) = sample_workload(fleet, &packing) else { return Guides::default() };
+        let reusable = self.learned.take().filter(|(old, _)| is_similar(old, &sample));
+        let (sample, guide) = reusable.unwrap_or_else(|| {
+            let guide = guide_of(&sample);
+            (sample, guide)
         });
         let in_use = fleet
             .hosts()
@@ -70,7 +70,7 @@ impl Guides {
             (limit, Resources { cpu, memory })
         });
         self.adapted = Some(guide.adapt(rooms, &Settings::default()));
-        self.learned = Some((seen, guide));
+        self.learned = Some((sample, guide));
         self
     }
 
@@ -84,11 +84,11 @@ impl Guides {
     }
 }
 
-fn guide_of(seen: &WorkloadSample) -> Guide {
+fn guide_of(sample: &WorkloadSample) -> Guide {
     let size =
         |&(cpu, memory): &(u64, u64)| Resources { cpu: MilliCpus(cpu), memory: Bytes(memory) };
-    let hosts: Vec<_> = seen.sizes.iter().map(|(key, count)| (size(key), *count)).collect();
-    let mix: Vec<_> = seen.mix.iter().map(|(key, count)| (size(key), *count)).collect();
+    let hosts: Vec<_> = sample.sizes.iter().map(|(key, count)| (size(key), *count)).collect();
+    let mix: Vec<_> = sample.mix.iter().map(|(key, count)| (size(key), *count)).collect();
     Guide::learn(&hosts, &mix)
 }
 
@@ -99,39 +99,46 @@ fn packing_clusters(fleet: &Fleet) -> BTreeSet<ClusterId> {
 
 /// Samples the host sizes and workload of the clusters that pack. Returns `None` if there are too
 /// few placements to learn from.
-fn look(fleet: &Fleet, packing: &BTreeSet<ClusterId>) -> Option<WorkloadSample> {
+fn sample_workload(fleet: &Fleet, packing: &BTreeSet<ClusterId>) -> Option<WorkloadSample> {
     if packing.is_empty() {
         return None;
     }
-    let mut seen = WorkloadSample::default();
+    let mut sample = WorkloadSample::default();
     for host in fleet.hosts().filter(|host| packing.contains(&host.cluster)) {
         let limit = fleet.limit_of_host(host);
-        *seen.sizes.entry((limit.cpu.0, limit.memory.0)).or_default() += 1;
+        *sample.sizes.entry((limit.cpu.0, limit.memory.0)).or_default() += 1;
     }
     let all = fleet.clusters().all(|cluster| packing.contains(&cluster.id));
     let objects = fleet.containers().len() + fleet.reservations().len();
-    let step = objects / LOOKED_AT_MAX + 1;
+    let step = objects / SAMPLE_MAX + 1;
     let charges = fleet.containers().step_by(step).filter_map(|vm| vm.state.charged());
-    let held = fleet.reservations().step_by(step).map(|held| (held.place.host, held.charge));
-    for (host, charge) in charges.chain(held) {
+    let reservations = fleet
+        .reservations()
+        .step_by(step)
+        .map(|reservations| (reservations.place.host, reservations.charge));
+    for (host, charge) in charges.chain(reservations) {
         if all || fleet.host(host).is_some_and(|host| packing.contains(&host.cluster)) {
-            *seen.mix.entry((charge.cpu.0, charge.memory.0)).or_default() += 1;
+            *sample.mix.entry((charge.cpu.0, charge.memory.0)).or_default() += 1;
         }
     }
-    (seen.mix.values().sum::<u64>() >= PLACED_MIN).then_some(seen)
+    (sample.mix.values().sum::<u64>() >= PLACED_MIN).then_some(sample)
 }
 
 /// Whether both the host sizes and the workload mix differ by less than 2 %.
-fn near(old: &WorkloadSample, new: &WorkloadSample) -> bool {
-    let sizes = |seen: &WorkloadSample| {
-        seen.sizes.iter().map(|(key, count)| (*key, u64::from(*count))).collect::<BTreeMap<_, _>>()
+fn is_similar(old: &WorkloadSample, new: &WorkloadSample) -> bool {
+    let sizes = |sample: &WorkloadSample| {
+        sample
+            .sizes
+            .iter()
+            .map(|(key, count)| (*key, u64::from(*count)))
+            .collect::<BTreeMap<_, _>>()
     };
-    moved(&sizes(old), &sizes(new)) < 20 && moved(&old.mix, &new.mix) < 20
+    distance(&sizes(old), &sizes(new)) < 20 && distance(&old.mix, &new.mix) < 20
 }
 
 /// Total variation distance of two distributions in thousandths: half the sum of the differences of
 /// their shares.
-fn moved(old: &BTreeMap<(u64, u64), u64>, new: &BTreeMap<(u64, u64), u64>) -> u64 {
+fn distance(old: &BTreeMap<(u64, u64), u64>, new: &BTreeMap<(u64, u64), u64>) -> u64 {
     let (all_old, all_new) = (old.values().sum::<u64>().max(1), new.values().sum::<u64>().max(1));
     let share = |map: &BTreeMap<_, u64>, key, all: u64| {
         u128::from(map.get(key).copied().unwrap_or(0)) * 1_000_000 / u128::from(all)

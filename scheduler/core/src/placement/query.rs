@@ -41,8 +41,8 @@ pub struct PlacementQuery<'a> {
 
 impl<'a> PlacementQuery<'a> {
     /// Query for a reservation: a host and datastores that have room under the current load.
-    pub fn hold(endpoint: EndpointId, wish: &'a PlacementSpec) -> PlacementQuery<'a> {
-        let PlacementSpec { demand, labels } = wish;
+    pub fn hold(endpoint: EndpointId, spec: &'a PlacementSpec) -> PlacementQuery<'a> {
+        let PlacementSpec { demand, labels } = spec;
         let pinned = demand.datastore.filter(|_| demand.disk > Bytes::ZERO);
         let delta = pinned.map_or(Delta::Anywhere, Delta::New);
         PlacementQuery { delta, ..PlacementQuery::run(endpoint, demand, labels, None) }
@@ -105,13 +105,13 @@ impl<'a> PlacementQuery<'a> {
     pub fn of_container(fleet: &'a Fleet, vm: &'a ContainerVm) -> PlacementQuery<'a> {
         let (endpoint, demand, labels) = (vm.endpoint(), &vm.spec.demand, vm.labels());
         let image = fleet.image_datastores(vm);
-        let ask = match vm.datastore {
+        let query = match vm.datastore {
             None => PlacementQuery::create(endpoint, demand, labels, image),
             Some(datastore) => PlacementQuery::start(endpoint, demand, labels, image, datastore),
         };
         let (recovers, lost_in) = (fleet.is_recovering(vm.id), fleet.lost_in(vm.id));
         let anchor = fleet.anchor_of(vm);
-        PlacementQuery { instead_of: vm.reservation, recovers, lost_in, anchor, ..ask }
+        PlacementQuery { instead_of: vm.reservation, recovers, lost_in, anchor, ..query }
             .with_id(vm.id.as_bytes())
     }
 
@@ -160,7 +160,7 @@ impl<'a> PlacementQuery<'a> {
     }
 
     /// Converts the query to the input of the placement filters.
-    pub fn wish(&self, matched: &'a MatchedRules) -> AdmissionRequest<'a> {
+    pub fn admission_request(&self, matched: &'a MatchedRules) -> AdmissionRequest<'a> {
         AdmissionRequest {
             endpoint: self.endpoint,
             demand: self.demand,
@@ -174,5 +174,13 @@ impl<'a> PlacementQuery<'a> {
             origin: None,
             anchor: self.anchor,
         }
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl<'a> PlacementQuery<'a> {
+    pub fn wish(&self, matched: &'a MatchedRules) -> AdmissionRequest<'a> {
+        self.admission_request(matched)
     }
 }

@@ -58,65 +58,68 @@ fn cost_of(relaxation: &Relaxation) -> u64 {
 /// placement index.
 pub fn smallest(
     fleet: &Fleet,
-    ask: &PlacementQuery<'_>,
+    query: &PlacementQuery<'_>,
     matched: &MatchedRules,
-    keeps: bool,
+    checks_failover: bool,
 ) -> Option<Relaxation> {
-    let wish = ask.wish(matched);
-    if keeps && fits(fleet, &wish) && fits_without_admission(fleet, &wish) {
+    let request = query.admission_request(matched);
+    if checks_failover && fits(fleet, &request) && fits_without_admission(fleet, &request) {
         return Some(Relaxation::WithoutAdmission);
     }
-    let holds =
-        |fleet: &Fleet, ask: &PlacementQuery<'_>| !keeps || is_admitted_with_any_id(fleet, ask);
+    let is_admitted = |fleet: &Fleet, query: &PlacementQuery<'_>| {
+        !checks_failover || is_admitted_with_any_id(fleet, query)
+    };
     let mut best: Option<(u64, Relaxation)> = None;
     let mut cuts: Vec<ReducedDemand> =
-        fleet.hosts().flat_map(|host| reductions_for(fleet, host, &wish)).collect();
+        fleet.hosts().flat_map(|host| reductions_for(fleet, host, &request)).collect();
     // A stable sort keeps the result deterministic when costs are equal.
     cuts.sort_by_key(|(cost, ..)| *cost);
     let tried = cuts.into_iter().take(REDUCTIONS_TRIED);
     let cut = tried
         .into_iter()
-        .find(|(_, _, less)| holds(fleet, &PlacementQuery { demand: less, ..*ask }));
+        .find(|(_, _, less)| is_admitted(fleet, &PlacementQuery { demand: less, ..*query }));
     if let Some((cost, relaxation, _)) = cut {
-        keep(&mut best, cost, relaxation);
+        keep_if_cheaper(&mut best, cost, relaxation);
     }
-    for (demand, delta, relaxation) in given_up(ask) {
-        let freer = AdmissionRequest { demand: &demand, delta, ..wish };
-        let asked = PlacementQuery { demand: &demand, delta, ..*ask };
-        offer(&mut best, relaxation, || fits(fleet, &freer) && holds(fleet, &asked));
+    for (demand, delta, relaxation) in without_each_constraint(query) {
+        let relaxed = AdmissionRequest { demand: &demand, delta, ..request };
+        let relaxed_query = PlacementQuery { demand: &demand, delta, ..*query };
+        offer(&mut best, relaxation, || {
+            fits(fleet, &relaxed) && is_admitted(fleet, &relaxed_query)
+        });
     }
-    if !keeps {
+    if !checks_failover {
         // Skip the implicit rules for an endpoint's or a failover policy's clusters. Users cannot
         // remove them.
         let rules = matched.required.iter().enumerate().filter(|(_, it)| !is_scope(&it.rule));
-        for (position, spoken) in rules {
+        for (position, rule_match) in rules {
             let mut fewer = matched.clone();
             fewer.required.remove(position);
-            let freer = AdmissionRequest { matched: &fewer, ..wish };
-            let relaxation = Relaxation::WithoutRule(spoken.rule.name.clone());
-            offer(&mut best, relaxation, || fits(fleet, &freer));
+            let relaxed = AdmissionRequest { matched: &fewer, ..request };
+            let relaxation = Relaxation::WithoutRule(rule_match.rule.name.clone());
+            offer(&mut best, relaxation, || fits(fleet, &relaxed));
         }
-        if let Some(relaxation) = larger_quota(fleet, &wish) {
-            keep(&mut best, cost_of(&relaxation), relaxation);
+        if let Some(relaxation) = larger_quota(fleet, &request) {
+            keep_if_cheaper(&mut best, cost_of(&relaxation), relaxation);
         }
     }
-    offer(&mut best, Relaxation::WithoutAdmission, || fits_without_admission(fleet, &wish));
-    if let Some(relaxation) = one_more_host(fleet, &wish, |larger| holds(larger, ask)) {
-        keep(&mut best, cost_of(&relaxation), relaxation);
+    offer(&mut best, Relaxation::WithoutAdmission, || fits_without_admission(fleet, &request));
+    if let Some(relaxation) = one_more_host(fleet, &request, |larger| is_admitted(larger, query)) {
+        keep_if_cheaper(&mut best, cost_of(&relaxation), relaxation);
     }
     best.map(|(_, relaxation)| relaxation)
 }
 
 /// The restart plan depends on the request's ID, and a client that follows the advice sends a new
 /// ID. So the request must be admitted with its own ID and with a sample of other IDs.
-fn is_admitted_with_any_id(fleet: &Fleet, ask: &PlacementQuery<'_>) -> bool {
+fn is_admitted_with_any_id(fleet: &Fleet, query: &PlacementQuery<'_>) -> bool {
     let mut index = PlacementIndex::new(Arc::new(fleet.clone()));
     let step = u64::MAX / (IDS_TRIED - 1);
-    let mut seeds = [ask.seed].into_iter().chain((0..IDS_TRIED).map(|n| n * step));
-    seeds.all(|seed| index.decide(&PlacementQuery { seed, ..*ask }).is_some())
+    let mut seeds = [query.seed].into_iter().chain((0..IDS_TRIED).map(|n| n * step));
+    seeds.all(|seed| index.decide(&PlacementQuery { seed, ..*query }).is_some())
 }
 
-fn keep(best: &mut Option<(u64, Relaxation)>, cost: u64, relaxation: Relaxation) {
+fn keep_if_cheaper(best: &mut Option<(u64, Relaxation)>, cost: u64, relaxation: Relaxation) {
     if best.as_ref().is_none_or(|(least, _)| cost < *least) {
         *best = Some((cost, relaxation));
     }
@@ -135,19 +138,24 @@ fn offer(
     }
 }
 
-fn fits(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> bool {
-    fleet.hosts().any(|host| fleet.admit(host, wish).is_ok())
+fn fits(fleet: &Fleet, request: &AdmissionRequest<'_>) -> bool {
+    fleet.hosts().any(|host| fleet.admit(host, request).is_ok())
 }
 
 /// Smaller demands that would fit on this one host.
-fn reductions_for(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Vec<ReducedDemand> {
-    let demand = wish.demand;
-    let free = match wish.load {
+fn reductions_for(
+    fleet: &Fleet,
+    host: &Host,
+    request: &AdmissionRequest<'_>,
+) -> Vec<ReducedDemand> {
+    let demand = request.demand;
+    let free = match request.load {
         LoadBasis::Now => fleet.free_on_host(host),
         LoadBasis::Ever => fleet.limit_of_host(host),
     };
     let mut cuts = Vec::new();
-    let fits = |demand: &Demand| fleet.admit(host, &AdmissionRequest { demand, ..*wish }).is_ok();
+    let fits =
+        |demand: &Demand| fleet.admit(host, &AdmissionRequest { demand, ..*request }).is_ok();
 
     if MilliCpus::ZERO < free.cpu && free.cpu < demand.cpu {
         let less = Demand { cpu: free.cpu, ..demand.clone() };
@@ -158,11 +166,11 @@ fn reductions_for(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Ve
     }
     let room = free.memory.saturating_sub(host.facts.vm_overhead);
     if let Some(less) = less_memory(demand, room).filter(fits) {
-        let asked = demand.machine_memory.unwrap_or(demand.memory);
-        let cut = asked.saturating_sub(less.machine_memory.unwrap_or(less.memory));
-        cuts.push((cost(cut.0, asked.0), Relaxation::LessMemory(cut), less));
+        let requested = demand.machine_memory.unwrap_or(demand.memory);
+        let cut = requested.saturating_sub(less.machine_memory.unwrap_or(less.memory));
+        cuts.push((cost(cut.0, requested.0), Relaxation::LessMemory(cut), less));
     }
-    let disk = free_disk(fleet, host, wish.delta);
+    let disk = free_disk(fleet, host, request.delta);
     if Bytes::ZERO < disk && disk < demand.disk {
         let less = Demand { disk, ..demand.clone() };
         if fits(&less) {
@@ -171,7 +179,7 @@ fn reductions_for(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Ve
         }
     }
     for (position, disk) in demand.disks.iter().enumerate() {
-        let room = fleet.room_for_disk(host, wish, position);
+        let room = fleet.room_for_disk(host, request, position);
         if Bytes::ZERO < room && room < disk.size {
             let mut less = demand.clone();
             less.disks[position].size = room;
@@ -182,7 +190,7 @@ fn reductions_for(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Ve
         }
     }
     if demand.memory_reservation > Bytes::ZERO {
-        let held = match wish.load {
+        let held = match request.load {
             LoadBasis::Now => fleet.load_of_host(host).reserved,
             LoadBasis::Ever => Bytes::ZERO,
         };
@@ -197,31 +205,35 @@ fn reductions_for(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Ve
             ));
         }
     }
-    cuts.extend(fewer_resources(fleet, host, wish));
+    cuts.extend(fewer_resources(fleet, host, request));
     cuts
 }
 
-fn fewer_resources(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Vec<ReducedDemand> {
+fn fewer_resources(
+    fleet: &Fleet,
+    host: &Host,
+    request: &AdmissionRequest<'_>,
+) -> Vec<ReducedDemand> {
     let mut cuts = Vec::new();
-    for (name, asked) in &wish.demand.resources {
+    for (name, requested) in &request.demand.resources {
         let all = host.facts.supply.resources.get(name).copied().unwrap_or(0);
-        let held = match wish.load {
+        let held = match request.load {
             LoadBasis::Now => host.held.resources.get(name).copied().unwrap_or(0),
             LoadBasis::Ever => 0,
         };
         let left = all.saturating_sub(held);
-        if left >= *asked {
+        if left >= *requested {
             continue;
         }
-        let mut less = wish.demand.clone();
+        let mut less = request.demand.clone();
         match left {
             0 => drop(less.resources.remove(name)),
             left => drop(less.resources.insert(name.clone(), left)),
         }
-        if fleet.admit(host, &AdmissionRequest { demand: &less, ..*wish }).is_ok() {
-            let amount = asked - left;
+        if fleet.admit(host, &AdmissionRequest { demand: &less, ..*request }).is_ok() {
+            let amount = requested - left;
             let relaxation = Relaxation::LessResource { name: name.clone(), amount };
-            cuts.push((cost(amount, *asked), relaxation, less));
+            cuts.push((cost(amount, *requested), relaxation, less));
         }
     }
     cuts
@@ -230,13 +242,13 @@ fn fewer_resources(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> V
 /// Reduces the demand's memory to fit into `room`. Lowers the VM's memory size if the demand sets
 /// it, and otherwise the container's limit, in whole MiB.
 fn less_memory(demand: &Demand, room: Bytes) -> Option<Demand> {
-    if let Some(machine) = demand.machine_memory {
+    if let Some(vm_memory) = demand.machine_memory {
         let less = Demand {
             machine_memory: Some(room),
             memory_reservation: demand.memory_reservation.min(room),
             ..demand.clone()
         };
-        return (Bytes::ZERO < room && room < machine && less.memory <= room).then_some(less);
+        return (Bytes::ZERO < room && room < vm_memory && less.memory <= room).then_some(less);
     }
     let memory = largest_limit(demand, room).filter(|limit| *limit < demand.memory)?;
     Some(Demand { memory, ..demand.clone() })
@@ -272,72 +284,73 @@ fn free_disk(fleet: &Fleet, host: &Host, delta: Delta) -> Bytes {
 }
 
 /// The variants of the request that each drop one constraint.
-fn given_up(ask: &PlacementQuery<'_>) -> Vec<(Demand, Delta, Relaxation)> {
-    let demand = ask.demand;
-    let mut freer = Vec::new();
+fn without_each_constraint(query: &PlacementQuery<'_>) -> Vec<(Demand, Delta, Relaxation)> {
+    let demand = query.demand;
+    let mut relaxed = Vec::new();
     if demand.host.is_some() {
         let demand = Demand { host: None, ..demand.clone() };
-        freer.push((demand, ask.delta, Relaxation::AnyHost));
+        relaxed.push((demand, query.delta, Relaxation::AnyHost));
     }
     if let Some(demand) = on_any_datastore(demand) {
-        let delta = match ask.delta {
+        let delta = match query.delta {
             Delta::New(_) | Delta::Anywhere => Delta::Anywhere,
             placed @ Delta::Placed(_) => placed,
         };
-        freer.push((demand, delta, Relaxation::AnyDatastore));
+        relaxed.push((demand, delta, Relaxation::AnyDatastore));
     }
     if demand.cluster.is_some() {
         let demand = Demand { cluster: None, ..demand.clone() };
-        freer.push((demand, ask.delta, Relaxation::AnyCluster));
+        relaxed.push((demand, query.delta, Relaxation::AnyCluster));
     }
     if demand.numa.is_some() {
         let demand = Demand { numa: None, ..demand.clone() };
-        freer.push((demand, ask.delta, Relaxation::AnyNuma));
+        relaxed.push((demand, query.delta, Relaxation::AnyNuma));
     }
     for network in &demand.networks {
         let mut fewer = demand.clone();
         fewer.networks.remove(network);
-        freer.push((fewer, ask.delta, Relaxation::WithoutNetwork(network.clone())));
+        relaxed.push((fewer, query.delta, Relaxation::WithoutNetwork(network.clone())));
     }
     // These labels are derived from the container's volumes, networks and devices, so they cannot
     // be dropped.
-    let is_wish = |name: &&String| {
+    let is_user_label = |name: &&String| {
         ![VOLUMES_LABEL, NETWORKS_LABEL, DEVICES_LABEL, SHARED_VOLUMES_LABEL]
             .contains(&name.as_str())
     };
-    for name in demand.host_labels.keys().filter(is_wish) {
+    for name in demand.host_labels.keys().filter(is_user_label) {
         let mut fewer = demand.clone();
         fewer.host_labels.remove(name);
-        freer.push((fewer, ask.delta, Relaxation::WithoutLabel { name: name.clone() }));
+        relaxed.push((fewer, query.delta, Relaxation::WithoutLabel { name: name.clone() }));
     }
-    freer
+    relaxed
 }
 
 /// Returns the demand without its datastore pins and labels, or `None` if it has none. Existing
 /// volumes keep their datastores.
 fn on_any_datastore(demand: &Demand) -> Option<Demand> {
-    let mut freer = demand.clone();
-    freer.datastore = None;
-    freer.datastore_labels.clear();
-    for disk in freer.disks.iter_mut().filter(|disk| disk.size > Bytes::ZERO) {
+    let mut relaxed = demand.clone();
+    relaxed.datastore = None;
+    relaxed.datastore_labels.clear();
+    for disk in relaxed.disks.iter_mut().filter(|disk| disk.size > Bytes::ZERO) {
         disk.datastore = None;
         disk.labels.clear();
     }
-    (freer != *demand).then_some(freer)
+    (relaxed != *demand).then_some(relaxed)
 }
 
 /// Suggests a larger quota if exactly one quota is exceeded and some host would otherwise admit the
 /// request.
-fn larger_quota(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> Option<Relaxation> {
-    let unlimited = AdmissionRequest { endpoint: EndpointId::SYSTEM, ..*wish };
+fn larger_quota(fleet: &Fleet, request: &AdmissionRequest<'_>) -> Option<Relaxation> {
+    let unlimited = AdmissionRequest { endpoint: EndpointId::SYSTEM, ..*request };
     let mut least: Option<(u64, Relaxation)> = None;
     for host in fleet.hosts() {
         let Err(PlacementRefusal::QuotaExceeded { what, limit, used, needed }) =
-            quota(fleet, host, wish)
+            quota(fleet, host, request)
         else {
             continue;
         };
-        if fleet.admit(host, &unlimited).is_err() || is_short_of_more(fleet, host, wish, what) {
+        if fleet.admit(host, &unlimited).is_err() || exceeds_other_quota(fleet, host, request, what)
+        {
             continue;
         }
         let amount = used.saturating_add(needed).saturating_sub(limit);
@@ -348,22 +361,27 @@ fn larger_quota(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> Option<Relaxation
     least.map(|(_, relaxation)| relaxation)
 }
 
-fn quota(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
+fn quota(
+    fleet: &Fleet,
+    host: &Host,
+    request: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
     let at = Filter::ALL.iter().position(|filter| *filter == Filter::Quota);
-    at.and_then(|at| FILTERS.get(at)).map_or(Ok(()), |filter| filter(fleet, host, wish))
+    at.and_then(|at| FILTERS.get(at)).map_or(Ok(()), |filter| filter(fleet, host, request))
 }
 
 /// Whether a quota other than `what` is also exceeded.
-fn is_short_of_more(
+fn exceeds_other_quota(
     fleet: &Fleet,
     host: &Host,
-    wish: &AdmissionRequest<'_>,
+    request: &AdmissionRequest<'_>,
     what: QuotaKind,
 ) -> bool {
-    let Some(endpoint) = fleet.endpoint(wish.endpoint) else { return false };
-    let used = fleet.usage(wish.endpoint);
-    let charge = wish.demand.charge(host.facts.vm_overhead);
-    let (disk, one) = if wish.is_new() { (wish.demand.disk_total(), 1) } else { (Bytes::ZERO, 0) };
+    let Some(endpoint) = fleet.endpoint(request.endpoint) else { return false };
+    let used = fleet.usage(request.endpoint);
+    let charge = request.demand.charge(host.facts.vm_overhead);
+    let (disk, one) =
+        if request.is_new() { (request.demand.disk_total(), 1) } else { (Bytes::ZERO, 0) };
     let rows = [
         (QuotaKind::Cpu, endpoint.quota.cpu.map(|q| q.0), used.cpu.0, charge.cpu.0),
         (QuotaKind::Memory, endpoint.quota.memory.map(|q| q.0), used.memory.0, charge.memory.0),
@@ -380,12 +398,12 @@ fn is_short_of_more(
     })
 }
 
-pub(super) fn fits_without_admission(fleet: &Fleet, wish: &AdmissionRequest<'_>) -> bool {
+pub(super) fn fits_without_admission(fleet: &Fleet, request: &AdmissionRequest<'_>) -> bool {
     // Opening a failover host adds a bucket for `spread` rules.
     let fleet = &fleet.without_failover_hosts();
-    let kept = Filter::ALL.iter().zip(FILTERS).filter(|(name, _)| **name != Filter::Admission);
-    let filters: Vec<_> = kept.map(|(_, filter)| filter).collect();
-    fleet.hosts().any(|host| filters.iter().all(|filter| filter(fleet, host, wish).is_ok()))
+    let active = Filter::ALL.iter().zip(FILTERS).filter(|(name, _)| **name != Filter::Admission);
+    let filters: Vec<_> = active.map(|(_, filter)| filter).collect();
+    fleet.hosts().any(|host| filters.iter().all(|filter| filter(fleet, host, request).is_ok()))
 }
 
 type DomainAndCluster<'a> = (&'a [(String, String)], berth_model::ClusterId);
@@ -394,11 +412,14 @@ type DomainAndCluster<'a> = (&'a [(String, String)], berth_model::ClusterId);
 /// would admit the request.
 fn one_more_host(
     fleet: &Fleet,
-    wish: &AdmissionRequest<'_>,
-    holds: impl Fn(&Fleet) -> bool,
+    request: &AdmissionRequest<'_>,
+    is_admitted: impl Fn(&Fleet) -> bool,
 ) -> Option<Relaxation> {
-    let by_domain =
-        wish.matched.required.iter().any(|spoken| matches!(spoken.scope(), Some(Scope::Domain(_))));
+    let by_domain = request
+        .matched
+        .required
+        .iter()
+        .any(|rule_match| matches!(rule_match.scope(), Some(Scope::Domain(_))));
     let mut tried: BTreeMap<DomainAndCluster<'_>, HostId> = BTreeMap::new();
     // The largest host of each fault domain and cluster is the model for the added host.
     for host in fleet.hosts() {
@@ -412,8 +433,8 @@ fn one_more_host(
         }
     }
     tried.into_iter().take(DOMAINS_MAX).find_map(|((domain, _), like)| {
-        let (larger, id) = fleet.with_one_like(like)?;
-        larger.admit(larger.host(id)?, wish).ok().filter(|()| holds(&larger))?;
+        let (larger, id) = fleet.with_additional_host(like)?;
+        larger.admit(larger.host(id)?, request).ok().filter(|()| is_admitted(&larger))?;
         let innermost = domain.last().filter(|_| by_domain);
         let domain = innermost.map_or_else(String::new, |(level, name)| format!("{level} {name}"));
         Some(Relaxation::OneMoreHost { domain })
@@ -421,7 +442,7 @@ fn one_more_host(
 }
 
 /// Cost of a reduction in thousandths of the requested amount, and at least 1.
-fn cost(cut: u64, asked: u64) -> u64 {
-    let share = u128::from(cut) * 1000 / u128::from(asked.max(1));
+fn cost(cut: u64, requested: u64) -> u64 {
+    let share = u128::from(cut) * 1000 / u128::from(requested.max(1));
     u64::try_from(share).unwrap_or(u64::MAX).max(1)
 }

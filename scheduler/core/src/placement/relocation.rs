@@ -32,8 +32,8 @@ pub fn for_start(fleet: &Fleet, vm: &ContainerVm, was_refused: bool) -> Option<R
     let is_last_resort = was_refused && fleet.feature_level() >= FeatureLevel::UNUSED_DELTAS;
     let may_relocate = (is_possible(fleet) || is_last_resort) && fleet.is_relocatable(vm);
     let delta = vm.datastore.filter(|_| may_relocate)?;
-    let ask = PlacementQuery { image: None, ..PlacementQuery::of_container(fleet, vm) };
-    let here = best_rank(fleet, &ask, delta).filter(|_| !was_refused);
+    let query = PlacementQuery { image: None, ..PlacementQuery::of_container(fleet, vm) };
+    let here = best_rank(fleet, &query, delta).filter(|_| !was_refused);
     let strategies = fleet.clusters_of(vm.endpoint()).map(|it| it.policy.strategy.into());
     if here.is_some_and(|here| Some(here) == strategies.min().map(|best| (0, best))) {
         return None;
@@ -42,7 +42,7 @@ pub fn for_start(fleet: &Fleet, vm: &ContainerVm, was_refused: bool) -> Option<R
         true => fleet.without_delta(vm),
         false => fleet.without_disk_quota(vm.endpoint()),
     };
-    let anywhere = PlacementQuery { delta: Delta::Anywhere, ..ask };
+    let anywhere = PlacementQuery { delta: Delta::Anywhere, ..query };
     let (rank, place, volumes) = search(fleet, &anywhere, &disk_volumes(fleet, &vm.spec))?;
     let stays = fleet.host(place.host)?.facts.datastores.contains_key(&delta);
     let container = place.delta.filter(|_| !stays).map(|datastore| (vm.id, datastore));
@@ -60,15 +60,15 @@ pub fn for_create(
     demand: &Demand,
 ) -> Option<Relocation> {
     let first = demand.disks.first()?.datastore.filter(|_| is_possible(fleet))?;
-    let ask = PlacementQuery::create(endpoint, demand, &spec.labels, None);
-    if best_rank(fleet, &ask, first).is_some() {
+    let query = PlacementQuery::create(endpoint, demand, &spec.labels, None);
+    if best_rank(fleet, &query, first).is_some() {
         return None;
     }
     let fleet = &fleet.without_disk_quota(endpoint);
     let volumes = disk_volumes(fleet, spec);
-    let now = PlacementQuery { load: LoadBasis::Now, ..ask };
+    let now = PlacementQuery { load: LoadBasis::Now, ..query };
     let (_, _, volumes) =
-        search(fleet, &now, &volumes).or_else(|| search(fleet, &ask, &volumes))?;
+        search(fleet, &now, &volumes).or_else(|| search(fleet, &query, &volumes))?;
     (!volumes.is_empty()).then_some(Relocation { container: None, volumes })
 }
 
@@ -77,7 +77,7 @@ pub fn for_create(
 pub fn room_by_cluster(fleet: &Fleet, vm: &ContainerVm) -> Vec<(ClusterId, Option<Explanation>)> {
     let demand =
         Demand { cluster: None, datastore: None, disks: Vec::new(), ..vm.spec.demand.clone() };
-    let ask = PlacementQuery {
+    let query = PlacementQuery {
         endpoint: EndpointId::SYSTEM,
         demand: &demand,
         image: None,
@@ -90,7 +90,7 @@ pub fn room_by_cluster(fleet: &Fleet, vm: &ContainerVm) -> Vec<(ClusterId, Optio
     let itself = vm.reservation.map(Victim::Reservation).into_iter();
     let freed = fleet.without(&Vec::from_iter(itself.chain([Victim::ContainerVm(vm.id)])));
     let freed = freed.without_delta(vm);
-    let mut judge = HostJudge::new(&freed, &ask, &matched);
+    let mut judge = HostJudge::new(&freed, &query, &matched);
     let own = vm.state.charged().map(|(host, _)| host);
     let mut refusal = |cluster: ClusterId| {
         let mut explanation = Explanation::default();
@@ -126,12 +126,13 @@ fn disk_volumes<'a>(fleet: &'a Fleet, spec: &ContainerSpec) -> Vec<&'a Volume> {
 }
 
 /// The rank of the best host that reaches `datastore` and passes the filters.
-fn best_rank(fleet: &Fleet, ask: &PlacementQuery<'_>, datastore: DatastoreId) -> Option<Rank> {
-    let matched = ask.matched(fleet);
+fn best_rank(fleet: &Fleet, query: &PlacementQuery<'_>, datastore: DatastoreId) -> Option<Rank> {
+    let matched = query.matched(fleet);
     let hosts = fleet.datastore(datastore)?.hosts.iter().filter_map(|id| fleet.host(*id));
-    let admitted = hosts.filter(|host| fleet.admit(host, &ask.wish(&matched)).is_ok());
+    let admitted =
+        hosts.filter(|host| fleet.admit(host, &query.admission_request(&matched)).is_ok());
     let strategy = |host: &Host| Some(fleet.cluster(host.cluster)?.policy.strategy.into());
-    admitted.filter_map(|it| Some((scan::penalty(fleet, it, ask, &matched), strategy(it)?))).min()
+    admitted.filter_map(|it| Some((scan::penalty(fleet, it, query, &matched), strategy(it)?))).min()
 }
 
 type VolumeMoves = Vec<(berth_model::VolumeId, String, DatastoreId)>;
@@ -139,30 +140,30 @@ type VolumeMoves = Vec<(berth_model::VolumeId, String, DatastoreId)>;
 /// The best placement in any cluster, and the volumes that must move for it.
 fn search(
     fleet: &Fleet,
-    ask: &PlacementQuery<'_>,
+    query: &PlacementQuery<'_>,
     volumes: &[&Volume],
 ) -> Option<(Rank, Placement, VolumeMoves)> {
     // Clusters that would use the same volume stores are searched together.
     let mut groups: BTreeMap<Vec<Option<String>>, BTreeSet<ClusterId>> = BTreeMap::new();
-    for cluster in fleet.clusters_of(ask.endpoint) {
+    for cluster in fleet.clusters_of(query.endpoint) {
         let stores = volumes.iter().map(|volume| store_in(fleet, volume, cluster));
         groups.entry(stores.collect()).or_default().insert(cluster.id);
     }
-    let (guides, matched) = (Guides::default(), ask.matched(fleet));
+    let (guides, matched) = (Guides::default(), query.matched(fleet));
     let found = groups.into_iter().filter_map(|(stores, clusters)| {
-        let mut demand = ask.demand.clone();
+        let mut demand = query.demand.clone();
         for ((disk, volume), label) in demand.disks.iter_mut().zip(volumes).zip(&stores) {
             if let Some(label) = label {
-                let store = fleet.volume_store(ask.endpoint, label)?;
+                let store = fleet.volume_store(query.endpoint, label)?;
                 *disk = store.place.disk_demand(&disk.name, volume.size)?;
             }
         }
-        let ask = PlacementQuery { demand: &demand, ..*ask };
+        let query = PlacementQuery { demand: &demand, ..*query };
         let is_wanted = |id| fleet.host(id).is_some_and(|host| clusters.contains(&host.cluster));
-        let place = scan::decide_among(fleet, &guides, &ask, is_wanted)?;
+        let place = scan::decide_among(fleet, &guides, &query, is_wanted)?;
         let host = fleet.host(place.host)?;
         let score = scan::fill_score(fleet, &guides, host, demand.charge(host.facts.vm_overhead));
-        let rank = (scan::penalty(fleet, host, &ask, &matched), score.strategy);
+        let rank = (scan::penalty(fleet, host, &query, &matched), score.strategy);
         let moves = volumes.iter().zip(stores).zip(&place.disks);
         let moves = moves.filter_map(|((volume, label), to)| Some((volume.id, label?, *to)));
         Some((rank, score, moves.collect::<VolumeMoves>(), place))

@@ -171,14 +171,14 @@ impl DatastoreScore {
 
 /// Returns `part / total` scaled to `one`. Saturates at `one`, also if `total` is zero.
 #[inline]
-fn share(part: u64, whole: u64, one: u64) -> u32 {
-    if part >= whole {
+fn share(part: u64, total: u64, one: u64) -> u32 {
+    if part >= total {
         return one as u32;
     }
     let share = match part.checked_mul(one) {
-        Some(scaled) => scaled / whole,
+        Some(scaled) => scaled / total,
         None => {
-            let scaled = u128::from(part) * u128::from(one) / u128::from(whole);
+            let scaled = u128::from(part) * u128::from(one) / u128::from(total);
             u64::try_from(scaled).unwrap_or(one)
         }
     };
@@ -205,7 +205,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_compares_as_its_score_does(a in score(), b in score(), more in 0..20_000_u32) {
+        fn packed_key_orders_like_score(a in score(), b in score(), more in 0..20_000_u32) {
             prop_assert_eq!(a.cmp(&b), a.key().cmp(&b.key()));
             let rule_penalty = (a.rule_penalty + more).min(PENALTY_MAX);
             prop_assert_eq!(worse(a.key(), more), Score { rule_penalty, ..a }.key());
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_any_size_is_at_most_the_whole() {
+    fn share_saturates_without_overflow() {
         assert_eq!(share(1, 2, ONE), 65535);
         assert_eq!(share(u64::MAX - 1, u64::MAX, ONE), 131_070);
         assert_eq!(share(5, 0, ONE), ONE as u32);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn balance_takes_an_emptier_host_before_a_hair_less_skew() {
+    fn balance_prefers_emptier_host_over_slightly_lower_skew() {
         let limit = Resources { cpu: MilliCpus(1000), memory: Bytes(1000) };
         let charge = Resources { cpu: MilliCpus(10), memory: Bytes(10) };
         let of = |cpu, memory| {

@@ -50,37 +50,39 @@ struct PreemptionCost {
     cpu: u64,
 }
 
-pub fn displace(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
+pub fn displace(fleet: &Fleet, query: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
     // Refusals are frequent in a nearly full cell, so skip the search unless some cluster allows
     // preemption.
     if fleet.clusters().all(|cluster| !cluster.policy.preemption) {
         return None;
     }
-    let matched = ask.matched(fleet);
-    let held = fleet.reservations_by_host();
+    let matched = query.matched(fleet);
+    let reservations = fleet.reservations_by_host();
     let mut found: Vec<(PreemptionCost, &Host, Vec<Victim>)> = Vec::new();
-    let mut most = VICTIMS_MAX;
+    let mut victims_max = VICTIMS_MAX;
     for host in fleet.hosts().filter(|host| preempts(fleet, host)) {
-        let Err(refusal) = fleet.admit(host, &ask.wish(&matched)) else { continue };
+        let Err(refusal) = fleet.admit(host, &query.admission_request(&matched)) else { continue };
         if refusal.filter() != Filter::Capacity {
             continue;
         }
-        for (harm, victims) in sets(fleet, (host, held.on(host)), ask, &refusal, most) {
-            most = most.min(harm.count.max(1));
-            found.push((harm, host, victims));
+        for (cost, victims) in
+            sets(fleet, (host, reservations.on(host)), query, &refusal, victims_max)
+        {
+            victims_max = victims_max.min(cost.count.max(1));
+            found.push((cost, host, victims));
         }
     }
     found.sort_by(|a, b| (a.0, score::host_order(a.1)).cmp(&(b.0, score::host_order(b.1))));
     found.truncate(TRIES_MAX);
     let checks_left = Cell::new(ADMISSION_CHECKS_MAX);
     let attempt = |host, victims: Vec<Victim>| {
-        Some((place_without(fleet, host, ask, &matched, &victims, &checks_left)?, victims))
+        Some((place_without(fleet, host, query, &matched, &victims, &checks_left)?, victims))
     };
     // Because of a rule, a quota or a NUMA node, only a more costly victim may help, so try each
     // candidate alone.
     let any_single = || {
         found.iter().find_map(|(_, host, _)| {
-            let singles = candidates(fleet, (host, held.on(host)), ask).into_iter();
+            let singles = candidates(fleet, (host, reservations.on(host)), query).into_iter();
             singles.take(TRIES_MAX).find_map(|one| attempt(host, vec![one.victim]))
         })
     };
@@ -97,24 +99,24 @@ fn preempts(fleet: &Fleet, host: &Host) -> bool {
 fn sets(
     fleet: &Fleet,
     (host, held): (&Host, &[&Reservation]),
-    ask: &PlacementQuery<'_>,
+    query: &PlacementQuery<'_>,
     refusal: &PlacementRefusal,
-    most: usize,
+    victims_max: usize,
 ) -> Vec<(PreemptionCost, Vec<Victim>)> {
-    let short = shortage(fleet, host, ask.demand);
-    let candidates = candidates(fleet, (host, held), ask);
+    let short = shortage(fleet, host, query.demand);
+    let candidates = candidates(fleet, (host, held), query);
     if let PlacementRefusal::NumaShort { .. } = refusal
         && short.iter().all(|short| *short == 0)
     {
         let alone = candidates.iter().map(|one| (preemption_cost(&[one]), vec![one.victim]));
         return alone.collect();
     }
-    let chosen = cover(&candidates, &short, most);
+    let chosen = cover(&candidates, &short, victims_max);
     chosen
         .into_iter()
         .map(|chosen| {
-            let harm = preemption_cost(&chosen);
-            (harm, chosen.into_iter().map(|one| one.victim).collect())
+            let cost = preemption_cost(&chosen);
+            (cost, chosen.into_iter().map(|one| one.victim).collect())
         })
         .collect()
 }
@@ -146,12 +148,12 @@ fn shortage(fleet: &Fleet, host: &Host, demand: &Demand) -> Vec<u64> {
 fn candidates(
     fleet: &Fleet,
     (host, held): (&Host, &[&Reservation]),
-    ask: &PlacementQuery<'_>,
+    query: &PlacementQuery<'_>,
 ) -> Vec<VictimCandidate> {
     let candidate = |victim, demand: &Demand, charge: berth_model::Resources| {
         let mut holds = vec![charge.cpu.0, charge.memory.0, demand.memory_reservation.0];
-        let things = ask.demand.resources.keys();
-        holds.extend(things.map(|name| demand.resources.get(name).copied().unwrap_or(0)));
+        let resource_names = query.demand.resources.keys();
+        holds.extend(resource_names.map(|name| demand.resources.get(name).copied().unwrap_or(0)));
         let (memory, cpu) = (charge.memory.0, charge.cpu.0);
         VictimCandidate { victim, priority: demand.priority, memory, cpu, holds }
     };
@@ -172,10 +174,10 @@ fn candidates(
     let held = held
         .iter()
         .map(|held| candidate(Victim::Reservation(held.id), &held.wish.demand, held.charge));
-    let waits = matches!(ask.delta, Delta::Placed(_));
-    let running = running.filter(|_| waits);
+    let can_wait = matches!(query.delta, Delta::Placed(_));
+    let running = running.filter(|_| can_wait);
     let mut all: Vec<VictimCandidate> =
-        running.chain(held).filter(|one| one.priority < ask.demand.priority).collect();
+        running.chain(held).filter(|one| one.priority < query.demand.priority).collect();
     all.sort_by_key(|one| (one.priority, one.memory, one.cpu, one.victim));
     all
 }
@@ -194,20 +196,20 @@ fn preemption_cost(chosen: &[&VictimCandidate]) -> PreemptionCost {
 fn cover<'a>(
     candidates: &'a [VictimCandidate],
     short: &[u64],
-    most: usize,
+    victims_max: usize,
 ) -> Option<Vec<&'a VictimCandidate>> {
     if short.iter().all(|short| *short == 0) {
         return None;
     }
     let fewest = fewest(candidates, short)?;
     let mut search = VictimSearch { candidates, best: None, steps: 0, chosen: Vec::new() };
-    for count in fewest..=most.min(candidates.len()) {
+    for count in fewest..=victims_max.min(candidates.len()) {
         search.choose(0, count, short);
         if let Some((_, best)) = search.best {
             return Some(best);
         }
         if search.steps > STEPS_MAX {
-            return largest_first(candidates, short, most);
+            return largest_first(candidates, short, victims_max);
         }
     }
     None
@@ -253,9 +255,9 @@ impl VictimSearch<'_> {
         }
         if count == 0 {
             if short.iter().all(|short| *short == 0) {
-                let harm = preemption_cost(&self.chosen);
-                if self.best.as_ref().is_none_or(|(best, _)| harm < *best) {
-                    self.best = Some((harm, self.chosen.clone()));
+                let cost = preemption_cost(&self.chosen);
+                if self.best.as_ref().is_none_or(|(best, _)| cost < *best) {
+                    self.best = Some((cost, self.chosen.clone()));
                 }
             }
             return;
@@ -279,7 +281,7 @@ impl VictimSearch<'_> {
 fn largest_first<'a>(
     candidates: &'a [VictimCandidate],
     short: &[u64],
-    most: usize,
+    victims_max: usize,
 ) -> Option<Vec<&'a VictimCandidate>> {
     let mut by_size: Vec<&VictimCandidate> = candidates.iter().collect();
     by_size.sort_by(|a, b| (b.memory, b.cpu, a.victim).cmp(&(a.memory, a.cpu, b.victim)));
@@ -296,33 +298,34 @@ fn largest_first<'a>(
             chosen.push(one);
         }
     }
-    (chosen.len() <= most && left.iter().all(|left| *left == 0)).then_some(chosen)
+    (chosen.len() <= victims_max && left.iter().all(|left| *left == 0)).then_some(chosen)
 }
 
 /// Returns the placement on `host` after removing `victims`, if the host then admits the request.
 fn place_without(
     fleet: &Fleet,
     host: &Host,
-    ask: &PlacementQuery<'_>,
+    query: &PlacementQuery<'_>,
     matched: &MatchedRules,
     victims: &[Victim],
     checks_left: &Cell<u32>,
 ) -> Option<Placement> {
     let freed = fleet.without(victims);
     let host = freed.host(host.id)?;
-    freed.admit(host, &ask.wish(matched)).ok()?;
-    let chosen = datastore::choose(&freed, host, ask, matched)?;
-    let cluster =
-        freed.cluster(host.cluster).filter(|it| FailoverCapacity::is_asked(&it.policy.admission));
-    if ask.is_under_admission() && cluster.is_some() {
+    freed.admit(host, &query.admission_request(matched)).ok()?;
+    let chosen = datastore::choose(&freed, host, query, matched)?;
+    let cluster = freed
+        .cluster(host.cluster)
+        .filter(|it| FailoverCapacity::is_needed_for(&it.policy.admission));
+    if query.is_under_admission() && cluster.is_some() {
         checks_left.set(checks_left.get().checked_sub(1)?);
-        let newcomer = ask.newcomer(host.facts.vm_overhead, chosen.delta, &chosen.disks);
+        let newcomer = query.newcomer(host.facts.vm_overhead, chosen.delta, &chosen.disks);
         FailoverCapacity::of_clusters(&freed, cluster.into_iter())
             .admit(&freed, host, &newcomer)
             .ok()?;
     }
-    let numa = match ask.demand.numa {
-        Some(_) => freed.choose_numa(host, ask.demand)?,
+    let numa = match query.demand.numa {
+        Some(_) => freed.choose_numa(host, query.demand)?,
         None => NumaNodes::NONE,
     };
     Some(Placement { host: host.id, numa, delta: chosen.delta, disks: chosen.disks })

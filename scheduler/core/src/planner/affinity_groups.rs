@@ -15,7 +15,7 @@ use berth_model::{ContainerId, ContainerVm, FeatureLevel, HostId, RuleKind, Scop
 use std::collections::BTreeMap;
 
 /// Maximum number of unplaced container VMs that are scanned for groups per plan.
-const LOOKS_MAX: usize = 4096;
+const SCAN_MAX: usize = 4096;
 const AFFINITY_GROUP_MAX: usize = 64;
 
 /// The waiting container VMs, by affinity group.
@@ -24,7 +24,7 @@ pub(super) struct AffinityGroups(BTreeMap<GroupKey, Vec<ContainerId>>);
 impl AffinityGroups {
     pub fn of(fleet: &Fleet) -> AffinityGroups {
         let mut groups: BTreeMap<GroupKey, Vec<ContainerId>> = BTreeMap::new();
-        let first = fleet.unplaced().take(LOOKS_MAX);
+        let first = fleet.unplaced().take(SCAN_MAX);
         for vm in first.filter(|vm| matches!(vm.state, VmState::Waiting { .. })) {
             for key in together(&fleet.matched(vm.endpoint(), vm.labels())) {
                 groups.entry(key).or_default().push(vm.id);
@@ -36,9 +36,9 @@ impl AffinityGroups {
     /// Returns `vm`, followed by the waiting container VMs that must share its host, directly or
     /// transitively. Each group is returned only once per plan.
     pub fn take(&mut self, fleet: &Fleet, vm: &ContainerVm) -> Vec<ContainerId> {
-        let (mut found, mut asked) = (vec![vm.id], 0);
-        while let Some(one) = found.get(asked).and_then(|id| fleet.container(*id)) {
-            asked += 1;
+        let (mut found, mut visited) = (vec![vm.id], 0);
+        while let Some(one) = found.get(visited).and_then(|id| fleet.container(*id)) {
+            visited += 1;
             let matched = fleet.matched(one.endpoint(), one.labels());
             for other in together(&matched).filter_map(|key| self.0.remove(&key)).flatten() {
                 if found.len() < AFFINITY_GROUP_MAX && !found.contains(&other) {
@@ -60,17 +60,17 @@ pub(super) fn is_first(fleet: &Fleet, matched: &MatchedRules) -> bool {
 }
 
 /// Whether apply would accept all `members` on `host`.
-pub(super) fn takes_all(fleet: &Fleet, host: HostId, company: &[ContainerId]) -> bool {
+pub(super) fn takes_all(fleet: &Fleet, host: HostId, members: &[ContainerId]) -> bool {
     let mut after = fleet.clone();
-    company.iter().filter_map(|id| fleet.container(*id)).all(|vm| {
+    members.iter().filter_map(|id| fleet.container(*id)).all(|vm| {
         let decision = Decision::Host { host, epoch: fleet.incarnation().epoch_after(vm.epoch) };
         after.place_at(fleet.index(), PlaceItem { container: vm.id, decision }).is_ok()
     })
 }
 
 fn together(matched: &MatchedRules) -> impl Iterator<Item = GroupKey> {
-    let binding = matched.required.iter().filter(|spoken| {
-        spoken.subject && matches!(spoken.kind(), RuleKind::Together { scope: Scope::Host })
+    let binding = matched.required.iter().filter(|rule_match| {
+        rule_match.subject && matches!(rule_match.kind(), RuleKind::Together { scope: Scope::Host })
     });
-    binding.map(|spoken| spoken.key())
+    binding.map(|rule_match| rule_match.key())
 }

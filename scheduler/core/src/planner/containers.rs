@@ -10,8 +10,8 @@
 use super::draft::awaited_server;
 
 use super::draft::{
-    DraftPlan, OpenItem, OpenPlan, VmAgeOrder, VmClass, has_arrived, has_left, is_unplaced,
-    order_of, recorded_refusal, shows,
+    DraftPlan, OpenItem, OpenPlan, VmAgeOrder, VmClass, has_arrived, has_left, is_reflected,
+    is_unplaced, order_of, recorded_refusal,
 };
 use super::fair::FairQueue;
 use super::parked::Parked;
@@ -51,20 +51,20 @@ pub enum PlanOutcome<'a> {
 #[derive(Debug, Default)]
 pub struct Planner {
     pub(super) share: Share,
-    pub(super) mirror: Option<PlacementIndex>,
+    pub(super) index: Option<PlacementIndex>,
     /// Tickets were settled, but the index counts them until its next sync.
     stale: bool,
     queue: FairQueue<VmAgeOrder, QueuedVm>,
     pub(super) parked: Parked<Arc<VmClass>, VmAgeOrder, QueuedVm>,
     /// The class under which each refused container VM is parked.
     pub(super) parked_in: BTreeMap<ContainerId, Arc<VmClass>>,
-    pub(super) hopes: RequeueTriggers,
+    pub(super) requeue_triggers: RequeueTriggers,
     pub(super) open: BTreeMap<u64, OpenPlan>,
     last_number: u64,
     /// Container VMs in an open plan, with the plan's number. They get no further decisions until
     /// it is settled.
     pub(super) busy: BTreeMap<ContainerId, u64>,
-    pub(super) displacing: Preemptions,
+    pub(super) preemptions: Preemptions,
     /// Container VMs whose file server has no host yet, with the time at which they started
     /// waiting.
     dependents: BTreeMap<ContainerId, u64>,
@@ -102,7 +102,7 @@ impl Planner {
                 }
                 // The container VM was removed or decided in the meantime. Retry the next member of
                 // its class.
-                Some(_) | None => self.ask_next(waiting.class.as_ref()),
+                Some(_) | None => self.retry_next_in_class(waiting.class.as_ref()),
             }
         }
         self.finish(draft)
@@ -138,14 +138,14 @@ impl Planner {
         self.follow(fleet, now);
         let mut conflicts = 0;
         for (position, OpenItem { item, ticket, since }) in open.items.into_iter().enumerate() {
-            let answer = match outcome {
-                PlanOutcome::Applied(answers) => answers.get(position),
+            let result = match outcome {
+                PlanOutcome::Applied(results) => results.get(position),
                 PlanOutcome::Lost => None,
             };
             self.busy.remove(&item.container);
-            let taken = matches!(answer, Some(Ok(_)));
+            let accepted = matches!(result, Some(Ok(_)));
             let is_refusal = matches!(item.decision, Decision::Nowhere(_));
-            match answer {
+            match result {
                 Some(Err(_)) => {
                     conflicts += 1;
                     if fleet.container(item.container).is_some_and(is_unplaced) {
@@ -157,14 +157,14 @@ impl Planner {
             }
             if let Some(ticket) = ticket {
                 // Only a preemption in an applied plan still has its ticket here.
-                if taken {
-                    self.displacing.confirm(item, ticket);
+                if accepted {
+                    self.preemptions.confirm(item, ticket);
                     continue;
                 }
                 self.drop_ticket(ticket);
             }
-            if !taken {
-                self.hopes.note_dropped();
+            if !accepted {
+                self.requeue_triggers.note_dropped();
                 self.unpark(item.container);
             }
             // The container VM may already be waiting for its next step.
@@ -180,7 +180,7 @@ impl Planner {
 
     /// Queues the container VMs whose victims are gone.
     fn end_preemptions(&mut self, fleet: &Fleet, now: u64) {
-        for (container, ticket) in self.displacing.follow(fleet) {
+        for (container, ticket) in self.preemptions.follow(fleet) {
             self.drop_ticket(ticket);
             if let Some(vm) = fleet.container(container) {
                 self.consider(vm, now);
@@ -190,35 +190,35 @@ impl Planner {
 
     /// Updates the placement index and the queue to `fleet`.
     pub fn follow(&mut self, fleet: &Arc<Fleet>, now: u64) {
-        let Some(mirror) = &mut self.mirror else {
-            self.mirror = Some(PlacementIndex::new(Arc::clone(fleet)));
+        let Some(index) = &mut self.index else {
+            self.index = Some(PlacementIndex::new(Arc::clone(fleet)));
             for vm in fleet.unplaced() {
                 self.consider(vm, now);
             }
-            self.displacing.find(fleet);
+            self.preemptions.find(fleet);
             return;
         };
-        if mirror.fleet().index() >= fleet.index() {
+        if index.fleet().index() >= fleet.index() {
             self.refresh();
             return;
         }
-        let before = Arc::clone(mirror.fleet());
+        let before = Arc::clone(index.fleet());
         // Settle tickets that the fleet already reflects, or they would count twice until the
         // plan's outcome arrives.
         for item in self.open.values_mut().flat_map(|open| &mut open.items) {
-            if let Some(ticket) = item.ticket.take_if(|_| shows(fleet, &item.item)) {
-                mirror.settle(ticket);
+            if let Some(ticket) = item.ticket.take_if(|_| is_reflected(fleet, &item.item)) {
+                index.settle(ticket);
             }
         }
-        mirror.sync(fleet);
+        index.sync(fleet);
         self.stale = false;
-        self.hopes.note(&before, fleet);
+        self.requeue_triggers.note(&before, fleet);
         for (id, vm) in fleet.containers_changed(&before) {
             if let Some(older) = before.container(id).filter(|older| has_left(older, vm)) {
-                self.hopes.note_less_of(older.endpoint());
+                self.requeue_triggers.note_usage_drop(older.endpoint());
             }
             if let Some(vm) = vm.filter(|vm| has_arrived(&before, fleet, vm)) {
-                self.hopes.note_victim(vm.spec.demand.priority);
+                self.requeue_triggers.note_victim(vm.spec.demand.priority);
             }
             match vm {
                 Some(vm) => self.consider(vm, now),
@@ -235,19 +235,19 @@ impl Planner {
                 Some(_) | None => self.consider(vm, since),
             }
         }
-        for (order, waiting) in self.parked.hopeful(&self.hopes) {
+        for (order, waiting) in self.parked.take_retries(&self.requeue_triggers) {
             let class = self.parked_in.remove(&order.1);
             if let Some(vm) = fleet.container(order.1) {
                 self.push(vm, QueuedVm { class, ..waiting });
             } else {
-                self.ask_next(class.as_ref());
+                self.retry_next_in_class(class.as_ref());
             }
         }
     }
 
     /// Returns the planner's placement index, synced with `fleet`.
     pub(crate) fn into_index(self, fleet: &Arc<Fleet>) -> PlacementIndex {
-        let Some(mut index) = self.mirror else { return PlacementIndex::new(Arc::clone(fleet)) };
+        let Some(mut index) = self.index else { return PlacementIndex::new(Arc::clone(fleet)) };
         index.sync(fleet);
         index
     }
@@ -255,17 +255,17 @@ impl Planner {
     /// Releases the settled tickets from the index.
     pub(super) fn refresh(&mut self) {
         if std::mem::take(&mut self.stale)
-            && let Some(mirror) = &mut self.mirror
+            && let Some(index) = &mut self.index
         {
-            let fleet = Arc::clone(mirror.fleet());
-            mirror.sync(&fleet);
+            let fleet = Arc::clone(index.fleet());
+            index.sync(&fleet);
         }
     }
 
     /// Queues a container VM if it is waiting and has no pending decision.
     fn consider(&mut self, vm: &ContainerVm, since: u64) {
         let id = vm.id;
-        if !self.share.holds(id) || self.busy.contains_key(&id) || self.displacing.waits(id) {
+        if !self.share.holds(id) || self.busy.contains_key(&id) || self.preemptions.waits(id) {
             return;
         }
         let parked = self.parked_in.contains_key(&id);
@@ -278,7 +278,7 @@ impl Planner {
             let before = self.push(vm, QueuedVm { since, class: None });
             // The replaced queue entry represented a class, so the next member of the class takes
             // over that role.
-            self.ask_next(before.and_then(|before| before.class).as_ref());
+            self.retry_next_in_class(before.and_then(|before| before.class).as_ref());
         }
     }
 
@@ -289,7 +289,7 @@ impl Planner {
 
     fn unpark(&mut self, id: ContainerId) {
         let Some(class) = self.parked_in.remove(&id) else { return };
-        let created = self.mirror.as_ref().and_then(|mirror| mirror.fleet().container(id));
+        let created = self.index.as_ref().and_then(|index| index.fleet().container(id));
         if let Some(vm) = created {
             self.parked.remove(&class, &order_of(vm));
         }
@@ -304,16 +304,16 @@ impl Planner {
         }
     }
 
-    pub(super) fn ask_next(&mut self, class: Option<&Arc<VmClass>>) {
+    pub(super) fn retry_next_in_class(&mut self, class: Option<&Arc<VmClass>>) {
         let Some(class) = class else { return };
         let Some((order, waiting)) = self.parked.next(class) else { return };
         self.parked_in.remove(&order.1);
-        let fleet = self.mirror.as_ref().map(|mirror| Arc::clone(mirror.fleet()));
+        let fleet = self.index.as_ref().map(|index| Arc::clone(index.fleet()));
         match fleet.as_ref().and_then(|fleet| fleet.container(order.1)) {
             Some(vm) => {
                 self.push(vm, QueuedVm { class: Some(Arc::clone(class)), ..waiting });
             }
-            None => self.ask_next(Some(class)),
+            None => self.retry_next_in_class(Some(class)),
         }
     }
 
@@ -330,7 +330,7 @@ impl Planner {
         if let Some(explanation) = inherited_refusal(vm, server) {
             self.add(draft, vm, Decision::Nowhere(explanation.clone()), None, waiting.since);
         }
-        self.ask_next(waiting.class.as_ref());
+        self.retry_next_in_class(waiting.class.as_ref());
     }
 
     fn finish(&mut self, draft: DraftPlan) -> Plan {
@@ -354,8 +354,8 @@ impl Planner {
     }
 
     pub(super) fn drop_ticket(&mut self, ticket: Ticket) {
-        if let Some(mirror) = &mut self.mirror {
-            mirror.settle(ticket);
+        if let Some(index) = &mut self.index {
+            index.settle(ticket);
             self.stale = true;
         }
     }

@@ -37,21 +37,21 @@ impl Planner {
     ) -> bool {
         self.refresh();
         let fleet = Arc::clone(&draft.fleet);
-        let ask = PlacementQuery::of_container(&fleet, vm);
+        let query = PlacementQuery::of_container(&fleet, vm);
         let is_distrusted =
             self.rejections.get(&vm.id).is_some_and(|it| *it > REJECTIONS_TOLERATED);
         // The index's rule counts include a preemptor on its host at once, but apply counts it only
         // when it starts.
-        let may_miscount = !ask.matched(&fleet).required.is_empty() && self.is_preempting(draft);
+        let may_miscount = !query.matched(&fleet).required.is_empty() && self.is_preempting(draft);
         let is_verified = is_distrusted || may_miscount;
-        let decided = match vm.datastore.and_then(|_| self.choose_host(vm, &ask, draft)) {
-            Some(place) if !is_verified && self.leads_affinity_group(&ask) => {
+        let decided = match vm.datastore.and_then(|_| self.choose_host(vm, &query, draft)) {
+            Some(place) if !is_verified && self.leads_affinity_group(&query) => {
                 self.decide_affinity_group(vm, place, &waiting, draft);
                 return true;
             }
-            Some(place) => self.start(vm, &ask, &place, draft),
+            Some(place) => self.start(vm, &query, &place, draft),
             None => {
-                self.choose_datastore(vm, &ask, draft).or_else(|| self.preempt(vm, &ask, draft))
+                self.choose_datastore(vm, &query, draft).or_else(|| self.preempt(vm, &query, draft))
             }
         };
         let Some((mut decision, mut ticket)) = decided else {
@@ -62,57 +62,57 @@ impl Planner {
             if !may_miscount {
                 draft.disagreements.push((vm.id, rejection.clone()));
             }
-            let Some(verified) = self.start_where_accepted(vm, &ask, draft) else {
+            let Some(verified) = self.start_where_accepted(vm, &query, draft) else {
                 return self.refuse(vm, waiting, draft, Some(rejection));
             };
             (decision, ticket) = verified;
         }
         self.add(draft, vm, decision, Some(ticket), waiting.since);
-        self.ask_next(waiting.class.as_ref());
+        self.retry_next_in_class(waiting.class.as_ref());
         true
     }
 
     fn choose_host(
         &mut self,
         vm: &ContainerVm,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         draft: &mut DraftPlan,
     ) -> Option<Placement> {
         let reserved =
-            ask.instead_of.and_then(|id| draft.fleet.reservation(id)).map(|it| it.place.host);
+            query.instead_of.and_then(|id| draft.fleet.reservation(id)).map(|it| it.place.host);
         // The index counts both a preemptor and its victims, so a reserved host may appear full.
         if reserved.is_some() && self.is_preempting(draft) {
-            let place = scan::decide(draft.ahead(&self.open), &Guides::default(), ask);
+            let place = scan::decide(draft.ahead(&self.open), &Guides::default(), query);
             if let Some(place) = place.filter(|place| Some(place.host) == reserved) {
                 return Some(place);
             }
         }
-        let mirror = self.mirror.as_mut()?;
-        let best = after_failures(mirror, ask, vm).or_else(|| mirror.decide_at_home(ask))?;
+        let index = self.index.as_mut()?;
+        let best = after_failures(index, query, vm).or_else(|| index.decide_at_home(query))?;
         let planned = draft.restart_target(&self.open, vm).filter(|host| *host != best.host);
-        planned.and_then(|host| mirror.decide_among(ask, |id| id == host)).or(Some(best))
+        planned.and_then(|host| index.decide_among(query, |id| id == host)).or(Some(best))
     }
 
     fn is_preempting(&self, draft: &DraftPlan) -> bool {
-        self.displacing.is_any_pending() || draft.has_preemption(&self.open)
+        self.preemptions.is_any_pending() || draft.has_preemption(&self.open)
     }
 
-    fn leads_affinity_group(&mut self, ask: &PlacementQuery<'_>) -> bool {
-        let Some(mirror) = self.mirror.as_mut().filter(|_| ask.instead_of.is_none()) else {
+    fn leads_affinity_group(&mut self, query: &PlacementQuery<'_>) -> bool {
+        let Some(index) = self.index.as_mut().filter(|_| query.instead_of.is_none()) else {
             return false;
         };
-        let matched = mirror.matched(ask);
-        affinity_groups::is_first(mirror.fleet(), &matched)
+        let matched = index.matched(query);
+        affinity_groups::is_first(index.fleet(), &matched)
     }
 
     fn start(
         &mut self,
         vm: &ContainerVm,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         place: &Placement,
         draft: &DraftPlan,
     ) -> Option<(Decision, Ticket)> {
-        Some((start_at(&draft.fleet, vm, place), self.mirror.as_mut()?.take(ask, place)))
+        Some((start_at(&draft.fleet, vm, place), self.index.as_mut()?.take(query, place)))
     }
 
     /// Chooses the first datastore of a pending container VM, or a new datastore for an unused
@@ -120,45 +120,47 @@ impl Planner {
     fn choose_datastore(
         &mut self,
         vm: &ContainerVm,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         draft: &DraftPlan,
     ) -> Option<(Decision, Ticket)> {
-        let (mirror, fleet) = (self.mirror.as_mut()?, &draft.fleet);
+        let (index, fleet) = (self.index.as_mut()?, &draft.fleet);
         let datastore = match vm.datastore {
-            None => mirror.decide_datastore(ask),
-            Some(own) if !fleet.has_unused_delta(vm) || fleet.is_reached_by_all(own) => None,
+            None => index.decide_datastore(query),
+            Some(current) if !fleet.has_unused_delta(vm) || fleet.is_reached_by_all(current) => {
+                None
+            }
             // This class was already refused in this plan.
             Some(_) if draft.explained.contains_key(&class_of(fleet, vm)) => None,
-            Some(_) => mirror.decide_other_datastore(ask, vm),
+            Some(_) => index.decide_other_datastore(query, vm),
         }?;
-        Some((Decision::Datastore(datastore), mirror.take_datastore(ask, datastore)))
+        Some((Decision::Datastore(datastore), index.take_datastore(query, datastore)))
     }
 
     fn preempt(
         &mut self,
         vm: &ContainerVm,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         draft: &DraftPlan,
     ) -> Option<(Decision, Ticket)> {
-        let mirror = self.mirror.as_mut().filter(|_| vm.datastore.is_some())?;
-        let (place, victims) = mirror.displace(ask).filter(|(place, _)| {
-            self.displacing.may_begin(place.host) && !draft.displaces_on(place.host)
+        let index = self.index.as_mut().filter(|_| vm.datastore.is_some())?;
+        let (place, victims) = index.displace(query).filter(|(place, _)| {
+            self.preemptions.may_begin(place.host) && !draft.displaces_on(place.host)
         })?;
-        Some((Decision::Displace { host: place.host, victims }, mirror.take(ask, &place)))
+        Some((Decision::Displace { host: place.host, victims }, index.take(query, &place)))
     }
 
     /// Starts the container VM on the best host for which apply would accept the decision.
     fn start_where_accepted(
         &mut self,
         vm: &ContainerVm,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         draft: &mut DraftPlan,
     ) -> Option<(Decision, Ticket)> {
         self.refresh();
         let ahead = draft.ahead(&self.open);
         let accepts = |host| affinity_groups::takes_all(ahead, host, &[vm.id]);
-        let place = self.mirror.as_mut()?.decide_among(ask, accepts)?;
-        self.start(vm, ask, &place, draft)
+        let place = self.index.as_mut()?.decide_among(query, accepts)?;
+        self.start(vm, query, &place, draft)
     }
 
     /// Places the first member of an affinity group, and then the other members before anything
@@ -171,36 +173,38 @@ impl Planner {
         draft: &mut DraftPlan,
     ) {
         let fleet = Arc::clone(&draft.fleet);
-        let mut all =
-            draft.companies.get_or_insert_with(|| AffinityGroups::of(&fleet)).take(&fleet, vm);
-        all.retain(|id| !self.busy.contains_key(id));
-        let Some(mirror) = &mut self.mirror else { return };
-        let (ask, mut place) = (PlacementQuery::of_container(&fleet, vm), best);
-        if all.len() > 1 {
+        let mut members = draft
+            .affinity_groups
+            .get_or_insert_with(|| AffinityGroups::of(&fleet))
+            .take(&fleet, vm);
+        members.retain(|id| !self.busy.contains_key(id));
+        let Some(index) = &mut self.index else { return };
+        let (query, mut place) = (PlacementQuery::of_container(&fleet, vm), best);
+        if members.len() > 1 {
             let ahead = draft.ahead(&self.open);
-            let takes_all = |host| affinity_groups::takes_all(ahead, host, &all);
+            let takes_all = |host| affinity_groups::takes_all(ahead, host, &members);
             if !takes_all(place.host) {
-                place = mirror.decide_among(&ask, takes_all).unwrap_or(place);
+                place = index.decide_among(&query, takes_all).unwrap_or(place);
             }
         }
-        let ticket = mirror.take(&ask, &place);
+        let ticket = index.take(&query, &place);
         self.add(draft, vm, start_at(&fleet, vm, &place), Some(ticket), waiting.since);
-        self.ask_next(waiting.class.as_ref());
-        for other in all.iter().skip(1).filter_map(|id| fleet.container(*id)) {
+        self.retry_next_in_class(waiting.class.as_ref());
+        for other in members.iter().skip(1).filter_map(|id| fleet.container(*id)) {
             let is_queued = self.share.holds(other.id)
                 && !self.parked_in.contains_key(&other.id)
-                && !self.displacing.waits(other.id)
+                && !self.preemptions.waits(other.id)
                 && awaited_server(&fleet, other).is_none();
             let is_next = other.spec.demand.priority >= vm.spec.demand.priority;
-            let ask = PlacementQuery::of_container(&fleet, other);
+            let query = PlacementQuery::of_container(&fleet, other);
             if is_queued
                 && is_next
                 && !draft.is_barrier
                 && draft.items.len() < ITEMS_MAX
-                && let Some(mirror) = &mut self.mirror
-                && let Some(place) = mirror.decide(&ask)
+                && let Some(index) = &mut self.index
+                && let Some(place) = index.decide(&query)
             {
-                let ticket = mirror.take(&ask, &place);
+                let ticket = index.take(&query, &place);
                 self.add(
                     draft,
                     other,
@@ -243,10 +247,11 @@ impl Planner {
         // The explanation does not cover the hosts of other datastores.
         let kinds = match draft.fleet.has_unused_delta(vm) {
             true => ChangeKinds::ALL,
-            false => ChangeKinds::that_help(&explanation),
+            false => ChangeKinds::for_refusal(&explanation),
         };
-        self.hopes.note_refusal(vm.spec.demand.priority);
-        let refused = ParkedRefusal { endpoint: vm.endpoint(), kinds, at: self.hopes.now() };
+        self.requeue_triggers.note_refusal(vm.spec.demand.priority);
+        let refused =
+            ParkedRefusal { endpoint: vm.endpoint(), kinds, at: self.requeue_triggers.now() };
         let parked = QueuedVm { since: waiting.since, class: None };
         self.parked.park(Arc::clone(&class), refused, order_of(vm), parked);
         self.parked_in.insert(vm.id, class);

@@ -57,26 +57,29 @@ pub(super) fn start_at(fleet: &Fleet, vm: &ContainerVm, place: &Placement) -> De
 /// Whether the decision frees capacity or changes the counts of rules in a way that its ticket does
 /// not show.
 pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -> bool {
-    let held = vm.reservation.and_then(|id| fleet.reservation(id));
-    let has_other_rules = |held: &Reservation| {
-        fleet.matched(vm.endpoint(), vm.labels()) != fleet.matched(vm.endpoint(), &held.wish.labels)
+    let reservation = vm.reservation.and_then(|id| fleet.reservation(id));
+    let has_other_rules = |reservation: &Reservation| {
+        fleet.matched(vm.endpoint(), vm.labels())
+            != fleet.matched(vm.endpoint(), &reservation.wish.labels)
     };
     match decision {
         Decision::Datastore(id) => {
             let has_volumes = !vm.spec.demand.disks.is_empty();
             vm.datastore.is_some()
-                || held.is_some_and(|it| {
+                || reservation.is_some_and(|it| {
                     it.place.delta != Some(*id) || has_volumes || has_other_rules(it)
                 })
         }
-        Decision::Host { host, .. } | Decision::Bound { host, .. } => held.is_some_and(|it| {
-            let has_other_nodes =
-                matches!(decision, Decision::Bound { numa, .. } if *numa != it.place.numa);
-            it.place.host != *host
-                || has_other_nodes
-                || has_other_rules(it)
-                || !fleet.is_takeover(it, &vm.spec.demand)
-        }),
+        Decision::Host { host, .. } | Decision::Bound { host, .. } => {
+            reservation.is_some_and(|it| {
+                let has_other_nodes =
+                    matches!(decision, Decision::Bound { numa, .. } if *numa != it.place.numa);
+                it.place.host != *host
+                    || has_other_nodes
+                    || has_other_rules(it)
+                    || !fleet.is_takeover(it, &vm.spec.demand)
+            })
+        }
         Decision::Displace { victims, .. } => {
             victims.iter().any(|victim| matches!(victim, Victim::Reservation(_)))
         }
@@ -85,7 +88,7 @@ pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -
 }
 
 /// Whether the fleet already reflects this decision or a later change of the container VM.
-pub(super) fn shows(fleet: &Fleet, item: &PlaceItem) -> bool {
+pub(super) fn is_reflected(fleet: &Fleet, item: &PlaceItem) -> bool {
     let Some(vm) = fleet.container(item.container) else { return true };
     match &item.decision {
         Decision::Datastore(datastore) => vm.datastore == Some(*datastore),
@@ -128,7 +131,7 @@ pub(super) struct DraftPlan {
     restart_targets: BTreeMap<ClusterId, BTreeMap<ContainerId, HostId>>,
     pub explained: BTreeMap<Arc<VmClass>, Explanation>,
     /// Built when the first member of an affinity group is decided.
-    pub companies: Option<AffinityGroups>,
+    pub affinity_groups: Option<AffinityGroups>,
     /// The fleet with all open plans applied. Built when an explanation or an affinity group needs
     /// it.
     ahead: Option<Fleet>,
@@ -146,7 +149,7 @@ impl DraftPlan {
             is_barrier: false,
             restart_targets: BTreeMap::new(),
             explained: BTreeMap::new(),
-            companies: None,
+            affinity_groups: None,
             ahead: None,
         }
     }
@@ -184,7 +187,7 @@ impl DraftPlan {
     ) -> Option<HostId> {
         let fleet = Arc::clone(&self.fleet);
         let cluster = fleet.cluster(fleet.lost_in(vm.id)?)?;
-        if !FailoverCapacity::is_asked(&cluster.policy.admission) {
+        if !FailoverCapacity::is_needed_for(&cluster.policy.admission) {
             return None;
         }
         if !self.restart_targets.contains_key(&cluster.id) {

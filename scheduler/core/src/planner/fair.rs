@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_with_many_does_not_hold_up_one_with_a_single_request() {
+    fn busy_endpoint_does_not_starve_single_request() {
         let mut queue = FairQueue::default();
         for key in 0..10_000 {
             queue.push(0, endpoint(1), key, "many");
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn priority_goes_before_turns_and_turns_before_age() {
+    fn order_is_priority_then_round_robin_then_age() {
         let mut queue = FairQueue::default();
         queue.push(0, endpoint(1), 1, "old");
         queue.push(0, endpoint(1), 2, "new");
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_pushed_again_replaces_its_entry() {
+    fn pushing_same_key_replaces_entry() {
         let mut queue = FairQueue::default();
         queue.push(0, endpoint(1), 1, "first");
         queue.push(0, endpoint(1), 1, "second");

@@ -72,11 +72,11 @@ impl<C: Ord + Clone, K: Ord, V> Parked<C, K, V> {
 
     /// Removes and returns the first request of each class for which a relevant change has
     /// happened.
-    pub fn hopeful(&mut self, hopes: &RequeueTriggers) -> Vec<(K, V)> {
+    pub fn take_retries(&mut self, triggers: &RequeueTriggers) -> Vec<(K, V)> {
         let mut found = Vec::new();
         self.classes.retain(|_, class| {
-            if hopes.any(class.endpoint, class.kinds, class.since) {
-                class.since = hopes.now();
+            if triggers.any(class.endpoint, class.kinds, class.since) {
+                class.since = triggers.now();
                 found.extend(class.members.pop_first());
             }
             !class.members.is_empty()
@@ -107,17 +107,17 @@ mod tests {
     }
 
     #[test]
-    fn one_of_each_class_is_asked_again_and_the_next_when_it_found_a_place() {
+    fn change_retries_only_first_request_of_each_class() {
         let mut parked = Parked::default();
         for key in [3, 1, 2] {
             parked.park("same", refused(0), key, ());
         }
         parked.park("other", refused(0), 4, ());
-        let mut hopes = RequeueTriggers::default();
-        assert_eq!(parked.hopeful(&hopes), []);
-        hopes.note_dropped();
-        assert_eq!(parked.hopeful(&hopes), [(4, ()), (1, ())]);
-        assert_eq!(parked.hopeful(&hopes), []);
+        let mut triggers = RequeueTriggers::default();
+        assert_eq!(parked.take_retries(&triggers), []);
+        triggers.note_dropped();
+        assert_eq!(parked.take_retries(&triggers), [(4, ()), (1, ())]);
+        assert_eq!(parked.take_retries(&triggers), []);
         assert_eq!(parked.next(&"same"), Some((2, ())));
         assert_eq!(parked.remove(&"same", &3), Some(()));
         assert!(parked.is_empty());
@@ -125,15 +125,15 @@ mod tests {
     }
 
     #[test]
-    fn a_class_that_was_refused_anew_waits_for_a_newer_change() {
+    fn class_refused_again_waits_for_newer_change() {
         let mut parked = Parked::default();
         parked.park("same", refused(0), 1, ());
-        let mut hopes = RequeueTriggers::default();
-        hopes.note_dropped();
-        assert_eq!(parked.hopeful(&hopes).len(), 1);
-        parked.park("same", refused(hopes.now()), 1, ());
-        assert_eq!(parked.hopeful(&hopes), []);
-        hopes.note_dropped();
-        assert_eq!(parked.hopeful(&hopes).len(), 1);
+        let mut triggers = RequeueTriggers::default();
+        triggers.note_dropped();
+        assert_eq!(parked.take_retries(&triggers).len(), 1);
+        parked.park("same", refused(triggers.now()), 1, ());
+        assert_eq!(parked.take_retries(&triggers), []);
+        triggers.note_dropped();
+        assert_eq!(parked.take_retries(&triggers).len(), 1);
     }
 }

@@ -73,11 +73,11 @@ impl PendingPreemption {
     /// Whether all victims have left the host, or the preemptor has stopped waiting.
     fn is_over(&self, fleet: &Fleet, container: ContainerId) -> bool {
         let waits = fleet.container(container).is_some_and(super::draft::is_unplaced);
-        let there = |victim: &Victim| match victim {
+        let is_present = |victim: &Victim| match victim {
             Victim::ContainerVm(id) => is_on(fleet, *id, Some(self.host)),
             Victim::Reservation(id) => fleet.reservation(*id).is_some(),
         };
-        !waits || !self.victims.iter().any(there)
+        !waits || !self.victims.iter().any(is_present)
     }
 }
 
@@ -85,6 +85,7 @@ impl PendingPreemption {
 /// in maintenance do not count, because a victim there frees no usable capacity.
 fn is_on(fleet: &Fleet, id: ContainerId, host: Option<HostId>) -> bool {
     let charged = fleet.container(id).and_then(|vm| vm.state.charged());
-    let charged = charged.filter(|(on, _)| fleet.stand(*on).is_some_and(|stand| stand.open));
+    let charged =
+        charged.filter(|(on, _)| fleet.host_position(*on).is_some_and(|stand| stand.open));
     charged.is_some_and(|(on, _)| host.is_none_or(|host| host == on))
 }

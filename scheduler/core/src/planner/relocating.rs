@@ -14,18 +14,18 @@ use berth_model::{ContainerVm, Placement};
 
 /// Returns the preferred placement after failures, or `None` to fall back to normal placement.
 pub(super) fn after_failures(
-    mirror: &mut PlacementIndex,
-    ask: &PlacementQuery<'_>,
+    index: &mut PlacementIndex,
+    query: &PlacementQuery<'_>,
     vm: &ContainerVm,
 ) -> Option<Placement> {
     let (last, failures) = *vm.failed_on.last()?;
-    let same = |mirror: &mut PlacementIndex| mirror.decide_among(ask, |host| host == last);
-    let other = |mirror: &mut PlacementIndex| {
-        mirror.decide_among(ask, |host| vm.failed_on.iter().all(|(failed, _)| *failed != host))
+    let same = |index: &mut PlacementIndex| index.decide_among(query, |host| host == last);
+    let other = |index: &mut PlacementIndex| {
+        index.decide_among(query, |host| vm.failed_on.iter().all(|(failed, _)| *failed != host))
     };
     if failures <= HaPolicy::of(&vm.spec).restarts.unwrap_or(0) {
-        same(mirror).or_else(|| other(mirror))
+        same(index).or_else(|| other(index))
     } else {
-        other(mirror).or_else(|| same(mirror))
+        other(index).or_else(|| same(index))
     }
 }

@@ -61,7 +61,7 @@ impl ChangeKinds {
 
     /// The kinds of change that could resolve this refusal. All kinds if the explanation names no
     /// filter.
-    pub fn that_help(explanation: &Explanation) -> ChangeKinds {
+    pub fn for_refusal(explanation: &Explanation) -> ChangeKinds {
         if explanation.refused.is_empty() {
             return ChangeKinds::ALL;
         }
@@ -73,7 +73,7 @@ impl ChangeKinds {
 /// The last occurrence of each kind of change, on a logical clock that counts observed changes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RequeueTriggers {
-    looks: u64,
+    clock: u64,
     last: [u64; ChangeKinds::EACH.len()],
     quotas: BTreeMap<EndpointId, u64>,
     /// Highest priority of any container VM that has been refused.
@@ -83,12 +83,12 @@ pub(super) struct RequeueTriggers {
 impl RequeueTriggers {
     /// The current logical time, to be stored as `at` of a refusal.
     pub fn now(&self) -> u64 {
-        self.looks
+        self.clock
     }
 
     /// Records the changes between two fleets.
     pub fn note(&mut self, older: &Fleet, newer: &Fleet) {
-        self.looks += 1;
+        self.clock += 1;
         let diff = newer.diff(older);
         let has_new_level = newer.feature_level() != older.feature_level();
         if diff.topology || has_new_level || newer.has_other_images(older) {
@@ -124,13 +124,13 @@ impl RequeueTriggers {
             self.mark(ChangeKinds::GROUPS);
         }
         for endpoint in diff.endpoints {
-            self.note_less_of(endpoint);
+            self.note_usage_drop(endpoint);
         }
     }
 
     /// Records that `endpoint` released resources, even if its usage totals do not show it.
-    pub fn note_less_of(&mut self, endpoint: EndpointId) {
-        self.quotas.insert(endpoint, self.looks);
+    pub fn note_usage_drop(&mut self, endpoint: EndpointId) {
+        self.quotas.insert(endpoint, self.clock);
     }
 
     pub fn note_refusal(&mut self, priority: i16) {
@@ -147,7 +147,7 @@ impl RequeueTriggers {
 
     /// Records that a local decision was dropped, which frees its allocations.
     pub fn note_dropped(&mut self) {
-        self.looks += 1;
+        self.clock += 1;
         self.mark(ChangeKinds::ALL);
     }
 
@@ -162,7 +162,7 @@ impl RequeueTriggers {
     fn mark(&mut self, kinds: ChangeKinds) {
         for (kind, last) in ChangeKinds::EACH.iter().zip(&mut self.last) {
             if kinds.has(*kind) {
-                *last = self.looks;
+                *last = self.clock;
             }
         }
     }
@@ -191,59 +191,59 @@ mod tests {
     /// Returns the triggers after recording one fleet change. Refusals at time 0 precede that
     /// change.
     fn noted(before: &Fleet, after: &Fleet) -> RequeueTriggers {
-        let mut hopes = RequeueTriggers::default();
-        hopes.note(before, after);
-        hopes
+        let mut triggers = RequeueTriggers::default();
+        triggers.note(before, after);
+        triggers
     }
 
     fn refused_by(filter: Filter) -> ChangeKinds {
         let mut explanation = Explanation::default();
         explanation.refused.insert(filter, 1);
-        ChangeKinds::that_help(&explanation)
+        ChangeKinds::for_refusal(&explanation)
     }
 
     #[test]
-    fn an_exit_gives_hope_to_those_without_room_and_not_to_those_over_quota_elsewhere() {
+    fn exit_requeues_capacity_refusals_but_not_other_endpoints_quota_refusals() {
         let mut cell = Cell::shared(1);
         let epoch = cell.run(1, 1);
         let before = cell.fleet.clone();
         cell.exited(1, 1, epoch, 0);
-        let hopes = noted(&before, &cell.fleet);
-        let hope = |filter| hopes.any(OTHER_ENDPOINT, refused_by(filter), 0);
-        assert!(hope(Filter::Capacity));
-        assert!(!hope(Filter::Quota));
-        assert!(!hope(Filter::Networks));
-        assert!(hopes.any(ENDPOINT, refused_by(Filter::Quota), 0));
+        let triggers = noted(&before, &cell.fleet);
+        let is_triggered = |filter| triggers.any(OTHER_ENDPOINT, refused_by(filter), 0);
+        assert!(is_triggered(Filter::Capacity));
+        assert!(!is_triggered(Filter::Quota));
+        assert!(!is_triggered(Filter::Networks));
+        assert!(triggers.any(ENDPOINT, refused_by(Filter::Quota), 0));
     }
 
     #[test]
-    fn room_that_is_taken_again_in_the_same_step_gives_hope_all_the_same() {
+    fn capacity_freed_and_reused_in_one_step_still_triggers_requeue() {
         let mut cell = Cell::shared(1);
         let epoch = cell.run(1, 1);
         let before = cell.fleet.clone();
         cell.exited(1, 1, epoch, 0);
         cell.run(2, 1);
-        let hopes = noted(&before, &cell.fleet);
-        assert!(hopes.any(OTHER_ENDPOINT, refused_by(Filter::Capacity), 0));
+        let triggers = noted(&before, &cell.fleet);
+        assert!(triggers.any(OTHER_ENDPOINT, refused_by(Filter::Capacity), 0));
     }
 
     #[test]
-    fn what_only_takes_room_gives_no_hope() {
+    fn new_allocation_does_not_trigger_requeue() {
         let mut cell = Cell::shared(1);
         let before = cell.fleet.clone();
         cell.run(1, 1);
-        let hopes = noted(&before, &cell.fleet);
-        assert!(!hopes.any(OTHER_ENDPOINT, refused_by(Filter::Capacity), 0));
+        let triggers = noted(&before, &cell.fleet);
+        assert!(!triggers.any(OTHER_ENDPOINT, refused_by(Filter::Capacity), 0));
     }
 
     #[test]
-    fn a_new_host_gives_hope_to_all() {
+    fn new_host_triggers_requeue_for_every_filter() {
         let mut cell = Cell::shared(1);
         let before = cell.fleet.clone();
         cell.host(2, facts(2, "main", &[100]));
-        let hopes = noted(&before, &cell.fleet);
+        let triggers = noted(&before, &cell.fleet);
         for filter in Filter::ALL {
-            assert!(hopes.any(ENDPOINT, refused_by(filter), 0), "{filter:?}");
+            assert!(triggers.any(ENDPOINT, refused_by(filter), 0), "{filter:?}");
         }
     }
 }

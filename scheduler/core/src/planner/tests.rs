@@ -2,7 +2,7 @@
 //! that apply must accept completely.
 
 mod availability;
-mod meetings;
+mod interactions;
 mod random;
 mod volumes;
 
@@ -21,7 +21,7 @@ use expect_test::{Expect, expect};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-fn shown(items: &[PlaceItem]) -> String {
+fn render(items: &[PlaceItem]) -> String {
     let mut text = String::new();
     for PlaceItem { container, decision } in items {
         let vm = container.as_bytes()[0];
@@ -52,7 +52,7 @@ fn shown(items: &[PlaceItem]) -> String {
             }
             Decision::Nowhere(explanation) => writeln!(text, "vm-{vm}: {explanation}"),
         }
-        .expect("a string takes all");
+        .expect("writing to a String cannot fail");
     }
     text
 }
@@ -62,7 +62,7 @@ fn plan(cell: &Cell) -> Vec<PlaceItem> {
 }
 
 fn check(cell: &Cell, expected: &Expect) {
-    expected.assert_eq(&shown(&plan(cell)));
+    expected.assert_eq(&render(&plan(cell)));
 }
 
 fn wait(cell: &mut Cell, n: u8, demand: Demand) {
@@ -86,14 +86,14 @@ fn allow_preemption(cell: &mut Cell) {
 }
 
 /// A cell and a planner that follows it.
-struct Story {
+struct Scenario {
     cell: Cell,
     planner: Planner,
 }
 
-impl Story {
-    fn of(cell: Cell) -> Story {
-        Story { cell, planner: Planner::default() }
+impl Scenario {
+    fn of(cell: Cell) -> Scenario {
+        Scenario { cell, planner: Planner::default() }
     }
 
     fn fleet(&self) -> Arc<Fleet> {
@@ -116,9 +116,9 @@ impl Story {
         }
     }
 
-    fn settle(&mut self, plan: &Plan, answers: &[Result<ContainerId, Rejection>]) -> u64 {
+    fn settle(&mut self, plan: &Plan, results: &[Result<ContainerId, Rejection>]) -> u64 {
         let fleet = self.fleet();
-        self.planner.settle(plan.number, &PlanOutcome::Applied(answers), &fleet, 0)
+        self.planner.settle(plan.number, &PlanOutcome::Applied(results), &fleet, 0)
     }
 
     /// Plans, applies and settles. Asserts that apply accepts every decision.
@@ -127,15 +127,15 @@ impl Story {
         if plan.items.is_empty() {
             return String::new();
         }
-        let answers = self.apply(&plan);
-        assert!(answers.iter().all(Result::is_ok), "{answers:?} of {plan:?}");
-        assert_eq!(self.settle(&plan, &answers), 0);
-        shown(&plan.items)
+        let results = self.apply(&plan);
+        assert!(results.iter().all(Result::is_ok), "{results:?} of {plan:?}");
+        assert_eq!(self.settle(&plan, &results), 0);
+        render(&plan.items)
     }
 }
 
 #[test]
-fn starts_are_spread_and_each_decision_counts_those_before_it() {
+fn starts_are_spread_counting_earlier_decisions() {
     let mut cell = Cell::shared(3);
     for n in 1..=5 {
         wait(&mut cell, n, demand());
@@ -153,7 +153,7 @@ fn starts_are_spread_and_each_decision_counts_those_before_it() {
 }
 
 #[test]
-fn creates_fill_datastores_one_after_the_other() {
+fn creates_fill_datastores_in_sequence() {
     let mut cell = Cell::shared(0);
     cell.host(1, facts(1, "main", &[100, 101]));
     cell.apply(new_image(&[], 100)).unwrap();
@@ -173,7 +173,7 @@ fn creates_fill_datastores_one_after_the_other() {
 }
 
 #[test]
-fn the_oldest_goes_first_and_a_small_one_passes_one_that_does_not_fit() {
+fn oldest_vm_goes_first_and_smaller_vm_overtakes_refused_vm() {
     let mut cell = Cell::shared(1);
     wait(&mut cell, 9, cpus(3));
     wait(&mut cell, 5, cpus(2));
@@ -189,16 +189,16 @@ fn the_oldest_goes_first_and_a_small_one_passes_one_that_does_not_fit() {
 }
 
 #[test]
-fn the_more_important_goes_before_the_older() {
+fn priority_takes_precedence_over_age() {
     let mut cell = Cell::shared(1);
     wait(&mut cell, 1, cpus(3));
     wait(&mut cell, 2, Demand { priority: 1, ..cpus(3) });
-    let text = shown(&plan(&cell));
+    let text = render(&plan(&cell));
     assert!(text.starts_with("vm-2: host 1 epoch 1\nvm-1: 0 of 1 hosts fit"), "{text}");
 }
 
 #[test]
-fn an_endpoint_with_many_does_not_hold_up_one_with_a_single_container() {
+fn busy_endpoint_does_not_starve_single_container() {
     let mut cell = Cell::shared(1);
     cell.apply_command(command(OTHER_ENDPOINT, new_image(&[], 100))).unwrap();
     for n in 1..=9 {
@@ -210,74 +210,74 @@ fn an_endpoint_with_many_does_not_hold_up_one_with_a_single_container() {
 }
 
 #[test]
-fn a_recorded_refusal_is_not_proposed_again() {
+fn recorded_refusal_is_not_proposed_again() {
     let mut cell = Cell::shared(1);
     cell.run(2, 1);
     wait(&mut cell, 1, cpus(4));
-    let mut story = Story::of(cell);
-    assert!(story.step().starts_with("vm-1: 0 of 1 hosts fit"));
-    assert_eq!(plan(&story.cell), []);
+    let mut scenario = Scenario::of(cell);
+    assert!(scenario.step().starts_with("vm-1: 0 of 1 hosts fit"));
+    assert_eq!(plan(&scenario.cell), []);
 }
 
 #[test]
-fn a_refused_one_is_asked_for_again_only_when_something_that_could_help_has_changed() {
+fn refused_vm_is_retried_only_after_relevant_change() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     wait(&mut cell, 2, cpus(4));
-    let mut story = Story::of(cell);
-    assert!(story.step().starts_with("vm-2: 0 of 1 hosts fit"));
-    assert_eq!(story.plan().refusals, []);
+    let mut scenario = Scenario::of(cell);
+    assert!(scenario.step().starts_with("vm-2: 0 of 1 hosts fit"));
+    assert_eq!(scenario.plan().refusals, []);
     // Creating another container VM frees nothing, so there is no retry.
-    story.cell.create(3, 100, demand());
-    assert_eq!(story.plan().refusals, []);
-    story.cell.exited(1, 1, epoch, 0);
-    assert_eq!(story.step(), "vm-2: host 1 epoch 1\n");
+    scenario.cell.create(3, 100, demand());
+    assert_eq!(scenario.plan().refusals, []);
+    scenario.cell.exited(1, 1, epoch, 0);
+    assert_eq!(scenario.step(), "vm-2: host 1 epoch 1\n");
 }
 
 #[test]
-fn a_refusal_that_was_never_recorded_is_proposed_again() {
+fn refusal_in_lost_plan_is_proposed_again() {
     let mut cell = Cell::shared(1);
     cell.run(2, 1);
     wait(&mut cell, 1, cpus(4));
-    let mut story = Story::of(cell);
-    let first = story.plan();
+    let mut scenario = Scenario::of(cell);
+    let first = scenario.plan();
     assert_eq!(first.items.len(), 1);
-    assert_eq!(story.plan().items, []);
-    let fleet = story.fleet();
-    story.planner.settle(first.number, &PlanOutcome::Lost, &fleet, 0);
-    assert_eq!(story.plan().items, first.items);
+    assert_eq!(scenario.plan().items, []);
+    let fleet = scenario.fleet();
+    scenario.planner.settle(first.number, &PlanOutcome::Lost, &fleet, 0);
+    assert_eq!(scenario.plan().items, first.items);
 }
 
 #[test]
-fn one_that_was_stopped_and_started_while_refused_is_asked_again() {
+fn refused_vm_is_retried_after_stop_and_start() {
     let mut cell = Cell::shared(1);
     cell.run(2, 1);
     wait(&mut cell, 1, cpus(4));
-    let mut story = Story::of(cell);
-    story.step();
-    story.cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
-    story.cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap();
-    assert!(story.step().starts_with("vm-1: 0 of 1 hosts fit"));
+    let mut scenario = Scenario::of(cell);
+    scenario.step();
+    scenario.cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
+    scenario.cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap();
+    assert!(scenario.step().starts_with("vm-1: 0 of 1 hosts fit"));
 }
 
 #[test]
-fn of_many_that_wait_for_the_same_one_is_asked_and_the_next_when_it_fits() {
+fn parked_class_is_retried_only_until_first_refusal() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     for n in 2..=9 {
         wait(&mut cell, n, cpus(4));
     }
-    let mut story = Story::of(cell);
-    assert_eq!(story.step().lines().count(), 8);
-    story.cell.exited(1, 1, epoch, 0);
-    let plan = story.plan();
+    let mut scenario = Scenario::of(cell);
+    assert_eq!(scenario.step().lines().count(), 8);
+    scenario.cell.exited(1, 1, epoch, 0);
+    let plan = scenario.plan();
     assert_eq!(plan.items[0].container, vm_id(2));
     // Only the next member of the class was retried, and it was refused.
     assert_eq!(plan.refusals.len(), 1);
 }
 
 #[test]
-fn room_that_comes_with_the_answer_of_a_refusal_is_for_all_who_fit() {
+fn capacity_freed_before_refusal_settles_goes_to_all_fitting_vms() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, cpus(4));
     let epoch = cell.start(1, 1);
@@ -285,12 +285,12 @@ fn room_that_comes_with_the_answer_of_a_refusal_is_for_all_who_fit() {
     for n in [2, 3] {
         wait(&mut cell, n, cpus(2));
     }
-    let mut story = Story::of(cell);
-    let refusals = story.plan();
-    let answers = story.apply(&refusals);
-    story.cell.exited(1, 1, epoch, 0);
-    story.settle(&refusals, &answers);
-    assert_eq!(story.step(), "vm-2: host 1 epoch 1\nvm-3: host 1 epoch 1\n");
+    let mut scenario = Scenario::of(cell);
+    let refusals = scenario.plan();
+    let results = scenario.apply(&refusals);
+    scenario.cell.exited(1, 1, epoch, 0);
+    scenario.settle(&refusals, &results);
+    assert_eq!(scenario.step(), "vm-2: host 1 epoch 1\nvm-3: host 1 epoch 1\n");
 }
 
 /// Two container VMs wait for a single slot. The first takes and frees it between two fleets that
@@ -302,21 +302,21 @@ fn check_swap(restrict: impl FnOnce(&mut Cell)) {
     for n in [2, 3] {
         wait(&mut cell, n, cpus(1));
     }
-    let mut story = Story::of(cell);
-    story.step();
-    assert_eq!(story.plan().items, []);
-    story.cell.exited(1, 1, epoch, 0);
-    let first = story.plan();
-    assert_eq!(shown(&first.items), "vm-2: host 1 epoch 1\n");
-    let answers = story.apply(&first);
-    story.cell.started(2, 1, Epoch(1));
-    story.cell.exited(2, 1, Epoch(1), 0);
-    story.settle(&first, &answers);
-    assert_eq!(story.step(), "vm-3: host 1 epoch 1\n");
+    let mut scenario = Scenario::of(cell);
+    scenario.step();
+    assert_eq!(scenario.plan().items, []);
+    scenario.cell.exited(1, 1, epoch, 0);
+    let first = scenario.plan();
+    assert_eq!(render(&first.items), "vm-2: host 1 epoch 1\n");
+    let results = scenario.apply(&first);
+    scenario.cell.started(2, 1, Epoch(1));
+    scenario.cell.exited(2, 1, Epoch(1), 0);
+    scenario.settle(&first, &results);
+    assert_eq!(scenario.step(), "vm-3: host 1 epoch 1\n");
 }
 
 #[test]
-fn a_place_that_was_taken_and_left_between_two_looks_is_offered() {
+fn slot_taken_and_freed_between_two_syncs_is_reused() {
     check_swap(|cell| {
         let kind = RuleKind::AtMost { scope: Scope::Host, count: 1 };
         let selector = Selector::default();
@@ -337,21 +337,21 @@ fn a_place_that_was_taken_and_left_between_two_looks_is_offered() {
 }
 
 #[test]
-fn one_that_is_gone_gives_its_turn_to_the_next_of_its_class() {
+fn removing_parked_vm_retries_next_of_class() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     for n in [2, 3] {
         wait(&mut cell, n, cpus(4));
     }
-    let mut story = Story::of(cell);
-    story.step();
-    story.cell.exited(1, 1, epoch, 0);
-    story.cell.apply(CommandBody::RemoveContainer { id: vm_id(2), force: false }).unwrap();
-    assert_eq!(story.step(), "vm-3: host 1 epoch 1\n");
+    let mut scenario = Scenario::of(cell);
+    scenario.step();
+    scenario.cell.exited(1, 1, epoch, 0);
+    scenario.cell.apply(CommandBody::RemoveContainer { id: vm_id(2), force: false }).unwrap();
+    assert_eq!(scenario.step(), "vm-3: host 1 epoch 1\n");
 }
 
 #[test]
-fn a_restarted_one_gets_the_next_epoch() {
+fn restarted_vm_gets_next_epoch() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     cell.exited(1, 1, epoch, 0);
@@ -365,14 +365,14 @@ fn a_restarted_one_gets_the_next_epoch() {
 }
 
 #[test]
-fn nothing_is_planned_where_nothing_waits() {
+fn plan_is_empty_if_no_vm_waits() {
     let mut cell = Cell::shared(2);
     cell.run(1, 1);
     check(&cell, &expect![""]);
 }
 
 #[test]
-fn a_plan_is_bounded_and_says_that_there_is_more() {
+fn plan_is_capped_and_reports_remaining_work() {
     let mut cell = Cell::shared(2);
     let many = u32::try_from(ITEMS_MAX).expect("small") + 10;
     for n in 0..many {
@@ -388,57 +388,57 @@ fn a_plan_is_bounded_and_says_that_there_is_more() {
         };
         cell.apply(CommandBody::CreateContainer(Box::new(new))).unwrap();
     }
-    let mut story = Story::of(cell);
-    let first = story.plan();
+    let mut scenario = Scenario::of(cell);
+    let first = scenario.plan();
     assert_eq!((first.items.len(), first.more), (ITEMS_MAX, true));
     // The second plan is made while the first is in flight.
-    let second = story.plan();
+    let second = scenario.plan();
     assert_eq!((second.items.len(), second.more), (10, false));
     for plan in [&first, &second] {
-        let answers = story.apply(plan);
-        assert!(answers.iter().all(Result::is_ok));
+        let results = scenario.apply(plan);
+        assert!(results.iter().all(Result::is_ok));
     }
     // The outcomes may arrive in any order.
     for plan in [&second, &first] {
-        let answers: Vec<_> = plan.items.iter().map(|item| Ok(item.container)).collect();
-        assert_eq!(story.settle(plan, &answers), 0);
+        let results: Vec<_> = plan.items.iter().map(|item| Ok(item.container)).collect();
+        assert_eq!(scenario.settle(plan, &results), 0);
     }
-    assert_eq!(story.plan().items, []);
+    assert_eq!(scenario.plan().items, []);
 }
 
 #[test]
-fn plans_under_way_count_until_the_fleet_shows_them() {
+fn in_flight_plans_count_against_capacity() {
     let mut cell = Cell::shared(1);
     wait(&mut cell, 1, cpus(3));
-    let mut story = Story::of(cell);
-    let first = story.plan();
-    wait(&mut story.cell, 2, cpus(3));
-    wait(&mut story.cell, 3, cpus(1));
-    let second = story.plan();
-    let text = shown(&second.items);
+    let mut scenario = Scenario::of(cell);
+    let first = scenario.plan();
+    wait(&mut scenario.cell, 2, cpus(3));
+    wait(&mut scenario.cell, 3, cpus(1));
+    let second = scenario.plan();
+    let text = render(&second.items);
     assert!(text.contains("vm-3: host 1 epoch 1"), "{text}");
     assert!(text.contains("vm-2: 0 of 1 hosts fit: 1 refused by capacity"), "{text}");
     for plan in [&first, &second] {
-        assert!(story.apply(plan).iter().all(Result::is_ok));
+        assert!(scenario.apply(plan).iter().all(Result::is_ok));
     }
 }
 
 #[test]
-fn what_others_took_meanwhile_is_planned_again() {
+fn conflicting_decision_is_planned_again() {
     let mut cell = Cell::shared(2);
     wait(&mut cell, 1, cpus(4));
-    let mut story = Story::of(cell);
-    let plan = story.plan();
+    let mut scenario = Scenario::of(cell);
+    let plan = scenario.plan();
     // Another planner takes the capacity first.
-    story.cell.run(7, 1);
-    let answers = story.apply(&plan);
-    assert!(answers[0].is_err());
-    assert_eq!(story.settle(&plan, &answers), 1);
-    assert_eq!(story.step(), "vm-1: host 2 epoch 1\n");
+    scenario.cell.run(7, 1);
+    let results = scenario.apply(&plan);
+    assert!(results[0].is_err());
+    assert_eq!(scenario.settle(&plan, &results), 1);
+    assert_eq!(scenario.step(), "vm-1: host 2 epoch 1\n");
 }
 
 #[test]
-fn shares_cover_everything_once() {
+fn shares_partition_container_ids() {
     let ids: Vec<ContainerId> = (0..=255).map(vm_id).collect();
     for of in 1..5 {
         for id in &ids {
@@ -449,7 +449,7 @@ fn shares_cover_everything_once() {
 }
 
 #[test]
-fn a_more_important_one_displaces_waits_and_takes_the_room() {
+fn preemptor_waits_for_victim_and_takes_freed_capacity() {
     let mut cell = Cell::shared(1);
     allow_preemption(&mut cell);
     let epoch = {
@@ -459,19 +459,19 @@ fn a_more_important_one_displaces_waits_and_takes_the_room() {
         epoch
     };
     wait(&mut cell, 2, Demand { priority: 9, ..cpus(4) });
-    let mut story = Story::of(cell);
-    assert_eq!(story.step(), "vm-2: on host 1 vm-1 give way\n");
-    assert!(story.cell.fleet.container(vm_id(1)).unwrap().displaced);
+    let mut scenario = Scenario::of(cell);
+    assert_eq!(scenario.step(), "vm-2: on host 1 vm-1 give way\n");
+    assert!(scenario.cell.fleet.container(vm_id(1)).unwrap().displaced);
     // The preemptor gets no further decision until its victim has stopped.
-    assert_eq!(story.step(), "");
-    story.cell.exited(1, 1, epoch, 143);
-    let text = story.step();
+    assert_eq!(scenario.step(), "");
+    scenario.cell.exited(1, 1, epoch, 143);
+    let text = scenario.step();
     assert!(text.starts_with("vm-2: host 1 epoch 1\nvm-1: 0 of 1 hosts fit"), "{text}");
-    assert_eq!(story.cell.state_name(1), "waiting");
+    assert_eq!(scenario.cell.state_name(1), "waiting");
 }
 
 #[test]
-fn a_new_leader_displaces_nobody_while_others_are_on_their_way_out() {
+fn new_leader_does_not_preempt_while_earlier_victims_are_stopping() {
     let mut cell = Cell::shared(1);
     allow_preemption(&mut cell);
     for n in [1, 2] {
@@ -480,9 +480,9 @@ fn a_new_leader_displaces_nobody_while_others_are_on_their_way_out() {
         cell.started(n, 1, epoch);
     }
     wait(&mut cell, 3, Demand { priority: 9, ..cpus(2) });
-    let mut story = Story::of(cell);
-    assert!(story.step().contains("give way"));
-    story.planner = Planner::default();
-    let text = story.step();
+    let mut scenario = Scenario::of(cell);
+    assert!(scenario.step().contains("give way"));
+    scenario.planner = Planner::default();
+    let text = scenario.step();
     assert!(!text.contains("give way"), "{text}");
 }

@@ -41,43 +41,43 @@ pub struct AfterLoss {
 pub(super) fn answer(
     fleet: &Arc<Fleet>,
     endpoint: EndpointId,
-    wish: &Arc<PlacementSpec>,
-    most: u64,
+    spec: &Arc<PlacementSpec>,
+    max: u64,
 ) -> Capacity {
-    let mut mirror = PlacementIndex::new(Arc::clone(fleet));
-    let now = mirror.room_for(&PlacementQuery::hold(endpoint, wish), most);
+    let mut index = PlacementIndex::new(Arc::clone(fleet));
+    let now = index.room_for(&PlacementQuery::hold(endpoint, spec), max);
     let clusters = fleet
         .clusters()
-        .filter(|cluster| wish.demand.cluster.is_none_or(|wanted| wanted == cluster.id))
-        .map(|cluster| (cluster.id, room_in(&mut mirror, endpoint, wish, cluster.id, most)))
+        .filter(|cluster| spec.demand.cluster.is_none_or(|wanted| wanted == cluster.id))
+        .map(|cluster| (cluster.id, room_in(&mut index, endpoint, spec, cluster.id, max)))
         .collect();
-    let after_loss = worst_loss(fleet, endpoint, wish, now, most);
+    let after_loss = worst_loss(fleet, endpoint, spec, now, max);
     Capacity { revision_index: fleet.index(), now, clusters, after_loss }
 }
 
 fn room_in(
-    mirror: &mut PlacementIndex,
+    index: &mut PlacementIndex,
     endpoint: EndpointId,
-    wish: &PlacementSpec,
+    spec: &PlacementSpec,
     cluster: ClusterId,
-    most: u64,
+    max: u64,
 ) -> u64 {
-    let demand = Demand { cluster: Some(cluster), ..wish.demand.clone() };
-    let wish = PlacementSpec { demand, labels: wish.labels.clone() };
-    mirror.room_for(&PlacementQuery::hold(endpoint, &wish), most)
+    let demand = Demand { cluster: Some(cluster), ..spec.demand.clone() };
+    let spec = PlacementSpec { demand, labels: spec.labels.clone() };
+    index.room_for(&PlacementQuery::hold(endpoint, &spec), max)
 }
 
 fn worst_loss(
     fleet: &Arc<Fleet>,
     endpoint: EndpointId,
-    wish: &PlacementSpec,
+    spec: &PlacementSpec,
     now: u64,
-    most: u64,
+    max: u64,
 ) -> Option<AfterLoss> {
     let mut hosts: Vec<&Host> = fleet.hosts().filter(|host| is_connected(host)).collect();
     // The worst loss is likely the host with the largest total capacity for this shape.
-    hosts.sort_by_key(|host| (Reverse(holds(fleet, host, &wish.demand)), host.id));
-    let cost = now.min(most).max(1);
+    hosts.sort_by_key(|host| (Reverse(max_placements(fleet, host, &spec.demand)), host.id));
+    let cost = now.min(max).max(1);
     let tries = (DECISIONS_MAX / cost).max(LOSSES_MIN).min(hosts.len() as u64);
     let exact = tries == hosts.len() as u64;
     let mut worst: Option<AfterLoss> = None;
@@ -86,8 +86,8 @@ fn worst_loss(
         let lost = fleet.placed_on(host.id);
         let homeless =
             lost.filter(|vm| moves::arrival(&after.fleet, vm.id, host.id).is_none()).count();
-        let (mut mirror, homeless) = (after.into_index(), homeless as u64);
-        let fit = mirror.room_for(&PlacementQuery::hold(endpoint, wish), most);
+        let (mut index, homeless) = (after.into_index(), homeless as u64);
+        let fit = index.room_for(&PlacementQuery::hold(endpoint, spec), max);
         let loss = AfterLoss { host: host.id, fit, homeless, tried: tries, exact };
         let key = |loss: &AfterLoss| (loss.fit, Reverse(loss.homeless), loss.host);
         if worst.as_ref().is_none_or(|worst| key(&loss) < key(worst)) {
@@ -98,7 +98,7 @@ fn worst_loss(
 }
 
 /// Number of placements of this shape that would fit on the empty host, by CPU and memory.
-fn holds(fleet: &Fleet, host: &Host, demand: &Demand) -> u64 {
+fn max_placements(fleet: &Fleet, host: &Host, demand: &Demand) -> u64 {
     let (limit, charge) = (fleet.limit_of_host(host), demand.charge(host.facts.vm_overhead));
     let cpu = limit.cpu.0.checked_div(charge.cpu.0).unwrap_or(u64::MAX);
     cpu.min(limit.memory.0.checked_div(charge.memory.0).unwrap_or(u64::MAX))

@@ -7,15 +7,15 @@
 //! Does not: propose commands, or predict concurrent changes.
 
 mod capacity;
+mod dry_run;
 mod moves;
-mod rehearsal;
+mod simulation;
 #[cfg(test)]
 mod tests;
-mod trial;
 
 pub use capacity::{AfterLoss, Capacity};
+pub use dry_run::{Trial, trial};
 pub use moves::{Move, MoveSubject, Moves};
-pub use trial::{Trial, trial};
 
 use crate::fleet::Fleet;
 use berth_model::{ClusterId, EndpointId, HostId, PlacementSpec};
@@ -43,10 +43,10 @@ pub enum WhatIfResult {
 
 /// Evaluates a query on `fleet`. A capacity query simulates the loss of each host in turn, so it
 /// may take seconds.
-pub fn answer(fleet: &Arc<Fleet>, question: &WhatIfQuery) -> WhatIfResult {
-    match question {
-        WhatIfQuery::Capacity { endpoint, wish, most } => {
-            WhatIfResult::Capacity(capacity::answer(fleet, *endpoint, wish, *most))
+pub fn answer(fleet: &Arc<Fleet>, query: &WhatIfQuery) -> WhatIfResult {
+    match query {
+        WhatIfQuery::Capacity { endpoint, wish: spec, most } => {
+            WhatIfResult::Capacity(capacity::answer(fleet, *endpoint, spec, *most))
         }
         WhatIfQuery::LoseHosts { hosts } => WhatIfResult::Moves(moves::lose(fleet, hosts)),
         WhatIfQuery::Drain { host } => WhatIfResult::Moves(moves::drain(fleet, *host)),

@@ -1,7 +1,7 @@
 //! Predicts where the container VMs and reservations of some hosts would go after a host loss or a
 //! drain.
 
-use super::rehearsal::{Rehearsal, placement_of};
+use super::simulation::{Simulation, placement_of};
 use crate::fleet::Fleet;
 use crate::mobility::{Leaving, drain_status};
 use crate::placement::{PlacementIndex, PlacementQuery, explain};
@@ -74,7 +74,7 @@ pub(super) fn lose(fleet: &Arc<Fleet>, hosts: &[HostId]) -> Moves {
 }
 
 pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
-    let mut after = Rehearsal::of(Arc::clone(fleet));
+    let mut after = Simulation::of(Arc::clone(fleet));
     after.drain(host);
     let left = drain_status(&after.fleet, host, after.fleet.time()).map(|status| status.left);
     let left: BTreeMap<ContainerId, Leaving> = left.into_iter().flatten().collect();
@@ -99,14 +99,17 @@ pub(super) fn drain(fleet: &Arc<Fleet>, host: HostId) -> Moves {
 
 /// Returns the simulated cell after the failovers from these hosts, and the clusters in which an
 /// operator would have to approve the failovers.
-pub(super) fn after_loss(fleet: &Arc<Fleet>, hosts: &[HostId]) -> (Rehearsal, BTreeSet<ClusterId>) {
-    let mut after = Rehearsal::of(Arc::clone(fleet));
+pub(super) fn after_loss(
+    fleet: &Arc<Fleet>,
+    hosts: &[HostId],
+) -> (Simulation, BTreeSet<ClusterId>) {
+    let mut after = Simulation::of(Arc::clone(fleet));
     let hosts: BTreeSet<HostId> = hosts.iter().copied().collect();
     hosts.iter().for_each(|host| after.command(CommandBody::HostSilent { host: *host }));
     let incidents = hosts.iter().filter_map(|host| after.fleet.incident_of(*host));
     let (numbers, mut clusters): (Vec<u64>, BTreeSet<ClusterId>) =
         incidents.map(|incident| (incident.number, incident.cluster)).unzip();
-    clusters.retain(|cluster| !after.fleet.moves_unasked(*cluster));
+    clusters.retain(|cluster| !after.fleet.allows_automatic_moves(*cluster));
     for incident in numbers {
         after.command(CommandBody::DeclareDead { incident, proof: Proof::Operator });
     }
@@ -153,28 +156,34 @@ fn container_moves(
 
 /// Finds new placements for the reservations on these hosts. After a loss they may use the failover
 /// capacity, because admission control has reserved it for their future container VMs.
-fn reservation_moves(mut after: Rehearsal, hosts: &[HostId], is_loss: bool) -> Vec<Move> {
+fn reservation_moves(mut after: Simulation, hosts: &[HostId], is_loss: bool) -> Vec<Move> {
     let before = Arc::clone(&after.fleet);
-    let all = before.reservations().filter(|held| !held.is_for_migration());
+    let all = before.reservations().filter(|reservation| !reservation.is_for_migration());
     let mut all: Vec<&Reservation> = all.filter(|it| hosts.contains(&it.place.host)).collect();
     if all.is_empty() {
         return Vec::new();
     }
-    all.sort_by_key(|held| (Reverse(held.wish.demand.priority), held.meta.created, held.id));
-    after.command(CommandBody::Release { ids: all.iter().map(|held| held.id).collect() });
+    all.sort_by_key(|reservation| {
+        (Reverse(reservation.wish.demand.priority), reservation.meta.created, reservation.id)
+    });
+    after.command(CommandBody::Release {
+        ids: all.iter().map(|reservation| reservation.id).collect(),
+    });
     let mut index: PlacementIndex = after.into_index();
-    let outcome = |held: &Reservation| {
-        let ask = PlacementQuery::hold(held.meta.endpoint, &held.wish).with_id(held.id.as_bytes());
-        let lost_in = before.host(held.place.host).filter(|_| is_loss).map(|host| host.cluster);
-        let ask = PlacementQuery { recovers: is_loss, lost_in, ..ask };
-        let to = index.decide(&ask).inspect(|place| {
-            let _kept = index.take(&ask, place);
+    let outcome = |reservation: &Reservation| {
+        let query = PlacementQuery::hold(reservation.meta.endpoint, &reservation.wish)
+            .with_id(reservation.id.as_bytes());
+        let lost_in =
+            before.host(reservation.place.host).filter(|_| is_loss).map(|host| host.cluster);
+        let query = PlacementQuery { recovers: is_loss, lost_in, ..query };
+        let to = index.decide(&query).inspect(|place| {
+            let _ticket = index.take(&query, place);
         });
         let to =
-            to.ok_or_else(|| Box::new(explain(&index.foreseen(), &ask, Explanation::HOSTS_MAX)));
+            to.ok_or_else(|| Box::new(explain(&index.projected(), &query, Explanation::HOSTS_MAX)));
         Move {
-            subject: MoveSubject::Reservation(held.id),
-            from: held.place.host,
+            subject: MoveSubject::Reservation(reservation.id),
+            from: reservation.place.host,
             to,
             blocker: None,
         }

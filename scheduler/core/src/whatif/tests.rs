@@ -16,16 +16,16 @@ fn cpus(count: u64) -> Demand {
 }
 
 fn capacity(cell: &Cell, demand: Demand, most: u64) -> Capacity {
-    let wish = Arc::new(PlacementSpec { demand, labels: Default::default() });
-    let question = WhatIfQuery::Capacity { endpoint: ENDPOINT, wish, most };
-    match answer(&Arc::new(cell.fleet.clone()), &question) {
+    let spec = Arc::new(PlacementSpec { demand, labels: Default::default() });
+    let query = WhatIfQuery::Capacity { endpoint: ENDPOINT, wish: spec, most };
+    match answer(&Arc::new(cell.fleet.clone()), &query) {
         WhatIfResult::Capacity(capacity) => capacity,
         WhatIfResult::Moves(moves) => panic!("{moves:?}"),
     }
 }
 
-fn moves(cell: &Cell, question: &WhatIfQuery) -> Vec<Move> {
-    match answer(&Arc::new(cell.fleet.clone()), question) {
+fn moves(cell: &Cell, query: &WhatIfQuery) -> Vec<Move> {
+    match answer(&Arc::new(cell.fleet.clone()), query) {
         WhatIfResult::Moves(moves) => moves.moves,
         WhatIfResult::Capacity(capacity) => panic!("{capacity:?}"),
     }
@@ -54,7 +54,7 @@ fn run_of(cell: &mut Cell, n: u8, host: u8, demand: Demand) {
 }
 
 #[test]
-fn capacity_is_what_fits_now_in_each_cluster_and_after_the_worst_loss() {
+fn capacity_is_reported_in_total_per_cluster_and_after_worst_loss() {
     let mut cell = Cell::shared(2);
     cell.host(3, facts(3, "side", &[100]));
     let mut large = facts(4, "side", &[100]);
@@ -73,13 +73,13 @@ fn capacity_is_what_fits_now_in_each_cluster_and_after_the_worst_loss() {
 }
 
 #[test]
-fn an_empty_cell_has_no_capacity_and_nothing_to_lose() {
+fn empty_cell_has_no_capacity_and_no_loss_result() {
     let found = capacity(&Cell::new(), demand(), 10);
     assert_eq!((found.now, found.after_loss), (0, None));
 }
 
 #[test]
-fn after_a_loss_the_more_important_find_a_place_first_and_the_rest_says_why_not() {
+fn host_loss_places_higher_priority_first_and_explains_refusals() {
     let mut cell = cell_with_failover(2);
     run_of(&mut cell, 1, 1, cpus(2));
     run_of(&mut cell, 2, 1, Demand { priority: 3, ..cpus(2) });
@@ -97,7 +97,7 @@ fn after_a_loss_the_more_important_find_a_place_first_and_the_rest_says_why_not(
 }
 
 #[test]
-fn what_is_kept_for_a_loss_is_there_for_it_and_not_for_a_drain() {
+fn failover_host_is_used_for_loss_but_not_for_drain() {
     let mut cell = cell_with_failover(3);
     run_of(&mut cell, 1, 1, cpus(3));
     let policy = ClusterPolicy {
@@ -117,9 +117,9 @@ fn what_is_kept_for_a_loss_is_there_for_it_and_not_for_a_drain() {
 }
 
 #[test]
-fn a_drain_moves_places_that_are_held_too() {
+fn drain_also_finds_placements_for_reservations() {
     let mut cell = cell_with_failover(2);
-    let wish = PlacementSpec {
+    let spec = PlacementSpec {
         demand: Demand { disk: Bytes::ZERO, ..cpus(4) },
         labels: Default::default(),
     };
@@ -130,7 +130,7 @@ fn a_drain_moves_places_that_are_held_too() {
         ReserveItem { id, wish: 0, endpoint: ENDPOINT, place, hold_ms: None, victims: Vec::new() };
     let reserve = Reserve {
         planned: Planned::default(),
-        wishes: vec![Arc::new(wish)],
+        wishes: vec![Arc::new(spec)],
         items: vec![item],
         gang: None,
     };
@@ -141,7 +141,7 @@ fn a_drain_moves_places_that_are_held_too() {
 }
 
 #[test]
-fn a_lost_reservation_may_use_the_failover_capacity() {
+fn lost_reservation_may_use_failover_capacity() {
     let mut cell = cell_with_failover(2);
     cell.reserve(1, placement_spec(""), on(1)).unwrap();
     let most = Permille(900);

@@ -51,49 +51,50 @@ pub fn plan(
         return unchanged;
     }
     let search = MoveSearch::new(&start, settings);
-    let enough = u64::from(settings.target).saturating_mul(start.count());
+    let target_spread = u64::from(settings.target).saturating_mul(start.count());
     let mut plan = unchanged;
     // If the refined moves cannot be ordered, the plan falls back to the greedy moves, which are
     // legal in the order in which they were found.
     let mut state = start.clone();
     for round in 0..ROUNDS {
-        let made = plan.moves.len();
-        let singles = descend(&mut state, &search, enough, settings.moves, made, &allowed);
-        if singles.is_empty() && round > 0 {
+        let already_planned = plan.moves.len();
+        let greedy_moves =
+            descend(&mut state, &search, target_spread, settings.moves, already_planned, &allowed);
+        if greedy_moves.is_empty() && round > 0 {
             break;
         }
-        let mut better = state.clone();
-        refine(&mut better, &search, enough, &allowed);
-        match schedule(start.clone(), &better.at, &search, &allowed) {
+        let mut refined = state.clone();
+        refine(&mut refined, &search, target_spread, &allowed);
+        match schedule(start.clone(), &refined.at, &search, &allowed) {
             Some(moves) => {
-                state = better;
+                state = refined;
                 plan.moves = moves;
             }
-            None => plan.moves.extend(singles),
+            None => plan.moves.extend(greedy_moves),
         }
     }
-    settle(&mut plan, &mut state, &start, &search, enough, &allowed);
+    finish_greedily(&mut plan, &mut state, &start, &search, target_spread, &allowed);
     plan.after = state.imbalance();
     plan
 }
 
 /// Runs the greedy search a last time, so that planning again from the result finds no move.
-fn settle(
+fn finish_greedily(
     plan: &mut Plan,
     state: &mut BalanceState<'_>,
     start: &BalanceState<'_>,
     search: &MoveSearch<'_>,
-    enough: u64,
+    target_spread: u64,
     allowed: &impl Fn(usize, usize, &[usize]) -> bool,
 ) {
-    let most = search.settings().moves;
-    let singles = descend(state, search, enough, most, plan.moves.len(), allowed);
-    if singles.is_empty() {
+    let max_moves = search.settings().moves;
+    let greedy_moves = descend(state, search, target_spread, max_moves, plan.moves.len(), allowed);
+    if greedy_moves.is_empty() {
         return;
     }
     match schedule(start.clone(), &state.at, search, allowed) {
         Some(moves) => plan.moves = moves,
-        None => plan.moves.extend(singles),
+        None => plan.moves.extend(greedy_moves),
     }
 }
 
@@ -102,13 +103,13 @@ fn settle(
 fn descend(
     state: &mut BalanceState<'_>,
     search: &MoveSearch<'_>,
-    enough: u64,
-    most: u32,
-    made: usize,
+    target_spread: u64,
+    max_moves: u32,
+    already_planned: usize,
     allowed: &impl Fn(usize, usize, &[usize]) -> bool,
 ) -> Vec<Move> {
     let mut moves = Vec::new();
-    while made + moves.len() < most as usize && state.spread() > enough {
+    while already_planned + moves.len() < max_moves as usize && state.spread() > target_spread {
         let Some(found) = search.best(state, allowed) else { break };
         let (from, before) = (state.at[found.vm], state.spread());
         state.shift(found.vm, found.to);

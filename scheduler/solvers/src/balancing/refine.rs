@@ -18,7 +18,7 @@ use super::state::BalanceState;
 pub fn refine(
     state: &mut BalanceState<'_>,
     search: &MoveSearch<'_>,
-    enough: u64,
+    target_spread: u64,
     allowed: &impl Fn(usize, usize, &[usize]) -> bool,
 ) {
     let mut refiner = Refiner { state, search, allowed };
@@ -27,7 +27,7 @@ pub fn refine(
         refiner.retarget();
         refiner.exchange();
         refiner.substitute();
-        refiner.drop_needless(enough);
+        refiner.drop_needless(target_spread);
         if (refiner.moved().len(), refiner.state.spread()) == before {
             break;
         }
@@ -57,14 +57,14 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
     /// Looks for a better target for each moved container VM.
     fn retarget(&mut self) {
         for vm in self.moved() {
-            let now = self.state.spread();
+            let current_spread = self.state.spread();
             let mut best: Option<(u64, usize)> = None;
             for to in 0..self.state.hosts.len() {
                 if to == self.state.vms[vm].host || !self.state.may_move(vm, to) {
                     continue;
                 }
                 let after = self.state.spread_after(vm, to);
-                if after < best.map_or(now, |(least, _)| least)
+                if after < best.map_or(current_spread, |(least, _)| least)
                     && (self.allowed)(vm, to, &self.state.at)
                 {
                     best = Some((after, to));
@@ -87,7 +87,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
                 if here == there
                     || there == self.state.vms[one].host
                     || here == self.state.vms[other].host
-                    || self.exchanging(&weights, one, other) >= 0
+                    || self.estimate_exchange(&weights, one, other) >= 0
                 {
                     continue;
                 }
@@ -99,12 +99,12 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
     }
 
     /// Estimates the increase in spread from swapping two VMs' targets. Negative is an improvement.
-    fn exchanging(&self, weights: &DimensionWeights, one: usize, other: usize) -> i128 {
-        let change = |host: usize, left: usize, came: usize| {
-            let whole = self.state.wholes[host];
-            let left = whole.shares(self.state.vms[left].load);
-            let came = whole.shares(self.state.vms[came].load);
-            weights.swapping(self.state.shares[host], left, came)
+    fn estimate_exchange(&self, weights: &DimensionWeights, one: usize, other: usize) -> i128 {
+        let change = |host: usize, removed: usize, added: usize| {
+            let reciprocal = self.state.reciprocals[host];
+            let removed = reciprocal.shares(self.state.vms[removed].load);
+            let added = reciprocal.shares(self.state.vms[added].load);
+            weights.swapping(self.state.shares[host], removed, added)
         };
         change(self.state.at[one], one, other) + change(self.state.at[other], other, one)
     }
@@ -115,8 +115,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
             let (home, target) = (self.state.vms[vm].host, self.state.at[vm]);
             for other in self.state.on[home].clone() {
                 let stays = self.state.vms[other].host == home && self.state.may_leave(other);
-                let dearer = self.search.cost(other) > self.search.cost(vm);
-                if stays && !dearer && self.try_shifts([(vm, home), (other, target)]) {
+                let costs_more = self.search.cost(other) > self.search.cost(vm);
+                if stays && !costs_more && self.try_shifts([(vm, home), (other, target)]) {
                     break;
                 }
             }
@@ -127,14 +127,14 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
     /// were applied.
     fn try_shifts(&mut self, shifts: [(usize, usize); 2]) -> bool {
         let before = self.state.spread();
-        let back = shifts.map(|(vm, _)| (vm, self.state.at[vm]));
+        let previous = shifts.map(|(vm, _)| (vm, self.state.at[vm]));
         for (vm, to) in shifts {
             self.state.shift(vm, to);
         }
         let legal = self.state.spread() < before
-            && shifts.iter().all(|&(vm, to)| self.state.is_within(to) && self.is_allowed(vm));
+            && shifts.iter().all(|&(vm, to)| self.state.is_within_limit(to) && self.is_allowed(vm));
         if !legal {
-            for (vm, to) in back {
+            for (vm, to) in previous {
                 self.state.shift(vm, to);
             }
         }
@@ -143,9 +143,9 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
 
     /// Drops moves that are not worth their cost, and the least useful moves for as long as the
     /// spread stays within `target_spread`.
-    fn drop_needless(&mut self, enough: u64) {
+    fn drop_needless(&mut self, target_spread: u64) {
         loop {
-            let now = self.state.spread();
+            let current_spread = self.state.spread();
             let mut best: Option<(u64, usize)> = None;
             for vm in self.moved() {
                 let home = self.state.vms[vm].host;
@@ -153,8 +153,10 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
                     continue;
                 }
                 let after = self.state.spread_after(vm, home);
-                let worth = now.saturating_add(self.search.cost(vm)) > after;
-                if (after <= enough || worth) && best.is_none_or(|(least, _)| after < least) {
+                let gain_below_cost = current_spread.saturating_add(self.search.cost(vm)) > after;
+                if (after <= target_spread || gain_below_cost)
+                    && best.is_none_or(|(least, _)| after < least)
+                {
                     best = Some((after, vm));
                 }
             }

@@ -25,10 +25,10 @@ pub fn schedule(
             .iter()
             .enumerate()
             .filter(|&(_, &vm)| state.fits(vm, goal[vm]))
-            .map(|(place, &vm)| (state.spread_after(vm, goal[vm]), vm, place))
+            .map(|(index, &vm)| (state.spread_after(vm, goal[vm]), vm, index))
             .filter(|&(_, vm, _)| allowed(vm, goal[vm], &state.at))
             .min()?;
-        let (after, vm, place) = next;
+        let (after, vm, index) = next;
         moves.push(Move {
             vm,
             from: state.at[vm],
@@ -37,7 +37,7 @@ pub fn schedule(
             cost: search.cost(vm),
         });
         state.shift(vm, goal[vm]);
-        waiting.swap_remove(place);
+        waiting.swap_remove(index);
     }
     Some(moves)
 }

@@ -30,7 +30,7 @@ pub struct BestMove {
 pub struct MoveSearch<'a> {
     settings: &'a Settings,
     /// Possible target hosts, grouped by size, so that a VM's share is computed once per size.
-    kinds: Vec<(Reciprocal, Vec<usize>)>,
+    targets_by_size: Vec<(Reciprocal, Vec<usize>)>,
     costs: Vec<u64>,
 }
 
@@ -73,9 +73,9 @@ impl DimensionWeights {
 
     /// Estimates the increase in spread, times 2^32, when `host` replaces the load `removed` with
     /// `added`. Ignores the change of the mean.
-    pub fn swapping(&self, host: HostShares, left: HostShares, came: HostShares) -> i128 {
-        let cpu = swaps(host.cpu, left.cpu, came.cpu, self.mean.0);
-        let memory = swaps(host.memory, left.memory, came.memory, self.mean.1);
+    pub fn swapping(&self, host: HostShares, removed: HostShares, added: HostShares) -> i128 {
+        let cpu = swaps(host.cpu, removed.cpu, added.cpu, self.mean.0);
+        let memory = swaps(host.memory, removed.memory, added.memory, self.mean.1);
         self.cpu * i128::from(cpu) + self.memory * i128::from(memory)
     }
 
@@ -104,8 +104,8 @@ fn receives(y: u64, b: u64, mean: i64) -> i64 {
     b.saturating_mul(2 * y + b)
 }
 
-fn swaps(x: u64, left: u64, came: u64, mean: i64) -> i64 {
-    let (x, change) = (x as i64 - mean, came as i64 - left as i64);
+fn swaps(x: u64, removed: u64, added: u64, mean: i64) -> i64 {
+    let (x, change) = (x as i64 - mean, added as i64 - removed as i64);
     change.saturating_mul(2 * x + change)
 }
 
@@ -116,7 +116,7 @@ impl<'a> MoveSearch<'a> {
             .iter()
             .map(|vm| cost(vm.memory, settings.cost_per_move, settings.cost_per_gib))
             .collect();
-        MoveSearch { settings, kinds: kinds(state), costs }
+        MoveSearch { settings, targets_by_size: targets_by_size(state), costs }
     }
 
     pub fn cost(&self, vm: usize) -> u64 {
@@ -144,9 +144,9 @@ impl<'a> MoveSearch<'a> {
         allowed: &impl Fn(usize, usize, &[usize]) -> bool,
     ) -> Option<BestMove> {
         let idlest: Vec<[HostShares; 1]> =
-            self.kinds.iter().map(|(_, hosts)| [idlest(state, hosts)]).collect();
+            self.targets_by_size.iter().map(|(_, hosts)| [idlest(state, hosts)]).collect();
         let skylines: Vec<Vec<HostShares>> =
-            self.kinds.iter().map(|(_, hosts)| skyline(state, hosts)).collect();
+            self.targets_by_size.iter().map(|(_, hosts)| skyline(state, hosts)).collect();
         let bounds: Vec<(i128, Reverse<usize>)> = (0..state.vms.len())
             .filter(|&vm| state.may_leave(vm) && state.hosts[state.at[vm]].may_give)
             .filter_map(|vm| Some((self.bound(state, &weights, &idlest, vm)?, Reverse(vm))))
@@ -154,17 +154,17 @@ impl<'a> MoveSearch<'a> {
             .collect();
         // A heap avoids a full sort: only the first few candidates are evaluated.
         let mut order = BinaryHeap::from(bounds);
-        let now = state.spread();
+        let current_spread = state.spread();
         let mut best: Option<(i128, BestMove)> = None;
         while let Some((bound, Reverse(vm))) = order.pop() {
-            let most = best.map_or(0, |(most, _)| most);
-            if bound <= most {
+            let best_gain = best.map_or(0, |(best_gain, _)| best_gain);
+            if bound <= best_gain {
                 break;
             }
-            if self.bound(state, &weights, &skylines, vm).is_none_or(|bound| bound <= most) {
+            if self.bound(state, &weights, &skylines, vm).is_none_or(|bound| bound <= best_gain) {
                 continue;
             }
-            self.target(state, &weights, vm, now, allowed, &mut best);
+            self.target(state, &weights, vm, current_spread, allowed, &mut best);
         }
         best.map(|(_, found)| found)
     }
@@ -179,17 +179,17 @@ impl<'a> MoveSearch<'a> {
         vm: usize,
     ) -> Option<i128> {
         let (from, load) = (state.at[vm], state.vms[vm].load);
-        let given = weights.giving(state.shares[from], state.wholes[from].shares(load));
-        let received = self
-            .kinds
+        let source_gain = weights.giving(state.shares[from], state.reciprocals[from].shares(load));
+        let target_penalty = self
+            .targets_by_size
             .iter()
             .zip(targets)
-            .filter_map(|((whole, _), targets)| {
-                let share = whole.shares(load);
+            .filter_map(|((reciprocal, _), targets)| {
+                let share = reciprocal.shares(load);
                 targets.as_ref().iter().map(|target| weights.receiving(*target, share)).min()
             })
             .min()?;
-        Some(given - received - self.weighted_cost(vm))
+        Some(source_gain - target_penalty - self.weighted_cost(vm))
     }
 
     fn weighted_cost(&self, vm: usize) -> i128 {
@@ -202,23 +202,25 @@ impl<'a> MoveSearch<'a> {
         state: &BalanceState<'_>,
         weights: &DimensionWeights,
         vm: usize,
-        now: u64,
+        current_spread: u64,
         allowed: &impl Fn(usize, usize, &[usize]) -> bool,
         best: &mut Option<(i128, BestMove)>,
     ) {
         let (from, load) = (state.at[vm], state.vms[vm].load);
-        let given = weights.giving(state.shares[from], state.wholes[from].shares(load));
-        let base = given - self.weighted_cost(vm);
-        for (whole, hosts) in &self.kinds {
-            let share = whole.shares(load);
+        let source_gain = weights.giving(state.shares[from], state.reciprocals[from].shares(load));
+        let base = source_gain - self.weighted_cost(vm);
+        for (reciprocal, hosts) in &self.targets_by_size {
+            let share = reciprocal.shares(load);
             for &to in hosts {
-                let worth = base - weights.receiving(state.shares[to], share);
-                let least = best.map_or(0, |(most, _)| most);
-                if worth <= least || to == from || !state.fits(vm, to) {
+                let net_gain = base - weights.receiving(state.shares[to], share);
+                let least = best.map_or(0, |(best_gain, _)| best_gain);
+                if net_gain <= least || to == from || !state.fits(vm, to) {
                     continue;
                 }
-                if self.is_worth(state, vm, to, now) && allowed(vm, to, &state.at) {
-                    *best = Some((worth, BestMove { vm, to }));
+                if self.gain_covers_cost(state, vm, to, current_spread)
+                    && allowed(vm, to, &state.at)
+                {
+                    *best = Some((net_gain, BestMove { vm, to }));
                 }
             }
         }
@@ -226,8 +228,14 @@ impl<'a> MoveSearch<'a> {
 
     /// Returns whether the exact gain of the move covers its cost. The estimate is only for
     /// ranking.
-    fn is_worth(&self, state: &BalanceState<'_>, vm: usize, to: usize, now: u64) -> bool {
-        now.saturating_sub(state.spread_after(vm, to)) >= self.costs[vm]
+    fn gain_covers_cost(
+        &self,
+        state: &BalanceState<'_>,
+        vm: usize,
+        to: usize,
+        current_spread: u64,
+    ) -> bool {
+        current_spread.saturating_sub(state.spread_after(vm, to)) >= self.costs[vm]
     }
 }
 
@@ -253,12 +261,12 @@ fn skyline(state: &BalanceState<'_>, hosts: &[usize]) -> Vec<HostShares> {
     all
 }
 
-fn kinds(state: &BalanceState<'_>) -> Vec<(Reciprocal, Vec<usize>)> {
-    let mut kinds: BTreeMap<Reciprocal, Vec<usize>> = BTreeMap::new();
+fn targets_by_size(state: &BalanceState<'_>) -> Vec<(Reciprocal, Vec<usize>)> {
+    let mut targets_by_size: BTreeMap<Reciprocal, Vec<usize>> = BTreeMap::new();
     for (host, row) in state.hosts.iter().enumerate() {
         if row.may_receive {
-            kinds.entry(state.wholes[host]).or_default().push(host);
+            targets_by_size.entry(state.reciprocals[host]).or_default().push(host);
         }
     }
-    kinds.into_iter().collect()
+    targets_by_size.into_iter().collect()
 }

@@ -76,8 +76,8 @@ impl Reciprocal {
     }
 
     pub fn shares(self, load: Resources) -> HostShares {
-        let share = |part: u64, whole: u64| {
-            let share = (u128::from(part) * u128::from(whole)) >> RECIPROCAL_BITS;
+        let share = |part: u64, reciprocal: u64| {
+            let share = (u128::from(part) * u128::from(reciprocal)) >> RECIPROCAL_BITS;
             u64::try_from(share).unwrap_or(u64::MAX).min(1_000 * ONE)
         };
         HostShares { cpu: share(load.cpu.0, self.cpu), memory: share(load.memory.0, self.memory) }
@@ -103,7 +103,7 @@ pub struct BalanceState<'a> {
     /// Container VMs currently on each host.
     pub on: Vec<Vec<usize>>,
     pub shares: Vec<HostShares>,
-    pub wholes: Vec<Reciprocal>,
+    pub reciprocals: Vec<Reciprocal>,
     pub cpu: Sums,
     pub memory: Sums,
     loads: Vec<Resources>,
@@ -119,7 +119,7 @@ impl<'a> BalanceState<'a> {
             at: vms.iter().map(|vm| vm.host).collect(),
             on: vec![Vec::new(); hosts.len()],
             shares: vec![HostShares::default(); hosts.len()],
-            wholes: hosts.iter().map(|host| Reciprocal::of(host.size)).collect(),
+            reciprocals: hosts.iter().map(|host| Reciprocal::of(host.size)).collect(),
             cpu: Sums::default(),
             memory: Sums::default(),
             loads: hosts.iter().map(|host| host.held_load).collect(),
@@ -177,7 +177,7 @@ impl<'a> BalanceState<'a> {
     }
 
     /// Returns whether the host's allocations are within its limit.
-    pub fn is_within(&self, host: usize) -> bool {
+    pub fn is_within_limit(&self, host: usize) -> bool {
         let (charged, limit) = (self.charges[host], self.hosts[host].limit);
         charged.cpu <= limit.cpu && charged.memory <= limit.memory
     }
@@ -194,18 +194,19 @@ impl<'a> BalanceState<'a> {
         self.at[vm] = to;
         self.charges[from] = without(self.charges[from], row.charge);
         self.charges[to] = self.charges[to] + row.charge;
-        let (left, came) = (without(self.loads[from], row.load), self.loads[to] + row.load);
-        self.set_load(from, left);
-        self.set_load(to, came);
+        let (source_after, target_after) =
+            (without(self.loads[from], row.load), self.loads[to] + row.load);
+        self.set_load(from, source_after);
+        self.set_load(to, target_after);
     }
 
     /// Returns the spread that would result from moving `vm` to host `to`.
     pub fn spread_after(&self, vm: usize, to: usize) -> u64 {
         let (from, load) = (self.at[vm], self.vms[vm].load);
-        let left = HostShares::of(without(self.loads[from], load), self.hosts[from].size);
-        let came = HostShares::of(self.loads[to] + load, self.hosts[to].size);
+        let source_after = HostShares::of(without(self.loads[from], load), self.hosts[from].size);
+        let target_after = HostShares::of(self.loads[to] + load, self.hosts[to].size);
         let (mut cpu, mut memory) = (self.cpu, self.memory);
-        for (host, shares) in [(from, left), (to, came)] {
+        for (host, shares) in [(from, source_after), (to, target_after)] {
             cpu.remove(self.shares[host].cpu);
             memory.remove(self.shares[host].memory);
             cpu.add(shares.cpu);

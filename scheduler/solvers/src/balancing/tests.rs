@@ -40,7 +40,7 @@ fn anywhere(_: usize, _: usize, _: &[usize]) -> bool {
 }
 
 #[test]
-fn two_hosts_share_what_one_had() {
+fn loaded_host_moves_half_its_load_to_idle_host() {
     let hosts = [host(10, 10); 2];
     let vms = [vm(0, 3, 3), vm(0, 3, 3)];
     let plan = plan(&hosts, &vms, &EAGER, anywhere);
@@ -50,7 +50,7 @@ fn two_hosts_share_what_one_had() {
 }
 
 #[test]
-fn a_cluster_within_the_threshold_is_left_alone() {
+fn imbalance_within_threshold_plans_no_moves() {
     let hosts = [host(100, 100); 2];
     let vms = [vm(0, 30, 30), vm(0, 5, 5), vm(0, 5, 5), vm(1, 30, 30)];
     let settings = Settings { threshold: 100_000, ..EAGER };
@@ -60,7 +60,7 @@ fn a_cluster_within_the_threshold_is_left_alone() {
 }
 
 #[test]
-fn much_memory_is_not_copied_for_a_little_balance() {
+fn large_vm_is_not_moved_for_small_gain() {
     let hosts = [host(1_000, 1 << 40); 2];
     let vms = [VmRow { memory: Bytes::gib(500), ..vm(0, 10, 0) }];
     let settings = Settings { cost_per_gib: 100, ..EAGER };
@@ -70,7 +70,7 @@ fn much_memory_is_not_copied_for_a_little_balance() {
 }
 
 #[test]
-fn what_is_full_by_charge_receives_nothing_however_idle() {
+fn idle_but_fully_allocated_host_receives_no_vms() {
     let mut hosts = [host(10, 10); 2];
     hosts[1].held_charge = amount(9, 9);
     let vms = [vm(0, 3, 3), vm(0, 3, 3)];
@@ -78,7 +78,7 @@ fn what_is_full_by_charge_receives_nothing_however_idle() {
 }
 
 #[test]
-fn settings_out_of_range_are_refused_by_name() {
+fn out_of_range_setting_is_named_in_error() {
     assert_eq!(Settings::default().validate(), Ok(()));
     let settings = Settings { target: 200_000, ..Settings::default() };
     let error = settings.validate().map_err(|error| error.to_string());
@@ -88,13 +88,13 @@ fn settings_out_of_range_are_refused_by_name() {
 
 /// A local linear congruential generator, so that the benchmark cluster never changes with a crate
 /// upgrade.
-struct Draw(u64);
+struct Lcg(u64);
 
-impl Draw {
-    fn below(&mut self, most: u64) -> u64 {
+impl Lcg {
+    fn below(&mut self, bound: u64) -> u64 {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % most
+        (self.0 >> 33) % bound
     }
 }
 
@@ -104,23 +104,23 @@ fn skewed(count: usize, container_vms: usize) -> (Vec<HostRow>, Vec<VmRow>) {
     const SHAPES: [(u64, u64); 6] = [(1, 2), (1, 4), (2, 4), (2, 8), (4, 8), (4, 16)];
     let size = amount(64_000, Bytes::gib(256).0);
     let hosts = vec![HostRow { size, limit: size, ..host(0, 0) }; count];
-    let mut draw = Draw(7);
+    let mut rng = Lcg(7);
     let mut free = vec![size; count];
     let mut vms = Vec::new();
     let busy = count as u64 / 3;
     while vms.len() < container_vms {
-        let (cpu, memory) = SHAPES[draw.below(6) as usize];
+        let (cpu, memory) = SHAPES[rng.below(6) as usize];
         let charge = amount(cpu * 1000, Bytes::gib(memory).0);
-        let to_busy = draw.below(3) > 0;
-        let first = if to_busy { draw.below(busy) } else { busy + draw.below(count as u64 - busy) }
-            as usize;
+        let to_busy = rng.below(3) > 0;
+        let first =
+            if to_busy { rng.below(busy) } else { busy + rng.below(count as u64 - busy) } as usize;
         let at = (0..count)
             .map(|step| (first + step) % count)
             .find(|&at| free[at].cpu >= charge.cpu && free[at].memory >= charge.memory);
         let Some(at) = at else { panic!("the cluster is too small for its test") };
         free[at] = free[at] - charge;
-        let used = 20 + draw.below(80);
-        let load = amount(charge.cpu.0 * used / 100, charge.memory.0 * (60 + draw.below(40)) / 100);
+        let used = 20 + rng.below(80);
+        let load = amount(charge.cpu.0 * used / 100, charge.memory.0 * (60 + rng.below(40)) / 100);
         vms.push(VmRow { host: at, load, charge, memory: charge.memory, movable: true });
     }
     (hosts, vms)
@@ -128,7 +128,7 @@ fn skewed(count: usize, container_vms: usize) -> (Vec<HostRow>, Vec<VmRow>) {
 
 /// Baseline greedy planner: repeats the best single move until the imbalance is at most `until`.
 /// Returns the number of moves and the final imbalance.
-fn move_by_move(hosts: &[HostRow], vms: &[VmRow], until: u64) -> (usize, u64) {
+fn greedy_baseline(hosts: &[HostRow], vms: &[VmRow], until: u64) -> (usize, u64) {
     let mut state = super::state::BalanceState::new(hosts, vms);
     let mut moves = 0;
     loop {
@@ -154,12 +154,12 @@ fn move_by_move(hosts: &[HostRow], vms: &[VmRow], until: u64) -> (usize, u64) {
 }
 
 #[test]
-fn fewer_moves_than_move_by_move_for_the_same_balance() {
+fn plan_needs_fewer_moves_than_greedy_baseline() {
     let (hosts, vms) = skewed(30, 640);
     for target in [100_000, 50_000, 20_000] {
         let settings = Settings { threshold: target, target, ..Settings::default() };
         let plan = plan(&hosts, &vms, &settings, anywhere);
-        let (moves, reached) = move_by_move(&hosts, &vms, plan.after.sum());
+        let (moves, reached) = greedy_baseline(&hosts, &vms, plan.after.sum());
         assert!(
             plan.moves.len() < moves || plan.after.sum() < reached,
             "{} moves to {}, move by move {moves} to {reached}",
@@ -170,7 +170,7 @@ fn fewer_moves_than_move_by_move_for_the_same_balance() {
 }
 
 #[test]
-fn a_hundred_skewed_hosts_are_brought_within_the_target() {
+fn hundred_skewed_hosts_are_balanced_to_target() {
     let (hosts, vms) = skewed(100, 2_126);
     let settings = Settings::default();
     let plan = plan(&hosts, &vms, &settings, anywhere);
@@ -186,7 +186,7 @@ fn cluster() -> impl Strategy<Value = (Vec<HostRow>, Vec<VmRow>, Vec<bool>)> {
     let hosts = prop::collection::vec((4_u64..20, 4_u64..20, 0_u64..3, flags), 1..8);
     let vms = prop::collection::vec((any::<usize>(), 0_u64..6, 0_u64..6, 0_u8..10), 0..30);
     let rules = prop::collection::vec(prop::bool::weighted(0.8), 240);
-    (hosts, vms, rules).prop_map(|(hosts, wishes, rules)| {
+    (hosts, vms, rules).prop_map(|(hosts, vm_specs, rules)| {
         let hosts: Vec<HostRow> = hosts
             .into_iter()
             .map(|(cpu, memory, held, (may_give, may_receive))| HostRow {
@@ -200,7 +200,7 @@ fn cluster() -> impl Strategy<Value = (Vec<HostRow>, Vec<VmRow>, Vec<bool>)> {
             .collect();
         let mut free: Vec<Resources> = hosts.iter().map(|h| h.limit - h.held_charge).collect();
         let mut vms = Vec::new();
-        for (at, cpu, memory, movable) in wishes {
+        for (at, cpu, memory, movable) in vm_specs {
             let at = at % hosts.len();
             let charge = amount(cpu, memory);
             if cpu <= free[at].cpu.0 && memory <= free[at].memory.0 {
@@ -215,7 +215,7 @@ fn cluster() -> impl Strategy<Value = (Vec<HostRow>, Vec<VmRow>, Vec<bool>)> {
 
 proptest! {
     #[test]
-    fn every_move_is_legal_at_its_turn_and_a_second_run_plans_nothing(
+    fn moves_are_legal_in_order_and_replanning_finds_nothing(
         (hosts, vms, rules) in cluster(),
         per_move in 1_u32..200_000,
         target in 0_u32..200_000,
@@ -230,11 +230,11 @@ proptest! {
             let apart = |other: usize| lone(vm) && lone(other) && other != vm;
             rules[vm * 8 + host] && !(0..at.len()).any(|other| apart(other) && at[other] == host)
         };
-        let made = plan(&hosts, &vms, &settings, allowed);
-        prop_assert_eq!(&made, &plan(&hosts, &vms, &settings, allowed));
-        prop_assert!(made.moves.len() <= moves as usize);
+        let result = plan(&hosts, &vms, &settings, allowed);
+        prop_assert_eq!(&result, &plan(&hosts, &vms, &settings, allowed));
+        prop_assert!(result.moves.len() <= moves as usize);
         let mut now = vms.clone();
-        for step in &made.moves {
+        for step in &result.moves {
             let at: Vec<usize> = now.iter().map(|vm| vm.host).collect();
             prop_assert_eq!(at[step.vm], step.from);
             prop_assert!(step.from != step.to && allowed(step.vm, step.to, &at));
@@ -248,10 +248,10 @@ proptest! {
             prop_assert!(charged.cpu <= hosts[step.to].limit.cpu);
             prop_assert!(charged.memory <= hosts[step.to].limit.memory);
         }
-        prop_assert_eq!(made.before, imbalance(&hosts, &vms));
-        prop_assert_eq!(made.after, imbalance(&hosts, &now));
-        prop_assert!(made.after.sum() <= made.before.sum());
-        if made.moves.len() < moves as usize {
+        prop_assert_eq!(result.before, imbalance(&hosts, &vms));
+        prop_assert_eq!(result.after, imbalance(&hosts, &now));
+        prop_assert!(result.after.sum() <= result.before.sum());
+        if result.moves.len() < moves as usize {
             prop_assert_eq!(plan(&hosts, &now, &settings, allowed).moves, vec![]);
         }
     }

@@ -52,7 +52,7 @@ impl CpuMemory {
         }
     }
 
-    pub(super) fn widest(self, other: Self) -> Self {
+    pub(super) fn max_per_dimension(self, other: Self) -> Self {
         Self { cpu: self.cpu.max(other.cpu), memory: self.memory.max(other.memory) }
     }
 }
@@ -78,16 +78,16 @@ impl CapacityTree {
         Self { nodes: vec![CpuMemory::NONE; 2 * width], width }
     }
 
-    pub(super) fn set(&mut self, leaf: u32, room: CpuMemory) {
+    pub(super) fn set(&mut self, leaf: u32, capacity: CpuMemory) {
         let mut node = self.width + leaf as usize;
-        self.nodes[node] = room;
+        self.nodes[node] = capacity;
         while node > 1 {
             node /= 2;
-            let widest = self.nodes[2 * node].widest(self.nodes[2 * node + 1]);
-            if self.nodes[node] == widest {
+            let maximum = self.nodes[2 * node].max_per_dimension(self.nodes[2 * node + 1]);
+            if self.nodes[node] == maximum {
                 break;
             }
-            self.nodes[node] = widest;
+            self.nodes[node] = maximum;
         }
     }
 
@@ -136,23 +136,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_tree_finds_what_a_scan_finds(
-            rooms in prop::collection::vec((0u64..6, 0u64..6), 1..40),
+        fn tree_search_matches_linear_scan(
+            capacities in prop::collection::vec((0u64..6, 0u64..6), 1..40),
             from in 0u32..40,
             to in 0u32..41,
             need in (0u64..6, 0u64..6),
         ) {
-            let to = to.min(rooms.len() as u32);
-            let mut tree = CapacityTree::new(rooms.len());
-            for (leaf, room) in rooms.iter().enumerate() {
+            let to = to.min(capacities.len() as u32);
+            let mut tree = CapacityTree::new(capacities.len());
+            for (leaf, capacity) in capacities.iter().enumerate() {
                 tree.set(leaf as u32, CpuMemory::new(9, 9));
-                tree.set(leaf as u32, CpuMemory::new(room.0, room.1));
+                tree.set(leaf as u32, CpuMemory::new(capacity.0, capacity.1));
             }
             let need = CpuMemory::new(need.0, need.1);
             let scanned = (from..to)
                 .find(|leaf| {
-                    let room = rooms[*leaf as usize];
-                    CpuMemory::new(room.0, room.1).covers(need)
+                    let capacity = capacities[*leaf as usize];
+                    CpuMemory::new(capacity.0, capacity.1).covers(need)
                 });
             prop_assert_eq!(tree.first(from, to, need), scanned);
         }

@@ -10,25 +10,25 @@ use super::capacity::CpuMemory;
 use super::cluster::{Cluster, Vm};
 use super::plan::RestartStep;
 use super::plan_cache::StepRef;
-use super::ring::{RingRanges, holds};
+use super::ring::{RingRanges, ranges_contain};
 use super::{Failover, NOWHERE, plan_cache};
 
 impl Cluster {
     /// Returns the ring positions that `step` skipped before it reached its target.
-    pub(super) fn passed(&self, step: &RestartStep) -> RingRanges {
-        self.ring.passed(step.entry, step.target)
+    pub(super) fn skipped(&self, step: &RestartStep) -> RingRanges {
+        self.ring.skipped(step.entry, step.target)
     }
 }
 
 impl Failover {
     pub(super) fn mark(&mut self, plan: u32) {
-        if self.book.mark(plan) {
+        if self.plan_cache.mark(plan) {
             self.marked.push(plan);
         }
     }
 
-    pub(super) fn mark_homes(&mut self, concerned: impl Fn(&Vm) -> bool) {
-        let placed = self.cluster.handles().filter(|(_, placed)| concerned(&placed.vm));
+    pub(super) fn mark_homes(&mut self, affected: impl Fn(&Vm) -> bool) {
+        let placed = self.cluster.handles().filter(|(_, placed)| affected(&placed.vm));
         let homes: Vec<u32> = placed.map(|(_, placed)| placed.home).collect();
         for home in homes {
             self.mark_with_pairs(home);
@@ -46,8 +46,8 @@ impl Failover {
     }
 
     /// Returns whether the plan for `lost` may change when the dirty plans are recomputed.
-    pub(super) fn in_doubt(&self, lost: &plan_cache::LostHosts) -> bool {
-        let marked = |plan: &u32| self.book.plan(*plan).dirty;
+    pub(super) fn may_be_stale(&self, lost: &plan_cache::LostHosts) -> bool {
+        let marked = |plan: &u32| self.plan_cache.plan(*plan).dirty;
         match lost.positions() {
             [a, b] => {
                 let own = self.partners[*a as usize].get(b);
@@ -57,29 +57,30 @@ impl Failover {
         }
     }
 
-    pub(super) fn room_fell(&mut self, position: u32) {
+    pub(super) fn capacity_decreased(&mut self, position: u32) {
         let free = self.cluster.free(position);
         let fits = |step: &RestartStep| free.is_some_and(|free| free.covers(step.after));
-        let users = self.book.users(position).iter();
-        let burst = users.filter(|place| self.clean_step(place).is_some_and(|step| !fits(step)));
-        let plans: Vec<u32> = burst.map(|place| place.plan).collect();
+        let users = self.plan_cache.users(position).iter();
+        let overflowing =
+            users.filter(|step_ref| self.clean_step(step_ref).is_some_and(|step| !fits(step)));
+        let plans: Vec<u32> = overflowing.map(|step_ref| step_ref.plan).collect();
         for plan in plans {
             self.mark(plan);
         }
         self.squeezed.push(position);
     }
 
-    pub(super) fn room_rose(&mut self, position: u32) {
-        let passing = self.book.passing(position);
-        let drawn = passing.filter(|place| self.could_move(place, position));
-        let plans: Vec<u32> = drawn.map(|place| place.plan).collect();
+    pub(super) fn capacity_increased(&mut self, position: u32) {
+        let skipping_steps = self.plan_cache.steps_skipping(position);
+        let movable = skipping_steps.filter(|step_ref| self.could_move(step_ref, position));
+        let plans: Vec<u32> = movable.map(|step_ref| step_ref.plan).collect();
         for plan in plans {
             self.mark(plan);
         }
     }
 
     /// Marks the plans affected by adding a member of `group` on host `home`.
-    pub(super) fn count_rose(&mut self, group: u32, home: u32) {
+    pub(super) fn member_added(&mut self, group: u32, home: u32) {
         let Some(bucket) = self.cluster.bucket(group, home) else { return };
         let plans: Vec<u32> = self
             .plans_with_members(group)
@@ -93,17 +94,19 @@ impl Failover {
     }
 
     /// Marks the plans affected by removing a member of `group` from host `home`.
-    pub(super) fn count_fell(&mut self, group: u32, home: u32) {
+    pub(super) fn member_removed(&mut self, group: u32, home: u32) {
         let Some(bucket) = self.cluster.bucket(group, home) else { return };
         let mut plans = Vec::new();
         for (plan, member) in self.plans_with_members(group) {
-            let kept = self.book.plan(plan);
-            let found = kept.steps.iter().position(|kept| kept.step.vm == member);
-            let Some(step) = found.filter(|_| !kept.dirty) else { continue };
-            let passed = self.cluster.passed(&kept.steps[step].step);
-            let place = StepRef { plan, step: step as u32 };
+            let cached = self.plan_cache.plan(plan);
+            let found = cached.steps.iter().position(|cached| cached.step.vm == member);
+            let Some(step) = found.filter(|_| !cached.dirty) else { continue };
+            let skipped = self.cluster.skipped(&cached.steps[step].step);
+            let step_ref = StepRef { plan, step: step as u32 };
             let mut hosts = self.cluster.scope(group).hosts(bucket).iter();
-            if hosts.any(|host| holds(&passed, *host) && self.could_move(&place, *host)) {
+            if hosts
+                .any(|host| ranges_contain(&skipped, *host) && self.could_move(&step_ref, *host))
+            {
                 plans.push(plan);
             }
         }
@@ -116,7 +119,7 @@ impl Failover {
     fn plans_with_members(&self, group: u32) -> Vec<(u32, u32)> {
         let mut plans = Vec::new();
         for member in self.cluster.group(group).members() {
-            let home = self.cluster.known(*member).home;
+            let home = self.cluster.expect_placed(*member).home;
             plans.push((home, *member));
             plans.extend(self.partners[home as usize].values().map(|plan| (*plan, *member)));
         }
@@ -125,47 +128,47 @@ impl Failover {
 
     /// Returns whether a clean plan would exceed the group's limit in `bucket`.
     fn overfills(&self, plan: u32, group: u32, bucket: u32) -> bool {
-        let plan = self.book.plan(plan);
-        let (mut put, mut lost) = (0, 0);
-        for kept in plan.steps.iter().filter(|_| !plan.dirty) {
-            let Some(placed) = self.cluster.placed(kept.step.vm) else { continue };
+        let plan = self.plan_cache.plan(plan);
+        let (mut added, mut lost) = (0, 0);
+        for cached in plan.steps.iter().filter(|_| !plan.dirty) {
+            let Some(placed) = self.cluster.placed(cached.step.vm) else { continue };
             if !placed.vm.groups.contains(&group) {
                 continue;
             }
             let scope = self.cluster.scope(group);
-            let target = kept.step.target;
+            let target = cached.step.target;
             let within = target != NOWHERE && scope.bucket(target) == Some(bucket);
-            put += u32::from(within);
+            added += u32::from(within);
             lost += u32::from(scope.bucket(placed.home) == Some(bucket));
         }
         let group = self.cluster.group(group);
-        put > 0 && group.count(bucket) + put > group.limit + lost
+        added > 0 && group.count(bucket) + added > group.limit + lost
     }
 
     /// Returns whether a step of a clean plan would fit on the host that it skipped at `position`.
     /// Checks capacity and class, but not groups. A pair plan records only part of its load on that
     /// host, so false positives are possible.
-    fn could_move(&self, place: &StepRef, position: u32) -> bool {
-        let Some(step) = self.clean_step(place) else { return false };
+    fn could_move(&self, step_ref: &StepRef, position: u32) -> bool {
+        let Some(step) = self.clean_step(step_ref) else { return false };
         let Some(free) = self.cluster.free(position) else { return false };
         let Some(placed) = self.cluster.placed(step.vm) else { return false };
         if !free.covers(placed.vm.demand) {
             return false;
         }
-        let plan = self.book.plan(place.plan);
-        let earlier = &plan.steps[..place.step as usize];
-        let load = earlier.iter().rev().find(|kept| kept.step.target == position);
-        let load = load.map_or(CpuMemory::NONE, |kept| kept.step.after);
+        let plan = self.plan_cache.plan(step_ref.plan);
+        let earlier = &plan.steps[..step_ref.step as usize];
+        let load = earlier.iter().rev().find(|cached| cached.step.target == position);
+        let load = load.map_or(CpuMemory::NONE, |cached| cached.step.after);
         free.covers(load.plus(placed.vm.demand))
             && !plan.lost.positions().contains(&position)
             && self.cluster.allowed(placed.vm.class).is_none_or(|hosts| hosts.contains(position))
     }
 
-    fn clean_step(&self, place: &StepRef) -> Option<&RestartStep> {
-        let plan = self.book.plan(place.plan);
+    fn clean_step(&self, step_ref: &StepRef) -> Option<&RestartStep> {
+        let plan = self.plan_cache.plan(step_ref.plan);
         if plan.dirty {
             return None;
         }
-        plan.steps.get(place.step as usize).map(|kept| &kept.step)
+        plan.steps.get(step_ref.step as usize).map(|cached| &cached.step)
     }
 }

@@ -54,7 +54,7 @@ pub(super) struct PlacedVm {
     pub(super) home: u32,
     pub(super) entry: RingEntry,
     /// Serial number that distinguishes this VM from an identical earlier VM with the same handle.
-    pub(super) birth: u32,
+    pub(super) serial: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -71,10 +71,10 @@ struct HostState {
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(super) ring: Ring,
-    pub(super) rooms: CapacityTree,
+    pub(super) capacity_tree: CapacityTree,
     hosts: Vec<HostState>,
     vms: Vec<Option<PlacedVm>>,
-    births: u32,
+    last_serial: u32,
     classes: Vec<Option<Allowed>>,
     scopes: Vec<Option<Scope>>,
     groups: Vec<Option<AntiAffinityGroup>>,
@@ -118,7 +118,7 @@ impl Cluster {
         let standby: Vec<bool> = hosts.iter().map(|host| host.standby).collect();
         let ring = Ring::new(&standby);
         let mut cluster = Self {
-            rooms: CapacityTree::new(hosts.len()),
+            capacity_tree: CapacityTree::new(hosts.len()),
             hosts: (0..ring.len())
                 .map(|position| HostState {
                     host: hosts[ring.slot(position) as usize],
@@ -129,7 +129,7 @@ impl Cluster {
                 .collect(),
             ring,
             vms: Vec::new(),
-            births: 0,
+            last_serial: 0,
             classes: Vec::new(),
             scopes: Vec::new(),
             groups: Vec::new(),
@@ -167,9 +167,9 @@ impl Cluster {
     pub fn set_group(&mut self, group: u32, scope: u32, limit: u32) {
         assert!(at(&self.scopes, scope).is_some(), "scope {scope} is not set");
         match self.groups.get_mut(group as usize).and_then(Option::as_mut) {
-            Some(known) => {
-                assert_eq!(known.scope, scope, "group {group} has another scope");
-                known.limit = limit;
+            Some(existing) => {
+                assert_eq!(existing.scope, scope, "group {group} has another scope");
+                existing.limit = limit;
             }
             None => put(&mut self.groups, group, AntiAffinityGroup::new(scope, limit)),
         }
@@ -195,20 +195,20 @@ impl Cluster {
     /// If the handle is in use, or the VM refers to an undefined class or group.
     pub fn place(&mut self, handle: Handle, vm: Vm, slot: Slot) {
         assert!(self.placed(handle).is_none(), "handle {handle} is in use");
-        let known = vm.class == ANY_HOST || at(&self.classes, vm.class).is_some();
-        assert!(known, "class {} is not set", vm.class);
+        let class_is_set = vm.class == ANY_HOST || at(&self.classes, vm.class).is_some();
+        assert!(class_is_set, "class {} is not set", vm.class);
         let home = self.ring.position(slot);
         for group in &vm.groups {
             let bucket = self.bucket(*group, home);
             if let Some(group) = self.groups[*group as usize].as_mut() {
-                group.enter(handle, bucket);
+                group.add_member(handle, bucket);
             }
         }
         let entry = self.ring.entry(vm.hash);
         let rank = RestartRank::of(handle, &vm);
         let grouped = u32::from(!vm.groups.is_empty());
-        self.births = self.births.wrapping_add(1);
-        put(&mut self.vms, handle, PlacedVm { vm, home, entry, birth: self.births });
+        self.last_serial = self.last_serial.wrapping_add(1);
+        put(&mut self.vms, handle, PlacedVm { vm, home, entry, serial: self.last_serial });
         let at = self.insertion_point(home, rank);
         let state = &mut self.hosts[home as usize];
         state.vms.insert(at, rank);
@@ -231,7 +231,7 @@ impl Cluster {
         for group in &vm.groups {
             let bucket = self.bucket(*group, home);
             if let Some(group) = self.groups[*group as usize].as_mut() {
-                group.leave(handle, bucket);
+                group.remove_member(handle, bucket);
             }
         }
         Some((vm, self.ring.slot(home)))
@@ -253,7 +253,7 @@ impl Cluster {
     }
 
     /// Returns the VM for `handle`. Panics if the VM is not placed.
-    pub(super) fn known(&self, handle: Handle) -> &PlacedVm {
+    pub(super) fn expect_placed(&self, handle: Handle) -> &PlacedVm {
         self.placed(handle).expect("plans and orders name only placed VMs")
     }
 
@@ -315,7 +315,7 @@ impl Cluster {
 
     fn refresh(&mut self, position: u32) {
         let free = self.free(position).unwrap_or(CpuMemory::NONE);
-        self.rooms.set(position, free);
+        self.capacity_tree.set(position, free);
     }
 }
 

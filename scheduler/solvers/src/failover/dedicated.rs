@@ -21,7 +21,7 @@ use super::{Failover, Handle, Host, Slot, Tolerance, Vm};
 /// Admission control that reserves hosts for restarts and checks that the capacity suffices.
 #[derive(Clone, Debug)]
 pub struct Dedicated {
-    kept: BTreeSet<Slot>,
+    reserved: BTreeSet<Slot>,
     failover: Failover,
 }
 
@@ -29,10 +29,11 @@ impl Dedicated {
     /// Creates the policy for `hosts`, indexed by slot, with the `reserved` hosts dedicated to
     /// failover. Overrides every host's `standby` flag, and clears `counted` on the reserved hosts.
     #[must_use]
-    pub fn new(hosts: &[Host], kept: BTreeSet<Slot>) -> Self {
+    pub fn new(hosts: &[Host], reserved: BTreeSet<Slot>) -> Self {
         let numbered = hosts.iter().zip(0..);
-        let hosts: Vec<Host> = numbered.map(|(host, slot)| overruled(*host, &kept, slot)).collect();
-        Self { failover: Failover::new(&hosts, Tolerance::One), kept }
+        let hosts: Vec<Host> =
+            numbered.map(|(host, slot)| with_dedicated_flags(*host, &reserved, slot)).collect();
+        Self { failover: Failover::new(&hosts, Tolerance::One), reserved }
     }
 
     /// Checks whether the host accepts ordinary placements.
@@ -40,7 +41,7 @@ impl Dedicated {
     /// # Errors
     /// Fails if the host is reserved for restarts.
     pub fn admits(&self, slot: Slot) -> Result<(), Shortfall> {
-        if self.kept.contains(&slot) { Err(Shortfall::Dedicated { slot }) } else { Ok(()) }
+        if self.reserved.contains(&slot) { Err(Shortfall::Dedicated { slot }) } else { Ok(()) }
     }
 
     /// Checks whether `vm` may run on host `slot`. The host must not be reserved, and the failure
@@ -61,7 +62,7 @@ impl Dedicated {
     /// # Panics
     /// If the slot does not exist.
     pub fn set_host(&mut self, slot: Slot, host: Host) {
-        self.failover.set_host(slot, overruled(host, &self.kept, slot));
+        self.failover.set_host(slot, with_dedicated_flags(host, &self.reserved, slot));
     }
 
     /// Returns the underlying planner, for recording VMs, classes and groups.
@@ -70,8 +71,8 @@ impl Dedicated {
     }
 }
 
-fn overruled(host: Host, kept: &BTreeSet<Slot>, slot: Slot) -> Host {
-    let dedicated = kept.contains(&slot);
+fn with_dedicated_flags(host: Host, reserved: &BTreeSet<Slot>, slot: Slot) -> Host {
+    let dedicated = reserved.contains(&slot);
     Host { standby: dedicated, counted: host.counted && !dedicated, ..host }
 }
 
@@ -91,11 +92,11 @@ mod tests {
     }
 
     #[test]
-    fn a_dedicated_host_takes_only_restarts_and_takes_them_first() {
+    fn dedicated_host_accepts_only_restarts_and_is_tried_first() {
         let limit = CpuMemory::new(10, 100);
         let host = Host { limit, receives: true, counted: true, standby: false };
         let mut policy = Dedicated::new(&[host; 3], BTreeSet::from([1]));
-        let refusal = policy.would_hold(7, &vm(5), 1).expect_err("kept");
+        let refusal = policy.would_hold(7, &vm(5), 1).expect_err("host 1 is reserved");
         assert_eq!(refusal, Shortfall::Dedicated { slot: 1 });
         assert_eq!(policy.would_hold(7, &vm(5), 0), Ok(()));
         policy.failover().place(7, vm(5), 0);
@@ -104,7 +105,8 @@ mod tests {
         policy.failover().place(9, vm(10), 2);
         assert_eq!(policy.failover().holds(), Ok(()), "each host fits on the dedicated one");
         policy.set_host(1, Host { limit: CpuMemory::new(8, 100), ..host });
-        let refusal = policy.failover().holds().expect_err("ten fit on no other host");
+        let refusal =
+            policy.failover().holds().expect_err("the VM of size 10 fits on no other host");
         let Shortfall::Loss { lost, vm, .. } = &refusal else { panic!("{refusal}") };
         assert_eq!((lost.as_slice(), *vm), ([2].as_slice(), 9));
     }

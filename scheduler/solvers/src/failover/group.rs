@@ -96,7 +96,7 @@ impl AntiAffinityGroup {
             .map_or(0, |at| self.counts[at].1)
     }
 
-    pub(super) fn enter(&mut self, vm: u32, bucket: Option<u32>) {
+    pub(super) fn add_member(&mut self, vm: u32, bucket: Option<u32>) {
         if let Err(at) = self.members.binary_search(&vm) {
             self.members.insert(at, vm);
         }
@@ -107,7 +107,7 @@ impl AntiAffinityGroup {
         }
     }
 
-    pub(super) fn leave(&mut self, vm: u32, bucket: Option<u32>) {
+    pub(super) fn remove_member(&mut self, vm: u32, bucket: Option<u32>) {
         if let Ok(at) = self.members.binary_search(&vm) {
             self.members.remove(at);
         }

@@ -107,7 +107,7 @@ enum Undo {
 pub struct Failover {
     cluster: Cluster,
     tolerance: Tolerance,
-    book: PlanCache,
+    plan_cache: PlanCache,
     /// For each ring position, the cached pair plans that include it, keyed by the other host.
     partners: Vec<BTreeMap<u32, u32>>,
     scratch: Scratch,
@@ -138,7 +138,7 @@ impl Failover {
         let mut failover = Self {
             cluster,
             tolerance,
-            book: PlanCache::new(hosts),
+            plan_cache: PlanCache::new(hosts),
             partners: vec![BTreeMap::new(); hosts as usize],
             scratch: Scratch::default(),
             merged: Vec::new(),
@@ -156,7 +156,7 @@ impl Failover {
 
     /// Returns the cluster, after rolling back any trial placement.
     pub fn cluster(&mut self) -> &Cluster {
-        self.withdraw();
+        self.roll_back_trial();
         &self.cluster
     }
 
@@ -171,15 +171,16 @@ impl Failover {
     /// # Panics
     /// See [`Cluster::place`].
     pub fn would_hold(&mut self, handle: Handle, vm: &Vm, slot: Slot) -> Result<(), Shortfall> {
-        self.withdraw();
-        self.settle(false);
+        self.roll_back_trial();
+        self.replan_dirty(false);
         self.trial = Some(TrialPlacement { handle, slot, undo: Vec::new() });
-        self.enter(handle, vm.clone(), slot);
-        let standing = self.book.uncovered().iter().find(|lost| !self.in_doubt(lost)).copied();
-        let found = standing.or_else(|| self.settle(true));
+        self.add_vm(handle, vm.clone(), slot);
+        let already_uncovered =
+            self.plan_cache.uncovered().iter().find(|lost| !self.may_be_stale(lost)).copied();
+        let found = already_uncovered.or_else(|| self.replan_dirty(true));
         let Some(lost) = found else { return Ok(()) };
         let shortfall = self.shortfall(lost);
-        self.withdraw();
+        self.roll_back_trial();
         Err(shortfall)
     }
 
@@ -191,24 +192,24 @@ impl Failover {
         if let Some(trial) =
             self.trial.take_if(|trial| trial.handle == handle && trial.slot == slot)
         {
-            if self.cluster.known(handle).vm == vm {
+            if self.cluster.expect_placed(handle).vm == vm {
                 return;
             }
             self.trial = Some(trial);
         }
-        self.withdraw();
-        self.enter(handle, vm, slot);
+        self.roll_back_trial();
+        self.add_vm(handle, vm, slot);
     }
 
     /// Removes a VM and returns it with its host. Returns `None` if the handle is not in use.
     pub fn remove(&mut self, handle: Handle) -> Option<(Vm, Slot)> {
-        self.withdraw();
+        self.roll_back_trial();
         let (vm, slot) = self.cluster.remove(handle)?;
         let home = self.cluster.ring.position(slot);
         self.mark(home);
-        self.room_rose(home);
+        self.capacity_increased(home);
         for group in &vm.groups {
-            self.count_fell(*group, home);
+            self.member_removed(*group, home);
         }
         Some((vm, slot))
     }
@@ -218,23 +219,23 @@ impl Failover {
     /// # Panics
     /// If the slot does not exist, or the host's `standby` flag changes.
     pub fn set_host(&mut self, slot: Slot, host: Host) {
-        self.withdraw();
+        self.roll_back_trial();
         let position = self.cluster.ring.position(slot);
-        let (was, before) = (self.cluster.host(slot), self.cluster.free(position));
+        let (old_host, before) = (self.cluster.host(slot), self.cluster.free(position));
         self.cluster.set_host(slot, host);
-        if was.counted != host.counted {
+        if old_host.counted != host.counted {
             self.mark_with_pairs(position);
         }
         match (before, self.cluster.free(position)) {
             (None, None) => {}
-            (None, Some(_)) => self.room_rose(position),
-            (Some(_), None) => self.room_fell(position),
+            (None, Some(_)) => self.capacity_increased(position),
+            (Some(_), None) => self.capacity_decreased(position),
             (Some(before), Some(after)) => {
                 if !after.covers(before) {
-                    self.room_fell(position);
+                    self.capacity_decreased(position);
                 }
                 if !before.covers(after) {
-                    self.room_rose(position);
+                    self.capacity_increased(position);
                 }
             }
         }
@@ -242,7 +243,7 @@ impl Failover {
 
     /// See [`Cluster::set_class`].
     pub fn set_class(&mut self, class: u32, allowed: impl Fn(Slot) -> bool) {
-        self.withdraw();
+        self.roll_back_trial();
         self.cluster.set_class(class, allowed);
         self.mark_homes(|vm| vm.class == class);
     }
@@ -252,7 +253,7 @@ impl Failover {
     /// # Panics
     /// If the scope is already set.
     pub fn set_scope(&mut self, scope: u32, bucket: impl Fn(Slot) -> Option<u32>) {
-        self.withdraw();
+        self.roll_back_trial();
         self.cluster.set_scope(scope, bucket);
     }
 
@@ -261,10 +262,10 @@ impl Failover {
     /// # Panics
     /// In the same cases as [`Cluster::set_group`].
     pub fn set_group(&mut self, group: u32, scope: u32, limit: u32) {
-        self.withdraw();
-        let known = self.cluster.has_group(group);
+        self.roll_back_trial();
+        let exists = self.cluster.has_group(group);
         self.cluster.set_group(group, scope, limit);
-        if known {
+        if exists {
             self.mark_homes(|vm| vm.groups.contains(&group));
         }
     }
@@ -274,9 +275,9 @@ impl Failover {
     /// # Errors
     /// Returns the first uncovered failure in ring order.
     pub fn holds(&mut self) -> Result<(), Shortfall> {
-        self.withdraw();
-        self.settle(false);
-        match self.book.uncovered().first() {
+        self.roll_back_trial();
+        self.replan_dirty(false);
+        match self.plan_cache.uncovered().first() {
             None => Ok(()),
             Some(lost) => Err(self.shortfall(*lost)),
         }
@@ -292,26 +293,26 @@ impl Failover {
     pub fn effort(&self) -> PlanningEffort {
         PlanningEffort {
             plans_made: self.plans_made,
-            pairs_kept: self.book.pairs(),
-            entries: self.book.entries(),
+            pairs_kept: self.plan_cache.pairs(),
+            entries: self.plan_cache.entries(),
         }
     }
 
-    fn enter(&mut self, handle: Handle, vm: Vm, slot: Slot) {
+    fn add_vm(&mut self, handle: Handle, vm: Vm, slot: Slot) {
         let home = self.cluster.ring.position(slot);
         let groups = vm.groups.clone();
         self.cluster.place(handle, vm, slot);
         self.mark(home);
-        self.room_fell(home);
+        self.capacity_decreased(home);
         for group in &groups {
-            self.count_rose(*group, home);
+            self.member_added(*group, home);
         }
     }
 
     /// Recomputes the dirty plans. With `stop_early`, stops at the first plan that cannot place a
     /// VM and returns its lost hosts. The remaining plans then stay dirty, and the caller must roll
     /// back the trial placement.
-    fn settle(&mut self, early: bool) -> Option<LostHosts> {
+    fn replan_dirty(&mut self, stop_early: bool) -> Option<LostHosts> {
         let mut singles = std::mem::take(&mut self.marked);
         let hosts = self.cluster.hosts();
         // These pair plans were marked directly. `find_pairs` adds the pairs affected by changed
@@ -322,8 +323,8 @@ impl Failover {
         let mut changed = Vec::new();
         for plan in &singles {
             let lost = LostHosts::one(*plan);
-            changed.push((*plan, self.remake_single(lost, *plan)));
-            found = self.book.uncovered().get(&lost).copied().filter(|_| early);
+            changed.push((*plan, self.replan_single(lost, *plan)));
+            found = self.plan_cache.uncovered().get(&lost).copied().filter(|_| stop_early);
             if found.is_some() {
                 break;
             }
@@ -331,7 +332,7 @@ impl Failover {
         if found.is_none() && self.tolerance == Tolerance::Two {
             self.find_pairs(&changed, &mut pairs);
             for plan in &pairs {
-                found = self.remake_pair(*plan).filter(|_| early);
+                found = self.replan_pair(*plan).filter(|_| stop_early);
                 if found.is_some() {
                     break;
                 }
@@ -346,14 +347,14 @@ impl Failover {
     }
 
     /// Recomputes a single-host plan. Returns the changed steps if pair plans need them.
-    fn remake_single(&mut self, lost: LostHosts, position: u32) -> Vec<StepChange> {
+    fn replan_single(&mut self, lost: LostHosts, position: u32) -> Vec<StepChange> {
         let steps = if self.cluster.counted(position) {
             self.plans_made += 1;
             self.cluster.steps(lost.positions(), &mut self.scratch)
         } else {
             Vec::new()
         };
-        let before = self.book.replace(&self.cluster.ring, position, &steps);
+        let before = self.plan_cache.replace(&self.cluster.ring, position, &steps);
         let Some(before) = before else { return Vec::new() };
         let changes = match self.tolerance {
             Tolerance::One => Vec::new(),
@@ -365,29 +366,29 @@ impl Failover {
         changes
     }
 
-    fn keep(&mut self, plan: u32, steps: &[RestartStep]) {
-        let before = self.book.replace(&self.cluster.ring, plan, steps);
+    fn store_plan(&mut self, plan: u32, steps: &[RestartStep]) {
+        let before = self.plan_cache.replace(&self.cluster.ring, plan, steps);
         if let (Some(trial), Some(steps)) = (&mut self.trial, before) {
             trial.undo.push(Undo::Replaced { plan, steps });
         }
     }
 
     /// Rolls back the trial placement, if there is one.
-    fn withdraw(&mut self) {
+    fn roll_back_trial(&mut self) {
         let Some(trial) = self.trial.take() else { return };
         self.cluster.remove(trial.handle);
         for undo in trial.undo.into_iter().rev() {
             match undo {
-                Undo::Replaced { plan, steps } => self.keep(plan, &steps),
+                Undo::Replaced { plan, steps } => self.store_plan(plan, &steps),
                 Undo::Added { lost } => self.discard_pair(lost),
                 Undo::Discarded { lost, steps } => {
                     let plan = self.add_pair(lost);
-                    self.keep(plan, &steps);
+                    self.store_plan(plan, &steps);
                 }
             }
         }
         for plan in std::mem::take(&mut self.marked) {
-            self.book.unmark(plan);
+            self.plan_cache.unmark(plan);
         }
         self.squeezed.clear();
     }
@@ -398,8 +399,8 @@ impl Failover {
         let steps = self.cluster.steps(lost.positions(), &mut self.scratch);
         let unplaced: Vec<Handle> =
             steps.iter().filter(|step| step.target == NOWHERE).map(|step| step.vm).collect();
-        let first = *unplaced.first().expect("an uncovered loss has a VM without a place");
-        let needs = |vm: Handle| self.cluster.known(vm).vm.demand;
+        let first = *unplaced.first().expect("an uncovered loss has an unplaced VM");
+        let needs = |vm: Handle| self.cluster.expect_placed(vm).vm.demand;
         let slot = |position: &u32| self.cluster.ring.slot(*position);
         Shortfall::Loss {
             lost: lost.positions().iter().map(slot).collect(),

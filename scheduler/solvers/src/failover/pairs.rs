@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 use super::capacity::CpuMemory;
 use super::plan::RestartStep;
 use super::plan_cache::{CachedStep, LostHosts, StepChange, StepRef};
-use super::ring::{NOWHERE, holds};
+use super::ring::{NOWHERE, ranges_contain};
 use super::{Failover, Undo};
 
 /// If more steps than this change in a single-host plan, all its pair plans are recomputed without
@@ -37,54 +37,54 @@ impl Failover {
     /// Appends to `pairs` the pair plans that need recomputing after the `changed` single-host
     /// plans.
     pub(super) fn find_pairs(&mut self, changed: &[(u32, Vec<StepChange>)], pairs: &mut Vec<u32>) {
-        let mut meeting: BTreeSet<LostHosts> = BTreeSet::new();
+        let mut conflicting: BTreeSet<LostHosts> = BTreeSet::new();
         let altered = |host: u32| {
             let found = changed.binary_search_by_key(&host, |(position, _)| *position);
             found.is_ok_and(|at| !changed[at].1.is_empty())
         };
         for (position, changes) in changed {
-            let disturbed = |(other, plan): &(&u32, &u32)| {
+            let affected = |(other, plan): &(&u32, &u32)| {
                 changes.len() > CHANGES_MAX
                     || altered(**other)
-                    || self.disturbs(*position, changes, **other, **plan)
+                    || self.affects_pair(*position, changes, **other, **plan)
             };
-            let known = self.partners[*position as usize].iter();
+            let cached_pairs = self.partners[*position as usize].iter();
             let found: Vec<u32> = match changes.as_slice() {
                 [] => Vec::new(),
-                _ => known.filter(disturbed).map(|(_, plan)| *plan).collect(),
+                _ => cached_pairs.filter(affected).map(|(_, plan)| *plan).collect(),
             };
             for plan in found {
-                if self.book.mark(plan) {
+                if self.plan_cache.mark(plan) {
                     pairs.push(plan);
                 }
             }
-            let rivals = self.rivals(*position, changes).into_iter();
-            meeting.extend(rivals.map(|other| LostHosts::two(*position, other)));
+            let conflicts = self.conflicting_hosts(*position, changes).into_iter();
+            conflicting.extend(conflicts.map(|other| LostHosts::two(*position, other)));
         }
         let mut squeezed = std::mem::take(&mut self.squeezed);
         squeezed.sort_unstable();
         squeezed.dedup();
         for position in squeezed {
-            self.crowd(position, &mut meeting);
+            self.find_overcommitted_pairs(position, &mut conflicting);
         }
-        for lost in meeting {
+        for lost in conflicting {
             let [a, b] = lost.positions() else { continue };
             if !self.partners[*a as usize].contains_key(b) {
                 let plan = self.add_pair(lost);
                 if let Some(trial) = &mut self.trial {
                     trial.undo.push(Undo::Added { lost });
                 }
-                self.book.mark(plan);
+                self.plan_cache.mark(plan);
                 pairs.push(plan);
             }
         }
     }
 
-    pub(super) fn remake_pair(&mut self, plan: u32) -> Option<LostHosts> {
-        let lost = self.book.plan(plan).lost;
+    pub(super) fn replan_pair(&mut self, plan: u32) -> Option<LostHosts> {
+        let lost = self.plan_cache.plan(plan).lost;
         self.plans_made += 1;
         if !self.merge(lost) {
-            let steps = self.book.plan(plan).steps.iter().map(|kept| kept.step).collect();
+            let steps = self.plan_cache.plan(plan).steps.iter().map(|cached| cached.step).collect();
             if let Some(trial) = &mut self.trial {
                 trial.undo.push(Undo::Discarded { lost, steps });
             }
@@ -92,13 +92,13 @@ impl Failover {
             return None;
         }
         let steps = std::mem::take(&mut self.merged);
-        self.keep(plan, &steps);
+        self.store_plan(plan, &steps);
         self.merged = steps;
-        self.book.uncovered().get(&lost).copied()
+        self.plan_cache.uncovered().get(&lost).copied()
     }
 
     pub(super) fn add_pair(&mut self, lost: LostHosts) -> u32 {
-        let plan = self.book.add(lost);
+        let plan = self.plan_cache.add(lost);
         if let [a, b] = *lost.positions() {
             self.partners[a as usize].insert(b, plan);
             self.partners[b as usize].insert(a, plan);
@@ -110,7 +110,7 @@ impl Failover {
         let [a, b] = *lost.positions() else { return };
         if let Some(plan) = self.partners[a as usize].remove(&b) {
             self.partners[b as usize].remove(&a);
-            self.book.discard(plan);
+            self.plan_cache.discard(plan);
         }
     }
 
@@ -131,17 +131,17 @@ impl Failover {
         if !self.cluster.counted(a) || !self.cluster.counted(b) {
             return false;
         }
-        let Self { cluster, book, scratch, merged, diverted, .. } = self;
+        let Self { cluster, plan_cache: book, scratch, merged, diverted, .. } = self;
         scratch.clear(cluster.hosts());
         diverted.clear();
         let grouped = cluster.grouped(a) || cluster.grouped(b);
         let steps = |plan: u32| {
             let ranks = cluster.vms_of(plan).iter();
-            ranks.zip(book.plan(plan).steps.iter().map(|kept| &kept.step)).peekable()
+            ranks.zip(book.plan(plan).steps.iter().map(|cached| &cached.step)).peekable()
         };
         for (rank, _) in steps(a).chain(steps(b)).filter(|_| grouped) {
-            let placed = cluster.known(rank.vm);
-            scratch.shift(cluster, placed, placed.home, -1);
+            let placed = cluster.expect_placed(rank.vm);
+            scratch.adjust_group_counts(cluster, placed, placed.home, -1);
         }
         let (mut at_a, mut at_b) = (steps(a), steps(b));
         let mut same = true;
@@ -153,10 +153,10 @@ impl Failover {
             let next = if from_b { at_b.next() } else { at_a.next() };
             let Some((rank, single)) = next else { break };
             let demand = rank.demand();
-            let bound = grouped && !cluster.known(rank.vm).vm.groups.is_empty();
-            let roomier = !diverted.is_empty() && {
-                let passed = cluster.passed(single);
-                diverted.iter().any(|position| holds(&passed, *position))
+            let in_group = grouped && !cluster.expect_placed(rank.vm).vm.groups.is_empty();
+            let skipped_diverted_host = !diverted.is_empty() && {
+                let skipped = cluster.skipped(single);
+                diverted.iter().any(|position| ranges_contain(&skipped, *position))
             };
             let stays = single.target == NOWHERE
                 || single.target != a && single.target != b && {
@@ -164,11 +164,11 @@ impl Failover {
                     cluster.free(single.target).is_some_and(|free| free.covers(load))
                 };
             let mut step = *single;
-            if !stays || roomier || bound {
-                let placed = cluster.known(rank.vm);
+            if !stays || skipped_diverted_host || in_group {
+                let placed = cluster.expect_placed(rank.vm);
                 step.target = cluster.find(placed, &[a, b], scratch).unwrap_or(NOWHERE);
-                if step.target != NOWHERE && bound {
-                    scratch.shift(cluster, placed, step.target, 1);
+                if step.target != NOWHERE && in_group {
+                    scratch.adjust_group_counts(cluster, placed, step.target, 1);
                 }
             }
             step.after = match step.target {
@@ -181,11 +181,11 @@ impl Failover {
                     diverted.push(single.target);
                 }
             }
-            if step != *single || roomier || bound {
+            if step != *single || skipped_diverted_host || in_group {
                 merged.push(step);
             }
         }
-        !same || grouped && self.share_groups_that_meet(a, b)
+        !same || grouped && self.any_group_conflicts(a, b)
     }
 
     /// Returns whether the cached pair plan for `a` and `b` may be affected by `changes` to the
@@ -202,54 +202,56 @@ impl Failover {
     ///
     /// The pair's steps then see the same loads as before, and the steps of `a`, including the
     /// changed steps, see the same loads as in their single-host plan.
-    fn disturbs(&self, a: u32, changes: &[StepChange], b: u32, pair: u32) -> bool {
-        let own = &self.book.plan(pair).steps;
-        let at_b = &self.book.plan(b).steps;
+    fn affects_pair(&self, a: u32, changes: &[StepChange], b: u32, pair: u32) -> bool {
+        let pair_steps = &self.plan_cache.plan(pair).steps;
+        let at_b = &self.plan_cache.plan(b).steps;
         let touches = |host: u32| {
             host == b
-                || at_b.iter().any(|kept| kept.step.target == host)
-                || own.iter().any(|CachedStep { step, .. }| {
-                    step.target == host || holds(&self.cluster.passed(step), host)
+                || at_b.iter().any(|cached| cached.step.target == host)
+                || pair_steps.iter().any(|CachedStep { step, .. }| {
+                    step.target == host || ranges_contain(&self.cluster.skipped(step), host)
                 })
         };
         let both = |change: &StepChange| [change.before, change.now].into_iter().flatten();
-        let grouped = |step: RestartStep| !self.cluster.known(step.vm).vm.groups.is_empty();
-        let concerns = |change: &StepChange| {
+        let grouped = |step: RestartStep| !self.cluster.expect_placed(step.vm).vm.groups.is_empty();
+        let is_relevant = |change: &StepChange| {
             let new = change.now.is_some_and(grouped);
             new || both(change).any(|step| {
-                own.iter().any(|kept| kept.step.vm == step.vm)
+                pair_steps.iter().any(|cached| cached.step.vm == step.vm)
                     || step.target != NOWHERE && touches(step.target)
             })
         };
-        changes.iter().any(concerns)
-            || own.iter().any(|CachedStep { step, .. }| {
-                let home = self.cluster.known(step.vm).home;
-                let single = self.book.plan(if home == a { a } else { b }).steps.iter();
-                let from = single.map(|kept| kept.step).find(|single| single.vm == step.vm);
+        changes.iter().any(is_relevant)
+            || pair_steps.iter().any(|CachedStep { step, .. }| {
+                let home = self.cluster.expect_placed(step.vm).home;
+                let single = self.plan_cache.plan(if home == a { a } else { b }).steps.iter();
+                let from = single.map(|cached| cached.step).find(|single| single.vm == step.vm);
                 let Some(from) = from.map(|from| from.target) else { return true };
                 from != step.target
                     && changes.iter().any(|change| {
                         both(change).any(|changed| changed.target == from)
-                            || change.now.is_some_and(|now| holds(&self.cluster.passed(&now), from))
+                            || change.now.is_some_and(|now| {
+                                ranges_contain(&self.cluster.skipped(&now), from)
+                            })
                     })
             })
     }
 
     /// Returns the hosts whose plans may conflict with the changed plan for `a`.
-    fn rivals(&self, a: u32, changes: &[StepChange]) -> BTreeSet<u32> {
-        let mut rivals = BTreeSet::new();
+    fn conflicting_hosts(&self, a: u32, changes: &[StepChange]) -> BTreeSet<u32> {
+        let mut conflicts = BTreeSet::new();
         if !self.cluster.counted(a) {
-            return rivals;
+            return conflicts;
         }
-        rivals.extend(self.single_users(a).map(|(plan, _)| plan));
-        let steps = &self.book.plan(a).steps;
+        conflicts.extend(self.single_users(a).map(|(plan, _)| plan));
+        let steps = &self.plan_cache.plan(a).steps;
         for step in changes.iter().filter_map(|change| change.now) {
-            for group in &self.cluster.known(step.vm).vm.groups {
+            for group in &self.cluster.expect_placed(step.vm).vm.groups {
                 for member in self.cluster.group(*group).members() {
-                    let home = self.cluster.known(*member).home;
-                    let new = home != a && !rivals.contains(&home);
-                    if new && self.cluster.counted(home) && self.groups_meet(a, home, *group) {
-                        rivals.insert(home);
+                    let home = self.cluster.expect_placed(*member).home;
+                    let new = home != a && !conflicts.contains(&home);
+                    if new && self.cluster.counted(home) && self.group_conflicts(a, home, *group) {
+                        conflicts.insert(home);
                     }
                 }
             }
@@ -257,33 +259,35 @@ impl Failover {
                 continue;
             }
             if self.cluster.counted(step.target) {
-                rivals.insert(step.target);
+                conflicts.insert(step.target);
             }
-            let load = steps.iter().rev().find(|kept| kept.step.target == step.target);
-            let load = load.map_or(step.after, |kept| kept.step.after);
+            let load = steps.iter().rev().find(|cached| cached.step.target == step.target);
+            let load = load.map_or(step.after, |cached| cached.step.after);
             let spare =
                 self.cluster.free(step.target).map_or(CpuMemory::NONE, |free| free.less(load));
             let others = self.single_users(step.target).filter(|(plan, _)| *plan != a);
-            rivals.extend(others.filter(|(_, load)| !spare.covers(*load)).map(|(plan, _)| plan));
+            conflicts.extend(others.filter(|(_, load)| !spare.covers(*load)).map(|(plan, _)| plan));
         }
-        rivals
+        conflicts
     }
 
     /// Adds to `conflicting` the pairs of plans whose combined load exceeds the free capacity at
     /// `position`.
-    fn crowd(&self, position: u32, meeting: &mut BTreeSet<LostHosts>) {
+    fn find_overcommitted_pairs(&self, position: u32, conflicting: &mut BTreeSet<LostHosts>) {
         let free = self.cluster.free(position).unwrap_or(CpuMemory::NONE);
         let mut loads: Vec<(u32, CpuMemory)> = self.single_users(position).collect();
         loads.sort_unstable();
         // A plan's last entry after sorting is its total load on this host.
         loads.reverse();
         loads.dedup_by_key(|(plan, _)| *plan);
-        let widest = loads.iter().fold(CpuMemory::NONE, |widest, (_, load)| widest.widest(*load));
-        loads.retain(|(_, load)| !free.covers(load.plus(widest)));
+        let largest = loads
+            .iter()
+            .fold(CpuMemory::NONE, |largest, (_, load)| largest.max_per_dimension(*load));
+        loads.retain(|(_, load)| !free.covers(load.plus(largest)));
         for (nth, (a, load)) in loads.iter().enumerate() {
             let spare = free.less(*load);
             let others = loads[nth + 1..].iter().filter(|(_, load)| !spare.covers(*load));
-            meeting.extend(others.map(|(b, _)| LostHosts::two(*a, *b)));
+            conflicting.extend(others.map(|(b, _)| LostHosts::two(*a, *b)));
         }
     }
 
@@ -291,26 +295,28 @@ impl Failover {
     /// load). A plan's largest entry is its total load there.
     fn single_users(&self, position: u32) -> impl Iterator<Item = (u32, CpuMemory)> {
         let hosts = self.cluster.hosts();
-        let users = self.book.users(position).iter().filter(move |place| place.plan < hosts);
+        let users =
+            self.plan_cache.users(position).iter().filter(move |step_ref| step_ref.plan < hosts);
         users.map(|StepRef { plan, step }| {
-            (*plan, self.book.plan(*plan).steps[*step as usize].step.after)
+            (*plan, self.plan_cache.plan(*plan).steps[*step as usize].step.after)
         })
     }
 
-    fn share_groups_that_meet(&self, a: u32, b: u32) -> bool {
+    fn any_group_conflicts(&self, a: u32, b: u32) -> bool {
         let mut groups: BTreeSet<u32> = BTreeSet::new();
-        for kept in &self.book.plan(a).steps {
-            groups.extend(&self.cluster.known(kept.step.vm).vm.groups);
+        for cached in &self.plan_cache.plan(a).steps {
+            groups.extend(&self.cluster.expect_placed(cached.step.vm).vm.groups);
         }
-        groups.into_iter().any(|group| self.groups_meet(a, b, group))
+        groups.into_iter().any(|group| self.group_conflicts(a, b, group))
     }
 
-    fn groups_meet(&self, a: u32, b: u32, group: u32) -> bool {
+    fn group_conflicts(&self, a: u32, b: u32, group: u32) -> bool {
         let scope = self.cluster.scope(group);
         let members = |plan: u32| -> Vec<&RestartStep> {
-            let steps = self.book.plan(plan).steps.iter().map(|kept| &kept.step);
-            let within =
-                |step: &&RestartStep| self.cluster.known(step.vm).vm.groups.contains(&group);
+            let steps = self.plan_cache.plan(plan).steps.iter().map(|cached| &cached.step);
+            let within = |step: &&RestartStep| {
+                self.cluster.expect_placed(step.vm).vm.groups.contains(&group)
+            };
             steps.filter(within).collect()
         };
         let (at_a, at_b) = (members(a), members(b));
@@ -321,10 +327,9 @@ impl Failover {
         // host may then fit on hosts of that bucket that they skipped before.
         let freed = |home: u32, steps: &[&RestartStep]| {
             let hosts = scope.bucket(home).map_or(&[][..], |bucket| scope.hosts(bucket));
-            hosts
-                .iter()
-                .filter(|host| **host != home)
-                .any(|host| steps.iter().any(|step| holds(&self.cluster.passed(step), *host)))
+            hosts.iter().filter(|host| **host != home).any(|host| {
+                steps.iter().any(|step| ranges_contain(&self.cluster.skipped(step), *host))
+            })
         };
         if freed(a, &at_b) || freed(b, &at_a) {
             return true;
@@ -332,8 +337,8 @@ impl Failover {
         let bucket =
             |step: &RestartStep| (step.target != NOWHERE).then(|| scope.bucket(step.target));
         at_a.iter().any(|x| {
-            let put = bucket(x).flatten();
-            put.is_some() && at_b.iter().any(|y| bucket(y).flatten() == put)
+            let target_bucket = bucket(x).flatten();
+            target_bucket.is_some() && at_b.iter().any(|y| bucket(y).flatten() == target_bucket)
         })
     }
 }

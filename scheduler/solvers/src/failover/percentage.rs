@@ -51,8 +51,14 @@ impl Percentage {
     /// Returns the dimension that is short. CPU is checked before memory.
     pub fn would_hold(&self, demand: CpuMemory) -> Result<(), Shortfall> {
         let (total, used) = (self.total, self.used);
-        short(Dimension::Cpu, self.cpu_percent, total.cpu, used.cpu, demand.cpu)?;
-        short(Dimension::Memory, self.memory_percent, total.memory, used.memory, demand.memory)
+        check_dimension(Dimension::Cpu, self.cpu_percent, total.cpu, used.cpu, demand.cpu)?;
+        check_dimension(
+            Dimension::Memory,
+            self.memory_percent,
+            total.memory,
+            used.memory,
+            demand.memory,
+        )
     }
 
     /// Checks whether the reserved share is currently free.
@@ -64,7 +70,7 @@ impl Percentage {
     }
 }
 
-fn short(
+fn check_dimension(
     dimension: Dimension,
     kept_percent: u8,
     total: u64,
@@ -73,11 +79,11 @@ fn short(
 ) -> Result<(), Shortfall> {
     // Round up, so that the reserve is never below the configured percentage.
     let kept = (u128::from(total) * u128::from(kept_percent)).div_ceil(100) as u64;
-    let offered = total - kept;
-    if u128::from(used) + u128::from(wanted) <= u128::from(offered) {
+    let usable = total - kept;
+    if u128::from(used) + u128::from(wanted) <= u128::from(usable) {
         return Ok(());
     }
-    let free = offered.saturating_sub(used);
+    let free = usable.saturating_sub(used);
     Err(Shortfall::Percentage { dimension, kept_percent, total, kept, free, wanted })
 }
 
@@ -86,14 +92,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quarter_of_four_hosts_is_kept_and_the_refusal_says_so() {
+    fn request_beyond_reserved_share_is_refused_with_amounts() {
         let mut policy = Percentage::new(25, 25);
         for _ in 0..4 {
             policy.set_host(CpuMemory::NONE, CpuMemory::new(8_000, 800));
         }
         policy.place(CpuMemory::new(20_000, 1_000));
         assert_eq!(policy.would_hold(CpuMemory::new(4_000, 1_400)), Ok(()));
-        let refusal = policy.would_hold(CpuMemory::new(4_001, 10)).expect_err("a core too much");
+        let refusal = policy
+            .would_hold(CpuMemory::new(4_001, 10))
+            .expect_err("the request exceeds the free CPU");
         assert_eq!(
             refusal,
             Shortfall::Percentage {
@@ -114,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kept_share_is_rounded_up() {
+    fn reserved_share_is_rounded_up() {
         let mut policy = Percentage::new(50, 0);
         policy.set_host(CpuMemory::NONE, CpuMemory::new(3, 3));
         assert_eq!(policy.would_hold(CpuMemory::new(1, 3)), Ok(()));

@@ -24,7 +24,7 @@ pub(super) struct RestartStep {
     pub(super) vm: Handle,
     /// Serial number of the VM, so that steps for different VMs with the same handle compare
     /// unequal.
-    pub(super) birth: u32,
+    pub(super) serial: u32,
     /// Ring position of the target host, or [`NOWHERE`].
     pub(super) target: u32,
     /// Ring positions at which the search for a target started.
@@ -61,7 +61,13 @@ impl Scratch {
 
     /// Adds `by` to the member count of each of the VM's groups, in the bucket of the host at
     /// `position`.
-    pub(super) fn shift(&mut self, cluster: &Cluster, placed: &PlacedVm, position: u32, by: i64) {
+    pub(super) fn adjust_group_counts(
+        &mut self,
+        cluster: &Cluster,
+        placed: &PlacedVm,
+        position: u32,
+        by: i64,
+    ) {
         for group in &placed.vm.groups {
             if let Some(bucket) = cluster.bucket(*group, position) {
                 *self.counts.entry((*group, bucket)).or_default() += by;
@@ -90,21 +96,21 @@ impl Cluster {
         scratch.clear(self.hosts());
         let order = self.restart_order(lost);
         for rank in order.iter().filter(|_| lost.iter().any(|home| self.grouped(*home))) {
-            let placed = self.known(rank.vm);
-            scratch.shift(self, placed, placed.home, -1);
+            let placed = self.expect_placed(rank.vm);
+            scratch.adjust_group_counts(self, placed, placed.home, -1);
         }
         let mut steps = Vec::with_capacity(order.len());
         for RestartRank { vm, .. } in order {
-            let placed = self.known(vm);
+            let placed = self.expect_placed(vm);
             let found = self.find(placed, lost, scratch);
             let after = found.map(|target| {
-                scratch.shift(self, placed, target, 1);
+                scratch.adjust_group_counts(self, placed, target, 1);
                 scratch.charge(placed.vm.demand, target)
             });
             steps.push(RestartStep {
                 vm,
                 target: found.unwrap_or(NOWHERE),
-                birth: placed.birth,
+                serial: placed.serial,
                 entry: placed.entry,
                 after: after.unwrap_or(CpuMemory::NONE),
             });
@@ -115,8 +121,8 @@ impl Cluster {
     /// Returns the first host that can take the VM in addition to the plan's earlier steps.
     pub(super) fn find(&self, placed: &PlacedVm, lost: &[u32], scratch: &Scratch) -> Option<u32> {
         let allowed = self.allowed(placed.vm.class);
-        for (mut from, to) in self.ring.tried(placed.entry) {
-            while let Some(position) = self.rooms.first(from, to, placed.vm.demand) {
+        for (mut from, to) in self.ring.search_order(placed.entry) {
+            while let Some(position) = self.capacity_tree.first(from, to, placed.vm.demand) {
                 // The tree and the class each give their next acceptable host. Jump to the farther
                 // host until both agree.
                 let next = allowed.map_or(position, |allowed| allowed.next(position));
@@ -124,7 +130,7 @@ impl Cluster {
                     from = next;
                     continue;
                 }
-                if !lost.contains(&position) && self.takes(position, placed, scratch) {
+                if !lost.contains(&position) && self.accepts(position, placed, scratch) {
                     return Some(position);
                 }
                 from = position + 1;
@@ -133,14 +139,14 @@ impl Cluster {
         None
     }
 
-    fn takes(&self, position: u32, placed: &PlacedVm, scratch: &Scratch) -> bool {
+    fn accepts(&self, position: u32, placed: &PlacedVm, scratch: &Scratch) -> bool {
         let Some(free) = self.free(position) else { return false };
         free.covers(scratch.load[position as usize].plus(placed.vm.demand))
             && placed.vm.groups.iter().all(|group| {
                 let Some(bucket) = self.bucket(*group, position) else { return false };
-                let shift = scratch.counts.get(&(*group, bucket)).copied().unwrap_or(0);
-                let known = self.group(*group);
-                i64::from(known.count(bucket)) + shift < i64::from(known.limit)
+                let delta = scratch.counts.get(&(*group, bucket)).copied().unwrap_or(0);
+                let anti_affinity = self.group(*group);
+                i64::from(anti_affinity.count(bucket)) + delta < i64::from(anti_affinity.limit)
             })
     }
 }

@@ -39,7 +39,7 @@ impl LostHosts {
 pub(super) struct CachedStep {
     pub(super) step: RestartStep,
     /// Index of this step in its target's `users` list, or [`NOWHERE`] if the step has no target.
-    seat: u32,
+    user_index: u32,
     /// Version of this step. An entry of `skips` is live only if it has the same stamp.
     stamp: u32,
 }
@@ -53,8 +53,8 @@ pub(super) struct StepChange {
 
 /// Returns the steps that differ between two plans for the same lost hosts.
 pub(super) fn changes(before: &[RestartStep], now: &[RestartStep]) -> Vec<StepChange> {
-    let alike = before.iter().zip(now).take_while(|(x, y)| x == y).count();
-    let (before, now) = (&before[alike..], &now[alike..]);
+    let common_prefix = before.iter().zip(now).take_while(|(x, y)| x == y).count();
+    let (before, now) = (&before[common_prefix..], &now[common_prefix..]);
     let mut changes = Vec::new();
     for old in before {
         let new = now.iter().find(|new| new.vm == old.vm);
@@ -79,17 +79,17 @@ pub(super) struct CachedPlan {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Pass {
+struct Skip {
     plan: u32,
     step: u32,
     stamp: u32,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Passes {
-    entries: Vec<Pass>,
+struct SkipList {
+    entries: Vec<Skip>,
     /// Number of live entries after the last removal of stale entries.
-    living: usize,
+    live_count: usize,
 }
 
 /// Identifies one step of one plan.
@@ -107,7 +107,7 @@ pub(super) struct PlanCache {
     plans: Vec<CachedPlan>,
     vacant: Vec<u32>,
     users: Vec<Vec<StepRef>>,
-    passes: Vec<Passes>,
+    skips: Vec<SkipList>,
     width: u32,
     stamp: u32,
     /// The failures whose plans leave a VM unplaced.
@@ -126,7 +126,7 @@ impl PlanCache {
             plans: (0..hosts).map(empty).collect(),
             vacant: Vec::new(),
             users: vec![Vec::new(); hosts as usize],
-            passes: vec![Passes::default(); 2 * width as usize],
+            skips: vec![SkipList::default(); 2 * width as usize],
             width,
             stamp: 0,
             uncovered: BTreeSet::new(),
@@ -165,7 +165,7 @@ impl PlanCache {
     /// Removes a pair plan and frees its index.
     pub(super) fn discard(&mut self, plan: u32) {
         for step in 0..self.plans[plan as usize].steps.len() {
-            self.unwatch(plan, step);
+            self.unindex_step(plan, step);
         }
         let entry = &mut self.plans[plan as usize];
         entry.dirty = false;
@@ -183,18 +183,18 @@ impl PlanCache {
     ) -> Option<Vec<RestartStep>> {
         let entry = &mut self.plans[plan as usize];
         entry.dirty = false;
-        if entry.steps.iter().map(|kept| &kept.step).eq(steps) {
+        if entry.steps.iter().map(|cached| &cached.step).eq(steps) {
             return None;
         }
         let lost = entry.lost;
-        let old: Vec<RestartStep> = entry.steps.iter().map(|kept| kept.step).collect();
+        let old: Vec<RestartStep> = entry.steps.iter().map(|cached| cached.step).collect();
         let differs = |nth: &usize| old.get(*nth) != steps.get(*nth);
         for nth in (0..old.len()).filter(differs) {
-            self.unwatch(plan, nth);
+            self.unindex_step(plan, nth);
         }
         self.plans[plan as usize].steps.truncate(steps.len());
         for nth in (0..steps.len()).filter(differs) {
-            self.watch(ring, plan, nth, steps[nth]);
+            self.index_step(ring, plan, nth, steps[nth]);
         }
         if steps.iter().any(|step| step.target == NOWHERE) {
             self.uncovered.insert(lost);
@@ -211,85 +211,86 @@ impl PlanCache {
 
     /// Iterates over the steps that skipped the host at `position`. May include stale steps of
     /// recomputed plans.
-    pub(super) fn passing(&self, position: u32) -> impl Iterator<Item = StepRef> {
+    pub(super) fn steps_skipping(&self, position: u32) -> impl Iterator<Item = StepRef> {
         let leaf = self.width + position;
         let path = (0..=self.width.ilog2()).map(move |level| leaf >> level);
-        path.flat_map(|node| &self.passes[node as usize].entries)
-            .filter(|pass| lives(&self.plans, pass))
-            .map(|pass| StepRef { plan: pass.plan, step: pass.step })
+        path.flat_map(|node| &self.skips[node as usize].entries)
+            .filter(|skip| is_live(&self.plans, skip))
+            .map(|skip| StepRef { plan: skip.plan, step: skip.step })
     }
 
     /// Returns the number of reverse index entries, for the `failover` benchmark example.
     pub(super) fn entries(&self) -> usize {
         let users: usize = self.users.iter().map(Vec::len).sum();
-        let passes: usize = self.passes.iter().map(|passes| passes.entries.len()).sum();
-        users + passes
+        let skips: usize = self.skips.iter().map(|skips| skips.entries.len()).sum();
+        users + skips
     }
 
     pub(super) fn pairs(&self) -> usize {
         self.plans.len() - self.users.len() - self.vacant.len()
     }
 
-    fn unwatch(&mut self, plan: u32, step: usize) {
-        let kept = self.plans[plan as usize].steps[step];
-        if kept.seat == NOWHERE {
+    fn unindex_step(&mut self, plan: u32, step: usize) {
+        let cached = self.plans[plan as usize].steps[step];
+        if cached.user_index == NOWHERE {
             return;
         }
-        let users = &mut self.users[kept.step.target as usize];
-        users.swap_remove(kept.seat as usize);
-        if let Some(moved) = users.get(kept.seat as usize) {
-            self.plans[moved.plan as usize].steps[moved.step as usize].seat = kept.seat;
+        let users = &mut self.users[cached.step.target as usize];
+        users.swap_remove(cached.user_index as usize);
+        if let Some(moved) = users.get(cached.user_index as usize) {
+            self.plans[moved.plan as usize].steps[moved.step as usize].user_index =
+                cached.user_index;
         }
     }
 
     /// Stores and indexes `step` as step `nth`. It either overwrites an unindexed step or is
     /// appended.
-    fn watch(&mut self, ring: &Ring, plan: u32, nth: usize, step: RestartStep) {
+    fn index_step(&mut self, ring: &Ring, plan: u32, nth: usize, step: RestartStep) {
         self.stamp = self.stamp.wrapping_add(1);
-        let (stamp, place) = (self.stamp, StepRef { plan, step: nth as u32 });
-        let mut kept = CachedStep { step, seat: NOWHERE, stamp };
+        let (stamp, step_ref) = (self.stamp, StepRef { plan, step: nth as u32 });
+        let mut cached = CachedStep { step, user_index: NOWHERE, stamp };
         if step.target != NOWHERE {
             let users = &mut self.users[step.target as usize];
-            kept.seat = users.len() as u32;
-            users.push(place);
+            cached.user_index = users.len() as u32;
+            users.push(step_ref);
         }
         let steps = &mut self.plans[plan as usize].steps;
         match steps.get_mut(nth) {
-            Some(old) => *old = kept,
-            None => steps.push(kept),
+            Some(old) => *old = cached,
+            None => steps.push(cached),
         }
-        for (from, to) in ring.passed(step.entry, step.target) {
-            self.enter(from, to, Pass { plan, step: place.step, stamp });
+        for (from, to) in ring.skipped(step.entry, step.target) {
+            self.insert_range(from, to, Skip { plan, step: step_ref.step, stamp });
         }
     }
 
-    fn enter(&mut self, from: u32, to: u32, pass: Pass) {
+    fn insert_range(&mut self, from: u32, to: u32, skip: Skip) {
         let (mut low, mut high) = (self.width + from, self.width + to);
         while low < high {
             if low % 2 == 1 {
-                self.push(low, pass);
+                self.push(low, skip);
                 low += 1;
             }
             if high % 2 == 1 {
                 high -= 1;
-                self.push(high, pass);
+                self.push(high, skip);
             }
             low /= 2;
             high /= 2;
         }
     }
 
-    fn push(&mut self, node: u32, pass: Pass) {
-        let (passes, plans) = (&mut self.passes[node as usize], &self.plans);
-        if passes.entries.len() >= 2 * passes.living + 8 {
-            passes.entries.retain(|pass| lives(plans, pass));
-            passes.living = passes.entries.len();
+    fn push(&mut self, node: u32, skip: Skip) {
+        let (skips, plans) = (&mut self.skips[node as usize], &self.plans);
+        if skips.entries.len() >= 2 * skips.live_count + 8 {
+            skips.entries.retain(|skip| is_live(plans, skip));
+            skips.live_count = skips.entries.len();
         }
-        passes.entries.push(pass);
+        skips.entries.push(skip);
     }
 }
 
-fn lives(plans: &[CachedPlan], pass: &Pass) -> bool {
-    let step = plans[pass.plan as usize].steps.get(pass.step as usize);
-    step.is_some_and(|kept| kept.stamp == pass.stamp)
+fn is_live(plans: &[CachedPlan], skip: &Skip) -> bool {
+    let step = plans[skip.plan as usize].steps.get(skip.step as usize);
+    step.is_some_and(|cached| cached.stamp == skip.stamp)
 }

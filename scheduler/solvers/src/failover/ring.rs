@@ -71,7 +71,7 @@ impl Ring {
 
     /// Returns all positions in search order: once around the standby ring, then once around the
     /// main ring, each starting at `entry`.
-    pub(super) fn tried(&self, entry: RingEntry) -> RingRanges {
+    pub(super) fn search_order(&self, entry: RingEntry) -> RingRanges {
         let (standby, all) = (self.standby, self.len());
         [
             (entry.standby, standby),
@@ -83,21 +83,21 @@ impl Ring {
 
     /// Returns the positions skipped before reaching `target`, or all positions if `target` is
     /// [`NOWHERE`].
-    pub(super) fn passed(&self, entry: RingEntry, target: u32) -> RingRanges {
-        let mut stretches = self.tried(entry);
-        let found = stretches.iter().position(|(from, to)| (*from..*to).contains(&target));
+    pub(super) fn skipped(&self, entry: RingEntry, target: u32) -> RingRanges {
+        let mut ranges = self.search_order(entry);
+        let found = ranges.iter().position(|(from, to)| (*from..*to).contains(&target));
         if let Some(found) = found {
-            stretches[found].1 = target;
-            for later in &mut stretches[found + 1..] {
+            ranges[found].1 = target;
+            for later in &mut ranges[found + 1..] {
                 *later = (0, 0);
             }
         }
-        stretches
+        ranges
     }
 }
 
-pub(super) fn holds(stretches: &RingRanges, position: u32) -> bool {
-    stretches.iter().any(|(from, to)| (*from..*to).contains(&position))
+pub(super) fn ranges_contain(ranges: &RingRanges, position: u32) -> bool {
+    ranges.iter().any(|(from, to)| (*from..*to).contains(&position))
 }
 
 /// Maps `hash` proportionally onto `from..to`. Returns `from` if the range is empty.
@@ -118,22 +118,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_host_is_tried_once_and_standby_first() {
+    fn search_order_visits_each_host_once_with_standby_first() {
         for hosts in 0..12u32 {
             let standby: Vec<bool> = (0..hosts).map(|slot| slot % 4 == 1).collect();
             let ring = Ring::new(&standby);
             let count = standby.iter().filter(|standby| **standby).count();
             for hash in [0, 1 << 62, 1 << 63, 3 << 62, u64::MAX] {
-                let tried: Vec<u32> =
-                    ring.tried(ring.entry(hash)).iter().flat_map(|(from, to)| *from..*to).collect();
+                let tried: Vec<u32> = ring
+                    .search_order(ring.entry(hash))
+                    .iter()
+                    .flat_map(|(from, to)| *from..*to)
+                    .collect();
                 let slots: Vec<u32> = tried.iter().map(|at| ring.slot(*at)).collect();
                 assert!(slots[..count].iter().all(|slot| standby[*slot as usize]));
                 let mut sorted = slots.clone();
                 sorted.sort_unstable();
                 assert_eq!(sorted, (0..hosts).collect::<Vec<_>>());
                 for (nth, target) in tried.iter().enumerate() {
-                    let passed = ring.passed(ring.entry(hash), *target);
-                    let flat: Vec<u32> = passed.iter().flat_map(|(from, to)| *from..*to).collect();
+                    let skipped = ring.skipped(ring.entry(hash), *target);
+                    let flat: Vec<u32> = skipped.iter().flat_map(|(from, to)| *from..*to).collect();
                     assert_eq!(flat, tried[..nth]);
                 }
             }

@@ -35,7 +35,7 @@ pub struct SlotPolicy {
     tolerated: u32,
     /// Capacity of each host that accepts restarts. `slot_counts` counts their slots.
     hosts: BTreeMap<Slot, CpuMemory>,
-    cut: SlotCounts,
+    slot_counts: SlotCounts,
     /// Number of VMs per CPU demand (and per memory demand, below), to track the largest demand.
     cpu: BTreeMap<u64, u32>,
     memory: BTreeMap<u64, u32>,
@@ -54,23 +54,23 @@ struct SlotCounts {
 
 impl SlotCounts {
     fn of(hosts: &BTreeMap<Slot, CpuMemory>, size: CpuMemory) -> Self {
-        let mut cut = Self { size, ..Self::default() };
-        for room in hosts.values() {
-            cut.add(*room);
+        let mut slot_counts = Self { size, ..Self::default() };
+        for capacity in hosts.values() {
+            slot_counts.add(*capacity);
         }
-        cut
+        slot_counts
     }
 
-    fn add(&mut self, room: CpuMemory) {
-        let slots = slots_of(room, self.size);
+    fn add(&mut self, capacity: CpuMemory) {
+        let slots = slots_of(capacity, self.size);
         self.total = self.total.saturating_add(slots);
         *self.hosts.entry(slots).or_default() += 1;
     }
 
-    fn take(&mut self, room: CpuMemory) {
-        let slots = slots_of(room, self.size);
+    fn take(&mut self, capacity: CpuMemory) {
+        let slots = slots_of(capacity, self.size);
         self.total -= slots.min(self.total);
-        leave(&mut self.hosts, slots);
+        decrement(&mut self.hosts, slots);
     }
 
     /// Returns the total slots of the `count` largest hosts.
@@ -99,7 +99,7 @@ impl SlotPolicy {
             size,
             tolerated,
             hosts: BTreeMap::new(),
-            cut: SlotCounts { size: fixed, ..SlotCounts::default() },
+            slot_counts: SlotCounts { size: fixed, ..SlotCounts::default() },
             cpu: BTreeMap::new(),
             memory: BTreeMap::new(),
             used: 0,
@@ -107,30 +107,30 @@ impl SlotPolicy {
     }
 
     /// Sets a host's capacity. Pass `None` for a host that was removed or accepts no restarts.
-    pub fn set_host(&mut self, slot: Slot, room: Option<CpuMemory>) {
-        let before = match room {
-            Some(room) => self.hosts.insert(slot, room),
+    pub fn set_host(&mut self, slot: Slot, capacity: Option<CpuMemory>) {
+        let before = match capacity {
+            Some(capacity) => self.hosts.insert(slot, capacity),
             None => self.hosts.remove(&slot),
         };
         if let Some(before) = before {
-            self.cut.take(before);
+            self.slot_counts.take(before);
         }
-        if let Some(room) = room {
-            self.cut.add(room);
+        if let Some(capacity) = capacity {
+            self.slot_counts.add(capacity);
         }
     }
 
     pub fn place(&mut self, demand: CpuMemory) {
-        self.used = self.used.saturating_add(self.taken(demand));
+        self.used = self.used.saturating_add(self.slots_needed(demand));
         *self.cpu.entry(demand.cpu).or_default() += 1;
         *self.memory.entry(demand.memory).or_default() += 1;
         self.recount_slots();
     }
 
     pub fn remove(&mut self, demand: CpuMemory) {
-        self.used = self.used.saturating_sub(self.taken(demand));
-        leave(&mut self.cpu, demand.cpu);
-        leave(&mut self.memory, demand.memory);
+        self.used = self.used.saturating_sub(self.slots_needed(demand));
+        decrement(&mut self.cpu, demand.cpu);
+        decrement(&mut self.memory, demand.memory);
         self.recount_slots();
     }
 
@@ -139,12 +139,15 @@ impl SlotPolicy {
     /// # Errors
     /// Returns the numbers of reserved and used slots, and of tolerated host failures.
     pub fn would_hold(&self, demand: CpuMemory) -> Result<(), Shortfall> {
-        let used = self.used.saturating_add(self.taken(demand));
+        let used = self.used.saturating_add(self.slots_needed(demand));
         match self.size {
-            SlotSize::LargestDemand if !self.cut.size.covers(demand) => {
-                self.check_slots(&SlotCounts::of(&self.hosts, self.cut.size.widest(demand)), used)
+            SlotSize::LargestDemand if !self.slot_counts.size.covers(demand) => self.check_slots(
+                &SlotCounts::of(&self.hosts, self.slot_counts.size.max_per_dimension(demand)),
+                used,
+            ),
+            SlotSize::LargestDemand | SlotSize::Fixed(_) => {
+                self.check_slots(&self.slot_counts, used)
             }
-            SlotSize::LargestDemand | SlotSize::Fixed(_) => self.check_slots(&self.cut, used),
         }
     }
 
@@ -153,19 +156,19 @@ impl SlotPolicy {
     /// # Errors
     /// See [`SlotPolicy::would_hold`].
     pub fn holds(&self) -> Result<(), Shortfall> {
-        self.check_slots(&self.cut, self.used)
+        self.check_slots(&self.slot_counts, self.used)
     }
 
-    fn check_slots(&self, cut: &SlotCounts, used: u64) -> Result<(), Shortfall> {
-        let kept = cut.largest(self.tolerated);
-        if used <= cut.total.saturating_sub(kept) {
+    fn check_slots(&self, slot_counts: &SlotCounts, used: u64) -> Result<(), Shortfall> {
+        let kept = slot_counts.largest(self.tolerated);
+        if used <= slot_counts.total.saturating_sub(kept) {
             return Ok(());
         }
-        let (hosts, size, total) = (self.tolerated, cut.size, cut.total);
+        let (hosts, size, total) = (self.tolerated, slot_counts.size, slot_counts.total);
         Err(Shortfall::Slots { hosts, kept, size, total, used })
     }
 
-    fn taken(&self, demand: CpuMemory) -> u64 {
+    fn slots_needed(&self, demand: CpuMemory) -> u64 {
         match self.size {
             SlotSize::LargestDemand => 1,
             SlotSize::Fixed(size) => {
@@ -184,8 +187,8 @@ impl SlotPolicy {
                 memory: largest(&self.memory).unwrap_or(0),
             },
         };
-        if size != self.cut.size {
-            self.cut = SlotCounts::of(&self.hosts, size);
+        if size != self.slot_counts.size {
+            self.slot_counts = SlotCounts::of(&self.hosts, size);
         }
     }
 }
@@ -197,13 +200,13 @@ fn slots_for(demand: u64, size: u64) -> u64 {
 
 /// Returns the number of slots on a host. Returns 0 for a zero slot size, as in an empty cluster,
 /// which needs no slots.
-fn slots_of(room: CpuMemory, size: CpuMemory) -> u64 {
-    let cpu = room.cpu.checked_div(size.cpu);
-    let memory = room.memory.checked_div(size.memory);
+fn slots_of(capacity: CpuMemory, size: CpuMemory) -> u64 {
+    let cpu = capacity.cpu.checked_div(size.cpu);
+    let memory = capacity.memory.checked_div(size.memory);
     cpu.into_iter().chain(memory).min().unwrap_or(0)
 }
 
-fn leave(counts: &mut BTreeMap<u64, u32>, key: u64) {
+fn decrement(counts: &mut BTreeMap<u64, u32>, key: u64) {
     if let Some(count) = counts.get_mut(&key) {
         *count -= 1;
         if *count == 0 {
@@ -227,7 +230,7 @@ mod tests {
     /// The worked example of the vSphere availability guide: slots of 2 cores and 2 GB, hosts of
     /// 4, 3 and 3 slots, and six left after the largest fails.
     #[test]
-    fn the_largest_demand_cuts_the_hosts_and_the_largest_host_is_kept() {
+    fn largest_demand_sets_slot_size_and_largest_host_is_reserved() {
         let mut policy = three_hosts(SlotSize::LargestDemand);
         for (cpu, memory) in [(2_000, 1), (2_000, 1), (1_000, 2), (1_000, 1), (1_000, 1)] {
             policy.place(CpuMemory::new(cpu, memory));
@@ -235,7 +238,7 @@ mod tests {
         assert_eq!(policy.would_hold(CpuMemory::new(1_000, 1)), Ok(()));
         policy.place(CpuMemory::new(1_000, 1));
         let refusal =
-            policy.would_hold(CpuMemory::new(1, 1)).expect_err("the seventh of six slots");
+            policy.would_hold(CpuMemory::new(1, 1)).expect_err("only six slots are usable");
         let size = CpuMemory::new(2_000, 2);
         assert_eq!(refusal, Shortfall::Slots { hosts: 1, kept: 4, size, total: 10, used: 7 });
         assert!(policy.would_hold(CpuMemory::new(3_000, 1)).is_err(), "larger slots are fewer");
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_fixed_size_a_big_vm_takes_several_slots() {
+    fn large_vm_takes_several_fixed_size_slots() {
         let mut policy = three_hosts(SlotSize::Fixed(CpuMemory::new(1_000, 1)));
         policy.place(CpuMemory::new(2_500, 1));
         policy.place(CpuMemory::new(500, 7));
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_big_vm_that_left_makes_the_slots_what_they_were() {
+    fn removing_largest_vm_restores_slot_size() {
         let mut policy = three_hosts(SlotSize::LargestDemand);
         policy.place(CpuMemory::new(1_000, 1));
         let before = format!("{policy:?}");

@@ -1,7 +1,7 @@
 //! Compares cached restart plans with plans computed from scratch and with a linear-scan reference
 //! implementation.
 
-mod busy;
+mod churn;
 
 use proptest::prelude::*;
 
@@ -19,13 +19,13 @@ fn plain(cluster: &Cluster, lost: &[Slot]) -> Vec<(Handle, Option<Slot>)> {
     });
     let mut done: Vec<(Handle, Option<u32>)> = Vec::new();
     for (handle, placed) in order {
-        let stretches = cluster.ring.tried(placed.entry);
-        let tried = stretches.into_iter().flat_map(|(from, to)| from..to);
+        let ranges = cluster.ring.search_order(placed.entry);
+        let tried = ranges.into_iter().flat_map(|(from, to)| from..to);
         let target = tried.into_iter().find(|at| {
             let Some(free) = cluster.free(*at) else { return false };
             let here = done.iter().filter(|(_, target)| *target == Some(*at));
             let load = here.fold(placed.vm.demand, |sum, (other, _)| {
-                sum.plus(cluster.known(*other).vm.demand)
+                sum.plus(cluster.expect_placed(*other).vm.demand)
             });
             !lost.contains(at)
                 && free.covers(load)
@@ -54,7 +54,8 @@ fn room_in_group(
         member(other) && !lost.contains(&other.home) && cluster.bucket(group, other.home) == bucket
     });
     let restarted = done.iter().filter(|(vm, target)| {
-        member(cluster.known(*vm)) && target.is_some_and(|to| cluster.bucket(group, to) == bucket)
+        member(cluster.expect_placed(*vm))
+            && target.is_some_and(|to| cluster.bucket(group, to) == bucket)
     });
     bucket.is_some() && run.count() + restarted.count() < cluster.group(group).limit as usize
 }
@@ -87,7 +88,7 @@ fn check_plans(failover: &mut Failover) {
     for lost in losses(&cluster, failover.tolerance) {
         let expected = plain(&cluster, &lost);
         assert_eq!(cluster.restart_plan(&lost), expected, "the shipped plan for {lost:?}");
-        let mut kept = BTreeMap::new();
+        let mut cached = BTreeMap::new();
         let at: Vec<u32> = lost.iter().map(|slot| cluster.ring.position(*slot)).collect();
         let plans = match at.as_slice() {
             [a, b] => match failover.partners[*a as usize].get(b) {
@@ -97,16 +98,16 @@ fn check_plans(failover: &mut Failover) {
             single => single.to_vec(),
         };
         for plan in plans {
-            assert!(!failover.book.plan(plan).dirty);
-            for step in &failover.book.plan(plan).steps {
+            assert!(!failover.plan_cache.plan(plan).dirty);
+            for step in &failover.plan_cache.plan(plan).steps {
                 let target =
                     (step.step.target != NOWHERE).then(|| cluster.ring.slot(step.step.target));
-                kept.insert(step.step.vm, target);
+                cached.insert(step.step.vm, target);
             }
         }
         let mut expected = expected;
         expected.sort_unstable();
-        assert_eq!(kept.into_iter().collect::<Vec<_>>(), expected, "the kept plan for {lost:?}");
+        assert_eq!(cached.into_iter().collect::<Vec<_>>(), expected, "the kept plan for {lost:?}");
     }
 }
 
@@ -154,8 +155,8 @@ enum Operation {
 
 const GROUPS: u32 = 4;
 
-fn room(most: u64) -> impl Strategy<Value = CpuMemory> {
-    (0..=most, 0..=most).prop_map(|(cpu, memory)| CpuMemory::new(cpu, memory))
+fn amounts(max: u64) -> impl Strategy<Value = CpuMemory> {
+    (0..=max, 0..=max).prop_map(|(cpu, memory)| CpuMemory::new(cpu, memory))
 }
 
 fn vm() -> impl Strategy<Value = Vm> {
@@ -165,7 +166,7 @@ fn vm() -> impl Strategy<Value = Vm> {
         2 => (0..GROUPS).prop_map(|group| vec![group]),
         1 => Just(vec![0, 2]),
     ];
-    (room(4), 0i16..2, any::<u64>(), class, groups).prop_map(
+    (amounts(4), 0i16..2, any::<u64>(), class, groups).prop_map(
         |(demand, priority, hash, class, groups)| Vm {
             demand,
             priority,
@@ -184,7 +185,7 @@ fn operation(hosts: u32) -> impl Strategy<Value = Operation> {
             .prop_map(|(vm, slot, keep)| Operation::Try { vm, slot, keep }),
         5 => (0usize..100).prop_map(|nth| Operation::Remove { nth }),
         3 => (0usize..100, vm()).prop_map(|(nth, vm)| Operation::Relabel { nth, vm }),
-        2 => (slot.clone(), room(14)).prop_map(|(slot, limit)| Operation::Resize { slot, limit }),
+        2 => (slot.clone(), amounts(14)).prop_map(|(slot, limit)| Operation::Resize { slot, limit }),
         1 => (slot.clone(), any::<bool>())
             .prop_map(|(slot, receives)| Operation::Receive { slot, receives }),
         1 => (slot, any::<bool>()).prop_map(|(slot, counted)| Operation::Count { slot, counted }),
@@ -196,7 +197,7 @@ fn operation(hosts: u32) -> impl Strategy<Value = Operation> {
 
 /// Builds a test cluster with two scopes: single hosts, and racks of three hosts. Leftover hosts
 /// belong to no rack.
-fn scene(hosts: u32, standby: u32, tolerance: Tolerance) -> Failover {
+fn test_cluster(hosts: u32, standby: u32, tolerance: Tolerance) -> Failover {
     let hosts: Vec<Host> = (0..hosts)
         .map(|slot| Host {
             limit: CpuMemory::new(10 + u64::from(slot) % 3, 12),
@@ -283,26 +284,26 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn after_any_operations_each_loss_is_planned_as_if_from_scratch(
+    fn single_failure_plans_stay_exact_after_random_operations(
         hosts in 1u32..14,
         standby in prop_oneof![3 => Just(0u32), 1 => any::<u32>()],
         operations in prop::collection::vec(operation(14), 1..120),
     ) {
-        run(&mut scene(hosts, standby, Tolerance::One), within(operations, hosts));
+        run(&mut test_cluster(hosts, standby, Tolerance::One), wrap_slots(operations, hosts));
     }
 
     #[test]
-    fn after_any_operations_each_pair_of_losses_is_planned_as_if_from_scratch(
+    fn double_failure_plans_stay_exact_after_random_operations(
         hosts in 1u32..11,
         standby in prop_oneof![3 => Just(0u32), 1 => any::<u32>()],
         operations in prop::collection::vec(operation(11), 1..80),
     ) {
-        run(&mut scene(hosts, standby, Tolerance::Two), within(operations, hosts));
+        run(&mut test_cluster(hosts, standby, Tolerance::Two), wrap_slots(operations, hosts));
     }
 }
 
 /// Maps the operations' slots into `0..hosts`.
-fn within(operations: Vec<Operation>, hosts: u32) -> Vec<Operation> {
+fn wrap_slots(operations: Vec<Operation>, hosts: u32) -> Vec<Operation> {
     let fold = |operation| match operation {
         Operation::Place { vm, slot } => Operation::Place { vm, slot: slot % hosts },
         Operation::Try { vm, slot, keep } => Operation::Try { vm, slot: slot % hosts, keep },
@@ -331,12 +332,14 @@ fn plain_hosts(count: usize, memory: u64) -> Vec<Host> {
 }
 
 #[test]
-fn the_placement_that_would_fill_the_last_spare_host_is_refused_and_says_which_loss() {
+fn placement_on_last_spare_host_is_refused_with_uncovered_failure() {
     let mut failover = Failover::new(&plain_hosts(3, 10), Tolerance::One);
     failover.place(0, plain_vm(10, 1), 0);
     failover.place(1, plain_vm(9, 2), 1);
     assert_eq!(failover.holds(), Ok(()));
-    let refusal = failover.would_hold(2, &plain_vm(1, 3), 2).expect_err("nobody could take ten");
+    let refusal = failover
+        .would_hold(2, &plain_vm(1, 3), 2)
+        .expect_err("no host could restart the VM of size 10");
     let needs = CpuMemory::new(1_000, 10);
     assert_eq!(
         refusal,
@@ -347,7 +350,7 @@ fn the_placement_that_would_fill_the_last_spare_host_is_refused_and_says_which_l
 }
 
 #[test]
-fn two_losses_need_two_spare_hosts() {
+fn two_failures_need_two_spare_hosts() {
     for (hosts, fits) in [(3, false), (4, true)] {
         let mut failover = Failover::new(&plain_hosts(hosts, 10), Tolerance::Two);
         failover.place(0, plain_vm(10, 1), 0);
@@ -356,7 +359,7 @@ fn two_losses_need_two_spare_hosts() {
 }
 
 #[test]
-fn important_vms_restart_where_there_is_not_room_for_all() {
+fn high_priority_vm_restarts_first_when_capacity_is_short() {
     let mut cluster = Cluster::new(&plain_hosts(2, 10));
     cluster.place(0, plain_vm(6, 1), 0);
     cluster.place(1, Vm { priority: 5, ..plain_vm(4, 2) }, 0);
@@ -365,7 +368,7 @@ fn important_vms_restart_where_there_is_not_room_for_all() {
 }
 
 #[test]
-fn members_of_a_group_restart_apart() {
+fn restart_plan_respects_anti_affinity() {
     let mut cluster = Cluster::new(&plain_hosts(4, 10));
     cluster.set_scope(0, |slot| Some(slot / 2));
     cluster.set_group(0, 0, 1);
@@ -377,7 +380,7 @@ fn members_of_a_group_restart_apart() {
 }
 
 #[test]
-fn placing_what_was_asked_about_makes_no_plan_again() {
+fn committing_trial_placement_recomputes_no_plans() {
     let mut failover = Failover::new(&plain_hosts(5, 10), Tolerance::One);
     failover.place(0, plain_vm(3, 1 << 60), 0);
     assert_eq!(failover.would_hold(1, &plain_vm(3, 1 << 61), 0), Ok(()));

@@ -32,8 +32,8 @@ pub fn lower_bound(size: Resources, charges: &[Resources]) -> u64 {
     let shapes = count_shapes(charges.iter().map(|charge| (*charge, 1)));
     let (fitting, oversized): (Vec<_>, Vec<_>) =
         shapes.into_iter().partition(|&(charge, _)| fits(size, charge) > 0);
-    let beyond: u64 = oversized.iter().map(|(_, count)| count).sum();
-    beyond + by_volume(size, &fitting).max(by_prices(size, &fitting))
+    let oversized_hosts: u64 = oversized.iter().map(|(_, count)| count).sum();
+    oversized_hosts + by_volume(size, &fitting).max(by_prices(size, &fitting))
 }
 
 /// Returns the bound from total CPU or total memory, whichever is larger, as if VMs could be split
@@ -55,14 +55,15 @@ fn by_prices(size: Resources, shapes: &[(Resources, u64)]) -> u64 {
             cpu: row.charge.cpu.0,
             memory: row.charge.memory.0,
             value: row.price,
-            most: row.count,
+            max_count: row.count,
         })
         .collect();
     let ceiling = fill(size.cpu.0, size.memory.0, &items, EFFORT.search).ceiling;
-    let worth: u128 = priced.iter().map(|row| u128::from(row.price) * u128::from(row.count)).sum();
+    let total_value: u128 =
+        priced.iter().map(|row| u128::from(row.price) * u128::from(row.count)).sum();
     // No host's contents are worth more than `ceiling`. Rounding the prices down keeps the bound
     // valid, because `ceiling` is computed from the same rounded prices.
-    u64::try_from(worth.div_ceil(u128::from(ceiling.max(1)))).unwrap_or(u64::MAX)
+    u64::try_from(total_value.div_ceil(u128::from(ceiling.max(1)))).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -75,20 +76,20 @@ mod tests {
     }
 
     #[test]
-    fn what_only_fits_in_pairs_needs_half_as_many_hosts() {
+    fn complementary_pairs_need_one_host_per_pair() {
         let mut charges = vec![shape(6, 2); 100];
         charges.extend(vec![shape(4, 8); 100]);
         assert_eq!(lower_bound(shape(10, 10), &charges), 100);
     }
 
     #[test]
-    fn three_halves_of_a_host_that_do_not_share_need_three() {
+    fn vms_larger_than_half_a_host_need_one_host_each() {
         // A bound from total CPU alone would be two hosts.
         assert_eq!(lower_bound(shape(10, 10), &[shape(6, 1), shape(6, 1), shape(6, 1)]), 3);
     }
 
     #[test]
-    fn nothing_needs_nothing() {
+    fn no_vms_need_no_hosts() {
         assert_eq!(lower_bound(shape(10, 10), &[]), 0);
     }
 }

@@ -21,16 +21,16 @@ pub struct FreeCapacityIndex {
 }
 
 impl FreeCapacityIndex {
-    pub fn new(rooms: impl IntoIterator<Item = (Resources, bool)>) -> FreeCapacityIndex {
-        let (free, open): (Vec<_>, Vec<_>) = rooms.into_iter().unzip();
-        let mut rooms =
+    pub fn new(hosts: impl IntoIterator<Item = (Resources, bool)>) -> FreeCapacityIndex {
+        let (free, open): (Vec<_>, Vec<_>) = hosts.into_iter().unzip();
+        let mut hosts =
             FreeCapacityIndex { open: vec![false; open.len()], free, by_free: BTreeMap::new() };
         for (host, open) in open.into_iter().enumerate() {
             if open {
-                rooms.open(host);
+                hosts.open(host);
             }
         }
-        rooms
+        hosts
     }
 
     pub fn free(&self, host: usize) -> Resources {
@@ -51,7 +51,7 @@ impl FreeCapacityIndex {
     pub fn close(&mut self, host: usize) {
         if self.open[host] {
             self.open[host] = false;
-            self.forget(host);
+            self.unindex(host);
         }
     }
 
@@ -78,8 +78,8 @@ impl FreeCapacityIndex {
             if free.1 < charge.memory.0 {
                 continue;
             }
-            let room = Resources { cpu: MilliCpus(free.0), memory: Bytes(free.1) };
-            let rank = (guide.cost(room, charge), free.0, free.1);
+            let capacity = Resources { cpu: MilliCpus(free.0), memory: Bytes(free.1) };
+            let rank = (guide.cost(capacity, charge), free.0, free.1);
             if best.is_some_and(|(least, _)| rank >= least) {
                 continue;
             }
@@ -100,12 +100,12 @@ impl FreeCapacityIndex {
             self.free[host] = free;
             return;
         }
-        self.forget(host);
+        self.unindex(host);
         self.free[host] = free;
         self.by_free.entry(key(free)).or_default().insert(host);
     }
 
-    fn forget(&mut self, host: usize) {
+    fn unindex(&mut self, host: usize) {
         let key = key(self.free[host]);
         if let Some(hosts) = self.by_free.get_mut(&key) {
             hosts.remove(&host);

@@ -11,23 +11,23 @@
 pub struct GridStep {
     pub size: u64,
     /// Capacity of the largest host, in steps.
-    pub most: usize,
+    pub max_steps: usize,
 }
 
 impl GridStep {
     /// Chooses a step that divides the `largest` host into at most `max_steps` steps and loses the
     /// least when rounding `amounts`, given as (size, count).
-    pub fn choose(largest: u64, most_steps: u64, amounts: &[(u64, u64)]) -> GridStep {
-        let most_steps = most_steps.max(1);
-        let finest = largest.div_ceil(most_steps).max(1);
-        let common = amounts.iter().fold(0, |common, &(amount, _)| measure(common, amount));
+    pub fn choose(largest: u64, max_steps: u64, amounts: &[(u64, u64)]) -> GridStep {
+        let max_steps = max_steps.max(1);
+        let finest = largest.div_ceil(max_steps).max(1);
+        let common = amounts.iter().fold(0, |common, &(amount, _)| gcd(common, amount));
         if common >= finest {
             return GridStep::of(common, largest);
         }
         let mut best = (loss(finest, amounts), finest);
         for &(amount, _) in amounts {
             // A step that divides the smallest shapes well tends to suit their multiples.
-            for parts in 1..=MOST_PARTS {
+            for parts in 1..=MAX_PARTS {
                 let step = amount.div_ceil(parts);
                 if step < finest {
                     break;
@@ -42,7 +42,7 @@ impl GridStep {
     }
 
     fn of(size: u64, largest: u64) -> GridStep {
-        GridStep { size, most: usize::try_from(largest / size).unwrap_or(usize::MAX) }
+        GridStep { size, max_steps: usize::try_from(largest / size).unwrap_or(usize::MAX) }
     }
 
     pub fn up(self, amount: u64) -> usize {
@@ -55,10 +55,10 @@ impl GridStep {
 }
 
 /// Largest number by which a shape is divided to derive a candidate step.
-const MOST_PARTS: u64 = 128;
+const MAX_PARTS: u64 = 128;
 
 /// Returns the greatest common divisor.
-fn measure(mut a: u64, mut b: u64) -> u64 {
+fn gcd(mut a: u64, mut b: u64) -> u64 {
     while b > 0 {
         (a, b) = (b, a % b);
     }
@@ -81,27 +81,27 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_common_measure_loses_nothing() {
+    fn common_divisor_is_chosen_as_step() {
         let step = GridStep::choose(112 << 10, 1024, &[(1792, 5), (3584, 3), (57_344, 1)]);
-        assert_eq!(step, GridStep { size: 1792, most: 64 });
+        assert_eq!(step, GridStep { size: 1792, max_steps: 64 });
     }
 
     #[test]
-    fn an_overhead_on_each_shape_costs_little() {
+    fn per_vm_overhead_causes_little_rounding_loss() {
         let amounts = [(1792 + 25, 27), (3584 + 25, 9), (7168 + 25, 3), (14_336 + 25, 1)];
         let step = GridStep::choose(112 << 10, 2048, &amounts);
-        let whole: u128 = amounts.iter().map(|&(a, n)| u128::from(a) * u128::from(n)).sum();
-        assert!(loss(step.size, &amounts) * 50 < whole, "{step:?}");
+        let total: u128 = amounts.iter().map(|&(a, n)| u128::from(a) * u128::from(n)).sum();
+        assert!(loss(step.size, &amounts) * 50 < total, "{step:?}");
     }
 
     proptest! {
         #[test]
-        fn what_fits_in_steps_fits_in_truth(
+        fn demands_round_up_and_capacity_rounds_down(
             largest in 1_u64..5_000_000, most in 1_u64..3000,
             amounts in prop::collection::vec((0_u64..3_000_000, 0_u64..100), 0..6)
         ) {
             let step = GridStep::choose(largest, most, &amounts);
-            prop_assert!(step.most as u64 <= most);
+            prop_assert!(step.max_steps as u64 <= most);
             for (amount, _) in amounts {
                 prop_assert!(step.up(amount) as u64 * step.size >= amount);
                 prop_assert!(step.down(amount) * step.size <= amount);

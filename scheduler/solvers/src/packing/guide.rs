@@ -56,7 +56,7 @@ pub struct Guide {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct GuideWeights {
     /// Weight of the capacity that remains free after the placement.
-    stay: u32,
+    remaining: u32,
     /// Cost of opening an empty host, as a fraction of the host's worth.
     opening: u32,
 }
@@ -90,12 +90,12 @@ impl Guide {
         mix: &[(Resources, u64)],
         settings: &Settings,
     ) -> Guide {
-        let kinds = count_shapes(hosts.iter().map(|&(size, count)| (size, u64::from(count))));
-        let Some(largest) = largest(&kinds) else { return Guide::best_fit() };
-        let kinds = dominant_shapes(kinds, largest, settings.host_kinds as usize);
+        let host_sizes = count_shapes(hosts.iter().map(|&(size, count)| (size, u64::from(count))));
+        let Some(largest) = largest(&host_sizes) else { return Guide::best_fit() };
+        let host_sizes = dominant_shapes(host_sizes, largest, settings.host_kinds as usize);
         let shapes = count_shapes(mix.iter().copied().filter(|&(charge, _)| {
             (charge.cpu.0 > 0 || charge.memory.0 > 0)
-                && kinds.iter().any(|&(size, _)| fits(size, charge) > 0)
+                && host_sizes.iter().any(|&(size, _)| fits(size, charge) > 0)
         }));
         let shapes = dominant_shapes(shapes, largest, settings.shapes as usize);
         if shapes.is_empty() {
@@ -114,9 +114,10 @@ impl Guide {
         let amounts: Vec<_> = shapes.iter().map(|&(charge, n)| (charge.cpu.0, n)).collect();
         let cpu = GridStep::choose(largest.cpu.0, cells.isqrt(), &amounts);
         let amounts: Vec<_> = shapes.iter().map(|&(charge, n)| (charge.memory.0, n)).collect();
-        let memory = GridStep::choose(largest.memory.0, cells / (cpu.most as u64 + 1), &amounts);
+        let memory =
+            GridStep::choose(largest.memory.0, cells / (cpu.max_steps as u64 + 1), &amounts);
         let value = |mix: &[(Resources, u64)]| {
-            let prices = price(&kinds, mix, effort, ONE);
+            let prices = price(&host_sizes, mix, effort, ONE);
             (fill_table(cpu, memory, &prices), prices)
         };
         let [more_cpu, more_memory] = forecasts(&shapes).map(|mix| value(&mix));
@@ -128,9 +129,12 @@ impl Guide {
                 worth,
                 prices,
                 largest,
-                sizes: kinds.into_iter().map(|(size, _)| size).collect(),
+                sizes: host_sizes.into_iter().map(|(size, _)| size).collect(),
             })),
-            weights: GuideWeights { stay: settings.stay_weight, opening: settings.opening_weight },
+            weights: GuideWeights {
+                remaining: settings.stay_weight,
+                opening: settings.opening_weight,
+            },
         }
     }
 
@@ -142,22 +146,22 @@ impl Guide {
         settings: &Settings,
     ) -> Guide {
         let Some(learned) = &self.learned else { return self.clone() };
-        let (mut whole, mut idle, mut hosts) = (0_u64, 0_u64, 0_u64);
+        let (mut total_worth, mut idle, mut hosts) = (0_u64, 0_u64, 0_u64);
         for (size, free) in in_use {
-            whole += u64::from(learned.worth(size));
+            total_worth += u64::from(learned.worth(size));
             idle += u64::from(learned.worth(free));
             hosts += 1;
         }
         // A few hosts are always partly filled, whatever the fleet's size, so they do not count as
         // idle.
-        let spared = whole * u64::from(settings.open_hosts) / hosts.max(1);
-        let idle = idle.saturating_sub(spared);
-        let raise = |weight: u32, slope: u32, most: u32| {
-            let more = u128::from(idle) * u128::from(slope) / u128::from(whole.max(1));
-            weight.max(most.min(weight.saturating_add(u32::try_from(more).unwrap_or(u32::MAX))))
+        let exempt = total_worth * u64::from(settings.open_hosts) / hosts.max(1);
+        let idle = idle.saturating_sub(exempt);
+        let raise = |weight: u32, slope: u32, max: u32| {
+            let more = u128::from(idle) * u128::from(slope) / u128::from(total_worth.max(1));
+            weight.max(max.min(weight.saturating_add(u32::try_from(more).unwrap_or(u32::MAX))))
         };
         let weights = GuideWeights {
-            stay: raise(settings.stay_weight, settings.stay_slope, settings.stay_most),
+            remaining: raise(settings.stay_weight, settings.stay_slope, settings.stay_most),
             opening: raise(settings.opening_weight, settings.opening_slope, settings.opening_most),
         };
         Guide { learned: self.learned.clone(), weights }
@@ -171,7 +175,7 @@ impl Guide {
         let after = free_before - shape;
         match &self.learned {
             Some(learned) => learned.cost(free_before, after, shape, self.weights),
-            None => room_left(after),
+            None => best_fit_cost(after),
         }
     }
 
@@ -191,7 +195,7 @@ impl Guide {
 impl Learned {
     /// Returns the mean of the free CPU and memory shares, relative to the largest host and scaled
     /// to at most 2^20.
-    fn room(&self, free: Resources) -> u32 {
+    fn free_share(&self, free: Resources) -> u32 {
         let share = |part: u64, whole: u64| {
             u128::from(part.min(whole)) * u128::from(ONE / 2) / u128::from(whole.max(1))
         };
@@ -220,15 +224,16 @@ impl Learned {
         shape: Resources,
         weights: GuideWeights,
     ) -> u32 {
-        let had = self.worth(before);
-        let stays = self.worth(after);
-        let waste = had.saturating_sub(stays).saturating_sub(self.price(shape).unwrap_or(0));
-        let opens = if self.sizes.contains(&before) { weights.opening } else { 0 };
+        let worth_before = self.worth(before);
+        let worth_after = self.worth(after);
+        let waste =
+            worth_before.saturating_sub(worth_after).saturating_sub(self.price(shape).unwrap_or(0));
+        let opening_weight = if self.sizes.contains(&before) { weights.opening } else { 0 };
         // Worth is about 2^20 at most and weights are below 2^10, so nothing saturates in practice.
         waste
             .saturating_mul(WEIGHT_ONE)
-            .saturating_add(self.room(after).saturating_mul(weights.stay))
-            .saturating_add(had.saturating_mul(opens))
+            .saturating_add(self.free_share(after).saturating_mul(weights.remaining))
+            .saturating_add(worth_before.saturating_mul(opening_weight))
             .min(DOES_NOT_FIT - 1)
     }
 }
@@ -272,7 +277,7 @@ fn fill_table(cpu: GridStep, memory: GridStep, prices: &[Priced]) -> FillTable {
         let price = u32::try_from(row.price).unwrap_or(u32::MAX);
         (cpu.up(row.charge.cpu.0), memory.up(row.charge.memory.0), price)
     });
-    FillTable::new(cpu.most, memory.most, &items.collect::<Vec<_>>())
+    FillTable::new(cpu.max_steps, memory.max_steps, &items.collect::<Vec<_>>())
 }
 
 /// Fixed-point scale of the weights: this value represents 1.0.
@@ -280,15 +285,15 @@ const WEIGHT_ONE: u32 = 256;
 
 /// Best-fit cost for a guide without known host sizes. One core counts as about 4 GiB, and the
 /// resolution is half a MiB.
-fn room_left(after: Resources) -> u32 {
+fn best_fit_cost(after: Resources) -> u32 {
     let cpu = after.cpu.0.saturating_mul(8);
     let memory = after.memory.0 >> 19;
     u32::try_from(cpu.saturating_add(memory)).unwrap_or(DOES_NOT_FIT).min(DOES_NOT_FIT - 1)
 }
 
 /// Returns the largest CPU and the largest memory of any host.
-fn largest(kinds: &[(Resources, u64)]) -> Option<Resources> {
-    kinds
+fn largest(host_sizes: &[(Resources, u64)]) -> Option<Resources> {
+    host_sizes
         .iter()
         .map(|&(size, _)| size)
         .reduce(|a, b| Resources { cpu: a.cpu.max(b.cpu), memory: a.memory.max(b.memory) })
@@ -305,28 +310,28 @@ mod tests {
     }
 
     #[test]
-    fn what_wants_memory_is_kept_from_what_would_share_its_cpu() {
+    fn memory_heavy_vm_is_paired_with_lean_vms() {
         // One memory-heavy VM and eight lean VMs fill a host. Two memory-heavy VMs strand its CPU.
         let host = shape(40, 112);
-        let (hungry, lean) = (shape(8, 56), shape(4, 7));
-        let guide = Guide::learn(&[(host, 100)], &[(hungry, 100), (lean, 800)]);
-        let beside_hungry = host - hungry;
-        assert!(guide.cost(beside_hungry, lean) < guide.cost(host, lean));
-        assert!(guide.cost(beside_hungry, hungry) > guide.cost(host, hungry));
+        let (memory_heavy, lean) = (shape(8, 56), shape(4, 7));
+        let guide = Guide::learn(&[(host, 100)], &[(memory_heavy, 100), (lean, 800)]);
+        let free_after_memory_heavy = host - memory_heavy;
+        assert!(guide.cost(free_after_memory_heavy, lean) < guide.cost(host, lean));
+        assert!(guide.cost(free_after_memory_heavy, memory_heavy) > guide.cost(host, memory_heavy));
         // Best fit would put both memory-heavy VMs on the same host.
         let plain = Guide::best_fit();
-        assert!(plain.cost(beside_hungry, hungry) < plain.cost(host, hungry));
+        assert!(plain.cost(free_after_memory_heavy, memory_heavy) < plain.cost(host, memory_heavy));
     }
 
     #[test]
-    fn a_gap_that_only_a_rare_shape_fits_is_worthless() {
+    fn gap_fitting_only_rare_shape_has_no_worth() {
         let guide = Guide::learn(&[(shape(32, 128), 10)], &[(shape(1, 1), 5), (shape(4, 8), 900)]);
         assert_eq!(guide.worth(shape(6, 6)), 0);
         assert!(guide.worth(shape(4, 8)) > 0);
     }
 
     #[test]
-    fn memory_has_a_price_only_if_it_is_nearly_scarce() {
+    fn memory_has_a_price_only_when_nearly_scarce() {
         let (host, heavy, lean) = (shape(32, 128), shape(4, 32), shape(4, 8));
         let premium = |heavy_count| {
             let guide = Guide::learn(&[(host, 100)], &[(heavy, heavy_count), (lean, 100)]);
@@ -337,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_costs_most() {
+    fn oversized_shape_has_maximum_cost() {
         let host = shape(40, 112);
         for guide in [Guide::best_fit(), Guide::learn(&[(host, 1)], &[(shape(1, 1), 5)])] {
             assert_eq!(guide.cost(shape(4, 4), shape(5, 1)), u32::MAX);
@@ -347,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shape_that_was_never_seen_goes_where_least_is_lost() {
+    fn unknown_shape_prefers_host_with_least_waste() {
         let host = shape(40, 112);
         let guide = Guide::learn(&[(host, 10)], &[(shape(8, 56), 10), (shape(4, 7), 80)]);
         let odd = shape(3, 5);
@@ -356,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_room_raises_the_price_of_an_empty_host() {
+    fn idle_capacity_raises_cost_of_opening_empty_host() {
         let (host, settings) = (shape(40, 112), Settings::default());
         let guide = Guide::learn(&[(host, 100)], &[(shape(4, 11), 500), (shape(8, 22), 100)]);
         let full = guide.adapt(vec![(host, shape(0, 0)); 100], &settings);
@@ -368,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_of_several_sizes_are_priced_together() {
+    fn different_host_sizes_share_one_price_scale() {
         let hosts = [(shape(40, 112), 10), (shape(96, 192), 10)];
         let guide = Guide::learn(&hosts, &[(shape(8, 14), 40), (shape(8, 56), 20)]);
         assert!(guide.worth(shape(96, 192)) > guide.worth(shape(40, 112)));
@@ -389,7 +394,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
         #[test]
-        fn whatever_was_learned_costs_are_the_same_again_and_room_is_never_worth_less(
+        fn learning_is_deterministic_and_worth_is_monotonic(
             mix in mix(),
             hosts in prop::collection::vec((0_u64..64, 0_u64..256, 0_u32..50), 0..9),
             (cpu, memory) in (0_u64..64_000, 0_u64..(256 << 30)),

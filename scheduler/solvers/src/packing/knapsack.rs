@@ -19,7 +19,7 @@ pub struct KnapsackItem {
     pub memory: u64,
     pub value: u64,
     /// Maximum number of copies of this item.
-    pub most: u64,
+    pub max_count: u64,
 }
 
 /// The best knapsack solution for one free (CPU, memory) vector.
@@ -63,25 +63,25 @@ pub fn fill(cpu: u64, memory: u64, items: &[KnapsackItem], limits: SearchLimits)
         .filter(|&at| {
             let item = &items[at];
             item.value > 0
-                && item.most > 0
+                && item.max_count > 0
                 && item.cpu <= cpu
                 && item.memory <= memory
                 && (item.cpu > 0 || item.memory > 0)
         })
         .collect();
-    let whole = (cpu, memory);
-    order.sort_by_key(|&at| (Reverse(density(&items[at], whole, (1, 1))), at));
+    let capacity = (cpu, memory);
+    order.sort_by_key(|&at| (Reverse(density(&items[at], capacity, (1, 1))), at));
     let sorted: Vec<KnapsackItem> = order.iter().map(|&at| items[at]).collect();
     let mut search = KnapsackSearch {
-        densities: suffix_densities(&sorted, whole),
-        shares: sorted.iter().map(|item| shares(item, whole)).collect(),
+        densities: suffix_densities(&sorted, capacity),
+        shares: sorted.iter().map(|item| shares(item, capacity)).collect(),
         counts: vec![0; sorted.len()],
         best_counts: vec![0; sorted.len()],
         best: 0,
-        enough: 0,
+        prune_threshold: 0,
         slack_millionths: limits.slack_millionths,
         nodes_left: limits.nodes,
-        cut: false,
+        truncated: false,
         items: sorted,
     };
     let root = SearchNode { cpu, memory, shares: (1 << SHARE_BITS, 1 << SHARE_BITS), value: 0 };
@@ -91,22 +91,23 @@ pub fn fill(cpu: u64, memory: u64, items: &[KnapsackItem], limits: SearchLimits)
     for (at, count) in order.iter().zip(&search.best_counts) {
         counts[*at] = *count;
     }
-    let ceiling = if search.cut { ceiling.max(search.enough) } else { search.enough };
+    let ceiling =
+        if search.truncated { ceiling.max(search.prune_threshold) } else { search.prune_threshold };
     KnapsackFill { value: search.best, counts, ceiling }
 }
 
 /// Returns the item's share of the capacity in each dimension, rounded down.
-fn shares(item: &KnapsackItem, whole: (u64, u64)) -> (u64, u64) {
-    let share = |part: u64, whole: u64| {
-        let share = (u128::from(part) << SHARE_BITS) / u128::from(whole.max(1));
+fn shares(item: &KnapsackItem, capacity: (u64, u64)) -> (u64, u64) {
+    let share = |part: u64, capacity: u64| {
+        let share = (u128::from(part) << SHARE_BITS) / u128::from(capacity.max(1));
         u64::try_from(share).unwrap_or(u64::MAX)
     };
-    (share(item.cpu, whole.0), share(item.memory, whole.1))
+    (share(item.cpu, capacity.0), share(item.memory, capacity.1))
 }
 
 /// Returns the item's value per weight, rounded up so that bounds derived from it remain valid.
-fn density(item: &KnapsackItem, whole: (u64, u64), weighting: (u64, u64)) -> u128 {
-    let (cpu, memory) = shares(item, whole);
+fn density(item: &KnapsackItem, capacity: (u64, u64), weighting: (u64, u64)) -> u128 {
+    let (cpu, memory) = shares(item, capacity);
     let weight =
         u128::from(cpu) * u128::from(weighting.0) + u128::from(memory) * u128::from(weighting.1);
     if weight == 0 {
@@ -117,12 +118,12 @@ fn density(item: &KnapsackItem, whole: (u64, u64), weighting: (u64, u64)) -> u12
 }
 
 /// Returns, for each depth and weighting, the highest density among the items from that depth on.
-fn suffix_densities(items: &[KnapsackItem], whole: (u64, u64)) -> Vec<[u128; WEIGHTINGS.len()]> {
+fn suffix_densities(items: &[KnapsackItem], capacity: (u64, u64)) -> Vec<[u128; WEIGHTINGS.len()]> {
     let mut densities = vec![[0; WEIGHTINGS.len()]; items.len() + 1];
     for (depth, item) in items.iter().enumerate().rev() {
         let mut row = densities[depth + 1];
         for (densest, weighting) in row.iter_mut().zip(WEIGHTINGS) {
-            *densest = density(item, whole, weighting).max(*densest);
+            *densest = density(item, capacity, weighting).max(*densest);
         }
         densities[depth] = row;
     }
@@ -149,59 +150,60 @@ struct KnapsackSearch {
     best: u64,
     /// The best value so far plus the slack. Branches whose bound does not exceed this value are
     /// pruned.
-    enough: u64,
+    prune_threshold: u64,
     slack_millionths: u64,
     nodes_left: u64,
-    cut: bool,
+    truncated: bool,
 }
 
 impl KnapsackSearch {
     /// Returns an upper bound on the value reachable from `node` with the items from `depth` on.
-    fn bound(&self, depth: usize, left: SearchNode) -> u64 {
+    fn bound(&self, depth: usize, node: SearchNode) -> u64 {
         let mut bound = u128::MAX;
         for (density, weighting) in self.densities[depth].iter().zip(WEIGHTINGS) {
             if *density == NO_BOUND {
                 continue;
             }
-            let weight = left.shares.0 * weighting.0 + left.shares.1 * weighting.1;
+            let weight = node.shares.0 * weighting.0 + node.shares.1 * weighting.1;
             bound = bound.min(u128::from(weight).saturating_mul(*density) >> DENSITY_BITS);
         }
-        left.value.saturating_add(u64::try_from(bound).unwrap_or(u64::MAX))
+        node.value.saturating_add(u64::try_from(bound).unwrap_or(u64::MAX))
     }
 
-    fn descend(&mut self, depth: usize, left: SearchNode) {
-        if left.value > self.best {
-            self.best = left.value;
+    fn descend(&mut self, depth: usize, node: SearchNode) {
+        if node.value > self.best {
+            self.best = node.value;
             let slack = u128::from(self.best) * u128::from(self.slack_millionths) / 1_000_000;
-            self.enough = self.best.saturating_add(u64::try_from(slack).unwrap_or(u64::MAX));
+            self.prune_threshold =
+                self.best.saturating_add(u64::try_from(slack).unwrap_or(u64::MAX));
             self.best_counts.copy_from_slice(&self.counts);
         }
         if depth == self.items.len() {
             return;
         }
         if self.nodes_left == 0 {
-            self.cut = true;
+            self.truncated = true;
             return;
         }
         self.nodes_left -= 1;
         let (item, shares) = (self.items[depth], self.shares[depth]);
-        let by_cpu = left.cpu.checked_div(item.cpu).unwrap_or(u64::MAX);
-        let by_memory = left.memory.checked_div(item.memory).unwrap_or(u64::MAX);
-        for count in (0..=by_cpu.min(by_memory).min(item.most)).rev() {
+        let by_cpu = node.cpu.checked_div(item.cpu).unwrap_or(u64::MAX);
+        let by_memory = node.memory.checked_div(item.memory).unwrap_or(u64::MAX);
+        for count in (0..=by_cpu.min(by_memory).min(item.max_count)).rev() {
             let next = SearchNode {
-                cpu: left.cpu - count * item.cpu,
-                memory: left.memory - count * item.memory,
-                shares: (left.shares.0 - count * shares.0, left.shares.1 - count * shares.1),
-                value: left.value.saturating_add(count.saturating_mul(item.value)),
+                cpu: node.cpu - count * item.cpu,
+                memory: node.memory - count * item.memory,
+                shares: (node.shares.0 - count * shares.0, node.shares.1 - count * shares.1),
+                value: node.value.saturating_add(count.saturating_mul(item.value)),
             };
             // Continue rather than break: with fewer copies of this item, the bound may rise again
             // if another item uses the other dimension better.
-            if self.bound(depth + 1, next) <= self.enough && next.value <= self.best {
+            if self.bound(depth + 1, next) <= self.prune_threshold && next.value <= self.best {
                 continue;
             }
             self.counts[depth] = count;
             self.descend(depth + 1, next);
-            if self.cut {
+            if self.truncated {
                 break;
             }
         }
@@ -274,14 +276,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn brute(cpu: u64, memory: u64, items: &[KnapsackItem]) -> u64 {
+    fn brute_force(cpu: u64, memory: u64, items: &[KnapsackItem]) -> u64 {
         let Some((item, rest)) = items.split_first() else { return 0 };
         let mut best = 0;
-        for count in 0..=item.most {
+        for count in 0..=item.max_count {
             if count * item.cpu > cpu || count * item.memory > memory {
                 break;
             }
-            let below = brute(cpu - count * item.cpu, memory - count * item.memory, rest);
+            let below = brute_force(cpu - count * item.cpu, memory - count * item.memory, rest);
             best = best.max(count * item.value + below);
         }
         best
@@ -293,18 +295,23 @@ mod tests {
         prop::collection::vec((0_u64..6, 0_u64..9, 1_u64..50, 1_u64..5), 1..5).prop_map(|rows| {
             rows.into_iter()
                 .filter(|row| row.0 + row.1 > 0)
-                .map(|(cpu, memory, value, most)| KnapsackItem { cpu, memory, value, most })
+                .map(|(cpu, memory, value, most)| KnapsackItem {
+                    cpu,
+                    memory,
+                    value,
+                    max_count: most,
+                })
                 .collect()
         })
     }
 
     proptest! {
         #[test]
-        fn the_search_finds_what_trying_everything_finds(
+        fn search_matches_brute_force(
             cpu in 0_u64..20, memory in 0_u64..30, items in items()
         ) {
             let fill = fill(cpu, memory, &items, EXACT);
-            prop_assert_eq!(fill.value, brute(cpu, memory, &items));
+            prop_assert_eq!(fill.value, brute_force(cpu, memory, &items));
             prop_assert_eq!(fill.ceiling, fill.value);
             let sum = |pick: fn(&KnapsackItem) -> u64| -> u64 {
                 fill.counts.iter().zip(&items).map(|(count, item)| count * pick(item)).sum()
@@ -314,19 +321,19 @@ mod tests {
         }
 
         #[test]
-        fn a_search_cut_short_still_bounds_from_above(
+        fn truncated_search_returns_valid_upper_bound(
             cpu in 0_u64..20, memory in 0_u64..30, items in items(),
             nodes in 0_u64..40, slack_millionths in 0_u64..300_000,
         ) {
             let fill = fill(cpu, memory, &items, SearchLimits { nodes, slack_millionths });
-            let best = brute(cpu, memory, &items);
+            let best = brute_force(cpu, memory, &items);
             prop_assert!(fill.value <= best && best <= fill.ceiling);
         }
 
         #[test]
-        fn the_table_holds_what_the_search_finds(items in items()) {
+        fn fill_table_matches_search(items in items()) {
             let unbounded: Vec<KnapsackItem> =
-                items.iter().map(|item| KnapsackItem { most: u64::MAX, ..*item }).collect();
+                items.iter().map(|item| KnapsackItem { max_count: u64::MAX, ..*item }).collect();
             let rows: Vec<(usize, usize, u32)> = items
                 .iter()
                 .map(|item| (item.cpu as usize, item.memory as usize, item.value as u32))

@@ -43,7 +43,7 @@ pub struct PricingEffort {
 }
 
 /// Fixed-point scale that converts float prices to integers for the knapsack.
-const FINE: f64 = (1_u64 << 40) as f64;
+const PRICE_SCALE: f64 = (1_u64 << 40) as f64;
 
 /// Prices `shapes` for `hosts`, given as (size, count). Every shape must fit on some host. Prices
 /// are scaled so that the most valuable host is worth `one`.
@@ -59,14 +59,14 @@ pub fn price(
         return priced;
     };
     let items = items_of(shapes, &values, effort.only_present);
-    let dearest = hosts
+    let max_host_value = hosts
         .iter()
         .map(|(size, _)| fill(size.cpu.0, size.memory.0, &items, effort.search).value)
         .max()
         .unwrap_or(0)
         .max(1);
     for (priced, item) in priced.iter_mut().zip(&items) {
-        let scaled = u128::from(item.value) * u128::from(one) / u128::from(dearest);
+        let scaled = u128::from(item.value) * u128::from(one) / u128::from(max_host_value);
         priced.price = u64::try_from(scaled).unwrap_or(one).min(one);
     }
     priced
@@ -79,18 +79,18 @@ fn items_of(shapes: &[(Resources, u64)], values: &[f64], only_present: bool) -> 
         .map(|(&(charge, count), &value)| KnapsackItem {
             cpu: charge.cpu.0,
             memory: charge.memory.0,
-            value: (value.max(0.0) * FINE) as u64,
-            most: if only_present { count } else { u64::MAX },
+            value: (value.max(0.0) * PRICE_SCALE) as u64,
+            max_count: if only_present { count } else { u64::MAX },
         })
         .collect()
 }
 
 /// Node limit of the first knapsack searches. While the prices are far from optimal, any improving
 /// pattern is good enough.
-const FEW_NODES: u64 = 250;
+const INITIAL_NODES: u64 = 250;
 
 /// Factor by which the node limit grows when a search finds no improving pattern.
-const LOOK_HARDER: u64 = 9;
+const NODE_GROWTH_FACTOR: u64 = 9;
 
 /// The restricted master problem, with one row per shape followed by one row per host size.
 struct Master {
@@ -116,18 +116,18 @@ impl Master {
         let mut shares = Vec::with_capacity(width);
         let mut whole = 0.0;
         for (row, &(charge, count)) in shapes.iter().enumerate() {
-            let (alone, kind) = kinds
+            let (per_host, kind) = kinds
                 .iter()
                 .enumerate()
                 .map(|(kind, &(size, _))| (fits(size, charge).min(count), kind))
-                .max_by_key(|&(alone, kind)| (alone, std::cmp::Reverse(kind)))?;
-            if alone == 0 {
+                .max_by_key(|&(per_host, kind)| (per_host, std::cmp::Reverse(kind)))?;
+            if per_host == 0 {
                 return None;
             }
-            inverse[row * rows + row] = 1.0 / alone as f64;
-            inverse[(width + kind) * rows + row] = -1.0 / alone as f64;
+            inverse[row * rows + row] = 1.0 / per_host as f64;
+            inverse[(width + kind) * rows + row] = -1.0 / per_host as f64;
             shares.push(count as f64);
-            whole += count as f64 / alone as f64;
+            whole += count as f64 / per_host as f64;
         }
         for (kind, &(_, share)) in kinds.iter().enumerate() {
             inverse[(width + kind) * rows + width + kind] = 1.0;
@@ -150,7 +150,7 @@ impl Master {
         self.simplex.enter(&column, 1.0);
         let mut best: (f64, Vec<f64>) = (f64::INFINITY, vec![1.0; width]);
         let mut search = effort.search;
-        search.nodes = FEW_NODES.min(search.nodes);
+        search.nodes = INITIAL_NODES.min(search.nodes);
         for _ in 0..effort.patterns {
             let duals = self.simplex.duals();
             if let Some(row) = most_negative(&duals, width) {
@@ -170,17 +170,17 @@ impl Master {
                 .iter()
                 .map(|(size, _)| fill(size.cpu.0, size.memory.0, &items, search))
                 .collect();
-            let paid: f64 = self.kinds.iter().zip(&duals[width..]).map(|(k, u)| k.1 * u).sum();
+            let objective: f64 = self.kinds.iter().zip(&duals[width..]).map(|(k, u)| k.1 * u).sum();
             let bound: f64 = self
                 .kinds
                 .iter()
                 .zip(&fills)
-                .map(|(kind, fill)| kind.1 * (fill.ceiling as f64 / FINE))
+                .map(|(kind, fill)| kind.1 * (fill.ceiling as f64 / PRICE_SCALE))
                 .sum();
             if bound < best.0 {
                 best = (bound, values.clone());
             }
-            if bound <= paid * (1.0 + f64::from(effort.gap_millionths) / 1e6) {
+            if bound <= objective * (1.0 + f64::from(effort.gap_millionths) / 1e6) {
                 break;
             }
             if self.enter_best(&fills, &duals, &mut column) {
@@ -192,7 +192,7 @@ impl Master {
                 best.1 = values;
                 break;
             }
-            search.nodes = search.nodes.saturating_mul(LOOK_HARDER).min(effort.search.nodes);
+            search.nodes = search.nodes.saturating_mul(NODE_GROWTH_FACTOR).min(effort.search.nodes);
         }
         best.1
     }
@@ -203,9 +203,9 @@ impl Master {
         let width = self.shapes.len();
         let mut best: Option<(f64, usize)> = None;
         for (kind, fill) in fills.iter().enumerate() {
-            let promise = fill.value as f64 / FINE - duals[width + kind];
-            if promise > 1e-9 && best.is_none_or(|(most, _)| promise > most) {
-                best = Some((promise, kind));
+            let reduced_cost = fill.value as f64 / PRICE_SCALE - duals[width + kind];
+            if reduced_cost > 1e-9 && best.is_none_or(|(most, _)| reduced_cost > most) {
+                best = Some((reduced_cost, kind));
             }
         }
         let Some((_, kind)) = best else { return false };
@@ -255,17 +255,17 @@ mod tests {
     };
 
     #[test]
-    fn where_only_cpu_is_short_a_shape_is_worth_its_cpu() {
+    fn price_is_proportional_to_cpu_when_only_cpu_is_scarce() {
         let shapes = [(shape(1, 1), 600), (shape(2, 2), 200), (shape(8, 40), 10)];
         let priced = price(&[(shape(40, 200), 10)], &shapes, EFFORT, 1_000_000);
         for row in &priced {
-            let due = row.charge.cpu.0 * 1_000_000 / 40_000;
-            assert!(row.price.abs_diff(due) < 100, "{priced:?}");
+            let expected = row.charge.cpu.0 * 1_000_000 / 40_000;
+            assert!(row.price.abs_diff(expected) < 100, "{priced:?}");
         }
     }
 
     #[test]
-    fn shapes_that_only_fit_in_pairs_are_worth_half_a_host() {
+    fn prices_of_complementary_pair_sum_to_one_host() {
         let shapes = [(shape(6, 2), 100), (shape(4, 8), 100)];
         let priced = price(&[(shape(10, 10), 100)], &shapes, EFFORT, 1_000_000);
         assert!(priced[0].price + priced[1].price >= 999_000, "{priced:?}");

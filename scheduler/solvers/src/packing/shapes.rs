@@ -23,22 +23,23 @@ pub fn count_shapes(charges: impl IntoIterator<Item = (Resources, u64)>) -> Vec<
 pub fn dominant_shapes(
     mut shapes: Vec<(Resources, u64)>,
     largest: Resources,
-    most: usize,
+    max_shapes: usize,
 ) -> Vec<(Resources, u64)> {
-    if shapes.len() <= most {
+    if shapes.len() <= max_shapes {
         return shapes;
     }
     shapes.sort_by_key(|&(charge, count)| {
-        (Reverse(room(charge, largest) * u128::from(count)), charge.cpu.0, charge.memory.0)
+        (Reverse(footprint(charge, largest) * u128::from(count)), charge.cpu.0, charge.memory.0)
     });
-    let rare = shapes.split_off(most);
+    let rare = shapes.split_off(max_shapes);
     for (charge, count) in rare {
         let nearest = shapes.iter_mut().min_by_key(|(kept, _)| distance(*kept, charge, largest));
-        if let Some((kept, all)) = nearest {
+        if let Some((kept, total)) = nearest {
             // Convert the rare shape's count so that its total footprint is preserved, not its
             // number of VMs.
-            let equal = room(charge, largest) * u128::from(count) / room(*kept, largest).max(1);
-            *all = all.saturating_add(u64::try_from(equal).unwrap_or(u64::MAX));
+            let equivalent_count =
+                footprint(charge, largest) * u128::from(count) / footprint(*kept, largest).max(1);
+            *total = total.saturating_add(u64::try_from(equivalent_count).unwrap_or(u64::MAX));
         }
     }
     shapes.sort_by_key(|(charge, _)| (charge.cpu.0, charge.memory.0));
@@ -46,7 +47,7 @@ pub fn dominant_shapes(
 }
 
 /// Returns the sum of the CPU share and the memory share of `largest`, in millionths.
-fn room(charge: Resources, largest: Resources) -> u128 {
+fn footprint(charge: Resources, largest: Resources) -> u128 {
     share(charge.cpu.0, largest.cpu.0) + share(charge.memory.0, largest.memory.0)
 }
 
@@ -69,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rare_shape_counts_for_the_one_it_resembles() {
+    fn rare_shape_is_merged_into_most_similar_shape() {
         let shapes = count_shapes([(shape(1, 1), 50), (shape(8, 8), 50), (shape(7, 9), 1)]);
         let kept = dominant_shapes(shapes, shape(16, 16), 2);
         assert_eq!(kept, vec![(shape(1, 1), 50), (shape(8, 8), 51)]);

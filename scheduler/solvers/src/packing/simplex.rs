@@ -11,7 +11,7 @@
 //! 7 and 13). With about thirty rows, a pivot takes a microsecond.
 
 /// Tolerance below which a value is treated as zero.
-const ZERO: f64 = 1e-9;
+const EPSILON: f64 = 1e-9;
 
 /// A linear maximisation problem with equality constraints and a feasible basis.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct Simplex {
     /// Inverse of the basis matrix, in row-major order.
     inverse: Vec<f64>,
     /// Objective coefficient of each row's basic variable.
-    worth: Vec<f64>,
+    objective: Vec<f64>,
     /// Value of each row's basic variable.
     level: Vec<f64>,
 }
@@ -30,19 +30,19 @@ impl Simplex {
     pub fn new(inverse: Vec<f64>, level: Vec<f64>) -> Simplex {
         let rows = level.len();
         assert_eq!(inverse.len(), rows * rows, "an inverse is square");
-        Simplex { rows, inverse, worth: vec![0.0; rows], level }
+        Simplex { rows, inverse, objective: vec![0.0; rows], level }
     }
 
     /// Returns the dual price of each row.
     pub fn duals(&self) -> Vec<f64> {
         let mut duals = vec![0.0; self.rows];
-        for (row, worth) in self.worth.iter().enumerate() {
-            if *worth == 0.0 {
+        for (row, coefficient) in self.objective.iter().enumerate() {
+            if *coefficient == 0.0 {
                 continue;
             }
             let line = &self.inverse[row * self.rows..][..self.rows];
             for (dual, entry) in duals.iter_mut().zip(line) {
-                *dual += worth * entry;
+                *dual += coefficient * entry;
             }
         }
         duals
@@ -50,7 +50,7 @@ impl Simplex {
 
     /// Pivots `column`, with the given objective coefficient, into the basis. Returns false and
     /// changes nothing if the column is unbounded or numerically zero.
-    pub fn enter(&mut self, column: &[f64], worth: f64) -> bool {
+    pub fn enter(&mut self, column: &[f64], coefficient: f64) -> bool {
         let rows = self.rows;
         let direction: Vec<f64> = (0..rows)
             .map(|row| {
@@ -58,15 +58,15 @@ impl Simplex {
                 line.iter().zip(column).map(|(entry, of)| entry * of).sum()
             })
             .collect();
-        let Some(leaves) = self.leaving(&direction) else { return false };
-        let pivot = direction[leaves];
-        for entry in &mut self.inverse[leaves * rows..][..rows] {
+        let Some(leaving_row) = self.leaving(&direction) else { return false };
+        let pivot = direction[leaving_row];
+        for entry in &mut self.inverse[leaving_row * rows..][..rows] {
             *entry /= pivot;
         }
-        self.level[leaves] /= pivot;
-        let line = self.inverse[leaves * rows..][..rows].to_vec();
-        let amount = self.level[leaves];
-        for row in (0..rows).filter(|row| *row != leaves) {
+        self.level[leaving_row] /= pivot;
+        let line = self.inverse[leaving_row * rows..][..rows].to_vec();
+        let amount = self.level[leaving_row];
+        for row in (0..rows).filter(|row| *row != leaving_row) {
             let factor = direction[row];
             if factor == 0.0 {
                 continue;
@@ -77,7 +77,7 @@ impl Simplex {
             // Clamp at zero, because a rounding error could otherwise make the basis infeasible.
             self.level[row] = (self.level[row] - factor * amount).max(0.0);
         }
-        self.worth[leaves] = worth;
+        self.objective[leaving_row] = coefficient;
         true
     }
 
@@ -86,14 +86,14 @@ impl Simplex {
     fn leaving(&self, direction: &[f64]) -> Option<usize> {
         let mut best: Option<(f64, f64, usize)> = None;
         for (row, &step) in direction.iter().enumerate() {
-            if step <= ZERO {
+            if step <= EPSILON {
                 continue;
             }
             let ratio = self.level[row] / step;
             let better = match best {
                 None => true,
                 Some((least, pivot, _)) => {
-                    ratio < least - ZERO || (ratio <= least + ZERO && step > pivot)
+                    ratio < least - EPSILON || (ratio <= least + EPSILON && step > pivot)
                 }
             };
             if better {
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_programme_reaches_its_optimum() {
+    fn small_linear_programme_reaches_optimum() {
         // Maximise 3x + 5y subject to x <= 4, 2y <= 12 and 3x + 2y <= 18. The optimum is 36, at x =
         // 2 and y = 6.
         let identity = vec![1.0, 0.0, 0.0, 0.0, 1.0, 0.0, 0.0, 0.0, 1.0];
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_column_that_nothing_limits_stays_out() {
+    fn unbounded_column_does_not_enter_basis() {
         let mut simplex = Simplex::new(vec![1.0], vec![1.0]);
         assert!(!simplex.enter(&[-1.0], 1.0));
         assert_eq!(simplex.duals(), vec![0.0]);

@@ -18,7 +18,7 @@ use berth_scheduler_core::fleet::Fleet;
 use std::collections::BTreeSet;
 
 /// Lease observations that a witness reported.
-pub(in crate::actor) struct Sighted {
+pub(in crate::actor) struct LeasesObserved {
     pub witness: HostId,
     pub sightings: Vec<LeaseObservation>,
 }
@@ -31,11 +31,11 @@ pub(super) struct DetectionDriver {
     /// Hosts without a recent heartbeat, as of the last tick.
     quiet: Vec<HostId>,
     /// Witnesses whose sessions have not received their current watch list.
-    uninformed: BTreeSet<HostId>,
+    stale_watch_lists: BTreeSet<HostId>,
     /// Value of `Fleet::availability_changed` at the last detector run.
     changed: u64,
     /// Whether lease observations have arrived since the last detector run.
-    sighted: bool,
+    has_new_observations: bool,
 }
 
 impl DetectionDriver {
@@ -45,22 +45,22 @@ impl DetectionDriver {
             commands,
             ticker: Ticker::new(),
             quiet: Vec::new(),
-            uninformed: BTreeSet::new(),
+            stale_watch_lists: BTreeSet::new(),
             changed: 0,
-            sighted: false,
+            has_new_observations: false,
         }
     }
 
-    pub fn forget(&mut self) {
+    pub fn reset(&mut self) {
         self.detector.forget();
         self.quiet.clear();
-        self.uninformed.clear();
+        self.stale_watch_lists.clear();
     }
 
     /// Schedules the watch list to be resent to a host that has opened a new session.
-    pub fn greet(&mut self, host: HostId) {
+    pub fn session_opened(&mut self, host: HostId) {
         if !self.detector.watched_by(host).is_empty() {
-            self.uninformed.insert(host);
+            self.stale_watch_lists.insert(host);
         }
     }
 }
@@ -84,31 +84,39 @@ fn describe(command: &CommandBody) -> String {
 
 impl Dispatcher {
     pub(super) fn detect_on_tick(&mut self, context: &mut Context<Self>) {
-        self.detecting.quiet = self.liveness.quiet(QUIET_MS / super::millis(TICK));
+        self.detection.quiet = self.liveness.quiet(QUIET_MS / super::millis(TICK));
         self.detect(context);
         self.export_incident_metrics(&self.fleet());
     }
 
     pub(super) fn detect_on_change(&mut self, context: &mut Context<Self>) {
-        if self.fleet().availability_changed() != self.detecting.changed {
+        if self.fleet().availability_changed() != self.detection.changed {
             self.detect(context);
         }
     }
 
     fn detect(&mut self, context: &mut Context<Self>) {
         let fleet = self.fleet();
-        let DetectionDriver { detector, ticker, quiet, uninformed, changed, sighted, .. } =
-            &mut self.detecting;
-        (*changed, *sighted) = (fleet.availability_changed(), false);
-        if !self.reign.is_ours() {
+        let DetectionDriver {
+            detector,
+            ticker,
+            quiet,
+            stale_watch_lists,
+            changed,
+            has_new_observations,
+            ..
+        } = &mut self.detection;
+        (*changed, *has_new_observations) = (fleet.availability_changed(), false);
+        if !self.leadership.is_ours() {
             return;
         }
         let (sessions, mailbox) = (&self.sessions, &self.mailbox);
-        let steps = detector.look(&fleet, ticker.ms(), quiet, |host| sessions.contains_key(&host));
-        uninformed.extend(detector.take_uninformed());
-        uninformed.retain(|host| {
-            let tell = |address| mailbox.post(address, SetWatchList(detector.watched_by(*host)));
-            sessions.get(host).is_some_and(|session| !tell(&session.address))
+        let steps = detector.poll(&fleet, ticker.ms(), quiet, |host| sessions.contains_key(&host));
+        stale_watch_lists.extend(detector.take_changed_witnesses());
+        stale_watch_lists.retain(|host| {
+            let send_watch_list =
+                |address| mailbox.post(address, SetWatchList(detector.watched_by(*host)));
+            sessions.get(host).is_some_and(|session| !send_watch_list(&session.address))
         });
         for step in steps {
             match step {
@@ -116,7 +124,7 @@ impl Dispatcher {
                     context.spawn(self.record(command).into_actor(self));
                 }
                 DetectorAction::SwitchOff { incident, host_name } => {
-                    self.switch_off(incident, host_name, context)
+                    self.run_fence_command(incident, host_name, context)
                 }
                 DetectorAction::Stalled { ms } => {
                     tracing::warn!(
@@ -150,13 +158,13 @@ impl Dispatcher {
         }
     }
 
-    fn switch_off(&self, incident: u64, host: String, context: &mut Context<Self>) {
-        let Some(words) = self.detecting.commands.get(&host).cloned() else { return };
+    fn run_fence_command(&self, incident: u64, host: String, context: &mut Context<Self>) {
+        let Some(argv) = self.detection.commands.get(&host).cloned() else { return };
         let declare = self.record(CommandBody::DeclareDead { incident, proof: Proof::Command });
         let metrics = self.metrics.availability.clone();
-        let switching = async move {
+        let fencing = async move {
             tracing::warn!(host, incident, "running the host's fence command");
-            match fence_command::run(&words, &host).await {
+            match fence_command::run(&argv, &host).await {
                 Ok(()) => declare.await,
                 Err(error) => {
                     tracing::error!(
@@ -167,29 +175,33 @@ impl Dispatcher {
                 }
             }
         };
-        context.spawn(switching.into_actor(self));
+        context.spawn(fencing.into_actor(self));
     }
 
     fn export_incident_metrics(&self, fleet: &Fleet) {
         let metrics = &self.metrics.availability;
         for finding in Finding::ALL {
-            let incidents = fleet.silences().chain(fleet.cuts());
+            let incidents = fleet.silences().chain(fleet.datastore_losses());
             let count = incidents.filter(|incident| incident.finding == finding).count();
             metrics.hosts_found(finding.name(), count);
         }
-        metrics.stands(fleet.brakes(), fleet.recovering_count());
+        metrics.set_brakes_and_recovering(fleet.brakes(), fleet.recovering_count());
     }
 }
 
-impl Handler<Posted<Sighted>> for Dispatcher {
+impl Handler<Posted<LeasesObserved>> for Dispatcher {
     type Result = ();
 
     /// Records the observations and schedules one detector run for all observations that arrive
     /// close together.
-    fn handle(&mut self, posted: Posted<Sighted>, context: &mut Self::Context) {
-        let Sighted { witness, sightings } = &posted.message;
-        self.detecting.detector.sighted(*witness, sightings, self.detecting.ticker.ms());
-        if !std::mem::replace(&mut self.detecting.sighted, true) {
+    fn handle(&mut self, posted: Posted<LeasesObserved>, context: &mut Self::Context) {
+        let LeasesObserved { witness, sightings } = &posted.message;
+        self.detection.detector.record_observations(
+            *witness,
+            sightings,
+            self.detection.ticker.ms(),
+        );
+        if !std::mem::replace(&mut self.detection.has_new_observations, true) {
             context.run_later(TICK / 10, Self::detect);
         }
     }

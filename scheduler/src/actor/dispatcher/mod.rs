@@ -11,7 +11,7 @@
 mod batching;
 mod detection_driver;
 
-pub(super) use detection_driver::Sighted;
+pub(super) use detection_driver::LeasesObserved;
 
 use super::clock::{self, millis};
 use super::machine::{Leadership, PublishedState};
@@ -51,33 +51,33 @@ pub(super) struct Dispatcher {
     proposer: Proposer,
     metrics: SchedulerMetrics,
     mailbox: Mailbox,
-    reign: Leadership,
+    leadership: Leadership,
     /// Time of the last leadership change.
-    reign_began: Instant,
+    leader_since: Instant,
     liveness: Liveness,
-    detecting: DetectionDriver,
+    detection: DetectionDriver,
     sessions: BTreeMap<HostId, SessionEntry>,
     /// Number of the most recent session. Session numbers let the dispatcher ignore messages from a
     /// replaced session.
-    last_number: u64,
+    last_session_number: u64,
     /// Log index up to which fleet changes have been added to `stale` or already handled.
-    seen: u64,
+    synced_index: u64,
     /// Hosts whose sessions still need a [`Refresh::All`] message.
     stale: BTreeSet<HostId>,
     batching: Batching,
     /// Hosts whose sessions still need a [`Refresh::Directory`] message for network changes.
-    uninformed: BTreeSet<HostId>,
+    stale_directories: BTreeSet<HostId>,
     /// State of the networks at the last call of `sync_networks`.
     networks: NetworkLocations,
     /// The scheduler list that was last announced to the nodes.
-    told: Option<Schedulers>,
+    announced_schedulers: Option<Schedulers>,
     /// Cell time of the newest command in this leadership term, and the local instant at which it
     /// was observed.
-    stamped: Option<(Timestamp, Instant)>,
+    last_timestamp: Option<(Timestamp, Instant)>,
     /// Whether an empty command that advances the cell's time is in flight.
     expiring: bool,
     /// Whether a roll call was in progress at the last check in this leadership term.
-    calls_roll: bool,
+    in_roll_call: bool,
     _guard: AbortOnPanic,
 }
 
@@ -95,7 +95,7 @@ pub(super) struct Admit {
 
 /// The response to a node's request for a session.
 pub(super) enum SessionAdmission {
-    Admitted { number: u64, reign_began: Instant },
+    Admitted { number: u64, leader_since: Instant },
     Redirected { leader: Option<ReplicaId> },
 }
 
@@ -138,21 +138,21 @@ impl Dispatcher {
             proposer,
             mailbox: Mailbox::new(&metrics, "node_session"),
             metrics,
-            reign: Leadership::Other { leader: None },
-            reign_began: clock::now(),
+            leadership: Leadership::Other { leader: None },
+            leader_since: clock::now(),
             liveness: Liveness::new(u64::try_from(ticks).unwrap_or(u64::MAX)),
-            detecting: DetectionDriver::new(fence_commands),
+            detection: DetectionDriver::new(fence_commands),
             sessions: BTreeMap::new(),
-            last_number: 0,
-            seen: 0,
+            last_session_number: 0,
+            synced_index: 0,
             stale: BTreeSet::new(),
             batching: Batching::default(),
-            uninformed: BTreeSet::new(),
+            stale_directories: BTreeSet::new(),
             networks: NetworkLocations::default(),
-            told: None,
-            stamped: None,
+            announced_schedulers: None,
+            last_timestamp: None,
             expiring: false,
-            calls_roll: false,
+            in_roll_call: false,
             _guard: AbortOnPanic,
         }
     }
@@ -163,14 +163,14 @@ impl Dispatcher {
 
     /// Processes any changes of the published fleet and leadership.
     fn sync_with_fleet(&mut self) {
-        let reign = *self.published.reign.borrow();
+        let leadership = *self.published.reign.borrow();
         let fleet = self.fleet();
-        if reign != self.reign {
-            (self.reign, self.reign_began) = (reign, clock::now());
-            self.stamped = None;
-            self.calls_roll = false;
-            self.detecting.forget();
-            match reign {
+        if leadership != self.leadership {
+            (self.leadership, self.leader_since) = (leadership, clock::now());
+            self.last_timestamp = None;
+            self.in_roll_call = false;
+            self.detection.reset();
+            match leadership {
                 Leadership::Ours { term } => {
                     tracing::info!(
                         term,
@@ -178,22 +178,25 @@ impl Dispatcher {
                         "this scheduler is the leader"
                     );
                     self.liveness.restart(connected(&fleet));
-                    self.seen = fleet.index();
+                    self.synced_index = fleet.index();
                 }
                 Leadership::Other { leader } => self.close_all_sessions(leader),
             }
         }
-        if reign.is_ours() {
+        if leadership.is_ours() {
             self.log_roll_call(&fleet);
         }
-        if reign.is_ours() && fleet.index() > self.seen {
-            self.stale.extend(fleet.hosts_changed_since(self.seen));
-            self.seen = fleet.index();
-            self.stamped = Some((fleet.time(), clock::now()));
-            let told = self.told.as_ref();
-            let is_new = |now: &Schedulers| !told.is_some_and(|told| now.says_no_more_than(told));
+        if leadership.is_ours() && fleet.index() > self.synced_index {
+            self.stale.extend(fleet.hosts_changed_since(self.synced_index));
+            self.synced_index = fleet.index();
+            self.last_timestamp = Some((fleet.time(), clock::now()));
+            let announced_schedulers = self.announced_schedulers.as_ref();
+            let is_new = |now: &Schedulers| {
+                !announced_schedulers
+                    .is_some_and(|announced_schedulers| now.has_same_content(announced_schedulers))
+            };
             if let Some(schedulers) = fleet.schedulers().filter(is_new) {
-                self.told = Some(schedulers);
+                self.announced_schedulers = Some(schedulers);
                 self.stale.extend(self.sessions.keys());
             }
         }
@@ -203,7 +206,7 @@ impl Dispatcher {
     /// Logs the start and the end of a roll call, each once per leadership term.
     fn log_roll_call(&mut self, fleet: &Fleet) {
         let call = fleet.roll_call();
-        if std::mem::replace(&mut self.calls_roll, call.is_some()) == call.is_some() {
+        if std::mem::replace(&mut self.in_roll_call, call.is_some()) == call.is_some() {
             return;
         }
         let is_missing = |host: &HostId| match call {
@@ -211,14 +214,14 @@ impl Dispatcher {
             None => !self.sessions.contains_key(host),
         };
         let hosts = fleet.hosts().map(|host| host.id);
-        let (missing, heard): (Vec<HostId>, Vec<HostId>) = hosts.partition(is_missing);
+        let (missing, responded): (Vec<HostId>, Vec<HostId>) = hosts.partition(is_missing);
         let incarnation = fleet.incarnation().0;
         if call.is_some() {
-            tracing::info!(incarnation, ?heard, ?missing, "roll call started");
+            tracing::info!(incarnation, heard = ?responded, ?missing, "roll call started");
         } else {
             // Here `missing` has the hosts that the roll call gave up on, and hosts that answered
             // but have disconnected again.
-            tracing::info!(incarnation, ?heard, ?missing, "roll call finished");
+            tracing::info!(incarnation, heard = ?responded, ?missing, "roll call finished");
         }
     }
 
@@ -226,14 +229,14 @@ impl Dispatcher {
     /// is retried at the next tick.
     fn refresh_stale(&mut self) {
         let (sessions, mailbox) = (&self.sessions, &self.mailbox);
-        let is_left = |host: &HostId, refresh: Refresh| match sessions.get(host) {
+        let still_pending = |host: &HostId, refresh: Refresh| match sessions.get(host) {
             Some(session) => !mailbox.post(&session.address, refresh),
             None => false,
         };
         if self.batching.admits(self.stale.len()) {
-            self.stale.retain(|host| is_left(host, Refresh::All));
+            self.stale.retain(|host| still_pending(host, Refresh::All));
         }
-        self.uninformed.retain(|host| is_left(host, Refresh::Directory));
+        self.stale_directories.retain(|host| still_pending(host, Refresh::Directory));
     }
 
     /// Sends the delayed assignment updates once the burst of changes has ended.
@@ -241,7 +244,7 @@ impl Dispatcher {
         if self.stale.is_empty() || std::mem::replace(&mut self.batching.is_waiting, true) {
             return;
         }
-        let index = self.seen;
+        let index = self.synced_index;
         context.run_later(batching::QUIET, move |actor, context| {
             actor.batching.is_waiting = false;
             let fleet = actor.fleet();
@@ -255,9 +258,9 @@ impl Dispatcher {
     }
 
     fn sync_networks(&mut self, context: &mut Context<Self>) {
-        if self.reign.is_ours() {
+        if self.leadership.is_ours() {
             let fleet = self.fleet();
-            self.uninformed.extend(hosts_concerned(&fleet, &mut self.networks));
+            self.stale_directories.extend(hosts_concerned(&fleet, &mut self.networks));
             self.refresh_stale();
         }
         context.run_later(COALESCE_DELAY, Self::sync_networks);
@@ -270,7 +273,7 @@ impl Dispatcher {
         self.count_sessions();
         self.liveness.restart([]);
         self.stale.clear();
-        self.uninformed.clear();
+        self.stale_directories.clear();
     }
 
     fn count_sessions(&self) {
@@ -278,7 +281,7 @@ impl Dispatcher {
     }
 
     fn tick(&mut self, context: &mut Context<Self>) {
-        if self.reign.is_ours() {
+        if self.leadership.is_ours() {
             for host in self.liveness.tick() {
                 self.propose_host_silent(host, context);
             }
@@ -295,7 +298,8 @@ impl Dispatcher {
     /// Proposes an empty command when a reservation is due to expire. The fleet's time advances
     /// only with timestamped commands, so an idle cell would never expire the reservation.
     fn propose_expiry(&mut self, context: &mut Context<Self>) {
-        let due = self.fleet().next_expiry().is_some_and(|until| is_due(until, self.stamped));
+        let due =
+            self.fleet().next_expiry().is_some_and(|until| is_due(until, self.last_timestamp));
         if !due || self.expiring {
             return;
         }
@@ -345,8 +349,8 @@ impl Dispatcher {
 /// Returns whether the cell's time has reached `until`. The time is extrapolated from the last
 /// command's timestamp, because the local wall clock may be wrong. Returns true if this term has no
 /// timestamp yet, so that the caller obtains one.
-fn is_due(until: Timestamp, stamped: Option<(Timestamp, Instant)>) -> bool {
-    stamped.is_none_or(|(time, at)| until.0 <= time.0.saturating_add(millis(at.elapsed())))
+fn is_due(until: Timestamp, last_timestamp: Option<(Timestamp, Instant)>) -> bool {
+    last_timestamp.is_none_or(|(time, at)| until.0 <= time.0.saturating_add(millis(at.elapsed())))
 }
 
 fn connected(fleet: &Fleet) -> impl Iterator<Item = HostId> {
@@ -387,23 +391,23 @@ impl Handler<Admit> for Dispatcher {
 
     fn handle(&mut self, admit: Admit, _: &mut Self::Context) -> Self::Result {
         self.sync_with_fleet();
-        if let Leadership::Other { leader } = self.reign {
+        if let Leadership::Other { leader } = self.leadership {
             self.metrics.registrations_redirected.inc();
             return MessageResult(SessionAdmission::Redirected { leader });
         }
         if self.fleet().cell().is_none() {
             return MessageResult(SessionAdmission::Redirected { leader: None });
         }
-        self.last_number += 1;
-        let (host, number) = (admit.host, self.last_number);
+        self.last_session_number += 1;
+        let (host, number) = (admit.host, self.last_session_number);
         let session = SessionEntry { number, address: admit.address };
         if let Some(before) = self.sessions.insert(host, session) {
             self.mailbox.post(&before.address, EndSession::Replaced);
         }
-        self.liveness.heard(host);
+        self.liveness.record_heartbeat(host);
         self.count_sessions();
-        self.detecting.greet(host);
-        MessageResult(SessionAdmission::Admitted { number, reign_began: self.reign_began })
+        self.detection.session_opened(host);
+        MessageResult(SessionAdmission::Admitted { number, leader_since: self.leader_since })
     }
 }
 
@@ -413,7 +417,7 @@ impl Handler<Posted<NodeActivity>> for Dispatcher {
     fn handle(&mut self, posted: Posted<NodeActivity>, _: &mut Self::Context) {
         let NodeActivity { host, number } = posted.message;
         if self.sessions.get(&host).is_some_and(|session| session.number == number) {
-            self.liveness.heard(host);
+            self.liveness.record_heartbeat(host);
         }
     }
 }
@@ -446,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_time_brings_is_due_by_the_cells_stamps() {
+    fn expiry_uses_cell_time_not_local_clock() {
         let (ago, stamp) = (clock::now() - Duration::from_millis(20), Timestamp(1_000_000));
         let check = |after_ms| is_due(Timestamp(stamp.0 + after_ms), Some((stamp, ago)));
         // The local wall clock is decades ahead of these timestamps.

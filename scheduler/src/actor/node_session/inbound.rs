@@ -3,7 +3,7 @@
 
 use super::{NodeSession, NodeSessionState};
 use crate::actor::clock;
-use crate::actor::dispatcher::{NodeActivity, Sighted};
+use crate::actor::dispatcher::{LeasesObserved, NodeActivity};
 use crate::actor::reports::take_reports;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use berth_model::command::{CommandBody, Principal};
@@ -19,8 +19,8 @@ const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeSession {
     pub(super) fn received(&mut self, message: FromNode, context: &mut Context<Self>) {
-        let heard = NodeActivity { host: self.host, number: self.number };
-        self.mailbox.post(&self.around.dispatcher, heard);
+        let activity = NodeActivity { host: self.host, number: self.number };
+        self.mailbox.post(&self.shared.dispatcher, activity);
         match message {
             FromNode::Heartbeat { sequence } if self.state == NodeSessionState::Registered => {
                 self.send(FromScheduler::Heard { sequence }, context);
@@ -44,12 +44,14 @@ impl NodeSession {
             }
             FromNode::Sightings(sightings) => {
                 // If the mailbox is full, the node resends its observations within a second.
-                self.mailbox
-                    .post(&self.around.dispatcher, Sighted { witness: self.host, sightings });
+                self.mailbox.post(
+                    &self.shared.dispatcher,
+                    LeasesObserved { witness: self.host, sightings },
+                );
             }
             FromNode::Usage(samples) => {
-                if self.around.measured.try_send((self.host, samples)).is_err() {
-                    self.around.metrics.migrations.usage_dropped.inc();
+                if self.shared.usage_reports.try_send((self.host, samples)).is_err() {
+                    self.shared.metrics.migrations.usage_dropped.inc();
                 }
             }
             FromNode::WholeWanted { reason } => {
@@ -67,15 +69,16 @@ impl NodeSession {
         }
         // Delay reports early in a roll call. Hosts that the restored state does not contain need
         // time to register, so that the roll call waits for them too.
-        let since = clock::now().saturating_duration_since(self.reign_began);
-        let early = ROLL_CALL_TIMEOUT.saturating_sub(since);
-        if !early.is_zero() && self.around.published.fleet.borrow().roll_call().is_some() {
-            context.run_later(early, Self::report);
+        let since = clock::now().saturating_duration_since(self.leader_since);
+        let remaining_delay = ROLL_CALL_TIMEOUT.saturating_sub(since);
+        if !remaining_delay.is_zero() && self.shared.published.fleet.borrow().roll_call().is_some()
+        {
+            context.run_later(remaining_delay, Self::report);
             return;
         }
         let (last, facts) = take_reports(&mut self.reports);
         self.reporting = true;
-        let proposer = self.around.proposer.clone();
+        let proposer = self.shared.proposer.clone();
         let (host, principal) = (self.host, Principal::Node(self.host));
         let proposal = async move {
             proposer.propose_urgent(principal, CommandBody::Observe { host, facts }).await
@@ -84,8 +87,8 @@ impl NodeSession {
             actor.reporting = false;
             match outcome {
                 Ok(done) => {
-                    actor.kept = done.index;
-                    actor.around.metrics.reports.inc();
+                    actor.acknowledged_index = done.index;
+                    actor.shared.metrics.reports.inc();
                     actor.send(FromScheduler::ReportKept { last }, context);
                     actor.report(context);
                 }
@@ -104,7 +107,7 @@ impl NodeSession {
             return;
         }
         (self.facts_changed, self.recording) = (false, true);
-        let proposer = self.around.proposer.clone();
+        let proposer = self.shared.proposer.clone();
         let (host, principal) = (self.host, Principal::Node(self.host));
         let facts = Box::new(self.facts.clone());
         let proposal = async move {

@@ -58,27 +58,27 @@ pub(super) struct NodeSessionContext {
     pub proposer: Proposer,
     pub metrics: SchedulerMetrics,
     pub dispatcher: Addr<Dispatcher>,
-    pub measured: tokio::sync::mpsc::Sender<HostUsageReport>,
+    pub usage_reports: tokio::sync::mpsc::Sender<HostUsageReport>,
     pub silent_after: Duration,
 }
 
 pub(super) struct NodeSession {
     host: HostId,
     facts: HostFacts,
-    around: NodeSessionContext,
+    shared: NodeSessionContext,
     mailbox: Mailbox,
     outbox: mpsc::Sender<FromScheduler>,
     state: NodeSessionState,
     /// Session number assigned by the dispatcher, or 0 before admission.
     number: u64,
     /// Time at which this scheduler became the leader.
-    reign_began: Instant,
+    leader_since: Instant,
     /// The assignment that was last sent to the node.
     sent: Option<Assignment>,
     /// The network directory that was last sent to the node.
     directory: Option<SentDirectory>,
     /// The scheduler list that was last sent to the node.
-    told: Option<Schedulers>,
+    sent_schedulers: Option<Schedulers>,
     /// Other hosts' leases that this node must watch as a witness. `watch` is the last version sent
     /// to the node.
     watched: Vec<WatchedLease>,
@@ -89,7 +89,7 @@ pub(super) struct NodeSession {
     facts_changed: bool,
     recording: bool,
     /// Log index of the newest report that was acknowledged to the node.
-    kept: u64,
+    acknowledged_index: u64,
 }
 
 /// The phase of a session.
@@ -124,43 +124,43 @@ pub(super) enum EndSession {
 
 impl NodeSession {
     /// Starts the session on the current arbiter.
-    pub fn open(host: HostId, link: Link, facts: HostFacts, around: NodeSessionContext) {
+    pub fn open(host: HostId, link: Link, facts: HostFacts, shared: NodeSessionContext) {
         let (sender, receiver) = link.split();
         let (outbox, messages) = mpsc::channel(OUTBOX);
         actix_rt::spawn(write(sender, messages));
-        let mailbox = Mailbox::new(&around.metrics, "dispatcher");
+        let mailbox = Mailbox::new(&shared.metrics, "dispatcher");
         NodeSession::create(|context| {
             context.set_mailbox_capacity(MAILBOX);
             context.add_stream(incoming(receiver));
             NodeSession {
                 host,
                 facts,
-                around,
+                shared,
                 mailbox,
                 outbox,
                 state: NodeSessionState::Registering,
                 number: 0,
-                reign_began: clock::now(),
+                leader_since: clock::now(),
                 sent: None,
                 directory: None,
-                told: None,
+                sent_schedulers: None,
                 watched: Vec::new(),
                 watch: None,
                 reports: VecDeque::new(),
                 reporting: false,
                 facts_changed: false,
                 recording: false,
-                kept: 0,
+                acknowledged_index: 0,
             }
         });
     }
 
     fn request_admission(&mut self, context: &mut Context<Self>) {
         let admit = Admit { host: self.host, address: context.address() };
-        let admission = self.around.dispatcher.send(admit);
+        let admission = self.shared.dispatcher.send(admit);
         context.wait(admission.into_actor(self).map(|admission, actor, context| match admission {
-            Ok(SessionAdmission::Admitted { number, reign_began }) => {
-                (actor.number, actor.reign_began) = (number, reign_began);
+            Ok(SessionAdmission::Admitted { number, leader_since }) => {
+                (actor.number, actor.leader_since) = (number, leader_since);
                 actor.register(context);
             }
             Ok(SessionAdmission::Redirected { leader }) => {
@@ -176,23 +176,27 @@ impl NodeSession {
 
     /// Records in the fleet that the host is connected, along with its current facts.
     fn register(&mut self, context: &mut Context<Self>) {
-        let proposer = self.around.proposer.clone();
+        let proposer = self.shared.proposer.clone();
         let principal = Principal::Node(self.host);
         let facts = Box::new(self.facts.clone());
         let body = CommandBody::HostSeen { host: self.host, facts };
-        let known = self.is_registration_current();
+        let already_registered = self.is_registration_current();
         let proposal = async move {
-            if known { Ok(()) } else { proposer.propose_urgent(principal, body).await.map(|_| ()) }
+            if already_registered {
+                Ok(())
+            } else {
+                proposer.propose_urgent(principal, body).await.map(|_| ())
+            }
         };
         context.spawn(proposal.into_actor(self).map(|outcome, actor, context| match outcome {
             Ok(()) => actor.registered(context),
             Err(ProposeFailure::Rejected(rejection)) => {
                 tracing::warn!(host = %actor.host, %rejection, "registration refused");
-                actor.around.metrics.registrations_refused.inc();
+                actor.shared.metrics.registrations_refused.inc();
                 actor.send(FromScheduler::Refused { reason: rejection.to_string() }, context);
                 actor.end("closed", context);
             }
-            Err(error @ ProposeFailure::Trouble(_)) => {
+            Err(error @ ProposeFailure::Raft(_)) => {
                 tracing::warn!(host = %actor.host, %error, "cannot commit a node registration");
                 actor.end("closed", context);
             }
@@ -200,7 +204,7 @@ impl NodeSession {
     }
 
     fn is_registration_current(&self) -> bool {
-        let fleet = self.around.published.fleet.borrow();
+        let fleet = self.shared.published.fleet.borrow();
         fleet.host(self.host).is_some_and(|host| match host.state {
             HostState::Connected { .. } => *host.facts == self.facts,
             HostState::Silent { .. } => false,
@@ -212,12 +216,12 @@ impl NodeSession {
             return;
         }
         let (cell, incarnation) = {
-            let fleet = self.around.published.fleet.borrow();
+            let fleet = self.shared.published.fleet.borrow();
             (fleet.cell(), fleet.incarnation())
         };
         let Some(cell) = cell else { return self.end("closed", context) };
         let silent_after_ms =
-            u64::try_from(self.around.silent_after.as_millis()).unwrap_or(u64::MAX);
+            u64::try_from(self.shared.silent_after.as_millis()).unwrap_or(u64::MAX);
         self.send(FromScheduler::Welcome { cell, incarnation, silent_after_ms }, context);
         self.state = NodeSessionState::Registered;
         tracing::info!(host = %self.host, name = %self.facts.name, "node registered");
@@ -239,7 +243,7 @@ impl NodeSession {
     fn end(&mut self, reason: &str, context: &mut Context<Self>) {
         if self.state != NodeSessionState::Over {
             self.state = NodeSessionState::Over;
-            self.around.metrics.session_ended(reason);
+            self.shared.metrics.session_ended(reason);
         }
         context.stop();
     }
@@ -255,7 +259,7 @@ impl Actor for NodeSession {
     fn stopped(&mut self, _: &mut Self::Context) {
         if self.number != 0 {
             let ended = SessionEnded { host: self.host, number: self.number };
-            self.mailbox.post(&self.around.dispatcher, ended);
+            self.mailbox.post(&self.shared.dispatcher, ended);
         }
     }
 }

@@ -14,15 +14,16 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Delay before retrying an assignment or directory update when the outbox is full.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl NodeSession {
     pub(super) fn send_schedulers(&mut self, context: &mut Context<Self>) {
-        let schedulers = self.around.published.fleet.borrow().schedulers();
-        let told = self.told.as_ref();
-        let is_new = |now: &Schedulers| !told.is_some_and(|told| now.says_no_more_than(told));
+        let schedulers = self.shared.published.fleet.borrow().schedulers();
+        let last_sent = self.sent_schedulers.as_ref();
+        let is_new =
+            |now: &Schedulers| !last_sent.is_some_and(|last_sent| now.has_same_content(last_sent));
         if let Some(schedulers) = schedulers.filter(is_new) {
-            self.told = Some(schedulers.clone());
+            self.sent_schedulers = Some(schedulers.clone());
             self.send(FromScheduler::Schedulers(schedulers), context);
         }
     }
@@ -34,12 +35,12 @@ impl NodeSession {
         }
         // A former leader may publish its fleet late. An assignment from a fleet that lacks the
         // node's acknowledged reports would stop its runs.
-        if self.around.published.fleet.borrow().index() < self.kept {
-            context.run_later(AGAIN, Self::refresh);
+        if self.shared.published.fleet.borrow().index() < self.acknowledged_index {
+            context.run_later(RETRY_DELAY, Self::refresh);
             return;
         }
         let (next, silent) = {
-            let fleet = self.around.published.fleet.borrow();
+            let fleet = self.shared.published.fleet.borrow();
             let silent = fleet.host(self.host).is_some_and(|host| match host.state {
                 HostState::Silent { .. } => true,
                 HostState::Connected { .. } => false,
@@ -55,7 +56,7 @@ impl NodeSession {
         self.send_watch(context);
         // Send no assignment during a roll call. Without an assignment, nodes only report and
         // change nothing.
-        if self.around.published.fleet.borrow().roll_call().is_some() {
+        if self.shared.published.fleet.borrow().roll_call().is_some() {
             return;
         }
         // Send the networks before the assignment, so that a new VM and its peers can reach each
@@ -67,30 +68,30 @@ impl NodeSession {
             return;
         }
         let update = next.update_from(self.sent.as_ref(), |id, order| codec::encode(&(id, order)));
-        if !self.offer(FromScheduler::Assignment(Box::new(update)), context) {
+        if !self.try_enqueue(FromScheduler::Assignment(Box::new(update)), context) {
             return;
         }
-        self.around.metrics.assignments.inc();
+        self.shared.metrics.assignments.inc();
         if self.sent.is_none() {
-            self.around.metrics.assignments_whole.inc();
+            self.shared.metrics.assignments_whole.inc();
         }
         self.sent = Some(next);
     }
 
     pub(super) fn send_watch(&mut self, context: &mut Context<Self>) {
         let next =
-            watch_for(&self.around.published.fleet.borrow(), self.host, self.watched.clone());
+            watch_for(&self.shared.published.fleet.borrow(), self.host, self.watched.clone());
         if let Some(next) = next.filter(|next| self.watch.as_ref() != Some(next))
             && self.state == NodeSessionState::Registered
-            && self.offer(FromScheduler::Watch(Box::new(next.clone())), context)
+            && self.try_enqueue(FromScheduler::Watch(Box::new(next.clone())), context)
         {
             self.watch = Some(next);
         }
     }
 
     pub(super) fn refresh_directory(&mut self, context: &mut Context<Self>) {
-        let calls_roll = self.around.published.fleet.borrow().roll_call().is_some();
-        if self.state == NodeSessionState::Registered && !calls_roll {
+        let in_roll_call = self.shared.published.fleet.borrow().roll_call().is_some();
+        if self.state == NodeSessionState::Registered && !in_roll_call {
             self.send_directory(context);
         }
     }
@@ -102,9 +103,9 @@ impl NodeSession {
             return true;
         }
         let mut next = self.directory.clone();
-        let update = directory_for(&self.around.published.fleet.borrow(), self.host, &mut next);
+        let update = directory_for(&self.shared.published.fleet.borrow(), self.host, &mut next);
         let update = update.map(|update| FromScheduler::Directory(Box::new(update)));
-        if update.is_some_and(|update| !self.offer(update, context)) {
+        if update.is_some_and(|update| !self.try_enqueue(update, context)) {
             return false;
         }
         self.directory = next;
@@ -113,11 +114,11 @@ impl NodeSession {
 
     /// Tries to queue `message` and returns whether it was queued. If the outbox is full, schedules
     /// a full refresh.
-    fn offer(&mut self, message: FromScheduler, context: &mut Context<Self>) -> bool {
+    fn try_enqueue(&mut self, message: FromScheduler, context: &mut Context<Self>) -> bool {
         match self.outbox.try_send(message) {
             Ok(()) => return true,
             Err(mpsc::error::TrySendError::Full(_)) => {
-                context.run_later(AGAIN, Self::refresh);
+                context.run_later(RETRY_DELAY, Self::refresh);
             }
             Err(mpsc::error::TrySendError::Closed(_)) => self.end("broken", context),
         }

@@ -13,7 +13,7 @@
 
 mod run;
 
-pub(super) use run::{Around, Placer};
+pub(super) use run::{Placer, PlacerContext};
 
 use super::clock;
 use super::handle::SubmitError;
@@ -53,7 +53,7 @@ pub struct PlaceRequest {
 }
 
 /// Time reserved before the deadline for explaining a refusal after a wait.
-const TO_EXPLAIN: Duration = Duration::from_millis(500);
+const EXPLANATION_TIME: Duration = Duration::from_millis(500);
 
 /// The inboxes of all placement workers.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ pub(super) struct Placers {
 /// A request that is queued for a placement worker.
 #[derive(Debug)]
 pub(super) struct QueuedPlaceRequest {
-    wanted: PlaceBatch,
+    batch: PlaceBatch,
     deadline: Duration,
     wait: Duration,
     reply: PlaceReply,
@@ -77,7 +77,7 @@ pub(super) struct QueuedPlaceRequest {
 #[derive(Debug)]
 pub(super) struct PlaceReply {
     answer: oneshot::Sender<Result<PlaceAnswer, PlaceFailure>>,
-    came: Instant,
+    received_at: Instant,
     request_id: RequestId,
     _slots: InFlightPermit,
 }
@@ -116,25 +116,26 @@ impl Drop for InFlightPermit {
 impl Placers {
     /// Creates the inboxes and returns one receiver per worker. `limit` is the maximum number of
     /// items in flight.
-    pub fn new(desks: usize, limit: usize) -> (Self, Vec<mpsc::Receiver<QueuedPlaceRequest>>) {
-        let (inboxes, outboxes) = (0..desks).map(|_| mpsc::channel(limit)).unzip();
+    pub fn new(workers: usize, limit: usize) -> (Self, Vec<mpsc::Receiver<QueuedPlaceRequest>>) {
+        let (inboxes, receivers) = (0..workers).map(|_| mpsc::channel(limit)).unzip();
         let slots = InFlightLimit { taken: Arc::default(), limit };
-        (Self { inboxes, next: AtomicUsize::new(0), slots }, outboxes)
+        (Self { inboxes, next: AtomicUsize::new(0), slots }, receivers)
     }
 
     pub async fn place(&self, request: PlaceRequest) -> Result<PlaceAnswer, SubmitError> {
         let slots = self.slots.take(request.items.len().max(1))?;
         let (answer, answered) = oneshot::channel();
-        let (came, request_id) = (clock::now(), request.request_id);
-        let reply = PlaceReply { answer, came, request_id, _slots: slots };
+        let (received_at, request_id) = (clock::now(), request.request_id);
+        let reply = PlaceReply { answer, received_at, request_id, _slots: slots };
         let wait = match request.mode {
-            PlaceMode::Hold { .. } => {
-                request.wait.unwrap_or_default().min(request.deadline.saturating_sub(TO_EXPLAIN))
-            }
+            PlaceMode::Hold { .. } => request
+                .wait
+                .unwrap_or_default()
+                .min(request.deadline.saturating_sub(EXPLANATION_TIME)),
             PlaceMode::Decide => Duration::ZERO,
         };
-        let arrived = QueuedPlaceRequest {
-            wanted: PlaceBatch {
+        let queued = QueuedPlaceRequest {
+            batch: PlaceBatch {
                 principal: request.principal,
                 request_id: request.request_id,
                 traceparent: request.traceparent,
@@ -148,14 +149,14 @@ impl Placers {
             wait,
             reply,
         };
-        let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.inboxes.len();
-        self.inboxes[turn].try_send(arrived).map_err(|error| match error {
+        let worker = self.next.fetch_add(1, Ordering::Relaxed) % self.inboxes.len();
+        self.inboxes[worker].try_send(queued).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => SubmitError::Full,
             mpsc::error::TrySendError::Closed(_) => SubmitError::Stopped,
         })?;
         match answered.await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(trouble)) => Err(trouble.into()),
+            Ok(Err(failure)) => Err(failure.into()),
             // The worker stopped with the scheduler, possibly with a command in flight.
             Err(_) => Err(match request.mode {
                 PlaceMode::Hold { .. } => SubmitError::Unknown,
@@ -166,8 +167,8 @@ impl Placers {
 }
 
 impl From<PlaceFailure> for SubmitError {
-    fn from(trouble: PlaceFailure) -> Self {
-        match trouble {
+    fn from(failure: PlaceFailure) -> Self {
+        match failure {
             PlaceFailure::Rejected(rejection) => SubmitError::Rejected(rejection),
             PlaceFailure::Full => SubmitError::Full,
             PlaceFailure::NoLeader => SubmitError::NoLeader,
@@ -184,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_under_way_is_bounded_in_items() {
+    fn in_flight_limit_counts_items() {
         let slots = InFlightLimit { taken: Arc::default(), limit: 10 };
         assert!(matches!(slots.take(11), Err(SubmitError::TooLarge)));
         let first = slots.take(6).unwrap();

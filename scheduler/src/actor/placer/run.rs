@@ -21,14 +21,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 /// Maximum number of concurrent explanations. Each explanation scans every host.
-const EXPLANATIONS: usize = 1;
+const EXPLANATIONS_MAX: usize = 1;
 /// Interval for dropping the requests of disconnected clients and freeing an idle placement index.
-const REST: Duration = Duration::from_secs(5);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of requests taken from the inbox before the worker's next turn.
-const ARRIVALS: usize = 4096;
+const ARRIVALS_MAX: usize = 4096;
 
 pub(in crate::actor) struct Placer {
-    desk: PlacementWorker<PlaceReply>,
+    worker: PlacementWorker<PlaceReply>,
     inbox: mpsc::Receiver<QueuedPlaceRequest>,
     published: PublishedState,
     reader: FleetReader,
@@ -45,7 +45,7 @@ pub(in crate::actor) struct Placer {
 }
 
 /// The dependencies of a placement worker's loop.
-pub(in crate::actor) struct Around {
+pub(in crate::actor) struct PlacerContext {
     pub inbox: mpsc::Receiver<QueuedPlaceRequest>,
     pub published: PublishedState,
     pub reader: FleetReader,
@@ -63,15 +63,15 @@ enum PlacerEvent {
     Explained(Explained),
     /// The fleet changed, or the worker's timer expired.
     Turn,
-    Rest,
+    Cleanup,
     Ended,
 }
 
 impl Placer {
-    pub fn new(limits: WorkerLimits, around: Around) -> Self {
-        let Around { inbox, published, reader, proposer, timeout, metrics } = around;
+    pub fn new(limits: WorkerLimits, context: PlacerContext) -> Self {
+        let PlacerContext { inbox, published, reader, proposer, timeout, metrics } = context;
         Self {
-            desk: PlacementWorker::new(limits),
+            worker: PlacementWorker::new(limits),
             inbox,
             published,
             reader,
@@ -89,15 +89,15 @@ impl Placer {
 
     /// Runs the worker loop until the scheduler stops.
     pub async fn run(mut self) {
-        let mut rest = tokio::time::interval(REST);
-        rest.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
+        cleanup.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let event = self.next(&mut rest).await;
+            let event = self.next(&mut cleanup).await;
             let ended = matches!(event, PlacerEvent::Ended);
             self.take(event);
-            self.take_what_is_ready();
+            self.take_ready_events();
             if ended {
-                self.desk.stop();
+                self.worker.stop();
             } else {
                 self.turn();
             }
@@ -108,26 +108,26 @@ impl Placer {
         }
     }
 
-    async fn next(&mut self, rest: &mut tokio::time::Interval) -> PlacerEvent {
+    async fn next(&mut self, cleanup: &mut tokio::time::Interval) -> PlacerEvent {
         let now = self.now();
-        let turn = self.desk.next_turn(now).map(|at| self.ticker.at(at));
+        let turn = self.worker.next_turn(now).map(|at| self.ticker.at(at));
         let at_turn = async {
             match turn {
                 Some(at) => tokio::time::sleep_until(at.into()).await,
                 None => std::future::pending().await,
             }
         };
-        let hopes = self.desk.hopes_for_change();
+        let watch_fleet = self.worker.has_parked_attempts();
         tokio::select! {
             Some((number, outcome)) = self.commands.next() => PlacerEvent::Settled(number, outcome),
             Some(outcome) = self.readings.next() => PlacerEvent::Confirmed(outcome),
-            Some(explained) = self.explanations.next() => made(explained),
+            Some(explained) = self.explanations.next() => explanation_event(explained),
             arrived = self.inbox.recv() => arrived.map_or(PlacerEvent::Ended, PlacerEvent::Arrived),
-            changed = self.published.fleet.changed(), if hopes => {
+            changed = self.published.fleet.changed(), if watch_fleet => {
                 if changed.is_ok() { PlacerEvent::Turn } else { PlacerEvent::Ended }
             }
             () = at_turn => PlacerEvent::Turn,
-            _ = rest.tick() => PlacerEvent::Rest,
+            _ = cleanup.tick() => PlacerEvent::Cleanup,
         }
     }
 
@@ -136,18 +136,18 @@ impl Placer {
             PlacerEvent::Arrived(arrived) => self.submit(arrived),
             PlacerEvent::Settled(number, outcome) => {
                 let (fleet, now) = (self.published.fleet.borrow().clone(), self.now());
-                self.desk.settle(number, outcome, &fleet, now);
+                self.worker.settle(number, outcome, &fleet, now);
             }
-            PlacerEvent::Confirmed(outcome) => self.desk.confirm(&outcome),
+            PlacerEvent::Confirmed(outcome) => self.worker.confirm(&outcome),
             PlacerEvent::Explained(explained) => {
                 for (filter, hosts) in &explained.explanation.refused {
                     self.metrics.refused(filter.name(), u64::from(*hosts));
                 }
-                self.desk.explained(&explained);
+                self.worker.explained(&explained);
             }
-            PlacerEvent::Rest => {
-                self.desk.retain(|reply| !reply.answer.is_closed());
-                self.desk.rest();
+            PlacerEvent::Cleanup => {
+                self.worker.retain(|reply| !reply.answer.is_closed());
+                self.worker.rest();
             }
             PlacerEvent::Turn | PlacerEvent::Ended => {}
         }
@@ -155,46 +155,46 @@ impl Placer {
 
     /// Handles all other events that are already ready, so that one turn of the worker covers them
     /// all.
-    fn take_what_is_ready(&mut self) {
+    fn take_ready_events(&mut self) {
         while let Some(Some((number, outcome))) = self.commands.next().now_or_never() {
             self.take(PlacerEvent::Settled(number, outcome));
         }
         while let Some(Some(explained)) = self.explanations.next().now_or_never() {
-            self.take(made(explained));
+            self.take(explanation_event(explained));
         }
-        for _ in 0..ARRIVALS {
+        for _ in 0..ARRIVALS_MAX {
             let Ok(arrived) = self.inbox.try_recv() else { break };
             self.submit(arrived);
         }
     }
 
     fn submit(&mut self, arrived: QueuedPlaceRequest) {
-        let QueuedPlaceRequest { wanted, deadline, wait, reply } = arrived;
-        let since = millis(reply.came.elapsed());
+        let QueuedPlaceRequest { batch, deadline, wait, reply } = arrived;
+        let since = millis(reply.received_at.elapsed());
         let begin = self.ticker.ms().saturating_sub(since);
         let wait_until = if wait.is_zero() { 0 } else { begin.saturating_add(millis(wait)) };
-        self.desk.submit(wanted, reply, begin.saturating_add(millis(deadline)), wait_until);
+        self.worker.submit(batch, reply, begin.saturating_add(millis(deadline)), wait_until);
     }
 
     fn turn(&mut self) {
         let fleet = self.published.fleet.borrow_and_update().clone();
-        let began = clock::now();
-        self.desk.follow(&fleet);
-        let followed = clock::now();
+        let started = clock::now();
+        self.worker.follow(&fleet);
+        let synced = clock::now();
         let now = self.now();
-        self.desk.turn(&fleet, now);
-        for proposal in self.desk.take_proposals() {
+        self.worker.turn(&fleet, now);
+        for proposal in self.worker.take_proposals() {
             self.propose(proposal);
         }
-        if self.desk.wants_confirmation() {
-            self.read();
+        if self.worker.wants_confirmation() {
+            self.confirm_freshness();
         }
-        while self.explanations.len() < EXPLANATIONS {
-            let Some(task) = self.desk.next_explanation() else { break };
+        while self.explanations.len() < EXPLANATIONS_MAX {
+            let Some(task) = self.worker.next_explanation() else { break };
             self.explanations.push(tokio::task::spawn_blocking(move || ExplainTask::run(task)));
         }
-        let sync = (followed - began).as_secs_f64();
-        self.gauges.turned(sync, followed.elapsed().as_secs_f64());
+        let sync = (synced - started).as_secs_f64();
+        self.gauges.turned(sync, synced.elapsed().as_secs_f64());
     }
 
     fn propose(&self, proposal: ReserveProposal) {
@@ -206,7 +206,7 @@ impl Placer {
         let command = async move {
             let _watching = watching;
             let outcome = match proposer.propose_encoded(bytes, timeout).await {
-                Ok((index, answer)) => match reader.reach(index, left).await {
+                Ok((index, answer)) => match reader.wait_for_index(index, left).await {
                     Ok(()) => ReserveOutcome::Answered { index, answer },
                     // The published fleet does not include the command yet, so a following read
                     // could miss it.
@@ -225,7 +225,7 @@ impl Placer {
     }
 
     /// Starts a read index request and a wait for this replica to apply that index.
-    fn read(&self) {
+    fn confirm_freshness(&self) {
         let (reader, timeout) = (self.reader.clone(), self.timeout);
         let watching = self.published.watchers.enter();
         let reading = async move {
@@ -241,8 +241,8 @@ impl Placer {
     }
 
     fn answer(&mut self) {
-        for (reply, answer) in self.desk.take_done() {
-            let seconds = reply.came.elapsed().as_secs_f64();
+        for (reply, answer) in self.worker.take_done() {
+            let seconds = reply.received_at.elapsed().as_secs_f64();
             let outcome = match &answer {
                 Ok(_) => "answered",
                 Err(PlaceFailure::Rejected(_)) => "rejected",
@@ -263,18 +263,19 @@ impl Placer {
                 Err(PlaceFailure::Unknown) => {
                     tracing::warn!(%request, seconds, "outcome of a placement request is unknown");
                 }
-                Err(trouble) => {
-                    tracing::debug!(%request, ?trouble, seconds, "placement request failed");
+                Err(failure) => {
+                    tracing::debug!(%request, trouble = ?failure, seconds, "placement request failed");
                 }
             }
             // The caller may have stopped waiting.
             let _ = reply.answer.send(answer);
         }
-        let WorkerCounts { decided, held, told, refused, conflicts } = self.desk.take_counts();
-        self.gauges.decided(decided, PlacementOutcomes { held, told, refused });
+        let WorkerCounts { decided, held, told: decided_only, refused, conflicts } =
+            self.worker.take_counts();
+        self.gauges.decided(decided, PlacementOutcomes { held, told: decided_only, refused });
         self.metrics.conflicts("placements", conflicts);
-        self.gauges.set_queued(self.desk.queued());
-        self.gauges.set_commands(self.desk.commands_under_way());
+        self.gauges.set_queued(self.worker.queued());
+        self.gauges.set_commands(self.worker.commands_under_way());
     }
 
     fn now(&self) -> Now {
@@ -283,7 +284,7 @@ impl Placer {
     }
 }
 
-fn made(explained: Result<Explained, tokio::task::JoinError>) -> PlacerEvent {
+fn explanation_event(explained: Result<Explained, tokio::task::JoinError>) -> PlacerEvent {
     match explained {
         Ok(explained) => PlacerEvent::Explained(explained),
         // The explanation task panicked, or the runtime is shutting down.

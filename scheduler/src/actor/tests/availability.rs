@@ -24,7 +24,7 @@ use tokio::sync::watch;
 fn check_runs(fleet: &crate::Fleet, nodes: &[FakeNode]) {
     let mut seen = BTreeSet::new();
     for node in nodes {
-        for run in node.look(|machine| machine.runs.clone()) {
+        for run in node.with_host(|machine| machine.runs.clone()) {
             assert!(seen.insert(run), "{run:?} started twice");
         }
     }
@@ -34,7 +34,7 @@ fn check_runs(fleet: &crate::Fleet, nodes: &[FakeNode]) {
 }
 
 #[actix_rt::test]
-async fn a_leader_that_dies_loses_no_acknowledged_container_and_starts_none_twice() {
+async fn leader_crash_loses_no_container_and_starts_none_twice() {
     let mut cell = TestCell::started(3).await;
     let nodes: Vec<FakeNode> =
         (1..=2).map(|n| FakeNode::start(&cell, host_id(n), facts(n, "main", &[100]))).collect();
@@ -72,7 +72,7 @@ async fn a_leader_that_dies_loses_no_acknowledged_container_and_starts_none_twic
 }
 
 #[actix_rt::test]
-async fn a_cell_that_was_killed_whole_comes_back_with_everything() {
+async fn cell_recovers_all_state_after_all_replicas_crash() {
     let mut cell = TestCell::started(3).await;
     let nodes = vec![FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]))];
     with_image(cell.any()).await;
@@ -93,7 +93,7 @@ async fn a_cell_that_was_killed_whole_comes_back_with_everything() {
 }
 
 #[actix_rt::test]
-async fn hosts_that_do_not_return_after_an_election_are_marked_silent() {
+async fn host_that_does_not_reconnect_after_election_is_marked_silent() {
     let mut cell = TestCell::with_timer(3, Duration::from_secs(1)).await;
     let mut nodes: Vec<FakeNode> =
         (1..=2).map(|n| FakeNode::start(&cell, host_id(n), facts(n, "main", &[100]))).collect();
@@ -109,18 +109,18 @@ async fn hosts_that_do_not_return_after_an_election_are_marked_silent() {
 }
 
 #[actix_rt::test]
-async fn a_leader_that_shuts_down_hands_over_and_its_nodes_follow() {
+async fn leader_shutdown_transfers_leadership_and_nodes_reconnect() {
     let mut cell = TestCell::started(3).await;
     let node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     with_image(cell.any()).await;
     let leader = cell.leader().await;
     let leaving = cell.schedulers.remove(&leader).unwrap();
-    let door = leaving.nodes_address();
+    let old_address = leaving.nodes_address();
     leaving.shutdown().await;
     assert_ne!(cell.leader().await, leader);
     run(cell.any(), 1).await;
-    let last = node.look(|machine| machine.welcomes.last().copied());
-    assert_ne!(last, Some(door));
+    let last = node.with_host(|machine| machine.welcomes.last().copied());
+    assert_ne!(last, Some(old_address));
     let fleet = linearizable(cell.any()).await;
     assert!(matches!(fleet.host(host_id(1)).unwrap().state, HostState::Connected { .. }));
     let stopped = leaving.submit(request(CommandBody::StartContainer { id: vm_id(1) })).await;
@@ -128,10 +128,10 @@ async fn a_leader_that_shuts_down_hands_over_and_its_nodes_follow() {
 }
 
 #[actix_rt::test]
-async fn a_command_whose_effect_does_not_show_here_in_time_is_of_unknown_fate() {
+async fn command_not_applied_locally_by_deadline_has_unknown_outcome() {
     let cell = TestCell::started(1).await;
     let (_last, applied) = watch::channel(0);
-    let behind = cell.any().left_at(applied);
+    let behind = cell.any().with_applied_index(applied);
     let deadline = Duration::from_secs(1);
     let answer = behind.submit(Request { deadline, ..request(endpoint(1)) }).await;
     assert!(matches!(answer, Err(SubmitError::Unknown)), "{answer:?}");
@@ -145,27 +145,29 @@ fn endpoint(n: u8) -> CommandBody {
 
 /// The age of a stale read depends neither on the time of the last write nor on the wall clock.
 #[actix_rt::test]
-async fn a_state_is_as_old_as_the_last_word_of_the_cell() {
+async fn stale_read_age_counts_from_last_freshness_confirmation() {
     let cell = TestCell::started(3).await;
     let follower = cell.follower().await;
     let is_done = |fleet: &crate::Fleet| {
-        fleet.speakers().count() == 3 && fleet.next_level(&[1, 2, 3]).is_none()
+        fleet.published_replicas().count() == 3 && fleet.next_level(&[1, 2, 3]).is_none()
     };
     wait_for(follower, is_done).await;
     let written = clock::now();
-    let younger = async {
+    let age_resets = async {
         let margin = Duration::from_millis(200);
         while follower.read(Consistency::Stale).await.unwrap().age + margin > written.elapsed() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, younger).await.expect("the cell says that nothing happened");
+    tokio::time::timeout(WAIT_TIMEOUT, age_resets)
+        .await
+        .expect("the idle cell confirms that the state is current");
 }
 
 /// Simulates a replica that was offline for days: it knows the leader again, but has not received
 /// the newer state yet.
 #[actix_rt::test]
-async fn a_replica_that_cannot_tell_how_old_its_state_is_writes_no_backup() {
+async fn replica_with_unconfirmed_state_writes_no_backup() {
     let mut cell = TestCell::started(1).await;
     let fleet = linearizable(cell.any()).await;
     let raft = cell.any().raft().clone();

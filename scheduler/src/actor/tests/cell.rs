@@ -109,7 +109,7 @@ impl TestCell {
     }
 
     /// Gives the replica a new listen address for nodes, effective at its next start.
-    pub fn move_door(&mut self, id: ReplicaId) {
+    pub fn change_node_address(&mut self, id: ReplicaId) {
         self.nodes.insert(id, free_address());
     }
 
@@ -127,9 +127,9 @@ impl TestCell {
 
     /// Crashes all replicas, calls `recover` on the data directory of replica `id`, and restarts
     /// that replica as the only member.
-    pub async fn go_on_alone(&mut self, id: ReplicaId, remake: impl FnOnce(&Path)) {
+    pub async fn restart_as_sole_replica(&mut self, id: ReplicaId, recover: impl FnOnce(&Path)) {
         self.crash_all().await;
-        remake(&self.directory.path().join(format!("replica-{id}")));
+        recover(&self.directory.path().join(format!("replica-{id}")));
         self.peers.retain(|peer, _| *peer == id);
         self.start(id).await;
     }
@@ -142,7 +142,7 @@ impl TestCell {
     }
 
     /// Returns the node listen addresses of all replicas, including stopped replicas.
-    pub fn doors(&self) -> Vec<SocketAddr> {
+    pub fn node_addresses(&self) -> Vec<SocketAddr> {
         self.nodes.values().copied().collect()
     }
 
@@ -201,11 +201,14 @@ pub(super) async fn try_submit(
 }
 
 /// Waits until the scheduler's newest fleet satisfies the predicate.
-pub(super) async fn wait_for(scheduler: &Scheduler, wish: impl Fn(&Fleet) -> bool) -> Arc<Fleet> {
+pub(super) async fn wait_for(
+    scheduler: &Scheduler,
+    predicate: impl Fn(&Fleet) -> bool,
+) -> Arc<Fleet> {
     let mut watch = scheduler.watch();
-    let reached = watch.wait_for(|fleet| wish(fleet));
+    let reached = watch.wait_for(|fleet| predicate(fleet));
     match tokio::time::timeout(WAIT_TIMEOUT, reached).await {
-        Ok(fleet) => Arc::clone(&fleet.expect("the scheduler runs")),
+        Ok(fleet) => Arc::clone(&fleet.expect("the scheduler is running")),
         Err(_) => panic!("not reached, fleet is {:#?}", scheduler.watch().borrow()),
     }
 }
@@ -220,16 +223,18 @@ pub(super) async fn wait_for_state(
 }
 
 /// Polls `check` until it returns a value. Panics after [`WAIT_TIMEOUT`].
-pub(super) async fn eventually<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
-    let looking = async {
+pub(super) async fn eventually<T>(description: &str, check: impl Fn() -> Option<T>) -> T {
+    let polling = async {
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = check() {
                 return found;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(WAIT_TIMEOUT, looking).await.unwrap_or_else(|_| panic!("never saw {what}"))
+    tokio::time::timeout(WAIT_TIMEOUT, polling)
+        .await
+        .unwrap_or_else(|_| panic!("never saw {description}"))
 }
 
 /// Registers the test image on datastore 100, after waiting for a node to report that datastore.

@@ -9,7 +9,7 @@ use berth_scheduler_core::fleet::testing::*;
 use berth_scheduler_core::placement::{LoadBasis, PlacementQuery};
 
 #[actix_rt::test]
-async fn a_container_is_created_started_stopped_and_removed_through_a_follower() {
+async fn container_lifecycle_works_through_follower() {
     let cell = TestCell::started(3).await;
     let node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     let follower = cell.follower().await;
@@ -26,7 +26,7 @@ async fn a_container_is_created_started_stopped_and_removed_through_a_follower()
     assert_eq!(fleet.departed(vm_id(1)).unwrap().exit.as_ref().unwrap().code, 128 + 15);
     assert_eq!(fleet.load_of_host(fleet.host(host_id(1)).unwrap()).placed, 0);
     eventually("an empty assignment", || {
-        node.look(|machine| machine.assignment.vms.is_empty()).then_some(())
+        node.with_host(|machine| machine.assignment.vms.is_empty()).then_some(())
     })
     .await;
     for scheduler in cell.schedulers.values() {
@@ -37,10 +37,10 @@ async fn a_container_is_created_started_stopped_and_removed_through_a_follower()
 }
 
 #[actix_rt::test]
-async fn one_that_removes_itself_leaves_its_exit_code() {
+async fn auto_removed_container_keeps_exit_code() {
     let cell = TestCell::started(1).await;
     let node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
-    node.look(|machine| machine.exit_code = Some(7));
+    node.with_host(|machine| machine.exit_code = Some(7));
     with_image(cell.any()).await;
     let mut spec = spec(demand());
     spec.auto_remove = true;
@@ -50,7 +50,7 @@ async fn one_that_removes_itself_leaves_its_exit_code() {
 }
 
 #[actix_rt::test]
-async fn starts_are_spread_over_hosts_and_the_dry_run_says_so_before() {
+async fn containers_spread_over_hosts_as_dry_run_predicts() {
     let cell = TestCell::started(1).await;
     let nodes: Vec<FakeNode> =
         (1..=3).map(|n| FakeNode::start(&cell, host_id(n), facts(n, "main", &[100]))).collect();
@@ -62,22 +62,22 @@ async fn starts_are_spread_over_hosts_and_the_dry_run_says_so_before() {
         let system = berth_model::EndpointId::SYSTEM;
         let image = fleet.image(system, IMAGE).map(|image| &image.datastores);
         let (demand, labels) = (demand(), Default::default());
-        let ask = PlacementQuery {
+        let query = PlacementQuery {
             load: LoadBasis::Now,
             ..PlacementQuery::create(system, &demand, &labels, image)
         };
-        let planned = scheduler.explain(&fleet, &ask, 4).unwrap();
+        let planned = scheduler.explain(&fleet, &query, 4).unwrap();
         run(scheduler, n).await;
         let fleet = linearizable(scheduler).await;
         assert_eq!(fleet.container(vm_id(n)).unwrap().last_host, Some(planned.host));
     }
     for node in &nodes {
-        assert_eq!(node.look(|machine| machine.runs.len()), 2);
+        assert_eq!(node.with_host(|machine| machine.runs.len()), 2);
     }
 }
 
 #[actix_rt::test]
-async fn what_does_not_fit_says_why_and_starts_when_there_is_room() {
+async fn container_without_capacity_reports_reason_and_starts_later() {
     let cell = TestCell::started(1).await;
     let node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     let scheduler = cell.any();
@@ -106,7 +106,7 @@ async fn what_does_not_fit_says_why_and_starts_when_there_is_room() {
 }
 
 #[actix_rt::test]
-async fn one_key_through_two_replicas_has_one_effect() {
+async fn idempotency_key_has_one_effect_across_replicas() {
     let cell = TestCell::started(3).await;
     let _node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     with_image(cell.any()).await;
@@ -122,7 +122,7 @@ async fn one_key_through_two_replicas_has_one_effect() {
 }
 
 #[actix_rt::test]
-async fn a_rejection_reaches_the_client_as_it_is() {
+async fn rejection_is_returned_to_client_unchanged() {
     let cell = TestCell::started(1).await;
     let start = CommandBody::StartContainer { id: vm_id(1) };
     let refused = cell.any().submit(request(start)).await;
@@ -134,7 +134,7 @@ async fn a_rejection_reaches_the_client_as_it_is() {
 }
 
 #[actix_rt::test]
-async fn every_acknowledged_write_is_in_a_read_that_begins_after_it_on_any_replica() {
+async fn linearizable_read_on_any_replica_sees_acknowledged_writes() {
     let cell = TestCell::started(3).await;
     let _node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     with_image(cell.any()).await;
@@ -152,7 +152,7 @@ async fn every_acknowledged_write_is_in_a_read_that_begins_after_it_on_any_repli
 }
 
 #[actix_rt::test]
-async fn a_host_is_told_of_networks_before_it_is_to_run_what_is_on_them() {
+async fn host_receives_networks_before_assignment() {
     let cell = TestCell::started(1).await;
     let start = |n| FakeNode::start(&cell, host_id(n), switched(n, facts(n, "main", &[100])));
     let nodes = [start(1), start(2)];
@@ -160,26 +160,26 @@ async fn a_host_is_told_of_networks_before_it_is_to_run_what_is_on_them() {
     let fleet = wait_for(scheduler, |fleet| fleet.hosts().len() == 2).await;
     assert!(fleet.knows_networks());
     let endpoint = fleet.endpoints().next().unwrap().id;
-    let ask = async |body| {
+    let submit_as_tenant = async |body| {
         scheduler.submit(Request { endpoint, ..request(body) }).await.unwrap();
     };
-    ask(new_image(&["busybox:latest"], 100)).await;
-    ask(CommandBody::CreateNetwork(Box::new(new_network(1)))).await;
+    submit_as_tenant(new_image(&["busybox:latest"], 100)).await;
+    submit_as_tenant(CommandBody::CreateNetwork(Box::new(new_network(1)))).await;
     for n in 1..=2 {
         let mut spec = attached(vec![nic(1)], vec![port(80, 81)]);
         spec.demand.host = Some(host_id(n));
-        ask(new_container(n, spec)).await;
+        submit_as_tenant(new_container(n, spec)).await;
         wait_for_state(scheduler, vm_id(n), "created").await;
-        ask(CommandBody::StartContainer { id: vm_id(n) }).await;
+        submit_as_tenant(CommandBody::StartContainer { id: vm_id(n) }).await;
         wait_for_state(scheduler, vm_id(n), "running").await;
     }
     for (node, n) in nodes.iter().zip(1..) {
-        assert_eq!(node.look(|machine| machine.awaited.clone()), [vm_id(n)]);
+        assert_eq!(node.with_host(|machine| machine.known_before_start.clone()), [vm_id(n)]);
         eventually("both neighbours and their ports", || {
-            let count = |machine: &mut super::node::Machine| {
+            let count = |machine: &mut super::node::FakeHost| {
                 (machine.directory.neighbours.len(), machine.directory.ports.len())
             };
-            (node.look(count) == (2, 2)).then_some(())
+            (node.with_host(count) == (2, 2)).then_some(())
         })
         .await;
     }

@@ -2,10 +2,10 @@
 
 mod availability;
 mod cell;
+mod drain;
 mod lifecycle;
-mod moving;
 mod node;
-mod places;
-mod pressure;
+mod overload;
+mod placements;
 mod restore;
 mod sessions;

@@ -22,16 +22,16 @@ use tokio::task::JoinHandle;
 
 /// The state of the fake host, which tests may inspect.
 #[derive(Default)]
-pub(super) struct Machine {
+pub(super) struct FakeHost {
     pub assignment: Assignment,
     pub directory: Directory,
     /// Every run that was started on this host. A duplicate entry means that the run was started
     /// twice.
     pub runs: Vec<(ContainerId, Epoch)>,
     /// Containers that were already in the network directory when the order to run them arrived.
-    pub awaited: Vec<ContainerId>,
+    pub known_before_start: Vec<ContainerId>,
     ended: BTreeSet<(ContainerId, Epoch)>,
-    unkept: BTreeMap<u64, Fact>,
+    unacknowledged: BTreeMap<u64, Fact>,
     last_fact: u64,
     /// Addresses of the schedulers that sent a `Welcome`.
     pub welcomes: Vec<SocketAddr>,
@@ -47,9 +47,9 @@ pub(super) struct Machine {
 
 pub(super) struct FakeNode {
     tls: Tls,
-    doors: Vec<SocketAddr>,
+    scheduler_addresses: Vec<SocketAddr>,
     facts: HostFacts,
-    pub machine: Arc<Mutex<Machine>>,
+    pub machine: Arc<Mutex<FakeHost>>,
     running: Option<JoinHandle<()>>,
 }
 
@@ -57,7 +57,7 @@ impl FakeNode {
     pub fn start(cell: &TestCell, host: HostId, facts: HostFacts) -> FakeNode {
         let mut node = FakeNode {
             tls: cell.tls(Role::Node, &host.to_string()),
-            doors: cell.doors(),
+            scheduler_addresses: cell.node_addresses(),
             facts,
             machine: Arc::default(),
             running: None,
@@ -76,34 +76,34 @@ impl FakeNode {
     pub fn resume(&mut self) {
         let session = Session {
             tls: self.tls.clone(),
-            doors: self.doors.clone(),
+            scheduler_addresses: self.scheduler_addresses.clone(),
             facts: self.facts.clone(),
             machine: Arc::clone(&self.machine),
         };
         self.running = Some(tokio::spawn(session.run_for_ever()));
     }
 
-    pub fn look<T>(&self, look: impl FnOnce(&mut Machine) -> T) -> T {
-        look(&mut self.machine.lock().unwrap())
+    pub fn with_host<T>(&self, inspect: impl FnOnce(&mut FakeHost) -> T) -> T {
+        inspect(&mut self.machine.lock().unwrap())
     }
 
     /// Answers a roll call by reporting all running VMs, as a node does after its cell is restored.
-    pub fn answer_roll(&self) {
-        self.look(|machine| {
+    pub fn answer_roll_call(&self) {
+        self.with_host(|machine| {
             // Clear the assignment, because generations also restart after a restore.
             for (container, order) in std::mem::take(&mut machine.assignment).vms {
                 let VmOrder { epoch, datastore, want: Want::Run(run) } = order else { continue };
                 let (started_at, run) = (Some(Timestamp(1)), *run);
                 let found = FoundVm { container, epoch, datastore, started_at, run };
-                machine.say(Fact::VmFound(Box::new(found)));
+                machine.queue_fact(Fact::VmFound(Box::new(found)));
             }
-            machine.say(Fact::RollAnswered);
+            machine.queue_fact(Fact::RollAnswered);
         });
     }
 
     /// Simulates the exit of a container's process with `code`.
     pub fn end(&self, container: ContainerId, code: i32) {
-        self.look(|machine| {
+        self.with_host(|machine| {
             let run = *machine.runs.iter().rev().find(|run| run.0 == container).unwrap();
             machine.end(run, code);
         });
@@ -116,13 +116,13 @@ impl Drop for FakeNode {
     }
 }
 
-impl Machine {
-    fn say(&mut self, fact: Fact) {
+impl FakeHost {
+    fn queue_fact(&mut self, fact: Fact) {
         self.last_fact += 1;
-        self.unkept.insert(self.last_fact, fact);
+        self.unacknowledged.insert(self.last_fact, fact);
     }
 
-    fn obey(&mut self) {
+    fn apply_assignment(&mut self) {
         let orders = self.assignment.vms.clone();
         for (container, order) in orders {
             let run = (container, order.epoch);
@@ -131,10 +131,10 @@ impl Machine {
                     self.runs.push(run);
                     let others = self.directory.neighbours.values();
                     if others.map(|neighbour| neighbour.container).any(|one| one == container) {
-                        self.awaited.push(container);
+                        self.known_before_start.push(container);
                     }
                     let (epoch, started_at) = (order.epoch, Timestamp(1));
-                    self.say(Fact::VmStarted { container, epoch, started_at });
+                    self.queue_fact(Fact::VmStarted { container, epoch, started_at });
                     if let Some(code) = self.exit_code {
                         self.end(run, code);
                     }
@@ -145,7 +145,7 @@ impl Machine {
                     if self.runs.contains(&run) {
                         self.end(run, 137);
                     }
-                    self.say(Fact::Discarded { container });
+                    self.queue_fact(Fact::Discarded { container });
                 }
             }
         }
@@ -155,11 +155,11 @@ impl Machine {
         if self.ended.insert(run) {
             let (container, epoch) = run;
             let exit = Exit { code, oom_killed: false, error: String::new() };
-            self.say(Fact::VmExited { container, epoch, exit, finished_at: Timestamp(2) });
+            self.queue_fact(Fact::VmExited { container, epoch, exit, finished_at: Timestamp(2) });
         }
     }
 
-    fn take(&mut self, update: &AssignmentUpdate) -> FromNode {
+    fn apply_update(&mut self, update: &AssignmentUpdate) -> FromNode {
         self.updates.push(update.base.is_none());
         if std::mem::take(&mut self.reject_next) {
             return FromNode::WholeWanted { reason: "pretended".to_owned() };
@@ -167,7 +167,7 @@ impl Machine {
         match self.assignment.updated(update, |id, order| codec::encode(&(id, order))) {
             Ok(next) => {
                 self.assignment = next;
-                self.obey();
+                self.apply_assignment();
                 FromNode::Obeyed { generation: self.assignment.generation }
             }
             Err(error) => FromNode::WholeWanted { reason: error.to_string() },
@@ -175,45 +175,45 @@ impl Machine {
     }
 
     fn report(&self) -> Option<Report> {
-        let (last, _) = self.unkept.last_key_value()?;
-        Some(Report { last: *last, facts: self.unkept.values().cloned().collect() })
+        let (last, _) = self.unacknowledged.last_key_value()?;
+        Some(Report { last: *last, facts: self.unacknowledged.values().cloned().collect() })
     }
 }
 
 struct Session {
     tls: Tls,
-    doors: Vec<SocketAddr>,
+    scheduler_addresses: Vec<SocketAddr>,
     facts: HostFacts,
-    machine: Arc<Mutex<Machine>>,
+    machine: Arc<Mutex<FakeHost>>,
 }
 
 impl Session {
     async fn run_for_ever(self) {
-        for door in self.doors.iter().cycle() {
-            if let Ok(link) = dial(&self.tls, *door).await {
+        for address in self.scheduler_addresses.iter().cycle() {
+            if let Ok(link) = dial(&self.tls, *address).await {
                 // Connect to the next scheduler, however the session ended.
-                let _ = self.serve(*door, link).await;
+                let _ = self.serve(*address, link).await;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    async fn serve(&self, door: SocketAddr, mut link: Link) -> Result<(), LinkError> {
+    async fn serve(&self, address: SocketAddr, mut link: Link) -> Result<(), LinkError> {
         let facts = Box::new(self.facts.clone());
         link.send(&FromNode::Register { facts, held: None }).await?;
         let (mut sender, mut receiver) = link.split();
         let mut reported = 0;
-        let mut beat = tokio::time::interval(Duration::from_millis(50));
+        let mut heartbeat = tokio::time::interval(Duration::from_millis(50));
         let mut sequence = 0;
-        let mut welcome = false;
+        let mut welcomed = false;
         loop {
             let message = tokio::select! {
                 message = receiver.receive::<FromScheduler>() => message?,
-                _ = beat.tick() => {
+                _ = heartbeat.tick() => {
                     sequence += 1;
                     sender.send(&FromNode::Heartbeat { sequence }).await?;
                     let report = self.machine.lock().unwrap().report();
-                    if let Some(report) = report.filter(|report| welcome && report.last > reported) {
+                    if let Some(report) = report.filter(|report| welcomed && report.last > reported) {
                         reported = report.last;
                         sender.send(&FromNode::Report(report)).await?;
                     }
@@ -233,11 +233,11 @@ impl Session {
                         return Ok(());
                     }
                     Some(FromScheduler::Welcome { .. }) => {
-                        machine.welcomes.push(door);
-                        welcome = true;
+                        machine.welcomes.push(address);
+                        welcomed = true;
                         None
                     }
-                    Some(FromScheduler::Assignment(update)) => Some(machine.take(&update)),
+                    Some(FromScheduler::Assignment(update)) => Some(machine.apply_update(&update)),
                     Some(
                         FromScheduler::Heard { .. }
                         | FromScheduler::Schedulers(_)
@@ -248,7 +248,7 @@ impl Session {
                         None
                     }
                     Some(FromScheduler::ReportKept { last }) => {
-                        machine.unkept.retain(|number, _| *number > last);
+                        machine.unacknowledged.retain(|number, _| *number > last);
                         None
                     }
                 }
@@ -260,8 +260,8 @@ impl Session {
     }
 }
 
-pub(super) async fn dial(tls: &Tls, door: SocketAddr) -> Result<Link, LinkError> {
-    let (mut link, _) = tls.connect(door, Role::Scheduler).await?;
+pub(super) async fn dial(tls: &Tls, address: SocketAddr) -> Result<Link, LinkError> {
+    let (mut link, _) = tls.connect(address, Role::Scheduler).await?;
     link.set_limit(MESSAGE_MAX);
     let hello = Hello {
         protocol_min: PROTOCOL_MIN,

@@ -25,12 +25,12 @@ async fn hosts(cell: &TestCell) -> (Vec<FakeNode>, FakeNode) {
 }
 
 fn runs(nodes: &[FakeNode]) -> Vec<(ContainerId, Epoch)> {
-    nodes.iter().flat_map(|node| node.look(|machine| machine.runs.clone())).collect()
+    nodes.iter().flat_map(|node| node.with_host(|machine| machine.runs.clone())).collect()
 }
 
 /// Completes the roll call, and checks that the new leader changes nothing until it knows which VMs
 /// are running.
-async fn call_the_roll(cell: &TestCell, nodes: &[FakeNode]) {
+async fn complete_roll_call(cell: &TestCell, nodes: &[FakeNode]) {
     let before = runs(nodes);
     let scheduler = cell.any();
     cell.leader().await;
@@ -40,16 +40,16 @@ async fn call_the_roll(cell: &TestCell, nodes: &[FakeNode]) {
         Err(SubmitError::Rejected(Rejection::RollCall { awaited: 3 })) => {}
         other => panic!("three hosts have yet to answer: {other:?}"),
     }
-    nodes.iter().for_each(FakeNode::answer_roll);
+    nodes.iter().for_each(FakeNode::answer_roll_call);
     wait_for(scheduler, |fleet| fleet.roll_call().is_some_and(|call| call.awaited.len() == 1))
         .await;
-    assert!(nodes.iter().all(|node| node.look(|machine| machine.assignment.vms.is_empty())));
+    assert!(nodes.iter().all(|node| node.with_host(|machine| machine.assignment.vms.is_empty())));
     submit(scheduler, CommandBody::GiveUpHost { host: host_id(3) }).await;
     for n in [1, 2] {
         wait_for_state(scheduler, vm_id(n), "running").await;
     }
     eventually("assignments of what runs", || {
-        let count = |node: &FakeNode| node.look(|machine| machine.assignment.vms.len());
+        let count = |node: &FakeNode| node.with_host(|machine| machine.assignment.vms.len());
         (nodes.iter().map(count).sum::<usize>() == 2).then_some(())
     })
     .await;
@@ -59,60 +59,60 @@ async fn call_the_roll(cell: &TestCell, nodes: &[FakeNode]) {
 }
 
 #[actix_rt::test]
-async fn a_restored_cell_learns_what_runs_before_it_touches_anything() {
+async fn restored_cell_completes_roll_call_before_any_change() {
     let mut cell = TestCell::started(3).await;
     let (nodes, mut lost) = hosts(&cell).await;
     let fleet = linearizable(cell.follower().await).await;
     let bytes: Vec<u8> = backup::write(&fleet).unwrap().flatten().collect();
     run(cell.any(), 2).await;
     lost.kill();
-    cell.go_on_alone(1, |directory| {
+    cell.restart_as_sole_replica(1, |directory| {
         let backup = backup::read(&bytes[..]).unwrap();
         let first = (1, SocketAddr::from(([127, 0, 0, 1], 7121)));
-        let taken = restore::restore(backup.clone(), directory, first, NOW);
-        assert!(taken.is_err(), "the directory is in use");
+        let result = restore::restore(backup.clone(), directory, first, NOW);
+        assert!(result.is_err(), "the directory is in use");
         std::fs::remove_dir_all(directory).unwrap();
         restore::restore(backup, directory, first, NOW).unwrap();
     })
     .await;
     assert!(cell.any().watch().borrow().container(vm_id(2)).is_none(), "the backup is older");
-    call_the_roll(&cell, &nodes).await;
+    complete_roll_call(&cell, &nodes).await;
 }
 
 #[actix_rt::test]
-async fn the_one_replica_that_is_left_goes_on_alone() {
+async fn surviving_replica_recovers_as_single_replica_group() {
     let mut cell = TestCell::started(3).await;
     let (nodes, mut lost) = hosts(&cell).await;
     run(cell.any(), 2).await;
     lost.kill();
     let survivor = cell.leader().await;
-    cell.go_on_alone(survivor, |directory| {
-        let begun = restore::recover(directory, NOW).unwrap();
-        assert_eq!((begun.replica, begun.container_vms, begun.hosts), (survivor, 2, 3));
+    cell.restart_as_sole_replica(survivor, |directory| {
+        let recovered = restore::recover(directory, NOW).unwrap();
+        assert_eq!((recovered.replica, recovered.container_vms, recovered.hosts), (survivor, 2, 3));
         let again = restore::recover(directory, NOW);
         assert!(matches!(again, Err(restore::RestoreError::Alone)), "{again:?}");
     })
     .await;
-    call_the_roll(&cell, &nodes).await;
+    complete_roll_call(&cell, &nodes).await;
 }
 
 /// The scheduler starts normally on an empty directory, without a backup.
 #[actix_rt::test]
-async fn a_cell_that_is_founded_again_over_lost_disks_takes_back_what_runs() {
+async fn cell_recreated_after_disk_loss_adopts_running_vms() {
     let mut cell = TestCell::started(1).await;
     let (mut nodes, _third) = hosts(&cell).await;
     let before = runs(&nodes);
     nodes.iter_mut().for_each(FakeNode::kill);
-    cell.go_on_alone(1, |directory| std::fs::remove_dir_all(directory).unwrap()).await;
+    cell.restart_as_sole_replica(1, |directory| std::fs::remove_dir_all(directory).unwrap()).await;
     for node in &mut nodes {
-        node.answer_roll();
+        node.answer_roll_call();
         node.resume();
     }
     let scheduler = cell.any();
     let fleet = wait_for_state(scheduler, vm_id(1), "running").await;
     assert!(fleet.incarnation() > Incarnation(0), "or nodes would take it for the cell before");
     let is_assigned = |node: &FakeNode| {
-        node.look(|machine| machine.assignment.vms.contains_key(&vm_id(1))).then_some(())
+        node.with_host(|machine| machine.assignment.vms.contains_key(&vm_id(1))).then_some(())
     };
     eventually("an assignment of what runs", || nodes.iter().find_map(is_assigned)).await;
     assert_eq!(runs(&nodes), before, "nothing was started a second time");

@@ -32,26 +32,27 @@ fn is_silent(fleet: &crate::Fleet, n: u8) -> bool {
 }
 
 #[actix_rt::test]
-async fn a_registration_that_cannot_stand_is_refused_with_its_reason() {
+async fn invalid_registration_is_refused_with_reason() {
     let cell = TestCell::started(1).await;
     let node = FakeNode::start(&cell, host_id(1), facts(1, "nowhere", &[100]));
     let reason =
-        eventually("a refusal", || node.look(|machine| machine.refusals.first().cloned())).await;
+        eventually("a refusal", || node.with_host(|machine| machine.refusals.first().cloned()))
+            .await;
     assert!(reason.contains("no cluster named `nowhere`"), "{reason}");
     assert!(cell.any().watch().borrow().host(host_id(1)).is_none());
 }
 
 #[actix_rt::test]
-async fn a_certificate_of_another_role_or_without_a_host_id_is_turned_away() {
+async fn handshake_requires_node_role_host_id_and_registration() {
     let cell = TestCell::started(1).await;
-    let door = cell.doors()[0];
+    let address = cell.node_addresses()[0];
     let keeper = cell.tls(Role::Keeper, &host_id(1).to_string());
-    assert!(dial(&keeper, door).await.is_err());
+    assert!(dial(&keeper, address).await.is_err());
     let nameless = cell.tls(Role::Node, "somebody");
-    let mut link = dial(&nameless, door).await.unwrap();
+    let mut link = dial(&nameless, address).await.unwrap();
     assert!(!matches!(link.receive::<FromScheduler>().await, Ok(Some(_))));
     let early = cell.tls(Role::Node, &host_id(1).to_string());
-    let mut link = dial(&early, door).await.unwrap();
+    let mut link = dial(&early, address).await.unwrap();
     link.send(&FromNode::Heartbeat { sequence: 1 }).await.unwrap();
     assert!(!matches!(link.receive::<FromScheduler>().await, Ok(Some(_))));
     eventually("three failures", || {
@@ -62,7 +63,7 @@ async fn a_certificate_of_another_role_or_without_a_host_id_is_turned_away() {
 }
 
 #[actix_rt::test]
-async fn a_follower_sends_nodes_to_the_leader() {
+async fn follower_redirects_nodes_to_leader() {
     let cell = TestCell::started(3).await;
     let leader = cell.leader().await;
     let tls = cell.tls(Role::Node, &host_id(1).to_string());
@@ -81,17 +82,17 @@ async fn a_follower_sends_nodes_to_the_leader() {
 }
 
 #[actix_rt::test]
-async fn nodes_hear_from_every_replica_where_all_are_and_from_the_leader_when_that_changes() {
+async fn nodes_receive_scheduler_addresses_on_connect_and_on_change() {
     let mut cell = TestCell::started(3).await;
     let leader = cell.leader().await;
-    let everywhere: BTreeMap<_, _> = (1..).zip(cell.doors()).collect();
+    let addresses: BTreeMap<_, _> = (1..).zip(cell.node_addresses()).collect();
     for scheduler in cell.schedulers.values() {
-        wait_for(scheduler, |fleet| fleet.speakers().count() == 3).await;
+        wait_for(scheduler, |fleet| fleet.published_replicas().count() == 3).await;
     }
     let tls = cell.tls(Role::Node, &host_id(1).to_string());
-    let heard = async |link: &mut Link| -> Schedulers {
+    let next_schedulers = async |link: &mut Link| -> Schedulers {
         loop {
-            let message = link.receive().await.unwrap().expect("the link stands");
+            let message = link.receive().await.unwrap().expect("the link is open");
             if let FromScheduler::Schedulers(schedulers) = message {
                 return schedulers;
             }
@@ -104,25 +105,25 @@ async fn nodes_hear_from_every_replica_where_all_are_and_from_the_leader_when_th
         let mut link = dial(&tls, scheduler.nodes_address()).await.unwrap();
         let facts = Box::new(facts(1, "main", &[100]));
         link.send(&FromNode::Register { facts, held: None }).await.unwrap();
-        assert_eq!(heard(&mut link).await.addresses, everywhere);
+        assert_eq!(next_schedulers(&mut link).await.addresses, addresses);
         last = last.or((*id == leader).then_some(link));
     }
     let mut link = last.unwrap();
     // The leader pushes a changed address to the node.
     let follower = leader % 3 + 1;
     cell.crash(follower).await;
-    cell.move_door(follower);
+    cell.change_node_address(follower);
     cell.start(follower).await;
-    let moved: BTreeMap<_, _> = (1..).zip(cell.doors()).collect();
-    assert_ne!(moved, everywhere);
-    assert_eq!(heard(&mut link).await.addresses, moved);
+    let moved: BTreeMap<_, _> = (1..).zip(cell.node_addresses()).collect();
+    assert_ne!(moved, addresses);
+    assert_eq!(next_schedulers(&mut link).await.addresses, moved);
     // The fleet drops the record of a replica that is not in the Raft group.
     submit(&cell.schedulers[&leader], speaks(9, FeatureLevel::NEWEST)).await;
-    wait_for(&cell.schedulers[&leader], |fleet| fleet.speakers().eq(1..=3)).await;
+    wait_for(&cell.schedulers[&leader], |fleet| fleet.published_replicas().eq(1..=3)).await;
 }
 
 #[actix_rt::test]
-async fn a_node_that_falls_silent_is_recorded_and_what_runs_there_left_alone() {
+async fn unresponsive_host_is_marked_silent_and_keeps_its_vms() {
     let cell = TestCell::with_timer(1, Duration::from_secs(1)).await;
     let mut node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     let scheduler = cell.any();
@@ -136,18 +137,18 @@ async fn a_node_that_falls_silent_is_recorded_and_what_runs_there_left_alone() {
     node.resume();
     wait_for(scheduler, |fleet| is_connected(fleet, 1)).await;
     wait_for_state(scheduler, vm_id(1), "exited").await;
-    assert_eq!(node.look(|machine| machine.runs.len()), 1);
+    assert_eq!(node.with_host(|machine| machine.runs.len()), 1);
 }
 
 #[actix_rt::test]
-async fn a_node_that_is_back_in_time_was_never_silent() {
+async fn node_reconnecting_in_time_is_not_marked_silent() {
     let cell = TestCell::started(1).await;
     let mut node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     for round in 0..5 {
         node.kill();
         node.resume();
         eventually("another welcome", || {
-            node.look(|machine| machine.welcomes.len() > round).then_some(())
+            node.with_host(|machine| machine.welcomes.len() > round).then_some(())
         })
         .await;
     }
@@ -160,18 +161,18 @@ async fn a_node_that_is_back_in_time_was_never_silent() {
 }
 
 #[actix_rt::test]
-async fn the_newer_of_two_sessions_of_one_host_stays() {
+async fn new_session_replaces_older_session_of_same_host() {
     let cell = TestCell::started(1).await;
     let tls = cell.tls(Role::Node, &host_id(1).to_string());
     let mut links = Vec::new();
     for _ in 0..2 {
-        let mut link = dial(&tls, cell.doors()[0]).await.unwrap();
+        let mut link = dial(&tls, cell.node_addresses()[0]).await.unwrap();
         let facts = Box::new(facts(1, "main", &[100]));
         link.send(&FromNode::Register { facts, held: None }).await.unwrap();
         let welcome = next(&mut link).await;
         assert!(matches!(welcome, Some(FromScheduler::Welcome { .. })));
-        let whole = next(&mut link).await;
-        assert!(matches!(whole, Some(FromScheduler::Assignment(_))));
+        let assignment = next(&mut link).await;
+        assert!(matches!(assignment, Some(FromScheduler::Assignment(_))));
         links.push(link);
     }
     assert_eq!(next(&mut links[0]).await, None);
@@ -180,24 +181,24 @@ async fn the_newer_of_two_sessions_of_one_host_stays() {
 }
 
 #[actix_rt::test]
-async fn updates_are_differences_and_whole_when_the_node_asks() {
+async fn assignments_are_incremental_unless_node_requests_full_update() {
     let cell = TestCell::started(1).await;
     let node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     let scheduler = cell.any();
     with_image(scheduler).await;
     run(scheduler, 1).await;
-    assert_eq!(node.look(|machine| machine.updates.clone()), [true, false]);
-    node.look(|machine| machine.reject_next = true);
+    assert_eq!(node.with_host(|machine| machine.updates.clone()), [true, false]);
+    node.with_host(|machine| machine.reject_next = true);
     run(scheduler, 2).await;
-    assert_eq!(node.look(|machine| machine.updates.clone()), [true, false, false, true]);
-    assert_eq!(node.look(|machine| machine.runs.len()), 2);
+    assert_eq!(node.with_host(|machine| machine.updates.clone()), [true, false, false, true]);
+    assert_eq!(node.with_host(|machine| machine.runs.len()), 2);
 }
 
 #[actix_rt::test]
-async fn facts_that_change_are_recorded_and_used() {
+async fn changed_host_facts_are_recorded() {
     let cell = TestCell::started(1).await;
     let tls = cell.tls(Role::Node, &host_id(1).to_string());
-    let mut link = dial(&tls, cell.doors()[0]).await.unwrap();
+    let mut link = dial(&tls, cell.node_addresses()[0]).await.unwrap();
     let small = facts(1, "main", &[100]);
     link.send(&FromNode::Register { facts: Box::new(small.clone()), held: None }).await.unwrap();
     let scheduler = cell.any();
@@ -209,10 +210,10 @@ async fn facts_that_change_are_recorded_and_used() {
 }
 
 #[actix_rt::test]
-async fn a_node_that_says_the_same_all_the_time_does_not_fill_the_log() {
+async fn repeated_host_facts_do_not_flood_raft_log() {
     let cell = TestCell::started(1).await;
     let tls = cell.tls(Role::Node, &host_id(1).to_string());
-    let mut link = dial(&tls, cell.doors()[0]).await.unwrap();
+    let mut link = dial(&tls, cell.node_addresses()[0]).await.unwrap();
     let same = Box::new(facts(1, "main", &[100]));
     link.send(&FromNode::Register { facts: same.clone(), held: None }).await.unwrap();
     wait_for(cell.any(), |fleet| is_connected(fleet, 1)).await;
@@ -232,7 +233,7 @@ async fn a_node_that_says_the_same_all_the_time_does_not_fill_the_log() {
 }
 
 #[actix_rt::test]
-async fn a_host_in_maintenance_gets_nothing_new() {
+async fn host_in_maintenance_gets_no_new_placements() {
     let cell = TestCell::started(1).await;
     let _node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     let scheduler = cell.any();

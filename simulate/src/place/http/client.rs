@@ -12,7 +12,7 @@ use std::time::Duration;
 /// Request timeout, far longer than any request that succeeds.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The largest page size that the API allows.
-const PAGE: u32 = 1000;
+const PAGE_SIZE: u32 = 1000;
 /// Maximum number of bytes of an error response to include in a message.
 const ERROR_TEXT_MAX: usize = 200;
 
@@ -53,11 +53,11 @@ impl Client {
     }
 
     /// Posts `body` and returns the JSON response without checking the status.
-    pub async fn post(&self, path: &'static str, question: &Value) -> Result<Value, PlaceError> {
-        let trouble = |why: String| PlaceError::Http(format!("POST {path}: {why}"));
-        let request = self.http.post(format!("{}{path}", self.server)).json(question);
-        let answer = request.send().await.map_err(|error| trouble(format!("{error:?}")))?;
-        answer.json().await.map_err(|error| trouble(error.to_string()))
+    pub async fn post(&self, path: &'static str, body: &Value) -> Result<Value, PlaceError> {
+        let http_error = |why: String| PlaceError::Http(format!("POST {path}: {why}"));
+        let request = self.http.post(format!("{}{path}", self.server)).json(body);
+        let response = request.send().await.map_err(|error| http_error(format!("{error:?}")))?;
+        response.json().await.map_err(|error| http_error(error.to_string()))
     }
 
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
@@ -69,21 +69,21 @@ impl Client {
     }
 
     pub async fn is_ready(&self) -> bool {
-        let answer = self.http.get(format!("{}/readyz", self.server)).send().await;
-        answer.is_ok_and(|answer| answer.status().is_success())
+        let response = self.http.get(format!("{}/readyz", self.server)).send().await;
+        response.is_ok_and(|response| response.status().is_success())
     }
 
     /// Returns all reservations, fetching every page.
     pub async fn placements(&self) -> Result<Vec<ReservationView>, PlaceError> {
         let mut all = Vec::new();
-        let mut query = format!("limit={PAGE}");
+        let mut query = format!("limit={PAGE_SIZE}");
         loop {
             let path = format!("/v1/placements?{query}");
             let page: ListView<ReservationView> = self.get(&path).await?;
             all.extend(page.items);
             // Page tokens are URL-safe and need no escaping.
             let Some(next) = page.next else { return Ok(all) };
-            query = format!("limit={PAGE}&page={next}");
+            query = format!("limit={PAGE_SIZE}&page={next}");
         }
     }
 
@@ -97,12 +97,12 @@ pub async fn send(request: RequestBuilder) -> Result<bytes::Bytes, PlaceError> {
     let (http, request) = request.build_split();
     let request = request.map_err(|error| PlaceError::Http(error.to_string()))?;
     let (method, url) = (request.method().clone(), request.url().clone());
-    let trouble = |why: String| PlaceError::Http(format!("{method} {}: {why}", url.path()));
-    let answer = http.execute(request).await.map_err(|error| trouble(format!("{error:?}")))?;
-    let status = answer.status();
-    let bytes = answer.bytes().await.map_err(|error| trouble(error.to_string()))?;
+    let http_error = |why: String| PlaceError::Http(format!("{method} {}: {why}", url.path()));
+    let response = http.execute(request).await.map_err(|error| http_error(format!("{error:?}")))?;
+    let status = response.status();
+    let bytes = response.bytes().await.map_err(|error| http_error(error.to_string()))?;
     if !status.is_success() {
-        return Err(trouble(format!("{status}: {}", text(&bytes))));
+        return Err(http_error(format!("{status}: {}", text(&bytes))));
     }
     Ok(bytes)
 }

@@ -6,12 +6,12 @@
 //! the others are idle. berth is compared with the faster etcd result.
 
 use super::super::phases::quantiles;
-use super::super::placing::{Placings, Wave};
+use super::super::placing::{Wave, WaveResults};
 use super::super::{Options, PlaceError};
 use super::client::{Client, PLACEMENTS};
 use super::etcd::{self, Etcd, Put};
 use super::servers::Servers;
-use super::{bodies, flood, grpc, item};
+use super::{bodies, grpc, item, load_generator};
 use crate::checks::none_of;
 use crate::report::BenchReport;
 use std::path::Path;
@@ -78,8 +78,8 @@ async fn steps(writes: u32, servers: &Servers, etcd: &Etcd) -> Result<BenchRepor
          tuning; HTTP/1.1 to each leader and gRPC to etcd's leader; client CPU is not counted; a \
          write is a committed placement in berth, and the same bytes stored under a key in etcd"
     );
-    let mut sheet = BenchReport::new(BENCH, about);
-    let (mut from, mut wrong, mut rows) = (0, Vec::new(), Vec::new());
+    let mut report = BenchReport::new(BENCH, about);
+    let (mut from, mut failures, mut rows) = (0, Vec::new(), Vec::new());
     for (case, batch, in_flight, count) in cases(writes) {
         let wave = Wave { from, to: from + count, batch, in_flight };
         from += count;
@@ -91,53 +91,55 @@ async fn steps(writes: u32, servers: &Servers, etcd: &Etcd) -> Result<BenchRepor
             (JSON, peer, json, puts(wave, "json", etcd::body)?),
             (GRPC, peer, native, puts(wave, "grpc", grpc::body)?),
         ];
-        for (whose, leader, asked, bodies) in runs {
-            let cpu = || if whose == BERTH { servers.cpu() } else { etcd.cpu() };
+        for (target, leader, request_kind, bodies) in runs {
+            let cpu = || if target == BERTH { servers.cpu() } else { etcd.cpu() };
             let before = cpu();
-            let found = if whose == GRPC {
-                grpc::run(leader, asked, bodies, in_flight).await?
+            let results = if target == GRPC {
+                grpc::run(leader, request_kind, bodies, in_flight).await?
             } else {
-                flood::run(leader, asked, bodies, in_flight).await?
+                load_generator::run(leader, request_kind, bodies, in_flight).await?
             };
-            let row = format!("{whose} {case}");
-            figures(&mut sheet, &row, &found, cpu().saturating_sub(before));
-            if found.placed != u64::from(count) {
-                wrong.push(format!("{row}: {} of {count}; {:?}", found.placed, found.failed));
+            let row = format!("{target} {case}");
+            figures(&mut report, &row, &results, cpu().saturating_sub(before));
+            if results.placed != u64::from(count) {
+                failures
+                    .push(format!("{row}: {} of {count}; {:?}", results.placed, results.failed));
             }
             rows.push(row);
         }
-        let speed = |whose| sheet.value(&format!("{whose} {case}"), FIGURES[0]).unwrap_or_default();
+        let speed =
+            |target| report.value(&format!("{target} {case}"), FIGURES[0]).unwrap_or_default();
         let ratio = speed(BERTH) / speed(JSON).max(speed(GRPC)).max(1e-9);
-        sheet.figure(case, "berth_to_etcd", ratio, "times");
+        report.figure(case, "berth_to_etcd", ratio, "times");
     }
-    sheet.check("all", "every_write_succeeded", none_of(&wrong, "none failed"));
+    report.check("all", "every_write_succeeded", none_of(&failures, "none failed"));
     let held = Client::new(servers.leader().await?)?.cell().await?.placements;
-    let kept = etcd.count().await?;
+    let etcd_keys = etcd.count().await?;
     let detail = format!(
-        "berth has {held}, etcd has {kept}; {from} were written to berth, and twice as many \
+        "berth has {held}, etcd has {etcd_keys}; {from} were written to berth, and twice as many \
              to etcd"
     );
-    let all = held == u64::from(from) && kept == 2 * u64::from(from);
-    sheet.check("all", "every_write_is_there", if all { Ok(detail) } else { Err(detail) });
-    sheet.check("all", "log_on_disk", servers.log_is_on_disk());
-    let table = sheet.table(&rows, &FIGURES);
-    sheet.note(&table);
-    Ok(sheet)
+    let all = held == u64::from(from) && etcd_keys == 2 * u64::from(from);
+    report.check("all", "every_write_is_there", if all { Ok(detail) } else { Err(detail) });
+    report.check("all", "log_on_disk", servers.log_is_on_disk());
+    let table = report.table(&rows, &FIGURES);
+    report.note(&table);
+    Ok(report)
 }
 
-fn figures(sheet: &mut BenchReport, case: &str, found: &Placings, cpu: Duration) {
-    let written = found.placed as f64;
+fn figures(report: &mut BenchReport, case: &str, results: &WaveResults, cpu: Duration) {
+    let written = results.placed as f64;
     let [speed, p50, p99, each] = FIGURES;
-    sheet.figure(case, speed, written / found.seconds.max(1e-9), "1/s");
-    quantiles(sheet, case, [p50, p99], &found.each_ms);
-    sheet.figure(case, each, cpu.as_secs_f64() * 1e6 / written.max(1.0), "us");
+    report.figure(case, speed, written / results.seconds.max(1e-9), "1/s");
+    quantiles(report, case, [p50, p99], &results.each_ms);
+    report.figure(case, each, cpu.as_secs_f64() * 1e6 / written.max(1.0), "us");
 }
 
 /// Returns the etcd request bodies of a wave, encoded by `body`, each with its number of writes.
 /// `protocol` is part of each key, so that the JSON and gRPC runs write different keys.
 fn puts(
     wave: Wave,
-    way: &str,
+    protocol: &str,
     body: fn(&[Put], bool) -> Vec<u8>,
 ) -> Result<Vec<(Vec<u8>, u64)>, PlaceError> {
     let numbers: Vec<u32> = (wave.from..wave.to).collect();
@@ -145,7 +147,7 @@ fn puts(
         let mut puts = Vec::new();
         for number in numbers {
             let value = serde_json::to_vec(&item(*number)).map_err(PlaceError::Order)?;
-            puts.push(Put { key: format!("placement/{way}/{number:010}"), value });
+            puts.push(Put { key: format!("placement/{protocol}/{number:010}"), value });
         }
         Ok((body(&puts, wave.batch > 1), puts.len() as u64))
     };
@@ -157,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn etcd_is_told_what_berth_is() {
+    fn etcd_and_berth_get_equally_sized_batches() {
         let wave = Wave { from: 0, to: 65, batch: 64, in_flight: 1 };
         let counts = |bodies: Vec<(Vec<u8>, u64)>| bodies.iter().map(|b| b.1).collect::<Vec<_>>();
         assert_eq!(counts(bodies(wave).unwrap()), [64, 1]);

@@ -4,7 +4,7 @@
 use super::super::PlaceError;
 use super::super::cell::free_addresses;
 use super::client::{BenchRequest, BenchResponse, Client};
-use super::servers::{end, until};
+use super::servers::{terminate, wait_until};
 use crate::clock;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -88,7 +88,7 @@ impl Etcd {
             members.push((child, client));
         }
         let etcd = Etcd { members };
-        until(async || etcd.leader().await.is_ok(), "etcd has no leader").await?;
+        wait_until(async || etcd.leader().await.is_ok(), "etcd has no leader").await?;
         Ok(etcd)
     }
 
@@ -107,9 +107,9 @@ impl Etcd {
     /// Returns the number of stored keys.
     pub async fn count(&self) -> Result<u64, PlaceError> {
         let all = STANDARD.encode([0]);
-        let question = json!({ "key": all, "range_end": all, "count_only": true });
-        let answer = Client::new(self.leader().await?)?.post("/v3/kv/range", &question).await?;
-        Ok(answer["count"].as_str().and_then(|count| count.parse().ok()).unwrap_or_default())
+        let request = json!({ "key": all, "range_end": all, "count_only": true });
+        let response = Client::new(self.leader().await?)?.post("/v3/kv/range", &request).await?;
+        Ok(response["count"].as_str().and_then(|count| count.parse().ok()).unwrap_or_default())
     }
 
     /// Returns the total CPU time that the members have used.
@@ -119,7 +119,7 @@ impl Etcd {
 
     pub async fn stop(self) {
         for (child, _) in self.members {
-            end(child).await;
+            terminate(child).await;
         }
     }
 }

@@ -7,7 +7,7 @@ use super::super::cell::raise_open_files;
 use super::super::image_streams::NodeStreams;
 use super::super::{ENDPOINT, Options, PlaceError};
 use super::client::{Client, send};
-use super::servers::{Servers, until};
+use super::servers::{Servers, wait_until};
 use crate::synthetic::{SyntheticCell, cluster_name};
 use berth_model::Permille;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -86,7 +86,8 @@ async fn populate(
         create(number).await?;
     }
     let running = async |count: u32| {
-        until(async || servers.tally.running.get() >= u64::from(count), "not all VMs run").await
+        wait_until(async || servers.tally.running.get() >= u64::from(count), "not all VMs run")
+            .await
     };
     running(first).await?;
     servers.add_hosts(synthetic, fleet.clusters..fleet.hosts, NodeStreams::None).await?;

@@ -5,10 +5,10 @@
 //! written together. As in `flood`, any CPU that the client uses slows the servers down.
 
 use super::super::PlaceError;
-use super::super::placing::Placings;
+use super::super::placing::WaveResults;
 use super::client::{BenchRequest, BenchResponse};
 use super::etcd::Put;
-use super::flood::{Flood, connect, in_time};
+use super::load_generator::{Flood, connect, with_timeout};
 use crate::clock;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
@@ -31,11 +31,11 @@ const PREFIX: usize = 5;
 /// open.
 pub async fn run(
     server: SocketAddr,
-    asked: BenchRequest,
+    kind: BenchRequest,
     bodies: Vec<(Vec<u8>, u64)>,
     in_flight: u32,
-) -> Result<Placings, PlaceError> {
-    let head = Request::post(format!("http://{server}{}", asked.path))
+) -> Result<WaveResults, PlaceError> {
+    let head = Request::post(format!("http://{server}{}", kind.path))
         .version(Version::HTTP_2)
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -57,11 +57,11 @@ pub async fn run(
     let all = stream::iter(connections);
     all.for_each_concurrent(None, |((sender, connection), streams)| async move {
         let clients = stream::iter(0..streams).for_each_concurrent(None, |_| async {
-            let (mut sender, mut answer) = (sender.clone(), Vec::new());
+            let (mut sender, mut reply) = (sender.clone(), Vec::new());
             while let Some((message, count)) = shared.take() {
                 let sent = clock::now();
-                let ended = in_time(ask(&mut sender, head, message, &mut answer)).await;
-                shared.note(sent, count, ended.and_then(|()| (asked.read)(&answer, count)));
+                let ended = with_timeout(call(&mut sender, head, message, &mut reply)).await;
+                shared.record(sent, count, ended.and_then(|()| (kind.read)(&reply, count)));
             }
         });
         // Poll the connection first, so that a client whose response arrives proceeds in the same
@@ -77,22 +77,22 @@ pub async fn run(
 }
 
 /// Makes one gRPC call, and stores the response message in `reply`.
-async fn ask(
+async fn call(
     sender: &mut SendRequest<Bytes>,
     head: &Request<()>,
     message: Bytes,
-    answer: &mut Vec<u8>,
+    reply: &mut Vec<u8>,
 ) -> Result<(), String> {
-    let told = |error: h2::Error| error.to_string();
-    let (response, mut request) = sender.send_request(head.clone(), false).map_err(told)?;
-    request.send_data(message, true).map_err(told)?;
-    let (head, mut body) = response.await.map_err(told)?.into_parts();
-    answer.clear();
+    let describe = |error: h2::Error| error.to_string();
+    let (response, mut request) = sender.send_request(head.clone(), false).map_err(describe)?;
+    request.send_data(message, true).map_err(describe)?;
+    let (head, mut body) = response.await.map_err(describe)?.into_parts();
+    reply.clear();
     while let Some(part) = body.data().await {
-        answer.extend_from_slice(&part.map_err(told)?);
+        reply.extend_from_slice(&part.map_err(describe)?);
     }
     // A response without a message may carry its status in the headers instead of the trailers.
-    let end = body.trailers().await.map_err(told)?.unwrap_or(head.headers);
+    let end = body.trailers().await.map_err(describe)?.unwrap_or(head.headers);
     if end.get("grpc-status").is_some_and(|status| status == "0") {
         return Ok(());
     }
@@ -114,7 +114,7 @@ fn field(number: u32, bytes: &[u8]) -> Vec<u8> {
     let mut field = Vec::new();
     let mut writer = CodedOutputStream::vec(&mut field);
     let written = writer.write_bytes(number, bytes).and_then(|()| writer.flush());
-    written.expect("a vector takes all that is written");
+    written.expect("writing to a Vec cannot fail");
     field
 }
 
@@ -128,8 +128,8 @@ fn framed(message: &[u8]) -> Bytes {
 
 /// Checks a put or transaction response. Both have a header in field 1, with the revision in its
 /// field 3. A transaction without conditions always succeeds, so a revision proves success.
-fn read(answer: &[u8], count: u64) -> Result<BenchResponse, String> {
-    let header = answer.get(PREFIX..).and_then(|message| find(message, 1));
+fn read(reply: &[u8], count: u64) -> Result<BenchResponse, String> {
+    let header = reply.get(PREFIX..).and_then(|message| find(message, 1));
     match header.and_then(|(_, header)| find(header, 3)) {
         Some((1.., _)) => Ok(BenchResponse { placed: count, refused: 0 }),
         Some(_) | None => Err("a response has no revision".to_owned()),
@@ -176,7 +176,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     /// A framed response whose header has cluster 300, revision 5 and term 2.
-    const ANSWER: &[u8] = &[0, 0, 0, 0, 9, 0x0a, 7, 0x08, 0xac, 0x02, 0x18, 5, 0x20, 2];
+    const RESPONSE: &[u8] = &[0, 0, 0, 0, 9, 0x0a, 7, 0x08, 0xac, 0x02, 0x18, 5, 0x20, 2];
 
     /// Runs a mock etcd server that answers every call and ends it with gRPC status `status`.
     async fn serve(listener: TcpListener, status: &'static str) {
@@ -190,10 +190,14 @@ mod tests {
         }
     }
 
-    async fn answer(mut asked: RecvStream, mut respond: SendResponse<Bytes>, status: &'static str) {
-        while asked.data().await.is_some() {}
+    async fn answer(
+        mut request_body: RecvStream,
+        mut respond: SendResponse<Bytes>,
+        status: &'static str,
+    ) {
+        while request_body.data().await.is_some() {}
         let mut answer = respond.send_response(Response::new(()), false).unwrap();
-        for part in [&ANSWER[..PREFIX], &ANSWER[PREFIX..]] {
+        for part in [&RESPONSE[..PREFIX], &RESPONSE[PREFIX..]] {
             answer.send_data(Bytes::from_static(part), false).unwrap();
         }
         let mut end = HeaderMap::new();
@@ -201,7 +205,7 @@ mod tests {
         answer.send_trailers(end).unwrap();
     }
 
-    async fn check(status: &'static str) -> Placings {
+    async fn check(status: &'static str) -> WaveResults {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = listener.local_addr().unwrap();
         tokio::spawn(serve(listener, status));
@@ -210,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_is_answered_well_counts() {
+    async fn only_successful_responses_count_as_writes() {
         let done = check("0").await;
         assert_eq!((done.placed, done.each_ms.len(), done.failed.len()), (400, 200, 0));
         let refused = check("8").await;
@@ -218,13 +222,13 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_good_only_if_it_is_whole() {
-        assert!((0..ANSWER.len()).all(|there| read(&ANSWER[..there], 1).is_err()));
-        assert!(read(ANSWER, 3).is_ok_and(|answer| answer.placed == 3));
+    fn truncated_response_is_rejected() {
+        assert!((0..RESPONSE.len()).all(|received| read(&RESPONSE[..received], 1).is_err()));
+        assert!(read(RESPONSE, 3).is_ok_and(|answer| answer.placed == 3));
     }
 
     #[test]
-    fn a_transaction_holds_its_puts_as_operations() {
+    fn transaction_encodes_puts_as_operations() {
         let puts = [Put { key: "k".to_owned(), value: b"v".to_vec() }];
         assert_eq!(body(&puts, false), *b"\x0a\x01k\x12\x01v");
         assert_eq!(body(&puts, true), *b"\x12\x08\x12\x06\x0a\x01k\x12\x01v");

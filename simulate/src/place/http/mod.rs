@@ -10,13 +10,13 @@ mod client;
 pub mod comparison;
 mod etcd;
 pub mod fleet;
-mod flood;
 mod grpc;
+mod load_generator;
 mod servers;
 pub mod tenants;
 
-use super::phases::{BENCH, placings};
-use super::placing::{Placings, Wave};
+use super::phases::{BENCH, add_wave_figures};
+use super::placing::{Wave, WaveResults};
 use super::{ONE_BY_ONE, Options, PlaceError};
 use crate::checks::none_of;
 use crate::report::BenchReport;
@@ -48,7 +48,7 @@ async fn steps(options: Options, servers: &Servers) -> Result<BenchReport, Place
          scheduler` replicas on this machine, fsync on; HTTP/1.1 to the leader; client CPU is not \
          counted; no hypervisor"
     );
-    let mut sheet = BenchReport::new(BENCH, about);
+    let mut report = BenchReport::new(BENCH, about);
     let leader = servers.leader().await?;
     let cases = [
         // Half of the placements are sent in batches and the rest singly. No reservation is
@@ -63,50 +63,51 @@ async fn steps(options: Options, servers: &Servers) -> Result<BenchReport, Place
         let wave = Wave { from, to: from + count, batch, in_flight };
         from += count;
         let cpu = servers.cpu();
-        let found = flood::run(leader, PLACEMENTS, bodies(wave)?, in_flight).await?;
+        let results = load_generator::run(leader, PLACEMENTS, bodies(wave)?, in_flight).await?;
         let cpu = servers.cpu().saturating_sub(cpu);
-        placings(&mut sheet, &case, &found, cpu);
-        placed += found.placed;
-        let Placings { failed: trouble, .. } = found;
-        failed.extend(trouble.into_iter().map(|(why, count)| format!("{case}: {count} {why}")));
-        if found.placed < u64::from(count) {
-            short.push(format!("{case}: {} of {count}", found.placed));
+        add_wave_figures(&mut report, &case, &results, cpu);
+        placed += results.placed;
+        let WaveResults { failed: failures, .. } = results;
+        failed.extend(failures.into_iter().map(|(why, count)| format!("{case}: {count} {why}")));
+        if results.placed < u64::from(count) {
+            short.push(format!("{case}: {} of {count}", results.placed));
         }
     }
-    sheet.check("http", "every_request_succeeded", none_of(&failed, "none failed"));
-    sheet.check("http", "all_placed", none_of(&short, "every request of every case"));
-    checks(&mut sheet, options, servers, placed).await?;
-    Ok(sheet)
+    report.check("http", "every_request_succeeded", none_of(&failed, "none failed"));
+    report.check("http", "all_placed", none_of(&short, "every request of every case"));
+    checks(&mut report, options, servers, placed).await?;
+    Ok(report)
 }
 
 async fn checks(
-    sheet: &mut BenchReport,
+    report: &mut BenchReport,
     options: Options,
     servers: &Servers,
     placed: u64,
 ) -> Result<(), PlaceError> {
-    let mut apart = Vec::new();
+    let mut mismatches = Vec::new();
     for address in servers.addresses() {
         let held = Client::new(address)?.cell().await?.placements;
         if held != placed {
-            apart.push(format!("{address} has {held} placements, but {placed} were acknowledged"));
+            mismatches
+                .push(format!("{address} has {held} placements, but {placed} were acknowledged"));
         }
     }
     let detail = format!("{placed} on each of {} replicas", options.replicas);
-    sheet.check("http", "replicas_hold_what_was_answered", none_of(&apart, detail));
+    report.check("http", "replicas_hold_what_was_answered", none_of(&mismatches, detail));
     let held = Client::new(servers.leader().await?)?.placements().await?;
     let over = over_capacity(options, &held);
     let detail = format!("{} placements read back and recounted", held.len());
-    sheet.check("http", "nothing_over_capacity", none_of(&over, detail));
+    report.check("http", "nothing_over_capacity", none_of(&over, detail));
     let lost = servers.tally.lost.get();
     let detail = format!("{lost} sessions lost");
-    sheet.check("http", "no_host_silent", if lost == 0 { Ok(detail) } else { Err(detail) });
-    sheet.check("http", "log_on_disk", servers.log_is_on_disk());
+    report.check("http", "no_host_silent", if lost == 0 { Ok(detail) } else { Err(detail) });
+    report.check("http", "log_on_disk", servers.log_is_on_disk());
     Ok(())
 }
 
 fn over_capacity(options: Options, held: &[ReservationView]) -> Vec<String> {
-    let capacity = options.made_up().capacity();
+    let capacity = options.synthetic_cell().capacity();
     let mut hosts: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for held in held {
         let (cpu, memory) = hosts.entry(&held.place.host).or_default();
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_one_body_and_a_single_is_no_batch() {
+    fn items_are_batched_and_lone_item_is_sent_as_single_request() {
         let wave = Wave { from: 3, to: 8, batch: 2, in_flight: 1 };
         let bodies = bodies(wave).unwrap();
         let counts: Vec<u64> = bodies.iter().map(|(_, count)| *count).collect();

@@ -24,10 +24,10 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 
 /// Timeout for a replica to become ready, and for all nodes to open a session.
-const READY_LIMIT: Duration = Duration::from_secs(300);
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between readiness checks. Readiness has no notification, so it must be polled.
-const LOOK: Duration = Duration::from_millis(50);
-const END_LIMIT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Servers {
     replicas: Vec<Replica>,
@@ -59,8 +59,14 @@ impl Servers {
         program: &Path,
         directory: &Path,
     ) -> Result<Servers, PlaceError> {
-        Servers::start_with(options, &options.made_up(), NodeStreams::None, program, directory)
-            .await
+        Servers::start_with(
+            options,
+            &options.synthetic_cell(),
+            NodeStreams::None,
+            program,
+            directory,
+        )
+        .await
     }
 
     /// Starts the replicas with the clusters and hosts of `synthetic`.
@@ -112,7 +118,7 @@ impl Servers {
             directory,
         };
         for replica in &servers.replicas {
-            replica.until_ready().await?;
+            replica.wait_until_ready().await?;
         }
         Ok(servers)
     }
@@ -127,7 +133,7 @@ impl Servers {
         let hosts = synthetic.hosts().skip(numbers.start as usize).take(numbers.len());
         start_nodes(hosts, streams, &self.authority, &self.directory, &self.nodes, &self.tally)?;
         let all = async || self.tally.sessions.get() >= u64::from(numbers.end);
-        until(all, "not all hosts have a session").await
+        wait_until(all, "not all hosts have a session").await
     }
 
     /// Returns the directory that holds all files of the cell.
@@ -165,19 +171,19 @@ impl Servers {
 
     pub async fn stop(self) {
         for replica in self.replicas {
-            end(replica.child).await;
+            terminate(replica.child).await;
         }
     }
 }
 
 /// Sends SIGTERM to a process, and kills it if it does not exit in time.
-pub async fn end(mut child: Child) {
+pub async fn terminate(mut child: Child) {
     let pid = child.id();
     // An error means that the process has already exited.
     let _ = pid
         .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
         .map(|pid| kill_process(pid, Signal::TERM));
-    if tokio::time::timeout(END_LIMIT, child.wait()).await.is_err() {
+    if tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.is_err() {
         tracing::warn!(pid, "a server did not exit in time");
         let _ = child.kill().await;
     }
@@ -207,30 +213,33 @@ impl Replica {
         Ok(Replica { id, child, api, docker, log })
     }
 
-    async fn until_ready(&self) -> Result<(), PlaceError> {
+    async fn wait_until_ready(&self) -> Result<(), PlaceError> {
         let client = Client::new(self.api)?;
-        let began = clock::now();
+        let started = clock::now();
         while !client.is_ready().await {
-            if began.elapsed() > READY_LIMIT {
+            if started.elapsed() > READY_TIMEOUT {
                 let text = std::fs::read_to_string(&self.log).unwrap_or_default();
                 let lines: Vec<&str> = text.lines().collect();
                 let log = lines[lines.len().saturating_sub(5)..].join("\n");
-                let trouble = "is not serving requests".to_owned();
-                return Err(PlaceError::Replica { replica: self.id, trouble, log });
+                let failure = "is not serving requests".to_owned();
+                return Err(PlaceError::Replica { replica: self.id, trouble: failure, log });
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 }
 
-pub async fn until(is_so: impl AsyncFn() -> bool, otherwise: &str) -> Result<(), PlaceError> {
-    let began = clock::now();
-    while !is_so().await {
-        if began.elapsed() > READY_LIMIT {
-            return Err(PlaceError::Stopped(otherwise.to_owned()));
+pub async fn wait_until(
+    condition: impl AsyncFn() -> bool,
+    timeout_message: &str,
+) -> Result<(), PlaceError> {
+    let started = clock::now();
+    while !condition().await {
+        if started.elapsed() > READY_TIMEOUT {
+            return Err(PlaceError::Stopped(timeout_message.to_owned()));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use super::super::image_streams::NodeStreams;
 use super::super::phases::quantiles;
 use super::super::{ENDPOINT, Options, PlaceError};
 use super::client::{BenchResponse, Client, PLACEMENTS, parse, send};
-use super::servers::{Servers, until};
+use super::servers::{Servers, wait_until};
 use crate::checks::none_of;
 use crate::clock;
 use crate::report::BenchReport;
@@ -122,7 +122,7 @@ async fn steps(options: TenantsOptions, servers: [&Servers; 2]) -> Result<BenchR
          listing tenant has {containers} containers, and each other has {other_containers}; \
          {requests} alternating HTTP/1.1 requests of each kind with a tenant's token; no hypervisor"
     );
-    let mut sheet = BenchReport::new("tenants", about);
+    let mut report = BenchReport::new("tenants", about);
     let alone = TenantsOptions { endpoints: 1, clusters: 1, ..options };
     let cells = [
         TenantCell::set_up(alone, servers[0]).await?,
@@ -137,38 +137,38 @@ async fn steps(options: TenantsOptions, servers: [&Servers; 2]) -> Result<BenchR
                 samples[which].extend((number >= WARM_UP).then_some(ms));
             }
         }
-        compare(&mut sheet, case.name(), &samples);
+        compare(&mut report, case.name(), &samples);
     }
     let held = cells[1].api.placements().await?;
     let owners: BTreeSet<&str> = held.iter().map(|it| it.meta.endpoint.as_str()).collect();
     let detail = format!("{} reservations of {} endpoints", held.len(), owners.len());
     let is_complete = owners.len() == endpoints.min(WARM_UP + requests) as usize;
-    sheet.check(
+    report.check(
         "all",
         "tokens_select_endpoints",
         if is_complete { Ok(detail) } else { Err(detail) },
     );
     let lost = CELLS.iter().zip(servers).filter(|(_, servers)| servers.tally.lost.get() > 0);
     let lost: Vec<String> = lost.map(|(name, _)| format!("cell {name} lost sessions")).collect();
-    sheet.check("all", "no_host_silent", none_of(&lost, "0 sessions lost"));
-    sheet.check("all", "log_on_disk", servers[1].log_is_on_disk());
-    Ok(sheet)
+    report.check("all", "no_host_silent", none_of(&lost, "0 sessions lost"));
+    report.check("all", "log_on_disk", servers[1].log_is_on_disk());
+    Ok(report)
 }
 
 /// Reports both cells' quantiles and their ratios, and checks the ratio of the medians.
-fn compare(sheet: &mut BenchReport, case: &str, samples: &[Vec<f64>; 2]) {
+fn compare(report: &mut BenchReport, case: &str, samples: &[Vec<f64>; 2]) {
     let rows = CELLS.map(|cell| format!("{case} {cell}"));
     for (row, samples) in rows.iter().zip(samples) {
-        quantiles(sheet, row, FIGURES, samples);
+        quantiles(report, row, FIGURES, samples);
     }
     let [median, tail] = FIGURES.map(|figure| {
-        let [one, many] = rows.each_ref().map(|row| sheet.value(row, figure).unwrap_or(f64::NAN));
+        let [one, many] = rows.each_ref().map(|row| report.value(row, figure).unwrap_or(f64::NAN));
         many / one
     });
-    sheet.figure(case, "p50_ratio", median, "times");
-    sheet.figure(case, "p99_ratio", tail, "times");
+    report.figure(case, "p50_ratio", median, "times");
+    report.figure(case, "p99_ratio", tail, "times");
     let detail = format!("{median:.2} times as long; the limit is {RATIO_MAX}");
-    sheet.check(
+    report.check(
         case,
         "median_within_limit",
         if median <= RATIO_MAX { Ok(detail) } else { Err(detail) },
@@ -195,7 +195,7 @@ impl TenantCell {
         cell.tokens = tokens;
         let all = options.containers + (options.endpoints - 1) * options.other_containers;
         let all_run = async || servers.tally.running.get() >= u64::from(all);
-        until(all_run, "not all containers run").await?;
+        wait_until(all_run, "not all containers run").await?;
         Ok(cell)
     }
 
@@ -242,9 +242,9 @@ impl TenantCell {
                 self.api.request(Method::POST, PLACEMENTS.path).bearer_auth(token).json(&body)
             }
         };
-        let began = clock::now();
+        let started = clock::now();
         let body = send(request).await?;
-        let ms = began.elapsed().as_secs_f64() * 1000.0;
+        let ms = started.elapsed().as_secs_f64() * 1000.0;
         let (found, expected) = match case {
             Case::DockerPs => (parse::<Vec<Value>>(&body)?.len() as u64, self.options.containers),
             Case::Query | Case::Reservation => (parse::<BenchResponse>(&body)?.placed, 1),
@@ -267,11 +267,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_median_above_the_limit_fails() {
+    fn check_fails_only_when_median_ratio_exceeds_limit() {
         let failed = |many: [f64; 3]| {
-            let mut sheet = BenchReport::new("tenants", String::new());
-            compare(&mut sheet, "case", &[vec![2.0; 3], many.to_vec()]);
-            sheet.failed()
+            let mut report = BenchReport::new("tenants", String::new());
+            compare(&mut report, "case", &[vec![2.0; 3], many.to_vec()]);
+            report.failed()
         };
         assert_eq!(failed([3.0, 3.0, 100.0]), 0);
         assert_eq!(failed([1.0, 3.1, 3.1]), 1);

@@ -16,7 +16,7 @@ pub fn check(step: &Step<'_>) -> Option<String> {
             let vm = before.container(*id);
             let takes_its_address = |fact| vm.is_some_and(|vm| takes_idle_address(fact, vm));
             let epoch = vm.map(|vm| vm.epoch);
-            !facts.iter().any(|fact| speaks_of(fact, *id, epoch) || takes_its_address(fact))
+            !facts.iter().any(|fact| refers_to(fact, *id, epoch) || takes_its_address(fact))
         })
     };
     // Fast path: changes rarely need to be explained by the passage of time.
@@ -30,14 +30,14 @@ pub fn check(step: &Step<'_>) -> Option<String> {
 /// Returns the previous fleet, advanced to the command's time by a no-op command.
 fn aged(step: &Step<'_>) -> Fleet {
     let mut fleet = Fleet::clone(step.before);
-    let nothing = Command::new(
+    let no_op = Command::new(
         Principal::Local,
         EndpointId::SYSTEM,
         RequestId::from_bytes([0; 16]),
         CommandBody::Release { ids: Vec::new() },
     );
     // The result is irrelevant: the command releases nothing, and the cell may not be set up yet.
-    let _ = fleet.apply(step.after.index(), step.after.time(), nothing);
+    let _ = fleet.apply(step.after.index(), step.after.time(), no_op);
     fleet
 }
 
@@ -49,7 +49,7 @@ fn takes_idle_address(fact: &Fact, vm: &ContainerVm) -> bool {
         && nics.any(|nic| (nic.network, nic.address) == (*network, *address))
 }
 
-fn speaks_of(fact: &Fact, id: ContainerId, held: Option<Epoch>) -> bool {
+fn refers_to(fact: &Fact, id: ContainerId, held: Option<Epoch>) -> bool {
     match fact {
         Fact::VmStarted { container, epoch, .. }
         | Fact::VmExited { container, epoch, .. }

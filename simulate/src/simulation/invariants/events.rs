@@ -8,12 +8,12 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     if step.events.iter().any(|event| event.index != step.index) {
         return Some("an event has the wrong index".to_owned());
     }
-    let told =
+    let has_event =
         |id: ContainerId| step.events.iter().any(|event| event.subject == Subject::ContainerVm(id));
     let mut changed = step.after.containers_changed(step.before);
-    let silent = changed.find(|(id, after)| {
+    let unrecorded = changed.find(|(id, after)| {
         let before = step.before.container(*id).map(|vm| vm.state.name());
-        before != after.map(|vm| vm.state.name()) && !told(*id)
+        before != after.map(|vm| vm.state.name()) && !has_event(*id)
     });
-    silent.map(|(id, _)| format!("no event records the change of container VM {}", id.short()))
+    unrecorded.map(|(id, _)| format!("no event records the change of container VM {}", id.short()))
 }

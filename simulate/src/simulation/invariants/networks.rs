@@ -14,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Memory(BTreeMap<HostId, (Option<SentDirectory>, Directory)>);
 
 pub fn check(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
-    held_twice(step.after).or_else(|| told_wrongly(step, memory))
+    find_duplicate(step.after).or_else(|| check_directory_updates(step, memory))
 }
 
-fn held_twice(fleet: &Fleet) -> Option<String> {
+fn find_duplicate(fleet: &Fleet) -> Option<String> {
     let (mut addresses, mut macs, mut ports) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for vm in fleet.containers().filter(|vm| !is_gone(vm)) {
         let Some(attachments) = vm.spec.network.attachments() else { continue };
@@ -26,8 +26,8 @@ fn held_twice(fleet: &Fleet) -> Option<String> {
             // specified. A VM that waits for DHCP has no address.
             let is_up = vm.state.holds_volumes();
             let has_address = !nic.address.is_unspecified() && (is_up || !nic.fixed);
-            let is_double = has_address && !addresses.insert((nic.network, nic.address));
-            if is_double || is_up && !macs.insert((nic.network, nic.mac)) {
+            let is_duplicate = has_address && !addresses.insert((nic.network, nic.address));
+            if is_duplicate || is_up && !macs.insert((nic.network, nic.mac)) {
                 return Some(format!("{} is not the only one at {}", vm.id.short(), nic.address));
             }
         }
@@ -58,16 +58,16 @@ fn is_gone(vm: &ContainerVm) -> bool {
 
 /// Updates one host's directory per step, round-robin, so that some updates cover several changes.
 /// Returns an error if the result differs from the full directory.
-fn told_wrongly(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
+fn check_directory_updates(step: &Step<'_>, memory: &mut Memory) -> Option<String> {
     let hosts = step.after.hosts();
     let turn = step.index as usize % hosts.len().max(1);
     let host = hosts.map(|host| host.id).nth(turn)?;
-    let (sent, told) = memory.0.entry(host).or_default();
+    let (sent, received) = memory.0.entry(host).or_default();
     if let Some(update) = directory_for(step.after, host, sent) {
-        told.update(update);
+        received.update(update);
     }
-    let mut whole = Directory::default();
-    whole.update(directory_for(step.after, host, &mut None)?);
-    (*told != whole)
-        .then(|| format!("{host} was sent {told:?}, but the full directory is {whole:?}"))
+    let mut full = Directory::default();
+    full.update(directory_for(step.after, host, &mut None)?);
+    (*received != full)
+        .then(|| format!("{host} was sent {received:?}, but the full directory is {full:?}"))
 }

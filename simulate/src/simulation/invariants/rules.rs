@@ -14,25 +14,27 @@ type RuleSubject<'a> = (PlacedSubject, HostId, &'a Labels);
 
 pub fn check(step: &Step<'_>) -> Option<String> {
     let fleet = step.after;
-    let standing = rule_subjects(fleet);
-    let mut against = BTreeSet::new();
+    let placed_subjects = rule_subjects(fleet);
+    let mut violations = BTreeSet::new();
     for rule in fleet.rules() {
-        against.extend(violators(fleet, rule, &standing).map(|who| (rule.id, who)));
+        violations
+            .extend(violators(fleet, rule, &placed_subjects).map(|subject| (rule.id, subject)));
     }
     let broken = fleet.broken_rules();
-    let listed = broken.iter().flat_map(|one| one.who.iter().map(|who| (one.rule.id, *who)));
+    let listed =
+        broken.iter().flat_map(|one| one.who.iter().map(|subject| (one.rule.id, *subject)));
     let listed: BTreeSet<(RuleId, PlacedSubject)> = listed.collect();
-    if listed != against {
+    if listed != violations {
         return Some(format!(
-            "the fleet lists {listed:?} as rule violations, but the actual ones are {against:?}"
+            "the fleet lists {listed:?} as rule violations, but the actual ones are {violations:?}"
         ));
     }
     // Only `Place` and `Reserve` commands make placements.
     if !matches!(step.command.body, CommandBody::Place { .. } | CommandBody::Reserve(_)) {
         return None;
     }
-    let placed = against.into_iter().find(|(_, who)| !stood(step.before, *who));
-    placed.map(|(rule, who)| format!("{who:?} was placed against {rule}"))
+    let placed = violations.into_iter().find(|(_, subject)| !is_placed(step.before, *subject));
+    placed.map(|(rule, subject)| format!("{subject:?} was placed against {rule}"))
 }
 
 fn rule_subjects(fleet: &Fleet) -> Vec<RuleSubject<'_>> {
@@ -46,8 +48,8 @@ fn rule_subjects(fleet: &Fleet) -> Vec<RuleSubject<'_>> {
     vms.chain(held).collect()
 }
 
-fn stood(fleet: &Fleet, who: PlacedSubject) -> bool {
-    match who {
+fn is_placed(fleet: &Fleet, subject: PlacedSubject) -> bool {
+    match subject {
         PlacedSubject::ContainerVm(id) => {
             fleet.container(id).is_some_and(|vm| vm.state.charged().is_some())
         }
@@ -60,20 +62,20 @@ fn stood(fleet: &Fleet, who: PlacedSubject) -> bool {
 fn violators<'a>(
     fleet: &'a Fleet,
     rule: &'a Rule,
-    standing: &'a [RuleSubject<'a>],
+    placed_subjects: &'a [RuleSubject<'a>],
 ) -> impl Iterator<Item = PlacedSubject> + 'a {
     let subjects = &rule.spec.selector;
-    standing.iter().filter_map(move |(who, host, labels)| {
-        let beside = |selector: &Selector| {
-            let here = standing.iter().filter(|(_, other, _)| other == host);
-            here.filter(|(other, _, labels)| other != who && selector.matches(labels)).count()
+    placed_subjects.iter().filter_map(move |(subject, host, labels)| {
+        let colocated = |selector: &Selector| {
+            let here = placed_subjects.iter().filter(|(_, other, _)| other == host);
+            here.filter(|(other, _, labels)| other != subject && selector.matches(labels)).count()
         };
         let is_subject = subjects.matches(labels);
-        let stands = match &rule.spec.kind {
-            RuleKind::Apart { .. } => is_subject && beside(subjects) > 0,
-            RuleKind::AtMost { count, .. } => is_subject && beside(subjects) >= *count as usize,
+        let violates = match &rule.spec.kind {
+            RuleKind::Apart { .. } => is_subject && colocated(subjects) > 0,
+            RuleKind::AtMost { count, .. } => is_subject && colocated(subjects) >= *count as usize,
             RuleKind::Away { from, .. } => {
-                is_subject && beside(from) > 0 || from.matches(labels) && beside(subjects) > 0
+                is_subject && colocated(from) > 0 || from.matches(labels) && colocated(subjects) > 0
             }
             RuleKind::Hosts { within, .. } => {
                 let host = fleet.host(*host);
@@ -84,6 +86,6 @@ fn violators<'a>(
             | RuleKind::Near { .. }
             | RuleKind::Datastores { .. } => false,
         };
-        stands.then_some(*who)
+        violates.then_some(*subject)
     })
 }

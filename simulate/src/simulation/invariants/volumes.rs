@@ -17,8 +17,8 @@ pub fn check(step: &Step<'_>) -> Option<String> {
             }
         }
     }
-    let fallen = step.after.volumes().find(|volume| {
+    let regressed = step.after.volumes().find(|volume| {
         step.before.volume(volume.id).is_some_and(|before| before.epoch > volume.epoch)
     });
-    fallen.map(|volume| format!("the epoch of {} fell", volume.id))
+    regressed.map(|volume| format!("the epoch of {} fell", volume.id))
 }

@@ -52,7 +52,7 @@ pub struct LeaderFaults {
 }
 
 impl Faults {
-    pub fn of(&self, host: HostId) -> Vec<Fault> {
+    pub fn for_host(&self, host: HostId) -> Vec<Fault> {
         self.active
             .iter()
             .filter(|(on, ..)| *on == Some(host))
@@ -60,7 +60,7 @@ impl Faults {
             .collect()
     }
 
-    pub fn reign(&self) -> LeaderFaults {
+    pub fn leader_faults(&self) -> LeaderFaults {
         let has = |wanted| self.active.iter().any(|(_, fault, _)| *fault == wanted);
         LeaderFaults {
             is_vacant: has(Fault::LeaderLost),
@@ -70,30 +70,30 @@ impl Faults {
     }
 
     /// Ends expired faults, and randomly injects new faults.
-    pub fn strike(&mut self, hosts: &[Host], fleet: &Fleet, around: &mut OutageContext) {
+    pub fn update(&mut self, hosts: &[Host], fleet: &Fleet, context: &mut OutageContext) {
         self.active.retain(|(host, fault, until)| {
             // Power-off faults run their full time in the calm phase too, because the host may have
             // been switched off on purpose.
-            let lasts = around.now < *until && (!around.is_calm || *fault == Fault::Death);
-            if !lasts {
-                around.note("over", || format!("{fault:?} {host:?}"));
+            let is_active = context.now < *until && (!context.is_calm || *fault == Fault::Death);
+            if !is_active {
+                context.record("over", || format!("{fault:?} {host:?}"));
             }
-            lasts
+            is_active
         });
-        if around.now < GRACE_MS {
+        if context.now < GRACE_MS {
             return;
         }
-        if around.mishap(15) {
-            self.inject_random(hosts, around);
+        if context.fault_chance(15) {
+            self.inject_random(hosts, context);
         }
         for migration in fleet.migrations() {
             let ends = [migration.from, migration.to];
-            if around.mishap(8) {
+            if context.fault_chance(8) {
                 let victims =
-                    [&ends[..1], &ends[1..], &ends[..]][around.dice.within(0..3) as usize];
-                victims.iter().for_each(|host| self.inject_on_host(*host, around));
-            } else if around.mishap(2) {
-                self.begin(None, Fault::LeaderLost, 500..8_000, around);
+                    [&ends[..1], &ends[1..], &ends[..]][context.rng.within(0..3) as usize];
+                victims.iter().for_each(|host| self.inject_on_host(*host, context));
+            } else if context.fault_chance(2) {
+                self.begin(None, Fault::LeaderLost, 500..8_000, context);
             }
         }
     }
@@ -102,56 +102,56 @@ impl Faults {
         &mut self,
         host: Option<HostId>,
         fault: Fault,
-        lasts: Range<Millis>,
-        around: &mut OutageContext,
+        duration: Range<Millis>,
+        context: &mut OutageContext,
     ) {
-        let ms = around.dice.within(lasts);
-        around.note("fault", || format!("{fault:?} {host:?} for {ms} ms"));
-        self.active.push((host, fault, around.now + ms));
+        let ms = context.rng.within(duration);
+        context.record("fault", || format!("{fault:?} {host:?} for {ms} ms"));
+        self.active.push((host, fault, context.now + ms));
         self.count += 1;
     }
 
-    fn inject_random(&mut self, hosts: &[Host], around: &mut OutageContext) {
-        let first = around.dice.within(0..hosts.len() as u64) as usize;
-        let from_first = hosts.iter().cycle().skip(first).map(|host| host.body.id);
-        match around.dice.within(0..20) {
-            0 | 1 => self.begin(None, Fault::LeaderLost, 500..8_000, around),
-            2 => self.begin(None, Fault::LeaderBlocked, 25_000..35_000, around),
-            3 => self.begin(None, Fault::LeaderStalled, 1_000..15_000, around),
+    fn inject_random(&mut self, hosts: &[Host], context: &mut OutageContext) {
+        let first = context.rng.within(0..hosts.len() as u64) as usize;
+        let from_first = hosts.iter().cycle().skip(first).map(|host| host.hardware.id);
+        match context.rng.within(0..20) {
+            0 | 1 => self.begin(None, Fault::LeaderLost, 500..8_000, context),
+            2 => self.begin(None, Fault::LeaderBlocked, 25_000..35_000, context),
+            3 => self.begin(None, Fault::LeaderStalled, 1_000..15_000, context),
             4 => {
-                let fault = [Fault::Death, Fault::Cut][around.dice.within(0..2) as usize];
+                let fault = [Fault::Death, Fault::Cut][context.rng.within(0..2) as usize];
                 for host in from_first.take(hosts.len() / 2 + 1) {
-                    self.begin(Some(host), fault, 15_000..30_000, around);
+                    self.begin(Some(host), fault, 15_000..30_000, context);
                 }
             }
             5 => {
                 // Isolate one host while datastore faults keep every witness from reading its
                 // leases.
-                let hangs = around.dice.permille(500);
-                self.begin(Some(hosts[first].body.id), Fault::Cut, 20_000..40_000, around);
+                let hangs = context.rng.permille(500);
+                self.begin(Some(hosts[first].hardware.id), Fault::Cut, 20_000..40_000, context);
                 for host in from_first.take(hosts.len()) {
-                    for datastore in around.layout.mounts(host) {
+                    for datastore in context.layout.mounts(host) {
                         let fault = Fault::Store { datastore, hangs };
-                        self.begin(Some(host), fault, 22_000..26_000, around);
+                        self.begin(Some(host), fault, 22_000..26_000, context);
                     }
                 }
             }
             // A fast reboot: the host is back before its lease expires, and often before it is
             // marked silent.
-            6 | 7 => self.begin(Some(hosts[first].body.id), Fault::Death, 500..9_000, around),
-            _ => self.inject_on_host(hosts[first].body.id, around),
+            6 | 7 => self.begin(Some(hosts[first].hardware.id), Fault::Death, 500..9_000, context),
+            _ => self.inject_on_host(hosts[first].hardware.id, context),
         }
     }
 
     /// Injects a random fault on a host. About a third of these faults end before or around the
     /// time that the HA timers expire.
-    fn inject_on_host(&mut self, host: HostId, around: &mut OutageContext) {
-        let ms = around.dice.within(1_000..48_000);
-        let mounts = around.layout.mounts(host);
-        let datastore = mounts[around.dice.within(0..mounts.len() as u64) as usize];
-        let hangs = around.dice.permille(500);
+    fn inject_on_host(&mut self, host: HostId, context: &mut OutageContext) {
+        let ms = context.rng.within(1_000..48_000);
+        let mounts = context.layout.mounts(host);
+        let datastore = mounts[context.rng.within(0..mounts.len() as u64) as usize];
+        let hangs = context.rng.permille(500);
         let store = |datastore| Fault::Store { datastore, hangs };
-        let faults = match around.dice.within(0..11) {
+        let faults = match context.rng.within(0..11) {
             0 | 1 => vec![Fault::Death],
             2 => vec![Fault::Cut],
             3 | 4 => [Fault::Cut].into_iter().chain(mounts.into_iter().map(store)).collect(),
@@ -163,7 +163,7 @@ impl Faults {
             _ => vec![store(datastore)],
         };
         for fault in faults {
-            self.begin(Some(host), fault, ms..ms + 2_000, around);
+            self.begin(Some(host), fault, ms..ms + 2_000, context);
         }
     }
 }

@@ -123,20 +123,19 @@ pub fn volumes(layout: &Layout) -> impl Iterator<Item = CommandBody> + use<> {
 }
 
 /// Returns a random availability policy with short timers, so that they expire within a run.
-pub fn policy(dice: &mut SimRng) -> AvailabilityPolicy {
+pub fn policy(rng: &mut SimRng) -> AvailabilityPolicy {
     let mut policy = AvailabilityPolicy::DEFAULT;
-    policy.lease_seconds = [5, 10, 10, 15][dice.within(0..4) as usize];
+    policy.lease_seconds = [5, 10, 10, 15][rng.within(0..4) as usize];
     policy.unheard_seconds = 15;
-    if dice.permille(300) {
+    if rng.permille(300) {
         policy.isolation = IsolationResponse::PowerOff;
     }
-    policy.restarts_per_datastore = [1, 64][dice.within(0..2) as usize];
-    policy.move_back = dice.permille(500);
+    policy.restarts_per_datastore = [1, 64][rng.within(0..2) as usize];
+    policy.move_back = rng.permille(500);
     policy.migration.seconds = 20;
     let goals = [BalancingGoal::Reservations, BalancingGoal::Use, BalancingGoal::Pack];
     let balancing = &mut policy.balancing;
-    (balancing.mode, balancing.goal) =
-        (BalancingMode::Automatic, goals[dice.within(0..3) as usize]);
+    (balancing.mode, balancing.goal) = (BalancingMode::Automatic, goals[rng.within(0..3) as usize]);
     // Use a generous move budget, so that balancing stops only when it converges.
     (balancing.threshold, balancing.hold_seconds, balancing.moves_per_hour) = (5, 5, 60);
     policy

@@ -26,7 +26,7 @@ const KEEPER: KeeperPolicy =
     KeeperPolicy { lease_ms: 10_000, slow_after_ms: 3000, node_silent_after_ms: 5000 };
 
 pub struct Host {
-    pub body: HostHardware,
+    pub hardware: HostHardware,
     pub node: Option<Node>,
     keeper: Option<KeeperProcess>,
     /// The time at which the watchdog resets the host.
@@ -46,18 +46,18 @@ pub struct HostHardware {
     pub faults: Vec<Fault>,
     pub runs: BTreeMap<ContainerId, Run>,
     /// The datastores that did not respond to the node's last check.
-    pub gone: Vec<usize>,
+    pub unreachable_datastores: Vec<usize>,
     /// The runs that the keeper asks the node to stop.
     pub stops: Vec<FencedRun>,
     /// The fences that the keeper has seen, by datastore.
-    copies: BTreeMap<usize, Vec<Fence>>,
+    cached_fences: BTreeMap<usize, Vec<Fence>>,
 }
 
 /// The result of datastore I/O, ordered from best to worst. For several datastores, the worst
 /// result applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
-    Answers,
+pub enum IoResult {
+    Succeeds,
     Fails,
     Hangs,
 }
@@ -70,12 +70,22 @@ struct KeeperProcess {
 }
 
 impl Host {
-    pub fn new(number: u32, layout: &Layout, dice: &mut SimRng) -> Host {
+    pub fn new(number: u32, layout: &Layout, rng: &mut SimRng) -> Host {
         let (id, facts) = (host_id(number), fixture::host(number, layout));
         let mounts = layout.mounts(id);
-        let (faults, runs, gone, stops, copies) = Default::default();
-        let body = HostHardware { id, facts, mounts, clock: 0, faults, runs, gone, stops, copies };
-        Host { body, node: None, keeper: None, reset_at: None, rate: dice.within(991..1010) }
+        let (faults, runs, gone, stops, cached_fences) = Default::default();
+        let hardware = HostHardware {
+            id,
+            facts,
+            mounts,
+            clock: 0,
+            faults,
+            runs,
+            unreachable_datastores: gone,
+            stops,
+            cached_fences,
+        };
+        Host { hardware, node: None, keeper: None, reset_at: None, rate: rng.within(991..1010) }
     }
 
     /// Runs one tick. `leader` is `None` if the leader is absent or would not respond.
@@ -84,64 +94,66 @@ impl Host {
         faults: &mut Faults,
         leader: Option<&mut Leader>,
         fleet: &Fleet,
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) {
-        self.body.clock = around.now * self.rate / 1000;
-        self.apply_faults(faults, around);
-        let Host { body, node, keeper, .. } = self;
-        if body.has(Fault::Death) || body.has(Fault::Stall) {
+        self.hardware.clock = context.now * self.rate / 1000;
+        self.apply_faults(faults, context);
+        let Host { hardware, node, keeper, .. } = self;
+        if hardware.has(Fault::Death) || hardware.has(Fault::Stall) {
             return;
         }
-        if !body.has(Fault::KeeperDown) {
+        if !hardware.has(Fault::KeeperDown) {
             keeper.get_or_insert_with(|| KeeperProcess {
-                keeper: Keeper::new(KEEPER, body.mounts.len(), body.clock),
+                keeper: Keeper::new(KEEPER, hardware.mounts.len(), hardware.clock),
                 renewals: Vec::new(),
             });
-            if !body.has(Fault::NodeDown) {
-                node.get_or_insert_with(|| Node::new(body, around))
-                    .turn(body, leader, fleet, around);
+            if !hardware.has(Fault::NodeDown) {
+                node.get_or_insert_with(|| Node::new(hardware, context))
+                    .turn(hardware, leader, fleet, context);
             }
         }
-        if let Some(keeping) = keeper {
+        if let Some(process) = keeper {
             if let Some(node) = node {
-                keeping.keeper.hear(node.standing, node.lease_ms, body.clock);
+                process.keeper.record_heartbeat(node.connectivity, node.lease_ms, hardware.clock);
             }
-            keeping.renew(body, around);
-            self.reset_at = Some(keeping.decide(body, around));
+            process.renew(hardware, context);
+            self.reset_at = Some(process.decide(hardware, context));
         }
-        for &datastore in body.mounts.iter().filter(|one| body.reach(&[**one]) == Reach::Answers) {
+        for &datastore in
+            hardware.mounts.iter().filter(|one| hardware.access(&[**one]) == IoResult::Succeeds)
+        {
             let needs = |id: &ContainerId| {
-                body.runs.get(id).is_some_and(|run| run.machine == Machine::Running)
+                hardware.runs.get(id).is_some_and(|run| run.machine == Machine::Running)
             };
-            around.store.hear((body.id, datastore), needs, around.now);
+            context.store.refresh_locks((hardware.id, datastore), needs, context.now);
         }
     }
 
     /// Applies the host's active faults, by killing the processes and VMs that they affect.
-    fn apply_faults(&mut self, faults: &mut Faults, around: &mut OutageContext) {
-        let body = &mut self.body;
-        body.faults = faults.of(body.id);
+    fn apply_faults(&mut self, faults: &mut Faults, context: &mut OutageContext) {
+        let hardware = &mut self.hardware;
+        hardware.faults = faults.for_host(hardware.id);
         // The watchdog is due if it would fire within this tick.
-        let is_due = self.reset_at.is_some_and(|at| at <= body.clock + TICK_MS);
-        if body.has(Fault::KeeperDown) && is_due {
-            around.note("watchdog", || body.facts.name.clone());
-            faults.begin(Some(body.id), Fault::Death, BOOT_MS, around);
-            body.faults.push(Fault::Death);
+        let is_due = self.reset_at.is_some_and(|at| at <= hardware.clock + TICK_MS);
+        if hardware.has(Fault::KeeperDown) && is_due {
+            context.record("watchdog", || hardware.facts.name.clone());
+            faults.begin(Some(hardware.id), Fault::Death, BOOT_MS, context);
+            hardware.faults.push(Fault::Death);
         }
-        if body.faults.is_empty() {
+        if hardware.faults.is_empty() {
             return;
         }
-        around.troubled.insert(body.id, around.now);
-        if body.has(Fault::Death) {
-            let running = body.runs.values().filter(|run| run.machine == Machine::Running);
-            around.lost_power.extend(running.map(|run| (body.id, run.id)));
-            (body.runs, body.copies, self.reset_at) = Default::default();
-            body.facts.boot_id = around.now.to_string();
+        context.last_fault_at.insert(hardware.id, context.now);
+        if hardware.has(Fault::Death) {
+            let running = hardware.runs.values().filter(|run| run.machine == Machine::Running);
+            context.lost_power.extend(running.map(|run| (hardware.id, run.id)));
+            (hardware.runs, hardware.cached_fences, self.reset_at) = Default::default();
+            hardware.facts.boot_id = context.now.to_string();
         }
-        if body.has(Fault::Death) || body.has(Fault::KeeperDown) {
-            (self.keeper, body.stops) = (None, Vec::new());
+        if hardware.has(Fault::Death) || hardware.has(Fault::KeeperDown) {
+            (self.keeper, hardware.stops) = (None, Vec::new());
         }
-        if self.keeper.is_none() || body.has(Fault::NodeDown) {
+        if self.keeper.is_none() || hardware.has(Fault::NodeDown) {
             self.node = None;
         }
     }
@@ -152,99 +164,101 @@ impl HostHardware {
         self.faults.contains(&fault)
     }
 
-    pub fn greeting(&self) -> CommandBody {
+    pub fn host_seen_command(&self) -> CommandBody {
         let mut facts = Box::new(self.facts.clone());
-        for position in &self.gone {
+        for position in &self.unreachable_datastores {
             let Some(gone) = facts.datastores.remove(&datastore_id(*position)) else { continue };
-            let trouble = DatastoreFault::Gone.name().to_owned();
-            facts.labels.insert(format!("{DATASTORE_LABEL}{}", gone.name), trouble);
+            let fault_name = DatastoreFault::Gone.name().to_owned();
+            facts.labels.insert(format!("{DATASTORE_LABEL}{}", gone.name), fault_name);
         }
         CommandBody::HostSeen { host: self.id, facts }
     }
 
-    pub fn reach(&self, datastores: &[usize]) -> Reach {
+    pub fn access(&self, datastores: &[usize]) -> IoResult {
         if !datastores.iter().all(|one| self.mounts.contains(one)) {
-            return Reach::Fails;
+            return IoResult::Fails;
         }
         let of = |fault: &Fault| {
             let Fault::Store { datastore, hangs } = fault else { return None };
             datastores.contains(datastore).then_some(if *hangs {
-                Reach::Hangs
+                IoResult::Hangs
             } else {
-                Reach::Fails
+                IoResult::Fails
             })
         };
-        self.faults.iter().filter_map(of).max().unwrap_or(Reach::Answers)
+        self.faults.iter().filter_map(of).max().unwrap_or(IoResult::Succeeds)
     }
 
     /// Returns whether a fence names this run. The node checks this before it launches a VM.
-    pub fn is_fenced(&self, run: &Run, around: &OutageContext) -> bool {
-        let there =
-            run.datastores.iter().filter_map(|one| around.store.fences.get(&(self.id, *one)));
-        let mut named = there.chain(self.copies.values()).flatten().flat_map(|fence| &fence.runs);
+    pub fn is_fenced(&self, run: &Run, context: &OutageContext) -> bool {
+        let stored =
+            run.datastores.iter().filter_map(|one| context.store.fences.get(&(self.id, *one)));
+        let mut named =
+            stored.chain(self.cached_fences.values()).flatten().flat_map(|fence| &fence.runs);
         named.any(|named| RunId::of(named) == run.id)
     }
 
     /// Returns the runs whose virtual CPUs are executing.
     pub fn executing(&self) -> impl Iterator<Item = &Run> {
-        let stands = self.has(Fault::Stall);
+        let is_stalled = self.has(Fault::Stall);
         self.runs
             .values()
-            .filter(move |run| !stands && run.machine == Machine::Running && !run.is_frozen)
+            .filter(move |run| !is_stalled && run.machine == Machine::Running && !run.is_frozen)
     }
 }
 
 impl KeeperProcess {
-    fn renew(&mut self, body: &mut HostHardware, around: &mut OutageContext) {
-        self.renewals.extend(self.keeper.renewals(body.clock));
+    fn renew(&mut self, hardware: &mut HostHardware, context: &mut OutageContext) {
+        self.renewals.extend(self.keeper.renewals(hardware.clock));
         for renewal in std::mem::take(&mut self.renewals) {
-            let (index, store) = (renewal.datastore, &mut around.store);
-            let datastore = body.mounts[index];
-            match body.reach(&[datastore]) {
-                Reach::Hangs => self.renewals.push(renewal),
-                Reach::Fails => self.keeper.renewed(index, None, body.clock),
-                Reach::Answers => {
-                    let Renewal { lease_ms, standing, obeyed, spent, .. } = renewal;
-                    let (key, counter) = ((body.id, datastore), around.now);
+            let (index, store) = (renewal.datastore, &mut context.store);
+            let datastore = hardware.mounts[index];
+            match hardware.access(&[datastore]) {
+                IoResult::Hangs => self.renewals.push(renewal),
+                IoResult::Fails => self.keeper.renewed(index, None, hardware.clock),
+                IoResult::Succeeds => {
+                    let Renewal { lease_ms, standing, obeyed: enforced_fences, spent, .. } =
+                        renewal;
+                    let (key, counter) = ((hardware.id, datastore), context.now);
                     store.leases.remove(&key);
                     store.leases.extend(lease_ms.map(|lease_ms| {
-                        (key, LeaseReading { counter, lease_ms, standing, obeyed })
+                        (key, LeaseReading { counter, lease_ms, standing, obeyed: enforced_fences })
                     }));
                     let fences = store.fences.entry(key).or_default();
                     fences.retain(|fence| !spent.contains(&fence.number));
-                    body.copies.entry(datastore).or_default().clone_from(fences);
-                    self.keeper.renewed(index, Some(fences), body.clock);
+                    hardware.cached_fences.entry(datastore).or_default().clone_from(fences);
+                    self.keeper.renewed(index, Some(fences), hardware.clock);
                 }
             }
         }
     }
 
     /// Executes the keeper's decisions. Returns the time at which the watchdog will reset the host.
-    fn decide(&mut self, body: &mut HostHardware, around: &mut OutageContext) -> Millis {
-        let runs = body.runs.values().map(|run| run.surveyed(&body.mounts)).collect();
-        let survey = RunSurvey { began: body.clock, runs };
-        let decision = self.keeper.decide(&survey, body.clock);
+    fn decide(&mut self, hardware: &mut HostHardware, context: &mut OutageContext) -> Millis {
+        let runs = hardware.runs.values().map(|run| run.surveyed(&hardware.mounts)).collect();
+        let survey = RunSurvey { began: hardware.clock, runs };
+        let decision = self.keeper.decide(&survey, hardware.clock);
         for (id, step) in decision.steps {
-            let Some(run) = body.runs.get_mut(&id.container) else { continue };
-            let text = || format!("{} on {}", run.name, body.facts.name);
+            let Some(run) = hardware.runs.get_mut(&id.container) else { continue };
+            let text = || format!("{} on {}", run.name, hardware.facts.name);
             match step {
-                KeeperStep::Freeze if around.flaw == Some(Flaw::KeeperDoesNotHalt) => {}
+                KeeperStep::Freeze if context.flaw == Some(Flaw::KeeperDoesNotHalt) => {}
                 KeeperStep::Freeze => {
-                    around.note("frozen", text);
+                    context.record("frozen", text);
                     run.is_frozen = true;
                 }
                 KeeperStep::Thaw => {
-                    around.note("thawed", text);
+                    context.record("thawed", text);
                     run.is_frozen = false;
                 }
-                KeeperStep::Kill if run.is_spared(around) => {}
+                KeeperStep::Kill if run.is_spared(context) => {}
                 KeeperStep::Kill => {
-                    around.note("killed", text);
+                    context.record("killed", text);
                     run.machine = Machine::None;
                 }
             }
         }
-        body.stops = decision.stops;
+        hardware.stops = decision.stops;
         decision.reset_at
     }
 }

@@ -23,12 +23,12 @@ pub struct Layout {
 }
 
 impl Layout {
-    pub fn of(seed: u64, dice: &mut SimRng) -> Layout {
+    pub fn of(seed: u64, rng: &mut SimRng) -> Layout {
         if seed.is_multiple_of(2) {
-            return Layout { clusters: 1, hosts: dice.within(5..7) as usize, has_cell_wide: true };
+            return Layout { clusters: 1, hosts: rng.within(5..7) as usize, has_cell_wide: true };
         }
-        let clusters = dice.within(2..4) as usize;
-        Layout { clusters, hosts: HOSTS, has_cell_wide: dice.permille(667) }
+        let clusters = rng.within(2..4) as usize;
+        Layout { clusters, hosts: HOSTS, has_cell_wide: rng.permille(667) }
     }
 
     pub fn is_multi_cluster(&self) -> bool {

@@ -28,7 +28,7 @@ use std::sync::Arc;
 const MOVER_MS: Millis = 1_000;
 const USAGE_MS: Millis = 5_000;
 /// The only host that has a fence command.
-const SWITCHABLE: &str = "host-1";
+const FENCE_COMMAND_HOST: &str = "host-1";
 
 pub struct Leader {
     liveness: Liveness,
@@ -40,20 +40,20 @@ pub struct Leader {
     sessions: BTreeMap<HostId, (u64, bool)>,
     log: Queue<(CommandBody, Waiter)>,
     /// Whether a plan is waiting in the log, and the number of move proposals that are waiting.
-    open: (bool, usize),
+    in_flight: (bool, usize),
     /// Fleet index up to which changed hosts have been added to `stale`.
     seen: u64,
     stale: BTreeSet<HostId>,
     /// Running fence commands, each as its end time and incident number.
-    switching: Vec<(Millis, u64)>,
+    fence_commands: Vec<(Millis, u64)>,
 }
 
 /// The proposer of a command, which receives its result.
 enum Waiter {
-    Nobody,
+    Ignored,
     Operator(EndpointId),
     Silence(HostId),
-    Greeting(HostId, u64),
+    HostSeen(HostId, u64),
     Report { host: HostId, session: u64, facts: usize },
     Planner(u64),
     Mover(MoveProposal),
@@ -61,8 +61,8 @@ enum Waiter {
 
 impl Leader {
     /// Creates a newly elected leader, which has no state except the fleet.
-    pub fn elected(fleet: &Fleet, around: &mut OutageContext) -> Leader {
-        around.note("elected", String::new);
+    pub fn elected(fleet: &Fleet, context: &mut OutageContext) -> Leader {
+        context.record("elected", String::new);
         let silent_after =
             Millis::try_from(Options::SILENT_AFTER.as_millis()).unwrap_or(Millis::MAX);
         let mut liveness = Liveness::new(silent_after.div_ceil(TICK_MS));
@@ -71,72 +71,75 @@ impl Leader {
         liveness.restart(connected.map(|host| host.id));
         Leader {
             liveness,
-            detector: Detector::new([SWITCHABLE.to_owned()].into()),
+            detector: Detector::new([FENCE_COMMAND_HOST.to_owned()].into()),
             usage: Usage::default(),
             planner: Planner::default(),
             mover: Mover::default(),
             sessions: BTreeMap::new(),
             log: Queue::default(),
-            open: (false, 0),
+            in_flight: (false, 0),
             seen: fleet.index(),
             stale: BTreeSet::new(),
-            switching: Vec::new(),
+            fence_commands: Vec::new(),
         }
     }
 
     /// Simulates the leader's failure. A random prefix of its log is committed, and no proposer
     /// gets a response.
-    pub fn fall(
+    pub fn fail(
         mut self,
-        truth: &mut CommittedState,
-        around: &mut OutageContext,
+        committed: &mut CommittedState,
+        context: &mut OutageContext,
     ) -> Result<(), String> {
         while let Some((body, waiter)) = self.log.take(Millis::MAX)
-            && around.dice.permille(600)
+            && context.rng.permille(600)
         {
-            drop(truth.apply(waiter.principal(), (waiter.endpoint(), body), around)?);
+            drop(committed.apply(waiter.principal(), (waiter.endpoint(), body), context)?);
         }
         Ok(())
     }
 
-    pub fn ask(&mut self, (endpoint, body): Request, around: &mut OutageContext) {
-        self.log.send((body, Waiter::Operator(endpoint)), around);
+    pub fn propose(&mut self, (endpoint, body): Request, context: &mut OutageContext) {
+        self.log.send((body, Waiter::Operator(endpoint)), context);
     }
 
-    pub fn admit(&mut self, body: &HostHardware, around: &mut OutageContext) -> Link {
+    pub fn open_session(&mut self, hardware: &HostHardware, context: &mut OutageContext) -> Link {
         // The current time is a unique session number, because a host connects at most once per
         // tick.
-        let session = around.now;
-        self.sessions.insert(body.id, (session, false));
-        self.liveness.heard(body.id);
-        self.log.send((body.greeting(), Waiter::Greeting(body.id, session)), around);
-        Link::new(session, around.now)
+        let session = context.now;
+        self.sessions.insert(hardware.id, (session, false));
+        self.liveness.record_heartbeat(hardware.id);
+        self.log
+            .send((hardware.host_seen_command(), Waiter::HostSeen(hardware.id, session)), context);
+        Link::new(session, context.now)
     }
 
     /// Receives a node's messages and sends it any updates. Returns false if the session has ended.
-    pub fn attend(
+    pub fn serve_session(
         &mut self,
-        body: &HostHardware,
+        hardware: &HostHardware,
         link: &mut Link,
         fleet: &Fleet,
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) -> bool {
-        let (host, session, now) = (body.id, link.session, around.now);
+        let (host, session, now) = (hardware.id, link.session, context.now);
         let Some(&(_, is_seen)) = self.sessions.get(&host).filter(|(known, _)| *known == session)
         else {
             return false;
         };
-        self.liveness.heard(host);
+        self.liveness.record_heartbeat(host);
         while let Some(message) = link.up.take(now) {
             match message {
-                Up::Greeting(seen) => {
-                    self.log.send((*seen, Waiter::Greeting(host, session)), around)
+                Up::HostSeen(seen) => {
+                    self.log.send((*seen, Waiter::HostSeen(host, session)), context)
                 }
                 Up::Facts(facts) => {
                     let waiter = Waiter::Report { host, session, facts: facts.len() };
-                    self.log.send((CommandBody::Observe { host, facts }, waiter), around);
+                    self.log.send((CommandBody::Observe { host, facts }, waiter), context);
                 }
-                Up::Sightings(sightings) => self.detector.sighted(host, &sightings, now),
+                Up::LeaseObservations(observations) => {
+                    self.detector.record_observations(host, &observations, now)
+                }
             }
         }
         if now.is_multiple_of(USAGE_MS) {
@@ -144,14 +147,14 @@ impl Leader {
                 cpu: MilliCpus(u64::from(id[0]) * 4),
                 memory: Bytes::mib(u64::from(id[1]) * 3),
             };
-            let ids = body.executing().map(|run| run.id.container);
+            let ids = hardware.executing().map(|run| run.id.container);
             let samples: Vec<_> = ids.map(|id| (id, used(id.as_bytes()))).collect();
             self.usage.note(fleet, host, &samples, Timestamp(now));
         }
         if is_seen && self.stale.remove(&host) {
-            link.down.send(Down::Assignment(assignment_for(fleet, host)), around);
+            link.down.send(Down::Assignment(assignment_for(fleet, host)), context);
             if let Some(watch) = watch_for(fleet, host, self.detector.watched_by(host)) {
-                link.down.send(Down::Watch(watch), around);
+                link.down.send(Down::Watch(watch), context);
             }
         }
         true
@@ -161,109 +164,111 @@ impl Leader {
     pub fn turn(
         &mut self,
         hosts: &mut [Host],
-        truth: &mut CommittedState,
+        committed: &mut CommittedState,
         faults: &mut Faults,
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) -> Result<(), String> {
-        self.detect(&truth.fleet, around);
-        self.switch_off(&truth.fleet, faults, around);
-        self.plan(&truth.fleet, around);
-        while let Some((body, waiter)) = self.log.take(around.now) {
-            let answer = truth.apply(waiter.principal(), (waiter.endpoint(), body), around)?;
-            self.answer(waiter, &answer, hosts, &truth.fleet, around);
+        self.detect(&committed.fleet, context);
+        self.switch_off(&committed.fleet, faults, context);
+        self.plan(&committed.fleet, context);
+        while let Some((body, waiter)) = self.log.take(context.now) {
+            let answer = committed.apply(waiter.principal(), (waiter.endpoint(), body), context)?;
+            self.deliver_result(waiter, &answer, hosts, &committed.fleet, context);
         }
-        if self.seen < truth.fleet.index() {
-            self.stale.extend(truth.fleet.hosts_changed_since(self.seen));
-            self.seen = truth.fleet.index();
+        if self.seen < committed.fleet.index() {
+            self.stale.extend(committed.fleet.hosts_changed_since(self.seen));
+            self.seen = committed.fleet.index();
         }
         Ok(())
     }
 
-    fn detect(&mut self, fleet: &Fleet, around: &mut OutageContext) {
-        let now = around.now;
+    fn detect(&mut self, fleet: &Fleet, context: &mut OutageContext) {
+        let now = context.now;
         for host in self.liveness.tick() {
             self.sessions.remove(&host);
-            self.log.send((CommandBody::HostSilent { host }, Waiter::Silence(host)), around);
+            self.log.send((CommandBody::HostSilent { host }, Waiter::Silence(host)), context);
         }
         if fleet.next_expiry().is_some_and(|due| due.0 <= now) {
-            self.log.send((CommandBody::Release { ids: Vec::new() }, Waiter::Nobody), around);
+            self.log.send((CommandBody::Release { ids: Vec::new() }, Waiter::Ignored), context);
         }
-        if around.flaw == Some(Flaw::BrakeSlips) {
-            for cluster in around.layout.cluster_ids().filter(|id| fleet.is_braked(*id)) {
-                self.log.send((CommandBody::ReleaseBrake { cluster }, Waiter::Nobody), around);
+        if context.flaw == Some(Flaw::BrakeSlips) {
+            for cluster in context.layout.cluster_ids().filter(|id| fleet.is_braked(*id)) {
+                self.log.send((CommandBody::ReleaseBrake { cluster }, Waiter::Ignored), context);
             }
         }
         let (quiet, sessions) = (self.liveness.quiet(QUIET_MS / TICK_MS), &self.sessions);
-        for step in self.detector.look(fleet, now, &quiet, |host| sessions.contains_key(&host)) {
+        for step in self.detector.poll(fleet, now, &quiet, |host| sessions.contains_key(&host)) {
             match step {
                 DetectorAction::Propose(command) => {
-                    self.log.send((command, Waiter::Nobody), around)
+                    self.log.send((command, Waiter::Ignored), context)
                 }
                 DetectorAction::SwitchOff { incident, .. } => {
-                    self.switching.push((now + around.dice.within(0..4_000), incident));
+                    self.fence_commands.push((now + context.rng.within(0..4_000), incident));
                 }
-                DetectorAction::Stalled { ms } => around.note("stalled", || format!("{ms} ms")),
+                DetectorAction::Stalled { ms } => context.record("stalled", || format!("{ms} ms")),
             }
         }
-        self.stale.extend(self.detector.take_uninformed());
+        self.stale.extend(self.detector.take_changed_witnesses());
     }
 
     /// Finishes a due fence command, which either fails or resets its host, whatever the host's
     /// current state.
-    fn switch_off(&mut self, fleet: &Fleet, faults: &mut Faults, around: &mut OutageContext) {
-        let now = around.now;
-        let Some((_, incident)) = self.switching.pop_if(|(due, _)| *due <= now) else { return };
+    fn switch_off(&mut self, fleet: &Fleet, faults: &mut Faults, context: &mut OutageContext) {
+        let now = context.now;
+        let Some((_, incident)) = self.fence_commands.pop_if(|(due, _)| *due <= now) else {
+            return;
+        };
         if let Some(host) = fleet.incident(incident).map(|incident| incident.host)
-            && !around.mishap(200)
+            && !context.fault_chance(200)
         {
-            faults.begin(Some(host), Fault::Death, BOOT_MS, around);
+            faults.begin(Some(host), Fault::Death, BOOT_MS, context);
             // The host loses power in the next tick, and the fence command must not report success
             // before that.
             let declare = CommandBody::DeclareDead { incident, proof: Proof::Command };
-            self.log.send_for(now + TICK_MS, (declare, Waiter::Nobody));
+            self.log.send_at(now + TICK_MS, (declare, Waiter::Ignored));
         }
     }
 
-    fn plan(&mut self, fleet: &Arc<Fleet>, around: &mut OutageContext) {
-        let now = around.now;
-        if !self.open.0 {
+    fn plan(&mut self, fleet: &Arc<Fleet>, context: &mut OutageContext) {
+        let now = context.now;
+        if !self.in_flight.0 {
             let plan = self.planner.plan(fleet, now);
             if !plan.items.is_empty() {
                 let (planned, items) = (Planned { at: plan.planned_at, by: 0 }, plan.items);
                 self.log.send(
                     (CommandBody::Place { planned, items }, Waiter::Planner(plan.number)),
-                    around,
+                    context,
                 );
-                self.open.0 = true;
+                self.in_flight.0 = true;
             }
         }
-        if self.open.1 == 0
+        if self.in_flight.1 == 0
             && now.is_multiple_of(MOVER_MS)
-            && around.flaw != Some(Flaw::MoverSleeps)
+            && context.flaw != Some(Flaw::MoverSleeps)
         {
             for proposal in self.mover.plan(fleet, &self.usage, Timestamp(now)) {
-                self.log.send((proposal.command(), Waiter::Mover(proposal)), around);
-                self.open.1 += 1;
+                self.log.send((proposal.command(), Waiter::Mover(proposal)), context);
+                self.in_flight.1 += 1;
             }
         }
     }
 
-    fn answer(
+    fn deliver_result(
         &mut self,
         waiter: Waiter,
         answer: &Answer,
         hosts: &mut [Host],
         fleet: &Arc<Fleet>,
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) {
         match waiter {
-            Waiter::Nobody | Waiter::Operator(_) => {}
+            Waiter::Ignored | Waiter::Operator(_) => {}
             Waiter::Silence(host) => {
                 if !self.sessions.contains_key(&host) {
                     self.liveness.forget(host);
                 }
             }
-            Waiter::Greeting(host, session) => {
+            Waiter::HostSeen(host, session) => {
                 if let Some((_, is_seen)) =
                     self.sessions.get_mut(&host).filter(|(known, _)| *known == session)
                 {
@@ -274,11 +279,11 @@ impl Leader {
             Waiter::Report { host, session, facts } => {
                 let node = hosts
                     .iter_mut()
-                    .find(|one| one.body.id == host)
+                    .find(|one| one.hardware.id == host)
                     .and_then(|one| one.node.as_mut());
                 let link = node.and_then(|node| node.link.as_mut());
                 if let Some(link) = link.filter(|link| link.session == session) {
-                    link.down.send(Down::Kept(facts), around);
+                    link.down.send(Down::Committed(facts), context);
                 }
             }
             Waiter::Planner(number) => {
@@ -287,14 +292,14 @@ impl Leader {
                 } else {
                     PlanOutcome::Lost
                 };
-                self.planner.settle(number, &outcome, fleet, around.now);
-                self.open.0 = false;
+                self.planner.settle(number, &outcome, fleet, context.now);
+                self.in_flight.0 = false;
             }
             Waiter::Mover(proposal) => {
                 if answer.is_err() {
-                    self.mover.refused(&proposal, Timestamp(around.now));
+                    self.mover.refused(&proposal, Timestamp(context.now));
                 }
-                self.open.1 -= 1;
+                self.in_flight.1 -= 1;
             }
         }
     }
@@ -308,8 +313,8 @@ impl Waiter {
     fn principal(&self) -> Principal {
         match self {
             Waiter::Operator(_) => Principal::Local,
-            Waiter::Greeting(host, _) | Waiter::Report { host, .. } => Principal::Node(*host),
-            Waiter::Nobody | Waiter::Silence(_) | Waiter::Planner(_) | Waiter::Mover(_) => {
+            Waiter::HostSeen(host, _) | Waiter::Report { host, .. } => Principal::Node(*host),
+            Waiter::Ignored | Waiter::Silence(_) | Waiter::Planner(_) | Waiter::Mover(_) => {
                 Principal::Scheduler(1)
             }
         }

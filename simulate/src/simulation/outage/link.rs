@@ -13,7 +13,7 @@ pub struct Link {
     /// The session number, assigned by the leader.
     pub session: u64,
     /// The time at which the node last had contact with the leader.
-    pub heard: Millis,
+    pub last_contact: Millis,
     /// Number of facts in the node's outbox that were sent on this session.
     pub sent: usize,
     pub up: Queue<Up>,
@@ -22,32 +22,32 @@ pub struct Link {
 
 pub enum Up {
     /// The host's facts have changed.
-    Greeting(Box<CommandBody>),
+    HostSeen(Box<CommandBody>),
     Facts(Vec<Fact>),
-    Sightings(Vec<LeaseObservation>),
+    LeaseObservations(Vec<LeaseObservation>),
 }
 
 pub enum Down {
     Assignment(Assignment),
     Watch(LeaseWatch),
     /// This many additional facts are committed.
-    Kept(usize),
+    Committed(usize),
 }
 
 pub struct Queue<T>(VecDeque<(Millis, T)>);
 
 impl Link {
     pub fn new(session: u64, now: Millis) -> Link {
-        Link { session, heard: now, sent: 0, up: Queue::default(), down: Queue::default() }
+        Link { session, last_contact: now, sent: 0, up: Queue::default(), down: Queue::default() }
     }
 }
 
 impl<T> Queue<T> {
-    pub fn send(&mut self, message: T, around: &mut OutageContext) {
-        self.send_for(around.arrival(), message);
+    pub fn send(&mut self, message: T, context: &mut OutageContext) {
+        self.send_at(context.arrival(), message);
     }
 
-    pub fn send_for(&mut self, due: Millis, message: T) {
+    pub fn send_at(&mut self, due: Millis, message: T) {
         self.0.push_back((due, message));
     }
 

@@ -2,7 +2,7 @@
 //! action may fail.
 
 use super::faults::Fault;
-use super::host::{HostHardware, Reach};
+use super::host::{HostHardware, IoResult};
 use super::run::{Machine, Run};
 use super::world::OutageContext;
 use super::{Flaw, TICK_MS};
@@ -13,25 +13,25 @@ use berth_node::vm::migration::{MigrationDecision, MigrationResult, MigrationRol
 use berth_node_base::clock::Millis;
 
 /// A side aborts the migration if it receives nothing from the other side for this long.
-const SILENCE_MS: Millis = 10_000;
+const PEER_TIMEOUT_MS: Millis = 10_000;
 
 /// One side of a simulated live migration.
 pub struct SimulatedMigration {
-    pub part: MigrationRole,
+    pub role: MigrationRole,
     state: MigrationMachineState,
     action: MigrationAction,
-    began: Millis,
-    heard: Millis,
+    started_at: Millis,
+    last_contact: Millis,
     /// Whether the migration was started by an earlier node process and adopted after a restart.
-    is_found: bool,
+    is_adopted: bool,
 }
 
 /// The link between the two nodes.
 #[derive(Default)]
 pub struct SimulatedMigrationLink {
     /// The times at which the source and the target last sent a message.
-    spoke: [Millis; 2],
-    said: LastMessage,
+    last_sent: [Millis; 2],
+    last_message: LastMessage,
 }
 
 /// The last message on the link.
@@ -42,27 +42,27 @@ enum LastMessage {
     Offer,
     /// The target has created its VM, and memory is copied until this time.
     Ready(Millis),
-    Whole,
-    WentOn,
-    GivenUp,
+    CopyComplete,
+    Resumed,
+    Aborted,
 }
 
 impl SimulatedMigration {
-    pub fn begin(part: MigrationRole, around: &OutageContext) -> SimulatedMigration {
-        SimulatedMigration::new(part, MigrationInput::Begin, around.now)
+    pub fn begin(role: MigrationRole, context: &OutageContext) -> SimulatedMigration {
+        SimulatedMigration::new(role, MigrationInput::Begin, context.now)
     }
 
-    pub fn find(part: MigrationRole, around: &OutageContext) -> SimulatedMigration {
+    pub fn adopt(role: MigrationRole, context: &OutageContext) -> SimulatedMigration {
         SimulatedMigration::new(
-            part,
+            role,
             MigrationInput::Trouble("a node was started again".to_owned()),
-            around.now,
+            context.now,
         )
     }
 
     /// Returns whether this node is the source and controls the VM, so that it can kill it.
     pub fn is_sending(&self) -> bool {
-        self.part.side == MigrationSide::Source && !self.is_found
+        self.role.side == MigrationSide::Source && !self.is_adopted
     }
 
     /// Performs one action of the state machine. Returns the outcome once it is ready to be
@@ -71,47 +71,49 @@ impl SimulatedMigration {
         &mut self,
         run: &mut Run,
         is_wanted: bool,
-        body: &HostHardware,
-        around: &mut OutageContext,
+        hardware: &HostHardware,
+        context: &mut OutageContext,
     ) -> Option<MigrationResult> {
-        let (side, number) = (self.part.side, self.part.order.number);
-        let reach = body.reach(&run.datastores[..1]);
+        let (side, number) = (self.role.side, self.role.order.number);
+        let reach = hardware.access(&run.datastores[..1]);
         let event = match self.action.clone() {
             MigrationAction::Tell(outcome) => return Some(outcome),
-            MigrationAction::Look | MigrationAction::Propose(_) if reach == Reach::Hangs => {
+            MigrationAction::Look | MigrationAction::Propose(_) if reach == IoResult::Hangs => {
                 return None;
             }
-            MigrationAction::Look if reach == Reach::Fails || around.mishap(20) => {
+            MigrationAction::Look if reach == IoResult::Fails || context.fault_chance(20) => {
                 MigrationInput::Trouble("the datastore failed".to_owned())
             }
-            MigrationAction::Look => around
+            MigrationAction::Look => context
                 .store
                 .decisions
                 .get(&number)
                 .map_or(MigrationInput::Undecided, |it| MigrationInput::Decided(*it)),
-            MigrationAction::Copy => match self.copy(run, is_wanted, body, around) {
+            MigrationAction::Copy => match self.copy(run, is_wanted, hardware, context) {
                 Ok(false) => return None,
                 Ok(true) => MigrationInput::Copied,
                 Err(reason) => {
-                    self.say(LastMessage::GivenUp, body, around);
+                    self.send(LastMessage::Aborted, hardware, context);
                     MigrationInput::Trouble(reason.to_owned())
                 }
             },
-            MigrationAction::Propose(_) if reach == Reach::Fails || around.mishap(100) => {
+            MigrationAction::Propose(_)
+                if reach == IoResult::Fails || context.fault_chance(100) =>
+            {
                 MigrationInput::Undecided
             }
             MigrationAction::Propose(MigrationDecision::Moved)
-                if around.flaw == Some(Flaw::TargetRunsUndecided) =>
+                if context.flaw == Some(Flaw::TargetRunsUndecided) =>
             {
                 MigrationInput::Decided(MigrationDecision::Moved)
             }
-            MigrationAction::Propose(_) if around.store.discarded.contains(&run.id.container) => {
+            MigrationAction::Propose(_) if context.store.discarded.contains(&run.id.container) => {
                 MigrationInput::Decided(side.loses_by())
             }
             MigrationAction::Propose(decision) => {
-                let decided = *around.store.decisions.entry(number).or_insert(decision);
+                let decided = *context.store.decisions.entry(number).or_insert(decision);
                 // The decision was written, but the response is lost.
-                if around.mishap(100) {
+                if context.fault_chance(100) {
                     MigrationInput::Undecided
                 } else {
                     MigrationInput::Decided(decided)
@@ -120,10 +122,15 @@ impl SimulatedMigration {
             MigrationAction::GoOn => {
                 if run.machine == Machine::Halted {
                     run.machine = Machine::Running;
-                    around.store.lock(body.id, run.id.container, run.datastores[0], around.now);
+                    context.store.lock(
+                        hardware.id,
+                        run.id.container,
+                        run.datastores[0],
+                        context.now,
+                    );
                 }
                 if side == MigrationSide::Target {
-                    self.say(LastMessage::WentOn, body, around);
+                    self.send(LastMessage::Resumed, hardware, context);
                 }
                 MigrationInput::Acted
             }
@@ -133,16 +140,16 @@ impl SimulatedMigration {
             }
         };
         if event != MigrationInput::Undecided {
-            around.note("course", || format!("{number} {side:?} {:?}: {event:?}", self.action));
+            context.record("course", || format!("{number} {side:?} {:?}: {event:?}", self.action));
         }
         (self.state, self.action) = step(side, self.state.clone(), event);
         None
     }
 
-    fn new(part: MigrationRole, event: MigrationInput, now: Millis) -> SimulatedMigration {
-        let is_found = event != MigrationInput::Begin;
-        let (state, action) = step(part.side, MigrationMachineState::New, event);
-        SimulatedMigration { part, state, action, began: now, heard: now, is_found }
+    fn new(role: MigrationRole, event: MigrationInput, now: Millis) -> SimulatedMigration {
+        let is_adopted = event != MigrationInput::Begin;
+        let (state, action) = step(role.side, MigrationMachineState::New, event);
+        SimulatedMigration { role, state, action, started_at: now, last_contact: now, is_adopted }
     }
 
     /// Advances the memory copy. Returns whether it is complete, or the reason for aborting the
@@ -151,70 +158,73 @@ impl SimulatedMigration {
         &mut self,
         run: &mut Run,
         is_wanted: bool,
-        body: &HostHardware,
-        around: &mut OutageContext,
+        hardware: &HostHardware,
+        context: &mut OutageContext,
     ) -> Result<bool, &'static str> {
-        let (side, now) = (self.part.side, around.now);
-        run.part = Some(self.part.clone());
+        let (side, now) = (self.role.side, context.now);
+        run.role = Some(self.role.clone());
         if !is_wanted {
             return Err("it is not wanted any more");
         }
-        if now > self.began + Millis::from(self.part.order.seconds) * 1000
-            || now > self.heard + SILENCE_MS
+        if now > self.started_at + Millis::from(self.role.order.seconds) * 1000
+            || now > self.last_contact + PEER_TIMEOUT_MS
         {
             return Err("it took too long");
         }
-        if around.mishap(5) {
+        if context.fault_chance(5) {
             return Err("the link broke");
         }
-        if side == MigrationSide::Target && around.mishap(5) {
+        if side == MigrationSide::Target && context.fault_chance(5) {
             run.machine = Machine::None;
         }
-        if body.has(Fault::Cut) {
+        if hardware.has(Fault::Cut) {
             return Ok(false);
         }
-        let conduit = around.conduits.entry(self.part.order.number).or_default();
+        let link = context.migration_links.entry(self.role.order.number).or_default();
         let own = usize::from(side == MigrationSide::Target);
-        conduit.spoke[own] = now;
-        if conduit.spoke[1 - own] + TICK_MS >= now {
-            self.heard = now;
+        link.last_sent[own] = now;
+        if link.last_sent[1 - own] + TICK_MS >= now {
+            self.last_contact = now;
         }
-        let next = match (side, conduit.said) {
-            (_, LastMessage::GivenUp) => return Err("the other host gave it up"),
-            (MigrationSide::Source, LastMessage::WentOn) => return Ok(true),
+        let next = match (side, link.last_message) {
+            (_, LastMessage::Aborted) => return Err("the other host gave it up"),
+            (MigrationSide::Source, LastMessage::Resumed) => return Ok(true),
             (MigrationSide::Target, LastMessage::Nothing) => return Ok(false),
             (MigrationSide::Target, LastMessage::Offer) => {
-                if body.reach(&run.datastores) != Reach::Answers || body.is_fenced(run, around) {
+                if hardware.access(&run.datastores) != IoResult::Succeeds
+                    || hardware.is_fenced(run, context)
+                {
                     return Err("the target's machine did not start");
                 }
                 run.machine = Machine::Halted;
-                LastMessage::Ready(now + around.dice.within(0..3_000))
+                LastMessage::Ready(now + context.rng.within(0..3_000))
             }
             _ if run.machine == Machine::None => return Err("its machine ended"),
             _ if run.is_frozen => return Ok(false),
             (MigrationSide::Source, LastMessage::Nothing) => LastMessage::Offer,
             (MigrationSide::Source, LastMessage::Ready(until))
-                if until <= now && self.heard == now =>
+                if until <= now && self.last_contact == now =>
             {
                 run.machine = Machine::Halted;
-                LastMessage::Whole
+                LastMessage::CopyComplete
             }
-            (MigrationSide::Target, LastMessage::Whole) => return Ok(true),
+            (MigrationSide::Target, LastMessage::CopyComplete) => return Ok(true),
             (
                 _,
                 LastMessage::Offer
                 | LastMessage::Ready(_)
-                | LastMessage::Whole
-                | LastMessage::WentOn,
+                | LastMessage::CopyComplete
+                | LastMessage::Resumed,
             ) => return Ok(false),
         };
-        self.say(next, body, around);
+        self.send(next, hardware, context);
         Ok(false)
     }
 
-    fn say(&self, said: LastMessage, body: &HostHardware, around: &mut OutageContext) {
-        if !body.has(Fault::Cut) {
-            around.conduits.entry(self.part.order.number).or_default().said = said;
+    fn send(&self, message: LastMessage, hardware: &HostHardware, context: &mut OutageContext) {
+        if !hardware.has(Fault::Cut) {
+            context.migration_links.entry(self.role.order.number).or_default().last_message =
+                message;
         }
     }
 }

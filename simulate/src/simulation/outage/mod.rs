@@ -48,7 +48,7 @@ use world::OutageWorld;
 /// The dispatcher's tick interval.
 const TICK_MS: Millis = 250;
 /// Number of simulation steps that one tick counts as, since a tick covers many events.
-const STEPS_A_TICK: u64 = 12;
+const STEPS_PER_TICK: u64 = 12;
 
 /// A bug injected into the simulated components, to test that an invariant detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,22 +82,22 @@ pub struct Outcome {
 
 pub fn run(options: Options, flaw: Option<Flaw>, trace: Trace) -> Outcome {
     let mut world = OutageWorld::new(options.seed, flaw, trace);
-    let passed = catch_unwind(AssertUnwindSafe(|| world.pass(options.steps / STEPS_A_TICK)));
+    let passed = catch_unwind(AssertUnwindSafe(|| world.run(options.steps / STEPS_PER_TICK)));
     let reason = match passed {
         Ok(passed) => passed.err(),
         Err(panic) => Some(format!("panicked: {}", panic_message(panic.as_ref()))),
     };
-    let OutageWorld { mut around, truth, faults, .. } = world;
+    let OutageWorld { mut context, committed, faults, .. } = world;
     if let Some(reason) = &reason {
-        around.note("broken", || reason.clone());
+        context.record("broken", || reason.clone());
     }
     let report = SimulationReport {
         seed: options.seed,
         verdict: if reason.is_none() { SimulationVerdict::Pass } else { SimulationVerdict::Fail },
-        steps: around.now / TICK_MS * STEPS_A_TICK,
+        steps: context.now / TICK_MS * STEPS_PER_TICK,
         faults: faults.count,
-        state_hash: format!("{:016x}", truth.fleet.state_hash()),
+        state_hash: format!("{:016x}", committed.fleet.state_hash()),
         reason,
     };
-    Outcome { report, counts: around.counts, trace: around.trace }
+    Outcome { report, counts: context.counts, trace: context.trace }
 }

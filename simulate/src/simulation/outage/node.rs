@@ -6,7 +6,7 @@
 //! assignment.
 
 use super::faults::Fault;
-use super::host::{HostHardware, Reach};
+use super::host::{HostHardware, IoResult};
 use super::layout::position;
 use super::leader::Leader;
 use super::link::{Down, Link, Up};
@@ -27,9 +27,9 @@ use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 
 /// The node drops its session if the leader is silent for this long.
-const SILENCE_MS: Millis = 5_000;
+const SESSION_TIMEOUT_MS: Millis = 5_000;
 /// Time without a leader after which the node determines whether it is partitioned or isolated.
-const TIMEOUT_MS: Millis = 2_000;
+const CONNECTIVITY_CHECK_MS: Millis = 2_000;
 /// Interval at which the node polls the keeper's stop requests.
 const KEEPER_MS: Millis = 500;
 /// Interval between checks of the host's datastores.
@@ -38,12 +38,12 @@ const SURVEY_MS: Millis = 5_000;
 pub struct Node {
     pub since: Millis,
     pub link: Option<Link>,
-    pub standing: HostConnectivity,
+    pub connectivity: HostConnectivity,
     pub lease_ms: Option<Millis>,
     /// The assignment received in the current session.
     pub assignment: Option<Assignment>,
     /// The last time at which the node had a session.
-    led: Millis,
+    last_session_at: Millis,
     outbox: Vec<Fact>,
     witness: Witness,
     local: BTreeMap<ContainerId, LocalVm>,
@@ -52,7 +52,7 @@ pub struct Node {
     outcomes: BTreeMap<ContainerId, Fact>,
     pub actors: BTreeMap<ContainerId, Actor>,
     /// Pending tasks, each waiting for the datastore at the given position.
-    chores: Vec<(usize, ContainerId, NodeTask)>,
+    tasks: Vec<(usize, ContainerId, NodeTask)>,
     /// Whether the state has changed since the diffs last ran.
     is_unsettled: bool,
 }
@@ -66,90 +66,100 @@ enum NodeTask {
 
 impl Node {
     /// Starts a node process, which adopts the runs left by the previous process.
-    pub fn new(body: &mut HostHardware, around: &OutageContext) -> Node {
-        body.runs.retain(|_, run| run.started_at.is_some() || run.part.is_some());
+    pub fn new(hardware: &mut HostHardware, context: &OutageContext) -> Node {
+        hardware.runs.retain(|_, run| run.started_at.is_some() || run.role.is_some());
         let adopted = |run: &Run| LocalVm::Run { epoch: run.id.epoch, ending: StopSent::Adopted };
         Node {
-            since: around.now,
+            since: context.now,
             link: None,
-            standing: HostConnectivity::Connected,
+            connectivity: HostConnectivity::Connected,
             lease_ms: None,
             assignment: None,
-            led: around.now,
-            outbox: body.runs.values().filter_map(Run::start).collect(),
+            last_session_at: context.now,
+            outbox: hardware.runs.values().filter_map(Run::started_fact).collect(),
             witness: Witness::default(),
-            local: body.runs.iter().map(|(id, run)| (*id, adopted(run))).collect(),
+            local: hardware.runs.iter().map(|(id, run)| (*id, adopted(run))).collect(),
             known: BTreeMap::new(),
             ends: BTreeMap::new(),
             outcomes: BTreeMap::new(),
-            actors: body.runs.iter().map(|(id, run)| (*id, Actor::adopting(run, around))).collect(),
-            chores: Vec::new(),
+            actors: hardware
+                .runs
+                .iter()
+                .map(|(id, run)| (*id, Actor::adopting(run, context)))
+                .collect(),
+            tasks: Vec::new(),
             is_unsettled: false,
         }
     }
 
     pub fn turn(
         &mut self,
-        body: &mut HostHardware,
+        hardware: &mut HostHardware,
         leader: Option<&mut Leader>,
         fleet: &Fleet,
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) {
-        let is_online = !body.has(Fault::Cut) && !body.has(Fault::Partition);
+        let is_online = !hardware.has(Fault::Cut) && !hardware.has(Fault::Partition);
         // After a stall, the node reads its queued messages before it detects that the session has
         // ended.
         while is_online
-            && let Some(message) = self.link.as_mut().and_then(|link| link.down.take(around.now))
+            && let Some(message) = self.link.as_mut().and_then(|link| link.down.take(context.now))
         {
-            self.take(message);
+            self.receive(message);
         }
-        self.look_at_datastores(body, around);
-        self.settle(body, around);
-        self.work(body, around);
-        self.settle(body, around);
-        let sightings = self.witness.turn(body, around);
+        self.check_datastores(hardware, context);
+        self.settle(hardware, context);
+        self.work(hardware, context);
+        self.settle(hardware, context);
+        let observations = self.witness.turn(hardware, context);
         if let Some(link) = &mut self.link {
-            if let Some(sightings) = sightings {
-                link.up.send(Up::Sightings(sightings), around);
+            if let Some(observations) = observations {
+                link.up.send(Up::LeaseObservations(observations), context);
             }
             if link.sent < self.outbox.len() {
-                link.up.send(Up::Facts(self.outbox[link.sent..].to_vec()), around);
+                link.up.send(Up::Facts(self.outbox[link.sent..].to_vec()), context);
                 link.sent = self.outbox.len();
             }
         }
-        self.keep_session(body, leader.filter(|_| is_online), fleet, around);
+        self.keep_session(hardware, leader.filter(|_| is_online), fleet, context);
     }
 
-    fn look_at_datastores(&mut self, body: &mut HostHardware, around: &mut OutageContext) {
-        if !(around.now - self.since).is_multiple_of(SURVEY_MS) {
+    fn check_datastores(&mut self, hardware: &mut HostHardware, context: &mut OutageContext) {
+        if !(context.now - self.since).is_multiple_of(SURVEY_MS) {
             return;
         }
-        let gone = body.mounts.iter().copied().filter(|one| body.reach(&[*one]) != Reach::Answers);
+        let gone = hardware
+            .mounts
+            .iter()
+            .copied()
+            .filter(|one| hardware.access(&[*one]) != IoResult::Succeeds);
         let gone: Vec<usize> = gone.collect();
-        if std::mem::replace(&mut body.gone, gone) != body.gone
+        if std::mem::replace(&mut hardware.unreachable_datastores, gone)
+            != hardware.unreachable_datastores
             && let Some(link) = &mut self.link
         {
-            link.up.send(Up::Greeting(Box::new(body.greeting())), around);
+            link.up.send(Up::HostSeen(Box::new(hardware.host_seen_command())), context);
         }
     }
 
     fn keep_session(
         &mut self,
-        body: &HostHardware,
+        hardware: &HostHardware,
         leader: Option<&mut Leader>,
         fleet: &Fleet,
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) {
-        let now = around.now;
+        let now = context.now;
         let is_over = match (&mut self.link, leader) {
             (Some(link), Some(leader)) => {
-                link.heard = now;
-                !leader.attend(body, link, fleet, around) || around.mishap(2)
+                link.last_contact = now;
+                !leader.serve_session(hardware, link, fleet, context) || context.fault_chance(2)
             }
-            (Some(link), None) => now - link.heard > SILENCE_MS,
+            (Some(link), None) => now - link.last_contact > SESSION_TIMEOUT_MS,
             (None, Some(leader)) => {
                 // Skip some ticks, to model the pause between connection attempts.
-                self.link = (!around.mishap(500)).then(|| leader.admit(body, around));
+                self.link =
+                    (!context.fault_chance(500)).then(|| leader.open_session(hardware, context));
                 false
             }
             (None, None) => false,
@@ -159,9 +169,9 @@ impl Node {
             self.witness = Witness::default();
         }
         if self.link.is_some() {
-            (self.led, self.standing) = (now, HostConnectivity::Connected);
-        } else if now >= self.led + TIMEOUT_MS {
-            self.standing = if body.has(Fault::Cut) {
+            (self.last_session_at, self.connectivity) = (now, HostConnectivity::Connected);
+        } else if now >= self.last_session_at + CONNECTIVITY_CHECK_MS {
+            self.connectivity = if hardware.has(Fault::Cut) {
                 HostConnectivity::Isolated
             } else {
                 HostConnectivity::Partitioned
@@ -169,7 +179,7 @@ impl Node {
         }
     }
 
-    fn take(&mut self, message: Down) {
+    fn receive(&mut self, message: Down) {
         match message {
             Down::Assignment(assignment) => {
                 if self.assignment.is_none() {
@@ -179,16 +189,16 @@ impl Node {
                     if let Some(order) =
                         assignment.vms.get(id).filter(|order| order.epoch == actor.epoch)
                     {
-                        actor.wish = part_in(order);
+                        actor.ordered_role = migration_role(order);
                     }
                 }
                 (self.assignment, self.is_unsettled) = (Some(assignment), true);
             }
             Down::Watch(watch) => {
                 self.lease_ms = Some(Millis::from(watch.lease_seconds) * 1000);
-                self.witness.follow(watch.watched);
+                self.witness.set_watched(watch.watched);
             }
-            Down::Kept(facts) => {
+            Down::Committed(facts) => {
                 self.outbox.drain(..facts);
                 self.link.iter_mut().for_each(|link| link.sent -= facts);
             }
@@ -197,8 +207,10 @@ impl Node {
 
     fn resend_facts(&mut self) {
         for local in self.local.values_mut() {
-            if let LocalVm::Ended { told, .. } | LocalVm::Discarded { told } = local {
-                *told = false;
+            if let LocalVm::Ended { told: reported, .. } | LocalVm::Discarded { told: reported } =
+                local
+            {
+                *reported = false;
             }
         }
         for known in
@@ -209,8 +221,8 @@ impl Node {
     }
 
     /// Advances the run actors and the pending tasks.
-    fn work(&mut self, body: &mut HostHardware, around: &mut OutageContext) {
-        for stop in body.stops.iter().filter(|_| around.now.is_multiple_of(KEEPER_MS)) {
+    fn work(&mut self, hardware: &mut HostHardware, context: &mut OutageContext) {
+        for stop in hardware.stops.iter().filter(|_| context.now.is_multiple_of(KEEPER_MS)) {
             let RunId { container, epoch } = RunId::of(stop);
             if let Some(actor) =
                 self.actors.get_mut(&container).filter(|actor| actor.epoch == epoch)
@@ -221,25 +233,27 @@ impl Node {
         }
         let (mut facts, mut gone) = (Vec::new(), Vec::new());
         self.actors.retain(|id, actor| {
-            let ended = actor.turn(*id, &mut facts, body, around);
-            gone.extend((ended == Some(Ended::Untold)).then_some(*id));
+            let ended = actor.turn(*id, &mut facts, hardware, context);
+            gone.extend((ended == Some(Ended::Unreported)).then_some(*id));
             ended.is_none()
         });
         for id in gone {
             self.local.remove(&id);
             self.is_unsettled = true;
         }
-        for (datastore, container, chore) in std::mem::take(&mut self.chores) {
-            match (body.reach(&[datastore]), chore) {
-                (Reach::Fails | Reach::Hangs, _) => self.chores.push((datastore, container, chore)),
-                (Reach::Answers, NodeTask::Discard) => {
-                    around.store.discarded.insert(container);
+        for (datastore, container, task) in std::mem::take(&mut self.tasks) {
+            match (hardware.access(&[datastore]), task) {
+                (IoResult::Fails | IoResult::Hangs, _) => {
+                    self.tasks.push((datastore, container, task))
+                }
+                (IoResult::Succeeds, NodeTask::Discard) => {
+                    context.store.discarded.insert(container);
                     self.local.insert(container, LocalVm::Discarded { told: true });
                     facts.push(Fact::Discarded { container });
                 }
-                (Reach::Answers, NodeTask::Settle(number)) => {
+                (IoResult::Succeeds, NodeTask::Settle(number)) => {
                     let decision =
-                        *around.store.decisions.entry(number).or_insert(MigrationDecision::Stayed);
+                        *context.store.decisions.entry(number).or_insert(MigrationDecision::Stayed);
                     let outcome =
                         MigrationResult { decision, reason: "its run is not here".to_owned() };
                     facts.push(outcome.fact(container, number, MigrationCost::default()));
@@ -271,16 +285,16 @@ impl Node {
     }
 
     /// Runs the migration diff and the assignment diff until neither returns a step.
-    fn settle(&mut self, body: &mut HostHardware, around: &mut OutageContext) {
+    fn settle(&mut self, hardware: &mut HostHardware, context: &mut OutageContext) {
         let Some(assignment) = self.assignment.take() else { return };
         while std::mem::take(&mut self.is_unsettled) {
             for (id, step) in migrations::diff(&self.local, &self.known, Some(&assignment)) {
-                self.migrate(id, step, assignment.vms.get(&id), body, around);
+                self.migrate(id, step, assignment.vms.get(&id), hardware, context);
                 self.is_unsettled = true;
             }
             if !self.is_unsettled {
                 for step in diff(&self.local, Some(&assignment)) {
-                    self.carry_out(step, body, around);
+                    self.execute(step, hardware, context);
                     self.is_unsettled = true;
                 }
             }
@@ -293,25 +307,27 @@ impl Node {
         id: ContainerId,
         step: migrations::MigrationDiffStep,
         order: Option<&VmOrder>,
-        body: &mut HostHardware,
-        around: &OutageContext,
+        hardware: &mut HostHardware,
+        context: &OutageContext,
     ) {
-        let Some((order, part)) = order.and_then(|order| Some((order, part_in(order)?))) else {
+        let Some((order, role)) = order.and_then(|order| Some((order, migration_role(order)?)))
+        else {
             self.known.remove(&id);
             self.outcomes.remove(&id);
             return;
         };
-        let (number, epoch) = (part.order.number, order.epoch);
+        let (number, epoch) = (role.order.number, order.epoch);
         let stage = match (step, &order.want) {
             (migrations::MigrationDiffStep::Receive, Want::Receive { run, .. }) => {
-                body.runs
+                hardware
+                    .runs
                     .insert(id, Run::new(RunId { container: id, epoch }, order.datastore, run));
                 self.local.insert(id, LocalVm::Run { epoch, ending: StopSent::NotAsked });
-                self.actors.insert(id, Actor::receiving(epoch, part, around));
+                self.actors.insert(id, Actor::receiving(epoch, role, context));
                 LocalMigrationStage::Open
             }
             (migrations::MigrationDiffStep::Receive | migrations::MigrationDiffStep::Settle, _) => {
-                self.chores.push((position(order.datastore), id, NodeTask::Settle(number)));
+                self.tasks.push((position(order.datastore), id, NodeTask::Settle(number)));
                 LocalMigrationStage::Open
             }
             (migrations::MigrationDiffStep::Report | migrations::MigrationDiffStep::Forget, _) => {
@@ -322,22 +338,33 @@ impl Node {
         self.known.insert(id, LocalMigration { number, stage });
     }
 
-    fn carry_out(&mut self, step: DiffStep, body: &mut HostHardware, around: &mut OutageContext) {
+    fn execute(
+        &mut self,
+        step: DiffStep,
+        hardware: &mut HostHardware,
+        context: &mut OutageContext,
+    ) {
         match step {
             DiffStep::Start { container, epoch, datastore, order } => {
-                body.runs
+                hardware
+                    .runs
                     .insert(container, Run::new(RunId { container, epoch }, datastore, &order));
                 self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
-                self.actors.insert(container, Actor::starting(epoch, around));
+                self.actors.insert(container, Actor::starting(epoch, context));
             }
-            DiffStep::Stop { container, order } => self.say(container, StopSent::Stopping(order)),
+            DiffStep::Stop { container, order } => {
+                self.request_stop(container, StopSent::Stopping(order))
+            }
             DiffStep::Freeze { container, frozen } => {
-                self.say(container, if frozen { StopSent::Frozen } else { StopSent::NotAsked });
+                self.request_stop(
+                    container,
+                    if frozen { StopSent::Frozen } else { StopSent::NotAsked },
+                );
             }
-            DiffStep::Kill { container } => self.say(container, StopSent::Killed),
+            DiffStep::Kill { container } => self.request_stop(container, StopSent::Killed),
             DiffStep::Discard { container, datastore } => {
                 self.local.insert(container, LocalVm::Discarding);
-                self.chores.push((position(datastore), container, NodeTask::Discard));
+                self.tasks.push((position(datastore), container, NodeTask::Discard));
             }
             DiffStep::ReportExit { container, epoch } => {
                 self.local.insert(container, LocalVm::Ended { epoch, told: true });
@@ -354,18 +381,18 @@ impl Node {
         }
     }
 
-    fn say(&mut self, container: ContainerId, said: StopSent) {
+    fn request_stop(&mut self, container: ContainerId, stop_sent: StopSent) {
         if let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) {
-            *ending = said;
+            *ending = stop_sent;
         }
         if let Some(actor) = self.actors.get_mut(&container) {
-            actor.is_stopped |= matches!(said, StopSent::Stopping(_));
-            actor.is_killed |= said == StopSent::Killed;
+            actor.is_stopped |= matches!(stop_sent, StopSent::Stopping(_));
+            actor.is_killed |= stop_sent == StopSent::Killed;
         }
     }
 }
 
-fn part_in(order: &VmOrder) -> Option<MigrationRole> {
+fn migration_role(order: &VmOrder) -> Option<MigrationRole> {
     let side = if matches!(order.want, Want::Receive { .. }) {
         MigrationSide::Target
     } else {

@@ -33,41 +33,41 @@ impl Operator {
         hosts: &[Host],
         fleet: &Fleet,
         faults: &mut Faults,
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) -> Vec<CommandBody> {
         let mut bodies = Vec::new();
-        if around.now.is_multiple_of(ROUND_MS) {
-            if around.is_calm {
-                bodies = self.tend(hosts, fleet, around);
+        if context.now.is_multiple_of(ROUND_MS) {
+            if context.is_calm {
+                bodies = self.restore_service(hosts, fleet, context);
             } else {
-                bodies = supply(fleet, around);
-                reboot(hosts, fleet, faults, around);
+                bodies = supply(fleet, context);
+                reboot(hosts, fleet, faults, context);
             }
         }
-        if around.mishap(30) {
-            bodies.extend(order_container(hosts, fleet, around));
+        if context.fault_chance(30) {
+            bodies.extend(random_container_command(hosts, fleet, context));
         }
-        if around.mishap(15) {
-            bodies.extend(order_cluster(hosts, fleet, around));
+        if context.fault_chance(15) {
+            bodies.extend(random_cluster_command(hosts, fleet, context));
         }
         for migration in fleet.migrations() {
             let container = migration.container;
-            if around.mishap(8) {
+            if context.fault_chance(8) {
                 bodies.push(CommandBody::CancelMigration { container });
-            } else if around.mishap(4) {
-                bodies.push(end(container, around));
+            } else if context.fault_chance(4) {
+                bodies.push(random_stop_command(container, context));
             }
         }
         bodies
     }
 
-    fn tend(
+    fn restore_service(
         &mut self,
         hosts: &[Host],
         fleet: &Fleet,
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) -> Vec<CommandBody> {
-        let drained = *self.drained.get_or_insert_with(|| any_of(hosts, around).body.id);
+        let drained = *self.drained.get_or_insert_with(|| random_host(hosts, context).hardware.id);
         let others = fleet.hosts().filter(|host| host.maintenance && host.id != drained);
         let mut bodies: Vec<_> = others
             .map(|host| CommandBody::SetMaintenance { host: host.id, maintenance: false })
@@ -75,7 +75,7 @@ impl Operator {
         if fleet.drain_of(drained).is_none_or(|drain| drain.shutdown.is_some()) {
             bodies.push(CommandBody::DrainHost { host: drained });
         }
-        for cluster in around.layout.cluster_ids() {
+        for cluster in context.layout.cluster_ids() {
             let policy = fleet.availability_policy(cluster);
             if !policy.armed {
                 let policy = Box::new(AvailabilityPolicy { armed: true, ..policy.clone() });
@@ -99,73 +99,78 @@ pub fn request(body: CommandBody) -> Request {
 }
 
 /// Creates missing container VMs and starts new ones. Occasionally also starts an exited VM.
-fn supply(fleet: &Fleet, around: &mut OutageContext) -> Vec<CommandBody> {
+fn supply(fleet: &Fleet, context: &mut OutageContext) -> Vec<CommandBody> {
     let supply = |number| {
         let name = fixture::name(number);
         let Some(vm) = fleet.containers().find(|vm| vm.name == name) else {
-            let new = fixture::container(ContainerId::random(around.dice.source()), number);
+            let new = fixture::container(ContainerId::random(context.rng.source()), number);
             return Some(CommandBody::CreateContainer(Box::new(new)));
         };
         let is_down = matches!(vm.state, VmState::Exited { .. }) && vm.restarts.due.is_none();
         // Restart exited VMs only rarely, so that a VM that the cell wrongly left down is detected
         // in the calm phase.
         let is_shared = vm.labels().contains_key(fixture::SHARES);
-        let is_new = vm.state == VmState::Created && (!is_shared || around.mishap(300));
-        (is_new || is_down && around.mishap(30))
+        let is_new = vm.state == VmState::Created && (!is_shared || context.fault_chance(300));
+        (is_new || is_down && context.fault_chance(30))
             .then_some(CommandBody::StartContainer { id: vm.id })
     };
     VMS.filter_map(supply).collect()
 }
 
 /// Powers off each host that has a pending shutdown and is empty.
-fn reboot(hosts: &[Host], fleet: &Fleet, faults: &mut Faults, around: &mut OutageContext) {
-    for Host { body, .. } in hosts {
-        let shutdown = fleet.drain_of(body.id).and_then(|drain| drain.shutdown.as_ref());
-        if shutdown.is_some_and(|shutdown| shutdown.boot_id == body.facts.boot_id)
-            && fleet.placed_on(body.id).next().is_none()
+fn reboot(hosts: &[Host], fleet: &Fleet, faults: &mut Faults, context: &mut OutageContext) {
+    for Host { hardware, .. } in hosts {
+        let shutdown = fleet.drain_of(hardware.id).and_then(|drain| drain.shutdown.as_ref());
+        if shutdown.is_some_and(|shutdown| shutdown.boot_id == hardware.facts.boot_id)
+            && fleet.placed_on(hardware.id).next().is_none()
         {
-            faults.begin(Some(body.id), Fault::Death, BOOT_MS, around);
+            faults.begin(Some(hardware.id), Fault::Death, BOOT_MS, context);
         }
     }
 }
 
-fn order_container(
+fn random_container_command(
     hosts: &[Host],
     fleet: &Fleet,
-    around: &mut OutageContext,
+    context: &mut OutageContext,
 ) -> Option<CommandBody> {
     let ids: Vec<ContainerId> = fleet.containers().map(|vm| vm.id).collect();
-    let id = *around.dice.pick(&ids)?;
-    if around.dice.permille(200) {
-        return Some(end(id, around));
+    let id = *context.rng.pick(&ids)?;
+    if context.rng.permille(200) {
+        return Some(random_stop_command(id, context));
     }
-    let to = Some(any_of(hosts, around).body.id).filter(|_| around.dice.permille(300));
-    let moves = moves_for(fleet, id, to, around.dice.permille(200)).ok()?;
+    let to = Some(random_host(hosts, context).hardware.id).filter(|_| context.rng.permille(300));
+    let moves = moves_for(fleet, id, to, context.rng.permille(200)).ok()?;
     Some(CommandBody::Migrate { moves, reason: MigrationReason::new(Cause::Operator, "") })
 }
 
-fn end(id: ContainerId, around: &mut OutageContext) -> CommandBody {
-    match around.dice.within(0..4) {
+fn random_stop_command(id: ContainerId, context: &mut OutageContext) -> CommandBody {
+    match context.rng.within(0..4) {
         0 => CommandBody::StopContainer { id, order: None },
         1 => CommandBody::RemoveContainer { id, force: true },
         _ => CommandBody::RestartContainer { id, order: None },
     }
 }
 
-fn order_cluster(hosts: &[Host], fleet: &Fleet, around: &mut OutageContext) -> Option<CommandBody> {
-    let number = around.dice.within(0..hosts.len() as u64) as usize;
-    let (cluster, host) = (cluster_id(around.layout.cluster_of(number)), hosts[number].body.id);
-    Some(match around.dice.within(0..10) {
+fn random_cluster_command(
+    hosts: &[Host],
+    fleet: &Fleet,
+    context: &mut OutageContext,
+) -> Option<CommandBody> {
+    let number = context.rng.within(0..hosts.len() as u64) as usize;
+    let (cluster, host) =
+        (cluster_id(context.layout.cluster_of(number)), hosts[number].hardware.id);
+    Some(match context.rng.within(0..10) {
         0..4 => match fleet.hosts().find(|host| host.maintenance) {
             Some(out) => CommandBody::SetMaintenance { host: out.id, maintenance: false },
-            None if around.dice.permille(600) => CommandBody::DrainHost { host },
+            None if context.rng.permille(600) => CommandBody::DrainHost { host },
             None => {
-                CommandBody::ShutDownHost { host, reboot: around.dice.permille(500), policy: None }
+                CommandBody::ShutDownHost { host, reboot: context.rng.permille(500), policy: None }
             }
         },
         4..6 => {
-            let mut off = hosts.iter().filter(|host| host.body.has(Fault::Death));
-            let incident = off.find_map(|host| fleet.incident_of(host.body.id))?.number;
+            let mut off = hosts.iter().filter(|host| host.hardware.has(Fault::Death));
+            let incident = off.find_map(|host| fleet.incident_of(host.hardware.id))?.number;
             CommandBody::DeclareDead { incident, proof: Proof::Operator }
         }
         6 => CommandBody::ReleaseBrake { cluster },
@@ -178,14 +183,14 @@ fn order_cluster(hosts: &[Host], fleet: &Fleet, around: &mut OutageContext) -> O
             }
         }
         _ => {
-            let armed = around.dice.permille(850);
+            let armed = context.rng.permille(850);
             let policy =
-                Box::new(AvailabilityPolicy { armed, ..fixture::policy(&mut around.dice) });
+                Box::new(AvailabilityPolicy { armed, ..fixture::policy(&mut context.rng) });
             CommandBody::SetAvailability { cluster, policy }
         }
     })
 }
 
-fn any_of<'a>(hosts: &'a [Host], around: &mut OutageContext) -> &'a Host {
-    &hosts[around.dice.within(0..hosts.len() as u64) as usize]
+fn random_host<'a>(hosts: &'a [Host], context: &mut OutageContext) -> &'a Host {
+    &hosts[context.rng.within(0..hosts.len() as u64) as usize]
 }

@@ -5,7 +5,7 @@
 //! has not decided which host owns it.
 
 use super::Flaw;
-use super::host::{HostHardware, Reach};
+use super::host::{HostHardware, IoResult};
 use super::layout::position;
 use super::migration::SimulatedMigration;
 use super::world::OutageContext;
@@ -35,7 +35,7 @@ pub struct Run {
     pub is_frozen: bool,
     pub started_at: Option<Timestamp>,
     /// The run's role in its last migration.
-    pub part: Option<MigrationRole>,
+    pub role: Option<MigrationRole>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub enum Machine {
 pub struct Actor {
     pub epoch: Epoch,
     /// The run's role in the migration that the assignment orders.
-    pub wish: Option<MigrationRole>,
+    pub ordered_role: Option<MigrationRole>,
     pub is_stopped: bool,
     pub is_killed: bool,
     /// The exit status to report if the VM has disappeared.
@@ -68,9 +68,9 @@ enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     /// The exit is reported with a fact.
-    Told,
+    Reported,
     /// No exit is reported: the run never started, or belongs to another host.
-    Untold,
+    Unreported,
 }
 
 impl Run {
@@ -91,12 +91,12 @@ impl Run {
             machine: Machine::None,
             is_frozen: false,
             started_at: None,
-            part: None,
+            role: None,
         }
     }
 
     /// Returns the `VmStarted` fact, if the run started on this host.
-    pub fn start(&self) -> Option<Fact> {
+    pub fn started_fact(&self) -> Option<Fact> {
         let RunId { container, epoch } = self.id;
         self.started_at.map(|started_at| Fact::VmStarted { container, epoch, started_at })
     }
@@ -117,48 +117,52 @@ impl Run {
         }
     }
 
-    pub fn is_spared(&self, around: &OutageContext) -> bool {
-        around.flaw == Some(Flaw::StrayIsSpared) && self.promise == Promise::AtLeastOne
+    pub fn is_spared(&self, context: &OutageContext) -> bool {
+        context.flaw == Some(Flaw::StrayIsSpared) && self.promise == Promise::AtLeastOne
     }
 }
 
 impl Actor {
-    pub fn starting(epoch: Epoch, around: &mut OutageContext) -> Actor {
+    pub fn starting(epoch: Epoch, context: &mut OutageContext) -> Actor {
         Actor::new(
             epoch,
             None,
-            Phase::Starting { until: around.now + around.dice.within(0..2_000) },
+            Phase::Starting { until: context.now + context.rng.within(0..2_000) },
         )
     }
 
-    pub fn receiving(epoch: Epoch, part: MigrationRole, around: &OutageContext) -> Actor {
-        let phase = Phase::Moving(Box::new(SimulatedMigration::begin(part.clone(), around)));
-        Actor { wish: Some(part.clone()), ..Actor::new(epoch, Some(part.order.number), phase) }
+    pub fn receiving(epoch: Epoch, role: MigrationRole, context: &OutageContext) -> Actor {
+        let phase = Phase::Moving(Box::new(SimulatedMigration::begin(role.clone(), context)));
+        Actor {
+            ordered_role: Some(role.clone()),
+            ..Actor::new(epoch, Some(role.order.number), phase)
+        }
     }
 
     /// Creates the actor of an adopted run. The actor first resolves the run's last migration
     /// again.
-    pub fn adopting(run: &Run, around: &OutageContext) -> Actor {
-        let found = |part| Phase::Moving(Box::new(SimulatedMigration::find(part, around)));
-        let phase = run.part.clone().map_or(Phase::Running, found);
-        let migrated = run.part.as_ref().map(|part| part.order.number);
+    pub fn adopting(run: &Run, context: &OutageContext) -> Actor {
+        let adopted_phase =
+            |role| Phase::Moving(Box::new(SimulatedMigration::adopt(role, context)));
+        let phase = run.role.clone().map_or(Phase::Running, adopted_phase);
+        let migrated = run.role.as_ref().map(|role| role.order.number);
         let mut actor = Actor::new(run.id.epoch, migrated, phase);
         if run.machine == Machine::None {
-            actor.find_machine_gone(around);
+            actor.mark_lost_with_host(context);
         }
         actor
     }
 
-    fn find_machine_gone(&mut self, around: &OutageContext) {
-        if around.flaw != Some(Flaw::RebootUnreported) {
+    fn mark_lost_with_host(&mut self, context: &OutageContext) {
+        if context.flaw != Some(Flaw::RebootUnreported) {
             self.exit_if_gone = Exit::lost_with_host();
         }
     }
 
     /// Returns whether the actor can kill its VM now. For an adopted run, it cannot until the last
     /// migration is resolved.
-    pub fn has_machine(&self) -> bool {
-        !matches!(&self.phase, Phase::Moving(passage) if !passage.is_sending())
+    pub fn controls_vm(&self) -> bool {
+        !matches!(&self.phase, Phase::Moving(migration) if !migration.is_sending())
     }
 
     /// Runs one tick. A run that ends is removed from the host.
@@ -166,14 +170,16 @@ impl Actor {
         &mut self,
         id: ContainerId,
         facts: &mut Vec<Fact>,
-        body: &mut HostHardware,
-        around: &mut OutageContext,
+        hardware: &mut HostHardware,
+        context: &mut OutageContext,
     ) -> Option<Ended> {
-        let mut run = body.runs.remove(&id)?;
-        let ended = self.go_on(&mut run, facts, body, around);
+        let mut run = hardware.runs.remove(&id)?;
+        let ended = self.advance(&mut run, facts, hardware, context);
         match ended {
-            Some(_) => around.note("gone", || format!("{} from {}", run.name, body.facts.name)),
-            None => drop(body.runs.insert(id, run)),
+            Some(_) => {
+                context.record("gone", || format!("{} from {}", run.name, hardware.facts.name))
+            }
+            None => drop(hardware.runs.insert(id, run)),
         }
         ended
     }
@@ -181,7 +187,7 @@ impl Actor {
     fn new(epoch: Epoch, migrated: Option<MigrationNumber>, phase: Phase) -> Actor {
         Actor {
             epoch,
-            wish: None,
+            ordered_role: None,
             is_stopped: false,
             is_killed: false,
             exit_if_gone: exit(UNKNOWN_EXIT_CODE),
@@ -190,35 +196,39 @@ impl Actor {
         }
     }
 
-    fn go_on(
+    fn advance(
         &mut self,
         run: &mut Run,
         facts: &mut Vec<Fact>,
-        body: &HostHardware,
-        around: &mut OutageContext,
+        hardware: &HostHardware,
+        context: &mut OutageContext,
     ) -> Option<Ended> {
-        let (now, is_killed) = (around.now, self.is_killed && !run.is_spared(around));
+        let (now, is_killed) = (context.now, self.is_killed && !run.is_spared(context));
         let exit = match &mut self.phase {
-            Phase::Starting { .. } if is_killed => return Some(Ended::Untold),
+            Phase::Starting { .. } if is_killed => return Some(Ended::Unreported),
             Phase::Starting { until } if now < *until => return None,
-            Phase::Starting { .. } => return self.launch(run, facts, body, around),
-            Phase::Moving(passage) => {
-                let number = passage.part.order.number;
-                let wish = self.wish.as_ref().filter(|wish| wish.order.number == number);
-                let is_wanted = wish.is_some_and(|wish| !wish.order.cancelled);
-                if is_killed && passage.is_sending() && run.machine != Machine::None {
+            Phase::Starting { .. } => return self.launch(run, facts, hardware, context),
+            Phase::Moving(migration) => {
+                let number = migration.role.order.number;
+                let ordered_role = self
+                    .ordered_role
+                    .as_ref()
+                    .filter(|ordered_role| ordered_role.order.number == number);
+                let is_wanted =
+                    ordered_role.is_some_and(|ordered_role| !ordered_role.order.cancelled);
+                if is_killed && migration.is_sending() && run.machine != Machine::None {
                     (run.machine, self.exit_if_gone) = (Machine::None, exit(KILLED));
                 }
-                let goes_on = is_wanted && !is_killed && !self.is_stopped;
-                let outcome = passage.turn(run, goes_on, body, around)?;
-                let keeps = passage.part.side.keeps(outcome.decision);
+                let should_continue = is_wanted && !is_killed && !self.is_stopped;
+                let outcome = migration.turn(run, should_continue, hardware, context)?;
+                let keeps = migration.role.side.keeps(outcome.decision);
                 facts.push(outcome.fact(run.id.container, number, MigrationCost::default()));
                 // A target that rebooted after the decision owns the run but has no VM for it.
-                if passage.part.side == MigrationSide::Target && run.part.is_none() {
-                    self.find_machine_gone(around);
+                if migration.role.side == MigrationSide::Target && run.role.is_none() {
+                    self.mark_lost_with_host(context);
                 }
                 self.phase = Phase::Running;
-                return (!keeps).then_some(Ended::Untold);
+                return (!keeps).then_some(Ended::Unreported);
             }
             Phase::Running | Phase::Stopping { .. } if run.machine == Machine::None => {
                 self.exit_if_gone.clone()
@@ -226,63 +236,67 @@ impl Actor {
             Phase::Running | Phase::Stopping { .. } if is_killed => exit(KILLED),
             Phase::Stopping { until } if now < *until => return None,
             Phase::Stopping { .. } => exit(0),
-            Phase::Running if now.is_multiple_of(2_000) && !run.is_frozen && around.mishap(2) => {
+            Phase::Running
+                if now.is_multiple_of(2_000) && !run.is_frozen && context.fault_chance(2) =>
+            {
                 exit(1)
             }
             Phase::Running => {
-                let is_new = |part: &&MigrationRole| {
-                    part.side == MigrationSide::Source && self.migrated < Some(part.order.number)
+                let is_new = |role: &&MigrationRole| {
+                    role.side == MigrationSide::Source && self.migrated < Some(role.order.number)
                 };
-                if self.is_stopped && !run.is_spared(around) {
-                    self.phase = Phase::Stopping { until: now + around.dice.within(0..3_000) };
-                } else if let Some(part) = self.wish.as_ref().filter(is_new).cloned() {
-                    self.migrated = Some(part.order.number);
-                    self.phase = Phase::Moving(Box::new(SimulatedMigration::begin(part, around)));
+                if self.is_stopped && !run.is_spared(context) {
+                    self.phase = Phase::Stopping { until: now + context.rng.within(0..3_000) };
+                } else if let Some(role) = self.ordered_role.as_ref().filter(is_new).cloned() {
+                    self.migrated = Some(role.order.number);
+                    self.phase = Phase::Moving(Box::new(SimulatedMigration::begin(role, context)));
                 }
                 return None;
             }
         };
         let RunId { container, epoch } = run.id;
         facts.push(Fact::VmExited { container, epoch, exit, finished_at: Timestamp(now) });
-        Some(Ended::Told)
+        Some(Ended::Reported)
     }
 
     fn launch(
         &mut self,
         run: &mut Run,
         facts: &mut Vec<Fact>,
-        body: &HostHardware,
-        around: &mut OutageContext,
+        hardware: &HostHardware,
+        context: &mut OutageContext,
     ) -> Option<Ended> {
-        let (RunId { container, epoch }, now) = (run.id, around.now);
-        let error = match body.reach(&run.datastores) {
-            _ if run.datastores.iter().any(|one| body.gone.contains(one)) => "a datastore is gone",
-            Reach::Hangs => return None,
-            Reach::Fails => "a datastore failed",
+        let (RunId { container, epoch }, now) = (run.id, context.now);
+        let error = match hardware.access(&run.datastores) {
+            _ if run.datastores.iter().any(|one| hardware.unreachable_datastores.contains(one)) => {
+                "a datastore is gone"
+            }
+            IoResult::Hangs => return None,
+            IoResult::Fails => "a datastore failed",
             // The run was launched before, so it is adopted with its VM gone.
-            Reach::Answers if !around.store.traces.insert(run.id) => {
-                around.note("lost-in-reboot", || run.name.clone());
-                self.find_machine_gone(around);
+            IoResult::Succeeds if !context.store.launched.insert(run.id) => {
+                context.record("lost-in-reboot", || run.name.clone());
+                self.mark_lost_with_host(context);
                 self.phase = Phase::Running;
                 return None;
             }
-            Reach::Answers if body.is_fenced(run, around) => "it is fenced",
-            Reach::Answers if around.store.is_locked_against(body.id, container, now) => {
-                around.note("locked", || run.name.clone());
+            IoResult::Succeeds if hardware.is_fenced(run, context) => "it is fenced",
+            IoResult::Succeeds if context.store.is_locked_against(hardware.id, container, now) => {
+                context.record("locked", || run.name.clone());
                 DISK_IS_LOCKED
             }
-            Reach::Answers => {
-                around.note("started", || format!("{} on {}", run.name, body.facts.name));
-                around.store.lock(body.id, container, run.datastores[0], now);
+            IoResult::Succeeds => {
+                context.record("started", || format!("{} on {}", run.name, hardware.facts.name));
+                context.store.lock(hardware.id, container, run.datastores[0], now);
                 (run.machine, run.started_at) = (Machine::Running, Some(Timestamp(now)));
-                facts.extend(run.start());
+                facts.extend(run.started_fact());
                 self.phase = Phase::Running;
                 return None;
             }
         };
         let exit = Exit { code: NOT_STARTED, oom_killed: false, error: error.to_owned() };
         facts.push(Fact::VmStartFailed { container, epoch, exit, finished_at: Timestamp(now) });
-        Some(Ended::Told)
+        Some(Ended::Reported)
     }
 }
 

@@ -24,7 +24,7 @@ pub struct Store {
     pub fences: BTreeMap<(HostId, usize), Vec<Fence>>,
     pub decisions: BTreeMap<MigrationNumber, MigrationDecision>,
     /// The runs that have left files on a datastore.
-    pub traces: BTreeSet<RunId>,
+    pub launched: BTreeSet<RunId>,
     pub discarded: BTreeSet<ContainerId>,
     retention: Millis,
     locks: BTreeMap<ContainerId, Lock>,
@@ -33,7 +33,7 @@ pub struct Store {
 struct Lock {
     host: HostId,
     datastore: usize,
-    heard: Millis,
+    refreshed_at: Millis,
 }
 
 impl Store {
@@ -43,24 +43,24 @@ impl Store {
 
     /// Writes a fence. If several witnesses write the same fence, the first write wins.
     pub fn write_fence(&mut self, host: HostId, datastore: usize, fence: &Fence) {
-        let there = self.fences.entry((host, datastore)).or_default();
-        if there.iter().all(|other| other.number != fence.number) {
-            there.push(fence.clone());
+        let stored = self.fences.entry((host, datastore)).or_default();
+        if stored.iter().all(|other| other.number != fence.number) {
+            stored.push(fence.clone());
         }
     }
 
     pub fn is_locked_against(&self, host: HostId, container: ContainerId, now: Millis) -> bool {
-        let is_kept = |lock: &Lock| now - lock.heard <= self.retention.max(TICK_MS);
+        let is_kept = |lock: &Lock| now - lock.refreshed_at <= self.retention.max(TICK_MS);
         self.locks.get(&container).is_some_and(|lock| lock.host != host && is_kept(lock))
     }
 
     pub fn lock(&mut self, host: HostId, container: ContainerId, datastore: usize, now: Millis) {
-        self.locks.insert(container, Lock { host, datastore, heard: now });
+        self.locks.insert(container, Lock { host, datastore, refreshed_at: now });
     }
 
     /// Refreshes a host's locks on a datastore, and releases the locks for which `needs` returns
     /// false.
-    pub fn hear(
+    pub fn refresh_locks(
         &mut self,
         (host, datastore): (HostId, usize),
         needs: impl Fn(&ContainerId) -> bool,
@@ -70,7 +70,7 @@ impl Store {
             if lock.datastore != datastore || lock.host != host {
                 return true;
             }
-            lock.heard = now;
+            lock.refreshed_at = now;
             needs(container)
         });
     }

@@ -31,29 +31,29 @@ const ROUND_MS: Millis = 2_000;
 pub type Request = (EndpointId, CommandBody);
 
 /// Returns the requests to send in this tick.
-pub fn turn(fleet: &Fleet, around: &mut OutageContext) -> Vec<Request> {
+pub fn turn(fleet: &Fleet, context: &mut OutageContext) -> Vec<Request> {
     let mut requests = Vec::new();
-    if !around.layout.is_multi_cluster() {
+    if !context.layout.is_multi_cluster() {
         return requests;
     }
-    if around.now.is_multiple_of(ROUND_MS) {
+    if context.now.is_multiple_of(ROUND_MS) {
         let drained = fleet.clusters().filter(|it| it.drain.is_some());
         for cluster in drained.map(|it| it.id) {
-            if around.is_calm || around.dice.permille(150) {
+            if context.is_calm || context.rng.permille(150) {
                 requests.push((EndpointId::SYSTEM, CommandBody::UndrainCluster { cluster }));
             }
         }
-        if !around.is_calm {
+        if !context.is_calm {
             requests.extend(relocations(fleet));
-            requests.extend(supply(fleet, around));
+            requests.extend(supply(fleet, context));
         }
     }
-    if around.mishap(40) {
-        requests.extend(order(fleet, around).map(|body| (EndpointId::SYSTEM, body)));
+    if context.fault_chance(40) {
+        requests.extend(random_command(fleet, context).map(|body| (EndpointId::SYSTEM, body)));
     }
-    if around.mishap(30) {
-        let tenant = any_tenant(&mut around.dice);
-        requests.push((tenant, image_or_network(fleet, tenant, &mut around.dice)));
+    if context.fault_chance(30) {
+        let tenant = any_tenant(&mut context.rng);
+        requests.push((tenant, image_or_network(fleet, tenant, &mut context.rng)));
     }
     requests
 }
@@ -70,27 +70,27 @@ fn relocations(fleet: &Fleet) -> impl Iterator<Item = Request> {
 
 /// Creates, starts and replaces the second tenant's container VMs. Each may be pinned to a cluster
 /// or a local datastore.
-fn supply(fleet: &Fleet, around: &mut OutageContext) -> Vec<Request> {
-    let OutageContext { layout, dice, .. } = around;
+fn supply(fleet: &Fleet, context: &mut OutageContext) -> Vec<Request> {
+    let OutageContext { layout, rng, .. } = context;
     let supply = |number| {
         let name = fixture::name(number);
         if let Some(vm) = fleet.containers_of(SECOND_TENANT).find(|vm| vm.name == name) {
             if vm.state == VmState::Created {
                 // Delay the start, so that the VM's cluster may fail or be drained first and force
                 // a relocation.
-                return dice.permille(250).then_some(CommandBody::StartContainer { id: vm.id });
+                return rng.permille(250).then_some(CommandBody::StartContainer { id: vm.id });
             }
             // Remove the VM occasionally, so that its replacement is subject to the current quota
             // and cluster limits.
             let remove = CommandBody::RemoveContainer { id: vm.id, force: true };
-            return dice.permille(30).then_some(remove);
+            return rng.permille(30).then_some(remove);
         }
-        let mut new = fixture::container(ContainerId::random(dice.source()), number);
+        let mut new = fixture::container(ContainerId::random(rng.source()), number);
         let demand = &mut new.spec.demand;
-        match dice.within(0..6) {
-            0 | 1 => demand.cluster = Some(any_cluster(layout, dice)),
+        match rng.within(0..6) {
+            0 | 1 => demand.cluster = Some(any_cluster(layout, rng)),
             2 => {
-                let host = dice.within(0..layout.hosts as u64) as usize;
+                let host = rng.within(0..layout.hosts as u64) as usize;
                 demand.datastore = Some(layout::datastore_id(FIRST_LOCAL + host));
             }
             _ => {}
@@ -100,23 +100,23 @@ fn supply(fleet: &Fleet, around: &mut OutageContext) -> Vec<Request> {
     fixture::SECOND_TENANTS_VMS.filter_map(supply).map(|body| (SECOND_TENANT, body)).collect()
 }
 
-fn order(fleet: &Fleet, around: &mut OutageContext) -> Option<CommandBody> {
-    let OutageContext { layout, dice, .. } = around;
-    let cluster = any_cluster(layout, dice);
-    Some(match dice.within(0..12) {
-        0..2 => set_policy(any_tenant(dice), layout, dice),
-        2..4 => set_quota(fleet, any_tenant(dice), dice),
+fn random_command(fleet: &Fleet, context: &mut OutageContext) -> Option<CommandBody> {
+    let OutageContext { layout, rng, .. } = context;
+    let cluster = any_cluster(layout, rng);
+    Some(match rng.within(0..12) {
+        0..2 => set_policy(any_tenant(rng), layout, rng),
+        2..4 => set_quota(fleet, any_tenant(rng), rng),
         4..6 => {
-            let clusters = dice.permille(700).then(|| some_clusters(layout, dice));
+            let clusters = rng.permille(700).then(|| some_clusters(layout, rng));
             CommandBody::SetFailoverClusters { cluster, clusters }
         }
         6 => {
-            let to = dice.permille(300).then(|| any_cluster(layout, dice));
-            CommandBody::DrainCluster { cluster, to, move_pinned: dice.permille(500) }
+            let to = rng.permille(300).then(|| any_cluster(layout, rng));
+            CommandBody::DrainCluster { cluster, to, move_pinned: rng.permille(500) }
         }
         _ => {
             let vms: Vec<&ContainerVm> = fleet.containers().collect();
-            let moves = moves_to_cluster(fleet, dice.pick(&vms)?.id, cluster, dice.permille(300));
+            let moves = moves_to_cluster(fleet, rng.pick(&vms)?.id, cluster, rng.permille(300));
             let reason = MigrationReason::new(Cause::Operator, "");
             CommandBody::Migrate { moves: moves.ok()?, reason }
         }
@@ -125,23 +125,23 @@ fn order(fleet: &Fleet, around: &mut OutageContext) -> Option<CommandBody> {
 
 /// Returns a command that sets a random endpoint policy. The image limits allow for the one image
 /// that each tenant starts with.
-pub fn set_policy(endpoint: EndpointId, layout: &Layout, dice: &mut SimRng) -> CommandBody {
-    let is_limited = dice.permille(if endpoint == ENDPOINT { 300 } else { 700 });
+pub fn set_policy(endpoint: EndpointId, layout: &Layout, rng: &mut SimRng) -> CommandBody {
+    let is_limited = rng.permille(if endpoint == ENDPOINT { 300 } else { 700 });
     let policy = EndpointPolicy {
-        clusters: if is_limited { some_clusters(layout, dice) } else { BTreeSet::new() },
-        max_images: Some(dice.within(1..4) as u32),
-        max_image_bytes: Some(Bytes::mib(dice.within(4..16))),
-        max_networks: Some(dice.within(0..3) as u32),
+        clusters: if is_limited { some_clusters(layout, rng) } else { BTreeSet::new() },
+        max_images: Some(rng.within(1..4) as u32),
+        max_image_bytes: Some(Bytes::mib(rng.within(4..16))),
+        max_networks: Some(rng.within(0..3) as u32),
         ..EndpointPolicy::default()
     };
     CommandBody::SetEndpointPolicy { endpoint, policy: Box::new(policy), image_store: None }
 }
 
 /// Limits one resource to about its current usage, or removes the limit.
-fn set_quota(fleet: &Fleet, id: EndpointId, dice: &mut SimRng) -> CommandBody {
+fn set_quota(fleet: &Fleet, id: EndpointId, rng: &mut SimRng) -> CommandBody {
     let (used, mut quota) = (fleet.usage(id), Quota::default());
-    let less = dice.within(0..2);
-    match dice.within(0..6) {
+    let less = rng.within(0..2);
+    match rng.within(0..6) {
         0 => quota.containers = Some(used.containers.saturating_sub(less as u32)),
         1 => quota.cpu = Some(MilliCpus(used.cpu.0.saturating_sub(less))),
         2 => quota.memory = Some(Bytes(used.memory.0.saturating_sub(less))),
@@ -152,12 +152,12 @@ fn set_quota(fleet: &Fleet, id: EndpointId, dice: &mut SimRng) -> CommandBody {
 }
 
 /// Creates or removes an image or a network. No container VM uses them.
-fn image_or_network(fleet: &Fleet, tenant: EndpointId, dice: &mut SimRng) -> CommandBody {
-    let number = dice.within(0..2) as usize;
-    if dice.permille(500) {
+fn image_or_network(fleet: &Fleet, tenant: EndpointId, rng: &mut SimRng) -> CommandBody {
+    let number = rng.within(0..2) as usize;
+    if rng.permille(500) {
         return match fleet.network_named(tenant, first::NETWORKS[number]) {
             Some(network) => CommandBody::RemoveNetwork { id: network.id },
-            None => first::network(NetworkId::random(dice.source()), number),
+            None => first::network(NetworkId::random(rng.source()), number),
         };
     }
     let (id, references) = (ImageId::from_bytes([number as u8 + 2; 32]), Vec::new());
@@ -169,14 +169,14 @@ fn image_or_network(fleet: &Fleet, tenant: EndpointId, dice: &mut SimRng) -> Com
     CommandBody::RecordImage(Box::new(NewImage { id, references, ..image }))
 }
 
-fn any_tenant(dice: &mut SimRng) -> EndpointId {
-    if dice.permille(500) { ENDPOINT } else { SECOND_TENANT }
+fn any_tenant(rng: &mut SimRng) -> EndpointId {
+    if rng.permille(500) { ENDPOINT } else { SECOND_TENANT }
 }
 
-fn any_cluster(layout: &Layout, dice: &mut SimRng) -> ClusterId {
-    layout::cluster_id(dice.within(0..layout.clusters as u64) as usize)
+fn any_cluster(layout: &Layout, rng: &mut SimRng) -> ClusterId {
+    layout::cluster_id(rng.within(0..layout.clusters as u64) as usize)
 }
 
-fn some_clusters(layout: &Layout, dice: &mut SimRng) -> BTreeSet<ClusterId> {
-    layout.cluster_ids().filter(|_| dice.permille(600)).collect()
+fn some_clusters(layout: &Layout, rng: &mut SimRng) -> BTreeSet<ClusterId> {
+    layout.cluster_ids().filter(|_| rng.permille(600)).collect()
 }

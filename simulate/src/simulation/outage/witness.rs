@@ -2,7 +2,7 @@
 //! evaluates the readings.
 
 use super::Flaw;
-use super::host::{HostHardware, Reach};
+use super::host::{HostHardware, IoResult};
 use super::layout::position;
 use super::world::OutageContext;
 use berth_model::availability::FenceNumber;
@@ -15,30 +15,33 @@ const RESEND_MS: Millis = 900;
 
 #[derive(Default)]
 pub struct Witness {
-    leases: Vec<Followed>,
-    told: (Vec<LeaseObservation>, Millis),
+    leases: Vec<TrackedLease>,
+    last_sent: (Vec<LeaseObservation>, Millis),
 }
 
-struct Followed {
+struct TrackedLease {
     watched: WatchedLease,
     judge: LeaseJudge,
     written: Option<FenceNumber>,
     /// Start time of a lease read that is hanging.
-    began: Option<Millis>,
+    read_started: Option<Millis>,
 }
 
 impl Witness {
     /// Sets the watched leases. The history of a lease is kept for as long as it stays watched.
-    pub fn follow(&mut self, all: Vec<WatchedLease>) {
+    pub fn set_watched(&mut self, all: Vec<WatchedLease>) {
         let mut before = std::mem::take(&mut self.leases);
         for watched in all {
             let key = |one: &WatchedLease| (one.host, one.datastore);
             let known = before.iter().position(|one| key(&one.watched) == key(&watched));
             self.leases.push(match known.map(|known| before.swap_remove(known)) {
-                Some(known) => Followed { watched, ..known },
-                None => {
-                    Followed { watched, judge: LeaseJudge::default(), written: None, began: None }
-                }
+                Some(known) => TrackedLease { watched, ..known },
+                None => TrackedLease {
+                    watched,
+                    judge: LeaseJudge::default(),
+                    written: None,
+                    read_started: None,
+                },
             });
         }
     }
@@ -46,47 +49,49 @@ impl Witness {
     /// Reads all watched leases. Returns the observations to send, if any are due.
     pub fn turn(
         &mut self,
-        body: &HostHardware,
-        around: &mut OutageContext,
+        hardware: &HostHardware,
+        context: &mut OutageContext,
     ) -> Option<Vec<LeaseObservation>> {
-        let seen = |lease: &mut Followed| lease.read(body, around);
-        let sightings: Vec<LeaseObservation> = self.leases.iter_mut().filter_map(seen).collect();
-        let is_due = sightings != self.told.0 || body.clock >= self.told.1 + RESEND_MS;
-        if sightings.is_empty() || !is_due {
+        let observe = |lease: &mut TrackedLease| lease.read(hardware, context);
+        let observations: Vec<LeaseObservation> =
+            self.leases.iter_mut().filter_map(observe).collect();
+        let is_due =
+            observations != self.last_sent.0 || hardware.clock >= self.last_sent.1 + RESEND_MS;
+        if observations.is_empty() || !is_due {
             return None;
         }
-        self.told = (sightings.clone(), body.clock);
-        Some(sightings)
+        self.last_sent = (observations.clone(), hardware.clock);
+        Some(observations)
     }
 }
 
-impl Followed {
+impl TrackedLease {
     fn read(
         &mut self,
-        body: &HostHardware,
-        around: &mut OutageContext,
+        hardware: &HostHardware,
+        context: &mut OutageContext,
     ) -> Option<LeaseObservation> {
         let WatchedLease { host, datastore, fence } = &self.watched;
-        let (place, now) = (position(*datastore), body.clock);
+        let (place, now) = (position(*datastore), hardware.clock);
         self.written =
             self.written.filter(|one| fence.as_ref().is_some_and(|fence| fence.number == *one));
-        let began = self.began.take().unwrap_or(now);
-        match body.reach(&[place]) {
-            Reach::Hangs => self.began = Some(began),
-            Reach::Fails => self.judge.read(began, now, self.written, None),
-            Reach::Answers => {
+        let read_started = self.read_started.take().unwrap_or(now);
+        match hardware.access(&[place]) {
+            IoResult::Hangs => self.read_started = Some(read_started),
+            IoResult::Fails => self.judge.read(read_started, now, self.written, None),
+            IoResult::Succeeds => {
                 if let Some(fence) = fence {
-                    around.store.write_fence(*host, place, fence);
+                    context.store.write_fence(*host, place, fence);
                     self.written = Some(fence.number);
                 }
-                let reading = around.store.leases.get(&(*host, place)).cloned();
-                self.judge.read(began, now, self.written, reading);
+                let reading = context.store.leases.get(&(*host, place)).cloned();
+                self.judge.read(read_started, now, self.written, reading);
             }
         }
-        let mut sighting = self.judge.sighting(*host, *datastore, now)?;
-        if around.flaw == Some(Flaw::WitnessLies) {
-            sighting.lease = LeaseStatus::Ended;
+        let mut observation = self.judge.sighting(*host, *datastore, now)?;
+        if context.flaw == Some(Flaw::WitnessLies) {
+            observation.lease = LeaseStatus::Ended;
         }
-        Some(sighting)
+        Some(observation)
     }
 }

@@ -30,12 +30,12 @@ const HEALED_AFTER_MS: Millis = 900_000;
 /// The cell must stay healed for this long, which exceeds the balancer's longest pause and its hold
 /// time.
 const QUIET_MS: Millis = 40_000;
-const LOOK_MS: Millis = 4_000;
+const CHECK_INTERVAL_MS: Millis = 4_000;
 
 /// The state of one outage simulation.
 pub struct OutageWorld {
-    pub around: OutageContext,
-    pub truth: CommittedState,
+    pub context: OutageContext,
+    pub committed: CommittedState,
     pub faults: Faults,
     pub hosts: Vec<Host>,
     /// `None` during an election.
@@ -47,14 +47,14 @@ pub struct OutageWorld {
 pub struct OutageContext {
     /// The true time, which is also the cell's time.
     pub now: Millis,
-    pub dice: SimRng,
+    pub rng: SimRng,
     pub flaw: Option<Flaw>,
     pub layout: Layout,
     pub is_calm: bool,
     pub store: Store,
-    pub conduits: BTreeMap<MigrationNumber, SimulatedMigrationLink>,
+    pub migration_links: BTreeMap<MigrationNumber, SimulatedMigrationLink>,
     /// The time at which each host last had a fault of its own.
-    pub troubled: BTreeMap<HostId, Millis>,
+    pub last_fault_at: BTreeMap<HostId, Millis>,
     /// The runs that were executing on each host whenever it lost power.
     pub lost_power: BTreeSet<(HostId, RunId)>,
     pub counts: BTreeMap<&'static str, u64>,
@@ -70,125 +70,124 @@ pub struct CommittedState {
 
 impl OutageWorld {
     pub fn new(seed: u64, flaw: Option<Flaw>, trace: Trace) -> OutageWorld {
-        let mut dice = SimRng::new(seed);
+        let mut rng = SimRng::new(seed);
         let store = Store::of(seed);
-        let layout = Layout::of(seed, &mut dice);
-        let hosts = (0..layout.hosts as u32).map(|number| Host::new(number, &layout, &mut dice));
+        let layout = Layout::of(seed, &mut rng);
+        let hosts = (0..layout.hosts as u32).map(|number| Host::new(number, &layout, &mut rng));
         let hosts = hosts.collect();
-        let (conduits, troubled, lost_power, counts) = Default::default();
-        let around = OutageContext {
+        let (migration_links, last_fault_at, lost_power, counts) = Default::default();
+        let context = OutageContext {
             now: 0,
-            dice,
+            rng,
             flaw,
             layout,
             is_calm: false,
             store,
-            conduits,
-            troubled,
+            migration_links,
+            last_fault_at,
             lost_power,
             counts,
             trace,
         };
-        let (truth, faults, operator) = Default::default();
-        OutageWorld { around, truth, faults, hosts, leader: None, operator }
+        let (committed, faults, operator) = Default::default();
+        OutageWorld { context, committed, faults, hosts, leader: None, operator }
     }
 
     /// Runs `ticks` ticks of faults and then the calm phase. An error describes the violated
     /// invariant.
-    pub fn pass(&mut self, ticks: u64) -> Result<(), String> {
+    pub fn run(&mut self, ticks: u64) -> Result<(), String> {
         self.set_up()?;
         for _ in 0..ticks {
             self.tick()?;
         }
-        self.around.is_calm = true;
-        self.around.note("calm", || "the faults end".to_owned());
-        let (until, mut ill_at) = (self.around.now + HEALED_AFTER_MS, self.around.now);
+        self.context.is_calm = true;
+        self.context.record("calm", || "the faults end".to_owned());
+        let (until, mut last_unhealed_at) = (self.context.now + HEALED_AFTER_MS, self.context.now);
         let mut ended = 0;
-        while self.around.now < ill_at + QUIET_MS {
-            for _ in 0..LOOK_MS / TICK_MS {
+        while self.context.now < last_unhealed_at + QUIET_MS {
+            for _ in 0..CHECK_INTERVAL_MS / TICK_MS {
                 self.tick()?;
             }
-            let count = self.truth.fleet.ended_migration_count();
+            let count = self.committed.fleet.ended_migration_count();
             let moves = std::mem::replace(&mut ended, count) != count;
-            let sickness = invariants::unhealed_reason(self);
-            if let Some(sickness) =
-                sickness.or(moves.then(|| "migrations do not finish".to_owned()))
-            {
-                ill_at = self.around.now;
-                if ill_at >= until {
-                    return Err(format!("has not healed in time: {sickness}"));
+            let reason = invariants::unhealed_reason(self);
+            if let Some(reason) = reason.or(moves.then(|| "migrations do not finish".to_owned())) {
+                last_unhealed_at = self.context.now;
+                if last_unhealed_at >= until {
+                    return Err(format!("has not healed in time: {reason}"));
                 }
             }
         }
-        self.truth.fleet.check_invariants()
+        self.committed.fleet.check_invariants()
     }
 
     fn set_up(&mut self) -> Result<(), String> {
-        let OutageWorld { around, truth, hosts, .. } = self;
-        let seen = |host: &Host| host.body.greeting();
-        let OutageContext { layout, dice, flaw, .. } = around;
+        let OutageWorld { context, committed, hosts, .. } = self;
+        let seen = |host: &Host| host.hardware.host_seen_command();
+        let OutageContext { layout, rng, flaw, .. } = context;
         let mut all = vec![operator::request(fixture::bootstrap_command(layout))];
         all.extend(hosts.iter().map(seen).map(operator::request));
         all.extend(fixture::images_and_stores(layout));
         let mut bodies = Vec::new();
         for cluster in layout.cluster_ids() {
-            let policy = Box::new(fixture::policy(dice));
+            let policy = Box::new(fixture::policy(rng));
             bodies.push(CommandBody::SetAvailability { cluster, policy });
         }
         let rules = fixture::rules().into_iter().filter(|_| *flaw != Some(Flaw::RulesUntold));
         bodies.extend(rules.map(|rule| CommandBody::CreateRule(Box::new(rule))));
         bodies.extend(fixture::volumes(layout));
         let limited = fixture::tenants(layout).filter(|_| layout.is_multi_cluster());
-        bodies.extend(limited.map(|(tenant, _)| tenants::set_policy(tenant, layout, dice)));
+        bodies.extend(limited.map(|(tenant, _)| tenants::set_policy(tenant, layout, rng)));
         all.extend(bodies.into_iter().map(operator::request));
         for (endpoint, body) in all {
             let name = body.name();
-            let answer = truth.apply(Principal::Local, (endpoint, body), around)?;
+            let answer = committed.apply(Principal::Local, (endpoint, body), context)?;
             answer.map_err(|refused| format!("{name} is refused: {refused}"))?;
         }
         Ok(())
     }
 
     fn tick(&mut self) -> Result<(), String> {
-        let OutageWorld { around, truth, faults, hosts, leader, operator } = self;
-        around.now += TICK_MS;
-        faults.strike(hosts, &truth.fleet, around);
-        let reign = faults.reign();
-        if let Some(lost) = leader.take_if(|_| reign.is_vacant) {
-            lost.fall(truth, around)?;
-        } else if leader.is_none() && !reign.is_vacant {
-            *leader = Some(Leader::elected(&truth.fleet, around));
+        let OutageWorld { context, committed, faults, hosts, leader, operator } = self;
+        context.now += TICK_MS;
+        faults.update(hosts, &committed.fleet, context);
+        let leader_faults = faults.leader_faults();
+        if let Some(lost) = leader.take_if(|_| leader_faults.is_vacant) {
+            lost.fail(committed, context)?;
+        } else if leader.is_none() && !leader_faults.is_vacant {
+            *leader = Some(Leader::elected(&committed.fleet, context));
         }
         for host in hosts.iter_mut() {
-            let reached = leader.as_mut().filter(|_| !reign.is_blocked && !reign.is_stalled);
-            host.turn(faults, reached, &truth.fleet, around);
+            let reached =
+                leader.as_mut().filter(|_| !leader_faults.is_blocked && !leader_faults.is_stalled);
+            host.turn(faults, reached, &committed.fleet, context);
         }
-        if let Some(leader) = leader.as_mut().filter(|_| !reign.is_stalled) {
+        if let Some(leader) = leader.as_mut().filter(|_| !leader_faults.is_stalled) {
             // A relocation must precede the start that it prepares.
-            let requests = tenants::turn(&truth.fleet, around);
-            let bodies = operator.turn(hosts, &truth.fleet, faults, around);
+            let requests = tenants::turn(&committed.fleet, context);
+            let bodies = operator.turn(hosts, &committed.fleet, faults, context);
             for request in requests.into_iter().chain(bodies.into_iter().map(operator::request)) {
-                leader.ask(request, around);
+                leader.propose(request, context);
             }
-            leader.turn(hosts, truth, faults, around)?;
+            leader.turn(hosts, committed, faults, context)?;
         }
-        invariants::after_tick(hosts, truth, around).map_or(Ok(()), Err)
+        invariants::after_tick(hosts, committed, context).map_or(Ok(()), Err)
     }
 }
 
 impl OutageContext {
     /// Returns true with this probability, in thousandths, during the fault phase. Always false in
     /// the calm phase.
-    pub fn mishap(&mut self, permille: u32) -> bool {
-        !self.is_calm && self.dice.permille(permille)
+    pub fn fault_chance(&mut self, permille: u32) -> bool {
+        !self.is_calm && self.rng.permille(permille)
     }
 
     /// Returns the arrival time of a message that is sent now.
     pub fn arrival(&mut self) -> Millis {
-        self.now + if self.mishap(30) { self.dice.within(0..1500) } else { 0 }
+        self.now + if self.fault_chance(30) { self.rng.within(0..1500) } else { 0 }
     }
 
-    pub fn note(&mut self, what: &'static str, text: impl FnOnce() -> String) {
+    pub fn record(&mut self, what: &'static str, text: impl FnOnce() -> String) {
         *self.counts.entry(what).or_default() += 1;
         self.trace.line(self.now * 1000, || format!("{what}: {}", text()));
     }
@@ -200,28 +199,28 @@ impl CommittedState {
         &mut self,
         principal: Principal,
         (endpoint, body): Request,
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) -> Result<Answer, String> {
         let (index, before) = (self.fleet.index() + 1, Arc::clone(&self.fleet));
         let command = Command::new(principal, endpoint, RequestId::from_bytes([0; 16]), body);
         let fleet = Arc::make_mut(&mut self.fleet);
-        let answer = fleet.apply(index, Timestamp(around.now), command.clone());
-        around.note("applied", || {
+        let answer = fleet.apply(index, Timestamp(context.now), command.clone());
+        context.record("applied", || {
             let outcome = answer.as_ref().map_or_else(ToString::to_string, |_| "done".to_owned());
             format!("{index} {:.500} {outcome}", format!("{:?}", command.body))
         });
         let (before, after) = (before.as_ref(), self.fleet.as_ref());
         let step = Step { before, after, index, command: &command, answer: &answer, events: &[] };
-        trace_step(&step, around);
-        invariants::after_command(&step, &mut self.memory, around).map_or(Ok(answer), Err)
+        trace_step(&step, context);
+        invariants::after_command(&step, &mut self.memory, context).map_or(Ok(answer), Err)
     }
 }
 
 /// Writes the effects of a command to the trace.
-fn trace_step(&Step { before, after, .. }: &Step<'_>, around: &mut OutageContext) {
+fn trace_step(&Step { before, after, .. }: &Step<'_>, context: &mut OutageContext) {
     for (id, _) in after.containers_changed(before) {
         let Some(vm) = after.container(id) else { continue };
-        around.note("state", || {
+        context.record("state", || {
             let (state, due) = (format!("{:?}", vm.state), vm.restarts.due);
             format!("{} {} {} {state:.200} due {due:?}", vm.name, id.short(), vm.epoch)
         });
@@ -229,10 +228,10 @@ fn trace_step(&Step { before, after, .. }: &Step<'_>, around: &mut OutageContext
     for one in after.migrations_ended_after(before.ended_migration_count()) {
         let text = || format!("{} {} {:?} {:?}", one.name, one.number, one.manner, one.outcome());
         match one.outcome().and_then(|outcome| outcome.why()) {
-            Some(_) => around.note("stayed", text),
+            Some(_) => context.record("stayed", text),
             None => {
-                around.note(one.manner.name(), text);
-                around.note(one.reason.cause.name(), || one.reason.text.clone());
+                context.record(one.manner.name(), text);
+                context.record(one.reason.cause.name(), || one.reason.text.clone());
             }
         }
     }
@@ -240,22 +239,22 @@ fn trace_step(&Step { before, after, .. }: &Step<'_>, around: &mut OutageContext
         return;
     }
     if after.brakes() > before.brakes() {
-        around.note("brake", String::new);
+        context.record("brake", String::new);
     }
     for incident in after.incidents() {
         let earlier = before.incident(incident.number);
         if earlier.is_none_or(|earlier| earlier.finding != incident.finding) {
-            around.note(incident.finding.name(), || incident.host_name.clone());
+            context.record(incident.finding.name(), || incident.host_name.clone());
         }
         for (id, casualty) in &incident.casualties {
             let was = earlier.and_then(|earlier| earlier.casualties.get(id));
             if was.is_none() {
-                around.note("fenced", || format!("{} on {}", casualty.name, incident.host_name));
+                context.record("fenced", || format!("{} on {}", casualty.name, incident.host_name));
             }
             if let Some((proof, _)) = casualty.proof
                 && was.is_none_or(|was| was.proof.is_none())
             {
-                around.note(proof.name(), || format!("proves the end of {}", casualty.name));
+                context.record(proof.name(), || format!("proves the end of {}", casualty.name));
             }
         }
     }

@@ -190,14 +190,14 @@ impl Cell {
             return Ok(());
         }
         let plans = std::mem::take(&mut self.plans);
-        let is_alone = plans.len() == 1;
-        plans.into_iter().try_for_each(|plan| self.commit(plan, is_alone))
+        let is_only_plan = plans.len() == 1;
+        plans.into_iter().try_for_each(|plan| self.commit(plan, is_only_plan))
     }
 
     /// Commits each item of a plan as a separate command, so that the oracle sees the fleet before
     /// every item.
-    fn commit(&mut self, plan: Plan, is_alone: bool) -> Result<(), Violation> {
-        let is_current = is_alone && plan.planned_at == self.fleet.index();
+    fn commit(&mut self, plan: Plan, is_only_plan: bool) -> Result<(), Violation> {
+        let is_current = is_only_plan && plan.planned_at == self.fleet.index();
         let (planned, mut answers) = (Planned { at: plan.planned_at, by: 1 }, Vec::new());
         for item in plan.items {
             let place = CommandBody::Place { planned, items: vec![item.clone()] };
@@ -220,7 +220,10 @@ impl Cell {
     fn migrate(&mut self) -> Result<(), Violation> {
         for proposal in self.mover.plan(&self.fleet, &Usage::default(), Timestamp(self.now)) {
             if proposal.reason.cause != Cause::Drain {
-                proposal.moves.iter().for_each(|one| self.meet(Occasion::Migration, one.container));
+                proposal
+                    .moves
+                    .iter()
+                    .for_each(|one| self.record_coverage(Occasion::Migration, one.container));
             }
             self.count("agreement of migrations");
             let rejected = |why| format!("agreement: apply rejects the mover's proposal: {why}");
@@ -230,15 +233,15 @@ impl Cell {
     }
 
     /// Records coverage for the features of a container VM, if it is on a host.
-    pub fn meet(&self, occasion: Occasion, id: ContainerId) {
+    pub fn record_coverage(&self, occasion: Occasion, id: ContainerId) {
         let Some(vm) = self.fleet.container(id) else { return };
         if let Some(host) = vm.state.charged().and_then(|(host, _)| self.fleet.host(host)) {
-            self.log.borrow_mut().1.meet(occasion, Features::of(self, vm, host));
+            self.log.borrow_mut().1.record(occasion, Features::of(self, vm, host));
         }
     }
 
-    pub fn meet_on(&self, occasion: Occasion, host: HostId) {
-        self.fleet.placed_on(host).for_each(|vm| self.meet(occasion, vm.id));
+    pub fn record_coverage_on(&self, occasion: Occasion, host: HostId) {
+        self.fleet.placed_on(host).for_each(|vm| self.record_coverage(occasion, vm.id));
     }
 
     /// Records that a check ran to a verdict.

@@ -57,7 +57,7 @@ impl Coverage {
         all
     }
 
-    pub(super) fn meet(&mut self, occasion: Occasion, features: Features) {
+    pub(super) fn record(&mut self, occasion: Occasion, features: Features) {
         for (one, other) in pairs(features.iter()) {
             self.meetings[position(occasion, one, other)] += 1;
         }

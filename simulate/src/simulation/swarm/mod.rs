@@ -85,7 +85,7 @@ pub fn run_many(seeds: Range<u64>, steps: u64) -> (Vec<(u64, Violation)>, Covera
         let outcome = run(Options { seed, steps }, Trace::default());
         (outcome.report, outcome.coverage)
     };
-    super::many::in_parallel(seeds, run, |(report, own)| {
+    super::parallel::in_parallel(seeds, run, |(report, own)| {
         coverage.add(&own);
         failures.extend(report.reason.map(|reason| (report.seed, reason)));
         true

@@ -79,7 +79,7 @@ fn fence(cell: &mut Cell) -> Result<(), Violation> {
         let fleet = Arc::clone(&cell.fleet);
         let Some(record) = fleet.incident(incident).filter(|_| !cell.fault(400)) else { continue };
         if record.off.is_none() {
-            cell.meet_on(Occasion::Failover, record.host);
+            cell.record_coverage_on(Occasion::Failover, record.host);
             drop(cell.apply(CommandBody::DeclareDead { incident, proof: Proof::Command })?);
         } else if fleet.to_fence(record).next().is_some() {
             drop(cell.apply(CommandBody::FenceHost { incident })?);
@@ -94,8 +94,8 @@ fn facts_of(cell: &mut Cell, host: HostId) -> Vec<Fact> {
         fleet.containers_on(host).filter_map(|vm| fact_of(cell, host, vm)).collect();
     // The assignment has only one order per container VM, so an old delta disk is not discarded
     // while the VM runs on this host.
-    let leftovers = fleet.leftovers_on(host).filter(|(id, _)| cell.host_of(*id) != Some(host));
-    facts.extend(leftovers.map(|(container, _)| Fact::Discarded { container }));
+    let orphaned_disks = fleet.leftovers_on(host).filter(|(id, _)| cell.host_of(*id) != Some(host));
+    facts.extend(orphaned_disks.map(|(container, _)| Fact::Discarded { container }));
     for open in fleet.migrations_to(host).filter(|it| cell.outages.dead_hosts.contains(&it.from)) {
         let (container, number, reason) = (open.container, open.number, "no source".to_owned());
         if open.manner == Manner::Live {
@@ -117,8 +117,8 @@ fn fact_of(cell: &mut Cell, host: HostId, vm: &ContainerVm) -> Option<Fact> {
     }
     if let Some(open) = cell.fleet.migration_of(container).filter(|it| it.manner == Manner::Live) {
         let number = open.number;
-        let is_hopeless = open.cancelled.is_some() || cell.outages.dead_hosts.contains(&open.to);
-        return Some(match is_hopeless || cell.fault(100) {
+        let must_fail = open.cancelled.is_some() || cell.outages.dead_hosts.contains(&open.to);
+        return Some(match must_fail || cell.fault(100) {
             true => Fact::VmStayed { container, number, reason: "it failed".to_owned() },
             false => Fact::VmMoved { container, number, cost: MigrationCost::default() },
         });
@@ -156,7 +156,7 @@ fn run_controllers(cell: &mut Cell) -> Result<(), Violation> {
         }
     }
     for volume in fleet.volumes() {
-        if let Some(job) = volume.job.as_ref().filter(|job| job.state.goes_on()) {
+        if let Some(job) = volume.job.as_ref().filter(|job| job.state.is_in_progress()) {
             let state = JobState::Done { note: String::new() };
             let report = Box::new(JobReport { state, snapshots: None });
             let (id, since) = (volume.id, job.since);

@@ -112,8 +112,8 @@ impl Operator {
             return Ok(());
         }
         let (nodes, certified_at) = (crate::simulation::fixture::address(1), Timestamp(0));
-        let speaks = CommandBody::ReplicaSpeaks { replica: 1, newest, nodes, certified_at };
-        cell.require(SYSTEM, speaks)?;
+        let level_report = CommandBody::ReplicaSpeaks { replica: 1, newest, nodes, certified_at };
+        cell.require(SYSTEM, level_report)?;
         cell.require(SYSTEM, CommandBody::RaiseLevel { to: newest, replicas: vec![1] })?;
         cell.history.set(Feature::Upgrade, true);
         self.pinned_by_reservation.drain(..).try_for_each(|id| properties::unpin(cell, id))
@@ -231,7 +231,7 @@ impl Operator {
         let fleet = Arc::clone(&cell.fleet);
         let Some(host) = cell.pick(fleet.hosts().map(|host| host.id)) else { return Ok(()) };
         cell.require(SYSTEM, CommandBody::DrainHost { host })?;
-        cell.meet_on(Occasion::Drain, host);
+        cell.record_coverage_on(Occasion::Drain, host);
         Ok(())
     }
 
@@ -240,7 +240,9 @@ impl Operator {
         let to = any_cluster(cell).filter(|to| *to != cluster && cell.rng.permille(400));
         let move_pinned = cell.rng.permille(500);
         cell.require(SYSTEM, CommandBody::DrainCluster { cluster, to, move_pinned })?;
-        cell.fleet.hosts_of(cluster).for_each(|host| cell.meet_on(Occasion::Drain, host.id));
+        cell.fleet
+            .hosts_of(cluster)
+            .for_each(|host| cell.record_coverage_on(Occasion::Drain, host.id));
         Ok(())
     }
 

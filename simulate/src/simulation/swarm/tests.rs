@@ -1,8 +1,8 @@
 //! Swarm simulations pass, cover every pair of features, are reproducible, and find injected bugs.
 
 use super::*;
-use crate::simulation::many::in_parallel;
-use crate::simulation::tests::{Paper, STEPS, first_seed, tell};
+use crate::simulation::parallel::in_parallel;
+use crate::simulation::tests::{STEPS, TraceBuffer, first_seed, print_uncaptured};
 use berth_wire::planted::{self, Bug};
 
 /// Each injected bug, with the prefix of the violation that it must cause.
@@ -18,7 +18,7 @@ const SEEDS_MAX: u64 = 3000;
 const CHECKS: usize = 18;
 
 #[test]
-fn seeds_pass_and_every_pair_of_features_meets() {
+fn seeds_pass_and_cover_every_feature_pair() {
     let long = std::env::var_os("BERTH_LONG").is_some();
     let (first, count) = (first_seed(long), if long { 5000 } else { 300 });
     let (failures, coverage) = run_many(first..first + count, STEPS);
@@ -27,7 +27,7 @@ fn seeds_pass_and_every_pair_of_features_meets() {
     let missed: Vec<_> = meetings.iter().filter(|(count, _)| *count == 0).collect();
     assert!(missed.is_empty(), "these never met: {missed:?}");
     assert_eq!(coverage.checks.len(), CHECKS, "a check never ran: {:?}", coverage.checks);
-    tell(&format!(
+    print_uncaptured(&format!(
         "{count} seeds from {first}; the rarest of {} meetings: {:?}",
         meetings.len(),
         meetings[0]
@@ -42,11 +42,11 @@ fn seeds_that_found_rare_bugs_pass() {
 }
 
 #[test]
-fn a_seed_is_reproducible() {
+fn same_seed_gives_identical_swarm_trace() {
     let trace = |seed| {
-        let paper = Paper::default();
-        run(Options { seed, steps: STEPS }, Trace::to(paper.clone()));
-        paper.text()
+        let buffer = TraceBuffer::default();
+        run(Options { seed, steps: STEPS }, Trace::to(buffer.clone()));
+        buffer.text()
     };
     let first = trace(7);
     assert!(first.lines().count() > 100);
@@ -55,7 +55,7 @@ fn a_seed_is_reproducible() {
 }
 
 #[test]
-fn each_property_finds_its_planted_bug() {
+fn each_property_detects_its_injected_bug() {
     for (bug, property) in PLANTED {
         planted::plant(Some(bug));
         let mut found = None;
@@ -66,6 +66,6 @@ fn each_property_finds_its_planted_bug() {
         });
         planted::plant(None);
         let (reason, seed) = found.unwrap_or_else(|| panic!("`{property}` misses {bug:?}"));
-        tell(&format!("{bug:?}: seed {seed}: {reason}"));
+        print_uncaptured(&format!("{bug:?}: seed {seed}: {reason}"));
     }
 }

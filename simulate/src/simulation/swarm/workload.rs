@@ -194,7 +194,9 @@ fn selector(cell: &mut Cell) -> Selector {
         // The empty selector also matches file servers.
         0 => Vec::new(),
         1 => vec![Term::Exists("app".to_owned())],
-        draw => vec![Term::In("app".to_owned(), [APPS[usize::from(draw > 6)].to_owned()].into())],
+        choice => {
+            vec![Term::In("app".to_owned(), [APPS[usize::from(choice > 6)].to_owned()].into())]
+        }
     };
     Selector { terms }
 }

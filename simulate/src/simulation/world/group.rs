@@ -23,7 +23,7 @@ pub struct Operators {
     /// The lowest replica ID that has never been used.
     next_id: ReplicaId,
     /// Whether an `Event::Operators` is already scheduled.
-    looks: bool,
+    is_check_scheduled: bool,
     /// Number of completed changes.
     pub done: u64,
 }
@@ -31,18 +31,18 @@ pub struct Operators {
 struct Task {
     change: MembershipChange,
     /// The outstanding request: the replica that received it, its pending result, and its deadline.
-    asking: Option<(ReplicaId, PendingChange, Micros)>,
+    request: Option<(ReplicaId, PendingChange, Micros)>,
     /// Whether the group has accepted the change, or may have.
-    begun: bool,
+    may_have_started: bool,
 }
 
 impl Operators {
     pub fn new() -> Self {
-        Self { task: None, next_id: FOUNDERS + 1, looks: false, done: 0 }
+        Self { task: None, next_id: FOUNDERS + 1, is_check_scheduled: false, done: 0 }
     }
 
     /// Returns whether the pending change removes a replica from the group.
-    pub fn take_away(&self) -> bool {
+    pub fn removes_replica(&self) -> bool {
         self.task.as_ref().is_some_and(|task| match task.change {
             MembershipChange::Remove { .. } | MembershipChange::Replace { .. } => true,
             MembershipChange::Add { .. } | MembershipChange::Transfer { .. } => false,
@@ -52,7 +52,7 @@ impl Operators {
 
 impl World {
     pub(super) fn newest_members(&self) -> Members {
-        self.witness.truth().group.newest().cloned().unwrap_or_default()
+        self.oracle.reference_log().group.newest().cloned().unwrap_or_default()
     }
 
     /// Starts a random membership change, unless a change is already in progress.
@@ -60,26 +60,26 @@ impl World {
         self.tidy_group();
         let members = self.newest_members();
         let voters: Vec<ReplicaId> = members.voters.iter().copied().collect();
-        let Some(old) = self.dice.pick(&voters).copied() else { return };
+        let Some(old) = self.rng.pick(&voters).copied() else { return };
         if self.operators.task.is_some() || !self.can_spare(old, &members) {
             return;
         }
-        let grows = voters.len() < VOTERS_MAX && self.dice.permille(1000 / voters.len() as u32);
+        let grows = voters.len() < VOTERS_MAX && self.rng.permille(1000 / voters.len() as u32);
         let change = if grows {
-            let id = self.newcomer();
+            let id = self.start_new_replica();
             MembershipChange::Add { id, address: fixture::address(id) }
-        } else if voters.len() > 3 || self.dice.permille(300) {
+        } else if voters.len() > 3 || self.rng.permille(300) {
             MembershipChange::Remove { id: old }
         } else {
             self.replacement(old)
         };
-        self.want(change);
+        self.start_change(change);
     }
 
     /// Destroys a replica's disk if the group can tolerate that. The replica is then replaced.
     pub fn lose_disk(&mut self, replica: ReplicaId) {
         if self.can_lose_disk(replica, &self.newest_members()) {
-            self.give_up(replica);
+            self.abandon(replica);
         }
     }
 
@@ -93,42 +93,42 @@ impl World {
         // Two founders with empty disks would bootstrap a new cell together, even if one of them
         // was removed from this cell.
         let is_removed_empty = |id| !members.voters.contains(&id) && self.is_emptied(id);
-        let founds_anew = replica <= FOUNDERS && (1..=FOUNDERS).any(is_removed_empty);
-        if is_alone || founds_anew || !self.can_lose_disk(replica, &members) {
+        let would_bootstrap = replica <= FOUNDERS && (1..=FOUNDERS).any(is_removed_empty);
+        if is_alone || would_bootstrap || !self.can_lose_disk(replica, &members) {
             return;
         }
         if let Some(leader) = self.leader().filter(|leader| *leader != replica)
-            && self.dice.permille(700)
+            && self.rng.permille(700)
         {
             self.crash(leader, 0);
         }
         self.crash(replica, 0);
         let drive = Drive::new(self.seed, replica);
-        if let Some(seat) = self.seats.get_mut(&replica) {
-            (seat.drive, seat.emptied) = (drive, true);
+        if let Some(slot) = self.slots.get_mut(&replica) {
+            (slot.drive, slot.emptied) = (drive, true);
         }
     }
 
     pub(super) fn is_emptied(&self, replica: ReplicaId) -> bool {
-        self.seats.get(&replica).is_some_and(|seat| seat.emptied)
+        self.slots.get(&replica).is_some_and(|slot| slot.emptied)
     }
 
     /// Handles a replica that exited because it detected the loss of its log. It is sometimes
     /// restarted before an operator replaces it.
-    pub(super) fn bootstrap_empty(&mut self, replica: ReplicaId) {
-        if !self.calm && self.dice.permille(500) {
+    pub(super) fn on_lost_log(&mut self, replica: ReplicaId) {
+        if !self.calm && self.rng.permille(500) {
             self.crash(replica, 0);
         } else {
-            self.give_up(replica);
+            self.abandon(replica);
         }
     }
 
     /// Marks a machine as lost for good. Its replacement starts immediately, unless another change
     /// is in progress.
-    fn give_up(&mut self, replica: ReplicaId) {
-        self.end(replica, 0);
-        if let Some(seat) = self.seats.get_mut(&replica) {
-            seat.lost = true;
+    fn abandon(&mut self, replica: ReplicaId) {
+        self.kill(replica, 0);
+        if let Some(slot) = self.slots.get_mut(&replica) {
+            slot.lost = true;
         }
         self.tidy_group();
     }
@@ -145,60 +145,60 @@ impl World {
     /// before removing another replica. A replica does not count if it has applied nothing yet, or
     /// if its disk was wiped and it has not caught up.
     fn can_spare(&self, replica: ReplicaId, members: &Members) -> bool {
-        let last = self.witness.truth().last_index();
-        let knows = |seat: &SchedulerSlot| {
-            seat.process.as_ref().is_some_and(|process| {
-                let least = if seat.emptied { last } else { last.min(1) };
+        let last = self.oracle.reference_log().last_index();
+        let is_up_to_date = |slot: &SchedulerSlot| {
+            slot.process.as_ref().is_some_and(|process| {
+                let least = if slot.emptied { last } else { last.min(1) };
                 process.fleet().index() >= least && process.replica.members().at == members.at
             })
         };
         let mut others = members.voters.iter().filter(|id| **id != replica);
-        is_settled(members) && others.all(|id| self.seats.get(id).is_some_and(knows))
+        is_settled(members) && others.all(|id| self.slots.get(id).is_some_and(is_up_to_date))
     }
 
     /// Requests a leadership transfer without waiting for the result.
     pub fn transfer(&mut self, to: ReplicaId) {
         let up: Vec<ReplicaId> = self.up().collect();
-        let Some(asked) = self.dice.pick(&up).copied() else { return };
-        if let Some(process) = self.process(asked) {
+        let Some(target) = self.rng.pick(&up).copied() else { return };
+        if let Some(process) = self.process(target) {
             process.replica.change(MembershipChange::Transfer { to });
-            self.wake(asked, self.now);
+            self.wake(target, self.now);
         }
     }
 
     fn replacement(&mut self, old: ReplicaId) -> MembershipChange {
-        let new = self.newcomer();
+        let new = self.start_new_replica();
         MembershipChange::Replace { old, new, address: fixture::address(new) }
     }
 
     /// Starts a new machine with an empty disk, which waits to be added to the group. Returns its
     /// replica ID.
-    fn newcomer(&mut self) -> ReplicaId {
+    fn start_new_replica(&mut self) -> ReplicaId {
         let members = self.newest_members();
         let mut free = members.removed.iter().filter(|(_, past)| **past == FormerRole::Learner);
-        let again = free.find(|(id, _)| !self.seats.contains_key(id)).map(|(id, _)| *id);
-        let id = again.filter(|_| self.dice.permille(500)).unwrap_or_else(|| {
+        let again = free.find(|(id, _)| !self.slots.contains_key(id)).map(|(id, _)| *id);
+        let id = again.filter(|_| self.rng.permille(500)).unwrap_or_else(|| {
             self.operators.next_id += 1;
             self.operators.next_id - 1
         });
-        self.seat(id);
+        self.add_slot(id);
         id
     }
 
-    fn want(&mut self, change: MembershipChange) {
+    fn start_change(&mut self, change: MembershipChange) {
         self.trace.line(self.now, || format!("wanted: {change:?}"));
-        self.operators.task = Some(Task { change, asking: None, begun: false });
-        self.look_again(0);
+        self.operators.task = Some(Task { change, request: None, may_have_started: false });
+        self.schedule_check(0);
     }
 
-    fn look_again(&mut self, pause: Micros) {
-        if !std::mem::replace(&mut self.operators.looks, true) {
-            self.file(self.now + pause, Event::Operators);
+    fn schedule_check(&mut self, pause: Micros) {
+        if !std::mem::replace(&mut self.operators.is_check_scheduled, true) {
+            self.schedule(self.now + pause, Event::Operators);
         }
     }
 
     /// Returns a description of any unfinished work on the group, or `None` if there is none.
-    pub fn group_trouble(&self) -> Option<String> {
+    pub fn pending_group_work(&self) -> Option<String> {
         if let Some(task) = &self.operators.task {
             return Some(format!("{:?} is not complete", task.change));
         }
@@ -206,20 +206,20 @@ impl World {
         if !is_settled(&members) {
             return Some(format!("the group is still changing: {members:?}"));
         }
-        let stray = self.seats.keys().find(|id| !members.contains(**id));
+        let stray = self.slots.keys().find(|id| !members.contains(**id));
         stray.map(|id| format!("replica {id} runs and is not in the group"))
     }
 
     /// Advances the current membership change, and schedules another check if a change is still
     /// pending.
-    pub fn look_after_group(&mut self) {
-        self.operators.looks = false;
+    pub fn check_membership_change(&mut self) {
+        self.operators.is_check_scheduled = false;
         if let Some(task) = self.operators.task.take() {
-            self.pursue(task);
+            self.advance_change(task);
         }
         if self.operators.task.is_some() {
-            let pause = self.dice.within(50 * MILLISECOND..500 * MILLISECOND);
-            self.look_again(pause);
+            let pause = self.rng.within(50 * MILLISECOND..500 * MILLISECOND);
+            self.schedule_check(pause);
         }
     }
 
@@ -230,41 +230,41 @@ impl World {
             return;
         }
         let members = self.newest_members();
-        let forgotten = |(id, seat): &(&ReplicaId, &SchedulerSlot)| {
-            let hears = |process: &Scheduler| {
+        let forgotten = |(id, slot): &(&ReplicaId, &SchedulerSlot)| {
+            let has_member_peer = |process: &Scheduler| {
                 let known = process.replica.members();
                 known.addresses.keys().any(|peer| peer != *id && members.contains(*peer))
             };
             // A replica that is down may still learn of its removal when it restarts.
-            let waits = seat.process.as_ref().is_none_or(hears);
-            !members.contains(**id) && (seat.lost || !waits)
+            let waits = slot.process.as_ref().is_none_or(has_member_peer);
+            !members.contains(**id) && (slot.lost || !waits)
         };
         let strays: Vec<ReplicaId> =
-            self.seats.iter().filter(forgotten).map(|(id, _)| *id).collect();
+            self.slots.iter().filter(forgotten).map(|(id, _)| *id).collect();
         for id in strays {
-            self.end(id, 0);
-            self.seats.remove(&id);
+            self.kill(id, 0);
+            self.slots.remove(&id);
         }
         let joins = members.joining.map(|joining| joining.replica);
-        let lost = self.seats.iter().find(|(_, seat)| seat.lost).map(|(id, _)| *id);
-        if let Some(id) = joins.filter(|id| !self.seats.contains_key(id)) {
-            self.want(MembershipChange::Remove { id });
+        let lost = self.slots.iter().find(|(_, slot)| slot.lost).map(|(id, _)| *id);
+        if let Some(id) = joins.filter(|id| !self.slots.contains_key(id)) {
+            self.start_change(MembershipChange::Remove { id });
         } else if let Some(old) = lost.filter(|_| is_settled(&members)) {
             let change = self.replacement(old);
-            self.want(change);
+            self.start_change(change);
         }
     }
 
     /// Handles a replica that exited because it was removed from the group.
-    pub(super) fn dismissed(&mut self, replica: ReplicaId) {
+    pub(super) fn on_removed(&mut self, replica: ReplicaId) {
         let members = self.newest_members();
         if members.voters.contains(&replica) {
-            let objection = || format!("replica {replica} has a vote and ended as removed");
-            return self.witness.object(objection);
+            let violation = || format!("replica {replica} has a vote and ended as removed");
+            return self.oracle.report_violation(violation);
         }
-        self.end(replica, 0);
-        self.seats.remove(&replica);
-        let comes = self.operators.task.as_ref().is_some_and(|task| match task.change {
+        self.kill(replica, 0);
+        self.slots.remove(&replica);
+        let is_being_added = self.operators.task.as_ref().is_some_and(|task| match task.change {
             MembershipChange::Add { id, .. } | MembershipChange::Replace { new: id, .. } => {
                 id == replica
             }
@@ -272,47 +272,47 @@ impl World {
         });
         // The replica is being added again, and a peer with a stale membership sent it a removal
         // notice.
-        if comes || !members.removed.contains_key(&replica) {
-            self.seat(replica);
+        if is_being_added || !members.removed.contains_key(&replica) {
+            self.add_slot(replica);
         }
     }
 
-    fn pursue(&mut self, mut task: Task) {
+    fn advance_change(&mut self, mut task: Task) {
         let (change, members) = (task.change, self.newest_members());
         if change.is_complete(&members, None) {
             self.trace.line(self.now, || format!("complete: {change:?}"));
             self.operators.done += 1;
             return self.tidy_group();
         }
-        if let Some((asked, mut asking, until)) = task.asking.take() {
-            match asking.outcome() {
-                Some(Ok(_)) => task.begun = true,
+        if let Some((target, mut request, until)) = task.request.take() {
+            match request.outcome() {
+                Some(Ok(_)) => task.may_have_started = true,
                 // A change that was refused before it started can be dropped. Any other change must
                 // be driven to completion.
-                Some(Err(GroupError::Refused(refusal))) if !task.begun => {
+                Some(Err(GroupError::Refused(refusal))) if !task.may_have_started => {
                     self.trace.line(self.now, || format!("refused: {refusal}"));
                     return self.tidy_group();
                 }
-                Some(Err(_)) => task.begun = true,
-                None if self.now < until => task.asking = Some((asked, asking, until)),
-                None => task.begun = true,
+                Some(Err(_)) => task.may_have_started = true,
+                None if self.now < until => task.request = Some((target, request, until)),
+                None => task.may_have_started = true,
             }
         }
         // Occasionally abandon a joining replica, which is allowed until it becomes a voter.
         if let Some(joining) = members.joining
             && !self.calm
-            && self.dice.permille(30)
+            && self.rng.permille(30)
         {
-            return self.want(MembershipChange::Remove { id: joining.replica });
+            return self.start_change(MembershipChange::Remove { id: joining.replica });
         }
-        if task.asking.is_none() {
+        if task.request.is_none() {
             let up: Vec<ReplicaId> = self.up().collect();
-            if let Some(asked) = self.dice.pick(&up).copied()
-                && let Some(process) = self.process(asked)
+            if let Some(target) = self.rng.pick(&up).copied()
+                && let Some(process) = self.process(target)
             {
-                task.asking =
-                    Some((asked, process.replica.change(change), self.now + CHANGE_TIMEOUT));
-                self.wake(asked, self.now);
+                task.request =
+                    Some((target, process.replica.change(change), self.now + CHANGE_TIMEOUT));
+                self.wake(target, self.now);
             }
         }
         self.operators.task = Some(task);

@@ -38,22 +38,22 @@ pub enum Event {
     /// A replica's turn.
     Turn {
         replica: u64,
-        life: u32,
+        instance: u32,
     },
     /// The replica's disk finishes its oldest pending write.
     Written {
         replica: u64,
-        life: u32,
+        instance: u32,
     },
     /// The replica's background work, such as encoding a snapshot, finishes.
-    Aside {
+    BackgroundWorkDone {
         replica: u64,
-        life: u32,
+        instance: u32,
     },
-    Letter {
-        way: ReplicaPath,
-        life: u32,
-        letter: Box<SteppedPacket>,
+    Packet {
+        path: ReplicaPath,
+        instance: u32,
+        packet: Box<SteppedPacket>,
     },
     /// A replica's process starts or restarts.
     Start {
@@ -61,7 +61,7 @@ pub enum Event {
     },
     /// The first replica of `path` connects to the second, or its link to the second breaks.
     Link {
-        way: ReplicaPath,
+        path: ReplicaPath,
         up: bool,
     },
     /// The operators check the progress of their membership change.
@@ -97,7 +97,7 @@ pub enum Event {
 pub struct SchedulerSlot {
     pub clock: Clock,
     pub drive: Drive,
-    pub life: u32,
+    pub instance: u32,
     pub process: Option<Scheduler>,
     /// Whether the machine is lost for good, so that it never starts again.
     pub lost: bool,
@@ -118,28 +118,28 @@ pub struct SchedulerSlot {
 pub struct World {
     seed: u64,
     pub now: Micros,
-    pub dice: SimRng,
-    pub seats: BTreeMap<u64, SchedulerSlot>,
+    pub rng: SimRng,
+    pub slots: BTreeMap<u64, SchedulerSlot>,
     pub network: Network,
     pub hosts: Vec<Host>,
     pub datastore: Datastore,
     /// For each host, whether its messages are dropped.
     pub unplugged: Vec<bool>,
     pub clients: Clients,
-    pub witness: LogOracle,
+    pub oracle: LogOracle,
     pub faults: Faults,
     pub operators: Operators,
     /// Whether the calm phase has started, with no more faults and no new client requests.
     pub calm: bool,
     pub trace: Trace,
-    agenda: BTreeMap<(Micros, u64), Event>,
-    filed: u64,
-    lives: u32,
-    dialled: u64,
+    events: BTreeMap<(Micros, u64), Event>,
+    next_sequence: u64,
+    last_instance: u32,
+    last_session: u64,
     /// Arrival time of the last message per session and direction, used to keep messages in order.
     arrivals: BTreeMap<(u64, bool), Micros>,
     /// Messages queued for sessions whose scheduler is suspended, in arrival order.
-    unheard: BTreeMap<(u64, u64), Vec<(usize, FromNode)>>,
+    queued_messages: BTreeMap<(u64, u64), Vec<(usize, FromNode)>>,
     metrics: Metrics,
     /// An arbitrary base instant. Only differences from it are used.
     origin: Instant,
@@ -147,54 +147,55 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, metrics: Metrics, trace: Trace) -> Self {
-        let mut dice = SimRng::new(seed);
-        let faults = Faults::new(&mut dice);
+        let mut rng = SimRng::new(seed);
+        let faults = Faults::new(&mut rng);
         let hosts: Vec<Host> = fixture::hosts().map(|(id, facts)| Host::new(id, facts)).collect();
         let mut world = Self {
             seed,
             now: 0,
-            dice,
-            seats: BTreeMap::new(),
+            rng,
+            slots: BTreeMap::new(),
             network: Network::default(),
             unplugged: vec![false; hosts.len()],
             hosts,
             datastore: Datastore::default(),
             clients: Clients::new(CLIENTS, seed),
-            witness: LogOracle::default(),
+            oracle: LogOracle::default(),
             faults,
             operators: Operators::new(),
             calm: false,
             trace,
-            agenda: BTreeMap::new(),
-            filed: 0,
-            lives: 0,
-            dialled: 0,
+            events: BTreeMap::new(),
+            next_sequence: 0,
+            last_instance: 0,
+            last_session: 0,
             arrivals: BTreeMap::new(),
-            unheard: BTreeMap::new(),
+            queued_messages: BTreeMap::new(),
             metrics,
             origin: crate::clock::now(),
         };
-        (1..=FOUNDERS).for_each(|replica| world.seat(replica));
+        (1..=FOUNDERS).for_each(|replica| world.add_slot(replica));
         for host in 0..world.hosts.len() {
-            world.file(host as u64 * 100 * MILLISECOND, Event::Beat { host });
+            world.schedule(host as u64 * 100 * MILLISECOND, Event::Beat { host });
         }
-        (0..CLIENTS).for_each(|number| world.file(SECOND, Event::Client { number }));
+        (0..CLIENTS).for_each(|number| world.schedule(SECOND, Event::Client { number }));
         let first = world.next_fault();
-        world.file(2 * SECOND, Event::Fault(first));
+        world.schedule(2 * SECOND, Event::Fault(first));
         world
     }
 
-    pub fn file(&mut self, at: Micros, event: Event) {
-        self.filed += 1;
-        self.agenda.insert((at.max(self.now), self.filed), event);
+    pub fn schedule(&mut self, at: Micros, event: Event) {
+        self.next_sequence += 1;
+        self.events.insert((at.max(self.now), self.next_sequence), event);
     }
 
     /// Processes the next event.
     pub fn step(&mut self) {
-        let Some(((at, _), event)) = self.agenda.pop_first() else { return };
+        let Some(((at, _), event)) = self.events.pop_first() else { return };
         self.now = at;
-        self.happen(event);
-        for (index, name, taken) in std::mem::take(&mut self.witness.truth().news) {
+        self.dispatch(event);
+        for (index, name, taken) in std::mem::take(&mut self.oracle.reference_log().recent_commands)
+        {
             let answer = if taken { "done" } else { "rejected" };
             self.trace.line(at, || format!("{index}: {name} {answer}"));
         }
@@ -206,13 +207,15 @@ impl World {
     /// clocks are corrected when the group has one voter or is about to.
     fn check_cell_time(&mut self) {
         if self.may_have_one_voter() {
-            self.seats.values_mut().for_each(|seat| seat.clock.set_right(self.now));
+            self.slots.values_mut().for_each(|slot| slot.clock.correct(self.now));
         }
-        let right = self.seats.values().map(|seat| seat.clock).filter(Clock::is_near);
-        let Some(latest) = right.map(|clock| clock.at(self.now).wall_ms).max() else { return };
-        let time = self.witness.truth().fleet.time().0;
+        let correct_clocks = self.slots.values().map(|slot| slot.clock).filter(Clock::is_near);
+        let Some(latest) = correct_clocks.map(|clock| clock.at(self.now).wall_ms).max() else {
+            return;
+        };
+        let time = self.oracle.reference_log().fleet.time().0;
         if time > latest + STAMP_AHEAD_MS {
-            self.witness.object(|| {
+            self.oracle.report_violation(|| {
                 format!(
                     "the cell's time is {} s ahead of every correct clock",
                     (time - latest) / 1000
@@ -223,93 +226,100 @@ impl World {
 
     /// Returns whether the group has a single voter, or will after the pending membership change.
     pub fn may_have_one_voter(&self) -> bool {
-        let voters = self.witness.truth().group.newest().map_or(0, |members| members.voters.len());
-        voters == 1 || voters == 2 && self.operators.take_away()
+        let voters =
+            self.oracle.reference_log().group.newest().map_or(0, |members| members.voters.len());
+        voters == 1 || voters == 2 && self.operators.removes_replica()
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         let at = self.now;
         match event {
-            Event::Turn { replica, life } => {
-                if self.is_up(replica, life) {
+            Event::Turn { replica, instance } => {
+                if self.is_up(replica, instance) {
                     self.turn(replica);
                 }
             }
-            Event::Written { replica, life } => self.written(replica, life),
-            Event::Aside { replica, life } => {
-                if self.is_up(replica, life)
+            Event::Written { replica, instance } => self.written(replica, instance),
+            Event::BackgroundWorkDone { replica, instance } => {
+                if self.is_up(replica, instance)
                     && let Some(process) = self.process(replica)
                 {
-                    process.replica.work_aside();
+                    process.replica.run_background_job();
                     self.wake(replica, at);
                 }
             }
-            Event::Letter { way, life, letter } => self.deliver(way, life, *letter),
+            Event::Packet { path, instance, packet } => self.deliver(path, instance, *packet),
             Event::Start { replica } => self.start(replica),
-            Event::Link { way, up: true } => self.dial(way),
-            Event::Link { way: (from, to), up: false } => {
+            Event::Link { path, up: true } => self.dial(path),
+            Event::Link { path: (from, to), up: false } => {
                 if let Some(process) = self.process(from) {
                     process.replica.link(to, false);
                     self.wake(from, at);
                 }
             }
-            Event::Operators => self.look_after_group(),
-            Event::Beat { host } => self.beat(host),
+            Event::Operators => self.check_membership_change(),
+            Event::Beat { host } => self.heartbeat(host),
             Event::ToNode { host, session, message } => {
                 if self.hosts[host].session.is_some_and(|(_, number)| number == session) {
-                    self.with_host(host, |node, around, output| node.hear(message, around, output));
+                    self.with_host(host, |node, env, output| node.receive(message, env, output));
                 }
             }
-            Event::ToScheduler { host, session, message } => self.hear_node(host, session, message),
+            Event::ToScheduler { host, session, message } => {
+                self.receive_from_node(host, session, message)
+            }
             Event::Thaw { session } => self.thaw(session),
             Event::Ran { host, event } => {
-                self.with_host(host, |node, around, output| node.ran(event, around, output));
+                self.with_host(host, |node, env, output| node.on_run_event(event, env, output));
             }
             Event::Client { number } => self.act(number),
-            Event::Fault(fault) => self.befall(fault),
+            Event::Fault(fault) => self.on_fault(fault),
         }
     }
 
     pub fn process(&mut self, replica: u64) -> Option<&mut Scheduler> {
-        self.seats.get_mut(&replica)?.process.as_mut()
+        self.slots.get_mut(&replica)?.process.as_mut()
     }
 
-    fn is_up(&self, replica: u64, life: u32) -> bool {
-        self.seats.get(&replica).is_some_and(|seat| seat.life == life && seat.process.is_some())
+    fn is_up(&self, replica: u64, instance: u32) -> bool {
+        self.slots
+            .get(&replica)
+            .is_some_and(|slot| slot.instance == instance && slot.process.is_some())
     }
 
     /// Ensures that the replica gets a turn at time `at`, or when it resumes if it is suspended.
     pub fn wake(&mut self, replica: u64, at: Micros) {
-        let Some(seat) = self.seats.get_mut(&replica) else { return };
-        let (at, life) = (at.max(self.now).max(seat.paused_until), seat.life);
-        if at < seat.next_turn {
-            seat.next_turn = at;
-            self.file(at, Event::Turn { replica, life });
+        let Some(slot) = self.slots.get_mut(&replica) else { return };
+        let (at, instance) = (at.max(self.now).max(slot.paused_until), slot.instance);
+        if at < slot.next_turn {
+            slot.next_turn = at;
+            self.schedule(at, Event::Turn { replica, instance });
         }
     }
 
-    fn invite(&mut self, number: usize) {
-        let pause = self.clients.pause(number, &mut self.dice);
-        self.file(self.now + pause, Event::Client { number });
+    fn schedule_client(&mut self, number: usize) {
+        let pause = self.clients.think_time(number, &mut self.rng);
+        self.schedule(self.now + pause, Event::Client { number });
     }
 
     fn act(&mut self, number: usize) {
         let up: Vec<u64> = self.up().collect();
-        let Some(replica) = self.dice.pick(&up).copied() else { return self.invite(number) };
-        let Some(process) = self.seats.get_mut(&replica).and_then(|seat| seat.process.as_mut())
+        let Some(replica) = self.rng.pick(&up).copied() else {
+            return self.schedule_client(number);
+        };
+        let Some(process) = self.slots.get_mut(&replica).and_then(|slot| slot.process.as_mut())
         else {
             return;
         };
-        let (witness, dice) = (&self.witness, &mut self.dice);
-        if self.clients.act(number, process, witness, self.now, self.calm, dice) {
+        let (oracle, rng) = (&self.oracle, &mut self.rng);
+        if self.clients.act(number, process, oracle, self.now, self.calm, rng) {
             self.wake(replica, self.now + 20);
         } else if !self.calm {
-            self.invite(number);
+            self.schedule_client(number);
         }
     }
 
     pub fn up(&self) -> impl Iterator<Item = u64> + '_ {
-        let up = self.seats.iter().filter(|(_, seat)| seat.process.is_some());
+        let up = self.slots.iter().filter(|(_, slot)| slot.process.is_some());
         up.map(|(replica, _)| *replica)
     }
 }

@@ -17,80 +17,85 @@ impl World {
         for (id, session, message) in to_nodes {
             let Some(host) = self.hosts.iter().position(|host| host.id == id) else { continue };
             if let Some(at) = self.arrival(host, session, true) {
-                self.file(at, Event::ToNode { host, session, message });
+                self.schedule(at, Event::ToNode { host, session, message });
             }
         }
         for (number, answer) in placed {
             let Ok(number) = usize::try_from(number) else { continue };
-            if self.clients.placed(number, replica, answer, &self.witness) {
-                self.invite(number);
+            if self.clients.placed(number, replica, answer, &self.oracle) {
+                self.schedule_client(number);
             }
         }
     }
 
-    pub(super) fn hear_node(&mut self, host: usize, session: (u64, u64), message: FromNode) {
-        let Some(resumed) = self.seats.get(&session.0).map(|seat| seat.paused_until) else {
+    pub(super) fn receive_from_node(
+        &mut self,
+        host: usize,
+        session: (u64, u64),
+        message: FromNode,
+    ) {
+        let Some(resumed) = self.slots.get(&session.0).map(|slot| slot.paused_until) else {
             return;
         };
         // Messages on one link keep their order, so queue behind any waiting message.
-        let waiting = self.unheard.get_mut(&session);
+        let waiting = self.queued_messages.get_mut(&session);
         if resumed > self.now + THREADS_APART || waiting.is_some() {
             match waiting {
                 Some(waiting) => waiting.push((host, message)),
                 None => {
-                    self.unheard.insert(session, vec![(host, message)]);
+                    self.queued_messages.insert(session, vec![(host, message)]);
                     self.thaw_later(session, resumed);
                 }
             }
             return;
         }
-        self.heard_node(host, session, message);
+        self.deliver_from_node(host, session, message);
     }
 
     /// Schedules the wake-up of a session's thread. Threads resume in any order, so it may run
     /// before the replica's thread.
     fn thaw_later(&mut self, session: (u64, u64), resumed: Micros) {
-        let heard = resumed - self.dice.within(0..THREADS_APART);
-        self.file(heard, Event::Thaw { session });
+        let wakes_at = resumed - self.rng.within(0..THREADS_APART);
+        self.schedule(wakes_at, Event::Thaw { session });
     }
 
     /// Delivers a session's queued messages if its suspended process has resumed, or else waits
     /// again.
     pub(super) fn thaw(&mut self, session: (u64, u64)) {
-        let resumed = self.seats.get(&session.0).map_or(0, |seat| seat.paused_until);
+        let resumed = self.slots.get(&session.0).map_or(0, |slot| slot.paused_until);
         if resumed > self.now + THREADS_APART {
             return self.thaw_later(session, resumed);
         }
-        for (host, message) in self.unheard.remove(&session).unwrap_or_default() {
-            self.heard_node(host, session, message);
+        for (host, message) in self.queued_messages.remove(&session).unwrap_or_default() {
+            self.deliver_from_node(host, session, message);
         }
     }
 
-    fn heard_node(&mut self, host: usize, session: (u64, u64), message: FromNode) {
+    fn deliver_from_node(&mut self, host: usize, session: (u64, u64), message: FromNode) {
         let (replica, number) = session;
         let id = self.hosts[host].id;
         let mut output = Output::default();
         let Some(process) = self.process(replica) else { return };
         let fleet = process.fleet();
-        process.sessions.hear(id, number, message, &fleet, &mut output);
+        process.sessions.receive(id, number, message, &fleet, &mut output);
         self.on_scheduler_output(replica, output);
         self.wake(replica, self.now + 20);
     }
 
-    pub(super) fn beat(&mut self, host: usize) {
-        self.file(self.now + SECOND, Event::Beat { host });
+    pub(super) fn heartbeat(&mut self, host: usize) {
+        self.schedule(self.now + SECOND, Event::Beat { host });
         let mut output = NodeOutput::default();
-        let (dialled, seats) = (&mut self.dialled, &self.seats);
+        let (dialled, slots) = (&mut self.last_session, &self.slots);
         // Nodes always know the current schedulers, and try them round-robin.
         let dial = |wanted: u64| {
             *dialled += 1;
-            let next = seats.range(wanted..).chain(seats).next();
+            let next = slots.range(wanted..).chain(slots).next();
             (next.map_or(wanted, |(replica, _)| *replica), *dialled)
         };
-        self.hosts[host].beat(dial, &mut output);
+        self.hosts[host].heartbeat(dial, &mut output);
         self.on_node_output(host, output);
-        if self.hosts[host].lies {
-            (0..self.dice.within(1..5)).for_each(|_| self.send_false_report(host));
+        if self.hosts[host].sends_false_reports {
+            (0..self.rng.within(1..5)).for_each(|_| self.send_false_report(host));
         }
         if !self.unplugged[host] {
             self.delete_volumes();
@@ -101,17 +106,17 @@ impl World {
     /// deletion to the cell.
     fn delete_volumes(&mut self) {
         let Some(replica) = self.leader() else { return };
-        let Some(seat) = self.seats.get_mut(&replica).filter(|seat| seat.paused_until <= self.now)
+        let Some(slot) = self.slots.get_mut(&replica).filter(|slot| slot.paused_until <= self.now)
         else {
             return;
         };
-        let Some(process) = &mut seat.process else { return };
+        let Some(process) = &mut slot.process else { return };
         let fleet = process.fleet();
         let removed: Vec<&Volume> =
             fleet.volumes().filter(|volume| volume.state == VolumeState::Removing).collect();
         for volume in &removed {
-            self.datastore.delete(volume, &self.witness);
-            process.operate(CommandBody::VolumeGone { id: volume.id }, &mut self.dice);
+            self.datastore.delete(volume, &self.oracle);
+            process.operate(CommandBody::VolumeGone { id: volume.id }, &mut self.rng);
         }
         if !removed.is_empty() {
             self.wake(replica, self.now);
@@ -120,44 +125,44 @@ impl World {
 
     /// Sends a false report on the host's current or previous session.
     fn send_false_report(&mut self, host: usize) {
-        let (fleet, liar) = (self.witness.truth().fleet.clone(), &self.hosts[host]);
-        let before = liar.session_before.filter(|_| self.dice.permille(200));
-        let Some(session) = before.or(liar.session) else { return };
-        let Some(fact) = false_reports::false_report(liar, &fleet, &mut self.dice) else { return };
+        let (fleet, sender) = (self.oracle.reference_log().fleet.clone(), &self.hosts[host]);
+        let before = sender.previous_session.filter(|_| self.rng.permille(200));
+        let Some(session) = before.or(sender.session) else { return };
+        let Some(fact) = false_reports::false_report(sender, &fleet, &mut self.rng) else { return };
         self.trace.line(self.now, || format!("host {host} sends a false report: {fact:?}"));
         // Use sequence number 0, so that the acknowledgement covers none of the host's true
         // reports.
         let message = FromNode::Report(Report { last: 0, facts: vec![fact] });
         if let Some(at) = self.arrival(host, session.1, false) {
-            self.file(at, Event::ToScheduler { host, session, message });
+            self.schedule(at, Event::ToScheduler { host, session, message });
         }
     }
 
     pub(super) fn with_host(
         &mut self,
         host: usize,
-        happen: impl FnOnce(&mut Host, &mut HostEnvironment<'_>, &mut NodeOutput),
+        action: impl FnOnce(&mut Host, &mut HostEnvironment<'_>, &mut NodeOutput),
     ) {
         let mut output = NodeOutput::default();
-        let mut around = HostEnvironment {
+        let mut env = HostEnvironment {
             datastore: &mut self.datastore,
-            witness: &self.witness,
-            dice: &mut self.dice,
+            oracle: &self.oracle,
+            rng: &mut self.rng,
             now: self.now,
             calm: self.calm,
         };
-        happen(&mut self.hosts[host], &mut around, &mut output);
+        action(&mut self.hosts[host], &mut env, &mut output);
         self.on_node_output(host, output);
     }
 
     fn on_node_output(&mut self, host: usize, output: NodeOutput) {
         for (at, event) in output.later {
-            self.file(at, Event::Ran { host, event });
+            self.schedule(at, Event::Ran { host, event });
         }
         let Some(session) = self.hosts[host].session else { return };
         for message in output.messages {
             if let Some(at) = self.arrival(host, session.1, false) {
-                self.file(at, Event::ToScheduler { host, session, message });
+                self.schedule(at, Event::ToScheduler { host, session, message });
             }
         }
     }
@@ -165,7 +170,7 @@ impl World {
     /// Returns the arrival time of a message on this session, or `None` if it is lost. After one
     /// loss, the link delivers nothing more.
     fn arrival(&mut self, host: usize, session: u64, to_node: bool) -> Option<Micros> {
-        let delay = self.dice.within(100..2 * MILLISECOND + self.hosts[host].slow);
+        let delay = self.rng.within(100..2 * MILLISECOND + self.hosts[host].slow);
         let last = self.arrivals.entry((session, to_node)).or_default();
         if self.unplugged[host] {
             *last = Micros::MAX;

@@ -9,13 +9,13 @@ impl Endpoint {
     /// only. The caller must supply a fresh random `nonce`.
     pub fn reconnected(&mut self, nonce: u64) {
         assert!(self.side == Side::Host, "only the host says hello");
-        if matches!(self.step, SyncState::Ended(_)) {
+        if matches!(self.sync_state, SyncState::Ended(_)) {
             return;
         }
         let incarnation = *self.incarnation.get_or_insert(nonce);
         self.decoder.clear();
-        self.forget_outgoing();
-        self.step = SyncState::Greeting(nonce);
+        self.discard_outgoing();
+        self.sync_state = SyncState::AwaitingReply(nonce);
         let hello = Hello {
             nonce,
             incarnation,
@@ -30,8 +30,8 @@ impl Endpoint {
 
     /// Handles a Hello on the guest. The sender is either the known host endpoint reconnecting or a
     /// new incarnation.
-    pub(super) fn greet(&mut self, hello: &Hello) -> Result<(), ChannelError> {
-        self.forget_outgoing();
+    pub(super) fn on_hello(&mut self, hello: &Hello) -> Result<(), ChannelError> {
+        self.discard_outgoing();
         self.lost_due = false;
         let fresh = self.incarnation != Some(hello.incarnation);
         if fresh {
@@ -62,10 +62,11 @@ impl Endpoint {
             protocol_max: *self.protocols.end(),
         };
         frame::write_hello_reply(&reply, &mut self.outbox);
-        self.agreed = self.agree(hello.protocol_min, hello.protocol_max);
+        self.negotiated_protocol = self.negotiate_protocol(hello.protocol_min, hello.protocol_max);
         // Without a common protocol version, stay out of sync and wait for a compatible host. The
         // reply carries the guest's supported range.
-        self.step = if self.agreed.is_some() { SyncState::In } else { SyncState::Out };
+        self.sync_state =
+            if self.negotiated_protocol.is_some() { SyncState::In } else { SyncState::Out };
         self.ack_due = true;
         Ok(())
     }
@@ -73,8 +74,9 @@ impl Endpoint {
     /// Handles the guest's HelloReply on the host.
     pub(super) fn on_hello_reply(&mut self, reply: &HelloReply) -> Result<(), ChannelError> {
         let (min, max) = (reply.protocol_min, reply.protocol_max);
-        let agreed = self.agree(min, max).ok_or(ChannelError::Protocol { min, max })?;
-        if self.agreed.is_none() {
+        let agreed =
+            self.negotiate_protocol(min, max).ok_or(ChannelError::Protocol { min, max })?;
+        if self.negotiated_protocol.is_none() {
             self.expected = reply.sends_from;
             self.taken = reply.sends_from;
         } else if reply.fresh || reply.sends_from != self.expected {
@@ -83,14 +85,14 @@ impl Endpoint {
         if reply.expected < self.base || reply.expected > self.next_sequence() {
             return Err(ChannelError::GuestForgot);
         }
-        self.agreed = Some(agreed);
+        self.negotiated_protocol = Some(agreed);
         self.cursor = reply.expected;
-        self.step = SyncState::In;
+        self.sync_state = SyncState::In;
         self.ack_due = true;
         Ok(())
     }
 
-    fn agree(&self, min: u16, max: u16) -> Option<u16> {
+    fn negotiate_protocol(&self, min: u16, max: u16) -> Option<u16> {
         let highest = max.min(*self.protocols.end());
         (min <= highest && *self.protocols.start() <= highest).then_some(highest)
     }

@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 /// Number of bytes to encode in advance of writing them to the pipe.
-const OUTBOX: usize = 128 << 10;
+const OUTBOX_BYTES: usize = 128 << 10;
 
 /// Whether the endpoint is in sync with its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ enum SyncState {
     /// Hello.
     Out,
     /// The host has sent a Hello and waits for the reply with this nonce.
-    Greeting(u64),
+    AwaitingReply(u64),
     In,
     /// Permanently failed: there is no common protocol version, or the guest lost its state.
     Ended(ChannelError),
@@ -58,8 +58,8 @@ struct Message {
 pub struct Endpoint {
     side: Side,
     protocols: RangeInclusive<u16>,
-    agreed: Option<u16>,
-    step: SyncState,
+    negotiated_protocol: Option<u16>,
+    sync_state: SyncState,
     /// Identifies the host endpoint: this endpoint on a host, the current peer on a guest.
     incarnation: Option<u64>,
     /// On a guest, incremented for each Hello from a new host incarnation.
@@ -101,8 +101,8 @@ impl Endpoint {
         Endpoint {
             side,
             protocols,
-            agreed: None,
-            step: SyncState::Out,
+            negotiated_protocol: None,
+            sync_state: SyncState::Out,
             incarnation: None,
             hosts_met: 0,
             decoder: Decoder::default(),
@@ -125,12 +125,12 @@ impl Endpoint {
 
     /// Returns the negotiated protocol version, or `None` before the first handshake.
     pub fn protocol(&self) -> Option<u16> {
-        self.agreed
+        self.negotiated_protocol
     }
 
     /// Returns whether this end considers the channel in sync, so that messages can flow.
-    pub fn in_step(&self) -> bool {
-        self.step == SyncState::In
+    pub fn is_in_sync(&self) -> bool {
+        self.sync_state == SyncState::In
     }
 
     /// On a guest, returns the number of distinct host endpoints that have connected. A new host
@@ -147,11 +147,11 @@ impl Endpoint {
     /// Queues a message. The message is sent once the channel is in sync, and resent after a
     /// disconnect until the peer acknowledges it.
     pub fn send(&mut self, payload: &[u8]) -> Result<(), Full> {
-        self.send_whole(payload.to_vec())
+        self.send_owned(payload.to_vec())
     }
 
     /// Like [`Self::send`], but takes ownership to avoid copying a payload that fits in one frame.
-    pub fn send_whole(&mut self, payload: Vec<u8>) -> Result<(), Full> {
+    pub fn send_owned(&mut self, payload: Vec<u8>) -> Result<(), Full> {
         let (limit, window) = match self.side {
             Side::Host => (TO_GUEST_MESSAGE_MAX, TO_GUEST_WINDOW),
             Side::Guest => (TO_HOST_MESSAGE_MAX, TO_HOST_WINDOW),
@@ -159,20 +159,20 @@ impl Endpoint {
         if payload.len() > limit {
             return Err(Full::TooLong { length: payload.len(), limit });
         }
-        let pieces = payload.len().div_ceil(CHUNK).max(1);
-        let whole = payload.len() + pieces * cost(0);
-        if self.queue_cost + whole > window {
+        let chunk_count = payload.len().div_ceil(CHUNK).max(1);
+        let message_cost = payload.len() + chunk_count * cost(0);
+        if self.queue_cost + message_cost > window {
             return Err(Full::Window);
         }
-        self.queue_cost += whole;
-        if pieces == 1 {
+        self.queue_cost += message_cost;
+        if chunk_count == 1 {
             self.queue.push_back(Chunk { payload, last: true });
             return Ok(());
         }
-        for piece in 0..pieces {
-            let end = payload.len().min((piece + 1) * CHUNK);
-            let chunk = payload[piece * CHUNK..end].to_vec();
-            self.queue.push_back(Chunk { payload: chunk, last: piece + 1 == pieces });
+        for chunk_index in 0..chunk_count {
+            let end = payload.len().min((chunk_index + 1) * CHUNK);
+            let chunk = payload[chunk_index * CHUNK..end].to_vec();
+            self.queue.push_back(Chunk { payload: chunk, last: chunk_index + 1 == chunk_count });
         }
         Ok(())
     }
@@ -214,16 +214,16 @@ impl Endpoint {
 
     /// Processes bytes read from the pipe, in chunks of any size.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<(), ChannelError> {
-        if let SyncState::Ended(error) = self.step {
+        if let SyncState::Ended(error) = self.sync_state {
             return Err(error);
         }
         self.decoder.push(bytes);
         let mut outcome = Ok(());
         loop {
-            let mode = match (self.step, self.side) {
-                (SyncState::In, _) => Mode::InStep,
+            let mode = match (self.sync_state, self.side) {
+                (SyncState::In, _) => Mode::InSync,
                 (SyncState::Out, Side::Guest) => Mode::SeekHello,
-                (SyncState::Greeting(nonce), _) => Mode::SeekReply(nonce),
+                (SyncState::AwaitingReply(nonce), _) => Mode::SeekReply(nonce),
                 // An out-of-sync host discards all input until it sends the next Hello.
                 (SyncState::Out, Side::Host) => {
                     self.decoder.clear();
@@ -244,8 +244,8 @@ impl Endpoint {
                 match error {
                     ChannelError::OutOfStep => self.lose_sync(),
                     ChannelError::GuestForgot | ChannelError::Protocol { .. } => {
-                        self.forget_outgoing();
-                        self.step = SyncState::Ended(error);
+                        self.discard_outgoing();
+                        self.sync_state = SyncState::Ended(error);
                     }
                 }
             }
@@ -254,15 +254,15 @@ impl Endpoint {
 
     fn accept(&mut self, frame: Frame) -> Result<(), ChannelError> {
         match (frame, self.side) {
-            (Frame::Hello(hello), Side::Guest) => self.greet(&hello),
-            (Frame::HelloReply(reply), Side::Host) => match self.step {
-                SyncState::Greeting(_) => self.on_hello_reply(&reply),
+            (Frame::Hello(hello), Side::Guest) => self.on_hello(&hello),
+            (Frame::HelloReply(reply), Side::Host) => match self.sync_state {
+                SyncState::AwaitingReply(_) => self.on_hello_reply(&reply),
                 // Ignore a reply to a Hello that a later Hello has superseded.
                 SyncState::In | SyncState::Out | SyncState::Ended(_) => Ok(()),
             },
             (Frame::Data { sequence, taken, last, payload }, _) => {
                 self.release(taken)?;
-                self.take_in(sequence, last, payload)
+                self.receive_chunk(sequence, last, payload)
             }
             (Frame::Ack { taken }, _) => self.release(taken),
             (Frame::Lost, Side::Host)
@@ -286,14 +286,19 @@ impl Endpoint {
         Ok(())
     }
 
-    fn take_in(&mut self, sequence: u64, last: bool, payload: Vec<u8>) -> Result<(), ChannelError> {
+    fn receive_chunk(
+        &mut self,
+        sequence: u64,
+        last: bool,
+        payload: Vec<u8>,
+    ) -> Result<(), ChannelError> {
         let (limit, window) = match self.side {
             Side::Host => (TO_HOST_MESSAGE_MAX, TO_HOST_WINDOW),
             Side::Guest => (TO_GUEST_MESSAGE_MAX, TO_GUEST_WINDOW),
         };
-        let held = self.inbox_cost + self.assembling_cost + cost(payload.len());
+        let buffered_cost = self.inbox_cost + self.assembling_cost + cost(payload.len());
         if sequence != self.expected
-            || held > window
+            || buffered_cost > window
             || self.assembling.len() + payload.len() > limit
         {
             return Err(ChannelError::OutOfStep);
@@ -318,12 +323,12 @@ impl Endpoint {
     }
 
     fn lose_sync(&mut self) {
-        self.forget_outgoing();
-        self.step = SyncState::Out;
+        self.discard_outgoing();
+        self.sync_state = SyncState::Out;
         self.lost_due = self.side == Side::Guest;
     }
 
-    fn forget_outgoing(&mut self) {
+    fn discard_outgoing(&mut self) {
         self.outbox.clear();
         self.outbox_start = 0;
     }
@@ -332,15 +337,15 @@ impl Endpoint {
         if std::mem::take(&mut self.lost_due) {
             frame::write_lost(&mut self.outbox);
         }
-        if self.step != SyncState::In {
+        if self.sync_state != SyncState::In {
             return;
         }
-        let write_data = if self.agreed >= Some(SUMS_SINCE) {
+        let write_data = if self.negotiated_protocol >= Some(SUMS_SINCE) {
             frame::write_summed_data
         } else {
             frame::write_data
         };
-        while self.outbox.len() < OUTBOX {
+        while self.outbox.len() < OUTBOX_BYTES {
             let Some(chunk) = usize::try_from(self.cursor - self.base)
                 .ok()
                 .and_then(|index| self.queue.get(index))
@@ -365,11 +370,23 @@ impl Endpoint {
 #[cfg(test)]
 impl Endpoint {
     /// Returns the number of bytes that this endpoint holds in payloads and buffers.
-    pub(super) fn held(&self) -> usize {
+    pub(super) fn buffered_bytes(&self) -> usize {
         self.inbox_cost
             + self.assembling_cost
             + self.queue_cost
             + self.outbox.len()
-            + self.decoder.held()
+            + self.decoder.buffered_bytes()
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Endpoint {
+    pub fn send_whole(&mut self, payload: Vec<u8>) -> Result<(), Full> {
+        self.send_owned(payload)
+    }
+
+    pub fn in_step(&self) -> bool {
+        self.is_in_sync()
     }
 }

@@ -30,7 +30,7 @@ impl Endpoint {
     pub fn save(&self) -> Option<Vec<u8>> {
         let head = codec::encode(&SavedHeader {
             incarnation: self.incarnation?,
-            agreed: self.agreed?,
+            agreed: self.negotiated_protocol?,
             hosts_met: self.hosts_met,
             taken: self.taken,
             base: self.base,
@@ -58,7 +58,7 @@ impl Endpoint {
             self.queue_cost += cost(length);
             self.queue.push_back(Chunk { payload: payload.to_vec(), last });
         }
-        (self.incarnation, self.agreed) = (Some(incarnation), Some(agreed));
+        (self.incarnation, self.negotiated_protocol) = (Some(incarnation), Some(agreed));
         // The peer resends the messages that had arrived but were not yet popped.
         (self.hosts_met, self.expected, self.taken) = (hosts_met, taken, taken);
         (self.base, self.cursor) = (base, base + self.queue.len() as u64);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_that_would_overflow_are_refused() {
+    fn restore_rejects_counters_that_could_overflow() {
         assert!(restores([COUNT_MAX; 3]));
         for counts in [[u64::MAX, 0, 0], [0, u64::MAX, 0], [0, 0, u64::MAX]] {
             assert!(!restores(counts), "{counts:?}");

@@ -33,10 +33,10 @@ fn message(number: usize, length: usize) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn messages_arrive_exactly_once_in_order_over_any_cuts(
+    fn messages_arrive_exactly_once_in_order_despite_disconnects(
         ops in prop::collection::vec(op(), 1..80), protocol in 1..=SUMS_SINCE,
     ) {
-        let mut wire = Wire::speaking(protocol);
+        let mut wire = Wire::with_protocol(protocol);
         wire.reconnect();
         let (mut sent_guest, mut sent_host) = (Vec::new(), Vec::new());
         let (mut at_guest, mut at_host) = (Vec::new(), Vec::new());
@@ -70,7 +70,7 @@ proptest! {
     }
 
     #[test]
-    fn over_hosts_that_die_each_message_of_the_guest_arrives_and_order_holds(
+    fn guest_messages_arrive_in_order_across_host_restarts(
         lives in prop::collection::vec(prop::collection::vec(op(), 1..20), 1..6),
     ) {
         let mut wire = Wire::new();
@@ -107,7 +107,7 @@ proptest! {
         let mut next = 0;
         for payload in got {
             let at = sent.iter().position(|one| *one == payload);
-            let at = at.expect("only what was sent arrives");
+            let at = at.expect("every received message was sent");
             prop_assert!(at <= next, "message {next} was skipped");
             next = at + 1;
         }
@@ -115,7 +115,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_never_panics_and_never_fills_memory(
+    fn garbage_input_causes_no_panic_or_unbounded_memory(
         pieces in prop::collection::vec(piece(), 1..60),
         host in any::<bool>(),
     ) {
@@ -127,7 +127,7 @@ proptest! {
             let _any_verdict_will_do = endpoint.receive(&piece);
             let count = endpoint.outgoing().len();
             endpoint.written(count);
-            prop_assert!(endpoint.held() <= (5 << 20) + piece.len());
+            prop_assert!(endpoint.buffered_bytes() <= (5 << 20) + piece.len());
         }
     }
 }

@@ -28,10 +28,10 @@ pub fn image(config: ImageConfig) -> Image {
     }
 }
 
-pub fn merged(wanted: ContainerOptions, config: ImageConfig) -> Result<Merged, Invalid> {
+pub fn merged(options: ContainerOptions, config: ImageConfig) -> Result<Merged, Invalid> {
     merge(
         ContainerId::from_bytes([7; 32]),
-        wanted,
+        options,
         &image(config),
         "busybox",
         &EndpointDefaults::default(),
@@ -47,21 +47,21 @@ fn words(text: &str) -> Vec<String> {
 /// Merges a client's entrypoint and command with an image whose entrypoint is `e` and whose command
 /// is `c`.
 fn check(entrypoint: Option<&[&str]>, command: &str) -> String {
-    let wanted = ContainerOptions {
+    let options = ContainerOptions {
         entrypoint: entrypoint.map(|all| all.iter().map(|w| (*w).to_owned()).collect()),
         command: words(command),
         ..ContainerOptions::default()
     };
     let config =
         ImageConfig { entrypoint: words("e"), command: words("c"), ..ImageConfig::default() };
-    match merged(wanted, config) {
+    match merged(options, config) {
         Ok(done) => format!("{:?} {:?}", done.spec.entrypoint, done.spec.command),
         Err(error) => error.to_string(),
     }
 }
 
 #[test]
-fn the_client_s_entrypoint_takes_the_image_s_command_away() {
+fn client_entrypoint_discards_image_command() {
     assert_eq!(check(None, ""), r#"["e"] ["c"]"#);
     assert_eq!(check(None, "x"), r#"["e"] ["x"]"#);
     assert_eq!(check(Some(&["s"]), ""), r#"["s"] []"#);
@@ -72,13 +72,13 @@ fn the_client_s_entrypoint_takes_the_image_s_command_away() {
 }
 
 #[test]
-fn the_client_s_variables_replace_the_image_s() {
+fn client_environment_overrides_image_environment() {
     let image = words("A=1 B=2 C=3");
     assert_eq!(environment(&image, &words("B=x D=4 C")), words("A=1 B=x D=4"));
 }
 
 #[test]
-fn everything_else_comes_from_the_image_unless_the_client_says_it() {
+fn unset_options_are_inherited_from_image() {
     let config = ImageConfig {
         command: words("c"),
         user: "u".into(),
@@ -107,14 +107,14 @@ fn everything_else_comes_from_the_image_unless_the_client_says_it() {
 }
 
 #[test]
-fn a_delta_disk_is_as_large_as_the_endpoint_says_unless_the_client_says_it() {
+fn delta_disk_size_defaults_to_endpoint_setting() {
     let defaults = EndpointDefaults { disk: Bytes::gib(3), ..EndpointDefaults::default() };
     let (id, image) = (ContainerId::from_bytes([7; 32]), image(ImageConfig::default()));
     for (disk, gib) in [(None, 3), (Some(DiskSize(Bytes::gib(5))), 5)] {
-        let wanted = ContainerOptions { command: words("c"), disk, ..ContainerOptions::default() };
+        let options = ContainerOptions { command: words("c"), disk, ..ContainerOptions::default() };
         let done = merge(
             id,
-            wanted,
+            options,
             &image,
             "busybox",
             &defaults,
@@ -126,7 +126,7 @@ fn a_delta_disk_is_as_large_as_the_endpoint_says_unless_the_client_says_it() {
 }
 
 #[test]
-fn an_image_s_volumes_are_directories_where_nothing_else_is() {
+fn image_volumes_at_unused_paths_become_delta_directories() {
     let volume = r#"{"volume":"volume-07070707070707070707070707070707","path":"/a","read_only":false,"copy":true}"#;
     let config = ImageConfig {
         command: words("c"),
@@ -135,12 +135,12 @@ fn an_image_s_volumes_are_directories_where_nothing_else_is() {
     };
     let confinement =
         Confinement { tmpfs: vec![TmpfsMount::new("/run/")], ..Confinement::default() };
-    let wanted = ContainerOptions {
+    let options = ContainerOptions {
         volumes: vec![volume.into()],
         confinement,
         ..ContainerOptions::default()
     };
-    let merged = merged(wanted, config).unwrap();
+    let merged = merged(options, config).unwrap();
     assert_eq!(merged.spec.mounted().len(), 1);
     let own = ["/b".to_owned(), format!("/{volume}"), volume.to_owned()];
     assert_eq!(merged.spec.volumes, own);
@@ -148,9 +148,9 @@ fn an_image_s_volumes_are_directories_where_nothing_else_is() {
 }
 
 #[test]
-fn what_would_break_in_the_guest_is_refused_here() {
+fn values_that_would_fail_in_guest_are_refused() {
     let command = || ImageConfig { command: words("c"), ..ImageConfig::default() };
-    let refused = |wanted: ContainerOptions| merged(wanted, command()).unwrap_err().to_string();
+    let refused = |options: ContainerOptions| merged(options, command()).unwrap_err().to_string();
     let text =
         refused(ContainerOptions { working_directory: "x".into(), ..ContainerOptions::default() });
     assert!(text.contains("needs to be an absolute path"), "{text}");
@@ -165,7 +165,7 @@ fn what_would_break_in_the_guest_is_refused_here() {
 }
 
 #[test]
-fn sizes_that_could_not_run_are_refused_here() {
+fn too_small_memory_or_disk_is_refused() {
     let command = || ImageConfig { command: words("c"), ..ImageConfig::default() };
     let memory = |bytes| ContainerOptions { memory: Some(bytes), ..ContainerOptions::default() };
     let disk =
@@ -179,11 +179,11 @@ fn sizes_that_could_not_run_are_refused_here() {
 }
 
 #[test]
-fn what_is_not_done_as_asked_is_warned_of() {
+fn swap_and_unknown_health_check_produce_warnings() {
     let health = serde_json::from_value(serde_json::json!({"Test": ["FROB"]})).unwrap();
-    let wanted =
+    let options =
         ContainerOptions { command: words("c"), swap: true, health, ..ContainerOptions::default() };
-    let merged = merged(wanted, ImageConfig::default()).unwrap();
+    let merged = merged(options, ImageConfig::default()).unwrap();
     assert_eq!(merged.spec.health, None);
     let [swap, health] = &merged.warnings[..] else { panic!("{:?}", merged.warnings) };
     assert!(swap.ends_with("Memory limited without swap."), "{swap}");
@@ -191,13 +191,13 @@ fn what_is_not_done_as_asked_is_warned_of() {
 }
 
 #[test]
-fn bodies_of_stock_clients_become_specs() {
+fn docker_cli_create_bodies_merge_into_specs() {
     for body in CLI_28_BODIES {
         let body: serde_json::Value = serde_json::from_str(body).unwrap();
         let checked = crate::translate::fields::check_container_create(body).unwrap();
-        let wanted = CreateRequest::read(checked).unwrap().wanted().unwrap();
+        let options = CreateRequest::read(checked).unwrap().options().unwrap();
         let config = ImageConfig { command: words("sh"), ..ImageConfig::default() };
-        merged(wanted, config).unwrap();
+        merged(options, config).unwrap();
     }
 }
 
@@ -205,7 +205,7 @@ proptest! {
     /// Compares with a map model: a later entry wins, a bare name removes the variable, and names
     /// stay unique.
     #[test]
-    fn environment_is_a_map_in_order(
+    fn environment_merge_matches_map_model(
         image in proptest::collection::vec("[A-C]=[a-z]", 0..3),
         client in proptest::collection::vec("[A-E](=[a-z])?", 0..8),
     ) {

@@ -65,8 +65,8 @@ impl Cell {
         cell.apply(EndpointId::SYSTEM, CommandBody::Bootstrap(bootstrap));
         let (replica, newest, certified_at) = (1, FeatureLevel::VOLUMES, Timestamp(1));
         let nodes = SocketAddr::from(([192, 0, 2, 1], 1));
-        let speaks = CommandBody::ReplicaSpeaks { replica, newest, nodes, certified_at };
-        cell.apply(EndpointId::SYSTEM, speaks);
+        let announce = CommandBody::ReplicaSpeaks { replica, newest, nodes, certified_at };
+        cell.apply(EndpointId::SYSTEM, announce);
         let raise = CommandBody::RaiseLevel { to: newest, replicas: vec![replica] };
         cell.apply(EndpointId::SYSTEM, raise);
         for (n, datastores) in [(1, "old wide near slow"), (2, "old wide slow local"), (3, "far")] {
@@ -131,14 +131,14 @@ impl Cell {
             subpath: String::new(),
             found: None,
         };
-        let wanted = ContainerOptions {
+        let options = ContainerOptions {
             command: vec!["true".to_owned()],
             volumes: vec![Mount::Volume(mount).text()],
             ..ContainerOptions::default()
         };
-        let (id, within) = (ContainerId::from_bytes([n; 32]), PlacementScope::default());
+        let (id, scope) = (ContainerId::from_bytes([n; 32]), PlacementScope::default());
         let merged =
-            spec::merge(id, wanted, &image, "busybox", &Default::default(), within, String::new());
+            spec::merge(id, options, &image, "busybox", &Default::default(), scope, String::new());
         let new = NewContainer {
             id,
             name: format!("db-{n}"),
@@ -155,15 +155,15 @@ impl Cell {
     }
 
     /// Reports the state of the job on volume `data-<n>`.
-    fn tell(&mut self, n: u8, state: JobState) {
+    fn report_job(&mut self, n: u8, state: JobState) {
         let id = volume_id(n);
         let since = self.0.volume(id).unwrap().job.as_ref().unwrap().since;
         let report = Box::new(JobReport { state, snapshots: None });
         self.apply(OWNER, CommandBody::TellVolumeJob { id, since, report });
     }
 
-    fn destination(&self, n: u8, wanted: Option<&str>) -> Result<DatastoreId, String> {
-        destination(&self.0, self.0.volume(volume_id(n)).unwrap(), wanted.map(store))
+    fn destination(&self, n: u8, requested: Option<&str>) -> Result<DatastoreId, String> {
+        destination(&self.0, self.0.volume(volume_id(n)).unwrap(), requested.map(store))
     }
 
     fn left(&self, datastore: &str) -> DrainView {
@@ -172,22 +172,22 @@ impl Cell {
 }
 
 #[test]
-fn a_volume_goes_where_all_hosts_of_before_reach_it() {
+fn default_destination_is_reachable_from_all_source_hosts() {
     let mut cell = Cell::new();
     cell.volume(1, &[]);
     // `near` has more free space, but one of the hosts cannot reach it.
     assert_eq!(cell.destination(1, None), Ok(store("wide")));
     assert_eq!(cell.destination(1, Some("near")), Ok(store("near")));
     let (datastore, maintenance) = (store("wide"), true);
-    let shut = CommandBody::SetDatastoreMaintenance { datastore, maintenance };
-    cell.apply(EndpointId::SYSTEM, shut);
+    let set_maintenance = CommandBody::SetDatastoreMaintenance { datastore, maintenance };
+    cell.apply(EndpointId::SYSTEM, set_maintenance);
     let nowhere = "no other datastore of class ssd has enough free capacity and is reachable from \
                    the same hosts; choose one with --to";
     assert_eq!(cell.destination(1, None), Err(nowhere.to_owned()));
 }
 
 #[test]
-fn what_no_host_could_do_or_would_leave_a_container_without_one_is_refused() {
+fn unreachable_destination_or_stranded_container_refuses_move() {
     let mut cell = Cell::new();
     cell.volume(1, &[]);
     let apart = "no host reaches both old and far; back up volume data-1 and restore it there";
@@ -200,7 +200,7 @@ fn what_no_host_could_do_or_would_leave_a_container_without_one_is_refused() {
 }
 
 #[test]
-fn each_kind_of_thing_that_is_left_is_named() {
+fn drain_lists_remaining_volumes_containers_and_images() {
     let mut cell = Cell::new();
     cell.volume(1, &["a", "b"]);
     cell.volume(2, &[]);
@@ -228,11 +228,11 @@ fn each_kind_of_thing_that_is_left_is_named() {
     // The move of `data-3` fails. `data-2` has moved, but is listed until its old files are
     // deleted.
     cell.apply(OWNER, start(3));
-    cell.tell(2, JobState::Done { note: String::new() });
-    cell.tell(3, JobState::Failed { why: "the disk is full".to_owned() });
+    cell.report_job(2, JobState::Done { note: String::new() });
+    cell.report_job(3, JobState::Failed { why: "the disk is full".to_owned() });
     assert_eq!(cell.left("old").volumes[1], line(2, Some("wide"), None));
-    cell.tell(2, JobState::Done { note: String::new() });
-    cell.tell(3, JobState::Done { note: String::new() });
+    cell.report_job(2, JobState::Done { note: String::new() });
+    cell.report_job(3, JobState::Done { note: String::new() });
     let volumes = [line(1, None, Some(stays)), line(3, None, Some("the disk is full"))];
     assert_eq!(cell.left("old").volumes, volumes);
     assert_eq!(cell.left("wide").volumes, [line(2, None, None)]);

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::path::Path;
 
 /// First QEMU fd set id used for volume files.
-const VOLUMES: u32 = 20;
+const FIRST_VOLUME_FDSET: u32 = 20;
 
 /// The files to attach as the base and delta disks.
 #[derive(Clone, Copy, Debug)]
@@ -37,9 +37,9 @@ impl DiskContents<'_> {
         };
         let number = |offset: u32| self.first + offset;
         let mut commands = vec![
-            QmpCommand::give(number(0), open(self.base, false)?),
-            QmpCommand::give(number(1), open(self.delta, true)?),
-            QmpCommand::give(number(2), open(self.blank, false)?),
+            QmpCommand::add_fd(number(0), open(self.base, false)?),
+            QmpCommand::add_fd(number(1), open(self.delta, true)?),
+            QmpCommand::add_fd(number(2), open(self.blank, false)?),
         ];
         let mut content = Disk::Delta.content(delta, path(number(1)).as_ref(), self.kept);
         content["backing"] = command_line::blank(path(number(2)).as_ref());
@@ -49,7 +49,7 @@ impl DiskContents<'_> {
         ];
         for (disk, node, content) in contents {
             commands.push(QmpCommand::new("blockdev-add", content));
-            commands.push(exchange(disk, node));
+            commands.push(set_drive(disk, node));
         }
         Ok(commands)
     }
@@ -59,7 +59,7 @@ impl DiskContents<'_> {
         let [base, delta] = self.nodes;
         let mut commands = Vec::new();
         for (disk, node) in [(Disk::Base, base), (Disk::Delta, delta)] {
-            commands.push(exchange(disk, disk.empty_node()));
+            commands.push(set_drive(disk, disk.empty_node()));
             commands.push(QmpCommand::new("blockdev-del", json!({ "node-name": node })));
         }
         for number in self.first..self.first + 3 {
@@ -73,11 +73,11 @@ impl DiskContents<'_> {
 pub async fn plug(monitor: &Monitor, disks: &[VolumeDisk]) -> Result<(), LaunchError> {
     // Open the disks one at a time: QEMU's error does not name the disk that another process has
     // locked.
-    for (disk, number) in disks.iter().zip(VOLUMES..) {
+    for (disk, number) in disks.iter().zip(FIRST_VOLUME_FDSET..) {
         let file_path = disk.path();
         let (file, direct) = direct_io::open(&file_path, disk.writes).await?;
         let content = command_line::volumes::content(disk, path(number).as_ref(), direct);
-        let file = QmpCommand::give(number, file).meant_for(&disk.volume.id.serial());
+        let file = QmpCommand::add_fd(number, file).for_block_node(&disk.volume.id.serial());
         let commands = vec![file, QmpCommand::new("blockdev-add", content)];
         let opened = monitor.execute_all(commands).await;
         opened.map_err(|error| in_use(LaunchError::Monitor(error), &file_path))?;
@@ -94,7 +94,7 @@ pub fn path(number: u32) -> String {
 }
 
 /// Returns the command that attaches block node `node` to the disk's existing device.
-fn exchange(disk: Disk, node: &str) -> QmpCommand {
+fn set_drive(disk: Disk, node: &str) -> QmpCommand {
     let path = format!("/machine/peripheral/{}", disk.device_id());
     QmpCommand::new("qom-set", json!({ "path": path, "property": "drive", "value": node }))
 }

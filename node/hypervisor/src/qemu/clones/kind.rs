@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_clone_cannot_give_boots_by_itself() {
+    fn oversized_multi_numa_and_opted_out_vms_boot_cold() {
         let plain = crate::testing::scripted("true");
         let mut large = plain.clone();
         large.demand.memory = Bytes::gib(1);

@@ -25,9 +25,10 @@ pub const UNKNOWN: RawFd = -1;
 /// Whether this node can inspect the open files of its QEMU processes. A root node runs QEMU as
 /// other users, so it needs `CAP_SYS_PTRACE`.
 pub fn is_possible() -> bool {
-    let may_look = |rights: CapabilitySet| rights.contains(CapabilitySet::SYS_PTRACE);
+    let can_ptrace = |capabilities: CapabilitySet| capabilities.contains(CapabilitySet::SYS_PTRACE);
     !rustix::process::geteuid().is_root()
-        || rustix::thread::capabilities(None).is_ok_and(|rights| may_look(rights.effective))
+        || rustix::thread::capabilities(None)
+            .is_ok_and(|capabilities| can_ptrace(capabilities.effective))
 }
 
 /// Returns the descriptors under which process `pid` has `file` open.
@@ -52,26 +53,28 @@ pub fn stub_fallocate(descriptor: RawFd) -> io::Result<()> {
     const CALL: u32 = 0;
     const ARCHITECTURE: u32 = 4;
     const FIRST_ARGUMENT: u32 = 16;
-    let step = |code: u32, k, jf| libc::sock_filter { code: code as u16, jt: 0, jf, k };
-    let load = |offset| step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset, 0);
-    let unless = |value, skip| step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, value, skip);
-    let answer = |action| step(libc::BPF_RET | libc::BPF_K, action, 0);
-    let mut steps = [
+    let instruction = |code: u32, k, jf| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    let load = |offset| instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset, 0);
+    let skip_unless_equal =
+        |value, skip| instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, value, skip);
+    let return_action = |action| instruction(libc::BPF_RET | libc::BPF_K, action, 0);
+    let mut instructions = [
         load(ARCHITECTURE),
-        unless(X86_64, 5),
+        skip_unless_equal(X86_64, 5),
         load(CALL),
-        unless(libc::SYS_fallocate as u32, 3),
+        skip_unless_equal(libc::SYS_fallocate as u32, 3),
         load(FIRST_ARGUMENT),
-        unless(descriptor.cast_unsigned(), 1),
+        skip_unless_equal(descriptor.cast_unsigned(), 1),
         // An errno of 0 makes the call succeed.
-        answer(libc::SECCOMP_RET_ERRNO),
-        answer(libc::SECCOMP_RET_ALLOW),
+        return_action(libc::SECCOMP_RET_ERRNO),
+        return_action(libc::SECCOMP_RET_ALLOW),
     ];
-    let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
+    let program =
+        libc::sock_fprog { len: instructions.len() as u16, filter: instructions.as_mut_ptr() };
     rustix::thread::set_no_new_privs(true)?;
     let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
     // SAFETY: the kernel copies the program, which lives until the call returns.
-    #[expect(unsafe_code, reason = "rustix sets no seccomp filter")]
+    #[expect(unsafe_code, reason = "rustix has no API for seccomp filters")]
     let set = unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) };
     if set == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
@@ -85,7 +88,7 @@ mod tests {
     use std::os::unix::fs::FileExt as _;
 
     #[test]
-    fn holes_are_pretended_in_one_file_and_punched_in_all_others() {
+    fn fallocate_is_stubbed_for_one_descriptor_only() {
         let files = [(); 2].map(|()| tempfile::tempfile().unwrap());
         // Use a separate thread, because the filter lasts until its thread exits.
         let first_bytes = std::thread::spawn(move || {
@@ -103,11 +106,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_found_under_each_of_its_numbers() {
+    fn all_descriptors_of_a_file_are_found() {
         let file = tempfile::tempfile().unwrap();
-        let again = file.try_clone().unwrap();
+        let duplicate = file.try_clone().unwrap();
         let mut found = descriptors_of(&file.metadata().unwrap(), std::process::id()).unwrap();
-        let mut open = [file.as_raw_fd(), again.as_raw_fd()];
+        let mut open = [file.as_raw_fd(), duplicate.as_raw_fd()];
         found.sort_unstable();
         open.sort_unstable();
         assert_eq!(found, open);

@@ -90,10 +90,10 @@ pub struct ClonesOptions {
 /// The templates and warm pool of one node.
 #[derive(Debug)]
 pub struct Clones {
-    workshop: CloneFactory,
+    factory: CloneFactory,
     limits: Option<PoolLimits>,
     metrics: CloneMetrics,
-    shelves: Mutex<BTreeMap<TemplateKind, KindPool>>,
+    pools: Mutex<BTreeMap<TemplateKind, KindPool>>,
     /// Notified when a pool changes.
     changed: Notify,
     /// Notified after each task of the pool manager.
@@ -104,7 +104,7 @@ pub struct Clones {
     in_burst: AtomicBool,
     /// `true` while the pool manager has no work left.
     settled: watch::Sender<bool>,
-    keeper: Mutex<Option<tokio::task::JoinHandle<()>>>,
+    pool_manager_task: Mutex<Option<tokio::task::JoinHandle<()>>>,
 }
 
 /// The resources needed to create templates and spares.
@@ -113,10 +113,10 @@ struct CloneFactory {
     program: PathBuf,
     monitor_timeout: Duration,
     machine: MachineConfig,
-    surroundings: String,
+    host_fingerprint: String,
     templates: PathBuf,
     spares: PathBuf,
-    stage: WarmUpDisks,
+    warm_up_disks: WarmUpDisks,
     jail: Jail,
 }
 
@@ -131,48 +131,51 @@ impl Clones {
         options: ClonesOptions,
     ) -> Result<Arc<Clones>, LaunchError> {
         let ClonesOptions { templates, spares, limits, usual, metrics } = options;
-        let stage_directory = templates.join("stage");
-        for path in [&stage_directory, &spares] {
+        let warm_up_directory = templates.join("stage");
+        for path in [&warm_up_directory, &spares] {
             fs::create_dir_all(path).map_err(LaunchError::io("make", path))?;
         }
         let ended = spare_directory::sweep(&spares);
         if ended > 0 {
             tracing::info!(ended, "stopped the spare VMs of a previous node process");
         }
-        let surroundings = template::host_fingerprint(&machine, version, jail.cables.taps);
-        let mut kinds = template::survey(&templates, &surroundings);
+        let host_fingerprint = template::host_fingerprint(&machine, version, jail.cables.taps);
+        let mut kinds = template::survey(&templates, &host_fingerprint);
         kinds.extend(usual);
         let timeout = warm_up::TIMEOUT.max(qemu.deadlines.boot * 2);
-        let stage = WarmUpDisks { directory: stage_directory, makers: qemu.makers(), timeout };
+        let warm_up_disks =
+            WarmUpDisks { directory: warm_up_directory, makers: qemu.disk_tools(), timeout };
         let (program, monitor_timeout) = (qemu.program.clone(), qemu.monitor_timeout());
-        let workshop = CloneFactory {
+        let factory = CloneFactory {
             program,
             monitor_timeout,
             machine,
-            surroundings,
+            host_fingerprint,
             templates,
             spares,
-            stage,
+            warm_up_disks,
             jail,
         };
-        let shelves = kinds.into_iter().map(|kind| (kind, KindPool::new())).collect();
-        let shelves = Mutex::new(shelves);
+        let pools = kinds.into_iter().map(|kind| (kind, KindPool::new())).collect();
+        let pools = Mutex::new(pools);
         let (changed, settled) = (Notify::new(), watch::Sender::new(limits.is_none()));
         let clones = Arc::new(Clones {
-            workshop,
+            factory,
             limits,
             metrics,
-            shelves,
+            pools,
             changed,
             task_done: Notify::new(),
             starts: StartGuard::default(),
             in_burst: AtomicBool::new(false),
             settled,
-            keeper: Mutex::default(),
+            pool_manager_task: Mutex::default(),
         });
         if limits.is_some() {
-            let keeper = tokio::spawn(pool_manager::manage_pools(Arc::downgrade(&clones)));
-            *clones.keeper.lock().unwrap_or_else(PoisonError::into_inner) = Some(keeper);
+            let pool_manager_task =
+                tokio::spawn(pool_manager::manage_pools(Arc::downgrade(&clones)));
+            *clones.pool_manager_task.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(pool_manager_task);
         }
         Ok(clones)
     }
@@ -189,11 +192,11 @@ impl Clones {
         let deadline = tokio::time::Instant::now() + timeout;
         loop {
             let done = tokio::time::timeout_at(deadline, self.task_done.notified());
-            let waits = {
+            let should_wait = {
                 let pools = self.lock_pools();
                 pools.get(&kind).is_some_and(|pool| pool.is_worth_waiting_for(pools.values()))
             };
-            if !waits || done.await.is_err() {
+            if !should_wait || done.await.is_err() {
                 return guard;
             }
         }
@@ -205,28 +208,28 @@ impl Clones {
         &self,
         plan: &LaunchPlan,
         binding: Option<&NumaBinding>,
-        entrance: &ProcessConfinement,
+        confinement: &ProcessConfinement,
     ) -> Result<Result<(QemuProcess, Monitor), ColdBootReason>, LaunchError> {
         let cloned = match self.spare_for(plan, binding).await {
-            Ok((spare, how)) => match spare.become_machine(plan, entrance).await {
+            Ok((spare, how)) => match spare.assign_to_run(plan, confinement).await {
                 Ok(machine) => Ok((machine, how)),
                 Err(error @ LaunchError::DiskInUse(_)) => return Err(error),
-                Err(error) => Err(self.failed(plan, &error)),
+                Err(error) => Err(self.report_clone_failure(plan, &error)),
             },
-            Err(cold) => Err(cold),
+            Err(reason) => Err(reason),
         };
         let (container, epoch) = (plan.container, plan.epoch);
         Ok(match cloned {
             Ok((machine, how)) => {
                 tracing::info!(%container, %epoch, boot = how, "VM started as a clone");
-                self.metrics.began(how);
+                self.metrics.record_boot(how);
                 Ok(machine)
             }
-            Err(cold) => {
-                tracing::info!(%container, %epoch, boot = "cold", reason = cold.name(),
+            Err(reason) => {
+                tracing::info!(%container, %epoch, boot = "cold", reason = reason.name(),
                     "VM is booting cold");
-                self.metrics.began_cold(cold.name());
-                Err(cold)
+                self.metrics.record_cold_boot(reason.name());
+                Err(reason)
             }
         })
     }
@@ -237,11 +240,11 @@ impl Clones {
         let Some(kind) = TemplateKind::expected(kind).filter(|_| self.limits.is_some()) else {
             return;
         };
-        let mut shelves = self.lock_pools();
-        if !shelves.contains_key(&kind) && shelves.len() < pool_manager::KINDS_MAX {
+        let mut pools = self.lock_pools();
+        if !pools.contains_key(&kind) && pools.len() < pool_manager::KINDS_MAX {
             tracing::info!(%kind, "preparing a template for the VMs of an unresponsive host");
-            shelves.insert(kind, KindPool::new());
-            drop(shelves);
+            pools.insert(kind, KindPool::new());
+            drop(pools);
             self.settled.send_replace(false);
             self.changed.notify_one();
         }
@@ -255,14 +258,15 @@ impl Clones {
 
     /// Stops the pool manager and all spares.
     pub async fn close(&self) {
-        let keeper = self.keeper.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(keeper) = keeper {
+        let pool_manager_task =
+            self.pool_manager_task.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(pool_manager_task) = pool_manager_task {
             // Aborting the task also kills any VM that it was creating.
-            keeper.abort();
-            let _ = keeper.await;
+            pool_manager_task.abort();
+            let _ = pool_manager_task.await;
         }
-        let shelves = std::mem::take(&mut *self.lock_pools());
-        for spare in shelves.into_values().flat_map(|shelf| shelf.spares) {
+        let pools = std::mem::take(&mut *self.lock_pools());
+        for spare in pools.into_values().flat_map(|pool| pool.spares) {
             spare.end().await;
         }
     }
@@ -281,32 +285,32 @@ impl Clones {
             return Ok((spare, "spare"));
         }
         let template = template.ok_or(ColdBootReason::NoTemplate)?;
-        match self.workshop.spare(&kind, &template, binding, RestorePurpose::Start).await {
+        match self.factory.spare(&kind, &template, binding, RestorePurpose::Start).await {
             Ok(spare) => Ok((spare, "restored")),
-            Err(error) => Err(self.failed(plan, &error)),
+            Err(error) => Err(self.report_clone_failure(plan, &error)),
         }
     }
 
     /// Records demand for `kind` and returns its template and, if requested, a spare. A NUMA-bound
     /// VM cannot use a spare, because it must be created on its NUMA node.
-    fn take(&self, kind: &TemplateKind, spare: bool) -> (Option<Template>, Option<Spare>) {
-        let mut shelves = self.lock_pools();
-        let shelf = shelves.entry(kind.clone()).or_insert_with(KindPool::new);
-        let taken = shelf.take(spare);
-        drop(shelves);
+    fn take(&self, kind: &TemplateKind, use_spare: bool) -> (Option<Template>, Option<Spare>) {
+        let mut pools = self.lock_pools();
+        let pool = pools.entry(kind.clone()).or_insert_with(KindPool::new);
+        let taken = pool.take(use_spare);
+        drop(pools);
         self.settled.send_replace(false);
         self.changed.notify_one();
         taken
     }
 
-    fn failed(&self, plan: &LaunchPlan, error: &LaunchError) -> ColdBootReason {
+    fn report_clone_failure(&self, plan: &LaunchPlan, error: &LaunchError) -> ColdBootReason {
         let (container, epoch) = (plan.container, plan.epoch);
         tracing::warn!(%container, %epoch, %error, "cannot start a clone; booting the VM cold");
         ColdBootReason::Failed
     }
 
     fn lock_pools(&self) -> MutexGuard<'_, BTreeMap<TemplateKind, KindPool>> {
-        self.shelves.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -319,16 +323,17 @@ impl CloneFactory {
     /// Starts QEMU in a spare's directory, passing it `files` as open descriptors.
     async fn spawn(
         &self,
-        bench: &Path,
-        entrance: ProcessConfinement,
+        directory: &Path,
+        confinement: ProcessConfinement,
         files: Vec<OwnedFd>,
-        words: impl FnOnce(ListenerFds) -> Vec<OsString>,
+        arguments: impl FnOnce(ListenerFds) -> Vec<OsString>,
     ) -> Result<(QemuProcess, Monitor), LaunchError> {
-        super::start(&self.program, bench, self.monitor_timeout, entrance, files, words).await
+        super::start(&self.program, directory, self.monitor_timeout, confinement, files, arguments)
+            .await
     }
 
-    fn died(&self, bench: &Path) -> LaunchError {
-        LaunchError::NotStarted { last_words: running::output_tail(bench) }
+    fn startup_error(&self, directory: &Path) -> LaunchError {
+        LaunchError::NotStarted { last_words: running::output_tail(directory) }
     }
 }
 

@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Polling interval of the pool manager while it is idle.
-const TICK: Duration = Duration::from_secs(5);
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Backoff after a failure to create a template or spare.
-const RETRY: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF: Duration = Duration::from_secs(30);
 /// Maximum number of templates kept in memory, at about 80 MiB each. The least recently used kind
 /// is evicted.
 pub const KINDS_MAX: usize = 8;
@@ -26,68 +26,75 @@ pub const KINDS_MAX: usize = 8;
 pub struct KindPool {
     template: Option<Template>,
     /// Whether the last VM restored from the template completed its warm-up.
-    proven: bool,
+    verified: bool,
     pub spares: Vec<Spare>,
     /// Start times of this kind's VMs within the last [`pool_sizing::WINDOW`].
-    taken: VecDeque<Instant>,
-    used: Instant,
-    failed: Option<Instant>,
+    start_times: VecDeque<Instant>,
+    last_used: Instant,
+    last_failure: Option<Instant>,
 }
 
 impl KindPool {
     /// Creates an empty pool for a kind that was requested or is expected.
     pub fn new() -> KindPool {
-        let (taken, used) = (VecDeque::new(), Instant::now());
-        KindPool { template: None, proven: false, spares: Vec::new(), taken, used, failed: None }
+        let (start_times, last_used) = (VecDeque::new(), Instant::now());
+        KindPool {
+            template: None,
+            verified: false,
+            spares: Vec::new(),
+            start_times,
+            last_used,
+            last_failure: None,
+        }
     }
 
     /// Records a start, and returns the template and, if requested, a spare. An unverified template
     /// is withheld, so that no start waits for a guest that never responds.
     pub fn take(&mut self, spare: bool) -> (Option<Template>, Option<Spare>) {
-        self.used = Instant::now();
-        self.taken.push_back(self.used);
+        self.last_used = Instant::now();
+        self.start_times.push_back(self.last_used);
         // Take the newest spare: its memory is most likely still in the CPU caches.
-        let last = if spare { self.spares.iter().rposition(Spare::lives) } else { None };
+        let last = if spare { self.spares.iter().rposition(Spare::is_alive) } else { None };
         let spare = last.map(|at| self.spares.remove(at));
-        (self.template.clone().filter(|_| self.proven), spare)
+        (self.template.clone().filter(|_| self.verified), spare)
     }
 
     /// Moves the kind to the front of the queue for templates.
     pub fn request(&mut self) {
-        self.used = Instant::now();
+        self.last_used = Instant::now();
     }
 
     /// Whether the pool manager is about to create or check the template.
     fn is_pending(&self) -> bool {
-        !self.proven && !self.is_backing_off()
+        !self.verified && !self.is_backing_off()
     }
 
     /// Whether the template is being prepared or is next among `all`, and has not failed before.
     pub fn is_worth_waiting_for<'a>(&self, all: impl Iterator<Item = &'a KindPool>) -> bool {
         let ahead = all.filter(|other| other.is_pending() && other.priority() > self.priority());
-        !self.proven && self.failed.is_none() && ahead.count() < 2
+        !self.verified && self.last_failure.is_none() && ahead.count() < 2
     }
 
     /// The pending kind with the highest priority is prepared first.
     fn priority(&self) -> impl Ord + use<> {
-        (self.failed.is_none(), self.template.is_some(), self.used)
+        (self.last_failure.is_none(), self.template.is_some(), self.last_used)
     }
 
     fn usage(&mut self, cost: Bytes) -> KindUsage {
-        while self.taken.front().is_some_and(|taken| taken.elapsed() >= pool_sizing::WINDOW) {
-            self.taken.pop_front();
+        while self.start_times.front().is_some_and(|taken| taken.elapsed() >= pool_sizing::WINDOW) {
+            self.start_times.pop_front();
         }
-        let (ready, recent) = (self.spares.len(), self.taken.len());
-        KindUsage { ready, cost, recent, since: Some(self.used.elapsed()) }
+        let (ready, recent) = (self.spares.len(), self.start_times.len());
+        KindUsage { ready, cost, recent, since: Some(self.last_used.elapsed()) }
     }
 
     /// Removes and returns the spares whose process has exited.
-    fn dead(&mut self) -> Vec<Spare> {
-        self.spares.extract_if(.., |spare| !spare.lives()).collect()
+    fn take_dead_spares(&mut self) -> Vec<Spare> {
+        self.spares.extract_if(.., |spare| !spare.is_alive()).collect()
     }
 
     fn is_backing_off(&self) -> bool {
-        self.failed.is_some_and(|failed| failed.elapsed() < RETRY)
+        self.last_failure.is_some_and(|failed| failed.elapsed() < RETRY_BACKOFF)
     }
 }
 
@@ -102,17 +109,17 @@ enum PoolTask {
 /// Runs the pool manager until [`Clones`] is dropped.
 pub async fn manage_pools(clones: Weak<Clones>) {
     loop {
-        let Some(held) = clones.upgrade() else { return };
-        let Some(limits) = held.limits else { return };
-        match held.next_task(limits) {
-            Some(chore) => {
-                held.run_task(chore).await;
-                held.task_done.notify_waiters();
+        let Some(strong) = clones.upgrade() else { return };
+        let Some(limits) = strong.limits else { return };
+        match strong.next_task(limits) {
+            Some(task) => {
+                strong.run_task(task).await;
+                strong.task_done.notify_waiters();
             }
             None => {
-                held.settled.send_replace(true);
+                strong.settled.send_replace(true);
                 // The timeout lets the loop notice that `Clones` has been dropped.
-                let _ = tokio::time::timeout(TICK, held.changed.notified()).await;
+                let _ = tokio::time::timeout(IDLE_INTERVAL, strong.changed.notified()).await;
             }
         }
     }
@@ -120,19 +127,19 @@ pub async fn manage_pools(clones: Weak<Clones>) {
 
 impl Clones {
     fn next_task(&self, limits: PoolLimits) -> Option<PoolTask> {
-        let mut shelves = self.lock_pools();
-        let dead: Vec<Spare> = shelves.values_mut().flat_map(KindPool::dead).collect();
+        let mut pools = self.lock_pools();
+        let dead: Vec<Spare> = pools.values_mut().flat_map(KindPool::take_dead_spares).collect();
         if !dead.is_empty() {
             return Some(PoolTask::End(dead));
         }
-        if shelves.len() > KINDS_MAX
-            && let Some((kind, _)) = shelves.iter().min_by_key(|(_, shelf)| shelf.used)
+        if pools.len() > KINDS_MAX
+            && let Some((kind, _)) = pools.iter().min_by_key(|(_, kind_pool)| kind_pool.last_used)
         {
             let kind = kind.clone();
-            return shelves.remove(&kind).map(|shelf| PoolTask::End(shelf.spares));
+            return pools.remove(&kind).map(|kind_pool| PoolTask::End(kind_pool.spares));
         }
         // Starts may be waiting, so this comes first even if the warm pool is full.
-        let pending = shelves.iter().filter(|(_, pool)| pool.is_pending());
+        let pending = pools.iter().filter(|(_, pool)| pool.is_pending());
         if let Some((kind, pool)) = pending.max_by_key(|(_, it)| it.priority()) {
             return Some(match pool.template.clone() {
                 Some(template) => PoolTask::Spare(kind.clone(), template, RestorePurpose::Proof),
@@ -142,66 +149,68 @@ impl Clones {
         if self.starts.others() == 0 {
             self.in_burst.store(false, Relaxed);
         }
-        let mut known: Vec<(&TemplateKind, &mut KindPool)> =
-            shelves.iter_mut().filter(|(_, shelf)| !shelf.is_backing_off()).collect();
-        let uses: Vec<KindUsage> =
-            known.iter_mut().map(|(kind, shelf)| shelf.usage(kind.spare_cost())).collect();
-        self.metrics.ready(uses.iter().map(|one| one.ready).sum());
-        match pool_sizing::step(&uses, limits, free_memory()) {
+        let mut active_pools: Vec<(&TemplateKind, &mut KindPool)> =
+            pools.iter_mut().filter(|(_, kind_pool)| !kind_pool.is_backing_off()).collect();
+        let usages: Vec<KindUsage> = active_pools
+            .iter_mut()
+            .map(|(kind, kind_pool)| kind_pool.usage(kind.spare_cost()))
+            .collect();
+        self.metrics.ready(usages.iter().map(|one| one.ready).sum());
+        match pool_sizing::step(&usages, limits, free_memory()) {
             PoolStep::Make(_) if self.in_burst.load(Relaxed) => Some(PoolTask::Wait),
             PoolStep::Make(at) => {
-                let (kind, shelf) = known.get(at)?;
+                let (kind, kind_pool) = active_pools.get(at)?;
                 Some(PoolTask::Spare(
                     (*kind).clone(),
-                    shelf.template.clone()?,
+                    kind_pool.template.clone()?,
                     RestorePurpose::Stock,
                 ))
             }
             PoolStep::End(at) => {
-                known.get_mut(at)?.1.spares.pop().map(|spare| PoolTask::End(vec![spare]))
+                active_pools.get_mut(at)?.1.spares.pop().map(|spare| PoolTask::End(vec![spare]))
             }
             PoolStep::Wait => Some(PoolTask::Wait),
             PoolStep::Nothing => None,
         }
     }
 
-    async fn run_task(&self, chore: PoolTask) {
-        let begun = Instant::now();
-        let (kind, made) = match chore {
+    async fn run_task(&self, task: PoolTask) {
+        let started_at = Instant::now();
+        let (kind, result) = match task {
             PoolTask::End(spares) => {
                 for spare in spares {
                     spare.end().await;
                 }
                 return;
             }
-            PoolTask::Wait => return tokio::time::sleep(pool_sizing::CALM / 4).await,
+            PoolTask::Wait => return tokio::time::sleep(pool_sizing::QUIET_PERIOD / 4).await,
             PoolTask::Template(kind) => {
-                let made = self.workshop.template(&kind).await;
-                (kind, made.map(|template| ("template", Some(template), None)))
+                let result = self.factory.template(&kind).await;
+                (kind, result.map(|template| ("template", Some(template), None)))
             }
             PoolTask::Spare(kind, template, purpose) => {
-                let made = self.workshop.spare(&kind, &template, None, purpose).await;
-                (kind, made.map(|spare| ("spare", None, Some(spare))))
+                let result = self.factory.spare(&kind, &template, None, purpose).await;
+                (kind, result.map(|spare| ("spare", None, Some(spare))))
             }
         };
-        let took = begun.elapsed();
-        let mut shelves = self.lock_pools();
+        let took = started_at.elapsed();
+        let mut pools = self.lock_pools();
         // The node is shutting down or the kind was evicted. Dropping the result kills its VM.
-        let Some(shelf) = shelves.get_mut(&kind) else { return };
-        match made {
+        let Some(pool) = pools.get_mut(&kind) else { return };
+        match result {
             Ok((what, template, spare)) => {
                 tracing::info!(what, %kind, ?took, "added to the warm pool");
                 self.metrics.made(what, took.as_secs_f64());
-                shelf.failed = None;
-                shelf.proven |= spare.is_some();
-                shelf.template = template.or(shelf.template.take());
-                shelf.spares.extend(spare);
+                pool.last_failure = None;
+                pool.verified |= spare.is_some();
+                pool.template = template.or(pool.template.take());
+                pool.spares.extend(spare);
             }
             Err(error) => {
                 let error = berth_node_base::error_chain::with_causes(&error);
                 tracing::warn!(error, %kind, "cannot fill the warm pool; VMs will boot cold");
-                shelf.failed = Some(Instant::now());
-                shelf.proven = false;
+                pool.last_failure = Some(Instant::now());
+                pool.verified = false;
             }
         }
     }

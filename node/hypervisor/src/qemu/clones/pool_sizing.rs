@@ -13,14 +13,14 @@ pub const WINDOW: Duration = Duration::from_secs(60);
 pub const USAGE_RETENTION: Duration = Duration::from_secs(600);
 /// Quiet period after a start, during which no spare is created unless the kind has none ready. A
 /// new QEMU process yields the CPU to others only once its monitor responds.
-pub const CALM: Duration = Duration::from_millis(250);
+pub const QUIET_PERIOD: Duration = Duration::from_millis(250);
 /// A kind whose spares each use more memory than this keeps only one spare.
-const CHEAP: Bytes = Bytes::mib(64);
+const SMALL_SPARE_COST_MAX: Bytes = Bytes::mib(64);
 /// Spares are created up to 1/N of the memory that would be free without them.
-const PART: u64 = 4;
+const CREATE_LIMIT_DIVISOR: u64 = 4;
 /// Spares are stopped above 1/N of the memory that would be free without them. The gap to the
 /// creation limit prevents flapping.
-const PART_HELD: u64 = 3;
+const STOP_LIMIT_DIVISOR: u64 = 3;
 
 /// The operator's limits on the warm pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,13 +45,13 @@ pub struct KindUsage {
 }
 
 impl KindUsage {
-    fn is_remembered(&self) -> bool {
+    fn is_recently_used(&self) -> bool {
         self.since.is_some_and(|since| since < USAGE_RETENTION)
     }
 
-    fn wanted(&self, limits: PoolLimits) -> usize {
-        let most = if self.cost > CHEAP { 1 } else { usize::MAX };
-        if self.is_remembered() { self.recent.max(limits.idle).min(most) } else { 0 }
+    fn target(&self, limits: PoolLimits) -> usize {
+        let most = if self.cost > SMALL_SPARE_COST_MAX { 1 } else { usize::MAX };
+        if self.is_recently_used() { self.recent.max(limits.idle).min(most) } else { 0 }
     }
 }
 
@@ -67,28 +67,32 @@ pub enum PoolStep {
 
 /// Decides the next change to the warm pool. `free` is the host's available memory, which excludes
 /// the memory used by ready spares.
-pub fn step(uses: &[KindUsage], limits: PoolLimits, free: Bytes) -> PoolStep {
-    let ready: usize = uses.iter().map(|one| one.ready).sum();
-    let held: u64 = uses.iter().map(|one| one.cost.0 * one.ready as u64).sum();
-    let without_them = free.0.saturating_add(held);
-    if let Some(at) = uses.iter().position(|one| one.ready > 0 && !one.is_remembered()) {
+pub fn step(usages: &[KindUsage], limits: PoolLimits, free: Bytes) -> PoolStep {
+    let ready: usize = usages.iter().map(|one| one.ready).sum();
+    let spare_memory: u64 = usages.iter().map(|one| one.cost.0 * one.ready as u64).sum();
+    let free_without_spares = free.0.saturating_add(spare_memory);
+    if let Some(at) = usages.iter().position(|one| one.ready > 0 && !one.is_recently_used()) {
         return PoolStep::End(at);
     }
-    if ready > limits.most || held > without_them / PART_HELD {
-        let largest = (0..uses.len()).max_by_key(|at| uses[*at].cost.0 * uses[*at].ready as u64);
+    if ready > limits.most || spare_memory > free_without_spares / STOP_LIMIT_DIVISOR {
+        let largest =
+            (0..usages.len()).max_by_key(|at| usages[*at].cost.0 * usages[*at].ready as u64);
         return largest.map_or(PoolStep::Nothing, PoolStep::End);
     }
-    let lack = |at: &usize| uses[*at].wanted(limits).saturating_sub(uses[*at].ready);
-    let fits = |at: usize| held + uses[at].cost.0 <= without_them / PART;
-    let neediest = (0..uses.len()).filter(|at| lack(at) > 0).max_by_key(|at| (fits(*at), lack(at)));
-    let calm = !uses.iter().any(|one| one.since.is_some_and(|since| since < CALM));
+    let shortfall = |at: &usize| usages[*at].target(limits).saturating_sub(usages[*at].ready);
+    let fits =
+        |at: usize| spare_memory + usages[at].cost.0 <= free_without_spares / CREATE_LIMIT_DIVISOR;
+    let neediest = (0..usages.len())
+        .filter(|at| shortfall(at) > 0)
+        .max_by_key(|at| (fits(*at), shortfall(at)));
+    let is_quiet = !usages.iter().any(|one| one.since.is_some_and(|since| since < QUIET_PERIOD));
     match neediest {
         None => PoolStep::Nothing,
         Some(at) if ready >= limits.most || !fits(at) => {
-            let surplus = uses.iter().position(|one| one.ready > one.wanted(limits));
+            let surplus = usages.iter().position(|one| one.ready > one.target(limits));
             surplus.map_or(PoolStep::Nothing, PoolStep::End)
         }
-        Some(at) if calm || uses[at].ready == 0 => PoolStep::Make(at),
+        Some(at) if is_quiet || usages[at].ready == 0 => PoolStep::Make(at),
         Some(_) => PoolStep::Wait,
     }
 }
@@ -100,15 +104,15 @@ mod tests {
     const LIMITS: PoolLimits = PoolLimits { idle: 2, most: 6 };
 
     fn used(ready: usize, recent: usize) -> KindUsage {
-        KindUsage { cost: CHEAP, ready, recent, since: Some(CALM) }
+        KindUsage { cost: SMALL_SPARE_COST_MAX, ready, recent, since: Some(QUIET_PERIOD) }
     }
 
-    fn check(uses: &[KindUsage]) -> PoolStep {
-        step(uses, LIMITS, Bytes::gib(8))
+    fn check(usages: &[KindUsage]) -> PoolStep {
+        step(usages, LIMITS, Bytes::gib(8))
     }
 
     #[test]
-    fn the_stock_follows_what_was_taken() {
+    fn spare_count_follows_recent_starts() {
         assert_eq!(check(&[used(0, 0)]), PoolStep::Make(0));
         assert_eq!(check(&[used(2, 0)]), PoolStep::Nothing);
         assert_eq!(check(&[used(2, 5)]), PoolStep::Make(0));
@@ -116,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_many_starts_left_is_kept_for_the_next_until_another_kind_needs_its_place() {
+    fn surplus_spares_are_kept_until_another_kind_needs_capacity() {
         assert_eq!(check(&[used(6, 0)]), PoolStep::Nothing);
         assert_eq!(check(&[used(6, 0), used(2, 0)]), PoolStep::End(0), "beyond the limit");
         assert_eq!(check(&[used(6, 0), used(0, 1)]), PoolStep::End(0));
@@ -125,18 +129,22 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_nobody_uses_any_more_costs_nothing() {
-        let forgotten =
-            KindUsage { cost: CHEAP, ready: 1, recent: 0, since: Some(USAGE_RETENTION) };
+    fn unused_kind_keeps_no_spares() {
+        let forgotten = KindUsage {
+            cost: SMALL_SPARE_COST_MAX,
+            ready: 1,
+            recent: 0,
+            since: Some(USAGE_RETENTION),
+        };
         assert_eq!(check(&[forgotten]), PoolStep::End(0));
         assert_eq!(
-            check(&[KindUsage { cost: CHEAP, ready: 0, recent: 0, since: None }]),
+            check(&[KindUsage { cost: SMALL_SPARE_COST_MAX, ready: 0, recent: 0, since: None }]),
             PoolStep::Nothing
         );
     }
 
     #[test]
-    fn neither_the_limit_nor_free_memory_is_exceeded() {
+    fn pool_respects_count_and_memory_limits() {
         assert_eq!(check(&[used(6, 50)]), PoolStep::Nothing);
         assert_eq!(step(&[used(3, 50)], LIMITS, Bytes::mib(100)), PoolStep::End(0));
         // Three spares use 192 MiB.
@@ -152,15 +160,15 @@ mod tests {
     }
 
     #[test]
-    fn just_after_a_start_none_is_begun_unless_none_is_left() {
-        let just = |ready| KindUsage { since: Some(Duration::ZERO), ..used(ready, 5) };
-        assert_eq!(check(&[just(1)]), PoolStep::Wait);
-        assert_eq!(check(&[just(0)]), PoolStep::Make(0));
-        assert_eq!(check(&[just(5)]), PoolStep::Nothing);
+    fn spare_creation_waits_after_start_unless_pool_is_empty() {
+        let just_started = |ready| KindUsage { since: Some(Duration::ZERO), ..used(ready, 5) };
+        assert_eq!(check(&[just_started(1)]), PoolStep::Wait);
+        assert_eq!(check(&[just_started(0)]), PoolStep::Make(0));
+        assert_eq!(check(&[just_started(5)]), PoolStep::Nothing);
     }
 
     #[test]
-    fn a_large_kind_keeps_one_spare_if_memory_allows() {
+    fn large_kind_keeps_one_spare_if_memory_allows() {
         let large = |ready| KindUsage { cost: Bytes::gib(1), ..used(ready, 5) };
         assert_eq!(check(&[large(0)]), PoolStep::Make(0));
         assert_eq!(check(&[large(1)]), PoolStep::Nothing);
@@ -170,20 +178,20 @@ mod tests {
     }
 
     #[test]
-    fn steps_end() {
+    fn steps_converge_within_limit_from_any_pool_size() {
         for (ready, recent) in [(0, 0), (9, 0), (0, 9), (9, 9), (3, 4)] {
-            let mut uses = [used(ready, recent), used(recent, ready)];
+            let mut usages = [used(ready, recent), used(recent, ready)];
             let mut steps = 0;
             loop {
-                match check(&uses) {
-                    PoolStep::Make(at) => uses[at].ready += 1,
-                    PoolStep::End(at) => uses[at].ready -= 1,
+                match check(&usages) {
+                    PoolStep::Make(at) => usages[at].ready += 1,
+                    PoolStep::End(at) => usages[at].ready -= 1,
                     PoolStep::Wait | PoolStep::Nothing => break,
                 }
                 steps += 1;
-                assert!(steps < 100, "{uses:?}");
+                assert!(steps < 100, "{usages:?}");
             }
-            assert!(uses[0].ready + uses[1].ready <= LIMITS.most, "{uses:?}");
+            assert!(usages[0].ready + usages[1].ready <= LIMITS.most, "{usages:?}");
         }
     }
 }

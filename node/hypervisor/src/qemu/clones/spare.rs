@@ -30,14 +30,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// QEMU fd set id of the log file.
-const LOG: u32 = 10;
-const RESTORE_LIMIT: Duration = Duration::from_secs(30);
+const LOG_FDSET: u32 = 10;
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for which a spare is prepared at low priority, so that a constantly busy host still
 /// gets spares.
 const LOW_PRIORITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Files that move to the run directory at handover. The pid file moves last.
-const FILES: [&str; 6] = [
+const HANDOVER_FILES: [&str; 6] = [
     sockets::AGENT,
     sockets::MONITOR,
     sockets::DEBUG_MONITOR,
@@ -62,7 +62,7 @@ pub enum RestorePurpose {
 pub struct Spare {
     process: QemuProcess,
     monitor: Monitor,
-    bench: SpareDirectory,
+    directory: SpareDirectory,
 }
 
 impl CloneFactory {
@@ -77,9 +77,9 @@ impl CloneFactory {
     ) -> Result<Spare, LaunchError> {
         // The first clone of a template only reveals the descriptor under which QEMU opens the
         // template, so a second attempt is needed.
-        let spare = match self.begin(kind, template, binding).await? {
-            Some(begun) => begun,
-            None => self.begin(kind, template, binding).await?.ok_or_else(|| {
+        let spare = match self.spawn_incoming(kind, template, binding).await? {
+            Some(spawned) => spawned,
+            None => self.spawn_incoming(kind, template, binding).await?.ok_or_else(|| {
                 let last_words = "QEMU opens the template under a different file descriptor each \
                     time"
                     .to_owned();
@@ -89,7 +89,7 @@ impl CloneFactory {
         let restored = match purpose {
             RestorePurpose::Start => self.restore(&spare, template).await,
             RestorePurpose::Proof => self.make_ready(&spare, template, kind).await,
-            RestorePurpose::Stock => self.make_ready_beside_others(&spare, template, kind).await,
+            RestorePurpose::Stock => self.make_ready_at_low_priority(&spare, template, kind).await,
         };
         match restored {
             Ok(()) => Ok(spare),
@@ -102,7 +102,7 @@ impl CloneFactory {
 
     /// Starts a QEMU process that waits for incoming state. Kills it and returns `None` if its
     /// `fallocate` filter does not match the template's descriptor.
-    async fn begin(
+    async fn spawn_incoming(
         &self,
         kind: &TemplateKind,
         template: &Template,
@@ -113,39 +113,40 @@ impl CloneFactory {
         let (identity, memory) = opened?.unzip();
         let inherited = memory.as_ref().map(|memory| memory.as_raw_fd());
         let path = inherited.map(|number| PathBuf::from(format!("/proc/self/fd/{number}")));
-        let bench = self.spare_directory()?;
+        let directory = self.spare_directory()?;
         let node = binding.and_then(|binding| binding.numbers().first().copied());
-        let (wire, mut files) = self.jail.cables.wire(kind.network, &bench.path)?;
+        let (netdev, mut files) = self.jail.cables.netdev(kind.network, &directory.path)?;
         files.extend(memory.map(Into::into));
-        let pretended_holes = (self.machine.clones_give_back && kind.shares_memory())
+        let stubbed_fd = (self.machine.clones_give_back && kind.shares_memory())
             .then(|| template.memory_number.load(Relaxed));
-        let entrance = ProcessConfinement {
+        let confinement = ProcessConfinement {
             processors: binding.map(NumaBinding::processors),
             // Guest writes are copied in small pages anyway, and huge pages would waste 2 to 3 MiB
             // on QEMU's own small tables.
             small_pages: kind.shares_memory(),
-            pretended_holes,
+            pretended_holes: stubbed_fd,
             ..ProcessConfinement::default()
         };
-        let entrance = self.jail.entrance(self.machine.user_network, kind.network, entrance);
-        let started = self.spawn(&bench.path, entrance, files, |listeners| {
+        let confinement =
+            self.jail.confinement(self.machine.user_network, kind.network, confinement);
+        let started = self.spawn(&directory.path, confinement, files, |listeners| {
             let memory = path
                 .as_ref()
                 .map_or(MemoryBacking::Loaded(node), |path| MemoryBacking::Read(path, node));
-            let (machine, name) = (&self.machine, &bench.name);
-            let mut words =
-                command_line::template_arguments(machine, kind, name, memory, &wire, listeners);
-            self.jail.enter(&mut words);
-            words
+            let (machine, name) = (&self.machine, &directory.name);
+            let mut arguments =
+                command_line::template_arguments(machine, kind, name, memory, &netdev, listeners);
+            self.jail.enter(&mut arguments);
+            arguments
         });
         let (process, monitor) = started.await?;
-        let spare = Spare { process, monitor, bench };
-        let Some((expected, identity)) = pretended_holes.zip(identity) else {
+        let spare = Spare { process, monitor, directory };
+        let Some((expected, identity)) = stubbed_fd.zip(identity) else {
             return Ok(Some(spare));
         };
-        let numbers = memory_release::descriptors_of(&identity, spare.process.pid());
-        let numbers = numbers.map_err(LaunchError::io("inspect", &spare.bench.path))?;
-        let opened = numbers.into_iter().find(|number| Some(*number) != inherited);
+        let descriptors = memory_release::descriptors_of(&identity, spare.process.pid());
+        let descriptors = descriptors.map_err(LaunchError::io("inspect", &spare.directory.path))?;
+        let opened = descriptors.into_iter().find(|number| Some(*number) != inherited);
         if opened == Some(expected) {
             return Ok(Some(spare));
         }
@@ -156,21 +157,22 @@ impl CloneFactory {
 
     /// Prepares a spare at low priority. Normal priority is restored before the spare is handed
     /// out. A paused spare uses no CPU.
-    async fn make_ready_beside_others(
+    async fn make_ready_at_low_priority(
         &self,
         spare: &Spare,
         template: &Template,
         kind: &TemplateKind,
     ) -> Result<(), LaunchError> {
         spare.process.yield_processors();
-        let mut making = std::pin::pin!(self.make_ready(spare, template, kind));
-        let is_made = match tokio::time::timeout(LOW_PRIORITY_TIMEOUT, making.as_mut()).await {
-            Ok(made) => made.map(|()| true)?,
+        let mut preparation = std::pin::pin!(self.make_ready(spare, template, kind));
+        let is_ready = match tokio::time::timeout(LOW_PRIORITY_TIMEOUT, preparation.as_mut()).await
+        {
+            Ok(result) => result.map(|()| true)?,
             Err(_) => false,
         };
-        let hurried = spare.process.stop_yielding().await;
-        hurried.map_err(LaunchError::io("hurry", &spare.bench.path))?;
-        if is_made { Ok(()) } else { making.await }
+        let priority_restored = spare.process.stop_yielding().await;
+        priority_restored.map_err(LaunchError::io("hurry", &spare.directory.path))?;
+        if is_ready { Ok(()) } else { preparation.await }
     }
 
     async fn make_ready(
@@ -179,22 +181,23 @@ impl CloneFactory {
         template: &Template,
         kind: &TemplateKind,
     ) -> Result<(), LaunchError> {
-        spare.process.give_way();
+        spare.process.raise_oom_score();
         self.restore(spare, template).await?;
-        self.stage.rehearse(&spare.bench.path, &spare.monitor, kind.network).await
+        self.warm_up_disks.warm_up(&spare.directory.path, &spare.monitor, kind.network).await
     }
 
     /// Loads the template's state into the spare. Uses a socket, because QEMU 11 does not accept an
     /// open file as the migration source.
     async fn restore(&self, spare: &Spare, template: &Template) -> Result<(), LaunchError> {
-        let directory = &spare.bench.path;
-        process::name(directory, &spare.bench.name).map_err(LaunchError::io("name", directory))?;
+        let directory = &spare.directory.path;
+        process::name(directory, &spare.directory.name)
+            .map_err(LaunchError::io("name", directory))?;
         let mut state =
             template.state().map_err(LaunchError::io("open a template for", directory))?;
-        let (mut stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
+        let (mut stream, pass_socket) = migration::socket().map_err(LaunchError::Monitor)?;
         let commands = vec![
             QmpCommand::new("migrate-set-capabilities", super::capabilities()),
-            lend,
+            pass_socket,
             QmpCommand::new("migrate-incoming", migration::socket_uri()),
         ];
         spare.monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
@@ -205,10 +208,10 @@ impl CloneFactory {
             std::future::pending().await
         };
         let restored = tokio::select! {
-            restored = spare.monitor.moved(RESTORE_LIMIT) => restored,
+            restored = spare.monitor.wait_for_migration(RESTORE_TIMEOUT) => restored,
             never = write => never,
         };
-        restored.map_err(|_| self.died(directory))
+        restored.map_err(|_| self.startup_error(directory))
     }
 }
 
@@ -225,18 +228,18 @@ fn open_files(plan: &LaunchPlan) -> Result<Vec<QmpCommand>, LaunchError> {
     };
     let mut commands = contents.plug()?;
     let log = fs::File::options().append(true).create(true).open(&plan.log);
-    commands.push(QmpCommand::give(LOG, log.map_err(LaunchError::io("open", &plan.log))?));
+    commands.push(QmpCommand::add_fd(LOG_FDSET, log.map_err(LaunchError::io("open", &plan.log))?));
     Ok(commands)
 }
 
 impl Spare {
     /// Hands the spare over to the plan's run and resumes it. Kills the spare on failure.
-    pub async fn become_machine(
+    pub async fn assign_to_run(
         self,
         plan: &LaunchPlan,
-        entrance: &ProcessConfinement,
+        confinement: &ProcessConfinement,
     ) -> Result<(QemuProcess, Monitor), LaunchError> {
-        match self.hand_over(plan, entrance).await {
+        match self.hand_over(plan, confinement).await {
             Ok(()) => Ok((self.process, self.monitor)),
             Err(error) => {
                 self.end().await;
@@ -248,34 +251,35 @@ impl Spare {
     async fn hand_over(
         &self,
         plan: &LaunchPlan,
-        entrance: &ProcessConfinement,
+        confinement: &ProcessConfinement,
     ) -> Result<(), LaunchError> {
-        let Spare { process, monitor, bench } = self;
-        let own = plan.clone();
-        let mut commands = delta::off_thread(&plan.delta, move || open_files(&own)).await?;
-        let log = json!({ "out": disks::path(LOG), "append": true });
+        let Spare { process, monitor, directory } = self;
+        let plan_copy = plan.clone();
+        let mut commands = delta::off_thread(&plan.delta, move || open_files(&plan_copy)).await?;
+        let log = json!({ "out": disks::path(LOG_FDSET), "append": true });
         let log = json!({ "id": "log", "backend": { "type": "file", "data": log } });
         commands.push(QmpCommand::new("chardev-add", log));
         commands.push(QmpCommand::new("device_add", command_line::log_device()));
         // The guest stays paused until both steps have finished.
         let (admitted, plugged) =
-            tokio::join!(entrance.admit(process.pid()), monitor.execute_all(commands));
-        let admitted = admitted.and_then(|()| process.matter());
-        admitted.map_err(LaunchError::io("confine", &bench.path))?;
+            tokio::join!(confinement.admit(process.pid()), monitor.execute_all(commands));
+        let admitted = admitted.and_then(|()| process.restore_oom_score());
+        admitted.map_err(LaunchError::io("confine", &directory.path))?;
         plugged.map_err(|error| in_use(LaunchError::Monitor(error), &plan.delta))?;
         disks::plug(monitor, &plan.volumes).await?;
-        let cable = (NetworkBackend::of(&plan.network) == NetworkBackend::Switch)
+        let nic_socket_file = (NetworkBackend::of(&plan.network) == NetworkBackend::Switch)
             .then_some(nic_socket::FILE);
-        for file in cable.into_iter().chain(FILES) {
+        for file in nic_socket_file.into_iter().chain(HANDOVER_FILES) {
             let target = plan.run_directory.join(file);
-            fs::rename(bench.path.join(file), &target).map_err(LaunchError::io("move", &target))?;
+            fs::rename(directory.path.join(file), &target)
+                .map_err(LaunchError::io("move", &target))?;
         }
         // From here on, the VM can be adopted from its run directory.
         monitor.execute("cont", json!(null)).await.map(drop).map_err(LaunchError::Monitor)
     }
 
     /// Whether the spare can still be assigned to a run.
-    pub fn lives(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         self.monitor.is_open()
     }
 

@@ -35,14 +35,14 @@ use std::time::Duration;
 use tokio::io::{BufReader, copy_buf};
 
 /// Layout version. Increment it when the virtual hardware of a template kind changes.
-const LAYOUT: u32 = 2;
+const LAYOUT_VERSION: u32 = 2;
 const KIND_FILE: &str = "kind.json";
 const MEMORY_FILE: &str = "memory";
 const STATE_FILE: &str = "state";
 /// Maximum number of templates kept on disk.
-const KEPT_MAX: usize = 16;
+const TEMPLATES_MAX: usize = 16;
 const COPY_BUFFER: usize = 1 << 20;
-const SAVE_LIMIT: Duration = Duration::from_secs(60);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct Template {
@@ -93,7 +93,7 @@ fn sealed(path: &Path) -> std::io::Result<fs::File> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let memory = fs::File::from(memfd_create("berth-template", flags)?);
     memory.set_len(source.metadata()?.len())?;
-    let (mut buffer, nothing) = (vec![0; 1 << 20], [0_u8; PAGE]);
+    let (mut buffer, zero_page) = (vec![0; 1 << 20], [0_u8; PAGE]);
     let mut at = 0;
     loop {
         // Skip holes, which make up most of a large memory file.
@@ -111,7 +111,7 @@ fn sealed(path: &Path) -> std::io::Result<fs::File> {
             }
             // Skip zero pages, so that they use no memory.
             for (number, page) in buffer[..count].chunks(PAGE).enumerate() {
-                if *page != nothing[..page.len()] {
+                if *page != zero_page[..page.len()] {
                     memory.write_all_at(page, at + (number * PAGE) as u64)?;
                 }
             }
@@ -145,15 +145,15 @@ pub fn host_fingerprint(machine: &MachineConfig, version: &str, taps: bool) -> S
     let boot = process::boot_id().unwrap_or_default();
     let (kind, network) = (&machine.machine_type, machine.user_network);
     let devices = format!("{network:?} {taps} {}", machine.clones_give_back);
-    format!("{LAYOUT} {version} {kind} {accelerator} {devices} {kernel} {initramfs} {boot}")
+    format!("{LAYOUT_VERSION} {version} {kind} {accelerator} {devices} {kernel} {initramfs} {boot}")
 }
 
 /// Returns the directory name for the template of `kind`.
-fn key(surroundings: &str, kind: &TemplateKind) -> String {
+fn key(fingerprint: &str, kind: &TemplateKind) -> String {
     let TemplateKind { vcpus, memory, cpu_model, network } = kind;
-    let about = format!("{surroundings} {vcpus} {} {cpu_model} {network:?}", memory.0);
+    let description = format!("{fingerprint} {vcpus} {} {cpu_model} {network:?}", memory.0);
     // FNV-1a, because the hash must be stable across builds.
-    let hash = about.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+    let hash = description.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
     });
     format!("{}m-{vcpus}c-{hash:016x}", memory.as_mib())
@@ -166,12 +166,12 @@ fn prune(templates: &Path) {
         .flatten()
         .flatten()
         .filter_map(|entry| {
-            let made = fs::metadata(entry.path().join(KIND_FILE)).ok()?.modified().ok()?;
-            Some((made, entry.path()))
+            let modified_at = fs::metadata(entry.path().join(KIND_FILE)).ok()?.modified().ok()?;
+            Some((modified_at, entry.path()))
         })
         .collect();
     found.sort();
-    for (_, path) in found.iter().rev().skip(KEPT_MAX) {
+    for (_, path) in found.iter().rev().skip(TEMPLATES_MAX) {
         if let Err(error) = fs::remove_dir_all(path) {
             tracing::warn!(template = %path.display(), %error, "cannot remove an old template");
         }
@@ -180,13 +180,13 @@ fn prune(templates: &Path) {
 
 /// Returns the kinds of all templates on disk, and removes the templates with another host
 /// fingerprint. The result includes the kinds of removed templates.
-pub fn survey(templates: &Path, surroundings: &str) -> Vec<TemplateKind> {
+pub fn survey(templates: &Path, fingerprint: &str) -> Vec<TemplateKind> {
     let mut kinds = Vec::new();
     for entry in fs::read_dir(templates).into_iter().flatten().flatten() {
         let path = entry.path();
         let Ok(bytes) = fs::read(path.join(KIND_FILE)) else { continue };
         let Ok(kind) = serde_json::from_slice::<TemplateKind>(&bytes) else { continue };
-        if entry.file_name().to_str() != Some(&key(surroundings, &kind))
+        if entry.file_name().to_str() != Some(&key(fingerprint, &kind))
             && let Err(error) = fs::remove_dir_all(&path)
         {
             tracing::warn!(template = %path.display(), %error, "cannot remove an old template");
@@ -199,31 +199,31 @@ pub fn survey(templates: &Path, surroundings: &str) -> Vec<TemplateKind> {
 impl CloneFactory {
     /// Opens the template for `kind`, creating it if necessary.
     pub async fn template(&self, kind: &TemplateKind) -> Result<Template, LaunchError> {
-        let directory = self.templates.join(key(&self.surroundings, kind));
+        let directory = self.templates.join(key(&self.host_fingerprint, kind));
         if directory.join(KIND_FILE).is_file() {
             return Template::open(&directory, kind).await;
         }
-        let _turn = self.turn().await?;
+        let _lock = self.lock_templates().await?;
         if directory.join(KIND_FILE).is_file() {
             return Template::open(&directory, kind).await;
         }
-        let word = berth_node_base::randomness::word();
-        let making = self.templates.join(format!(".making.{word}"));
-        fs::create_dir_all(&making).map_err(LaunchError::io("make", &making))?;
-        let made = self.make_template(kind, &making).await;
-        let named = made.and_then(|()| {
-            fs::rename(&making, &directory).map_err(LaunchError::io("name", &directory))
+        let suffix = berth_node_base::randomness::word();
+        let staging = self.templates.join(format!(".making.{suffix}"));
+        fs::create_dir_all(&staging).map_err(LaunchError::io("make", &staging))?;
+        let created = self.make_template(kind, &staging).await;
+        let renamed = created.and_then(|()| {
+            fs::rename(&staging, &directory).map_err(LaunchError::io("name", &directory))
         });
         // Clean up after a failure. On success, the directory has been renamed.
-        let _ = fs::remove_dir_all(&making);
-        named?;
+        let _ = fs::remove_dir_all(&staging);
+        renamed?;
         let template = Template::open(&directory, kind).await;
         prune(&self.templates);
         template
     }
 
     /// Takes the lock that serializes template creation among the nodes of a host.
-    async fn turn(&self) -> Result<fs::File, LaunchError> {
+    async fn lock_templates(&self) -> Result<fs::File, LaunchError> {
         let path = self.templates.join("lock");
         let wait = {
             let path = path.clone();
@@ -233,40 +233,42 @@ impl CloneFactory {
                 Ok(file)
             }
         };
-        let turn = tokio::task::spawn_blocking(wait).await;
-        turn.unwrap_or_else(|error| Err(std::io::Error::other(error)))
+        let lock = tokio::task::spawn_blocking(wait).await;
+        lock.unwrap_or_else(|error| Err(std::io::Error::other(error)))
             .map_err(LaunchError::io("lock", &path))
     }
 
-    async fn make_template(&self, kind: &TemplateKind, making: &Path) -> Result<(), LaunchError> {
-        let memory = making.join(MEMORY_FILE);
-        let bench = self.spare_directory()?;
+    async fn make_template(&self, kind: &TemplateKind, staging: &Path) -> Result<(), LaunchError> {
+        let memory = staging.join(MEMORY_FILE);
+        let spare_directory = self.spare_directory()?;
         // Runs at normal priority, because starts of this kind are waiting.
-        let entrance = self.jail.entrance(
+        let confinement = self.jail.confinement(
             self.machine.user_network,
             kind.network,
             ProcessConfinement::default(),
         );
-        let (wire, files) = self.jail.cables.wire(kind.network, &bench.path)?;
-        let started = self.spawn(&bench.path, entrance, files, |listeners| {
+        let (netdev, files) = self.jail.cables.netdev(kind.network, &spare_directory.path)?;
+        let started = self.spawn(&spare_directory.path, confinement, files, |listeners| {
             let memory = if kind.shares_memory() {
                 MemoryBacking::Written(&memory)
             } else {
                 MemoryBacking::Saved
             };
-            let (machine, name) = (&self.machine, &bench.name);
-            let mut words =
-                command_line::template_arguments(machine, kind, name, memory, &wire, listeners);
-            self.jail.enter(&mut words);
-            words
+            let (machine, name) = (&self.machine, &spare_directory.name);
+            let mut arguments =
+                command_line::template_arguments(machine, kind, name, memory, &netdev, listeners);
+            self.jail.enter(&mut arguments);
+            arguments
         });
         let (process, monitor) = started.await?;
-        let saved = self.save(&process, &monitor, kind, &bench.path, making).await;
+        let saved = self.save(&process, &monitor, kind, &spare_directory.path, staging).await;
         process.end().await;
         saved?;
-        let about = serde_json::to_vec(kind).map_err(std::io::Error::from);
-        let path = making.join(KIND_FILE);
-        about.and_then(|about| fs::write(&path, about)).map_err(LaunchError::io("write", &path))
+        let kind_json = serde_json::to_vec(kind).map_err(std::io::Error::from);
+        let path = staging.join(KIND_FILE);
+        kind_json
+            .and_then(|kind_json| fs::write(&path, kind_json))
+            .map_err(LaunchError::io("write", &path))
     }
 
     async fn save(
@@ -274,34 +276,35 @@ impl CloneFactory {
         process: &QemuProcess,
         monitor: &Monitor,
         kind: &TemplateKind,
-        bench: &Path,
-        making: &Path,
+        spare_directory: &Path,
+        staging: &Path,
     ) -> Result<(), LaunchError> {
         tokio::select! {
-            rehearsed = self.stage.rehearse(bench, monitor, kind.network) => rehearsed?,
-            () = process.ended() => return Err(self.died(bench)),
+            warmed_up = self.warm_up_disks.warm_up(spare_directory, monitor, kind.network) => warmed_up?,
+            () = process.ended() => return Err(self.startup_error(spare_directory)),
         }
-        let (stream, lend) = migration::socket().map_err(LaunchError::Monitor)?;
+        let (stream, pass_socket) = migration::socket().map_err(LaunchError::Monitor)?;
         let commands = vec![
             QmpCommand::new("migrate-set-capabilities", super::capabilities()),
             QmpCommand::new(
                 "migrate-set-parameters",
                 serde_json::json!({ "max-bandwidth": 1_u64 << 40 }),
             ),
-            lend,
+            pass_socket,
             QmpCommand::new("migrate", migration::socket_uri()),
         ];
         monitor.execute_all(commands).await.map_err(LaunchError::Monitor)?;
-        let path = making.join(STATE_FILE);
+        let path = staging.join(STATE_FILE);
         let write = async {
             let mut file = tokio::fs::File::create(&path).await?;
             copy_buf(&mut BufReader::with_capacity(COPY_BUFFER, stream), &mut file).await
         };
         let write = async { write.await.map_err(LaunchError::io("write", &path)) };
-        let moved = async { monitor.moved(SAVE_LIMIT).await.map_err(LaunchError::Monitor) };
+        let migrated =
+            async { monitor.wait_for_migration(SAVE_TIMEOUT).await.map_err(LaunchError::Monitor) };
         let saved =
-            tokio::time::timeout(SAVE_LIMIT, async { tokio::try_join!(write, moved) }).await;
-        saved.unwrap_or(Err(LaunchError::Monitor(MonitorError::Silent(SAVE_LIMIT)))).map(drop)
+            tokio::time::timeout(SAVE_TIMEOUT, async { tokio::try_join!(write, migrated) }).await;
+        saved.unwrap_or(Err(LaunchError::Monitor(MonitorError::Silent(SAVE_TIMEOUT)))).map(drop)
     }
 }
 
@@ -317,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_is_sealed_is_read_and_never_written() {
+    fn sealed_memory_is_readable_but_not_writable() {
         use std::os::unix::fs::FileExt as _;
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("memory");
@@ -332,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_guest_can_see_makes_another_key() {
+    fn guest_visible_differences_change_the_key() {
         let same = key("a", &kind());
         assert_eq!(key("a", &kind()), same);
         assert!(same.starts_with("128m-1c-"), "{same}");
@@ -347,10 +350,10 @@ mod tests {
     }
 
     #[test]
-    fn templates_of_another_boot_are_removed_and_their_kinds_known() {
+    fn survey_removes_stale_templates_but_reports_their_kinds() {
         let root = tempfile::tempdir().unwrap();
-        for surroundings in ["now", "before"] {
-            let directory = root.path().join(key(surroundings, &kind()));
+        for fingerprint in ["now", "before"] {
+            let directory = root.path().join(key(fingerprint, &kind()));
             fs::create_dir(&directory).unwrap();
             fs::write(directory.join(KIND_FILE), serde_json::to_vec(&kind()).unwrap()).unwrap();
         }

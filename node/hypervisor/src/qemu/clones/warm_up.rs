@@ -28,7 +28,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 /// deadline extends it.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 /// First QEMU fd set id used for the scratch disks.
-const FILES: u32 = 100;
+const FIRST_SCRATCH_FDSET: u32 = 100;
 const DELTA_SIZE: Bytes = Bytes::mib(64);
 
 /// The location of the scratch disks for warm-ups.
@@ -42,34 +42,37 @@ pub struct WarmUpDisks {
 
 impl WarmUpDisks {
     /// Resumes the VM, runs the warm-up, and leaves the VM paused with no disk contents attached.
-    pub async fn rehearse(
+    pub async fn warm_up(
         &self,
         run_directory: &Path,
         monitor: &Monitor,
         network: NetworkBackend,
     ) -> Result<(), LaunchError> {
         let base = self.base().await?;
-        let own = self.directory.join("containers").join(berth_node_base::randomness::word());
-        std::fs::create_dir_all(&own).map_err(LaunchError::io("make", &own))?;
-        let delta = own.join("delta.qcow2");
-        let made = delta::make(&self.makers, &self.directory, &delta, DELTA_SIZE).await;
+        let scratch_directory =
+            self.directory.join("containers").join(berth_node_base::randomness::word());
+        std::fs::create_dir_all(&scratch_directory)
+            .map_err(LaunchError::io("make", &scratch_directory))?;
+        let delta = scratch_directory.join("delta.qcow2");
+        let created = delta::make(&self.makers, &self.directory, &delta, DELTA_SIZE).await;
         let contents = DiskContents {
             base: &base,
             delta: &delta,
             blank: &delta::blank(&self.directory, DELTA_SIZE),
             kept: false,
             nodes: ["scratch-base", "scratch-delta"],
-            first: FILES,
+            first: FIRST_SCRATCH_FDSET,
         };
-        let plug = made.and_then(|()| contents.plug());
+        let plug = created.and_then(|()| contents.plug());
         // The delta disk is already open, so its path is not needed.
-        std::fs::remove_dir_all(&own).map_err(LaunchError::io("remove", &own))?;
+        std::fs::remove_dir_all(&scratch_directory)
+            .map_err(LaunchError::io("remove", &scratch_directory))?;
         let plug = plug?;
         monitor.execute("cont", json!(null)).await.map_err(LaunchError::Monitor)?;
         let conversation = run_requests(run_directory, monitor, plug, network);
-        let rehearsed = tokio::time::timeout(self.timeout, conversation).await;
+        let result = tokio::time::timeout(self.timeout, conversation).await;
         let failed = |last_words: String| LaunchError::NotStarted { last_words };
-        match rehearsed {
+        match result {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Err(failed(format!("warm-up failed: {error}"))),
             Err(_) => return Err(failed("warm-up timed out".to_owned())),
@@ -85,14 +88,14 @@ impl WarmUpDisks {
         if path.exists() {
             return Ok(path);
         }
-        let making =
+        let temporary =
             self.directory.join(format!(".nothing.{}", berth_node_base::randomness::word()));
-        let target = making.clone();
-        let made =
+        let target = temporary.clone();
+        let created =
             tokio::task::spawn_blocking(move || squashfs::write_bare(&target, &["etc", "tmp"]));
-        let made = made.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-        made.map_err(LaunchError::io("make", &making))?;
-        std::fs::rename(&making, &path).map_err(LaunchError::io("name", &path))?;
+        let created = created.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        created.map_err(LaunchError::io("make", &temporary))?;
+        std::fs::rename(&temporary, &path).map_err(LaunchError::io("name", &path))?;
         Ok(path)
     }
 }
@@ -111,14 +114,14 @@ async fn run_requests(
     let mut endpoint = Endpoint::host(PROTOCOL_MIN..=PROTOCOL_MAX);
     endpoint.reconnected(rand::random());
     let mut buffer = vec![0; 16 << 10];
-    let mut over = false;
+    let mut finished = false;
     loop {
         // Flush acknowledgements for received messages before returning.
         while !endpoint.outgoing().is_empty() {
             let count = stream.write(endpoint.outgoing()).await?;
             endpoint.written(count);
         }
-        if over {
+        if finished {
             return Ok(());
         }
         let count = stream.read(&mut buffer).await?;
@@ -138,7 +141,7 @@ async fn run_requests(
                         endpoint.send(&codec::encode(&message)).map_err(io::Error::other)?;
                     }
                 }
-                GuestToHost::Rehearsed => over = true,
+                GuestToHost::Rehearsed => finished = true,
                 GuestToHost::StartFailed(failure) => return Err(io::Error::other(failure.text)),
                 GuestToHost::SetupFailed { text } => return Err(io::Error::other(text)),
                 GuestToHost::Ready { .. }

@@ -38,7 +38,7 @@ impl Disk {
 
     /// Returns the blockdev options that open `file` as block node `node`. If `durable` is false, a
     /// delta disk ignores flushes and may be lost when the host loses power.
-    pub fn content(self, node: &str, file: &Path, kept: bool) -> Value {
+    pub fn content(self, node: &str, file: &Path, durable: bool) -> Value {
         let mut file = json!({ "driver": "file", "filename": path_text(file), "locking": "on" });
         match self {
             Disk::Base => {
@@ -46,7 +46,7 @@ impl Disk {
             }
             Disk::Delta => {
                 file["discard"] = json!("unmap");
-                if !kept {
+                if !durable {
                     file["cache"] = json!({ "no-flush": true });
                 }
                 json!({ "driver": "qcow2", "node-name": node, "discard": "unmap", "file": file })

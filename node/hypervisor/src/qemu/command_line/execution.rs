@@ -55,11 +55,11 @@ impl TcgOptions {
     }
 }
 
-pub fn accelerator(accelerator: Accelerator, translated: TcgOptions) -> String {
+pub fn accelerator(accelerator: Accelerator, tcg_options: TcgOptions) -> String {
     match accelerator {
         Accelerator::Kvm => "kvm".to_owned(),
         Accelerator::Tcg | Accelerator::Simulated => {
-            format!("tcg,tb-size={}", translated.cache().as_mib())
+            format!("tcg,tb-size={}", tcg_options.cache().as_mib())
         }
     }
 }

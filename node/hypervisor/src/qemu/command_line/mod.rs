@@ -39,10 +39,10 @@ const ROOT_PORTS: u32 = 6;
 
 /// Size of the placeholder disks of a template or spare. The guest sees this size at boot, and no
 /// disk attached later exceeds it. File systems use their own recorded size.
-const ROOM: u64 = 16 << 40;
+const PLACEHOLDER_DISK_SIZE: u64 = 16 << 40;
 
 /// Minimum VM memory that holds the compressed kernel, the decompressed kernel and the initramfs.
-const UNPACKS_KERNEL: Bytes = Bytes::mib(128);
+const COMPRESSED_KERNEL_MEMORY_MIN: Bytes = Bytes::mib(128);
 
 /// The settings shared by every container VM of a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,60 +100,60 @@ pub fn arguments(
     machine: &MachineConfig,
     plan: &LaunchPlan,
     direct: &BTreeSet<VolumeId>,
-    wire: &VmNetdev,
+    netdev: &VmNetdev,
     listeners: ListenerFds,
 ) -> Vec<OsString> {
-    arguments_from(BootSource::Boot, machine, plan, direct, wire, listeners)
+    arguments_from(BootSource::Boot, machine, plan, direct, netdev, listeners)
 }
 
 /// Like [`arguments`], but the VM may receive its state from a migration instead of booting.
 pub fn arguments_from(
-    beginning: BootSource,
+    source: BootSource,
     machine: &MachineConfig,
     plan: &LaunchPlan,
     direct: &BTreeSet<VolumeId>,
-    wire: &VmNetdev,
+    netdev: &VmNetdev,
     listeners: ListenerFds,
 ) -> Vec<OsString> {
-    let mut words = QemuArguments::default();
-    words.machine(
+    let mut args = QemuArguments::default();
+    args.machine(
         machine,
         &plan.name(),
         &plan.cpu_model,
         &plan.numa,
         TcgOptions::of_guest(plan.memory),
     );
-    match beginning {
-        BootSource::Boot => words.kernel(machine, plan.memory),
+    match source {
+        BootSource::Boot => args.kernel(machine, plan.memory),
         BootSource::Arrival { .. } => {
-            words.pair("-incoming", "defer");
-            words.flag("-S");
+            args.pair("-incoming", "defer");
+            args.flag("-S");
         }
     }
-    words.processors_and_memory(plan.vcpus, plan.memory, &plan.numa);
-    words.console_and_monitors(listeners);
-    words.root_ports();
-    words.agent_port(listeners);
-    words.log_port(&plan.log);
-    if beginning != (BootSource::Arrival { balloon: false }) {
-        words.balloon();
+    args.processors_and_memory(plan.vcpus, plan.memory, &plan.numa);
+    args.console_and_monitors(listeners);
+    args.root_ports();
+    args.agent_port(listeners);
+    args.log_port(&plan.log);
+    if source != (BootSource::Arrival { balloon: false }) {
+        args.balloon();
     }
-    words.disks(plan);
-    words.volumes(&plan.volumes, direct);
-    words.network(machine, wire, plan.mac());
-    words.0
+    args.disks(plan);
+    args.volumes(&plan.volumes, direct);
+    args.network(machine, netdev, plan.mac());
+    args.0
 }
 
 /// Returns the arguments for a minimal VM that runs only the guest agent, to test whether a guest
 /// boots.
 pub fn probe_arguments(machine: &MachineConfig, listeners: ListenerFds) -> Vec<OsString> {
-    let mut words = QemuArguments::default();
-    words.machine(machine, "berth-probe", "host", &[], TcgOptions::Boot);
-    words.kernel(machine, UNPACKS_KERNEL);
-    words.processors_and_memory(1, UNPACKS_KERNEL, &[]);
-    words.console_and_monitors(listeners);
-    words.agent_port(listeners);
-    words.0
+    let mut args = QemuArguments::default();
+    args.machine(machine, "berth-probe", "host", &[], TcgOptions::Boot);
+    args.kernel(machine, COMPRESSED_KERNEL_MEMORY_MIN);
+    args.processors_and_memory(1, COMPRESSED_KERNEL_MEMORY_MIN, &[]);
+    args.console_and_monitors(listeners);
+    args.agent_port(listeners);
+    args.0
 }
 
 /// The memory backing of a template or spare.
@@ -176,47 +176,47 @@ pub fn template_arguments(
     kind: &TemplateKind,
     name: &str,
     memory: MemoryBacking<'_>,
-    wire: &VmNetdev,
+    netdev: &VmNetdev,
     listeners: ListenerFds,
 ) -> Vec<OsString> {
-    let mut words = QemuArguments::default();
-    let translated = match memory {
+    let mut args = QemuArguments::default();
+    let tcg_options = match memory {
         MemoryBacking::Written(_) | MemoryBacking::Saved => TcgOptions::Boot,
         MemoryBacking::Read(..) => TcgOptions::Clone,
         MemoryBacking::Loaded(_) => TcgOptions::of_guest(kind.memory),
     };
-    words.machine(machine, name, &kind.cpu_model, &[], translated);
-    words.processors(kind.vcpus, 1);
+    args.machine(machine, name, &kind.cpu_model, &[], tcg_options);
+    args.processors(kind.vcpus, 1);
     let mib = kind.memory.as_mib();
-    words.pair("-m", format!("size={mib}M"));
+    args.pair("-m", format!("size={mib}M"));
     match memory {
-        MemoryBacking::Written(_) | MemoryBacking::Saved => words.kernel(machine, kind.memory),
-        MemoryBacking::Read(..) | MemoryBacking::Loaded(_) => words.pair("-incoming", "defer"),
+        MemoryBacking::Written(_) | MemoryBacking::Saved => args.kernel(machine, kind.memory),
+        MemoryBacking::Read(..) | MemoryBacking::Loaded(_) => args.pair("-incoming", "defer"),
     }
     match memory {
-        MemoryBacking::Written(path) => words.memory_file(path, mib, true, None),
-        MemoryBacking::Read(path, node) => words.memory_file(path, mib, false, node),
-        MemoryBacking::Saved => words.memory_backend("ram", mib, None),
-        MemoryBacking::Loaded(node) => words.memory_backend("ram", mib, node),
+        MemoryBacking::Written(path) => args.memory_file(path, mib, true, None),
+        MemoryBacking::Read(path, node) => args.memory_file(path, mib, false, node),
+        MemoryBacking::Saved => args.memory_backend("ram", mib, None),
+        MemoryBacking::Loaded(node) => args.memory_backend("ram", mib, node),
     }
-    words.console_and_monitors(listeners);
-    words.root_ports();
-    words.agent_port(listeners);
+    args.console_and_monitors(listeners);
+    args.root_ports();
+    args.agent_port(listeners);
     if machine.clones_give_back || !kind.shares_memory() {
-        words.balloon();
+        args.balloon();
     }
     for (disk, read_only) in [(Disk::Base, true), (Disk::Delta, false)] {
-        words.json(
+        args.json(
             "-blockdev",
             json!({
-                "driver": "null-co", "node-name": disk.empty_node(), "size": ROOM,
+                "driver": "null-co", "node-name": disk.empty_node(), "size": PLACEHOLDER_DISK_SIZE,
                 "read-zeroes": true, "read-only": read_only,
             }),
         );
-        words.json("-device", disk.device(disk.empty_node()));
+        args.json("-device", disk.device(disk.empty_node()));
     }
-    words.network(machine, wire, UNASSIGNED_MAC);
-    words.0
+    args.network(machine, netdev, UNASSIGNED_MAC);
+    args.0
 }
 
 /// Returns the virtio-serial device for container output, for use on the command line or with
@@ -260,14 +260,14 @@ impl QemuArguments {
         name: &str,
         cpu_model: &str,
         numa: &[u16],
-        translated: TcgOptions,
+        tcg_options: TcgOptions,
     ) {
         self.pair("-name", format!("guest={name},process=berth-vm"));
         self.flag("-nodefaults");
         self.flag("-no-user-config");
         self.flag("-no-reboot");
         self.pair("-display", "none");
-        self.pair("-accel", accelerator(machine.accelerator, translated));
+        self.pair("-accel", accelerator(machine.accelerator, tcg_options));
         // With several NUMA nodes, each `-numa` option names its own memory backend instead.
         let memory = if numa.len() > 1 { "" } else { "memory-backend=ram," };
         // KSM would let one tenant detect the contents of another's memory.
@@ -278,7 +278,7 @@ impl QemuArguments {
 
     /// Prefers the compressed kernel, because only a self-decompressing kernel supports KASLR.
     fn kernel(&mut self, machine: &MachineConfig, memory: Bytes) {
-        let is_small = memory < UNPACKS_KERNEL;
+        let is_small = memory < COMPRESSED_KERNEL_MEMORY_MIN;
         self.pair("-kernel", if is_small { &machine.unpacked_kernel } else { &machine.kernel });
         self.pair("-initrd", &machine.initramfs);
         self.pair("-append", kernel_command_line(machine.accelerator, machine.tsc_khz));
@@ -310,11 +310,11 @@ impl QemuArguments {
             // The last node takes the remainder.
             let size = if at + 1 == numa.len() { memory - part * at as u64 } else { part };
             self.memory_backend(&format!("ram{at}"), size, Some(*node));
-            let mut words = format!("node,nodeid={at},memdev=ram{at}");
+            let mut numa_option = format!("node,nodeid={at},memdev=ram{at}");
             if !range.is_empty() {
-                words.push_str(&format!(",cpus={}-{}", range.start, range.end - 1));
+                numa_option.push_str(&format!(",cpus={}-{}", range.start, range.end - 1));
             }
-            self.pair("-numa", words);
+            self.pair("-numa", numa_option);
         }
     }
 

@@ -50,8 +50,8 @@ pub enum VmNetdev {
 
 impl QemuArguments {
     /// Adds the NIC. All backends use the same device model on the same reserved root port.
-    pub(super) fn network(&mut self, machine: &MachineConfig, wire: &VmNetdev, mac: [u8; 6]) {
-        let (netdev, mac) = match wire {
+    pub(super) fn network(&mut self, machine: &MachineConfig, backend: &VmNetdev, mac: [u8; 6]) {
+        let (netdev, mac) = match backend {
             VmNetdev::None => return,
             VmNetdev::User => {
                 let restrict = match machine.user_network {
@@ -64,14 +64,14 @@ impl QemuArguments {
             }
             VmNetdev::Switch { machine, switch } => {
                 let socket = |path: &String| json!({ "type": "unix", "path": path });
-                let cable = json!({
+                let dgram = json!({
                     "type": "dgram", "id": "nic", "local": socket(machine), "remote": socket(switch),
                 });
                 // The guest sets a MAC address for each network that it joins.
-                (cable, UNASSIGNED_MAC)
+                (dgram, UNASSIGNED_MAC)
             }
             VmNetdev::Tap { file } | VmNetdev::VhostTap { file } => {
-                let vhost = matches!(wire, VmNetdev::VhostTap { .. });
+                let vhost = matches!(backend, VmNetdev::VhostTap { .. });
                 let tap = json!({
                     "type": "tap", "id": "nic", "fd": file.to_string(), "vhost": vhost,
                 });

@@ -61,8 +61,8 @@ pub fn storage_daemon(disk: &VolumeDisk, direct: bool, listeners: ListenerFds) -
     // responds.
     let monitor = format!("socket,id=monitor,fd={},server=on,wait=on", listeners.monitor);
     let content = content(disk, &disk.path(), direct).to_string();
-    let words = ["--chardev", &monitor, "--monitor", "chardev=monitor", "--blockdev", &content];
-    words.map(OsString::from).into()
+    let arguments = ["--chardev", &monitor, "--monitor", "chardev=monitor", "--blockdev", &content];
+    arguments.map(OsString::from).into()
 }
 
 impl QemuArguments {

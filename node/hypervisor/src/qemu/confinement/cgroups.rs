@@ -27,10 +27,10 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Name prefixes of the control groups that berth creates.
-const OURS: [&str; 2] = ["berth-", "probe-"];
+const GROUP_PREFIXES: [&str; 2] = ["berth-", "probe-"];
 const CONTROLLERS: [&str; 2] = ["cpu", "memory"];
 /// The optional controller that limits the number of tasks.
-const COUNTER: &str = "pids";
+const PIDS_CONTROLLER: &str = "pids";
 /// The cgroup v1 file that sets a memory entitlement. Recent kernels accept writes to it but ignore
 /// them.
 const SOFT_LIMIT: &str = "memory.soft_limit_in_bytes";
@@ -70,7 +70,7 @@ pub struct Cgroups {
     base: PathBuf,
     memory: Bytes,
     /// Names of the limit files that do not work on this host.
-    unbounded: Vec<String>,
+    unsupported_limits: Vec<String>,
     members: Mutex<CgroupMembers>,
 }
 
@@ -88,7 +88,7 @@ pub struct Cgroup {
     name: String,
     pub directories: Vec<PathBuf>,
     /// `None` if the group is outside the parent group that this node process manages.
-    within: Option<Arc<Cgroups>>,
+    manager: Option<Arc<Cgroups>>,
 }
 
 impl Cgroups {
@@ -110,16 +110,22 @@ impl Cgroups {
             *pids = pids.take().filter(|root| fs::create_dir_all(root.join(own)).is_ok());
         }
         let (unbounded, members) = (Vec::new(), Mutex::default());
-        let mut groups = Cgroups { hierarchy, base, memory: options.memory, unbounded, members };
+        let mut groups = Cgroups {
+            hierarchy,
+            base,
+            memory: options.memory,
+            unsupported_limits: unbounded,
+            members,
+        };
         match groups.make_base().and_then(|()| groups.probe()) {
-            Ok(unbounded) => groups.unbounded = unbounded,
+            Ok(unbounded) => groups.unsupported_limits = unbounded,
             Err(error) => {
                 groups.close();
                 return Err(error);
             }
         }
-        if !groups.unbounded.is_empty() {
-            let unbounded = groups.unbounded.join(", ");
+        if !groups.unsupported_limits.is_empty() {
+            let unbounded = groups.unsupported_limits.join(", ");
             tracing::warn!(unbounded, "some hypervisor limits cannot be set on this host");
         }
         let removed = groups.sweep();
@@ -129,8 +135,8 @@ impl Cgroups {
     }
 
     /// Whether the kernel enforces memory entitlements under memory pressure.
-    pub fn deals_memory(&self) -> bool {
-        !self.unbounded.iter().any(|name| name == SOFT_LIMIT)
+    pub fn enforces_memory_entitlements(&self) -> bool {
+        !self.unsupported_limits.iter().any(|name| name == SOFT_LIMIT)
     }
 
     /// Creates and configures the control group for the hypervisor `name`.
@@ -145,17 +151,17 @@ impl Cgroups {
         // The parent group may have been removed externally.
         self.make_base()?;
         let directories = self.make_directories(&group)?;
-        let made = Cgroup { name: name.to_owned(), directories, within: Some(self.clone()) };
-        self.bound(&group, bounds);
+        let cgroup = Cgroup { name: name.to_owned(), directories, manager: Some(self.clone()) };
+        self.apply_limits(&group, bounds);
         let written =
             (self.hierarchy.member(&group, &claim, claim.size).iter()).try_for_each(write);
         if let Err(error) = written {
-            remove_all(&made.directories);
+            remove_all(&cgroup.directories);
             return Err(error);
         }
         members.claims.insert(name.to_owned(), claim);
         self.distribute_memory(&mut members);
-        Ok(made)
+        Ok(cgroup)
     }
 
     /// Adopts a group that a previous node process created.
@@ -173,19 +179,19 @@ impl Cgroups {
             members.claims.insert(name.to_owned(), claim);
             self.distribute_memory(&mut members);
         }
-        Cgroup { name: name.to_owned(), directories, within: ours.then(|| self.clone()) }
+        Cgroup { name: name.to_owned(), directories, manager: ours.then(|| self.clone()) }
     }
 
     /// Updates the weights of the hypervisor `name`. Returns the new claim if it changed.
-    pub fn weigh(&self, name: &str, shares: Shares) -> Option<MemoryClaim> {
+    pub fn set_shares(&self, name: &str, shares: Shares) -> Option<MemoryClaim> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         let claim = members.claims.get_mut(name)?;
-        let weighed = MemoryClaim::new(claim.size, claim.reservation, shares);
-        if std::mem::replace(claim, weighed) == weighed {
+        let new_claim = MemoryClaim::new(claim.size, claim.reservation, shares);
+        if std::mem::replace(claim, new_claim) == new_claim {
             return None;
         }
         self.distribute_memory(&mut members);
-        Some(weighed)
+        Some(new_claim)
     }
 
     /// Returns the directories of the group for the hypervisor `name`, whether or not they exist.
@@ -205,7 +211,7 @@ impl Cgroups {
         for directory in self.hierarchy.directories(&self.base) {
             fs::create_dir_all(&directory).map_err(failed("make", &directory))?;
         }
-        for file in self.hierarchy.switches(&self.base) {
+        for file in self.hierarchy.subtree_control_files(&self.base) {
             let on = fs::read_to_string(&file).map_err(failed("read", &file))?;
             let is_off = |name: &str| !on.split_whitespace().any(|word| word == name);
             let missing: Vec<String> = CONTROLLERS
@@ -216,9 +222,9 @@ impl Cgroups {
             if !missing.is_empty() {
                 write(&(file.clone(), missing.join(" ")))?;
             }
-            if is_off(COUNTER) {
+            if is_off(PIDS_CONTROLLER) {
                 // The pids controller is optional. The probe detects if it is missing.
-                let _ = write(&(file, format!("+{COUNTER}")));
+                let _ = write(&(file, format!("+{PIDS_CONTROLLER}")));
             }
         }
         Ok(())
@@ -227,12 +233,12 @@ impl Cgroups {
     fn make_directories(&self, group: &Path) -> Result<Vec<PathBuf>, CgroupsError> {
         let directories = self.hierarchy.directories(group);
         for directory in &directories {
-            let made = match fs::create_dir(directory) {
+            let result = match fs::create_dir(directory) {
                 // Left by a start that a killed node did not finish.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-                made => made,
+                result => result,
             };
-            if let Err(source) = made {
+            if let Err(source) = result {
                 remove_all(&directories);
                 return Err(failed("make", directory)(source));
             }
@@ -242,9 +248,9 @@ impl Cgroups {
 
     /// Writes the hard limits, ignoring failures: an ancestor group may have a lower limit, which
     /// then applies.
-    fn bound(&self, group: &Path, bounds: &CgroupLimits) {
+    fn apply_limits(&self, group: &Path, bounds: &CgroupLimits) {
         let mut values = self.hierarchy.bounds(group, bounds);
-        values.retain(|(file, _)| !self.unbounded.iter().any(|name| file.ends_with(name)));
+        values.retain(|(file, _)| !self.unsupported_limits.iter().any(|name| file.ends_with(name)));
         for error in values.iter().filter_map(|value| write(value).err()) {
             let error = berth_node_base::error_chain::with_causes(&error);
             tracing::debug!(
@@ -260,16 +266,16 @@ impl Cgroups {
         let name = format!("probe-{}", berth_node_base::randomness::word());
         let group = self.base.join(&name);
         let directories = self.make_directories(&group)?;
-        let tried = self.self_test(&group, &name, &directories);
+        let self_test_result = self.self_test(&group, &name, &directories);
         let bounds = CgroupLimits { memory: Bytes::gib(1), processors: 1, threads: 100 };
         let mut unbounded = self.hierarchy.bounds(&group, &bounds);
         unbounded.retain(|value| write(value).is_err());
         let soft_limits = directories
             .iter()
             .map(|directory| (directory.join(SOFT_LIMIT), bounds.memory.0.to_string()));
-        unbounded.extend(soft_limits.filter(|value| value.0.exists() && !is_kept(value)));
+        unbounded.extend(soft_limits.filter(|value| value.0.exists() && !write_and_verify(value)));
         remove_all(&directories);
-        tried?;
+        self_test_result?;
         let names = unbounded.iter().filter_map(|(file, _)| file.file_name());
         let mut names: Vec<_> = names.map(|name| name.to_string_lossy().into_owned()).collect();
         if let Hierarchy::Separate { pids: None, .. } = &self.hierarchy {
@@ -278,7 +284,12 @@ impl Cgroups {
         Ok(names)
     }
 
-    fn self_test(&self, group: &Path, name: &str, made: &[PathBuf]) -> Result<(), CgroupsError> {
+    fn self_test(
+        &self,
+        group: &Path,
+        name: &str,
+        directories: &[PathBuf],
+    ) -> Result<(), CgroupsError> {
         let size = Bytes::mib(64);
         let claim = MemoryClaim { size, reservation: size, cpu_weight: 200, memory_weight: 200 };
         self.hierarchy.member(group, &claim, size).iter().try_for_each(write)?;
@@ -289,15 +300,15 @@ impl Cgroups {
             .stderr(Stdio::null())
             .spawn()
             .map_err(failed("run", Path::new("cat")))?;
-        let joined = made.iter().try_for_each(|directory| {
+        let joined = directories.iter().try_for_each(|directory| {
             write(&(directory.join("cgroup.procs"), child.id().to_string()))
         });
-        let shown = PathBuf::from(format!("/proc/{}/cgroup", child.id()));
-        let seen = fs::read_to_string(&shown).map_err(failed("read", &shown));
+        let proc_file = PathBuf::from(format!("/proc/{}/cgroup", child.id()));
+        let memberships = fs::read_to_string(&proc_file).map_err(failed("read", &proc_file));
         drop(child.stdin.take());
         child.wait().map_err(failed("wait for", Path::new("cat")))?;
         joined?;
-        if seen?.matches(name).count() < made.len() {
+        if memberships?.matches(name).count() < directories.len() {
             return Err(CgroupsError::NotJoined(group.to_owned()));
         }
         Ok(())
@@ -310,7 +321,8 @@ impl Cgroups {
         for directory in self.hierarchy.directories(&self.base) {
             for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
                 let name = entry.file_name();
-                let ours = OURS.iter().any(|start| name.to_string_lossy().starts_with(start));
+                let ours =
+                    GROUP_PREFIXES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix));
                 if ours && fs::remove_dir(entry.path()).is_ok() {
                     removed += 1;
                 }
@@ -323,7 +335,7 @@ impl Cgroups {
     fn distribute_memory(&self, members: &mut CgroupMembers) {
         let claims: Vec<MemoryClaim> = members.claims.values().copied().collect();
         let shares = entitlements(self.memory, &claims);
-        let mut values = self.hierarchy.around(&self.base, &claims, &shares);
+        let mut values = self.hierarchy.parent_settings(&self.base, &claims, &shares);
         for (name, (claim, share)) in members.claims.keys().zip(claims.iter().zip(&shares)) {
             values.extend(self.hierarchy.member(&self.base.join(name), claim, *share));
         }
@@ -349,11 +361,11 @@ impl Cgroups {
 impl Cgroup {
     /// Wraps a group that a previous node process created and that this process does not manage.
     pub fn of_another_node(name: &str, directories: Vec<PathBuf>) -> Cgroup {
-        Cgroup { name: name.to_owned(), directories, within: None }
+        Cgroup { name: name.to_owned(), directories, manager: None }
     }
 
     /// Opens the group's `cgroup.procs` files. A process joins the group by writing `0` to each.
-    pub fn doors(&self) -> Result<Vec<File>, CgroupsError> {
+    pub fn open_procs_files(&self) -> Result<Vec<File>, CgroupsError> {
         let open = |directory: &PathBuf| {
             let path = directory.join("cgroup.procs");
             File::options().write(true).open(&path).map_err(failed("open", &path))
@@ -363,7 +375,7 @@ impl Cgroup {
 
     /// Removes the group. Call this after its process has exited.
     pub fn remove(self) {
-        match &self.within {
+        match &self.manager {
             None => remove_all(&self.directories),
             Some(groups) => {
                 let mut members = groups.members.lock().unwrap_or_else(PoisonError::into_inner);
@@ -389,7 +401,7 @@ pub fn remove_all(directories: &[PathBuf]) {
 }
 
 /// Writes a setting and returns whether it reads back unchanged.
-fn is_kept(value: &CgroupSetting) -> bool {
+fn write_and_verify(value: &CgroupSetting) -> bool {
     write(value).is_ok() && fs::read_to_string(&value.0).is_ok_and(|read| read.trim() == value.1)
 }
 
@@ -402,4 +414,23 @@ fn write((path, text): &CgroupSetting) -> Result<(), CgroupsError> {
 fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CgroupsError + use<> {
     let path = path.to_owned();
     move |source| CgroupsError::Io { what, path, source }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Cgroup {
+    pub fn doors(&self) -> Result<Vec<File>, CgroupsError> {
+        self.open_procs_files()
+    }
+}
+
+#[doc(hidden)]
+impl Cgroups {
+    pub fn weigh(&self, name: &str, shares: Shares) -> Option<MemoryClaim> {
+        self.set_shares(name, shares)
+    }
+
+    pub fn deals_memory(&self) -> bool {
+        self.enforces_memory_entitlements()
+    }
 }

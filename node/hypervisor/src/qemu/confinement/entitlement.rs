@@ -13,9 +13,9 @@ use berth_model::{Bytes, Shares};
 use serde::{Deserialize, Serialize};
 
 /// Number of fractional bits in the fixed-point water level.
-const FRACTION: u32 = 16;
+const FRACTION_BITS: u32 = 16;
 /// Default CPU and memory weight.
-const WEIGHT: u16 = 100;
+const DEFAULT_WEIGHT: u16 = 100;
 
 /// One container VM's claim on the host's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,34 +36,37 @@ impl MemoryClaim {
         MemoryClaim {
             size,
             reservation: reservation.min(size),
-            cpu_weight: shares.cpu.unwrap_or(WEIGHT),
-            memory_weight: shares.memory.unwrap_or(WEIGHT),
+            cpu_weight: shares.cpu.unwrap_or(DEFAULT_WEIGHT),
+            memory_weight: shares.memory.unwrap_or(DEFAULT_WEIGHT),
         }
     }
 
-    fn at(&self, level: u128) -> u128 {
-        let share = (level * u128::from(self.memory_weight)) >> FRACTION;
+    fn share_at_level(&self, level: u128) -> u128 {
+        let share = (level * u128::from(self.memory_weight)) >> FRACTION_BITS;
         share.clamp(self.reservation.min(self.size).0.into(), self.size.0.into())
     }
 }
 
 /// Divides `memory` among `claims` and returns the entitlements in the same order.
 pub fn entitlements(memory: Bytes, claims: &[MemoryClaim]) -> Vec<Bytes> {
-    let total = |level: u128| claims.iter().map(|claim| claim.at(level)).sum::<u128>();
+    let total = |level: u128| claims.iter().map(|claim| claim.share_at_level(level)).sum::<u128>();
     // At the level `high`, every claim gets its full size, even with the lowest weight.
     let largest = claims.iter().map(|claim| claim.size.0).max().unwrap_or(0);
-    let (mut low, mut high) = (0, (u128::from(largest) + 1) << FRACTION);
-    let room = u128::from(memory.0);
-    if total(high) <= room {
+    let (mut low, mut high) = (0, (u128::from(largest) + 1) << FRACTION_BITS);
+    let available = u128::from(memory.0);
+    if total(high) <= available {
         low = high;
     }
     // Binary search for the highest level whose total fits. The total is monotonic in the level.
     while high - low > 1 {
         let middle = low + (high - low) / 2;
-        if total(middle) <= room { low = middle } else { high = middle }
+        if total(middle) <= available { low = middle } else { high = middle }
     }
     // A share is at most the claim's size, so it fits in 64 bits.
-    claims.iter().map(|claim| Bytes(u64::try_from(claim.at(low)).unwrap_or(claim.size.0))).collect()
+    claims
+        .iter()
+        .map(|claim| Bytes(u64::try_from(claim.share_at_level(low)).unwrap_or(claim.size.0)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -84,30 +87,30 @@ mod tests {
     }
 
     #[test]
-    fn with_enough_for_all_each_gets_its_size() {
+    fn every_vm_gets_full_size_when_memory_suffices() {
         assert_eq!(check(1000, &[claim(600, 1, 0), claim(400, 10_000, 0)]), [600, 400]);
         assert_eq!(check(1000, &[]), [0_u64; 0]);
     }
 
     #[test]
-    fn what_is_short_is_shared_by_weight() {
+    fn scarce_memory_is_shared_by_weight() {
         assert_eq!(check(600, &[claim(600, 100, 0), claim(600, 200, 0)]), [200, 400]);
     }
 
     #[test]
-    fn what_one_cannot_use_is_dealt_among_the_others() {
+    fn unused_share_is_divided_among_other_vms() {
         let claims = [claim(100, 10_000, 0), claim(900, 100, 0), claim(900, 100, 0)];
         assert_eq!(check(1000, &claims), [100, 450, 450]);
     }
 
     #[test]
-    fn a_reservation_is_kept_whatever_the_weights() {
+    fn reservation_is_honoured_regardless_of_weights() {
         assert_eq!(check(500, &[claim(500, 1, 400), claim(500, 10_000, 0)]), [400, 100]);
     }
 
     proptest! {
         #[test]
-        fn never_more_than_there_is_nor_outside_what_each_may_have(
+        fn entitlements_stay_within_host_memory_and_claim_bounds(
             memory in 0_u64..10_000,
             claims in proptest::collection::vec((1_u64..4000, 1_u16..=10_000, 0_u64..4000), 0..12),
         ) {

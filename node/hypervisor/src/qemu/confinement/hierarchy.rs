@@ -124,7 +124,7 @@ impl Hierarchy {
     /// Returns the settings for the parent group of all container VMs. The parent gets the sum of
     /// their weights and entitlements, so they compete with the rest of the host as if their groups
     /// were not nested.
-    pub fn around(
+    pub fn parent_settings(
         &self,
         group: &Path,
         claims: &[MemoryClaim],
@@ -175,12 +175,12 @@ impl Hierarchy {
 
     /// Returns the `cgroup.subtree_control` files from the root down to `group`, in which the
     /// controllers must be enabled. Empty for cgroup v1.
-    pub fn switches(&self, group: &Path) -> Vec<PathBuf> {
+    pub fn subtree_control_files(&self, group: &Path) -> Vec<PathBuf> {
         let Hierarchy::Unified(root) = self else { return Vec::new() };
         let group = group.strip_prefix("/").unwrap_or(group);
-        let mut above: Vec<&Path> = group.ancestors().collect();
-        above.reverse();
-        above.into_iter().map(|part| root.join(part).join("cgroup.subtree_control")).collect()
+        let mut ancestors: Vec<&Path> = group.ancestors().collect();
+        ancestors.reverse();
+        ancestors.into_iter().map(|part| root.join(part).join("cgroup.subtree_control")).collect()
     }
 }
 
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn trees_of_version_1_win_where_they_have_the_controllers() {
+    fn cgroup_v1_is_preferred_if_it_has_cpu_and_memory_controllers() {
         let found = Hierarchy::find(HYBRID).unwrap();
         let (cpu, memory) = ("/sys/fs/cgroup/cpu,cpuacct", "/sys/fs/cgroup/mem ory");
         let pids = Some("/sys/fs/cgroup/pids".into());
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2_says_weight_reservation_and_entitlement() {
+    fn cgroup_v2_settings_have_weight_reservation_and_entitlement() {
         let found = Hierarchy::find(UNIFIED).unwrap();
         let file = |name: &str, text: u64| (format!("/sys/fs/cgroup/{name}"), text.to_string());
         assert_eq!(
@@ -232,35 +232,37 @@ mod tests {
                 file("berth-a/vm/memory.low", 128 << 20),
             ]
         );
-        let switches = found.switches(Path::new("/slice/berth-a"));
-        let shown: Vec<_> = switches.iter().map(|path| path.display().to_string()).collect();
+        let subtree_control_files = found.subtree_control_files(Path::new("/slice/berth-a"));
+        let lines: Vec<_> =
+            subtree_control_files.iter().map(|path| path.display().to_string()).collect();
         assert_eq!(
-            shown,
+            lines,
             ["", "slice/", "slice/berth-a/"]
                 .map(|part| format!("/sys/fs/cgroup/{part}cgroup.subtree_control"))
         );
     }
 
     #[test]
-    fn version_1_says_shares_and_a_soft_limit_that_is_never_below_the_reservation() {
+    fn cgroup_v1_settings_have_shares_and_soft_limit_of_at_least_reservation() {
         let hierarchy = Hierarchy::Separate { cpu: "/c".into(), memory: "/m".into(), pids: None };
         let expected = [
             ("/c/berth-a/vm/cpu.shares".to_owned(), "2560".to_owned()),
             ("/m/berth-a/vm/memory.soft_limit_in_bytes".to_owned(), (64_u64 << 20).to_string()),
         ];
         assert_eq!(values(&hierarchy, Bytes::mib(1)), expected);
-        let around = hierarchy.around(Path::new("/berth-a"), &[claim(), claim()], &[]);
-        assert_eq!(around, [(PathBuf::from("/c/berth-a/cpu.shares"), "5120".to_owned())]);
-        assert!(hierarchy.switches(Path::new("/berth-a")).is_empty());
+        let parent_settings =
+            hierarchy.parent_settings(Path::new("/berth-a"), &[claim(), claim()], &[]);
+        assert_eq!(parent_settings, [(PathBuf::from("/c/berth-a/cpu.shares"), "5120".to_owned())]);
+        assert!(hierarchy.subtree_control_files(Path::new("/berth-a")).is_empty());
     }
 
     #[test]
-    fn each_version_says_the_bounds_in_its_own_words() {
+    fn hard_limits_use_the_files_of_each_cgroup_version() {
         let bounds = CgroupLimits { memory: Bytes::mib(1), processors: 3, threads: 70 };
         let check = |hierarchy: Hierarchy| {
             let values = hierarchy.bounds(Path::new("/vm"), &bounds);
-            let shown = values.iter().map(|(file, text)| format!("{} {text}", file.display()));
-            shown.collect::<Vec<_>>()
+            let lines = values.iter().map(|(file, text)| format!("{} {text}", file.display()));
+            lines.collect::<Vec<_>>()
         };
         assert_eq!(
             check(Hierarchy::Unified("/u".into())),
@@ -278,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn one_tree_for_some_controllers_is_one_directory() {
+    fn co_mounted_controllers_share_one_directory() {
         let (cpu, memory, pids) = ("/c".into(), "/m".into(), Some("/c".into()));
         let hierarchy = Hierarchy::Separate { cpu, memory, pids };
         let directories = hierarchy.directories(Path::new("/a/b"));

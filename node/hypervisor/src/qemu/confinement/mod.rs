@@ -45,13 +45,13 @@ const FORMAT: u16 = 1;
 /// Memory allowed on top of a hypervisor's estimated usage, for worst-case caches and buffers.
 const HEADROOM: Bytes = Bytes::mib(512);
 /// Estimated memory usage of a storage daemon, which opens a disk without a VM.
-const DISK_DAEMON: Bytes = Bytes::mib(64);
+const DISK_DAEMON_MEMORY: Bytes = Bytes::mib(64);
 /// CPUs allowed on top of the vCPUs, for disk, network and monitor work.
-const HELPERS: u64 = 2;
+const EXTRA_CPUS: u64 = 2;
 /// Threads allowed on top of the vCPU threads. QEMU's disk I/O pool alone has 64.
-const THREADS: u64 = 256;
+const EXTRA_THREADS: u64 = 256;
 /// The `statfs` file system type of tmpfs.
-const IN_MEMORY: i64 = 0x0102_1994;
+const TMPFS_MAGIC: i64 = 0x0102_1994;
 
 /// Applies NUMA binding and control groups to the hypervisors of a host.
 #[derive(Clone, Debug)]
@@ -88,7 +88,7 @@ struct GroupRecord {
 #[derive(Debug, Default)]
 pub struct ConfinementGuard {
     group: Option<Cgroup>,
-    counted: Vec<IntGauge>,
+    incremented_gauges: Vec<IntGauge>,
 }
 
 /// The confinement applied to a process before `exec`.
@@ -114,10 +114,11 @@ impl ProcessConfinement {
     /// Moves a running process into the control group, without changing its CPU affinity. Runs on a
     /// blocking thread, because the kernel takes about 10 ms.
     pub async fn admit(&self, pid: u32) -> io::Result<()> {
-        let doors = self.doors.iter().map(File::try_clone).collect::<io::Result<Vec<File>>>()?;
+        let procs_files =
+            self.doors.iter().map(File::try_clone).collect::<io::Result<Vec<File>>>()?;
         let admit = move || -> io::Result<()> {
-            for door in &doors {
-                rustix::io::write(door, pid.to_string().as_bytes())?;
+            for procs_file in &procs_files {
+                rustix::io::write(procs_file, pid.to_string().as_bytes())?;
             }
             Ok(())
         };
@@ -150,7 +151,7 @@ impl Confiner {
     }
 
     /// Whether this host can enforce CPU weights between container VMs.
-    pub fn weighs(&self) -> bool {
+    pub fn supports_weights(&self) -> bool {
         self.groups.is_ok()
     }
 
@@ -176,26 +177,26 @@ impl Confiner {
             return Err(LaunchError::NoShares { reason: reason.clone() });
         }
         if demand.shares.memory.is_some()
-            && self.groups.as_ref().is_ok_and(|groups| !groups.deals_memory())
+            && self.groups.as_ref().is_ok_and(|groups| !groups.enforces_memory_entitlements())
         {
             let reason = "memory shares require cgroup v2".to_owned();
             return Err(LaunchError::NoShares { reason });
         }
         let numa = binding.map(NumaBinding::numbers).unwrap_or_default();
         let processors = binding.map(NumaBinding::processors);
-        let mut entrance = ProcessConfinement { processors, ..ProcessConfinement::default() };
-        let mut hold = ConfinementGuard::default();
+        let mut confinement = ProcessConfinement { processors, ..ProcessConfinement::default() };
+        let mut guard = ConfinementGuard::default();
         let size = plan.memory + overhead;
         let claim = MemoryClaim::new(size, demand.memory_reservation, demand.shares);
         let (groups, plan) = (self.groups.clone().ok(), plan.clone());
         let record = ConfinementRecord { format: FORMAT, numa, group: None };
-        let made = off_thread(move || make(&plan, record, groups, claim)).await?;
-        if let Some((group, doors)) = made {
-            entrance.doors = doors;
-            hold.group = Some(group);
+        let created = off_thread(move || make(&plan, record, groups, claim)).await?;
+        if let Some((group, procs_files)) = created {
+            confinement.doors = procs_files;
+            guard.group = Some(group);
         }
-        self.count(&mut hold, binding.is_some());
-        Ok((entrance, hold))
+        self.count(&mut guard, binding.is_some());
+        Ok((confinement, guard))
     }
 
     /// Creates the control group `name` for a storage daemon, if control groups are available.
@@ -206,16 +207,16 @@ impl Confiner {
     ) -> Result<(ProcessConfinement, ConfinementGuard), LaunchError> {
         let Ok(groups) = self.groups.clone() else { return Ok(Default::default()) };
         let run_directory = run_directory.to_owned();
-        let made = off_thread(move || {
+        let created = off_thread(move || {
             let record = ConfinementRecord { format: FORMAT, numa: Vec::new(), group: None };
-            let claim = MemoryClaim::new(DISK_DAEMON, Bytes::ZERO, Shares::default());
-            let memory = DISK_DAEMON + HEADROOM + unwritten();
-            let bounds = CgroupLimits { memory, processors: HELPERS, threads: THREADS };
+            let claim = MemoryClaim::new(DISK_DAEMON_MEMORY, Bytes::ZERO, Shares::default());
+            let memory = DISK_DAEMON_MEMORY + HEADROOM + dirty_page_limit();
+            let bounds = CgroupLimits { memory, processors: EXTRA_CPUS, threads: EXTRA_THREADS };
             make_group(&groups, &name, &run_directory, record, claim, &bounds)
         });
-        let (group, doors) = made.await?;
-        let hold = ConfinementGuard { group: Some(group), counted: Vec::new() };
-        Ok((ProcessConfinement { doors, ..ProcessConfinement::default() }, hold))
+        let (group, procs_files) = created.await?;
+        let guard = ConfinementGuard { group: Some(group), incremented_gauges: Vec::new() };
+        Ok((ProcessConfinement { doors: procs_files, ..ProcessConfinement::default() }, guard))
     }
 
     /// Adopts the confinement of the process `name`, which a previous node process started.
@@ -234,45 +235,45 @@ impl Confiner {
         let Some((bound, group)) = found.await.ok().flatten() else {
             return ConfinementGuard::default();
         };
-        let mut hold = ConfinementGuard { group, counted: Vec::new() };
-        self.count(&mut hold, bound);
-        hold
+        let mut guard = ConfinementGuard { group, incremented_gauges: Vec::new() };
+        self.count(&mut guard, bound);
+        guard
     }
 
     /// Updates the weights of the process `name`, and saves them so that they survive a node
     /// restart.
-    pub async fn weigh(&self, run_directory: &Path, name: &str, shares: Shares) {
+    pub async fn set_shares(&self, run_directory: &Path, name: &str, shares: Shares) {
         let Ok(groups) = &self.groups else { return };
         let (groups, path, name) = (groups.clone(), run_directory.to_owned(), name.to_owned());
-        let weigh = tokio::task::spawn_blocking(move || {
-            let Some(claim) = groups.weigh(&name, shares) else { return };
+        let set_shares = tokio::task::spawn_blocking(move || {
+            let Some(claim) = groups.set_shares(&name, shares) else { return };
             let Some(mut record) = read(&path) else { return };
             record.group = record.group.map(|group| GroupRecord { claim, ..group });
-            if let Err(error) = keep(&path, &record) {
+            if let Err(error) = save_record(&path, &record) {
                 tracing::warn!(%error,
                     "cannot save a container VM's shares; they revert when the node restarts");
             }
         });
         // The task does not panic, so it fails only if the runtime is shutting down.
-        let _ = weigh.await;
+        let _ = set_shares.await;
     }
 
-    fn count(&self, hold: &mut ConfinementGuard, bound: bool) {
+    fn count(&self, guard: &mut ConfinementGuard, bound: bool) {
         let Some(gauges) = &self.gauges else { return };
         if bound {
-            hold.counted.push(gauges.bound.clone());
+            guard.incremented_gauges.push(gauges.bound.clone());
         }
-        if hold.group.is_some() {
-            hold.counted.push(gauges.grouped.clone());
+        if guard.group.is_some() {
+            guard.incremented_gauges.push(gauges.grouped.clone());
         }
-        hold.counted.iter().for_each(IntGauge::inc);
+        guard.incremented_gauges.iter().for_each(IntGauge::inc);
     }
 }
 
 impl ConfinementGuard {
     /// Releases the resources. Call this after the process has exited.
     pub async fn release(self) {
-        self.counted.iter().for_each(IntGauge::dec);
+        self.incremented_gauges.iter().for_each(IntGauge::dec);
         if let Some(group) = self.group {
             // The task does not panic. If the runtime is shutting down, the next node process
             // removes the group.
@@ -310,7 +311,7 @@ fn make(
     let (name, run_directory) = (plan.name(), &plan.run_directory);
     let Some(groups) = groups else {
         if !record.numa.is_empty() {
-            keep(run_directory, &record)?;
+            save_record(run_directory, &record)?;
         }
         return Ok(None);
     };
@@ -328,10 +329,10 @@ fn make_group(
 ) -> Result<(Cgroup, Vec<File>), LaunchError> {
     let directories = groups.directories(name);
     record.group = Some(GroupRecord { directories, claim });
-    keep(run_directory, &record)?;
+    save_record(run_directory, &record)?;
     let group = groups.make(name, claim, bounds).map_err(LaunchError::Group)?;
-    match group.doors() {
-        Ok(doors) => Ok((group, doors)),
+    match group.open_procs_files() {
+        Ok(procs_files) => Ok((group, procs_files)),
         Err(error) => {
             group.remove();
             Err(LaunchError::Group(error))
@@ -347,20 +348,20 @@ fn bounds(size: Bytes, plan: &LaunchPlan) -> CgroupLimits {
     // Files on an in-memory file system are charged to the writer's cgroup for as long as they
     // exist.
     let in_memory = written.filter(|(directory, _)| {
-        rustix::fs::statfs(*directory).is_ok_and(|found| found.f_type == IN_MEMORY)
+        rustix::fs::statfs(*directory).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
     });
     let disks: Bytes = in_memory.map(|(_, size)| size).sum();
     CgroupLimits {
         // The 1/32 term covers page tables, which grow with the guest's memory.
-        memory: size + Bytes(size.0 / 32) + HEADROOM + unwritten() + disks,
-        processors: plan.vcpus + HELPERS,
-        threads: plan.vcpus + THREADS,
+        memory: size + Bytes(size.0 / 32) + HEADROOM + dirty_page_limit() + disks,
+        processors: plan.vcpus + EXTRA_CPUS,
+        threads: plan.vcpus + EXTRA_THREADS,
     }
 }
 
 /// The kernel's limit on dirty pages. They are charged to the writer and cannot be reclaimed
 /// immediately, so a cgroup with less headroom could run out of memory by writing fast.
-fn unwritten() -> Bytes {
+fn dirty_page_limit() -> Bytes {
     let setting = |name| {
         let text = fs::read_to_string(Path::new("/proc/sys/vm").join(name)).ok()?;
         text.trim().parse::<u64>().ok().filter(|value| *value > 0)
@@ -371,12 +372,12 @@ fn unwritten() -> Bytes {
     Bytes(setting("dirty_bytes").unwrap_or(total / 100 * ratio))
 }
 
-fn keep(run_directory: &Path, record: &ConfinementRecord) -> Result<(), LaunchError> {
+fn save_record(run_directory: &Path, record: &ConfinementRecord) -> Result<(), LaunchError> {
     let path = run_directory.join(FILE);
-    let making = path.with_extension("making");
+    let temporary = path.with_extension("making");
     let bytes = serde_json::to_vec(record).map_err(io::Error::from);
-    let written = bytes.and_then(|bytes| fs::write(&making, bytes));
-    written.and_then(|()| fs::rename(&making, &path)).map_err(LaunchError::io("write", &path))
+    let written = bytes.and_then(|bytes| fs::write(&temporary, bytes));
+    written.and_then(|()| fs::rename(&temporary, &path)).map_err(LaunchError::io("write", &path))
 }
 
 /// Reads a run's confinement record. Returns `None` if the process was not confined or the record
@@ -416,6 +417,18 @@ async fn off_thread<T: Send + 'static>(
             let source = io::Error::other(error);
             Err(LaunchError::Io { what: "confine", path: PathBuf::new(), source })
         }
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Confiner {
+    pub async fn weigh(&self, run_directory: &Path, name: &str, shares: Shares) {
+        self.set_shares(run_directory, name, shares).await
+    }
+
+    pub fn weighs(&self) -> bool {
+        self.supports_weights()
     }
 }
 

@@ -54,18 +54,18 @@ impl NumaBinding {
     }
 
     /// Pins each vCPU thread to the CPUs of its NUMA node.
-    pub async fn hold(&self, monitor: &Monitor, vcpus: u64) -> Result<(), LaunchError> {
+    pub async fn pin_vcpus(&self, monitor: &Monitor, vcpus: u64) -> Result<(), LaunchError> {
         if self.nodes.len() < 2 {
             // The whole process is already pinned to the single node.
             return Ok(());
         }
         let threads = monitor.vcpu_threads().await.map_err(LaunchError::Monitor)?;
         for (thread, processors) in self.threads(&threads, vcpus) {
-            let held = match i32::try_from(thread).ok().and_then(Pid::from_raw) {
+            let pinned = match i32::try_from(thread).ok().and_then(Pid::from_raw) {
                 Some(thread) => rustix::thread::sched_setaffinity(Some(thread), &processors),
                 None => Err(rustix::io::Errno::SRCH),
             };
-            held.map_err(|error| LaunchError::Numa {
+            pinned.map_err(|error| LaunchError::Numa {
                 nodes: self.numbers(),
                 reason: format!("vCPU thread {thread} cannot be pinned: {error}"),
             })?;
@@ -77,15 +77,15 @@ impl NumaBinding {
     /// then gets the CPUs of all their NUMA nodes.
     fn threads(&self, threads: &[(u64, u64)], vcpus: u64) -> BTreeMap<u64, CpuSet> {
         let parts = processors_of_nodes(vcpus, self.nodes.len());
-        let mut held = BTreeMap::new();
+        let mut pinned = BTreeMap::new();
         for (vcpu, thread) in threads {
             let part = parts.iter().position(|part| part.contains(vcpu));
             if let Some((_, processors)) = part.and_then(|part| self.nodes.get(part)) {
-                let all = held.entry(*thread).or_insert_with(CpuSet::new);
+                let all = pinned.entry(*thread).or_insert_with(CpuSet::new);
                 *all = union([&*all, processors]);
             }
         }
-        held
+        pinned
     }
 }
 
@@ -95,6 +95,14 @@ fn union<'a>(sets: impl IntoIterator<Item = &'a CpuSet>) -> CpuSet {
         (0..CpuSet::MAX_CPU).filter(|number| set.is_set(*number)).for_each(|at| all.set(at));
     }
     all
+}
+
+// Released names.
+#[doc(hidden)]
+impl NumaBinding {
+    pub async fn hold(&self, monitor: &Monitor, vcpus: u64) -> Result<(), LaunchError> {
+        self.pin_vcpus(monitor, vcpus).await
+    }
 }
 
 #[cfg(test)]
@@ -112,22 +120,22 @@ mod tests {
     }
 
     #[test]
-    fn each_virtual_cpu_is_held_on_its_own_node() {
-        let held = binding().threads(&[(0, 100), (1, 101), (2, 102)], 3);
-        assert_eq!(held[&100], set(&[0, 1]));
-        assert_eq!(held[&101], set(&[0, 1]));
-        assert_eq!(held[&102], set(&[4, 5]));
+    fn each_vcpu_is_pinned_to_its_numa_node() {
+        let pinned = binding().threads(&[(0, 100), (1, 101), (2, 102)], 3);
+        assert_eq!(pinned[&100], set(&[0, 1]));
+        assert_eq!(pinned[&101], set(&[0, 1]));
+        assert_eq!(pinned[&102], set(&[4, 5]));
         assert_eq!(binding().processors(), set(&[0, 1, 4, 5]));
     }
 
     #[test]
-    fn one_thread_for_all_virtual_cpus_may_run_on_all_nodes() {
-        let held = binding().threads(&[(0, 100), (1, 100)], 2);
-        assert_eq!(held, BTreeMap::from([(100, set(&[0, 1, 4, 5]))]));
+    fn thread_shared_by_all_vcpus_may_run_on_all_numa_nodes() {
+        let pinned = binding().threads(&[(0, 100), (1, 100)], 2);
+        assert_eq!(pinned, BTreeMap::from([(100, set(&[0, 1, 4, 5]))]));
     }
 
     #[test]
-    fn a_node_that_is_not_here_is_refused_with_what_to_do() {
+    fn unknown_numa_node_is_refused_with_advice() {
         let error = NumaBinding::to(&[65_000]).unwrap_err().to_string();
         assert!(error.contains("no NUMA node 65000"), "{error}");
         assert!(error.contains("start the container again"), "{error}");

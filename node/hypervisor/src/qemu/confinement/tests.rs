@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use std::os::fd::AsRawFd as _;
 
 /// Test fixture with its own parent control group, which is removed on drop.
-struct Bench {
+struct Fixture {
     groups: Arc<Cgroups>,
     confiner: Confiner,
     gauges: Gauges,
@@ -17,14 +17,14 @@ struct Bench {
     options: CgroupsOptions,
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.groups.close();
     }
 }
 
-impl Bench {
-    fn new() -> Bench {
+impl Fixture {
+    fn new() -> Fixture {
         let options = CgroupsOptions {
             parent: "/".into(),
             host_name: "test".to_owned(),
@@ -36,7 +36,7 @@ impl Bench {
         let gauges = Gauges { bound: gauge("bound"), grouped: gauge("grouped") };
         let confiner = Confiner::new(Ok(groups.clone()), Some(gauges.clone()));
         let run_directory = tempfile::tempdir().unwrap();
-        Bench { groups, confiner, gauges, run_directory, options }
+        Fixture { groups, confiner, gauges, run_directory, options }
     }
 
     fn plan(&self, number: u8, demand: Demand) -> LaunchPlan {
@@ -74,7 +74,7 @@ impl Bench {
         let files = directories
             .iter()
             .flat_map(|directory| names.map(|name| fs::read_to_string(directory.join(name))));
-        files.flatten().next().expect("a file of one of the versions").trim().to_owned()
+        files.flatten().next().expect("the cgroup v1 or v2 file exists").trim().to_owned()
     }
 
     fn exists(&self, plan: &LaunchPlan) -> bool {
@@ -91,53 +91,58 @@ fn demand(memory: Bytes, cpu: Option<u16>, weight: Option<u16>) -> Demand {
 }
 
 #[tokio::test]
-async fn a_process_is_in_its_group_with_its_weight_and_the_group_goes_with_it() {
-    let bench = Bench::new();
-    let plan = bench.plan(1, demand(Bytes::mib(256), Some(250), None));
-    let (entrance, hold) = bench.confine(&plan).await;
+async fn process_joins_weighted_cgroup_that_is_removed_after_exit() {
+    let fixture = Fixture::new();
+    let plan = fixture.plan(1, demand(Bytes::mib(256), Some(250), None));
+    let (confinement, guard) = fixture.confine(&plan).await;
     // The process blocks on this pipe, so it exits when the test ends, even after a panic.
     let (reader, _writer) = rustix::pipe::pipe().unwrap();
     let script = format!("read line </proc/self/fd/{}", reader.as_raw_fd());
-    let words = ["-c".into(), script.into(), plan.name().into()];
+    let arguments = ["-c".into(), script.into(), plan.name().into()];
     let shell = Path::new("/bin/sh");
-    let process = process::spawn(shell, &words, &plan.run_directory, &[reader], entrance).unwrap();
+    let process =
+        process::spawn(shell, &arguments, &plan.run_directory, &[reader], confinement).unwrap();
     let groups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid())).unwrap();
     assert!(groups.contains(&plan.name()), "{groups}");
-    let weight = bench.value(&plan, CPU);
+    let weight = fixture.value(&plan, CPU);
     assert!(weight == "250" || weight == "2560", "{weight}");
-    let has_all = bench.value(&plan, MEMORY) == (256_u64 << 20).to_string();
-    assert_eq!(has_all, bench.groups.deals_memory(), "there is enough, if the kernel listens");
-    let bound = |names| bench.value(&plan, names).parse::<u64>().unwrap();
-    let most = bound(["memory.max", "memory.limit_in_bytes"]);
-    assert!((768 << 20..1 << 50).contains(&most), "{most}");
+    let has_full_entitlement = fixture.value(&plan, MEMORY) == (256_u64 << 20).to_string();
+    assert_eq!(
+        has_full_entitlement,
+        fixture.groups.enforces_memory_entitlements(),
+        "there is enough, if the kernel listens"
+    );
+    let bound = |names| fixture.value(&plan, names).parse::<u64>().unwrap();
+    let memory_limit = bound(["memory.max", "memory.limit_in_bytes"]);
+    assert!((768 << 20..1 << 50).contains(&memory_limit), "{memory_limit}");
     assert_eq!(bound(["pids.max"; 2]), 257);
-    let processors = bench.value(&plan, ["cpu.max", "cpu.cfs_quota_us"]);
+    let processors = fixture.value(&plan, ["cpu.max", "cpu.cfs_quota_us"]);
     assert!(processors.starts_with("300000"), "{processors}");
-    assert_eq!(bench.gauges.grouped.get(), 1);
+    assert_eq!(fixture.gauges.grouped.get(), 1);
 
     // A second node process on the host keeps the group that is in use, and adopts it.
-    let second = Arc::new(Cgroups::open(&bench.options).unwrap());
-    assert!(bench.exists(&plan));
+    let second = Arc::new(Cgroups::open(&fixture.options).unwrap());
+    assert!(fixture.exists(&plan));
     let confiner = Confiner::new(Ok(second), None);
     let resumed = confiner.resume(&plan.run_directory, &plan.name()).await;
     assert!(resumed.group.is_some());
     process.signal(Signal::KILL).unwrap();
     process.ended().await;
-    hold.release().await;
-    assert!(!bench.exists(&plan));
-    assert_eq!(bench.gauges.grouped.get(), 0);
+    guard.release().await;
+    assert!(!fixture.exists(&plan));
+    assert_eq!(fixture.gauges.grouped.get(), 0);
     resumed.release().await;
 }
 
 #[test]
-fn a_disk_that_lies_in_memory_is_within_the_bound() {
-    let mut plan = Bench::new().plan(1, demand(Bytes::mib(256), None, None));
+fn memory_limit_includes_writable_disks_on_tmpfs() {
+    let mut plan = Fixture::new().plan(1, demand(Bytes::mib(256), None, None));
     plan.delta_size = Bytes::gib(2);
-    let most = |datastore: &str| {
+    let memory_limit = |datastore: &str| {
         bounds(plan.memory, &LaunchPlan { datastore: datastore.into(), ..plan.clone() }).memory
     };
-    assert_eq!(most("/dev/shm"), most("/proc") + plan.delta_size);
-    let without = most("/proc");
+    assert_eq!(memory_limit("/dev/shm"), memory_limit("/proc") + plan.delta_size);
+    let without = memory_limit("/proc");
     let volume = |gib, writes| {
         let disk = volumes::disk(Path::new("/"), 1, Bytes::gib(gib));
         VolumeDisk { directory: "/dev/shm".into(), writes, ..disk }
@@ -147,18 +152,18 @@ fn a_disk_that_lies_in_memory_is_within_the_bound() {
 }
 
 #[tokio::test]
-async fn short_memory_is_dealt_by_weight_as_they_come_and_go_or_weights_are_refused() {
-    let bench = Bench::new();
-    let light = bench.plan(1, demand(Bytes::gib(1), None, None));
-    let heavy = bench.plan(2, demand(Bytes::gib(1), None, Some(300)));
-    if !bench.groups.deals_memory() {
-        let refused = bench.confiner.confine(&heavy, Bytes::ZERO, None).await.unwrap_err();
+async fn scarce_memory_is_rebalanced_by_weight_or_memory_shares_are_refused() {
+    let fixture = Fixture::new();
+    let light = fixture.plan(1, demand(Bytes::gib(1), None, None));
+    let heavy = fixture.plan(2, demand(Bytes::gib(1), None, Some(300)));
+    if !fixture.groups.enforces_memory_entitlements() {
+        let refused = fixture.confiner.confine(&heavy, Bytes::ZERO, None).await.unwrap_err();
         return assert!(refused.to_string().contains("cgroup v2"), "{refused}");
     }
-    let (_, first) = bench.confine(&light).await;
-    assert_eq!(bench.value(&light, MEMORY), (1_u64 << 30).to_string());
-    let (_, second) = bench.confine(&heavy).await;
-    let mib = |plan: &LaunchPlan| bench.value(plan, MEMORY).parse::<u64>().unwrap() >> 20;
+    let (_, first) = fixture.confine(&light).await;
+    assert_eq!(fixture.value(&light, MEMORY), (1_u64 << 30).to_string());
+    let (_, second) = fixture.confine(&heavy).await;
+    let mib = |plan: &LaunchPlan| fixture.value(plan, MEMORY).parse::<u64>().unwrap() >> 20;
     assert!((255..=256).contains(&mib(&light)), "{}", mib(&light));
     assert!((767..=768).contains(&mib(&heavy)), "{}", mib(&heavy));
     second.release().await;
@@ -167,57 +172,57 @@ async fn short_memory_is_dealt_by_weight_as_they_come_and_go_or_weights_are_refu
 }
 
 #[tokio::test]
-async fn a_new_weight_is_the_next_nodes_too() {
-    let bench = Bench::new();
-    let plan = bench.plan(1, demand(Bytes::mib(64), Some(250), None));
-    let (_, hold) = bench.confine(&plan).await;
+async fn updated_weight_survives_node_restart() {
+    let fixture = Fixture::new();
+    let plan = fixture.plan(1, demand(Bytes::mib(64), Some(250), None));
+    let (_, guard) = fixture.confine(&plan).await;
     let shares = Shares { cpu: Some(50), memory: None };
-    bench.confiner.weigh(&plan.run_directory, &plan.name(), shares).await;
-    let weight = bench.value(&plan, CPU);
+    fixture.confiner.set_shares(&plan.run_directory, &plan.name(), shares).await;
+    let weight = fixture.value(&plan, CPU);
     assert!(weight == "50" || weight == "512", "{weight}");
-    let resumed = bench.confiner.resume(&plan.run_directory, &plan.name()).await;
-    assert_eq!(bench.value(&plan, CPU), weight);
-    hold.release().await;
+    let resumed = fixture.confiner.resume(&plan.run_directory, &plan.name()).await;
+    assert_eq!(fixture.value(&plan, CPU), weight);
+    guard.release().await;
     resumed.release().await;
 }
 
 #[tokio::test]
-async fn a_group_whose_process_never_came_is_swept_by_the_next_node() {
-    let bench = Bench::new();
-    let plan = bench.plan(1, demand(Bytes::mib(64), None, None));
-    let (_, hold) = bench.confine(&plan).await;
-    drop(hold);
-    assert!(bench.exists(&plan));
-    let _next = Cgroups::open(&bench.options).unwrap();
-    assert!(!bench.exists(&plan));
+async fn unused_cgroup_is_removed_at_next_node_start() {
+    let fixture = Fixture::new();
+    let plan = fixture.plan(1, demand(Bytes::mib(64), None, None));
+    let (_, guard) = fixture.confine(&plan).await;
+    drop(guard);
+    assert!(fixture.exists(&plan));
+    let _next = Cgroups::open(&fixture.options).unwrap();
+    assert!(!fixture.exists(&plan));
     forget(&plan.run_directory).await;
 }
 
 #[tokio::test]
-async fn the_run_directory_tells_which_group_to_remove() {
-    let bench = Bench::new();
-    let plan = bench.plan(1, demand(Bytes::mib(64), None, None));
-    let (_, _hold) = bench.confine(&plan).await;
+async fn cgroup_is_removed_using_record_in_run_directory() {
+    let fixture = Fixture::new();
+    let plan = fixture.plan(1, demand(Bytes::mib(64), None, None));
+    let (_, _hold) = fixture.confine(&plan).await;
     forget(&plan.run_directory).await;
-    assert!(!bench.exists(&plan));
+    assert!(!fixture.exists(&plan));
 }
 
 #[tokio::test]
-async fn shares_without_groups_are_refused_and_nothing_else_is() {
-    let bench = Bench::new();
+async fn without_cgroups_only_vms_with_shares_are_refused() {
+    let fixture = Fixture::new();
     let confiner = Confiner::without_groups();
-    assert!(!confiner.weighs() && bench.confiner.weighs());
-    let plain = bench.plan(1, demand(Bytes::mib(64), None, None));
-    let (entrance, _) = confiner.confine(&plain, Bytes::ZERO, None).await.unwrap();
-    assert!(entrance.doors.is_empty());
-    let weighed = bench.plan(2, demand(Bytes::mib(64), Some(1), None));
-    let refused = confiner.confine(&weighed, Bytes::ZERO, None).await.unwrap_err();
+    assert!(!confiner.supports_weights() && fixture.confiner.supports_weights());
+    let plain = fixture.plan(1, demand(Bytes::mib(64), None, None));
+    let (confinement, _) = confiner.confine(&plain, Bytes::ZERO, None).await.unwrap();
+    assert!(confinement.doors.is_empty());
+    let with_shares = fixture.plan(2, demand(Bytes::mib(64), Some(1), None));
+    let refused = confiner.confine(&with_shares, Bytes::ZERO, None).await.unwrap_err();
     assert!(matches!(refused, LaunchError::NoShares { .. }), "{refused}");
     assert!(refused.to_string().contains("another host"), "{refused}");
 }
 
 #[test]
-fn a_parent_that_cannot_be_is_named() {
+fn invalid_parent_cgroup_is_named_in_error() {
     let options = CgroupsOptions {
         parent: "/cgroup.procs/below".into(),
         host_name: "test".to_owned(),

@@ -60,7 +60,7 @@ pub async fn advance(monitor: &Monitor, first: &str) -> Result<(), MonitorError>
     let jobs = monitor.execute("query-block-jobs", Value::Null).await?;
     let speed = &find(&jobs, "device", first)?["speed"];
     monitor.execute("block-job-cancel", json!({ "device": first })).await?;
-    if let Some(reason) = MirrorJob::over(monitor, first).await? {
+    if let Some(reason) = MirrorJob::wait_until_concluded(monitor, first).await? {
         return Err(MonitorError::Refused { command: MIRROR.to_owned(), reason });
     }
     monitor.execute("job-dismiss", json!({ "id": first })).await?;

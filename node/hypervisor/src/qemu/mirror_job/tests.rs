@@ -84,16 +84,16 @@ async fn check(source_options: &str) {
     writer.kill().await.unwrap();
     assert!(ready("target").await.all < Bytes::mib(1), "holes are not copied");
     execute("block-job-cancel", json!({ "device": "target" })).await;
-    assert_eq!(MirrorJob::over(&monitor, "target").await.unwrap(), None);
+    assert_eq!(MirrorJob::wait_until_concluded(&monitor, "target").await.unwrap(), None);
     assert!(run("qemu-img compare -U source target >&2").wait().await.unwrap().success());
 }
 
 #[actix_rt::test]
-async fn a_volume_keeps_writes_in_flight_and_nothing_of_the_target() {
+async fn volume_mirror_keeps_in_flight_writes_and_overwrites_target() {
     check("").await;
 }
 
 #[actix_rt::test]
-async fn a_delta_disk_also_brings_its_backing_file() {
+async fn delta_disk_mirror_includes_backing_file() {
     check("-F qcow2 -b blank").await;
 }

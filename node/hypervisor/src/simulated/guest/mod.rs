@@ -46,7 +46,7 @@ pub async fn run(
         at: 0,
         endpoint: Endpoint::guest(PROTOCOL_MIN..=PROTOCOL_MAX),
         hosts_met: 0,
-        standing: GuestStatus::Idle,
+        status: GuestStatus::Idle,
         waiting: VecDeque::new(),
         log: log.to_owned(),
         records: 0,
@@ -58,19 +58,19 @@ pub async fn run(
         immortal: false,
         halted: false,
         paused: false,
-        unheard: None,
-        settles: Duration::ZERO,
-        settling: None,
-        beside: SimulatedExecs::default(),
+        pending_signal: None,
+        flush_duration: Duration::ZERO,
+        pending_flush: None,
+        execs: SimulatedExecs::default(),
         mute: false,
         health: None,
-        still: awaiting,
+        paused_for_migration: awaiting,
         by_guest: None,
     };
     let mut stream = None;
     let mut buffer = vec![0; 32 << 10];
     while guest.by_guest.is_none() {
-        let pause = if guest.still { None } else { guest.play() };
+        let pause = if guest.paused_for_migration { None } else { guest.run_script() };
         if guest.by_guest.is_some() {
             break;
         }
@@ -81,16 +81,16 @@ pub async fn run(
                 drop(off);
                 return false;
             }
-            Some(control) = controls.recv() => guest.follow(control),
+            Some(control) = controls.recv() => guest.apply_control(control),
             connection = connections.recv() => match connection {
                 Some(connection) => stream = Some(connection),
                 None => return false,
             },
-            count = read(&mut stream, &mut buffer), if !guest.still => match count {
+            count = read(&mut stream, &mut buffer), if !guest.paused_for_migration => match count {
                 0 => stream = None,
                 count => guest.receive(&buffer[..count]),
             },
-            () = slept(pause) => guest.at += 1,
+            () = sleep_or_wait(pause) => guest.at += 1,
         }
     }
     guest.flush(&mut stream).await;
@@ -105,7 +105,7 @@ async fn read(stream: &mut Option<DuplexStream>, buffer: &mut [u8]) -> usize {
     }
 }
 
-async fn slept(pause: Option<Duration>) {
+async fn sleep_or_wait(pause: Option<Duration>) {
     match pause {
         Some(pause) => tokio::time::sleep(pause).await,
         None => std::future::pending().await,
@@ -117,7 +117,7 @@ struct Guest {
     at: usize,
     endpoint: Endpoint,
     hosts_met: u64,
-    standing: GuestStatus,
+    status: GuestStatus,
     /// Outgoing messages that do not fit in the channel yet.
     waiting: VecDeque<GuestToHost>,
     log: PathBuf,
@@ -132,16 +132,16 @@ struct Guest {
     halted: bool,
     paused: bool,
     /// A signal that arrived while the process was paused.
-    unheard: Option<u8>,
+    pending_signal: Option<u8>,
     /// Time that the guest spends flushing its disk after the process exits.
-    settles: Duration,
+    flush_duration: Duration,
     /// End time of the flush in progress, and the exit status to report then.
-    settling: Option<(Instant, ExitStatus)>,
-    beside: SimulatedExecs,
+    pending_flush: Option<(Instant, ExitStatus)>,
+    execs: SimulatedExecs,
     mute: bool,
     health: Option<HealthReport>,
     /// Whether the VM is paused for a migration.
-    still: bool,
+    paused_for_migration: bool,
     /// Set once the VM has stopped, to whether the guest initiated the stop.
     by_guest: Option<bool>,
 }
@@ -149,16 +149,16 @@ struct Guest {
 impl Guest {
     /// Runs script steps until a step blocks, and returns the duration if that step is a sleep. An
     /// incoming message restarts the sleep, so scripts are unsuitable for timing measurements.
-    fn play(&mut self) -> Option<Duration> {
-        if let Some((until, status)) = self.settling {
+    fn run_script(&mut self) -> Option<Duration> {
+        if let Some((until, status)) = self.pending_flush {
             let left = until.saturating_duration_since(Instant::now());
             if !left.is_zero() {
                 return Some(left);
             }
-            self.settling = None;
+            self.pending_flush = None;
             self.flush_disks(status);
         }
-        while matches!(self.standing, GuestStatus::Running { .. }) && self.by_guest.is_none() {
+        while matches!(self.status, GuestStatus::Running { .. }) && self.by_guest.is_none() {
             let step = self.script.0.get(self.at).cloned().unwrap_or(ScriptStep::Exit(0));
             match step {
                 ScriptStep::Print(text) => self.write(Stream::Stdout, text.as_bytes()),
@@ -175,7 +175,7 @@ impl Guest {
                     }
                 }
                 ScriptStep::Exit(code) => self.exit(ExitCause::Code(code)),
-                ScriptStep::Settle(time) => self.settles = time,
+                ScriptStep::Settle(time) => self.flush_duration = time,
                 ScriptStep::Stubborn => self.stubborn = true,
                 ScriptStep::Immortal => self.immortal = true,
                 ScriptStep::Vanish => self.by_guest = Some(true),
@@ -191,12 +191,12 @@ impl Guest {
             }
             self.at += 1;
         }
-        self.settling.map(|(until, _)| until.saturating_duration_since(Instant::now()))
+        self.pending_flush.map(|(until, _)| until.saturating_duration_since(Instant::now()))
     }
 
     async fn flush(&mut self, stream: &mut Option<DuplexStream>) {
         // A real agent also sends nothing while it flushes a disk.
-        if self.mute || self.still || self.settling.is_some() {
+        if self.mute || self.paused_for_migration || self.pending_flush.is_some() {
             return;
         }
         let Some(open) = stream else { return };
@@ -229,7 +229,7 @@ impl Guest {
                 kernel: "simulated".to_owned(),
                 agent: env!("CARGO_PKG_VERSION").to_owned(),
                 uptime_ns: 0,
-                standing: self.standing.clone(),
+                standing: self.status.clone(),
             };
             self.send(ready);
             self.report_health();
@@ -245,12 +245,11 @@ impl Guest {
         match message {
             HostToGuest::Setup(spec) => {
                 self.set_up();
-                self.check(&spec);
+                self.check_health(&spec);
             }
             HostToGuest::StdinData { bytes } => {
                 self.stdin_received += bytes.len() as u64;
-                if let GuestStatus::Running { stdin_received, stdin_upto, .. } = &mut self.standing
-                {
+                if let GuestStatus::Running { stdin_received, stdin_upto, .. } = &mut self.status {
                     *stdin_received = self.stdin_received;
                     *stdin_upto = self.stdin_received + STDIN_WINDOW;
                 }
@@ -261,7 +260,7 @@ impl Guest {
                 if std::mem::take(&mut self.halted) {
                     self.send(GuestToHost::Frozen { frozen: false });
                 }
-                self.unheard = Some(number);
+                self.pending_signal = Some(number);
                 self.receive_signal();
             }
             HostToGuest::SampleStats => {
@@ -290,9 +289,9 @@ impl Guest {
                 let slots = nics.nics.iter().map(|nic| nic.slot).collect();
                 self.send(GuestToHost::NicsSet { slots });
             }
-            HostToGuest::Exec { exec, say } => {
-                for said in self.beside.hear(exec, say) {
-                    self.send(GuestToHost::Exec { exec, said });
+            HostToGuest::Exec { exec, say: request } => {
+                for response in self.execs.handle_message(exec, request) {
+                    self.send(GuestToHost::Exec { exec, said: response });
                 }
             }
             HostToGuest::Rehearse(_) => self.send(GuestToHost::Rehearsed),
@@ -307,33 +306,33 @@ impl Guest {
     }
 
     fn receive_signal(&mut self) {
-        let heard = |number: &mut u8| *number == SIGKILL || !self.paused;
-        let Some(number) = self.unheard.take_if(heard) else { return };
-        let running = matches!(self.standing, GuestStatus::Running { .. });
-        let heard = number == SIGKILL || !self.stubborn;
-        if running && heard && !self.immortal {
+        let is_delivered = |number: &mut u8| *number == SIGKILL || !self.paused;
+        let Some(number) = self.pending_signal.take_if(is_delivered) else { return };
+        let running = matches!(self.status, GuestStatus::Running { .. });
+        let is_delivered = number == SIGKILL || !self.stubborn;
+        if running && is_delivered && !self.immortal {
             self.exit(ExitCause::Signal(number));
         }
     }
 
     fn set_up(&mut self) {
-        if self.standing != GuestStatus::Idle {
+        if self.status != GuestStatus::Idle {
             return;
         }
         match self.script.0.first() {
             Some(ScriptStep::FailSetup) => {
                 let text = "cannot mount the delta disk: simulated failure".to_owned();
-                self.standing = GuestStatus::SetupFailed { text: text.clone() };
+                self.status = GuestStatus::SetupFailed { text: text.clone() };
                 self.send(GuestToHost::SetupFailed { text });
             }
             Some(ScriptStep::Missing) => {
                 let text = "exec: \"missing\": executable file not found in $PATH".to_owned();
                 let failure = StartFailure { code: 127, text };
-                self.standing = GuestStatus::StartFailed(failure.clone());
+                self.status = GuestStatus::StartFailed(failure.clone());
                 self.send(GuestToHost::StartFailed(failure));
             }
             Some(_) | None => {
-                self.standing =
+                self.status =
                     GuestStatus::Running { pid: 2, stdin_received: 0, stdin_upto: STDIN_WINDOW };
                 self.send(GuestToHost::Started { pid: 2, time_ns: now_ns() });
             }
@@ -341,15 +340,15 @@ impl Guest {
     }
 
     /// Runs the health check once, as a script that takes no time.
-    fn check(&mut self, spec: &GuestSpec) {
+    fn check_health(&mut self, spec: &GuestSpec) {
         let Some(check) = &spec.health else { return };
         let code = match Script::read(&check.command).0.first() {
             Some(ScriptStep::Exit(code)) => i32::from(*code),
             Some(_) | None => 0,
         };
         let health = if code == 0 { Health::Healthy } else { Health::Unhealthy };
-        let (began_ns, output) = (now_ns(), String::new());
-        let result = CheckResult { began_ns, ended_ns: began_ns, code, output };
+        let (started_ns, output) = (now_ns(), String::new());
+        let result = CheckResult { began_ns: started_ns, ended_ns: started_ns, code, output };
         self.health =
             Some(HealthReport { health, failing: u32::from(code != 0), log: vec![result] });
         self.report_health();
@@ -363,15 +362,15 @@ impl Guest {
         let log_bytes = self.log_bytes;
         let status = ExitStatus { cause, oom_killed: false, time_ns: now_ns(), log_bytes };
         self.write(Stream::Exit, &codec::encode(&status));
-        if self.settles.is_zero() {
+        if self.flush_duration.is_zero() {
             return self.flush_disks(status);
         }
-        self.standing = GuestStatus::Ending;
-        self.settling = Some((Instant::now() + self.settles, status));
+        self.status = GuestStatus::Ending;
+        self.pending_flush = Some((Instant::now() + self.flush_duration, status));
     }
 
     fn flush_disks(&mut self, status: ExitStatus) {
-        self.standing = GuestStatus::Exited(status);
+        self.status = GuestStatus::Exited(status);
         self.send(GuestToHost::Exited(status));
     }
 

@@ -42,18 +42,20 @@ pub struct SavedGuest {
 }
 
 impl Guest {
-    pub(super) fn follow(&mut self, control: GuestControl) {
+    pub(super) fn apply_control(&mut self, control: GuestControl) {
         match control {
-            GuestControl::Halt(answer) => self.still = answer.send(self.save()).is_ok(),
+            GuestControl::Halt(answer) => {
+                self.paused_for_migration = answer.send(self.save()).is_ok()
+            }
             GuestControl::Load(saved) => self.load(*saved),
-            GuestControl::GoOn => self.still = false,
+            GuestControl::GoOn => self.paused_for_migration = false,
         }
     }
 
     fn save(&self) -> SavedGuest {
         SavedGuest {
             at: self.at,
-            standing: self.standing.clone(),
+            standing: self.status.clone(),
             records: self.records,
             log_bytes: self.log_bytes,
             stdin: self.stdin.clone(),
@@ -61,10 +63,10 @@ impl Guest {
             stdin_ended: self.stdin_ended,
             stubborn: self.stubborn,
             immortal: self.immortal,
-            settles: self.settles,
-            settling: self.settling.map(|(_, status)| status),
+            settles: self.flush_duration,
+            settling: self.pending_flush.map(|(_, status)| status),
             health: self.health.clone(),
-            beside: self.beside.clone(),
+            beside: self.execs.clone(),
             endpoint: self.endpoint.save(),
             hosts_met: self.hosts_met,
             waiting: codec::encode(&self.waiting),
@@ -73,7 +75,7 @@ impl Guest {
 
     fn load(&mut self, saved: SavedGuest) {
         self.at = saved.at;
-        self.standing = saved.standing;
+        self.status = saved.standing;
         self.records = saved.records;
         self.log_bytes = saved.log_bytes;
         self.stdin = saved.stdin;
@@ -81,10 +83,10 @@ impl Guest {
         self.stdin_ended = saved.stdin_ended;
         self.stubborn = saved.stubborn;
         self.immortal = saved.immortal;
-        self.settles = saved.settles;
-        self.settling = saved.settling.map(|status| (Instant::now() + saved.settles, status));
+        self.flush_duration = saved.settles;
+        self.pending_flush = saved.settling.map(|status| (Instant::now() + saved.settles, status));
         self.health = saved.health;
-        self.beside = saved.beside;
+        self.execs = saved.beside;
         let restore = |saved: Vec<u8>| Endpoint::guest(PROTOCOL_MIN..=PROTOCOL_MAX).restore(&saved);
         if let Some(endpoint) = saved.endpoint.and_then(restore) {
             (self.endpoint, self.hosts_met) = (endpoint, saved.hosts_met);

@@ -63,7 +63,7 @@ impl Host {
 }
 
 #[test]
-fn a_lease_is_kept_then_slow_then_gone() {
+fn lease_state_degrades_from_kept_to_slow_to_gone() {
     let host = Host::new(Promise::ExactlyOne);
     let state = |now| host.keeper.leases(now).next().unwrap();
     let states = [2_999, 3_000, 7_999, 8_000].map(state);
@@ -74,7 +74,7 @@ fn a_lease_is_kept_then_slow_then_gone() {
 }
 
 #[test]
-fn an_exactly_one_run_is_frozen_before_its_lease_ends_and_thawed_by_a_renewal() {
+fn exactly_one_run_freezes_before_lease_expiry_and_thaws_on_renewal() {
     let mut host = Host::new(Promise::ExactlyOne);
     assert_eq!(host.check(7_999, None).reset_at, 10_000);
     assert_eq!(host.check(8_000, Some(KeeperStep::Freeze)).reset_at, 10_000);
@@ -90,7 +90,7 @@ fn an_exactly_one_run_is_frozen_before_its_lease_ends_and_thawed_by_a_renewal() 
 }
 
 #[test]
-fn neither_an_at_least_one_run_nor_one_on_another_datastore_is_frozen() {
+fn lease_loss_freezes_only_exactly_one_runs_on_that_datastore() {
     Host::new(Promise::AtLeastOne).check(60_000, None);
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(59_000, &[]);
@@ -98,7 +98,7 @@ fn neither_an_at_least_one_run_nor_one_on_another_datastore_is_frozen() {
 }
 
 #[test]
-fn a_renewal_counts_from_when_it_began() {
+fn lease_is_measured_from_start_of_renewal() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.keeper.renewals(1_000);
     assert_eq!(host.keeper.renewals(5_000), [], "one at a time");
@@ -108,10 +108,10 @@ fn a_renewal_counts_from_when_it_began() {
 }
 
 #[test]
-fn a_shorter_lease_counts_once_it_may_be_written_and_a_longer_one_once_it_is() {
+fn shorter_lease_applies_before_write_and_longer_lease_after() {
     for (lease_ms, frozen_at) in [(5_000, 3_100), (600_000, 8_000)] {
         let mut host = Host::new(Promise::ExactlyOne);
-        host.keeper.hear(HostConnectivity::Connected, Some(lease_ms), 100);
+        host.keeper.record_heartbeat(HostConnectivity::Connected, Some(lease_ms), 100);
         assert_eq!(host.keeper.renewals(100)[0].lease_ms, Some(lease_ms));
         host.check(frozen_at - 1, None);
         host.check(frozen_at, Some(KeeperStep::Freeze));
@@ -119,7 +119,7 @@ fn a_shorter_lease_counts_once_it_may_be_written_and_a_longer_one_once_it_is() {
 }
 
 #[test]
-fn a_fenced_run_has_its_grace_and_the_fence_is_obeyed_once_it_is_gone() {
+fn fence_allows_grace_period_and_is_acknowledged_after_run_exits() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(1_000, &[fence(3)]);
     assert_eq!(host.check(1_000, None).stops, fence(3).runs);
@@ -134,16 +134,18 @@ fn a_fenced_run_has_its_grace_and_the_fence_is_obeyed_once_it_is_gone() {
 }
 
 #[test]
-fn a_survey_from_before_a_fence_does_not_obey_it() {
+fn survey_older_than_fence_does_not_acknowledge_fence() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(1_000, &[fence(0)]);
-    let mut obeyed = |began| host.keeper.decide(&RunSurvey { began, runs: vec![] }, 1_100).obeyed;
-    assert_eq!(obeyed(1_000), []);
-    assert_eq!(obeyed(1_001), [NUMBER]);
+    let mut acknowledged = |started_at| {
+        host.keeper.decide(&RunSurvey { began: started_at, runs: vec![] }, 1_100).obeyed
+    };
+    assert_eq!(acknowledged(1_000), []);
+    assert_eq!(acknowledged(1_001), [NUMBER]);
 }
 
 #[test]
-fn there_is_no_grace_beyond_the_lease_nor_after_it() {
+fn grace_period_ends_when_lease_expires() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(1_000, &[fence(60)]);
     host.check(8_999, None);
@@ -155,7 +157,7 @@ fn there_is_no_grace_beyond_the_lease_nor_after_it() {
 }
 
 #[test]
-fn an_at_least_one_that_may_have_overlapped_is_left_to_the_node_for_a_moment() {
+fn node_gets_time_to_kill_possibly_overlapping_at_least_one_run() {
     let mut host = Host::new(Promise::AtLeastOne);
     host.renew(30_000, &[fence(60)]);
     assert_eq!(host.check(30_000, None).stops, fence(0).runs);
@@ -165,7 +167,7 @@ fn an_at_least_one_that_may_have_overlapped_is_left_to_the_node_for_a_moment() {
 }
 
 #[test]
-fn the_node_gets_the_same_time_to_kill_an_at_least_one_whatever_made_it_due() {
+fn at_least_one_kill_delay_is_equal_for_all_causes() {
     // Columns: case, datastore with the fence, grace period, time the fence is read, time the run
     // must stop.
     let cases = [
@@ -189,7 +191,7 @@ fn the_node_gets_the_same_time_to_kill_an_at_least_one_whatever_made_it_due() {
 }
 
 #[test]
-fn a_keeper_that_leaves_does_not_wait_for_the_node_to_kill_a_fenced_run() {
+fn exiting_keeper_kills_fenced_run_without_waiting_for_node() {
     let mut host = Host::new(Promise::AtLeastOne);
     host.renew(1_000, &[fence(0)]);
     host.check(1_000, None);
@@ -198,7 +200,7 @@ fn a_keeper_that_leaves_does_not_wait_for_the_node_to_kill_a_fenced_run() {
 }
 
 #[test]
-fn a_run_that_outlives_its_kill_starves_the_watchdog() {
+fn run_that_survives_kill_starves_watchdog() {
     let mut host = Host::new(Promise::AtLeastOne);
     host.renew(1_000, &[fence(0)]);
     host.check(1_000, None);
@@ -207,7 +209,7 @@ fn a_run_that_outlives_its_kill_starves_the_watchdog() {
 }
 
 #[test]
-fn a_fence_is_deleted_long_after_nothing_is_left_of_its_runs() {
+fn fence_is_deleted_only_long_after_fenced_runs_are_removed() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.activity = Some(Activity::Absent);
     host.renew(1_000, &[fence(0)]);
@@ -221,7 +223,7 @@ fn a_fence_is_deleted_long_after_nothing_is_left_of_its_runs() {
 }
 
 #[test]
-fn a_new_keeper_thaws_only_after_a_renewal_of_its_own() {
+fn restarted_keeper_thaws_runs_only_after_first_renewal() {
     for (fences, step) in [(vec![], KeeperStep::Thaw), (vec![fence(60)], KeeperStep::Kill)] {
         let (keeper, promise) = (Keeper::new(POLICY, 2, 50), Promise::ExactlyOne);
         let mut host = Host { keeper, promise, activity: Some(Activity::Executing) };
@@ -232,7 +234,7 @@ fn a_new_keeper_thaws_only_after_a_renewal_of_its_own() {
 }
 
 #[test]
-fn a_keeper_that_leaves_withdraws_the_leases_that_runs_depend_on() {
+fn exiting_keeper_withdraws_leases_that_runs_depend_on() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.keeper.leave(500);
     assert!(!host.check(500, None).over);
@@ -245,7 +247,7 @@ fn a_keeper_that_leaves_withdraws_the_leases_that_runs_depend_on() {
 }
 
 #[test]
-fn a_keeper_that_leaves_kills_what_it_cannot_thaw() {
+fn exiting_keeper_kills_runs_that_cannot_be_thawed() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.check(8_000, Some(KeeperStep::Freeze));
     host.activity = Some(Activity::Frozen);
@@ -257,9 +259,9 @@ fn a_keeper_that_leaves_kills_what_it_cannot_thaw() {
 }
 
 #[test]
-fn leases_say_what_the_node_does_until_it_is_silent() {
+fn lease_reports_node_connectivity_until_node_heartbeats_stop() {
     let mut host = Host::new(Promise::AtLeastOne);
-    host.keeper.hear(HostConnectivity::Isolated, None, 100);
+    host.keeper.record_heartbeat(HostConnectivity::Isolated, None, 100);
     assert_eq!(host.renew(100, &[]).unwrap().standing, HostConnectivity::Isolated);
     assert_eq!(host.renew(200, &[]), None);
     assert_eq!(host.renew(5_100, &[]).unwrap().standing, HostConnectivity::AgentDown);

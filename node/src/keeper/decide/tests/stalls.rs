@@ -11,7 +11,7 @@ const TICK: Millis = 100;
 
 /// The I/O speeds and faults that apply for a number of ticks.
 #[derive(Clone, Copy, Debug)]
-struct Weather {
+struct Phase {
     ticks: u64,
     /// Renewal steps completed per tick. The steps are: write the lease, read the fences, return
     /// the result.
@@ -31,18 +31,18 @@ struct Weather {
     /// The keeper is not scheduled. This fault and `ignores_signals` apply only on a host with a
     /// watchdog.
     stalled: bool,
-    deaf: bool,
+    ignores_signals: bool,
 }
 
-fn weather() -> impl Strategy<Value = Weather> {
+fn phase() -> impl Strategy<Value = Phase> {
     let io = || prop_oneof![2 => Just(0_u8), 1 => Just(1), 3 => Just(3)];
     let rare = || proptest::bool::weighted(0.15);
     let lease = prop::sample::select(vec![5_000_u64, 10_000, 10_000, 30_000]);
-    let troubles = (rare(), rare(), rare(), proptest::bool::weighted(0.03), rare(), rare());
-    (prop_oneof![1_u64..4, 1_u64..200], io(), io(), any::<bool>(), lease, troubles).prop_map(
-        |(ticks, keeper_io, witness_io, fences, lease_ms, troubles)| {
-            let (fails, full, restarts, leaves, stalled, deaf) = troubles;
-            Weather {
+    let faults = (rare(), rare(), rare(), proptest::bool::weighted(0.03), rare(), rare());
+    (prop_oneof![1_u64..4, 1_u64..200], io(), io(), any::<bool>(), lease, faults).prop_map(
+        |(ticks, keeper_io, witness_io, fences, lease_ms, faults)| {
+            let (fails, full, restarts, leaves, stalled, ignores_signals) = faults;
+            Phase {
                 ticks,
                 keeper_io,
                 witness_io,
@@ -53,7 +53,7 @@ fn weather() -> impl Strategy<Value = Weather> {
                 restarts,
                 leaves,
                 stalled,
-                deaf,
+                ignores_signals,
             }
         },
     )
@@ -62,14 +62,14 @@ fn weather() -> impl Strategy<Value = Weather> {
 enum Writer {
     Idle,
     Writes(Renewal),
-    Looks,
+    ReadsFences,
     Answers(Vec<Fence>),
 }
 
 enum Reader {
     Idle,
-    Reads { began: Millis, fence: Option<FenceNumber> },
-    Answers { began: Millis, fence: Option<FenceNumber>, reading: Option<LeaseReading> },
+    Reads { started_at: Millis, fence: Option<FenceNumber> },
+    Answers { started_at: Millis, fence: Option<FenceNumber>, reading: Option<LeaseReading> },
 }
 
 struct World {
@@ -108,27 +108,27 @@ impl World {
         }
     }
 
-    fn live(&mut self, weather: Weather) {
+    fn simulate(&mut self, phase: Phase) {
         if let Some(keeper) = &mut self.keeper {
-            if weather.restarts {
+            if phase.restarts {
                 (*keeper, self.writer) = (Keeper::new(POLICY, 1, self.now), Writer::Idle);
                 self.reset_at = self.reset_at.map(|at| at.min(self.now + 3_000));
             }
-            if weather.leaves {
+            if phase.leaves {
                 keeper.leave(self.now);
             }
         }
-        let guarded = self.reset_at.is_some();
-        for _ in 0..weather.ticks {
+        let has_watchdog = self.reset_at.is_some();
+        for _ in 0..phase.ticks {
             self.now += TICK;
             if self.reset_at.is_some_and(|at| at <= self.now) {
                 (self.keeper, self.activity) = (None, Activity::Absent);
             }
-            if !(guarded && weather.stalled) {
-                (0..weather.keeper_io).for_each(|_| self.write(weather));
-                self.keep(weather.lease_ms, guarded && weather.deaf);
+            if !(has_watchdog && phase.stalled) {
+                (0..phase.keeper_io).for_each(|_| self.write(phase));
+                self.step_keeper(phase.lease_ms, has_watchdog && phase.ignores_signals);
             }
-            (0..weather.witness_io).for_each(|_| self.witness(weather));
+            (0..phase.witness_io).for_each(|_| self.witness(phase));
             let (host, datastore) = (HostId::from_bytes([1; 16]), DatastoreId::from_bytes([2; 16]));
             if let Some(seen) = self.judge.sighting(host, datastore, self.witness_now()) {
                 self.proved |=
@@ -138,9 +138,9 @@ impl World {
         }
     }
 
-    fn keep(&mut self, lease_ms: Millis, deaf: bool) {
+    fn step_keeper(&mut self, lease_ms: Millis, ignores_signals: bool) {
         let Some(keeper) = &mut self.keeper else { return };
-        keeper.hear(HostConnectivity::Connected, Some(lease_ms), self.now);
+        keeper.record_heartbeat(HostConnectivity::Connected, Some(lease_ms), self.now);
         if let Some(renewal) = keeper.renewals(self.now).pop() {
             self.writer = Writer::Writes(renewal);
         }
@@ -150,7 +150,7 @@ impl World {
         for (_, step) in decision.steps {
             self.activity = match step {
                 KeeperStep::Thaw => Activity::Executing,
-                KeeperStep::Freeze | KeeperStep::Kill if deaf => self.activity,
+                KeeperStep::Freeze | KeeperStep::Kill if ignores_signals => self.activity,
                 KeeperStep::Freeze => Activity::Frozen,
                 KeeperStep::Kill => Activity::Absent,
             };
@@ -160,13 +160,13 @@ impl World {
         }
         // An exiting keeper disarms the watchdog. A kill signal that it has sent eventually takes
         // effect.
-        if decision.over && !deaf {
+        if decision.over && !ignores_signals {
             assert_ne!(self.activity, Activity::Frozen, "it is left frozen");
             (self.keeper, self.reset_at) = (None, None);
         }
     }
 
-    fn write(&mut self, weather: Weather) {
+    fn write(&mut self, phase: Phase) {
         let Some(keeper) = &mut self.keeper else { return };
         self.writer = match std::mem::replace(&mut self.writer, Writer::Idle) {
             Writer::Idle => Writer::Idle,
@@ -174,31 +174,31 @@ impl World {
                 self.counter += 1;
                 let reading =
                     |lease_ms| LeaseReading { counter: self.counter, lease_ms, standing, obeyed };
-                self.lease = lease_ms.filter(|_| !weather.full).map(reading);
-                Writer::Looks
+                self.lease = lease_ms.filter(|_| !phase.full).map(reading);
+                Writer::ReadsFences
             }
-            Writer::Looks => {
+            Writer::ReadsFences => {
                 Writer::Answers(Vec::from_iter(self.fenced.then(|| fence(self.grace_seconds))))
             }
             Writer::Answers(fences) => {
-                keeper.renewed(0, (!weather.fails).then_some(&fences[..]), self.now);
+                keeper.renewed(0, (!phase.fails).then_some(&fences[..]), self.now);
                 Writer::Idle
             }
         };
     }
 
-    fn witness(&mut self, weather: Weather) {
+    fn witness(&mut self, phase: Phase) {
         let now = self.witness_now();
         self.reader = match std::mem::replace(&mut self.reader, Reader::Idle) {
             Reader::Idle => {
-                self.fenced |= weather.fences;
-                Reader::Reads { began: now, fence: self.fenced.then_some(NUMBER) }
+                self.fenced |= phase.fences;
+                Reader::Reads { started_at: now, fence: self.fenced.then_some(NUMBER) }
             }
-            Reader::Reads { began, fence } => {
-                Reader::Answers { began, fence, reading: self.lease.clone() }
+            Reader::Reads { started_at, fence } => {
+                Reader::Answers { started_at, fence, reading: self.lease.clone() }
             }
-            Reader::Answers { began, fence, reading } => {
-                self.judge.read(began, now, fence, reading);
+            Reader::Answers { started_at, fence, reading } => {
+                self.judge.read(started_at, now, fence, reading);
                 Reader::Idle
             }
         };
@@ -214,21 +214,21 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
 
     #[test]
-    fn a_fenced_run_never_executes_once_its_lease_is_said_to_have_ended(
+    fn fenced_run_never_executes_after_witness_reports_proof(
         watchdog: bool,
         grace_seconds in prop::sample::select(vec![0_u32, 5, 600]),
-        weathers in prop::collection::vec(weather(), 1..12),
+        phases in prop::collection::vec(phase(), 1..12),
     ) {
         let mut world = World::new(watchdog, grace_seconds);
-        for weather in weathers {
-            world.live(weather);
+        for phase in phases {
+            world.simulate(phase);
         }
     }
 }
 
 #[test]
-fn a_host_that_loses_its_datastore_is_proved_to_have_ended_and_a_healthy_one_is_left_alone() {
-    let fair = Weather {
+fn witness_gets_proof_after_datastore_loss_but_healthy_run_continues() {
+    let healthy = Phase {
         ticks: 600,
         keeper_io: 3,
         witness_io: 3,
@@ -239,16 +239,16 @@ fn a_host_that_loses_its_datastore_is_proved_to_have_ended_and_a_healthy_one_is_
         restarts: false,
         leaves: false,
         stalled: false,
-        deaf: false,
+        ignores_signals: false,
     };
     let mut world = World::new(true, 600);
-    world.live(fair);
-    world.live(Weather { full: true, ..fair });
+    world.simulate(healthy);
+    world.simulate(Phase { full: true, ..healthy });
     assert_eq!(world.activity, Activity::Executing);
-    world.live(fair);
-    world.live(Weather { ticks: 105, keeper_io: 0, fences: true, ..fair });
+    world.simulate(healthy);
+    world.simulate(Phase { ticks: 105, keeper_io: 0, fences: true, ..healthy });
     assert_eq!((world.proved, world.activity), (true, Activity::Frozen));
-    world.live(fair);
+    world.simulate(healthy);
     assert_eq!(world.activity, Activity::Absent);
     assert!(world.keeper.is_some(), "the host was not reset");
 }

@@ -36,7 +36,7 @@ fn any_event() -> impl Strategy<Value = LifecycleEvent> {
         LifecycleEvent::Machine(HypervisorEvent::LogOverflow),
         LifecycleEvent::Machine(HypervisorEvent::OutputLost),
         LifecycleEvent::Machine(HypervisorEvent::LostDisk),
-        gone(),
+        vm_gone(),
         LifecycleEvent::Agent(GuestAgentEvent::Idle),
         LifecycleEvent::Agent(GuestAgentEvent::Starting),
         LifecycleEvent::Agent(GuestAgentEvent::ProcessStarted),
@@ -71,46 +71,48 @@ struct World {
     machine: bool,
     process: bool,
     recorded: bool,
-    left_over: bool,
+    was_launched: bool,
     /// Responses that have not been delivered yet.
     pending: VecDeque<LifecycleEvent>,
     timers: BTreeSet<Timer>,
-    told_started: u32,
-    told_ended: u32,
+    starts_reported: u32,
+    exits_reported: u32,
     finished: bool,
 }
 
 impl World {
-    fn carry_out(&mut self, action: LifecycleAction, luck: u8) {
-        let lucky = !luck.is_multiple_of(4);
+    fn execute(&mut self, action: LifecycleAction, roll: u8) {
+        let succeeds = !roll.is_multiple_of(4);
         match action {
             LifecycleAction::FindWhatIsLeft => {
-                let left = if self.machine {
+                let previous = if self.machine {
                     PreviousState::Machine { started_at: self.process.then_some(Timestamp(1)) }
                 } else {
-                    PreviousState::Nothing { launched: self.left_over }
+                    PreviousState::Nothing { launched: self.was_launched }
                 };
-                self.pending.push_back(LifecycleEvent::Left(left));
+                self.pending.push_back(LifecycleEvent::Left(previous));
             }
-            LifecycleAction::Prepare => self.pending.push_back(LifecycleEvent::Machine(if lucky {
-                HypervisorEvent::Prepared
-            } else {
-                HypervisorEvent::PrepareFailed(exit(128))
-            })),
+            LifecycleAction::Prepare => {
+                self.pending.push_back(LifecycleEvent::Machine(if succeeds {
+                    HypervisorEvent::Prepared
+                } else {
+                    HypervisorEvent::PrepareFailed(exit(128))
+                }))
+            }
             LifecycleAction::Queue => {
                 self.pending.push_back(LifecycleEvent::Machine(HypervisorEvent::SlotTaken))
             }
             LifecycleAction::Launch => {
                 assert!(!self.machine, "two machines of one run");
-                self.machine = lucky;
-                self.pending.push_back(LifecycleEvent::Machine(if lucky {
+                self.machine = succeeds;
+                self.pending.push_back(LifecycleEvent::Machine(if succeeds {
                     HypervisorEvent::Launched
                 } else {
                     HypervisorEvent::LaunchFailed(exit(128))
                 }));
             }
             LifecycleAction::Connect => {
-                if lucky {
+                if succeeds {
                     self.pending.push_back(LifecycleEvent::Agent(if self.process {
                         GuestAgentEvent::ProcessStarted
                     } else {
@@ -119,15 +121,15 @@ impl World {
                 }
             }
             LifecycleAction::SetUp => {
-                self.process = lucky;
-                self.pending.push_back(LifecycleEvent::Agent(match luck % 3 {
+                self.process = succeeds;
+                self.pending.push_back(LifecycleEvent::Agent(match roll % 3 {
                     0 => GuestAgentEvent::StartFailed(exit(127)),
                     1 => GuestAgentEvent::ProcessStarted,
                     _ => GuestAgentEvent::Broken("luck".to_owned()),
                 }));
             }
             LifecycleAction::Signal(_) => {
-                if lucky && self.process {
+                if succeeds && self.process {
                     self.process = false;
                     self.pending.push_back(LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(
                         exit(143),
@@ -141,19 +143,21 @@ impl World {
                 self.timers.remove(&timer);
             }
             LifecycleAction::AskExecuting => {
-                self.pending.push_back(LifecycleEvent::Machine(HypervisorEvent::Executing(lucky)));
+                self.pending
+                    .push_back(LifecycleEvent::Machine(HypervisorEvent::Executing(succeeds)));
             }
             LifecycleAction::LookForEnd => {
-                self.pending.push_back(LifecycleEvent::Machine(HypervisorEvent::EndLogged(lucky)));
+                self.pending
+                    .push_back(LifecycleEvent::Machine(HypervisorEvent::EndLogged(succeeds)));
             }
             LifecycleAction::PowerOff => {
                 self.machine = false;
                 self.process = false;
-                self.pending.push_back(gone());
+                self.pending.push_back(vm_gone());
             }
             LifecycleAction::SeekEnd => {
                 assert!(!self.machine, "the log is read while it grows");
-                let found = (!lucky).then_some((exit(0), Timestamp(4)));
+                let found = (!succeeds).then_some((exit(0), Timestamp(4)));
                 self.pending.push_back(LifecycleEvent::Sought(found));
             }
             LifecycleAction::Record(_) => {
@@ -162,13 +166,13 @@ impl World {
                 self.pending.push_back(LifecycleEvent::Chore(TaskEvent::Recorded));
             }
             LifecycleAction::TellStarted(_) => {
-                assert_eq!(self.told_ended, 0, "a start after the end");
-                self.told_started += 1;
+                assert_eq!(self.exits_reported, 0, "a start after the end");
+                self.starts_reported += 1;
             }
             LifecycleAction::TellEnded(_) => {
                 assert!(self.recorded, "an end is told before it is recorded");
                 assert!(!self.machine, "an end is told while the machine runs");
-                self.told_ended += 1;
+                self.exits_reported += 1;
                 self.pending.push_back(LifecycleEvent::Chore(TaskEvent::Told));
             }
             LifecycleAction::Clean => {
@@ -186,7 +190,7 @@ proptest! {
     /// For any sequence of events, there is at most one terminal fact, and no action after the
     /// final state.
     #[test]
-    fn no_order_of_events_tells_two_ends(
+    fn no_event_order_reports_two_exits(
         events in prop::collection::vec(any_event(), 0..60),
     ) {
         let mut run = Run::new();
@@ -195,7 +199,7 @@ proptest! {
             let actions = run.on(event);
             prop_assert!(!done || actions.is_empty(), "{actions:?} after the end");
         }
-        prop_assert!(run.told().len() <= 1);
+        prop_assert!(run.reported_outcomes().len() <= 1);
         let started =
             run.actions.iter().filter(|action| matches!(action, LifecycleAction::TellStarted(_))).count();
         prop_assert!(started <= 1);
@@ -204,26 +208,26 @@ proptest! {
     /// In any environment and at any moment, a kill ends the run with one terminal fact and leaves
     /// no VM or timer.
     #[test]
-    fn a_kill_always_ends_the_run(
+    fn kill_always_ends_run(
         adopted in any::<bool>(),
         world in (any::<bool>(), any::<bool>(), any::<bool>()),
         script in prop::collection::vec((0..8_u8, any::<u8>(), stop_order()), 0..80),
-        lucks in prop::collection::vec(any::<u8>(), 40),
+        rolls in prop::collection::vec(any::<u8>(), 40),
     ) {
-        let (machine, process, left_over) = world;
+        let (machine, process, was_launched) = world;
         let mut world = World::default();
         if adopted {
             world.machine = machine;
             world.process = machine && process;
-            world.left_over = left_over || machine;
+            world.was_launched = was_launched || machine;
         }
         let mut run = Run::new();
         let first = if adopted { LifecycleEvent::Adopt } else { LifecycleEvent::Begin };
         for action in run.on(first) {
-            world.carry_out(action, 1);
+            world.execute(action, 1);
         }
         // Run a random script of orders, timeouts and failures.
-        for (choice, luck, order) in script {
+        for (choice, roll, order) in script {
             let event = match choice {
                 0 => Some(LifecycleEvent::Order(OrderEvent::Stop(order))),
                 1 => world.timers.pop_first().map(LifecycleEvent::Expired),
@@ -235,27 +239,27 @@ proptest! {
                 4 if world.machine => {
                     world.machine = false;
                     world.process = false;
-                    Some(gone())
+                    Some(vm_gone())
                 }
                 _ => world.pending.pop_front(),
             };
             for action in event.map(|event| run.on(event)).unwrap_or_default() {
-                world.carry_out(action, luck);
+                world.execute(action, roll);
             }
         }
         // Send the kill, then deliver only the environment's responses.
         for action in run.on(LifecycleEvent::Order(OrderEvent::Kill)) {
-            world.carry_out(action, 1);
+            world.execute(action, 1);
         }
-        for luck in lucks {
+        for roll in rolls {
             let Some(event) = world.pending.pop_front() else { break };
             for action in run.on(event) {
-                world.carry_out(action, luck);
+                world.execute(action, roll);
             }
         }
         prop_assert!(run.state.is_done(), "stuck in {:?}", run.state);
         prop_assert!(world.finished);
-        prop_assert_eq!(world.told_ended, 1);
+        prop_assert_eq!(world.exits_reported, 1);
         prop_assert!(!world.machine);
         prop_assert!(world.timers.is_empty(), "timers left: {:?}", world.timers);
     }
@@ -263,9 +267,9 @@ proptest! {
     /// The timers alone make a stop with a grace period end every run, even if the process and the
     /// guest ignore all signals.
     #[test]
-    fn a_stop_with_a_grace_always_ends_the_run(
+    fn stop_with_grace_period_always_ends_run(
         seconds in 0..100_u32,
-        deaf in any::<bool>(),
+        ignores_signals in any::<bool>(),
         writes_for_ever in any::<bool>(),
     ) {
         let mut run = Run::running();
@@ -280,14 +284,14 @@ proptest! {
                     LifecycleAction::Disarm(timer) => drop(timers.remove(&timer)),
                     LifecycleAction::Signal(number) => {
                         signals.push(number);
-                        if !deaf && number == 9 {
+                        if !ignores_signals && number == 9 {
                             events.push_back(LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit(137))));
                         }
                     }
                     LifecycleAction::LookForEnd => {
                         events.push_back(LifecycleEvent::Machine(HypervisorEvent::EndLogged(writes_for_ever)));
                     }
-                    LifecycleAction::PowerOff => events.push_back(gone()),
+                    LifecycleAction::PowerOff => events.push_back(vm_gone()),
                     LifecycleAction::SeekEnd => events.push_back(LifecycleEvent::Sought(None)),
                     LifecycleAction::Record(_) => events.push_back(LifecycleEvent::Chore(TaskEvent::Recorded)),
                     LifecycleAction::TellEnded(_) => events.push_back(LifecycleEvent::Chore(TaskEvent::Told)),
@@ -312,6 +316,6 @@ proptest! {
         }
         prop_assert!(run.state.is_done());
         prop_assert_eq!(signals, [15, 9]);
-        prop_assert_eq!(run.told()[0].exit.code, 137);
+        prop_assert_eq!(run.reported_outcomes()[0].exit.code, 137);
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! The cell ensures exclusive access to the folder.
 
-use super::{BackupManifest, BackupStore, ChunkListing, chunk_path, list_path, marker_path};
+use super::{BackupManifest, BackupStore, ChunkListing, chunk_path, manifest_path, marker_path};
 use berth_model::volume::{is_manual_backup, series};
 use berth_model::{EndpointId, Timestamp, Volume};
 use futures_util::{StreamExt as _, stream};
@@ -21,7 +21,7 @@ pub const BY_HAND_MAX: usize = 256;
 impl BackupStore {
     /// Fails if the endpoint has reached its limit of manual backups. Backups that are still in
     /// progress are not counted.
-    pub async fn check_room(&self, endpoint: EndpointId) -> Result<(), String> {
+    pub async fn check_manual_limit(&self, endpoint: EndpointId) -> Result<(), String> {
         let all = self.list(endpoint).await?;
         if all.iter().filter(|backup| is_manual_backup(backup)).count() < BY_HAND_MAX {
             return Ok(());
@@ -40,11 +40,11 @@ impl BackupStore {
         backup: &str,
         since: Timestamp,
     ) -> Result<(), String> {
-        let none = || format!("no backup {backup} in {}", self.name);
-        let (volume, name) = backup.split_once('/').ok_or_else(none)?;
+        let not_found = || format!("no backup {backup} in {}", self.name);
+        let (volume, name) = backup.split_once('/').ok_or_else(not_found)?;
         let folder = self.folder(endpoint, volume);
-        let is_it = |other: &str, _: &BackupManifest| other == name;
-        if self.clear(&folder, since, is_it).await? == 0 { Err(none()) } else { Ok(()) }
+        let is_target = |other: &str, _: &BackupManifest| other == name;
+        if self.clear(&folder, since, is_target).await? == 0 { Err(not_found()) } else { Ok(()) }
     }
 
     /// Applies retention to the series of `name`: keeps `older` earlier backups of this volume, and
@@ -58,9 +58,9 @@ impl BackupStore {
         since: Timestamp,
     ) -> Result<(), String> {
         let mut own = 0;
-        let is_surplus = |other: &str, list: &BackupManifest| {
+        let is_surplus = |other: &str, manifest: &BackupManifest| {
             let is_older = series(name).is_some() && series(other) == series(name) && other < name;
-            if is_older && list.volume.id == volume.id {
+            if is_older && manifest.volume.id == volume.id {
                 own += 1;
                 return own > usize::from(older);
             }
@@ -78,25 +78,26 @@ impl BackupStore {
         since: Timestamp,
         mut is_surplus: impl FnMut(&str, &BackupManifest) -> bool,
     ) -> Result<usize, String> {
-        let ChunkListing { chunks: mut unnamed, marked } = self.chunks(folder).await?;
-        unnamed.retain(|_, came| *came < since);
+        let ChunkListing { chunks: mut unreferenced, marked } = self.chunks(folder).await?;
+        unreferenced.retain(|_, modified| *modified < since);
         let mut surplus = Vec::new();
         // Names end in a timestamp, so reverse order is newest first.
         for name in self.names(folder).await?.iter().rev() {
-            let Some(list) = self.list_of(folder, name).await? else { continue };
-            if is_surplus(name, &list) {
-                surplus.push(list_path(folder, name));
+            let Some(manifest) = self.read_manifest(folder, name).await? else { continue };
+            if is_surplus(name, &manifest) {
+                surplus.push(manifest_path(folder, name));
                 continue;
             }
-            for digest in list.chunks.values() {
-                unnamed.remove(digest);
+            for digest in manifest.chunks.values() {
+                unreferenced.remove(digest);
             }
         }
         let count = surplus.len();
         self.delete(surplus).await?;
-        self.delete(unnamed.keys().map(|digest| chunk_path(folder, *digest)).collect()).await?;
+        self.delete(unreferenced.keys().map(|digest| chunk_path(folder, *digest)).collect())
+            .await?;
         // Last, so that no corrupt chunk outlives its marker.
-        let markers = marked.into_iter().filter(|digest| unnamed.contains_key(digest));
+        let markers = marked.into_iter().filter(|digest| unreferenced.contains_key(digest));
         self.delete(markers.map(|digest| marker_path(folder, digest)).collect()).await?;
         Ok(count)
     }
@@ -125,5 +126,13 @@ impl BackupStore {
             }
         }
         Ok(())
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl BackupStore {
+    pub async fn check_room(&self, endpoint: EndpointId) -> Result<(), String> {
+        self.check_manual_limit(endpoint).await
     }
 }

@@ -1,6 +1,8 @@
 //! Restores and verifies backups.
 
-use super::{BackupManifest, BackupStore, UNDER_WAY, blocking, chunk_path, marker_path, next_of};
+use super::{
+    BackupManifest, BackupStore, CHUNKS_IN_FLIGHT, blocking, chunk_path, marker_path, next_of,
+};
 use crate::volumes::backups::chunks::{self, Digest};
 use crate::volumes::job_client::JobClient;
 use berth_model::{Bytes, EndpointId, Volume};
@@ -14,9 +16,9 @@ use tokio::task::JoinSet;
 
 /// The result of checking a chunk.
 enum ChunkStatus {
-    Whole,
+    Intact,
     Missing,
-    Changed,
+    Corrupt,
     /// The store has the chunk but refuses to return it. Holds the error message.
     Unreadable(String),
 }
@@ -30,9 +32,9 @@ impl BackupStore {
         raw: &std::path::Path,
         client: &JobClient,
     ) -> Result<(), String> {
-        let (folder, list) = self.find(volume.endpoint(), backup).await?;
-        let (needed, size) = (list.volume.size.rounded_up(), volume.size);
-        if list.volume.size > size {
+        let (folder, manifest) = self.find(volume.endpoint(), backup).await?;
+        let (needed, size) = (manifest.volume.size.rounded_up(), volume.size);
+        if manifest.volume.size > size {
             let (name, wanted) = (&volume.name, needed.to_string().replace(' ', ""));
             return Err(format!(
                 "the backup needs {needed}, but the volume has {size}; run berth volume resize \
@@ -46,7 +48,7 @@ impl BackupStore {
             Ok(Arc::new(file))
         });
         let file = file.await?;
-        client.while_there(self.read(&folder, backup, list, Some(file), client)).await
+        client.until_disconnected(self.read(&folder, backup, manifest, Some(file), client)).await
     }
 
     /// Reads a backup and checks each chunk against its digest.
@@ -56,8 +58,8 @@ impl BackupStore {
         backup: &str,
         client: &JobClient,
     ) -> Result<(), String> {
-        let (folder, list) = self.find(endpoint, backup).await?;
-        client.while_there(self.read(&folder, backup, list, None, client)).await
+        let (folder, manifest) = self.find(endpoint, backup).await?;
+        client.until_disconnected(self.read(&folder, backup, manifest, None, client)).await
     }
 
     /// Reads and verifies all chunks. If `file` is given, writes each chunk at its offset.
@@ -65,47 +67,47 @@ impl BackupStore {
         &self,
         folder: &Path,
         backup: &str,
-        list: BackupManifest,
+        manifest: BackupManifest,
         file: Option<Arc<File>>,
         client: &JobClient,
     ) -> Result<(), String> {
-        let size = list.volume.size;
-        let (mut missing, mut changed) = (0_u64, 0_u64);
+        let size = manifest.volume.size;
+        let (mut missing, mut corrupt) = (0_u64, 0_u64);
         let (mut unreadable, mut first_error) = (0_u64, None);
-        let mut chunks = list.chunks.into_iter();
-        let mut under_way = JoinSet::new();
+        let mut chunks = manifest.chunks.into_iter();
+        let mut in_flight = JoinSet::new();
         loop {
-            while under_way.len() < UNDER_WAY
-                && let Some((piece, digest)) = chunks.next()
+            while in_flight.len() < CHUNKS_IN_FLIGHT
+                && let Some((index, digest)) = chunks.next()
             {
-                under_way.spawn(self.clone().fetch(
+                in_flight.spawn(self.clone().fetch(
                     folder.clone(),
                     digest,
-                    piece,
+                    index,
                     size,
                     file.clone(),
                 ));
-                client.tell(Bytes(piece.saturating_mul(PIECE).min(size.0)), size);
+                client.report_progress(Bytes(index.saturating_mul(PIECE).min(size.0)), size);
             }
-            match next_of(&mut under_way).await? {
+            match next_of(&mut in_flight).await? {
                 None => break,
-                Some(ChunkStatus::Whole) => {}
+                Some(ChunkStatus::Intact) => {}
                 Some(ChunkStatus::Missing) => missing += 1,
-                Some(ChunkStatus::Changed) => changed += 1,
+                Some(ChunkStatus::Corrupt) => corrupt += 1,
                 Some(ChunkStatus::Unreadable(error)) => {
                     unreadable += 1;
                     first_error.get_or_insert(error);
                 }
             }
         }
-        if missing + changed + unreadable == 0 {
+        if missing + corrupt + unreadable == 0 {
             return Ok(());
         }
         let missing = match missing {
             1 => "1 chunk is missing".to_owned(),
             many => format!("{many} chunks are missing"),
         };
-        let changed = match changed {
+        let corrupt = match corrupt {
             1 => "1 is corrupt".to_owned(),
             many => format!("{many} are corrupt"),
         };
@@ -115,14 +117,14 @@ impl BackupStore {
                  the permissions): {error}"
             )
         });
-        Err(format!("backup {backup} is damaged: {missing}, {changed}{unreadable}"))
+        Err(format!("backup {backup} is damaged: {missing}, {corrupt}{unreadable}"))
     }
 
     async fn fetch(
         self,
         folder: Path,
         digest: Digest,
-        piece: u64,
+        index: u64,
         size: Bytes,
         file: Option<Arc<File>>,
     ) -> Result<ChunkStatus, String> {
@@ -141,20 +143,20 @@ impl BackupStore {
                 };
             }
         };
-        let start = piece.saturating_mul(PIECE);
-        let most = size.0.saturating_sub(start);
+        let start = index.saturating_mul(PIECE);
+        let max_length = size.0.saturating_sub(start);
         let fetched = blocking(move || {
             let content = chunks::unpack(&packed, digest);
-            let Some(content) = content.filter(|content| content.len() as u64 <= most) else {
-                return Ok(ChunkStatus::Changed);
+            let Some(content) = content.filter(|content| content.len() as u64 <= max_length) else {
+                return Ok(ChunkStatus::Corrupt);
             };
             if let Some(file) = file {
                 file.write_all_at(&content, start)?;
             }
-            Ok(ChunkStatus::Whole)
+            Ok(ChunkStatus::Intact)
         });
         let found = fetched.await?;
-        if matches!(found, ChunkStatus::Changed)
+        if matches!(found, ChunkStatus::Corrupt)
             && let Err(error) = self.put(&marker_path(&folder, digest), Vec::new()).await
         {
             tracing::warn!(%digest, error,

@@ -2,7 +2,8 @@
 
 use super::reuse::Reuse;
 use super::{
-    BackupManifest, BackupStore, FORMAT, UNDER_WAY, blocking, chunk_path, list_path, next_of,
+    BackupManifest, BackupStore, CHUNKS_IN_FLIGHT, FORMAT, blocking, chunk_path, manifest_path,
+    next_of,
 };
 use crate::volumes::backups::chunks::{self, Digest};
 use crate::volumes::job_client::JobClient;
@@ -27,11 +28,11 @@ impl BackupStore {
         volume: &Volume,
         name: &str,
         base: Option<&str>,
-        shown: &mut dyn DiskExport,
+        export: &mut dyn DiskExport,
         keep: u16,
         client: &JobClient,
     ) -> Result<(), String> {
-        self.save_with_warnings(volume, name, base, shown, keep, client).await.map(drop)
+        self.save_with_warnings(volume, name, base, export, keep, client).await.map(drop)
     }
 
     /// Like [`Self::save`], but also returns warnings for the owner about a backup that succeeded.
@@ -40,13 +41,13 @@ impl BackupStore {
         volume: &Volume,
         name: &str,
         base: Option<&str>,
-        shown: &mut dyn DiskExport,
+        export: &mut dyn DiskExport,
         keep: u16,
         client: &JobClient,
     ) -> Result<Vec<String>, String> {
         let folder = self.folder(volume.endpoint(), &volume.name);
         let saving = async {
-            let reuse = self.write(&folder, volume, name, base, shown, client).await?;
+            let reuse = self.write(&folder, volume, name, base, export, client).await?;
             let (replaced, markers) = reuse.replaced();
             let mut warnings = Vec::new();
             if replaced > 0 {
@@ -69,7 +70,7 @@ impl BackupStore {
             }
             Ok(warnings)
         };
-        client.while_there(saving).await
+        client.until_disconnected(saving).await
     }
 
     /// Uploads the chunks that cannot be reused from the base's manifest, and then the new
@@ -80,66 +81,66 @@ impl BackupStore {
         volume: &Volume,
         name: &str,
         base: Option<&str>,
-        shown: &mut dyn DiskExport,
+        export: &mut dyn DiskExport,
         client: &JobClient,
     ) -> Result<Arc<Reuse>, String> {
         // Fail early if the directory is missing, for example because it is not mounted. The writes
         // below would recreate it.
         self.sync().await?;
-        self.forget_drafts(folder).await?;
+        self.remove_drafts(folder).await?;
         let mut chunks = match base {
             None => BTreeMap::new(),
             Some(base) => {
-                let list = self.list_of(folder, base).await?;
-                let none = || format!("no backup {}/{base} in {}", volume.name, self.name);
-                list.ok_or_else(none)?.chunks
+                let manifest = self.read_manifest(folder, base).await?;
+                let not_found = || format!("no backup {}/{base} in {}", volume.name, self.name);
+                manifest.ok_or_else(not_found)?.chunks
             }
         };
         let reuse = Arc::new(Reuse::new(self.clone(), folder.clone(), self.chunks(folder).await?));
-        let unread = |error: io::Error| format!("cannot read the volume: {error}");
-        let changed = shown.changed().await.map_err(unread)?;
-        let size = shown.size();
-        let pieces = size.0.div_ceil(PIECE);
-        chunks.retain(|piece, _| *piece < pieces);
-        let mut under_way = JoinSet::new();
-        let is_changed = |piece: u64| {
-            let next = changed.partition_point(|range| range.end <= piece);
-            changed.get(next).is_some_and(|range| range.start <= piece)
+        let read_error = |error: io::Error| format!("cannot read the volume: {error}");
+        let changed = export.changed().await.map_err(read_error)?;
+        let size = export.size();
+        let chunk_count = size.0.div_ceil(PIECE);
+        chunks.retain(|index, _| *index < chunk_count);
+        let mut in_flight = JoinSet::new();
+        let is_changed = |index: u64| {
+            let next = changed.partition_point(|range| range.end <= index);
+            changed.get(next).is_some_and(|range| range.start <= index)
         };
-        for first in (0..pieces).step_by(PROBES) {
-            let batch = first..pieces.min(first + PROBES as u64);
-            let is_kept = |piece: u64| {
-                let (same, stored, reuse) =
-                    (!is_changed(piece), chunks.get(&piece).copied(), &reuse);
+        for first in (0..chunk_count).step_by(PROBES) {
+            let batch = first..chunk_count.min(first + PROBES as u64);
+            let is_reusable = |index: u64| {
+                let (is_unchanged, stored, reuse) =
+                    (!is_changed(index), chunks.get(&index).copied(), &reuse);
                 async move {
                     match stored {
-                        Some(digest) if same => reuse.is_usable(digest).await,
-                        Some(_) | None => same,
+                        Some(digest) if is_unchanged => reuse.is_usable(digest).await,
+                        Some(_) | None => is_unchanged,
                     }
                 }
             };
-            let kept = join_all(batch.clone().map(is_kept)).await;
-            for (piece, _) in batch.zip(kept).filter(|(_, kept)| !kept) {
-                chunks.remove(&piece);
-                if let Some(content) = shown.read(piece).await.map_err(unread)? {
-                    if under_way.len() == UNDER_WAY {
-                        chunks.extend(next_of(&mut under_way).await?);
+            let reusable = join_all(batch.clone().map(is_reusable)).await;
+            for (index, _) in batch.zip(reusable).filter(|(_, reusable)| !reusable) {
+                chunks.remove(&index);
+                if let Some(content) = export.read(index).await.map_err(read_error)? {
+                    if in_flight.len() == CHUNKS_IN_FLIGHT {
+                        chunks.extend(next_of(&mut in_flight).await?);
                     }
                     let reuse = Arc::clone(&reuse);
-                    under_way.spawn(self.clone().send(folder.clone(), piece, content, reuse));
+                    in_flight.spawn(self.clone().send(folder.clone(), index, content, reuse));
                 }
-                client.tell(Bytes(((piece + 1) * PIECE).min(size.0)), size);
+                client.report_progress(Bytes(((index + 1) * PIECE).min(size.0)), size);
             }
-            client.tell(Bytes(((first + PROBES as u64) * PIECE).min(size.0)), size);
+            client.report_progress(Bytes(((first + PROBES as u64) * PIECE).min(size.0)), size);
         }
-        while let Some((piece, digest)) = next_of(&mut under_way).await? {
-            chunks.insert(piece, digest);
+        while let Some((index, digest)) = next_of(&mut in_flight).await? {
+            chunks.insert(index, digest);
         }
-        let list =
+        let manifest =
             BackupManifest { format: FORMAT, volume: Volume { size, ..volume.clone() }, chunks };
-        let list = serde_json::to_vec(&list).map_err(|error| error.to_string())?;
+        let manifest = serde_json::to_vec(&manifest).map_err(|error| error.to_string())?;
         self.sync().await?;
-        self.put(&list_path(folder, name), list).await?;
+        self.put(&manifest_path(folder, name), manifest).await?;
         self.sync().await.map(|()| reuse)
     }
 
@@ -147,7 +148,7 @@ impl BackupStore {
     async fn send(
         self,
         folder: Path,
-        piece: u64,
+        index: u64,
         content: Vec<u8>,
         reuse: Arc<Reuse>,
     ) -> Result<(u64, Digest), String> {
@@ -156,6 +157,6 @@ impl BackupStore {
             let packed = blocking(move || Ok(chunks::pack(&content))).await?;
             self.put(&chunk_path(&folder, digest), packed).await?;
         }
-        Ok((piece, digest))
+        Ok((index, digest))
     }
 }

@@ -4,22 +4,22 @@ use super::*;
 
 /// Creates a disk with one short chunk, so that these tests spend little time hashing.
 fn small_disk() -> Disk {
-    let mut disk = Disk { pieces: BTreeMap::new(), changed: BTreeSet::new(), read: Vec::new() };
+    let mut disk = Disk { chunks: BTreeMap::new(), changed: BTreeSet::new(), read: Vec::new() };
     disk.write(4, 1);
     disk
 }
 
 async fn warnings(store: &BackupStore, day: u64, base: Option<&str>, disk: &mut Disk) -> String {
-    let (volume, name, client) = (volume(), night(day), JobClient::patient());
+    let (volume, name, client) = (volume(), night(day), JobClient::always_connected());
     let saved = store.save_with_warnings(&volume, &name, base, disk, 1, &client).await;
     disk.changed.clear();
     saved.unwrap().join("; ")
 }
 
 #[actix_rt::test]
-async fn an_archived_chunk_is_reported_and_the_next_backup_uploads_it_again() {
+async fn archived_chunk_is_reported_and_reuploaded_by_next_backup() {
     for base in [Some("first"), None] {
-        let server = StandIn::start().await;
+        let server = MockS3::start().await;
         let (store, mut disk) = (in_bucket(&server), small_disk());
         save(&store, "first", None, &mut disk, 0).await.unwrap();
         let chunk = server.bucket().objects.keys().find(|key| key.contains("/chunks/")).cloned();
@@ -40,7 +40,7 @@ async fn an_archived_chunk_is_reported_and_the_next_backup_uploads_it_again() {
 }
 
 #[actix_rt::test]
-async fn a_corrupt_file_is_replaced_after_a_verify_or_goes_with_its_marker() {
+async fn corrupt_chunk_is_replaced_after_verify_or_deleted_with_marker() {
     let directory = tempfile::tempdir().unwrap();
     let (store, mut disk) = (in_directory(&directory), small_disk());
     let chunks = directory.path().join(ENDPOINT.to_string()).join("volume-1/chunks");
@@ -62,8 +62,8 @@ async fn a_corrupt_file_is_replaced_after_a_verify_or_goes_with_its_marker() {
 }
 
 #[actix_rt::test]
-async fn without_bulk_deletion_objects_are_deleted_singly_or_the_failure_is_reported() {
-    let server = StandIn::start().await;
+async fn deletion_falls_back_to_single_deletes_and_reports_failure() {
+    let server = MockS3::start().await;
     server.bucket().unsupported.insert("POST", 404);
     let (store, mut disk) = (in_bucket(&server), small_disk());
     for day in 1..=3 {

@@ -6,12 +6,12 @@ mod server;
 
 use super::store::deletion::BY_HAND_MAX;
 use super::*;
-use crate::stage::Machine;
+use crate::test_host::Machine;
 use crate::volumes::job_client::JobClient;
 use berth_model::volume::{JobState, VolumeJob, VolumeWork};
 use berth_model::{Bytes, EndpointId, Timestamp, Volume};
 use berth_node_hypervisor::{DiskExport, PIECE};
-use s3::StandIn;
+use s3::MockS3;
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
@@ -22,7 +22,7 @@ const ENDPOINT: EndpointId = EndpointId::SYSTEM;
 
 /// An in-memory disk.
 struct Disk {
-    pieces: BTreeMap<u64, Vec<u8>>,
+    chunks: BTreeMap<u64, Vec<u8>>,
     changed: BTreeSet<u64>,
     read: Vec<u64>,
 }
@@ -31,26 +31,26 @@ impl Disk {
     /// Creates a disk of five chunks, one of which is empty.
     fn new() -> Disk {
         let mut disk = Disk {
-            pieces: BTreeMap::new(),
+            chunks: BTreeMap::new(),
             changed: (0..SIZE.0.div_ceil(PIECE)).collect(),
             read: Vec::new(),
         };
-        for piece in [0, 1, 2, 4] {
-            disk.write(piece, 1 + piece as u8);
+        for index in [0, 1, 2, 4] {
+            disk.write(index, 1 + index as u8);
         }
         disk
     }
 
-    fn write(&mut self, piece: u64, byte: u8) {
-        let length = PIECE.min(SIZE.0 - piece * PIECE) as usize;
-        self.pieces.insert(piece, vec![byte; length]);
-        self.changed.insert(piece);
+    fn write(&mut self, index: u64, byte: u8) {
+        let length = PIECE.min(SIZE.0 - index * PIECE) as usize;
+        self.chunks.insert(index, vec![byte; length]);
+        self.changed.insert(index);
     }
 
     fn content(&self) -> Vec<u8> {
         let mut content = vec![0; SIZE.0 as usize];
-        for (piece, bytes) in &self.pieces {
-            let start = (piece * PIECE) as usize;
+        for (index, bytes) in &self.chunks {
+            let start = (index * PIECE) as usize;
             content[start..start + bytes.len()].copy_from_slice(bytes);
         }
         content
@@ -64,12 +64,12 @@ impl DiskExport for Disk {
     }
 
     async fn changed(&mut self) -> io::Result<Vec<Range<u64>>> {
-        Ok(self.changed.iter().map(|piece| *piece..piece + 1).collect())
+        Ok(self.changed.iter().map(|index| *index..index + 1).collect())
     }
 
-    async fn read(&mut self, piece: u64) -> io::Result<Option<Vec<u8>>> {
-        self.read.push(piece);
-        Ok(self.pieces.get(&piece).cloned())
+    async fn read(&mut self, index: u64) -> io::Result<Option<Vec<u8>>> {
+        self.read.push(index);
+        Ok(self.chunks.get(&index).cloned())
     }
 }
 
@@ -104,7 +104,7 @@ fn bucket_options(address: &str) -> BackupStoreOptions {
     )
 }
 
-fn in_bucket(server: &StandIn) -> BackupStore {
+fn in_bucket(server: &MockS3) -> BackupStore {
     BackupStores::new(&[bucket_options(&server.address)]).unwrap().get("vault").unwrap()
 }
 
@@ -116,7 +116,7 @@ async fn save(
     keep: u16,
 ) -> Result<(), String> {
     disk.read.clear();
-    store.save(&volume(), name, base, disk, keep, &JobClient::patient()).await?;
+    store.save(&volume(), name, base, disk, keep, &JobClient::always_connected()).await?;
     disk.changed.clear();
     Ok(())
 }
@@ -124,17 +124,19 @@ async fn save(
 async fn load(store: &BackupStore, name: &str) -> Result<Vec<u8>, String> {
     let directory = tempfile::tempdir().unwrap();
     let raw = directory.path().join("raw");
-    store.load(&volume(), &format!("volume-1/{name}"), &raw, &JobClient::patient()).await?;
+    store
+        .load(&volume(), &format!("volume-1/{name}"), &raw, &JobClient::always_connected())
+        .await?;
     Ok(std::fs::read(raw).unwrap())
 }
 
 async fn verify(store: &BackupStore, name: &str) -> Result<(), String> {
-    store.verify(ENDPOINT, &format!("volume-1/{name}"), &JobClient::patient()).await
+    store.verify(ENDPOINT, &format!("volume-1/{name}"), &JobClient::always_connected()).await
 }
 
 #[actix_rt::test]
-async fn what_was_saved_comes_back_and_what_did_not_change_is_not_read_again() {
-    let (directory, server) = (tempfile::tempdir().unwrap(), StandIn::start().await);
+async fn backup_round_trips_and_incremental_reads_only_changed_chunks() {
+    let (directory, server) = (tempfile::tempdir().unwrap(), MockS3::start().await);
     for store in [in_directory(&directory), in_bucket(&server)] {
         assert_eq!(store.list(ENDPOINT).await.unwrap(), [""; 0]);
         let mut disk = Disk::new();
@@ -142,7 +144,7 @@ async fn what_was_saved_comes_back_and_what_did_not_change_is_not_read_again() {
         let first = disk.content();
         disk.write(0, 9);
         disk.write(3, 9);
-        disk.pieces.remove(&1);
+        disk.chunks.remove(&1);
         disk.changed.insert(1);
         save(&store, "second", Some("first"), &mut disk, 0).await.unwrap();
         assert_eq!(disk.read, [0, 1, 3]);
@@ -158,8 +160,8 @@ async fn what_was_saved_comes_back_and_what_did_not_change_is_not_read_again() {
 }
 
 #[actix_rt::test]
-async fn a_full_backup_sends_no_piece_that_is_there() {
-    let server = StandIn::start().await;
+async fn full_backup_skips_chunks_already_stored() {
+    let server = MockS3::start().await;
     let store = in_bucket(&server);
     let mut disk = Disk::new();
     save(&store, "first", None, &mut disk, 0).await.unwrap();
@@ -170,8 +172,8 @@ async fn a_full_backup_sends_no_piece_that_is_there() {
 }
 
 #[actix_rt::test]
-async fn retention_leaves_every_kept_backup_whole_and_nothing_else() {
-    let (directory, server) = (tempfile::tempdir().unwrap(), StandIn::start().await);
+async fn retention_keeps_recent_backups_intact_and_deletes_unreferenced_chunks() {
+    let (directory, server) = (tempfile::tempdir().unwrap(), MockS3::start().await);
     for store in [in_directory(&directory), in_bucket(&server)] {
         let mut disk = Disk::new();
         save(&store, "by-hand", None, &mut disk, 0).await.unwrap();
@@ -192,8 +194,8 @@ async fn retention_leaves_every_kept_backup_whole_and_nothing_else() {
 }
 
 #[actix_rt::test]
-async fn a_deleted_backup_takes_no_piece_that_another_needs() {
-    let (directory, server) = (tempfile::tempdir().unwrap(), StandIn::start().await);
+async fn deleting_backup_keeps_chunks_shared_with_other_backups() {
+    let (directory, server) = (tempfile::tempdir().unwrap(), MockS3::start().await);
     for store in [in_directory(&directory), in_bucket(&server)] {
         let mut disk = Disk::new();
         save(&store, "first", None, &mut disk, 0).await.unwrap();
@@ -218,51 +220,51 @@ async fn a_deleted_backup_takes_no_piece_that_another_needs() {
 }
 
 #[actix_rt::test]
-async fn people_make_so_many_backups_and_schedules_go_on() {
+async fn manual_backup_limit_ignores_scheduled_backups() {
     let directory = tempfile::tempdir().unwrap();
     let store = in_directory(&directory);
-    let place = |volume: &str, name: String| {
+    let create_backup = |volume: &str, name: String| {
         let folder = directory.path().join(ENDPOINT.to_string()).join(volume);
         std::fs::create_dir_all(&folder).unwrap();
         std::fs::write(folder.join(name + ".json"), "").unwrap();
     };
     for number in 1..BY_HAND_MAX {
         // Backups of deleted volumes count too.
-        place(&format!("volume-{}", number % 3), format!("manual-20261217T{number:06}Z"));
-        place("volume-1", format!("nightly-20261217T{number:06}Z"));
+        create_backup(&format!("volume-{}", number % 3), format!("manual-20261217T{number:06}Z"));
+        create_backup("volume-1", format!("nightly-20261217T{number:06}Z"));
     }
-    store.check_room(ENDPOINT).await.unwrap();
-    place("volume-1", "manual-20261218T084123Z".to_owned());
-    let refused = store.check_room(ENDPOINT).await.unwrap_err();
+    store.check_manual_limit(ENDPOINT).await.unwrap();
+    create_backup("volume-1", "manual-20261218T084123Z".to_owned());
+    let refused = store.check_manual_limit(ENDPOINT).await.unwrap_err();
     assert!(refused.contains("vault has reached the limit of 256 manual backups"), "{refused}");
-    store.check_room(EndpointId::from_bytes([7; 16])).await.unwrap();
+    store.check_manual_limit(EndpointId::from_bytes([7; 16])).await.unwrap();
 }
 
 #[actix_rt::test]
-async fn backups_of_an_earlier_volume_of_that_name_stay() {
-    let server = StandIn::start().await;
+async fn retention_keeps_backups_of_earlier_volume_with_same_name() {
+    let server = MockS3::start().await;
     let store = in_bucket(&server);
     let earlier = Volume { id: berth_model::VolumeId::from_bytes([7; 16]), ..volume() };
-    let (mut disk, client) = (Disk::new(), JobClient::patient());
+    let (mut disk, client) = (Disk::new(), JobClient::always_connected());
     store.save(&earlier, &night(1), None, &mut disk, 1, &client).await.unwrap();
     for day in 2..=3 {
         disk.write(0, 100 + day as u8);
         save(&store, &night(day), None, &mut disk, 1).await.unwrap();
     }
-    let left = [1, 3].map(|day| format!("volume-1/{}", night(day)));
-    assert_eq!(store.list(ENDPOINT).await.unwrap(), left);
+    let remaining = [1, 3].map(|day| format!("volume-1/{}", night(day)));
+    assert_eq!(store.list(ENDPOINT).await.unwrap(), remaining);
     verify(&store, &night(1)).await.unwrap();
 }
 
 #[actix_rt::test]
-async fn pieces_of_a_backup_that_has_no_list_yet_stay() {
-    let server = StandIn::start().await;
+async fn unreferenced_chunks_newer_than_job_start_are_kept() {
+    let server = MockS3::start().await;
     let store = in_bucket(&server);
     let orphan = format!("cell-1/{ENDPOINT}/volume-1/chunks/{}", "ab".repeat(32));
     server.bucket().objects.insert(orphan.clone(), Vec::new());
     let mut early = volume();
     early.job.as_mut().unwrap().since = Timestamp(0);
-    let (mut disk, client) = (Disk::new(), JobClient::patient());
+    let (mut disk, client) = (Disk::new(), JobClient::always_connected());
     store.save(&early, &night(1), None, &mut disk, 1, &client).await.unwrap();
     assert!(server.bucket().objects.contains_key(&orphan));
     store.save(&volume(), &night(2), None, &mut disk, 1, &client).await.unwrap();
@@ -270,9 +272,9 @@ async fn pieces_of_a_backup_that_has_no_list_yet_stay() {
 }
 
 #[actix_rt::test]
-async fn a_backup_that_ends_before_any_put_is_none_and_harms_no_other() {
+async fn backup_interrupted_at_any_put_is_absent_and_harms_no_other_backup() {
     for puts in 0..3 {
-        let server = StandIn::start().await;
+        let server = MockS3::start().await;
         let store = in_bucket(&server);
         let mut disk = Disk::new();
         save(&store, "first", None, &mut disk, 0).await.unwrap();
@@ -290,7 +292,7 @@ async fn a_backup_that_ends_before_any_put_is_none_and_harms_no_other() {
 }
 
 #[actix_rt::test]
-async fn what_was_being_written_when_the_power_went_is_no_backup_and_is_cleared_away() {
+async fn temporary_files_from_power_loss_are_ignored_and_removed() {
     let directory = tempfile::tempdir().unwrap();
     let store = in_directory(&directory);
     let mut disk = Disk::new();
@@ -307,16 +309,16 @@ async fn what_was_being_written_when_the_power_went_is_no_backup_and_is_cleared_
 }
 
 #[actix_rt::test]
-async fn a_server_that_stumbles_is_asked_again() {
-    let server = StandIn::start().await;
-    server.bucket().stumbles = 2;
+async fn transient_server_errors_are_retried() {
+    let server = MockS3::start().await;
+    server.bucket().failures_left = 2;
     save(&in_bucket(&server), "first", None, &mut Disk::new(), 0).await.unwrap();
-    assert_eq!(server.bucket().stumbles, 0);
+    assert_eq!(server.bucket().failures_left, 0);
 }
 
 #[actix_rt::test]
-async fn a_damaged_backup_is_told_and_not_taken() {
-    let server = StandIn::start().await;
+async fn damaged_backup_fails_verify_and_restore() {
+    let server = MockS3::start().await;
     let store = in_bucket(&server);
     let mut disk = Disk::new();
     save(&store, "first", None, &mut disk, 0).await.unwrap();
@@ -327,9 +329,9 @@ async fn a_damaged_backup_is_told_and_not_taken() {
         let other = bucket.objects.remove(&chunks[0]).unwrap();
         bucket.objects.insert(chunks[1].clone(), other);
     }
-    let told = "backup volume-1/first is damaged: 1 chunk is missing, 1 is corrupt";
-    assert_eq!(verify(&store, "first").await.unwrap_err(), told);
-    assert_eq!(load(&store, "first").await.unwrap_err(), told);
+    let expected = "backup volume-1/first is damaged: 1 chunk is missing, 1 is corrupt";
+    assert_eq!(verify(&store, "first").await.unwrap_err(), expected);
+    assert_eq!(load(&store, "first").await.unwrap_err(), expected);
     // The next backup uploads both damaged chunks again, although they have not changed on the
     // disk.
     save(&store, "second", Some("first"), &mut disk, 0).await.unwrap();
@@ -337,9 +339,9 @@ async fn a_damaged_backup_is_told_and_not_taken() {
 }
 
 #[actix_rt::test]
-async fn what_cannot_be_is_refused_by_name() {
-    let refused = |url: &str, given: &[(&str, &str)]| {
-        BackupStores::new(&[options(url, given)]).err().unwrap()
+async fn invalid_stores_and_requests_fail_with_specific_errors() {
+    let refused = |url: &str, settings: &[(&str, &str)]| {
+        BackupStores::new(&[options(url, settings)]).err().unwrap()
     };
     let known = ("region", "eu-1");
     assert!(refused("s3://backups", &[known, ("colour", "blue")]).contains("`colour`"));
@@ -356,10 +358,10 @@ async fn what_cannot_be_is_refused_by_name() {
     save(&store, "x", None, &mut Disk::new(), 0).await.unwrap();
     let small = Volume { size: Bytes::mib(1), ..volume() };
     let raw = directory.path().join("raw");
-    let loaded = store.load(&small, "volume-1/x", &raw, &JobClient::patient()).await;
-    let told = "the backup needs 16.1 MiB, but the volume has 1 MiB; run berth volume resize \
+    let loaded = store.load(&small, "volume-1/x", &raw, &JobClient::always_connected()).await;
+    let expected = "the backup needs 16.1 MiB, but the volume has 1 MiB; run berth volume resize \
                 volume-1 16.1MiB";
-    assert_eq!(loaded.unwrap_err(), told);
+    assert_eq!(loaded.unwrap_err(), expected);
     let path = directory.path().to_owned();
     drop(directory);
     assert!(save(&store, "y", None, &mut Disk::new(), 0).await.is_err());

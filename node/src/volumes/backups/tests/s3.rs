@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 
 const PAGE: usize = 2;
 
-pub struct StandIn {
+pub struct MockS3 {
     pub address: String,
     bucket: Arc<Mutex<Bucket>>,
 }
@@ -24,7 +24,7 @@ pub struct Bucket {
     /// Number of further PUT requests to accept before denying them.
     pub puts_left: usize,
     /// Number of upcoming requests that fail with status 500.
-    pub stumbles: usize,
+    pub failures_left: usize,
     /// Keys that are listed but cannot be read until they are written again.
     pub archived: BTreeSet<String>,
     /// The error status to return for each unsupported method.
@@ -33,14 +33,14 @@ pub struct Bucket {
     pub methods: Vec<String>,
 }
 
-impl StandIn {
-    pub async fn start() -> StandIn {
+impl MockS3 {
+    pub async fn start() -> MockS3 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
         let bucket = Bucket { puts_left: usize::MAX, ..Bucket::default() };
         let bucket = Arc::new(Mutex::new(bucket));
         tokio::spawn(serve(listener, Arc::clone(&bucket)));
-        StandIn { address, bucket }
+        MockS3 { address, bucket }
     }
 
     pub fn bucket(&self) -> MutexGuard<'_, Bucket> {
@@ -84,8 +84,8 @@ impl Bucket {
         query: &BTreeMap<String, String>,
         body: &[u8],
     ) -> (u16, Vec<u8>) {
-        if self.stumbles > 0 {
-            self.stumbles -= 1;
+        if self.failures_left > 0 {
+            self.failures_left -= 1;
             return (500, Vec::new());
         }
         self.methods.push(method.to_owned());
@@ -99,8 +99,8 @@ impl Bucket {
                 (204, Vec::new())
             }
             "PUT" if self.puts_left == 0 => {
-                let told = "<Error><Code>AccessDenied</Code><Key>hush-id</Key></Error>";
-                (403, told.into())
+                let error_body = "<Error><Code>AccessDenied</Code><Key>hush-id</Key></Error>";
+                (403, error_body.into())
             }
             "PUT" => {
                 self.puts_left -= 1;
@@ -147,9 +147,9 @@ impl Bucket {
         text + "</ListBucketResult>"
     }
 
-    fn delete(&mut self, order: &str) -> String {
+    fn delete(&mut self, request_body: &str) -> String {
         let mut text = String::from("<DeleteResult>");
-        for key in order.split("<Key>").skip(1) {
+        for key in request_body.split("<Key>").skip(1) {
             let key = key.split("</Key>").next().unwrap();
             self.objects.remove(key);
             write!(text, "<Deleted><Key>{key}</Key></Deleted>").unwrap();

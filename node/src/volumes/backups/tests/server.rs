@@ -54,7 +54,9 @@ impl SeaweedFs {
                 }
             }
         };
-        tokio::time::timeout(START_TIMEOUT, ready).await.expect("SeaweedFS takes objects");
+        tokio::time::timeout(START_TIMEOUT, ready)
+            .await
+            .expect("SeaweedFS accepts objects in time");
         SeaweedFs { address, _process: process, _ports: ports, _directory: directory }
     }
 }
@@ -71,12 +73,12 @@ async fn stored_chunks(bucket: &Bucket) -> Vec<Path> {
 }
 
 #[actix_rt::test]
-async fn backups_are_made_verified_repaired_and_deleted_on_a_mock_s3_server() {
-    check(&StandIn::start().await.address).await;
+async fn backup_lifecycle_works_on_mock_s3_server() {
+    check(&MockS3::start().await.address).await;
 }
 
 #[actix_rt::test]
-async fn backups_are_made_verified_repaired_and_deleted_on_seaweedfs() {
+async fn backup_lifecycle_works_on_seaweedfs() {
     let program = std::env::var_os("SEAWEEDFS").expect("`cargo xtask test seaweedfs` sets it");
     check(&SeaweedFs::start(program).await.address).await;
 }
@@ -88,7 +90,7 @@ async fn check(address: &str) {
     // A chunk that does not compress, so that the server gets an object of full size.
     let mut noise = vec![0; PIECE as usize];
     rand::fill(&mut noise[..]);
-    disk.pieces.insert(1, noise);
+    disk.chunks.insert(1, noise);
     save(&store, &night(1), None, &mut disk, 2).await.unwrap();
     for day in 2..=3 {
         disk.write(0, 100 + day as u8);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::fabric::framed;
-use crate::fabric::tests::{address, cable, nic, told};
+use crate::fabric::tests::{address, directory_network, nic, nic_socket};
 use crate::state::NicSocketSpec;
 use berth_model::network::{ExternalNetwork, Nic, PublishedPort, mac_of};
 
@@ -14,7 +14,7 @@ const NOW: Duration = Duration::from_secs(100);
 type End = (Ipv4Addr, u16);
 
 /// The policy of a container's only NIC, at level `trust`, with port 80 published as 8080.
-fn gate(last: u8, trust: Trust, outer: Option<ExternalNetwork>) -> NicPolicy {
+fn policy(last: u8, trust: Trust, external: Option<ExternalNetwork>) -> NicPolicy {
     let published = PublishedPort {
         protocol: Protocol::Tcp,
         port: PORT,
@@ -24,9 +24,9 @@ fn gate(last: u8, trust: Trust, outer: Option<ExternalNetwork>) -> NicPolicy {
     };
     let datagrams = PublishedPort { protocol: Protocol::Udp, ..published.clone() };
     let nics = vec![Nic { trust: Some(trust), ..nic(1, last, 0) }];
-    let cable = NicSocketSpec { ports: vec![published, datagrams], ..cable(nics) };
-    let network = told(1, outer);
-    NicPolicy::all(&cable, |_| Some(&network)).remove(&0).unwrap()
+    let nic_socket = NicSocketSpec { ports: vec![published, datagrams], ..nic_socket(nics) };
+    let network = directory_network(1, external);
+    NicPolicy::all(&nic_socket, |_| Some(&network)).remove(&0).unwrap()
 }
 
 fn lan() -> Option<ExternalNetwork> {
@@ -39,8 +39,8 @@ fn frame(protocol: Protocol, flags: u8, from: End, to: End) -> Vec<u8> {
         Protocol::Tcp => 6,
         Protocol::Udp => 17,
     };
-    let head = [0x45, 0, 0, 40, 0, 0, 0, 0, 64, number, 0, 0];
-    let mut packet = [&head[..], &from.0.octets(), &to.0.octets()].concat();
+    let header = [0x45, 0, 0, 40, 0, 0, 0, 0, 64, number, 0, 0];
+    let mut packet = [&header[..], &from.0.octets(), &to.0.octets()].concat();
     packet.extend([from.1, to.1].map(u16::to_be_bytes).concat());
     packet.resize(40, 0);
     packet[33] = flags;
@@ -48,22 +48,23 @@ fn frame(protocol: Protocol, flags: u8, from: End, to: End) -> Vec<u8> {
     framed(&packet, mac(from), mac(to))
 }
 
-fn call(protocol: Protocol, from: End, to: End) -> Vec<u8> {
+fn opening_frame(protocol: Protocol, from: End, to: End) -> Vec<u8> {
     frame(protocol, 0x02, from, to)
 }
 
 #[test]
-fn every_row_holds_for_both_protocols() {
+fn trust_level_table_holds_for_tcp_and_udp() {
     let (own, other) = (address(2), address(3));
     for row in ROWS {
-        let [mine, theirs] = [2, 3].map(|last| gate(last, row.trust, None));
+        let [mine, theirs] = [2, 3].map(|last| policy(last, row.trust, None));
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let passes = |from: End, to: End| {
-                let (mut sieve, mut frame) = (PacketFilter::default(), call(protocol, from, to));
-                let left = from.0 == OUTSIDE || sieve.leaves(&mine, &mut frame, NOW);
+                let (mut filter, mut frame) =
+                    (PacketFilter::default(), opening_frame(protocol, from, to));
+                let left = from.0 == OUTSIDE || filter.filter_egress(&mine, &mut frame, NOW);
                 left && (to.0 == OUTSIDE || {
-                    let gate = if to.0 == own { &mine } else { &theirs };
-                    sieve.enters(gate, &mut frame, NOW)
+                    let policy = if to.0 == own { &mine } else { &theirs };
+                    filter.filter_ingress(policy, &mut frame, NOW)
                 })
             };
             assert_eq!(passes((own, 4000), (OUTSIDE, 443)), row.out, "{row:?}");
@@ -76,42 +77,45 @@ fn every_row_holds_for_both_protocols() {
 }
 
 #[test]
-fn answers_pass_whoever_may_begin() {
-    let (own, far) = ((address(2), 4000), (OUTSIDE, 53));
-    let gate = gate(2, Trust::Outbound, None);
-    let mut sieve = PacketFilter::default();
-    let mut answer = frame(Protocol::Tcp, 0x12, far, own);
-    assert!(sieve.enters(&gate, &mut answer, NOW));
-    let mut datagram = call(Protocol::Udp, far, own);
-    assert!(!sieve.enters(&gate, &mut datagram, NOW), "nobody asked");
-    assert!(sieve.leaves(&gate, &mut call(Protocol::Udp, own, far), NOW));
-    assert!(sieve.enters(&gate, &mut datagram, NOW + Duration::from_secs(59)));
-    assert!(!sieve.enters(&gate, &mut datagram, NOW + Duration::from_secs(61)), "too late");
-    let mut other = call(Protocol::Udp, (OUTSIDE, 54), own);
-    assert!(!sieve.enters(&gate, &mut other, NOW), "another port than was asked");
+fn replies_pass_when_inbound_connections_are_blocked() {
+    let (own, remote) = ((address(2), 4000), (OUTSIDE, 53));
+    let policy = policy(2, Trust::Outbound, None);
+    let mut filter = PacketFilter::default();
+    let mut answer = frame(Protocol::Tcp, 0x12, remote, own);
+    assert!(filter.filter_ingress(&policy, &mut answer, NOW));
+    let mut datagram = opening_frame(Protocol::Udp, remote, own);
+    assert!(!filter.filter_ingress(&policy, &mut datagram, NOW), "nobody asked");
+    assert!(filter.filter_egress(&policy, &mut opening_frame(Protocol::Udp, own, remote), NOW));
+    assert!(filter.filter_ingress(&policy, &mut datagram, NOW + Duration::from_secs(59)));
+    assert!(
+        !filter.filter_ingress(&policy, &mut datagram, NOW + Duration::from_secs(61)),
+        "too late"
+    );
+    let mut other = opening_frame(Protocol::Udp, (OUTSIDE, 54), own);
+    assert!(!filter.filter_ingress(&policy, &mut other, NOW), "another port than was asked");
 }
 
 #[test]
-fn any_dhcp_server_may_answer_who_has_a_lent_address() {
-    let lent = ExternalNetwork { uplink: "lan".into(), dhcp: true, dns: vec![] };
-    for (outer, passes) in [(Some(lent), true), (lan(), false), (None, false)] {
-        let gate = gate(2, Trust::Outbound, outer);
+fn dhcp_replies_pass_only_for_leased_addresses() {
+    let with_dhcp = ExternalNetwork { uplink: "lan".into(), dhcp: true, dns: vec![] };
+    for (external, passes) in [(Some(with_dhcp), true), (lan(), false), (None, false)] {
+        let policy = policy(2, Trust::Outbound, external);
         let enters = |from: u16, to: u16| {
-            let mut answer = call(Protocol::Udp, (OUTSIDE, from), (address(2), to));
-            PacketFilter::default().enters(&gate, &mut answer, NOW)
+            let mut answer = opening_frame(Protocol::Udp, (OUTSIDE, from), (address(2), to));
+            PacketFilter::default().filter_ingress(&policy, &mut answer, NOW)
         };
         assert_eq!([enters(67, 68), enters(67, 69), enters(66, 68)], [passes, false, false]);
     }
 }
 
 #[test]
-fn names_of_the_gateway_are_for_all_levels_but_closed() {
+fn gateway_dns_is_reachable_at_all_levels_except_closed() {
     for trust in Trust::ALL {
-        let gate = gate(2, trust, None);
+        let policy = policy(2, trust, None);
         let ask = |port: u16| {
-            let asked = call(Protocol::Udp, (address(2), 4000), (address(1), port));
-            let mut frame = framed(&asked[14..], mac_of(address(2)), GATEWAY_MAC);
-            PacketFilter::default().leaves(&gate, &mut frame, NOW)
+            let request = opening_frame(Protocol::Udp, (address(2), 4000), (address(1), port));
+            let mut frame = framed(&request[14..], mac_of(address(2)), GATEWAY_MAC);
+            PacketFilter::default().filter_egress(&policy, &mut frame, NOW)
         };
         assert_eq!(ask(53), trust != Trust::Closed, "{trust:?}");
         let reaches_ports = ![Trust::Closed, Trust::Peers].contains(&trust);
@@ -120,43 +124,61 @@ fn names_of_the_gateway_are_for_all_levels_but_closed() {
 }
 
 #[test]
-fn a_port_of_an_own_address_leads_to_the_containers_and_answers_come_back_from_it() {
+fn published_port_is_rewritten_both_ways_on_external_network() {
     let (own, client) = (address(2), (address(77), 4000));
     for trust in [Trust::Published, Trust::Open] {
-        let gate = gate(2, trust, lan());
-        let mut sieve = PacketFilter::default();
-        let mut asked = call(Protocol::Tcp, client, (own, 8080));
-        assert!(sieve.enters(&gate, &mut asked, NOW));
-        assert_eq!(asked[36..38], PORT.to_be_bytes());
+        let policy = policy(2, trust, lan());
+        let mut filter = PacketFilter::default();
+        let mut request = opening_frame(Protocol::Tcp, client, (own, 8080));
+        assert!(filter.filter_ingress(&policy, &mut request, NOW));
+        assert_eq!(request[36..38], PORT.to_be_bytes());
         let mut answer = frame(Protocol::Tcp, 0x12, (own, PORT), client);
-        assert!(sieve.leaves(&gate, &mut answer, NOW));
+        assert!(filter.filter_egress(&policy, &mut answer, NOW));
         assert_eq!(answer[34..36], 8080_u16.to_be_bytes());
-        let mut other = call(Protocol::Tcp, client, (own, PORT));
-        assert!(!sieve.enters(&gate, &mut other, NOW), "{trust:?}");
+        let mut other = opening_frame(Protocol::Tcp, client, (own, PORT));
+        assert!(!filter.filter_ingress(&policy, &mut other, NOW), "{trust:?}");
     }
 }
 
 #[test]
-fn on_networks_of_the_building_peers_are_those_in_the_subnet() {
-    let gate = gate(2, Trust::Peers, lan());
+fn peers_on_external_network_are_defined_by_subnet() {
+    let policy = policy(2, Trust::Peers, lan());
     for (other, passes) in [(address(77), true), (OUTSIDE, false)] {
-        let mut sieve = PacketFilter::default();
+        let mut filter = PacketFilter::default();
         let (own, other) = ((address(2), 4000), (other, 4000));
-        assert_eq!(sieve.leaves(&gate, &mut call(Protocol::Tcp, own, other), NOW), passes);
-        assert_eq!(sieve.enters(&gate, &mut call(Protocol::Tcp, other, own), NOW), passes);
+        assert_eq!(
+            filter.filter_egress(&policy, &mut opening_frame(Protocol::Tcp, own, other), NOW),
+            passes
+        );
+        assert_eq!(
+            filter.filter_ingress(&policy, &mut opening_frame(Protocol::Tcp, other, own), NOW),
+            passes
+        );
     }
 }
 
 #[test]
-fn a_guest_that_speaks_with_everybody_fills_only_its_own_room() {
-    let mut sieve = PacketFilter::default();
-    let [loud, quiet] = [2, 3].map(|last| gate(last, Trust::Outbound, None));
+fn udp_peers_are_capped_per_nic_and_expire() {
+    let mut filter = PacketFilter::default();
+    let [loud, quiet] = [2, 3].map(|last| policy(last, Trust::Outbound, None));
     for port in 1..=20_000 {
-        sieve.leaves(&loud, &mut call(Protocol::Udp, (address(2), 1), (OUTSIDE, port)), NOW);
+        filter.filter_egress(
+            &loud,
+            &mut opening_frame(Protocol::Udp, (address(2), 1), (OUTSIDE, port)),
+            NOW,
+        );
     }
-    assert_eq!(sieve.spoken[&loud.nic].len(), UDP_PEERS_MAX);
+    assert_eq!(filter.udp_peers[&loud.nic].len(), UDP_PEERS_MAX);
     let own = (address(3), 4000);
-    assert!(sieve.leaves(&quiet, &mut call(Protocol::Udp, own, (OUTSIDE, 53)), NOW + ANSWER));
-    assert!(sieve.enters(&quiet, &mut call(Protocol::Udp, (OUTSIDE, 53), own), NOW + ANSWER));
-    assert!(!sieve.spoken.contains_key(&loud.nic), "what is over is forgotten");
+    assert!(filter.filter_egress(
+        &quiet,
+        &mut opening_frame(Protocol::Udp, own, (OUTSIDE, 53)),
+        NOW + UDP_REPLY_TIMEOUT
+    ));
+    assert!(filter.filter_ingress(
+        &quiet,
+        &mut opening_frame(Protocol::Udp, (OUTSIDE, 53), own),
+        NOW + UDP_REPLY_TIMEOUT
+    ));
+    assert!(!filter.udp_peers.contains_key(&loud.nic), "what is over is forgotten");
 }

@@ -68,11 +68,11 @@ impl KernelSocket {
     /// `None` if the flow has to use the user-space stack.
     pub fn open(flow: &mut FlowHandle) -> Option<KernelSocket> {
         let stack = flow.flows().kernel_stack(&flow.flow)?;
-        flow.room.add_file()?;
+        flow.allowance.add_file()?;
         let (socket, translation) = stack.socket(flow.flow).ok()?;
         // The kernel doubles these sizes. The last quarter of the allowance is for `copy`.
-        sockopt::set_socket_recv_buffer_size(&socket, flow.room.from_guest / 8 * 3).ok()?;
-        sockopt::set_socket_send_buffer_size(&socket, flow.room.to_guest / 8 * 3).ok()?;
+        sockopt::set_socket_recv_buffer_size(&socket, flow.allowance.from_guest / 8 * 3).ok()?;
+        sockopt::set_socket_send_buffer_size(&socket, flow.allowance.to_guest / 8 * 3).ok()?;
         sockopt::set_tcp_nodelay(&socket, true).ok()?;
         sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).ok()?;
         Some(KernelSocket { socket, translation })
@@ -125,7 +125,8 @@ impl Input {
     }
 
     async fn relay(&mut self, guest: TcpStream, remote: &TcpStream) -> Result<(), Failure> {
-        let (from_guest, to_guest) = (self.flow.room.from_guest / 4, self.flow.room.to_guest / 4);
+        let (from_guest, to_guest) =
+            (self.flow.allowance.from_guest / 4, self.flow.allowance.to_guest / 4);
         let guest_has_ended = Cell::new(false);
         let outward = async {
             copy(&guest, remote, from_guest).await.inspect(|()| guest_has_ended.set(true))
@@ -164,9 +165,9 @@ impl Input {
     /// Cancellation-safe.
     async fn next(&mut self) -> Result<Event, Failure> {
         tokio::select! {
-            packet = self.flow.hear() => {
+            packet = self.flow.receive() => {
                 let first = packet.ok_or(Failure::Removed)?;
-                let packets = [first].into_iter().chain(std::iter::from_fn(|| self.flow.heard()));
+                let packets = [first].into_iter().chain(std::iter::from_fn(|| self.flow.try_receive()));
                 let mut has_reset = false;
                 self.translation.input(packets.inspect(|it| has_reset |= packets::is_reset(it)));
                 Ok(if has_reset { Event::Reset } else { Event::Packets })

@@ -76,7 +76,7 @@ impl KernelStack {
                 let (namespace, tap) = (File::open(CURRENT_NAMESPACE)?, Trunk::with_offloads(TAP)?);
                 Ok((namespace, Arc::new(tap), TcpSocket::new_v4()?, rtnetlink::new_connection()?))
             })?;
-        let _answering = Task::spawn(connection);
+        let _netlink_task = Task::spawn(connection);
         for (name, address, prefix) in [("lo", FIRST_LOCAL, 8), (TAP, TAP_ADDRESS, 24)] {
             let index = name_to_index(&socket, name)?;
             let mut link = LinkUnspec::new_with_index(index).up();
@@ -130,7 +130,7 @@ impl KernelStack {
         let mut send = |frame: Vec<u8>| {
             count += 1;
             if let Some(packet) = fabric::packet(&frame) {
-                datapath.to_guest(flow.network, flow.holder(), packet);
+                datapath.to_guest(flow.network, flow.guest_ipv4(), packet);
             }
         };
         match size {
@@ -196,9 +196,9 @@ impl Drop for Translation {
 /// A frame with the TCP segment, from `flow.remote` to `flow.guest`.
 fn translated(flow: &Flow, segment: &[u8]) -> Option<Vec<u8>> {
     TcpPacket::new_checked(segment).ok()?;
-    let packet = packets::packet(flow, IpProtocol::Tcp, segment.len(), |room| {
-        room.copy_from_slice(segment);
-        let mut tcp = TcpPacket::new_unchecked(room);
+    let packet = packets::packet(flow, IpProtocol::Tcp, segment.len(), |buffer| {
+        buffer.copy_from_slice(segment);
+        let mut tcp = TcpPacket::new_unchecked(buffer);
         tcp.set_src_port(flow.remote.port());
         tcp.set_dst_port(flow.guest.port());
     })?;

@@ -22,28 +22,28 @@ fn enter(test: &str) -> bool {
 }
 
 #[test]
-fn both_stacks_behave_alike() {
-    if enter("both_stacks_behave_alike") {
-        sixteen_mebibytes_go_there_and_back();
-        a_reset_reaches_the_other_end();
-        one_direction_ends_and_the_other_goes_on();
-        a_slow_reader_holds_the_writer();
-        rows::the_outside_is_reached_by_ipv6();
-        rows::what_a_guest_had_open_ends_with_it();
-        ports::a_port_leads_to_the_guest();
-        ports::a_port_is_served_by_another_host();
-        moving::a_connection_to_the_outside_goes_on();
-        moving::a_connection_through_a_port_goes_on();
+fn kernel_stack_passes_user_space_tcp_tests() {
+    if enter("kernel_stack_passes_user_space_tcp_tests") {
+        sixteen_mebibytes_are_echoed_intact();
+        reset_propagates_in_both_directions();
+        half_closed_connection_keeps_other_direction_open();
+        slow_reader_applies_backpressure_to_writer();
+        verdicts::guest_reaches_outside_over_ipv6();
+        verdicts::removing_guest_resets_open_connections();
+        ports::published_port_reaches_guest();
+        ports::published_port_on_another_host_reaches_guest();
+        migration::outbound_connection_survives_migration();
+        migration::published_port_connection_survives_migration();
     }
 }
 
 #[actix_rt::test]
-async fn an_idle_connection_is_probed_and_a_closed_one_is_forgotten() {
-    if !enter("an_idle_connection_is_probed_and_a_closed_one_is_forgotten") {
+async fn idle_connection_is_probed_and_translation_freed_on_close() {
+    if !enter("idle_connection_is_probed_and_translation_freed_on_close") {
         return;
     }
     let (mut guest, mut peer) = connected().await;
-    let gateway = Arc::clone(&guest.wire.gateway);
+    let gateway = Arc::clone(&guest.device.gateway);
     let translations = || Arc::strong_count(gateway.flows.kernel.get().unwrap()) - 1;
     peer.write_all(b"a").await.unwrap();
     guest.until(|socket| socket.can_recv().then_some(())).await;
@@ -53,7 +53,7 @@ async fn an_idle_connection_is_probed_and_a_closed_one_is_forgotten() {
     let is_probe = |packet: &[u8]| {
         TcpPacket::new_checked(packets::content(packet).unwrap()).unwrap().payload().is_empty()
     };
-    while !is_probe(&timeout(RECALL, guest.packets.recv()).await.unwrap().unwrap().2) {}
+    while !is_probe(&timeout(CLAIM_GRACE_PERIOD, guest.packets.recv()).await.unwrap().unwrap().2) {}
     tokio::time::resume();
 
     drop(peer);

@@ -26,16 +26,16 @@ use std::io;
 const TABLE: &str = "berth";
 /// Maximum set elements per message, so that the list fits the 16-bit length of a netlink
 /// attribute.
-const ELEMENTS_AT_ONCE: usize = 256;
+const ELEMENTS_PER_MESSAGE: usize = 256;
 /// Send buffer size. A batch is a single datagram, and may hold the elements of tens of thousands
 /// of VMs.
 const BATCH_MAX: usize = 16 << 20;
-const ANSWERS_MAX: usize = 64 << 10;
+const RECEIVE_BUFFER_SIZE: usize = 64 << 10;
 /// Timeout of the elements that the kernel adds to a dynamic set, in milliseconds.
-const MEMORY: u64 = 60_000;
-const MEMORY_SIZE: u32 = 1 << 20;
+const DYNAMIC_SET_TIMEOUT_MS: u64 = 60_000;
+const DYNAMIC_SET_SIZE: u32 = 1 << 20;
 /// The netfilter subsystem id of nftables, which the batch delimiters carry.
-const NFTABLES: u16 = 10;
+const NFNL_SUBSYS_NFTABLES: u16 = 10;
 const POLICY_ACCEPT: u32 = 1;
 
 /// One message of a batch.
@@ -53,7 +53,7 @@ pub fn tables() -> Vec<NftMessage> {
     vec![table(BRIDGE), table(HOST)]
 }
 
-pub fn no_tables() -> Vec<NftMessage> {
+pub fn delete_tables() -> Vec<NftMessage> {
     let table = |family| {
         let attributes = vec![TableAttribute::Name(TABLE.to_owned())];
         request(family, 0, NfTablesMessage::DeleteTable(TableMessage { attributes }))
@@ -86,10 +86,10 @@ pub fn set(set: &Set) -> NftMessage {
             SetAttribute::DataType(NftKeyType::Port as u32),
             SetAttribute::DataLen(NftKeyType::Port.length()),
         ],
-        SetShape::Memory => vec![
+        SetShape::Dynamic => vec![
             SetAttribute::Flags(SetFlags::Eval | SetFlags::Timeout),
-            SetAttribute::Timeout(MEMORY),
-            SetAttribute::Description(vec![SetDescription::Size(MEMORY_SIZE)]),
+            SetAttribute::Timeout(DYNAMIC_SET_TIMEOUT_MS),
+            SetAttribute::Description(vec![SetDescription::Size(DYNAMIC_SET_SIZE)]),
         ],
     });
     request(set.family, NLM_F_CREATE, NfTablesMessage::NewSet(SetMessage { attributes }))
@@ -110,7 +110,7 @@ pub fn chain(chain: &Chain) -> NftMessage {
 }
 
 /// Removes the rules of all chains in both tables.
-pub fn no_rules() -> Vec<NftMessage> {
+pub fn flush_rules() -> Vec<NftMessage> {
     let rules = |family| {
         let attributes = vec![RuleAttribute::Table(TABLE.to_owned())];
         request(family, 0, NfTablesMessage::DeleteRule(RuleMessage { attributes }))
@@ -125,33 +125,33 @@ pub fn rule(chain: &Chain, rule: &NftRule) -> NftMessage {
         RuleAttribute::Chain(chain.name.to_owned()),
         RuleAttribute::Expressions(rule.steps.iter().cloned().map(ListAttribute::from).collect()),
     ];
-    if let Some(lost) = rule.lost {
-        attributes.push(RuleAttribute::UserData(comment(lost.name())));
+    if let Some(reason) = rule.drop_reason {
+        attributes.push(RuleAttribute::UserData(comment(reason.name())));
     }
     let flags = NLM_F_CREATE | NLM_F_APPEND;
     request(chain.family, flags, NfTablesMessage::NewRule(RuleMessage { attributes }))
 }
 
 /// Removes all elements of a set.
-pub fn no_elements(set: &Set) -> NftMessage {
+pub fn flush_set(set: &Set) -> NftMessage {
     let attributes = named(set);
     request(set.family, 0, NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }))
 }
 
 pub fn put(set: &Set, elements: &[(&Vec<u8>, &ElementData)]) -> Vec<NftMessage> {
     let piece = |elements: &[(&Vec<u8>, &ElementData)]| {
-        let message = NfTablesMessage::NewSetElement(listed(set, elements, true));
+        let message = NfTablesMessage::NewSetElement(element_message(set, elements, true));
         request(set.family, NLM_F_CREATE, message)
     };
-    elements.chunks(ELEMENTS_AT_ONCE).map(piece).collect()
+    elements.chunks(ELEMENTS_PER_MESSAGE).map(piece).collect()
 }
 
 pub fn remove(set: &Set, elements: &[(&Vec<u8>, &ElementData)]) -> Vec<NftMessage> {
     let piece = |elements: &[(&Vec<u8>, &ElementData)]| {
-        let message = NfTablesMessage::DeleteSetElement(listed(set, elements, false));
+        let message = NfTablesMessage::DeleteSetElement(element_message(set, elements, false));
         request(set.family, 0, message)
     };
-    elements.chunks(ELEMENTS_AT_ONCE).map(piece).collect()
+    elements.chunks(ELEMENTS_PER_MESSAGE).map(piece).collect()
 }
 
 fn request(family: NetfilterProtoFamily, flags: u16, message: NfTablesMessage) -> NftMessage {
@@ -164,17 +164,21 @@ fn named(set: &Set) -> Vec<SetElementList> {
 
 /// Builds a message that lists set elements. `with_data` includes each element's port or rate
 /// limit.
-fn listed(set: &Set, elements: &[(&Vec<u8>, &ElementData)], whole: bool) -> SetElementMessage {
-    let element = |(key, worth): &(&Vec<u8>, &ElementData)| {
+fn element_message(
+    set: &Set,
+    elements: &[(&Vec<u8>, &ElementData)],
+    with_data: bool,
+) -> SetElementMessage {
+    let element = |(key, data): &(&Vec<u8>, &ElementData)| {
         let mut attributes = vec![SetElementAttribute::Key(DataAttribute::Value(key.to_vec()))];
-        attributes.extend(match worth {
+        attributes.extend(match data {
             ElementData::Nothing => None,
-            ElementData::Until(last) => Some(SetElementAttribute::KeyEnd(vec![value(last)])),
-            ElementData::Port(port) => whole.then(|| {
+            ElementData::RangeEnd(last) => Some(SetElementAttribute::KeyEnd(vec![value(last)])),
+            ElementData::Port(port) => with_data.then(|| {
                 SetElementAttribute::Data(DataAttribute::Value(port.to_be_bytes().to_vec()))
             }),
-            ElementData::Above(limit) => whole.then(|| {
-                SetElementAttribute::ListExpressions(vec![ListAttribute::from(above(*limit))])
+            ElementData::OverLimit(limit) => with_data.then(|| {
+                SetElementAttribute::ListExpressions(vec![ListAttribute::from(limit_over(*limit))])
             }),
         });
         ListAttribute::Element(attributes)
@@ -185,7 +189,7 @@ fn listed(set: &Set, elements: &[(&Vec<u8>, &ElementData)], whole: bool) -> SetE
 }
 
 /// Builds a `limit` expression that matches traffic above `limit`.
-fn above(limit: Limit) -> Expressions {
+fn limit_over(limit: Limit) -> Expressions {
     const RATE: u16 = 1;
     const SECONDS: u16 = 2;
     const BURST: u16 = 3;
@@ -193,16 +197,16 @@ fn above(limit: Limit) -> Expressions {
     const FLAGS: u16 = 5;
     const ABOVE: u32 = 1;
     let long = |kind, value: u64| DefaultNla::new(kind, value.to_be_bytes().to_vec());
-    let unit = match limit.of {
+    let unit = match limit.unit {
         Unit::Packets => 0,
         Unit::Bytes => 1,
     };
     Expressions::Other {
         expression_type: "limit".to_owned(),
         attributes: vec![
-            long(RATE, limit.each_second),
+            long(RATE, limit.per_second),
             long(SECONDS, 1),
-            number(BURST, limit.at_once),
+            number(BURST, limit.burst),
             number(UNIT, unit),
             number(FLAGS, ABOVE),
         ],
@@ -231,17 +235,17 @@ fn fields(key: &[NftKeyType]) -> Vec<DefaultNla> {
 fn byte_orders(set: &Set) -> Vec<u8> {
     const KEYS: u8 = 0;
     const VALUES: u8 = 1;
-    const JOINED: u32 = 0;
-    const AS_HERE: u32 = 1;
-    const HIGHEST_FIRST: u32 = 2;
+    const BYTEORDER_INVALID: u32 = 0;
+    const BYTEORDER_HOST_ENDIAN: u32 = 1;
+    const BYTEORDER_BIG_ENDIAN: u32 = 2;
     let keys = match set.key {
-        [NftKeyType::Interface] => AS_HERE,
-        [_] => HIGHEST_FIRST,
-        _ => JOINED,
+        [NftKeyType::Interface] => BYTEORDER_HOST_ENDIAN,
+        [_] => BYTEORDER_BIG_ENDIAN,
+        _ => BYTEORDER_INVALID,
     };
     let mut orders = vec![(KEYS, keys)];
     if set.form == SetShape::Ports {
-        orders.push((VALUES, HIGHEST_FIRST));
+        orders.push((VALUES, BYTEORDER_BIG_ENDIAN));
     }
     orders.iter().flat_map(|(of, order)| [*of, 4].into_iter().chain(order.to_ne_bytes())).collect()
 }
@@ -249,7 +253,7 @@ fn byte_orders(set: &Set) -> Vec<u8> {
 /// Encodes a rule comment as user data in the format of `nft`.
 fn comment(text: &str) -> Vec<u8> {
     const COMMENT: u8 = 0;
-    let length = u8::try_from(text.len() + 1).expect("reasons are words");
+    let length = u8::try_from(text.len() + 1).expect("drop reasons are short");
     [COMMENT, length].into_iter().chain(text.bytes()).chain([0]).collect()
 }
 
@@ -281,20 +285,20 @@ impl NftSocket {
             return Ok(());
         }
         let mut bytes = Vec::new();
-        self.write(&mut bytes, 0, edge(ControlMessage::BatchBegin));
+        self.write(&mut bytes, 0, batch_delimiter(ControlMessage::BatchBegin));
         let last = requests.len() - 1;
         for (at, NftMessage { family, flags, message }) in requests.into_iter().enumerate() {
             let flags = if at == last { flags | NLM_F_ACK } else { flags };
             let header = NetfilterHeader::new(family, 0, 0);
             self.write(&mut bytes, flags, NetfilterMessage::new(header, message));
         }
-        let asked = self.sequence;
-        self.write(&mut bytes, 0, edge(ControlMessage::BatchEnd));
-        let answers = self.exchange(&bytes)?;
-        for answer in &answers {
-            answer.check()?;
+        let ack_sequence = self.sequence;
+        self.write(&mut bytes, 0, batch_delimiter(ControlMessage::BatchEnd));
+        let responses = self.exchange(&bytes)?;
+        for response in &responses {
+            response.check()?;
         }
-        if answers.iter().any(|answer| answer.sequence == asked) {
+        if responses.iter().any(|response| response.sequence == ack_sequence) {
             Ok(())
         } else {
             Err(io::Error::other("no response from nftables"))
@@ -306,7 +310,7 @@ impl NftSocket {
         for family in [BRIDGE, HOST] {
             let attributes = vec![TableAttribute::Name(TABLE.to_owned())];
             let message = NfTablesMessage::GetTable(TableMessage { attributes });
-            match self.ask(family, 0, message) {
+            match self.query(family, 0, message) {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
                 Err(error) => return Err(error),
@@ -321,12 +325,12 @@ impl NftSocket {
         for family in [BRIDGE, HOST] {
             let attributes = vec![RuleAttribute::Table(TABLE.to_owned())];
             let message = NfTablesMessage::GetRule(RuleMessage { attributes });
-            rules.extend(self.ask(family, NLM_F_DUMP, message)?);
+            rules.extend(self.query(family, NLM_F_DUMP, message)?);
         }
         Ok(rules)
     }
 
-    fn ask(
+    fn query(
         &mut self,
         family: NetfilterProtoFamily,
         flags: u16,
@@ -336,10 +340,10 @@ impl NftSocket {
         let header = NetfilterHeader::new(family, 0, 0);
         self.write(&mut bytes, flags, NetfilterMessage::new(header, message));
         let mut found = Vec::new();
-        for answer in self.exchange(&bytes)? {
-            answer.check()?;
-            if answer.kind != NLMSG_DONE {
-                found.push(answer.attributes);
+        for response in self.exchange(&bytes)? {
+            response.check()?;
+            if response.kind != NLMSG_DONE {
+                found.push(response.attributes);
             }
         }
         Ok(found)
@@ -363,9 +367,9 @@ impl NftSocket {
         self.socket.send(bytes, 0)?;
         let mut all = Vec::new();
         loop {
-            let mut bytes = Vec::with_capacity(ANSWERS_MAX);
+            let mut bytes = Vec::with_capacity(RECEIVE_BUFFER_SIZE);
             match self.socket.recv(&mut bytes, libc::MSG_DONTWAIT) {
-                Ok(_) => all.extend(answers(&bytes)),
+                Ok(_) => all.extend(parse_responses(&bytes)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(all),
                 Err(error) => return Err(error),
             }
@@ -374,8 +378,8 @@ impl NftSocket {
 }
 
 /// Builds the begin or end message of a batch.
-fn edge(message: ControlMessage) -> NetfilterMessage {
-    let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES);
+fn batch_delimiter(message: ControlMessage) -> NetfilterMessage {
+    let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFNL_SUBSYS_NFTABLES);
     NetfilterMessage::new(header, message)
 }
 
@@ -395,23 +399,23 @@ impl NftResponse {
     }
 }
 
-fn answers(mut bytes: &[u8]) -> Vec<NftResponse> {
+fn parse_responses(mut bytes: &[u8]) -> Vec<NftResponse> {
     /// Size of the netlink header, which is included in a message's length.
-    const HEAD: usize = 16;
+    const NLMSG_HDRLEN: usize = 16;
     /// Size of `nfgenmsg`, which precedes the attributes: family, version and resource id.
-    const FAMILY: usize = 4;
-    let mut answers = Vec::new();
+    const NFGENMSG_LEN: usize = 4;
+    let mut responses = Vec::new();
     while let Ok(message) = NetlinkBuffer::new_checked(bytes) {
         let (kind, content) = (message.message_type(), message.payload());
         let code = content.first_chunk().map(|code| i32::from_ne_bytes(*code));
-        answers.push(NftResponse {
+        responses.push(NftResponse {
             kind,
             sequence: message.sequence_number(),
             error: code.filter(|_| kind == NLMSG_ERROR),
-            attributes: content.get(FAMILY..).unwrap_or_default().to_vec(),
+            attributes: content.get(NFGENMSG_LEN..).unwrap_or_default().to_vec(),
         });
-        let length = (HEAD + content.len()).next_multiple_of(4);
+        let length = (NLMSG_HDRLEN + content.len()).next_multiple_of(4);
         bytes = bytes.get(length..).unwrap_or_default();
     }
-    answers
+    responses
 }

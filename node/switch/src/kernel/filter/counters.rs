@@ -13,13 +13,13 @@ const COUNTER_PACKETS: u16 = 2;
 /// Sums the packet counters by rule comment, given the raw attributes of each rule.
 pub fn packets(rules: &[Vec<u8>]) -> BTreeMap<String, u64> {
     let mut all = BTreeMap::new();
-    for (comment, packets) in rules.iter().filter_map(|rule| counted(rule)) {
+    for (comment, packets) in rules.iter().filter_map(|rule| parse_counter(rule)) {
         *all.entry(comment).or_default() += packets;
     }
     all
 }
 
-fn counted(rule: &[u8]) -> Option<(String, u64)> {
+fn parse_counter(rule: &[u8]) -> Option<(String, u64)> {
     // A comment is encoded as a type byte, a length byte and NUL-terminated text.
     let [_, _, comment @ .., 0] = attribute(rule, RULE_COMMENT)? else { return None };
     let mut steps = attributes(attribute(rule, RULE_EXPRESSIONS)?);
@@ -55,7 +55,7 @@ mod tests {
         0c00020008000100000000000a00070000046d6163000000";
 
     #[test]
-    fn packets_are_counted_by_comments() {
+    fn packet_counters_are_summed_by_rule_comment() {
         let rule = hex::decode(RULE).unwrap();
         let counted = packets(&[rule.clone(), rule.clone(), Vec::new(), rule[..40].to_vec()]);
         assert_eq!(counted, BTreeMap::from([("mac".to_owned(), 28)]));

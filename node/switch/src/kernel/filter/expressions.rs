@@ -20,10 +20,10 @@ const LINK: u32 = 0;
 const NETWORK: u32 = 1;
 const TRANSPORT: u32 = 2;
 /// The first of the 16 four-byte registers.
-const WORDS: u32 = 8;
+const NFT_REG32_00: u32 = 8;
 const WORD: u32 = 4;
 /// Size of an interface name: up to 15 bytes and a NUL.
-pub const NAME: u32 = 16;
+pub const IFNAMSIZ: u32 = 16;
 /// Lookup flag that makes the expression match if the key is absent.
 const INVERTED: u32 = 1;
 const DROP: Verdict = Verdict::Other(0);
@@ -32,89 +32,89 @@ const ACCEPT: Verdict = Verdict::Other(1);
 /// A field of a frame or of its kernel metadata.
 #[derive(Clone, Copy)]
 pub enum FrameField {
-    Known {
+    Meta {
         key: MetaKey,
         length: u32,
     },
-    Read {
+    Payload {
         base: u32,
         offset: u32,
         length: u32,
     },
     /// A field of the IPv6 fragment header.
-    ReadFragment {
+    FragmentHeader {
         offset: u32,
         length: u32,
     },
 }
 
-pub const OUT_OF: FrameField = FrameField::Known { key: MetaKey::Iifname, length: NAME };
-pub const INTO: FrameField = FrameField::Known { key: MetaKey::Oifname, length: NAME };
-pub const LAYER: FrameField = FrameField::Known { key: MetaKey::Nfproto, length: 1 };
-pub const PROTOCOL: FrameField = FrameField::Known { key: MetaKey::L4Proto, length: 1 };
-pub const TO_MAC: FrameField = FrameField::Read { base: LINK, offset: 0, length: 6 };
-pub const FROM_MAC: FrameField = FrameField::Read { base: LINK, offset: 6, length: 6 };
-pub const KIND: FrameField = FrameField::Read { base: LINK, offset: 12, length: 2 };
-pub const ARP_MAC: FrameField = FrameField::Read { base: NETWORK, offset: 8, length: 6 };
-pub const ARP_ADDRESS: FrameField = FrameField::Read { base: NETWORK, offset: 14, length: 4 };
-pub const FRAGMENT: FrameField = FrameField::Read { base: NETWORK, offset: 6, length: 2 };
-pub const FROM_ADDRESS: FrameField = FrameField::Read { base: NETWORK, offset: 12, length: 4 };
-pub const TO_ADDRESS: FrameField = FrameField::Read { base: NETWORK, offset: 16, length: 4 };
-pub const FRAGMENT6: FrameField = FrameField::ReadFragment { offset: 2, length: 2 };
-pub const FROM_ADDRESS6: FrameField = FrameField::Read { base: NETWORK, offset: 8, length: 16 };
-pub const TO_ADDRESS6: FrameField = FrameField::Read { base: NETWORK, offset: 24, length: 16 };
-pub const FROM_PORT: FrameField = FrameField::Read { base: TRANSPORT, offset: 0, length: 2 };
-pub const TO_PORT: FrameField = FrameField::Read { base: TRANSPORT, offset: 2, length: 2 };
-pub const UDP_CHECKSUM: FrameField = FrameField::Read { base: TRANSPORT, offset: 6, length: 2 };
-pub const TCP_FLAGS: FrameField = FrameField::Read { base: TRANSPORT, offset: 13, length: 1 };
-pub const ICMP_TYPE: FrameField = FrameField::Read { base: TRANSPORT, offset: 0, length: 1 };
+pub const IIFNAME: FrameField = FrameField::Meta { key: MetaKey::Iifname, length: IFNAMSIZ };
+pub const OIFNAME: FrameField = FrameField::Meta { key: MetaKey::Oifname, length: IFNAMSIZ };
+pub const NFPROTO: FrameField = FrameField::Meta { key: MetaKey::Nfproto, length: 1 };
+pub const PROTOCOL: FrameField = FrameField::Meta { key: MetaKey::L4Proto, length: 1 };
+pub const TO_MAC: FrameField = FrameField::Payload { base: LINK, offset: 0, length: 6 };
+pub const FROM_MAC: FrameField = FrameField::Payload { base: LINK, offset: 6, length: 6 };
+pub const ETHERTYPE: FrameField = FrameField::Payload { base: LINK, offset: 12, length: 2 };
+pub const ARP_MAC: FrameField = FrameField::Payload { base: NETWORK, offset: 8, length: 6 };
+pub const ARP_ADDRESS: FrameField = FrameField::Payload { base: NETWORK, offset: 14, length: 4 };
+pub const FRAGMENT: FrameField = FrameField::Payload { base: NETWORK, offset: 6, length: 2 };
+pub const FROM_ADDRESS: FrameField = FrameField::Payload { base: NETWORK, offset: 12, length: 4 };
+pub const TO_ADDRESS: FrameField = FrameField::Payload { base: NETWORK, offset: 16, length: 4 };
+pub const FRAGMENT6: FrameField = FrameField::FragmentHeader { offset: 2, length: 2 };
+pub const FROM_ADDRESS6: FrameField = FrameField::Payload { base: NETWORK, offset: 8, length: 16 };
+pub const TO_ADDRESS6: FrameField = FrameField::Payload { base: NETWORK, offset: 24, length: 16 };
+pub const FROM_PORT: FrameField = FrameField::Payload { base: TRANSPORT, offset: 0, length: 2 };
+pub const TO_PORT: FrameField = FrameField::Payload { base: TRANSPORT, offset: 2, length: 2 };
+pub const UDP_CHECKSUM: FrameField = FrameField::Payload { base: TRANSPORT, offset: 6, length: 2 };
+pub const TCP_FLAGS: FrameField = FrameField::Payload { base: TRANSPORT, offset: 13, length: 1 };
+pub const ICMP_TYPE: FrameField = FrameField::Payload { base: TRANSPORT, offset: 0, length: 1 };
 /// The target address of an IPv6 neighbour advertisement.
-pub const ND_TARGET: FrameField = FrameField::Read { base: TRANSPORT, offset: 8, length: 16 };
+pub const ND_TARGET: FrameField = FrameField::Payload { base: TRANSPORT, offset: 8, length: 16 };
 
 /// A sequence of expressions, evaluated until one does not match.
 pub struct NftRule {
     pub steps: Vec<Expressions>,
     /// The drop reason, if the rule counts the frames that it drops.
-    pub lost: Option<DropReason>,
+    pub drop_reason: Option<DropReason>,
 }
 
 pub fn rule() -> NftRule {
-    NftRule { steps: Vec::new(), lost: None }
+    NftRule { steps: Vec::new(), drop_reason: None }
 }
 
 impl NftRule {
-    pub fn is(self, part: FrameField, value: &[u8]) -> NftRule {
-        self.step(part.load(0)).compare(Operator::Equal, value)
+    pub fn is(self, field: FrameField, value: &[u8]) -> NftRule {
+        self.step(field.load(0)).compare(Operator::Equal, value)
     }
 
-    pub fn differs(self, part: FrameField, value: &[u8]) -> NftRule {
-        self.step(part.load(0)).compare(Operator::NotEqual, value)
+    pub fn differs(self, field: FrameField, value: &[u8]) -> NftRule {
+        self.step(field.load(0)).compare(Operator::NotEqual, value)
     }
 
     /// Matches if any of `bits` is set in the field.
-    pub fn has(self, part: FrameField, bits: &[u8]) -> NftRule {
-        self.masked_is_not(part, bits, &vec![0; bits.len()])
+    pub fn has_any_bit(self, field: FrameField, bits: &[u8]) -> NftRule {
+        self.masked_is_not(field, bits, &vec![0; bits.len()])
     }
 
-    pub fn masked_is_not(self, part: FrameField, mask: &[u8], value: &[u8]) -> NftRule {
+    pub fn masked_is_not(self, field: FrameField, mask: &[u8], value: &[u8]) -> NftRule {
         let masked = Expressions::Bitwise(vec![
             Bitwise::SourceRegister(register(0)),
             Bitwise::DestinationRegister(register(0)),
-            Bitwise::Length(part.length()),
+            Bitwise::Length(field.length()),
             Bitwise::Mask(DataAttribute::Value(mask.to_vec())),
             Bitwise::Xor(DataAttribute::Value(vec![0; mask.len()])),
         ]);
-        self.step(part.load(0)).step(masked).compare(Operator::NotEqual, value)
+        self.step(field.load(0)).step(masked).compare(Operator::NotEqual, value)
     }
 
-    pub fn among(self, key: &[FrameField], set: &str) -> NftRule {
+    pub fn in_set(self, key: &[FrameField], set: &str) -> NftRule {
         self.key(key).step(Expressions::Lookup(vec![
             Lookup::Set(set.to_owned()),
             Lookup::SourceRegister(register(0)),
         ]))
     }
 
-    pub fn not_among(self, key: &[FrameField], set: &str) -> NftRule {
+    pub fn not_in_set(self, key: &[FrameField], set: &str) -> NftRule {
         self.key(key).step(Expressions::Lookup(vec![
             Lookup::Set(set.to_owned()),
             Lookup::SourceRegister(register(0)),
@@ -123,7 +123,7 @@ impl NftRule {
     }
 
     /// Adds the key to a dynamic set, or refreshes its timeout.
-    pub fn remember(self, key: &[FrameField], set: &str) -> NftRule {
+    pub fn update_set(self, key: &[FrameField], set: &str) -> NftRule {
         const SET_NAME: u16 = 1;
         const OPERATION: u16 = 3;
         const KEY: u16 = 4;
@@ -141,7 +141,7 @@ impl NftRule {
 
     /// Rewrites `port` to the value that `map` has for the key. `checksum` is the offset of the
     /// transport checksum to update, if any.
-    pub fn renumber(
+    pub fn rewrite_port(
         self,
         key: &[FrameField],
         map: &str,
@@ -183,18 +183,18 @@ impl NftRule {
     }
 
     /// Drops the frame and counts it.
-    pub fn lost(mut self, lost: DropReason) -> NftRule {
-        self.lost = Some(lost);
+    pub fn count_and_drop(mut self, reason: DropReason) -> NftRule {
+        self.drop_reason = Some(reason);
         let counter =
             Expressions::Other { expression_type: "counter".to_owned(), attributes: Vec::new() };
         self.step(counter).dropped()
     }
 
-    fn key(mut self, parts: &[FrameField]) -> NftRule {
+    fn key(mut self, fields: &[FrameField]) -> NftRule {
         let mut word = 0;
-        for part in parts {
-            self.steps.push(part.load(word));
-            word += part.length().div_ceil(WORD);
+        for field in fields {
+            self.steps.push(field.load(word));
+            word += field.length().div_ceil(WORD);
         }
         self
     }
@@ -225,42 +225,44 @@ impl NftRule {
 impl FrameField {
     fn length(self) -> u32 {
         match self {
-            FrameField::Known { length, .. }
-            | FrameField::Read { length, .. }
-            | FrameField::ReadFragment { length, .. } => length,
+            FrameField::Meta { length, .. }
+            | FrameField::Payload { length, .. }
+            | FrameField::FragmentHeader { length, .. } => length,
         }
     }
 
     fn offset(self) -> u32 {
         match self {
-            FrameField::Known { .. } => 0,
-            FrameField::Read { offset, .. } | FrameField::ReadFragment { offset, .. } => offset,
+            FrameField::Meta { .. } => 0,
+            FrameField::Payload { offset, .. } | FrameField::FragmentHeader { offset, .. } => {
+                offset
+            }
         }
     }
 
     fn load(self, word: u32) -> Expressions {
         match self {
-            FrameField::Known { key, .. } => {
+            FrameField::Meta { key, .. } => {
                 Expressions::Meta(vec![Meta::DestinationRegister(register(word)), Meta::Key(key)])
             }
-            FrameField::Read { base, offset, length } => Expressions::Payload(vec![
+            FrameField::Payload { base, offset, length } => Expressions::Payload(vec![
                 Payload::DestinationRegister(register(word)),
                 Payload::Base(base),
                 Payload::Offset(offset),
                 Payload::Len(length),
             ]),
-            FrameField::ReadFragment { offset, length } => {
+            FrameField::FragmentHeader { offset, length } => {
                 const REGISTER: u16 = 1;
-                const HEAD: u16 = 2;
+                const HEADER_TYPE: u16 = 2;
                 const OFFSET: u16 = 3;
                 const LENGTH: u16 = 4;
                 /// The protocol number of the IPv6 fragment header.
-                const FRAGMENT_HEAD: u8 = 44;
+                const IPPROTO_FRAGMENT: u8 = 44;
                 Expressions::Other {
                     expression_type: "exthdr".to_owned(),
                     attributes: vec![
                         number(REGISTER, register(word).into()),
-                        DefaultNla::new(HEAD, vec![FRAGMENT_HEAD]),
+                        DefaultNla::new(HEADER_TYPE, vec![IPPROTO_FRAGMENT]),
                         number(OFFSET, offset),
                         number(LENGTH, length),
                     ],
@@ -271,7 +273,7 @@ impl FrameField {
 }
 
 fn register(word: u32) -> Register {
-    Register::from(WORDS + word)
+    Register::from(NFT_REG32_00 + word)
 }
 
 /// Builds a 32-bit attribute in big-endian order, as nftables expects.

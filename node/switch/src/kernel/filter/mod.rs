@@ -33,7 +33,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FilterSpec {
     /// The filter configuration of each VM, by tap name.
-    pub machines: BTreeMap<String, NicFilterSpec>,
+    pub vms: BTreeMap<String, NicFilterSpec>,
     pub trunks: BTreeSet<String>,
     /// Further interfaces whose frames must not reach the host: the other ports of berth's bridges,
     /// and berth's ports on the host's bridges.
@@ -55,53 +55,53 @@ pub struct NicFilterSpec {
     /// The network's subnet, if the trust level treats peers differently from the outside. Level
     /// `peers` allows only this subnet. Level `outbound` blocks it on a network with a berth
     /// gateway.
-    pub fellows: Option<Subnet>,
+    pub peer_subnet: Option<Subnet>,
     /// The address is a DHCP lease, and other servers may respond to a renewal.
-    pub lent: bool,
+    pub uses_dhcp: bool,
     /// The VM's broadcasts bypass the switch and its rate limit, so nftables must limit them.
-    pub asks: bool,
+    pub floods: bool,
     pub rates: Rates,
 }
 
 /// The nftables filter in the kernel.
 pub struct NftFilter {
-    line: NftSocket,
+    socket: NftSocket,
     /// The set elements in the kernel, or `None` if they are unknown.
-    held: Option<Elements>,
+    installed: Option<Elements>,
 }
 
 impl NftFilter {
     /// Creates the tables if they are missing. The rules of a previous switch stay in force until
     /// [`NftFilter::apply`].
     pub fn open() -> io::Result<NftFilter> {
-        let mut line = NftSocket::open()?;
-        line.commit(batch::tables())?;
-        Ok(NftFilter { line, held: None })
+        let mut socket = NftSocket::open()?;
+        socket.commit(batch::tables())?;
+        Ok(NftFilter { socket, installed: None })
     }
 
     /// Applies the changes in one transaction. After an error, the kernel is unchanged and the next
     /// call rewrites the whole configuration.
-    pub fn follow(&mut self, guards: &FilterSpec) -> io::Result<()> {
-        let wanted = sets::elements(guards);
-        let is_there = self.is_there();
-        match self.held.take().filter(|_| is_there) {
-            Some(held) => self.line.commit(changes(&held, &wanted))?,
-            None => match self.line.commit(whole(&wanted)) {
+    pub fn apply(&mut self, spec: &FilterSpec) -> io::Result<()> {
+        let desired = sets::elements(spec);
+        let is_installed = self.is_installed();
+        match self.installed.take().filter(|_| is_installed) {
+            Some(installed) => self.socket.commit(changes(&installed, &desired))?,
+            None => match self.socket.commit(full_batch(&desired)) {
                 // Another release defined a set with the same name and a different type.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                    let anew = batch::tables().into_iter().chain(batch::no_tables());
-                    self.line.commit(anew.chain(whole(&wanted)).collect())?;
+                    let reset = batch::tables().into_iter().chain(batch::delete_tables());
+                    self.socket.commit(reset.chain(full_batch(&desired)).collect())?;
                 }
                 done => done?,
             },
         }
-        self.held = Some(wanted);
+        self.installed = Some(desired);
         Ok(())
     }
 
     /// Whether both tables still exist in the kernel.
-    pub fn is_there(&mut self) -> bool {
-        self.line.has_tables().unwrap_or(false)
+    pub fn is_installed(&mut self) -> bool {
+        self.socket.has_tables().unwrap_or(false)
     }
 
     /// Returns the frames dropped since the rules were installed, keyed by the rule's comment: a
@@ -113,40 +113,40 @@ impl NftFilter {
 
 /// Builds a batch that replaces the whole configuration, except for the UDP peers that the kernel
 /// recorded.
-fn whole(wanted: &Elements) -> Vec<NftMessage> {
+fn full_batch(desired: &Elements) -> Vec<NftMessage> {
     let chains = rules::chains();
     let mut requests = batch::tables();
     requests.extend(SETS.iter().map(batch::set));
     requests.extend(chains.iter().map(batch::chain));
-    requests.extend(batch::no_rules());
+    requests.extend(batch::flush_rules());
     for chain in &chains {
         requests.extend(chain.rules.iter().map(|rule| batch::rule(chain, rule)));
     }
-    requests.extend(SETS.iter().filter(|set| set.form != SetShape::Memory).map(batch::no_elements));
-    requests.extend(changes(&Elements::new(), wanted));
+    requests.extend(SETS.iter().filter(|set| set.form != SetShape::Dynamic).map(batch::flush_set));
+    requests.extend(changes(&Elements::new(), desired));
     requests
 }
 
 /// Builds the messages that change the set elements from `installed` to `desired`.
-fn changes(held: &Elements, wanted: &Elements) -> Vec<NftMessage> {
+fn changes(installed: &Elements, desired: &Elements) -> Vec<NftMessage> {
     let none = BTreeMap::new();
     let mut requests = Vec::new();
     for set in SETS {
-        let held = held.get(set.name).unwrap_or(&none);
-        let wanted = wanted.get(set.name).unwrap_or(&none);
+        let installed = installed.get(set.name).unwrap_or(&none);
+        let desired = desired.get(set.name).unwrap_or(&none);
         // An element whose value changed is removed and added again.
-        requests.extend(batch::remove(set, &missing(held, wanted)));
-        requests.extend(batch::put(set, &missing(wanted, held)));
+        requests.extend(batch::remove(set, &missing(installed, desired)));
+        requests.extend(batch::put(set, &missing(desired, installed)));
     }
     requests
 }
 
 /// Returns the elements of `left` that are missing or different in `right`.
 fn missing<'a>(
-    there: &'a BTreeMap<Vec<u8>, ElementData>,
-    here: &BTreeMap<Vec<u8>, ElementData>,
+    left: &'a BTreeMap<Vec<u8>, ElementData>,
+    right: &BTreeMap<Vec<u8>, ElementData>,
 ) -> Vec<(&'a Vec<u8>, &'a ElementData)> {
-    there.iter().filter(|(key, worth)| here.get(*key) != Some(*worth)).collect()
+    left.iter().filter(|(key, value)| right.get(*key) != Some(*value)).collect()
 }
 
 #[cfg(test)]

@@ -11,9 +11,9 @@
 //! The chains do not depend on which VMs exist. [`super::sets`] holds the per-VM data.
 
 use super::expressions::{
-    ARP_ADDRESS, ARP_MAC, FRAGMENT, FRAGMENT6, FROM_ADDRESS, FROM_ADDRESS6, FROM_MAC, FROM_PORT,
-    FrameField, ICMP_TYPE, INTO, KIND, LAYER, ND_TARGET, NftRule, OUT_OF, PROTOCOL, TCP_FLAGS,
-    TO_ADDRESS, TO_ADDRESS6, TO_MAC, TO_PORT, UDP_CHECKSUM, rule,
+    ARP_ADDRESS, ARP_MAC, ETHERTYPE, FRAGMENT, FRAGMENT6, FROM_ADDRESS, FROM_ADDRESS6, FROM_MAC,
+    FROM_PORT, FrameField, ICMP_TYPE, IIFNAME, ND_TARGET, NFPROTO, NftRule, OIFNAME, PROTOCOL,
+    TCP_FLAGS, TO_ADDRESS, TO_ADDRESS6, TO_MAC, TO_PORT, UDP_CHECKSUM, rule,
 };
 use crate::fabric::DropReason;
 use berth_model::network::GATEWAY_MAC;
@@ -29,7 +29,7 @@ pub const HOST: NetfilterProtoFamily = NetfilterProtoFamily::Inet;
 const IP: &[u8] = &[0x08, 0x00];
 const ARP: &[u8] = &[0x08, 0x06];
 const IP6: &[u8] = &[0x86, 0xdd];
-const TAGGED: &[u8] = &[0x81, 0x00];
+const VLAN: &[u8] = &[0x81, 0x00];
 /// Mask of the group bit, which is set in broadcast and multicast MACs.
 const GROUP: &[u8] = &[1, 0, 0, 0, 0, 0];
 /// IP protocol numbers.
@@ -40,15 +40,15 @@ const ICMP6: &[u8] = &[58];
 /// ICMP and ICMPv6 message types.
 const ECHO: &[u8] = &[8];
 const ECHO6: &[u8] = &[128];
-const ROUTER: &[u8] = &[134];
-const NEIGHBOUR: &[u8] = &[136];
+const ROUTER_ADVERTISEMENT: &[u8] = &[134];
+const NEIGHBOUR_ADVERTISEMENT: &[u8] = &[136];
 const REDIRECT: &[u8] = &[137];
 const SOLICITATION: &[u8] = &[135];
 /// DHCP ports.
-const SERVER: &[u8] = &[0, 67];
-const CLIENT: &[u8] = &[0, 68];
+const DHCP_SERVER: &[u8] = &[0, 67];
+const DHCP_CLIENT: &[u8] = &[0, 68];
 /// The checksum field of a UDP datagram without a checksum.
-const NONE: &[u8] = &[0, 0];
+const NO_CHECKSUM: &[u8] = &[0, 0];
 
 pub struct Chain {
     pub family: NetfilterProtoFamily,
@@ -84,40 +84,56 @@ fn prerouting() -> Vec<NftRule> {
     vec![
         // Stop devices on an external network from spoofing the gateway's MAC, which all trust
         // levels accept.
-        rule().is(FROM_MAC, &GATEWAY_MAC).not_among(&[OUT_OF], "trunks").lost(DropReason::Mac),
-        rule().among(&[OUT_OF], "machines").jump("machine"),
+        rule()
+            .is(FROM_MAC, &GATEWAY_MAC)
+            .not_in_set(&[IIFNAME], "trunks")
+            .count_and_drop(DropReason::Mac),
+        rule().in_set(&[IIFNAME], "machines").jump("machine"),
     ]
 }
 
 fn machine() -> Vec<NftRule> {
     let mut rules = vec![
-        rule().not_among(&[OUT_OF, FROM_MAC], "macs").lost(DropReason::Mac),
+        rule().not_in_set(&[IIFNAME, FROM_MAC], "macs").count_and_drop(DropReason::Mac),
         // Tagged frames come from additional NICs, and the switch filters them.
-        rule().is(KIND, TAGGED).accept(),
-        rule().has(TO_MAC, GROUP).among(&[OUT_OF], "loud").lost(DropReason::TooMany),
-        rule().differs(KIND, ARP).among(&[OUT_OF], "slow_out").lost(DropReason::Full),
-        sender(ARP, &[OUT_OF, ARP_MAC, ARP_ADDRESS], "senders"),
-        sender(IP, &[OUT_OF, FROM_MAC, FROM_ADDRESS], "senders"),
-        rule().is(KIND, IP6).not_among(&[OUT_OF], "speakers6").lost(DropReason::Receiver),
-        sender(IP6, &[OUT_OF, FROM_MAC, FROM_ADDRESS6], "senders6"),
+        rule().is(ETHERTYPE, VLAN).accept(),
+        rule()
+            .has_any_bit(TO_MAC, GROUP)
+            .in_set(&[IIFNAME], "loud")
+            .count_and_drop(DropReason::TooMany),
+        rule()
+            .differs(ETHERTYPE, ARP)
+            .in_set(&[IIFNAME], "slow_out")
+            .count_and_drop(DropReason::Full),
+        check_source(ARP, &[IIFNAME, ARP_MAC, ARP_ADDRESS], "senders"),
+        check_source(IP, &[IIFNAME, FROM_MAC, FROM_ADDRESS], "senders"),
+        rule()
+            .is(ETHERTYPE, IP6)
+            .not_in_set(&[IIFNAME], "speakers6")
+            .count_and_drop(DropReason::Receiver),
+        check_source(IP6, &[IIFNAME, FROM_MAC, FROM_ADDRESS6], "senders6"),
         // A router advertisement from a guest would misdirect all other guests.
-        icmp6().is(ICMP_TYPE, ROUTER).lost(DropReason::Address),
-        icmp6().is(ICMP_TYPE, REDIRECT).lost(DropReason::Address),
-        announced(),
-        rule().differs(KIND, ARP).differs(KIND, IP).differs(KIND, IP6).lost(DropReason::Receiver),
-        rule().among(&[OUT_OF], "closed").lost(DropReason::Trust),
-        initiates_inside(IP).lost(DropReason::Trust),
-        initiates_inside(IP6).differs(PROTOCOL, ICMP6).lost(DropReason::Trust),
+        icmp6().is(ICMP_TYPE, ROUTER_ADVERTISEMENT).count_and_drop(DropReason::Address),
+        icmp6().is(ICMP_TYPE, REDIRECT).count_and_drop(DropReason::Address),
+        check_neighbour_advertisement(),
+        rule()
+            .differs(ETHERTYPE, ARP)
+            .differs(ETHERTYPE, IP)
+            .differs(ETHERTYPE, IP6)
+            .count_and_drop(DropReason::Receiver),
+        rule().in_set(&[IIFNAME], "closed").count_and_drop(DropReason::Trust),
+        outbound_to_peer(IP).count_and_drop(DropReason::Trust),
+        outbound_to_peer(IP6).differs(PROTOCOL, ICMP6).count_and_drop(DropReason::Trust),
         // Neighbour solicitations must pass, so that the guest can find the gateway.
-        initiates_inside(IP6)
+        outbound_to_peer(IP6)
             .is(PROTOCOL, ICMP6)
             .differs(ICMP_TYPE, SOLICITATION)
-            .lost(DropReason::Trust),
-        leaves(IP, TO_ADDRESS, "fellows"),
-        leaves(IP6, TO_ADDRESS6, "fellows6"),
+            .count_and_drop(DropReason::Trust),
+        restrict_to_peers(IP, TO_ADDRESS, "fellows"),
+        restrict_to_peers(IP6, TO_ADDRESS6, "fellows6"),
     ];
-    rules.extend(renumbered(OUT_OF, FROM_PORT, "back"));
-    rules.push(rule().among(&[OUT_OF], "open").accept());
+    rules.extend(port_rewrite_rules(IIFNAME, FROM_PORT, "back"));
+    rules.push(rule().in_set(&[IIFNAME], "open").accept());
     rules.extend(track_udp(IP, TO_ADDRESS, "spoken"));
     rules.extend(track_udp(IP6, TO_ADDRESS6, "spoken6"));
     rules
@@ -127,106 +143,121 @@ fn machine() -> Vec<NftRule> {
 /// including bridges, so local guests and guests behind a VXLAN could otherwise reach the host's
 /// services.
 fn input() -> Vec<NftRule> {
-    vec![rule().among(&[OUT_OF], "sealed").dropped()]
+    vec![rule().in_set(&[IIFNAME], "sealed").dropped()]
 }
 
 /// Allows tagged frames only between a VM and a trunk. Otherwise another VM on the bridge would
 /// receive a tagged frame as traffic of a different network. Bridges that berth does not own are
 /// unaffected.
 fn forward() -> Vec<NftRule> {
-    let tagged = || rule().is(KIND, TAGGED);
+    let tagged = || rule().is(ETHERTYPE, VLAN);
     vec![
-        tagged().among(&[OUT_OF], "machines").not_among(&[INTO], "trunks").lost(DropReason::Tag),
-        tagged().not_among(&[OUT_OF], "trunks").among(&[INTO], "machines").lost(DropReason::Tag),
+        tagged()
+            .in_set(&[IIFNAME], "machines")
+            .not_in_set(&[OIFNAME], "trunks")
+            .count_and_drop(DropReason::Tag),
+        tagged()
+            .not_in_set(&[IIFNAME], "trunks")
+            .in_set(&[OIFNAME], "machines")
+            .count_and_drop(DropReason::Tag),
     ]
 }
 
 fn postrouting() -> Vec<NftRule> {
-    vec![rule().among(&[INTO], "machines").jump("guarded")]
+    vec![rule().in_set(&[OIFNAME], "machines").jump("guarded")]
 }
 
 fn guarded() -> Vec<NftRule> {
-    let udp = |kind| rule().is(KIND, kind).is(PROTOCOL, UDP);
+    let udp = |kind| rule().is(ETHERTYPE, kind).is(PROTOCOL, UDP);
     vec![
-        rule().differs(KIND, IP).differs(KIND, IP6).accept(),
-        rule().among(&[INTO], "slow_into").lost(DropReason::Full),
-        rule().among(&[INTO], "closed").lost(DropReason::Trust),
+        rule().differs(ETHERTYPE, IP).differs(ETHERTYPE, IP6).accept(),
+        rule().in_set(&[OIFNAME], "slow_into").count_and_drop(DropReason::Full),
+        rule().in_set(&[OIFNAME], "closed").count_and_drop(DropReason::Trust),
         // The switch has already filtered frames from the gateway.
         rule().is(FROM_MAC, &GATEWAY_MAC).accept(),
-        rule().among(&[INTO], "open").goto("ports"),
+        rule().in_set(&[OIFNAME], "open").goto("ports"),
         // A different DHCP server may answer the renewal of a lease.
-        udp(IP).is(FROM_PORT, SERVER).is(TO_PORT, CLIENT).among(&[INTO], "lent").accept(),
+        udp(IP)
+            .is(FROM_PORT, DHCP_SERVER)
+            .is(TO_PORT, DHCP_CLIENT)
+            .in_set(&[OIFNAME], "lent")
+            .accept(),
         // Non-initial fragments have no ports, and are useless without the first fragment.
-        rule().is(KIND, IP).has(FRAGMENT, &[0x1f, 0xff]).accept(),
-        rule().is(KIND, IP6).has(FRAGMENT6, &[0xff, 0xf8]).accept(),
+        rule().is(ETHERTYPE, IP).has_any_bit(FRAGMENT, &[0x1f, 0xff]).accept(),
+        rule().is(ETHERTYPE, IP6).has_any_bit(FRAGMENT6, &[0xff, 0xf8]).accept(),
         // Accept all TCP segments except an initial SYN.
         rule().is(PROTOCOL, TCP).masked_is_not(TCP_FLAGS, &[0x12], &[0x02]).goto("ports"),
-        udp(IP).among(&[INTO, FROM_ADDRESS, FROM_PORT, TO_PORT], "spoken").goto("ports"),
-        udp(IP6).among(&[INTO, FROM_ADDRESS6, FROM_PORT, TO_PORT], "spoken6").goto("ports"),
-        rule().is(KIND, IP).is(PROTOCOL, ICMP).differs(ICMP_TYPE, ECHO).accept(),
+        udp(IP).in_set(&[OIFNAME, FROM_ADDRESS, FROM_PORT, TO_PORT], "spoken").goto("ports"),
+        udp(IP6).in_set(&[OIFNAME, FROM_ADDRESS6, FROM_PORT, TO_PORT], "spoken6").goto("ports"),
+        rule().is(ETHERTYPE, IP).is(PROTOCOL, ICMP).differs(ICMP_TYPE, ECHO).accept(),
         icmp6().differs(ICMP_TYPE, ECHO6).accept(),
-        rule().is(KIND, IP).among(&[INTO, FROM_ADDRESS], "fellows").accept(),
-        rule().is(KIND, IP6).among(&[INTO, FROM_ADDRESS6], "fellows6").accept(),
-        rule().among(&[INTO, PROTOCOL, TO_PORT], "published").goto("ports"),
-        rule().lost(DropReason::Trust),
+        rule().is(ETHERTYPE, IP).in_set(&[OIFNAME, FROM_ADDRESS], "fellows").accept(),
+        rule().is(ETHERTYPE, IP6).in_set(&[OIFNAME, FROM_ADDRESS6], "fellows6").accept(),
+        rule().in_set(&[OIFNAME, PROTOCOL, TO_PORT], "published").goto("ports"),
+        rule().count_and_drop(DropReason::Trust),
     ]
 }
 
 fn ports() -> Vec<NftRule> {
-    renumbered(INTO, TO_PORT, "renumber").into()
+    port_rewrite_rules(OIFNAME, TO_PORT, "renumber").into()
 }
 
 fn icmp6() -> NftRule {
-    rule().is(KIND, IP6).is(PROTOCOL, ICMP6)
+    rule().is(ETHERTYPE, IP6).is(PROTOCOL, ICMP6)
 }
 
 /// Drops frames with a spoofed source.
-fn sender(kind: &[u8], key: &[FrameField], set: &str) -> NftRule {
-    rule().is(KIND, kind).not_among(key, set).lost(DropReason::Address)
+fn check_source(kind: &[u8], key: &[FrameField], set: &str) -> NftRule {
+    rule().is(ETHERTYPE, kind).not_in_set(key, set).count_and_drop(DropReason::Address)
 }
 
 /// Matches frames that a VM at trust level `outbound` sends to peers on its network.
-fn initiates_inside(kind: &[u8]) -> NftRule {
-    rule().is(KIND, kind).among(&[OUT_OF], "outbound").differs(TO_MAC, &GATEWAY_MAC)
+fn outbound_to_peer(kind: &[u8]) -> NftRule {
+    rule().is(ETHERTYPE, kind).in_set(&[IIFNAME], "outbound").differs(TO_MAC, &GATEWAY_MAC)
 }
 
 /// Drops frames that a VM at trust level `peers` sends outside its subnet.
-fn leaves(kind: &[u8], to: FrameField, fellows: &str) -> NftRule {
-    let sent = rule().is(KIND, kind).among(&[OUT_OF], "peers");
-    sent.not_among(&[OUT_OF, to], fellows).lost(DropReason::Trust)
+fn restrict_to_peers(kind: &[u8], to: FrameField, peer_set: &str) -> NftRule {
+    let sent = rule().is(ETHERTYPE, kind).in_set(&[IIFNAME], "peers");
+    sent.not_in_set(&[IIFNAME, to], peer_set).count_and_drop(DropReason::Trust)
 }
 
 /// Drops neighbour advertisements for addresses that the VM does not own. `nft` has no syntax for
 /// this rule.
-fn announced() -> NftRule {
-    let said = icmp6().is(ICMP_TYPE, NEIGHBOUR);
-    said.not_among(&[OUT_OF, FROM_MAC, ND_TARGET], "senders6").lost(DropReason::Address)
+fn check_neighbour_advertisement() -> NftRule {
+    let advertisement = icmp6().is(ICMP_TYPE, NEIGHBOUR_ADVERTISEMENT);
+    advertisement
+        .not_in_set(&[IIFNAME, FROM_MAC, ND_TARGET], "senders6")
+        .count_and_drop(DropReason::Address)
 }
 
 /// Records a VM's UDP peers. New peers are rate-limited, because all VMs share the set.
 fn track_udp(kind: &[u8], to: FrameField, set: &str) -> [NftRule; 2] {
-    let key = [OUT_OF, to, TO_PORT, FROM_PORT];
-    let udp = || rule().is(KIND, kind).is(PROTOCOL, UDP);
+    let key = [IIFNAME, to, TO_PORT, FROM_PORT];
+    let udp = || rule().is(ETHERTYPE, kind).is(PROTOCOL, UDP);
     [
-        udp().not_among(&key, set).among(&[OUT_OF], "talkative").lost(DropReason::TooMany),
-        udp().remember(&key, set),
+        udp()
+            .not_in_set(&key, set)
+            .in_set(&[IIFNAME], "talkative")
+            .count_and_drop(DropReason::TooMany),
+        udp().update_set(&key, set),
     ]
 }
 
 /// Rewrites a port to its value in `map`, if there is an entry.
-fn renumbered(interface: FrameField, port: FrameField, map: &str) -> [NftRule; 3] {
+fn port_rewrite_rules(interface: FrameField, port: FrameField, map: &str) -> [NftRule; 3] {
     let key = [interface, PROTOCOL, port];
     let udp = || rule().is(PROTOCOL, UDP);
     [
-        rule().is(PROTOCOL, TCP).renumber(&key, map, port, Some(16)),
-        udp().is(UDP_CHECKSUM, NONE).renumber(&key, map, port, None),
-        udp().differs(UDP_CHECKSUM, NONE).renumber(&key, map, port, Some(6)),
+        rule().is(PROTOCOL, TCP).rewrite_port(&key, map, port, Some(16)),
+        udp().is(UDP_CHECKSUM, NO_CHECKSUM).rewrite_port(&key, map, port, None),
+        udp().differs(UDP_CHECKSUM, NO_CHECKSUM).rewrite_port(&key, map, port, Some(6)),
     ]
 }
 
 /// Drops VXLAN packets from unknown hosts. `layer` is the netfilter protocol number of IPv4 or
 /// IPv6.
 fn unknown_senders(layer: u8, from: FrameField, hosts: &str) -> NftRule {
-    let arrived = rule().is(LAYER, &[layer]).is(PROTOCOL, UDP).among(&[TO_PORT], "vxlans");
-    arrived.not_among(&[from], hosts).lost(DropReason::Mac)
+    let arrived = rule().is(NFPROTO, &[layer]).is(PROTOCOL, UDP).in_set(&[TO_PORT], "vxlans");
+    arrived.not_in_set(&[from], hosts).count_and_drop(DropReason::Mac)
 }

@@ -14,16 +14,16 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Rate limit on new UDP peers per VM.
-const UDP_PEER_RATE: Limit = Limit { each_second: 1000, at_once: 16_384, of: Unit::Packets };
+const UDP_PEER_RATE: Limit = Limit { per_second: 1000, burst: 16_384, unit: Unit::Packets };
 /// Rate limit on a VM's broadcasts to an external network. It equals the switch's limit on berth
 /// networks.
-const TO_ALL: Limit = Limit { each_second: 200, at_once: 200, of: Unit::Packets };
+const BROADCAST_RATE: Limit = Limit { per_second: 200, burst: 200, unit: Unit::Packets };
 /// Burst size for a rate-limited VM, in bytes: a few maximum-size packets.
-const BYTES_AT_ONCE: u32 = 512 * 1024;
+const BURST_BYTES: u32 = 512 * 1024;
 /// The IPv6 link-local unicast and multicast ranges, which neighbour discovery needs.
-const LINKS: Ipv6Range =
+const LINK_LOCAL_UNICAST: Ipv6Range =
     (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), Ipv6Addr::new(0xfebf, !0, !0, !0, !0, !0, !0, !0));
-const GROUPS: Ipv6Range =
+const LINK_LOCAL_MULTICAST: Ipv6Range =
     (Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0), Ipv6Addr::new(0xff02, !0, !0, !0, !0, !0, !0, !0));
 
 type Ipv6Range = (Ipv6Addr, Ipv6Addr);
@@ -54,43 +54,43 @@ pub enum SetShape {
     /// A map from keys to ports.
     Ports,
     /// A set that the kernel fills. Elements expire after a minute.
-    Memory,
+    Dynamic,
 }
 
 pub const SETS: &[Set] = {
     use NftKeyType::{Address, Address6, Interface, Mac, Port, Protocol};
-    use SetShape::{Members, Memory, Ports, Ranges};
+    use SetShape::{Dynamic, Members, Ports, Ranges};
     &[
-        of_bridges("machines", &[Interface], Members),
-        of_bridges("trunks", &[Interface], Members),
-        of_bridges("sealed", &[Interface], Members),
-        of_bridges("macs", &[Interface, Mac], Members),
-        of_bridges("senders", &[Interface, Mac, Address], Members),
-        of_bridges("speakers6", &[Interface], Members),
-        of_bridges("senders6", &[Interface, Mac, Address6], Members),
-        of_bridges("closed", &[Interface], Members),
-        of_bridges("outbound", &[Interface], Members),
-        of_bridges("peers", &[Interface], Members),
-        of_bridges("open", &[Interface], Members),
-        of_bridges("fellows", &[Interface, Address], Ranges),
-        of_bridges("fellows6", &[Interface, Address6], Ranges),
-        of_bridges("lent", &[Interface], Members),
-        of_bridges("published", &[Interface, Protocol, Port], Members),
-        of_bridges("renumber", &[Interface, Protocol, Port], Ports),
-        of_bridges("back", &[Interface, Protocol, Port], Ports),
-        of_bridges("slow_out", &[Interface], Members),
-        of_bridges("slow_into", &[Interface], Members),
-        of_bridges("talkative", &[Interface], Members),
-        of_bridges("loud", &[Interface], Members),
-        of_bridges("spoken", &[Interface, Address, Port, Port], Memory),
-        of_bridges("spoken6", &[Interface, Address6, Port, Port], Memory),
+        bridge_set("machines", &[Interface], Members),
+        bridge_set("trunks", &[Interface], Members),
+        bridge_set("sealed", &[Interface], Members),
+        bridge_set("macs", &[Interface, Mac], Members),
+        bridge_set("senders", &[Interface, Mac, Address], Members),
+        bridge_set("speakers6", &[Interface], Members),
+        bridge_set("senders6", &[Interface, Mac, Address6], Members),
+        bridge_set("closed", &[Interface], Members),
+        bridge_set("outbound", &[Interface], Members),
+        bridge_set("peers", &[Interface], Members),
+        bridge_set("open", &[Interface], Members),
+        bridge_set("fellows", &[Interface, Address], Ranges),
+        bridge_set("fellows6", &[Interface, Address6], Ranges),
+        bridge_set("lent", &[Interface], Members),
+        bridge_set("published", &[Interface, Protocol, Port], Members),
+        bridge_set("renumber", &[Interface, Protocol, Port], Ports),
+        bridge_set("back", &[Interface, Protocol, Port], Ports),
+        bridge_set("slow_out", &[Interface], Members),
+        bridge_set("slow_into", &[Interface], Members),
+        bridge_set("talkative", &[Interface], Members),
+        bridge_set("loud", &[Interface], Members),
+        bridge_set("spoken", &[Interface, Address, Port, Port], Dynamic),
+        bridge_set("spoken6", &[Interface, Address6, Port, Port], Dynamic),
         Set { family: HOST, name: "vxlans", key: &[Port], form: Members },
         Set { family: HOST, name: "hosts", key: &[Address], form: Members },
         Set { family: HOST, name: "hosts6", key: &[Address6], form: Members },
     ]
 };
 
-const fn of_bridges(name: &'static str, key: &'static [NftKeyType], form: SetShape) -> Set {
+const fn bridge_set(name: &'static str, key: &'static [NftKeyType], form: SetShape) -> Set {
     Set { family: BRIDGE, name, key, form }
 }
 
@@ -102,7 +102,7 @@ impl NftKeyType {
             NftKeyType::Mac => 6,
             NftKeyType::Protocol => 1,
             NftKeyType::Port => 2,
-            NftKeyType::Interface => super::expressions::NAME,
+            NftKeyType::Interface => super::expressions::IFNAMSIZ,
         }
     }
 }
@@ -115,17 +115,17 @@ pub type Elements = BTreeMap<&'static str, BTreeMap<Vec<u8>, ElementData>>;
 pub enum ElementData {
     Nothing,
     /// The last key of the element's range.
-    Until(Vec<u8>),
+    RangeEnd(Vec<u8>),
     Port(u16),
     /// The element matches only while traffic exceeds this limit.
-    Above(Limit),
+    OverLimit(Limit),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit {
-    pub each_second: u64,
-    pub at_once: u32,
-    pub of: Unit,
+    pub per_second: u64,
+    pub burst: u32,
+    pub unit: Unit,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,19 +134,19 @@ pub enum Unit {
     Bytes,
 }
 
-pub fn elements(guards: &FilterSpec) -> Elements {
+pub fn elements(spec: &FilterSpec) -> Elements {
     let mut all = Sets::default();
-    for trunk in &guards.trunks {
+    for trunk in &spec.trunks {
         all.add("trunks", &[&name(trunk)]);
     }
-    let own = guards.machines.keys().chain(&guards.trunks);
-    for interface in own.chain(&guards.sealed) {
+    let own = spec.vms.keys().chain(&spec.trunks);
+    for interface in own.chain(&spec.sealed) {
         all.add("sealed", &[&name(interface)]);
     }
-    for (machine, guard) in &guards.machines {
-        all.guard(&name(machine), guard);
+    for (tap, guard) in &spec.vms {
+        all.add_vm(&name(tap), guard);
     }
-    if let Some((port, hosts)) = &guards.vxlan {
+    if let Some((port, hosts)) = &spec.vxlan {
         all.add("vxlans", &[&port.to_be_bytes()]);
         for host in hosts {
             match host {
@@ -162,68 +162,68 @@ pub fn elements(guards: &FilterSpec) -> Elements {
 struct Sets(Elements);
 
 impl Sets {
-    fn guard(&mut self, machine: &[u8], guard: &NicFilterSpec) {
-        self.add("machines", &[machine]);
+    fn add_vm(&mut self, tap: &[u8], guard: &NicFilterSpec) {
+        self.add("machines", &[tap]);
         for mac in &guard.macs {
-            self.add("macs", &[machine, mac]);
+            self.add("macs", &[tap, mac]);
         }
         if let Some((mac, address, address6)) = &guard.sender {
-            self.add("senders", &[machine, mac, &address.octets()]);
+            self.add("senders", &[tap, mac, &address.octets()]);
             if let Some(address6) = address6 {
-                self.add("speakers6", &[machine]);
+                self.add("speakers6", &[tap]);
                 // Duplicate address detection uses the unspecified address as its source.
                 for address in [*address6, link_local(*mac), Ipv6Addr::UNSPECIFIED] {
-                    self.add("senders6", &[machine, mac, &address.octets()]);
+                    self.add("senders6", &[tap, mac, &address.octets()]);
                 }
             }
         }
-        self.trust(machine, guard);
-        if guard.lent {
-            self.add("lent", &[machine]);
+        self.trust(tap, guard);
+        if guard.uses_dhcp {
+            self.add("lent", &[tap]);
         }
-        if guard.asks {
-            self.put("loud", &[machine], ElementData::Above(TO_ALL));
+        if guard.floods {
+            self.put("loud", &[tap], ElementData::OverLimit(BROADCAST_RATE));
         }
         let rates = [("slow_out", guard.rates.out), ("slow_into", guard.rates.into)];
-        for (set, each_second) in rates.into_iter().filter(|(_, rate)| *rate != 0) {
-            let limit = Limit { each_second, at_once: BYTES_AT_ONCE, of: Unit::Bytes };
-            self.put(set, &[machine], ElementData::Above(limit));
+        for (set, per_second) in rates.into_iter().filter(|(_, rate)| *rate != 0) {
+            let limit = Limit { per_second, burst: BURST_BYTES, unit: Unit::Bytes };
+            self.put(set, &[tap], ElementData::OverLimit(limit));
         }
     }
 
-    fn trust(&mut self, machine: &[u8], guard: &NicFilterSpec) {
+    fn trust(&mut self, tap: &[u8], guard: &NicFilterSpec) {
         match guard.trust {
-            Trust::Closed => self.add("closed", &[machine]),
-            Trust::Outbound if guard.fellows.is_some() => self.add("outbound", &[machine]),
+            Trust::Closed => self.add("closed", &[tap]),
+            Trust::Outbound if guard.peer_subnet.is_some() => self.add("outbound", &[tap]),
             // On an external network, all other members count as outside.
             Trust::Outbound => {}
             Trust::Peers => {
-                self.add("peers", &[machine]);
-                self.fellows(machine, guard);
+                self.add("peers", &[tap]);
+                self.add_peer_ranges(tap, guard);
             }
             Trust::Published => {
                 for (protocol, port) in guard.ports.keys() {
-                    self.add("published", &[machine, &[number(*protocol)], &port.to_be_bytes()]);
+                    self.add("published", &[tap, &[number(*protocol)], &port.to_be_bytes()]);
                 }
-                self.ports(machine, guard);
+                self.ports(tap, guard);
             }
             Trust::Open => {
-                self.add("open", &[machine]);
-                self.ports(machine, guard);
+                self.add("open", &[tap]);
+                self.ports(tap, guard);
             }
         }
         if guard.trust != Trust::Open {
-            self.put("talkative", &[machine], ElementData::Above(UDP_PEER_RATE));
+            self.put("talkative", &[tap], ElementData::OverLimit(UDP_PEER_RATE));
         }
     }
 
-    fn fellows(&mut self, machine: &[u8], guard: &NicFilterSpec) {
-        let Some(subnet) = guard.fellows else { return };
+    fn add_peer_ranges(&mut self, tap: &[u8], guard: &NicFilterSpec) {
+        let Some(subnet) = guard.peer_subnet else { return };
         let (first, last) = (subnet.address & subnet.mask(), subnet.address | !subnet.mask());
         let groups = (Ipv4Addr::new(224, 0, 0, 0), Ipv4Addr::new(239, 255, 255, 255));
         let all = (Ipv4Addr::BROADCAST, Ipv4Addr::BROADCAST);
         for (first, last) in [(first, last), groups, all] {
-            self.range("fellows", machine, &first.octets(), &last.octets());
+            self.range("fellows", tap, &first.octets(), &last.octets());
         }
         let own = guard.sender.and_then(|(_, _, address6)| address6);
         // Peers' IPv6 addresses have this VM's prefix and end with their IPv4 addresses.
@@ -232,43 +232,46 @@ impl Sets {
             Ipv6Addr::from_bits(start | u128::from(address.to_bits()))
         };
         let peers = start.map(|start| (with(start, first), with(start, last)));
-        for (first, last) in peers.into_iter().chain([LINKS, GROUPS]) {
-            self.range("fellows6", machine, &first.octets(), &last.octets());
+        for (first, last) in peers.into_iter().chain([LINK_LOCAL_UNICAST, LINK_LOCAL_MULTICAST]) {
+            self.range("fellows6", tap, &first.octets(), &last.octets());
         }
     }
 
     /// Adds the mappings for ports whose published and container numbers differ. If several
     /// published ports map to one container port, replies are ambiguous and get the lowest
     /// published number.
-    fn ports(&mut self, machine: &[u8], guard: &NicFilterSpec) {
-        for (&(protocol, port), &inside) in &guard.ports {
-            let key = |port: u16| joined(&[machine, &[number(protocol)], &port.to_be_bytes()]);
-            if port == inside {
+    fn ports(&mut self, tap: &[u8], guard: &NicFilterSpec) {
+        for (&(protocol, port), &container_port) in &guard.ports {
+            let key = |port: u16| concat_key(&[tap, &[number(protocol)], &port.to_be_bytes()]);
+            if port == container_port {
                 continue;
             }
-            self.0.entry("renumber").or_default().insert(key(port), ElementData::Port(inside));
-            if guard.ports.get(&(protocol, inside)) != Some(&inside) {
+            self.0
+                .entry("renumber")
+                .or_default()
+                .insert(key(port), ElementData::Port(container_port));
+            if guard.ports.get(&(protocol, container_port)) != Some(&container_port) {
                 let back = self.0.entry("back").or_default();
-                back.entry(key(inside)).or_insert(ElementData::Port(port));
+                back.entry(key(container_port)).or_insert(ElementData::Port(port));
             }
         }
     }
 
-    fn range(&mut self, set: &'static str, machine: &[u8], first: &[u8], last: &[u8]) {
-        self.put(set, &[machine, first], ElementData::Until(joined(&[machine, last])));
+    fn range(&mut self, set: &'static str, tap: &[u8], first: &[u8], last: &[u8]) {
+        self.put(set, &[tap, first], ElementData::RangeEnd(concat_key(&[tap, last])));
     }
 
     fn add(&mut self, set: &'static str, key: &[&[u8]]) {
         self.put(set, key, ElementData::Nothing);
     }
 
-    fn put(&mut self, set: &'static str, key: &[&[u8]], worth: ElementData) {
-        self.0.entry(set).or_default().insert(joined(key), worth);
+    fn put(&mut self, set: &'static str, key: &[&[u8]], data: ElementData) {
+        self.0.entry(set).or_default().insert(concat_key(key), data);
     }
 }
 
 /// Concatenates key fields, each aligned to 4 bytes.
-fn joined(parts: &[&[u8]]) -> Vec<u8> {
+fn concat_key(parts: &[&[u8]]) -> Vec<u8> {
     if let [only] = parts {
         return only.to_vec();
     }
@@ -313,58 +316,67 @@ mod tests {
             sender: Some((MAC, address, Some(address6))),
             trust,
             ports: BTreeMap::new(),
-            fellows: None,
-            lent: false,
-            asks: false,
+            peer_subnet: None,
+            uses_dhcp: false,
+            floods: false,
             rates: Rates::default(),
         }
     }
 
     fn of(guard: NicFilterSpec) -> Elements {
         let machines = [("b0aa".to_owned(), guard)].into();
-        elements(&FilterSpec { machines, ..FilterSpec::default() })
+        elements(&FilterSpec { vms: machines, ..FilterSpec::default() })
     }
 
     fn ports(elements: &Elements, set: &str) -> Vec<(u16, u16)> {
-        let of = |(key, worth): (&Vec<u8>, &ElementData)| {
+        let of = |(key, data): (&Vec<u8>, &ElementData)| {
             assert_eq!(key.len(), 24, "the name, the protocol and the port begin with words");
-            let ElementData::Port(port) = worth else { panic!("{worth:?}") };
+            let ElementData::Port(port) = data else { panic!("{data:?}") };
             (u16::from_be_bytes([key[20], key[21]]), *port)
         };
         elements.get(set).into_iter().flatten().map(of).collect()
     }
 
     #[test]
-    fn every_key_is_as_long_as_its_set_has_it() {
+    fn element_keys_match_declared_key_lengths() {
         let mut all = FilterSpec::default();
         for (trust, name) in Trust::ALL.into_iter().zip(["b00", "b01", "b02", "b03", "b04"]) {
             let fellows = Some(Subnet { address: Ipv4Addr::new(10, 7, 0, 0), prefix: 24 });
             let ports = [((Protocol::Tcp, 8080), 80)].into();
             let rates = Rates { out: 1, into: 2 };
-            let guard =
-                NicFilterSpec { fellows, ports, lent: true, asks: true, rates, ..guard(trust) };
-            all.machines.insert(name.to_owned(), guard);
+            let guard = NicFilterSpec {
+                peer_subnet: fellows,
+                ports,
+                uses_dhcp: true,
+                floods: true,
+                rates,
+                ..guard(trust)
+            };
+            all.vms.insert(name.to_owned(), guard);
         }
         all.trunks.insert("bg1".to_owned());
         let hosts = [IpAddr::from([192, 0, 2, 1]), IpAddr::from([0u8; 16])];
         all.vxlan = Some((7151, hosts.into()));
         let elements = elements(&all);
-        for set in SETS.iter().filter(|set| set.form != SetShape::Memory) {
+        for set in SETS.iter().filter(|set| set.form != SetShape::Dynamic) {
             let length: u32 = match set.key {
                 [only] => only.length(),
                 parts => parts.iter().map(|part| part.length().next_multiple_of(4)).sum(),
             };
-            let held = elements.get(set.name).unwrap_or_else(|| panic!("{} is empty", set.name));
-            for key in held.keys() {
+            let set_elements =
+                elements.get(set.name).unwrap_or_else(|| panic!("{} is empty", set.name));
+            for key in set_elements.keys() {
                 assert_eq!(u32::try_from(key.len()), Ok(length), "{}", set.name);
             }
         }
     }
 
     #[test]
-    fn an_answer_has_the_number_that_was_asked() {
+    fn replies_are_mapped_back_to_published_port() {
         let with = |ports: &[(u16, u16)]| {
-            let ports = ports.iter().map(|(port, inside)| ((Protocol::Tcp, *port), *inside));
+            let ports = ports
+                .iter()
+                .map(|(port, container_port)| ((Protocol::Tcp, *port), *container_port));
             of(NicFilterSpec { ports: ports.collect(), ..guard(Trust::Published) })
         };
         let one = with(&[(8080, 80)]);
@@ -380,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_without_ipv6_sends_none() {
+    fn vm_without_ipv6_address_has_no_ipv6_sender_entries() {
         let mut guard = guard(Trust::Open);
         assert!(of(guard.clone()).contains_key("speakers6"));
         guard.sender = guard.sender.map(|(mac, address, _)| (mac, address, None));
@@ -389,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn links_have_the_addresses_that_linux_gives_them() {
+    fn link_local_address_matches_linux_derivation() {
         assert_eq!(link_local(MAC).to_string(), "fe80::42:aff:fe07:2");
     }
 }

@@ -14,7 +14,7 @@ use std::process::Command;
 
 const SUBNET: Subnet = Subnet { address: Ipv4Addr::new(10, 7, 0, 0), prefix: 24 };
 /// Combined length of the Ethernet and IPv4 headers.
-const HEADS: usize = 34;
+const HEADERS_LEN: usize = 34;
 /// `WEB` is a published port, and `SSH` is not.
 const WEB: u16 = 80;
 const SSH: u16 = 22;
@@ -36,10 +36,10 @@ const fn end(tap: &'static str, last: u8, address: Ipv4Addr) -> End {
     End { tap, mac: [0x02, 0x42, 10, 7, 0, last], address }
 }
 
-fn run(program: &str, words: &str) -> String {
-    let output = Command::new(program).args(words.split(' ')).output();
+fn run(program: &str, args: &str) -> String {
+    let output = Command::new(program).args(args.split(' ')).output();
     let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
-    assert!(output.status.success(), "{program} {words}: {output:?}");
+    assert!(output.status.success(), "{program} {args}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -47,7 +47,7 @@ fn run(program: &str, words: &str) -> String {
 struct Bridge {
     taps: BTreeMap<&'static str, OwnedFd>,
     filter: NftFilter,
-    guards: FilterSpec,
+    spec: FilterSpec,
 }
 
 impl Bridge {
@@ -62,8 +62,8 @@ impl Bridge {
         };
         let taps = names.map(open).into();
         let filter = NftFilter::open().expect("this kernel has nftables for bridges");
-        let mut bridge = Bridge { taps, filter, guards: FilterSpec::default() };
-        bridge.guards.trunks.insert(TRUNK.to_owned());
+        let mut bridge = Bridge { taps, filter, spec: FilterSpec::default() };
+        bridge.spec.trunks.insert(TRUNK.to_owned());
         bridge.trust(trust);
         for end in [FIRST, SECOND, OUTSIDE] {
             let is_there = (0..100).any(|_| {
@@ -84,22 +84,22 @@ impl Bridge {
                 sender: Some((end.mac, end.address, None)),
                 trust,
                 ports: ports.into(),
-                fellows: (trust == Trust::Peers).then_some(SUBNET),
-                lent: false,
-                asks: false,
+                peer_subnet: (trust == Trust::Peers).then_some(SUBNET),
+                uses_dhcp: false,
+                floods: false,
                 rates: Rates::default(),
             };
-            self.guards.machines.insert(end.tap.to_owned(), guard);
+            self.spec.vms.insert(end.tap.to_owned(), guard);
         }
-        self.follow();
+        self.apply();
     }
 
     fn guard(&mut self, end: &End) -> &mut NicFilterSpec {
-        self.guards.machines.get_mut(end.tap).unwrap()
+        self.spec.vms.get_mut(end.tap).unwrap()
     }
 
-    fn follow(&mut self) {
-        self.filter.follow(&self.guards).unwrap();
+    fn apply(&mut self) {
+        self.filter.apply(&self.spec).unwrap();
     }
 
     fn write(&self, tap: &str, frame: &[u8]) {
@@ -126,15 +126,15 @@ impl Bridge {
         let mut found = Vec::new();
         let wait = Timespec { tv_sec: 1, tv_nsec: 0 };
         while poll(&mut [PollFd::new(tap, PollFlags::IN)], Some(&wait)).unwrap() > 0 {
-            let mut room = vec![0; 2048];
-            let length = rustix::io::read(tap, room.as_mut_slice()).unwrap();
-            room.truncate(length);
-            if room.starts_with(&marker(to)[..14]) {
+            let mut buffer = vec![0; 2048];
+            let length = rustix::io::read(tap, buffer.as_mut_slice()).unwrap();
+            buffer.truncate(length);
+            if buffer.starts_with(&marker(to)[..14]) {
                 return Some(found);
             }
             // Ignore frames that the bridge floods because it has not learned their destination.
-            if room.starts_with(&to.mac) {
-                found.push(room);
+            if buffer.starts_with(&to.mac) {
+                found.push(buffer);
             }
         }
         None
@@ -170,16 +170,16 @@ fn frame(protocol: Protocol, from: (&End, u16), to: (&End, u16)) -> Vec<u8> {
             (IpProtocol::Udp, content)
         }
     };
-    let head = Ipv4Repr {
+    let header = Ipv4Repr {
         src_addr: from.0.address,
         dst_addr: to.0.address,
         next_header,
         payload_len: content.len(),
         hop_limit: 64,
     };
-    let mut bytes = vec![0; head.buffer_len()];
+    let mut bytes = vec![0; header.buffer_len()];
     let mut packet = Ipv4Packet::new_unchecked(bytes.as_mut_slice());
-    head.emit(&mut packet, &ChecksumCapabilities::default());
+    header.emit(&mut packet, &ChecksumCapabilities::default());
     bytes.extend(content);
     framed(&bytes, from.0.mac, to.0.mac)
 }
@@ -189,12 +189,12 @@ fn ports(protocol: Protocol, from: &End, to: &End, frame: &[u8]) -> (u16, u16) {
     let (source, target) = (IpAddress::from(from.address), IpAddress::from(to.address));
     match protocol {
         Protocol::Tcp => {
-            let segment = TcpPacket::new_checked(&frame[HEADS..]).unwrap();
+            let segment = TcpPacket::new_checked(&frame[HEADERS_LEN..]).unwrap();
             assert!(segment.verify_checksum(&source, &target));
             (segment.src_port(), segment.dst_port())
         }
         Protocol::Udp => {
-            let datagram = UdpPacket::new_checked(&frame[HEADS..]).unwrap();
+            let datagram = UdpPacket::new_checked(&frame[HEADERS_LEN..]).unwrap();
             assert!(datagram.verify_checksum(&source, &target));
             (datagram.src_port(), datagram.dst_port())
         }
@@ -202,8 +202,8 @@ fn ports(protocol: Protocol, from: &End, to: &End, frame: &[u8]) -> (u16, u16) {
 }
 
 #[test]
-fn the_kernel_has_the_rules_that_people_read() {
-    if !is_alone(module_path!(), "the_kernel_has_the_rules_that_people_read") {
+fn installed_rules_match_rules_nft_file() {
+    if !is_alone(module_path!(), "installed_rules_match_rules_nft_file") {
         return;
     }
     // Skip the one rule that `nft` has no syntax for.
@@ -213,15 +213,15 @@ fn the_kernel_has_the_rules_that_people_read() {
     };
     let read = concat!(env!("CARGO_MANIFEST_DIR"), "/src/kernel/filter/rules.nft");
     run("nft", &format!("-f {read}"));
-    let wanted = list();
+    let expected = list();
     run("nft", "flush ruleset");
-    NftFilter::open().unwrap().follow(&FilterSpec::default()).unwrap();
-    assert_eq!(list(), wanted);
+    NftFilter::open().unwrap().apply(&FilterSpec::default()).unwrap();
+    assert_eq!(list(), expected);
 }
 
 #[test]
-fn levels_let_pass_what_their_rows_say() {
-    if !is_alone(module_path!(), "levels_let_pass_what_their_rows_say") {
+fn nftables_filter_enforces_trust_level_table() {
+    if !is_alone(module_path!(), "nftables_filter_enforces_trust_level_table") {
         return;
     }
     let mut bridge = Bridge::new(Trust::Open);
@@ -236,15 +236,15 @@ fn levels_let_pass_what_their_rows_say() {
                 passes((&OUTSIDE, 5000), (&FIRST, WEB)),
                 passes((&OUTSIDE, 5000), (&FIRST, SSH)),
             ];
-            let wanted = [row.out, row.peer, row.peer_at_port, row.outside_at_port, row.outside];
-            assert_eq!(found, wanted, "{protocol:?} {row:?}");
+            let expected = [row.out, row.peer, row.peer_at_port, row.outside_at_port, row.outside];
+            assert_eq!(found, expected, "{protocol:?} {row:?}");
         }
     }
 }
 
 #[test]
-fn whom_a_machine_spoke_with_outlives_changes_and_switches() {
-    if !is_alone(module_path!(), "whom_a_machine_spoke_with_outlives_changes_and_switches") {
+fn udp_peers_survive_filter_updates_and_switch_restarts() {
+    if !is_alone(module_path!(), "udp_peers_survive_filter_updates_and_switch_restarts") {
         return;
     }
     let mut bridge = Bridge::new(Trust::Published);
@@ -254,25 +254,25 @@ fn whom_a_machine_spoke_with_outlives_changes_and_switches() {
     assert!(bridge.passes(Protocol::Udp, (&FIRST, 1000), (&OUTSIDE, 53)));
     assert!(answers(&bridge, 1000) && !answers(&bridge, 1001));
     bridge.guard(&FIRST).ports.insert((Protocol::Udp, 2000), 2000);
-    bridge.follow();
+    bridge.apply();
     assert!(answers(&bridge, 1000) && answers(&bridge, 2000) && !answers(&bridge, 1001));
     bridge.filter = NftFilter::open().unwrap();
     assert!(answers(&bridge, 1000) && !answers(&bridge, 1001), "before it follows");
-    bridge.follow();
+    bridge.apply();
     assert!(answers(&bridge, 1000) && answers(&bridge, 2000) && !answers(&bridge, 1001));
 }
 
 #[test]
-fn any_dhcp_server_may_answer_who_has_a_lent_address() {
-    if !is_alone(module_path!(), "any_dhcp_server_may_answer_who_has_a_lent_address") {
+fn dhcp_replies_pass_only_for_leased_addresses() {
+    if !is_alone(module_path!(), "dhcp_replies_pass_only_for_leased_addresses") {
         return;
     }
     let mut bridge = Bridge::new(Trust::Outbound);
     let answers =
         |bridge: &Bridge, from, to| bridge.passes(Protocol::Udp, (&OUTSIDE, from), (&FIRST, to));
     assert!(!answers(&bridge, 67, 68));
-    bridge.guard(&FIRST).lent = true;
-    bridge.follow();
+    bridge.guard(&FIRST).uses_dhcp = true;
+    bridge.apply();
     assert_eq!(
         [(67, 68), (67, 69), (66, 68)].map(|(from, to)| answers(&bridge, from, to)),
         [true, false, false]
@@ -280,8 +280,8 @@ fn any_dhcp_server_may_answer_who_has_a_lent_address() {
 }
 
 #[test]
-fn a_port_has_another_number_outside() {
-    if !is_alone(module_path!(), "a_port_has_another_number_outside") {
+fn published_port_is_rewritten_in_both_directions() {
+    if !is_alone(module_path!(), "published_port_is_rewritten_in_both_directions") {
         return;
     }
     let mut bridge = Bridge::new(Trust::Published);
@@ -289,42 +289,42 @@ fn a_port_has_another_number_outside() {
         bridge.trust(trust);
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             bridge.guard(&FIRST).ports = [((protocol, 8080), WEB)].into();
-            bridge.follow();
-            let asked = frame(protocol, (&OUTSIDE, 5000), (&FIRST, 8080));
-            let asked = bridge.pass(&OUTSIDE, &FIRST, &asked).unwrap();
-            assert_eq!(ports(protocol, &OUTSIDE, &FIRST, &asked), (5000, WEB));
+            bridge.apply();
+            let request = frame(protocol, (&OUTSIDE, 5000), (&FIRST, 8080));
+            let request = bridge.pass(&OUTSIDE, &FIRST, &request).unwrap();
+            assert_eq!(ports(protocol, &OUTSIDE, &FIRST, &request), (5000, WEB));
             let answer = frame(protocol, (&FIRST, WEB), (&OUTSIDE, 5000));
             let answer = bridge.pass(&FIRST, &OUTSIDE, &answer).unwrap();
             assert_eq!(ports(protocol, &FIRST, &OUTSIDE, &answer), (8080, 5000));
         }
         // A UDP datagram without a checksum must stay without a checksum.
         let mut bare = frame(Protocol::Udp, (&OUTSIDE, 5000), (&FIRST, 8080));
-        bare[HEADS + 6..HEADS + 8].fill(0);
+        bare[HEADERS_LEN + 6..HEADERS_LEN + 8].fill(0);
         let arrived = bridge.pass(&OUTSIDE, &FIRST, &bare).unwrap();
-        assert_eq!(arrived[HEADS + 2..HEADS + 8], [0, 80, 0, 8, 0, 0]);
+        assert_eq!(arrived[HEADERS_LEN + 2..HEADERS_LEN + 8], [0, 80, 0, 8, 0, 0]);
     }
 }
 
 #[test]
-fn disguises_are_dropped_and_counted() {
-    if !is_alone(module_path!(), "disguises_are_dropped_and_counted") {
+fn spoofed_frames_are_dropped_and_counted() {
+    if !is_alone(module_path!(), "spoofed_frames_are_dropped_and_counted") {
         return;
     }
     let bridge = Bridge::new(Trust::Open);
-    let honest = frame(Protocol::Tcp, (&FIRST, 1000), (&SECOND, WEB));
-    assert!(bridge.pass(&FIRST, &SECOND, &honest).is_some());
+    let valid = frame(Protocol::Tcp, (&FIRST, 1000), (&SECOND, WEB));
+    assert!(bridge.pass(&FIRST, &SECOND, &valid).is_some());
     // Let the bridge learn the second VM's port. A flooded frame would be counted as dropped more
     // than once.
     assert!(bridge.passes(Protocol::Tcp, (&SECOND, 1000), (&FIRST, WEB)));
     let changed = |at: usize, bytes: &[u8]| {
-        let mut frame = honest.clone();
+        let mut frame = valid.clone();
         frame[at..at + bytes.len()].copy_from_slice(bytes);
         frame
     };
-    let tagged = [&honest[..12], &[0x81, 0, 0, 5], &honest[12..]].concat();
+    let tagged = [&valid[..12], &[0x81, 0, 0, 5], &valid[12..]].concat();
     // An unsolicited ARP reply that claims the second VM's address.
-    let head = [&SECOND.mac[..], &FIRST.mac, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 2]].concat();
-    let claim = [&head[..], &FIRST.mac, &SECOND.address.octets(), &[0; 10]].concat();
+    let header = [&SECOND.mac[..], &FIRST.mac, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 2]].concat();
+    let claim = [&header[..], &FIRST.mac, &SECOND.address.octets(), &[0; 10]].concat();
     let rows = [
         (&FIRST, "mac", changed(6, &SECOND.mac)),
         (&FIRST, "mac", changed(6, &GATEWAY_MAC)),
@@ -346,14 +346,14 @@ fn disguises_are_dropped_and_counted() {
 }
 
 #[test]
-fn a_guest_hears_nothing_of_its_host() {
-    if !is_alone(module_path!(), "a_guest_hears_nothing_of_its_host") {
+fn host_does_not_answer_arp_from_guests() {
+    if !is_alone(module_path!(), "host_does_not_answer_arp_from_guests") {
         return;
     }
     let bridge = Bridge::new(Trust::Open);
     run("ip", "address add 192.0.2.1/24 dev bn7");
     let question = [0, 1, 8, 0, 6, 4, 0, 1];
-    let asked = |end: &End| {
+    let gets_reply = |end: &End| {
         let sender = [&end.mac[..], &end.address.octets()].concat();
         let ends = [&sender[..], &[0; 6], &[192, 0, 2, 1]].concat();
         let frame = [&[0xff; 6][..], &end.mac, &[8, 6], &question, &ends].concat();
@@ -361,13 +361,13 @@ fn a_guest_hears_nothing_of_its_host() {
         bridge.write(TRUNK, &marker(end));
         !bridge.before_marker(end).unwrap().is_empty()
     };
-    assert!(asked(&OUTSIDE), "the host answers who is no guest");
-    assert!(!asked(&FIRST));
+    assert!(gets_reply(&OUTSIDE), "the host answers who is no guest");
+    assert!(!gets_reply(&FIRST));
 }
 
 #[test]
-fn a_limited_machine_is_held_to_its_rate() {
-    if !is_alone(module_path!(), "a_limited_machine_is_held_to_its_rate") {
+fn rate_limits_apply_to_bytes_and_broadcasts() {
+    if !is_alone(module_path!(), "rate_limits_apply_to_bytes_and_broadcasts") {
         return;
     }
     let mut bridge = Bridge::new(Trust::Open);
@@ -392,27 +392,27 @@ fn a_limited_machine_is_held_to_its_rate() {
         let limited = if rates.out == 0 { SECOND } else { FIRST };
         bridge.trust(Trust::Open);
         bridge.guard(&limited).rates = rates;
-        bridge.follow();
+        bridge.apply();
         assert!((300..500).contains(&arrived(&bridge)), "{rates:?}");
     }
     // nftables limits broadcasts only if they reach an external network.
     large[..6].fill(0xff);
-    for (asks, expected) in [(false, 0..=0), (true, 100..=400)] {
+    for (floods, expected) in [(false, 0..=0), (true, 100..=400)] {
         bridge.trust(Trust::Open);
-        bridge.guard(&FIRST).asks = asks;
-        bridge.follow();
+        bridge.guard(&FIRST).floods = floods;
+        bridge.apply();
         let lost = || bridge.filter.dropped().unwrap()["too_many"];
         let before = lost();
         (0..600).for_each(|_| bridge.write(FIRST.tap, &large));
         bridge.write(TRUNK, &marker(&SECOND));
         bridge.before_marker(&SECOND).expect("markers always pass");
-        assert!(expected.contains(&(lost() - before)), "{asks}");
+        assert!(expected.contains(&(lost() - before)), "{floods}");
     }
 }
 
 #[test]
-fn a_refused_batch_changes_nothing_and_the_next_one_mends_it() {
-    if !is_alone(module_path!(), "a_refused_batch_changes_nothing_and_the_next_one_mends_it") {
+fn failed_batch_is_atomic_and_next_update_recovers() {
+    if !is_alone(module_path!(), "failed_batch_is_atomic_and_next_update_recovers") {
         return;
     }
     let mut bridge = Bridge::new(Trust::Closed);
@@ -423,17 +423,17 @@ fn a_refused_batch_changes_nothing_and_the_next_one_mends_it() {
     for end in [FIRST, SECOND] {
         bridge.guard(&end).trust = Trust::Outbound;
     }
-    let refused = bridge.filter.follow(&bridge.guards).unwrap_err();
+    let refused = bridge.filter.apply(&bridge.spec).unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::NotFound);
     assert_eq!(list(), before);
-    bridge.follow();
+    bridge.apply();
     assert!(bridge.passes(Protocol::Tcp, (&FIRST, 1000), (&OUTSIDE, WEB)));
     assert!(!bridge.passes(Protocol::Tcp, (&OUTSIDE, 1000), (&FIRST, WEB)));
 }
 
 #[test]
-fn rules_come_back_when_somebody_removes_all_of_the_host() {
-    if !is_alone(module_path!(), "rules_come_back_when_somebody_removes_all_of_the_host") {
+fn rules_are_restored_after_ruleset_flush() {
+    if !is_alone(module_path!(), "rules_are_restored_after_ruleset_flush") {
         return;
     }
     let mut bridge = Bridge::new(Trust::Closed);
@@ -441,12 +441,12 @@ fn rules_come_back_when_somebody_removes_all_of_the_host() {
     assert!(!passes(&bridge));
     run("nft", "flush ruleset");
     assert!(passes(&bridge));
-    bridge.follow();
+    bridge.apply();
     assert!(!passes(&bridge));
     // Simulate another release's set with the same name and a different type.
     run("nft", "flush ruleset");
     run("nft", "add table bridge berth");
     run("nft", "add set bridge berth macs { type ipv4_addr ; }");
-    bridge.follow();
+    bridge.apply();
     assert!(!passes(&bridge));
 }

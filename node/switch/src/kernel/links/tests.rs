@@ -13,12 +13,12 @@ const VXLAN: u16 = 7151;
 /// Network 7 is a berth network, with `a` on this host and a member on another. Network 9 is
 /// external.
 fn plan() -> KernelPlan {
-    let machine = |each, asks| (tap(each), Port::Machine { asks });
+    let vm_port = |each, floods| (tap(each), Port::Vm { floods });
     let mac = |last| mac_of(address(last));
     let ours = Bridge {
         number: 7,
         ports: [
-            machine('a', false),
+            vm_port('a', false),
             ("bg7".to_owned(), Port::Trunk),
             ("bx7".to_owned(), Port::Vxlan { id: 7, port: VXLAN, from: None }),
         ]
@@ -33,147 +33,150 @@ fn plan() -> KernelPlan {
         neighbours: [2, 3, 4, 5].map(|last| (address(last), mac(last))).into(),
         ..Bridge::default()
     };
-    let outer = Bridge {
+    let external = Bridge {
         number: 9,
-        ports: [machine('b', true), ("bp9".to_owned(), Port::Uplink { bridge: "br0".to_owned() })]
+        ports: [vm_port('b', true), ("bp9".to_owned(), Port::Uplink { bridge: "br0".to_owned() })]
             .into(),
         fdb: [(mac(20), PortBacking::Port(tap('b')))].into(),
         ..Bridge::default()
     };
-    let bridges = [ours, outer].map(|bridge| (bridge_name(bridge.number), bridge));
+    let bridges = [ours, external].map(|bridge| (bridge_name(bridge.number), bridge));
     KernelPlan { bridges: bridges.into(), ..KernelPlan::default() }
 }
 
 /// Formats the kernel's links, forwarding databases and neighbour entries for comparison.
-async fn look(links: &Links) -> String {
-    let ObservedLinks { links, fdb, afar, neighbours } =
+async fn snapshot(links: &Links) -> String {
+    let ObservedLinks { links, fdb, vxlan_fdb: afar, neighbours } =
         ObservedLinks::read(&links.handle).await.unwrap();
     let links = links.iter().map(|(name, it)| (name, it.index, it.bridge, it.is_up));
     format!("{:?} {fdb:?} {afar:?} {neighbours:?}", links.collect::<Vec<_>>())
 }
 
 async fn names(links: &Links) -> Vec<String> {
-    let seen = ObservedLinks::read(&links.handle).await.unwrap();
-    seen.links.into_keys().collect()
+    let observed = ObservedLinks::read(&links.handle).await.unwrap();
+    observed.links.into_keys().collect()
 }
 
 #[actix_rt::test]
-async fn a_plan_is_followed_once_whoever_followed_it_before() {
-    if !is_alone(module_path!(), "a_plan_is_followed_once_whoever_followed_it_before") {
+async fn reapplying_plan_after_restart_changes_nothing() {
+    if !is_alone(module_path!(), "reapplying_plan_after_restart_changes_nothing") {
         return;
     }
     let _taps = [tap('a'), tap('b'), "bg7".to_owned()].map(|name| Trunk::open(&name).unwrap());
     let (links, plan) = (Links::open().unwrap(), plan());
-    links.make_bridge("br0").await.unwrap();
-    links.follow(&plan).await.unwrap();
-    let seen = ObservedLinks::read(&links.handle).await.unwrap();
+    links.ensure_bridge("br0").await.unwrap();
+    links.reconcile(&plan).await.unwrap();
+    let observed = ObservedLinks::read(&links.handle).await.unwrap();
     for (name, bridge) in &plan.bridges {
-        let index = seen.links[name].index;
+        let index = observed.links[name].index;
         for (name, port) in &bridge.ports {
-            let link = &seen.links[name];
+            let link = &observed.links[name];
             assert!(link.is_up && link.bridge == Some(index), "{name}: {link:?}");
             let options = options(port);
             assert!(options.iter().all(|it| link.options.contains(it)), "{name}: {link:?}");
         }
-        assert!(bridge.fdb.keys().all(|mac| seen.fdb.contains_key(&(index, *mac))), "{seen:?}");
+        assert!(
+            bridge.fdb.keys().all(|mac| observed.fdb.contains_key(&(index, *mac))),
+            "{observed:?}"
+        );
     }
-    assert_eq!(seen.links["bq9"].bridge, Some(seen.links["br0"].index));
-    assert_eq!((seen.afar.len(), seen.neighbours.len()), (2, 4), "{seen:?}");
+    assert_eq!(observed.links["bq9"].bridge, Some(observed.links["br0"].index));
+    assert_eq!((observed.vxlan_fdb.len(), observed.neighbours.len()), (2, 4), "{observed:?}");
 
-    let before = look(&links).await;
+    let before = snapshot(&links).await;
     drop(links);
     let links = Links::open().unwrap();
-    links.follow(&plan).await.unwrap();
-    assert_eq!(look(&links).await, before);
+    links.reconcile(&plan).await.unwrap();
+    assert_eq!(snapshot(&links).await, before);
 }
 
 #[actix_rt::test]
-async fn what_is_no_longer_in_the_plan_goes_and_nothing_else() {
-    if !is_alone(module_path!(), "what_is_no_longer_in_the_plan_goes_and_nothing_else") {
+async fn only_links_and_entries_dropped_from_plan_are_removed() {
+    if !is_alone(module_path!(), "only_links_and_entries_dropped_from_plan_are_removed") {
         return;
     }
     let _taps = [tap('a'), tap('b'), "bg7".to_owned()].map(|name| Trunk::open(&name).unwrap());
     let (links, mut plan) = (Links::open().unwrap(), plan());
     for other in ["br0", "bnet"] {
-        links.make_bridge(other).await.unwrap();
+        links.ensure_bridge(other).await.unwrap();
     }
     let before = names(&links).await;
-    links.follow(&plan).await.unwrap();
+    links.reconcile(&plan).await.unwrap();
     // One member has left, and another has moved to a different host.
     let ours = plan.bridges.get_mut("bn7").unwrap();
     let there = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 9), VXLAN);
     ours.fdb.remove(&mac_of(address(5)));
     ours.neighbours.remove(&address(5));
     ours.fdb.insert(mac_of(address(3)), PortBacking::Vxlan(there));
-    links.follow(&plan).await.unwrap();
-    let seen = ObservedLinks::read(&links.handle).await.unwrap();
-    let [bridge, vxlan] = ["bn7", "bx7"].map(|name| seen.links[name].index);
-    assert!(!seen.fdb.contains_key(&(bridge, mac_of(address(5)))), "{seen:?}");
-    assert!(!seen.neighbours.contains_key(&(bridge, address(5))), "{seen:?}");
-    assert_eq!(seen.fdb[&(bridge, mac_of(address(3)))], vxlan);
-    assert!(seen.finds(vxlan, mac_of(address(3)), there, VXLAN), "{seen:?}");
+    links.reconcile(&plan).await.unwrap();
+    let observed = ObservedLinks::read(&links.handle).await.unwrap();
+    let [bridge, vxlan] = ["bn7", "bx7"].map(|name| observed.links[name].index);
+    assert!(!observed.fdb.contains_key(&(bridge, mac_of(address(5)))), "{observed:?}");
+    assert!(!observed.neighbours.contains_key(&(bridge, address(5))), "{observed:?}");
+    assert_eq!(observed.fdb[&(bridge, mac_of(address(3)))], vxlan);
+    assert!(observed.has_vxlan_entry(vxlan, mac_of(address(3)), there, VXLAN), "{observed:?}");
 
     // Both bridges have a VM attached, so a starting switch must keep them.
     links.sweep().await.unwrap();
     assert!(names(&links).await.contains(&"bx7".to_owned()));
-    links.follow(&KernelPlan::default()).await.unwrap();
+    links.reconcile(&KernelPlan::default()).await.unwrap();
     assert_eq!(names(&links).await, before);
-    links.make_bridge("bn7").await.unwrap();
+    links.ensure_bridge("bn7").await.unwrap();
     links.sweep().await.unwrap();
     assert_eq!(names(&links).await, before);
 }
 
 /// Swaps two adjacent fields of `length` bytes each, starting at `at`.
-fn exchange(frame: &mut [u8], at: usize, length: usize) {
+fn swap_fields(frame: &mut [u8], at: usize, length: usize) {
     let (first, second) = frame[at..at + 2 * length].split_at_mut(length);
     first.swap_with_slice(second);
 }
 
 #[actix_rt::test]
-async fn frames_go_to_another_host_and_come_back() {
-    if !is_alone(module_path!(), "frames_go_to_another_host_and_come_back") {
+async fn frames_round_trip_over_vxlan() {
+    if !is_alone(module_path!(), "frames_round_trip_over_vxlan") {
         return;
     }
-    let [machine, _trunk, wire] =
+    let [vm, _trunk, wire] =
         [tap('a'), "bg7".to_owned(), "wire".to_owned()].map(|name| Trunk::open(&name).unwrap());
-    for words in [
+    for args in [
         "addr add 192.0.2.1/24 dev wire",
         "link set wire up",
         "neigh add 192.0.2.2 lladdr 02:00:00:00:00:02 dev wire",
     ] {
-        assert!(Command::new("ip").args(words.split(' ')).status().unwrap().success());
+        assert!(Command::new("ip").args(args.split(' ')).status().unwrap().success());
     }
     let (links, mut plan) = (Links::open().unwrap(), plan());
     plan.bridges.remove("bn9");
-    links.follow(&plan).await.unwrap();
+    links.reconcile(&plan).await.unwrap();
 
     // The VM with 10.0.0.4 is on the other host.
     let [here, there] = [2, 4].map(|last| mac_of(address(last)));
-    let mut said = [&there[..], &here, &[0x88, 0xb5], &[7; 20]].concat();
-    machine.write(&said).unwrap();
-    let mut sent = next(&wire, &said).await;
+    let mut frame = [&there[..], &here, &[0x88, 0xb5], &[7; 20]].concat();
+    vm.write(&frame).unwrap();
+    let mut sent = next(&wire, &frame).await;
     let (port, network) = (&sent[36..38], &sent[46..49]);
     assert_eq!((port, network), (&VXLAN.to_be_bytes()[..], &[0, 0, 7][..]));
     // Build the remote host's reply by swapping sources and destinations, which keeps the checksums
     // valid.
     for (at, length) in [(0, 6), (26, 4), (50, 6)] {
-        exchange(&mut sent, at, length);
+        swap_fields(&mut sent, at, length);
     }
-    exchange(&mut said, 0, 6);
+    swap_fields(&mut frame, 0, 6);
     wire.write(&sent).unwrap();
-    assert_eq!(next(&machine, &said).await, said);
+    assert_eq!(next(&vm, &frame).await, frame);
 }
 
 /// Returns the next frame on `tap` that ends with `suffix`.
-async fn next(tap: &Trunk, end: &[u8]) -> Vec<u8> {
-    let mut room = vec![0; 4096];
+async fn next(tap: &Trunk, suffix: &[u8]) -> Vec<u8> {
+    let mut buffer = vec![0; 4096];
     let read = async {
         loop {
-            let length = tap.read(&mut room).await.unwrap();
-            if room[..length].ends_with(end) {
-                return room[..length].to_vec();
+            let length = tap.read(&mut buffer).await.unwrap();
+            if buffer[..length].ends_with(suffix) {
+                return buffer[..length].to_vec();
             }
         }
     };
-    tokio::time::timeout(DEADLINE, read).await.expect("it does not come")
+    tokio::time::timeout(DEADLINE, read).await.expect("timed out waiting for the frame")
 }

@@ -1,6 +1,6 @@
 //! Tests of the kernel plan: bridges, forwarding entries and filter configuration.
 
-use super::super::tests::{address, cable, network, nic, tap, word};
+use super::super::tests::{address, network, nic, nic_socket, socket_id, tap};
 use super::*;
 use crate::state::NetworkState;
 use berth_model::network::{HostAddresses, Neighbour, PublishedPort, mac_of};
@@ -25,7 +25,7 @@ fn fabric() -> Fabric {
     for network in [network(7, None), network(8, None), network(9, Some("lan"))] {
         state.directory.networks.insert(network.id, network);
     }
-    let mut published = cable(vec![nic(9, 20, 0)]);
+    let mut published = nic_socket(vec![nic(9, 20, 0)]);
     published.ports.push(PublishedPort {
         protocol: Protocol::Tcp,
         port: 80,
@@ -33,13 +33,14 @@ fn fabric() -> Fabric {
         among: (8080, 8080),
         taken: 8080,
     });
-    let cables = [
-        ('a', cable(vec![nic(7, 2, 0), nic(8, 3, 1)])),
-        ('b', cable(vec![nic(7, 4, 0)])),
+    let nic_sockets = [
+        ('a', nic_socket(vec![nic(7, 2, 0), nic(8, 3, 1)])),
+        ('b', nic_socket(vec![nic(7, 4, 0)])),
         ('c', published),
-        ('d', cable(vec![nic(9, 21, 0), nic(8, 5, 1)])),
+        ('d', nic_socket(vec![nic(9, 21, 0), nic(8, 5, 1)])),
     ];
-    state.cables = cables.into_iter().map(|(each, cable)| (word(each), cable)).collect();
+    state.cables =
+        nic_sockets.into_iter().map(|(each, nic_socket)| (socket_id(each), nic_socket)).collect();
     for (last, at) in [(2, 1), (6, 2), (7, 3)] {
         let container = ContainerId::from_bytes([last; 32]);
         let mac = mac_of(address(last));
@@ -63,30 +64,30 @@ fn planned(vxlan: Option<u16>, uplinks: &[(&str, &str)]) -> KernelPlan {
     plan(&fabric(), &taps, vxlan, &uplinks.collect())
 }
 
-fn behind(plan: &KernelPlan, bridge: &str) -> Vec<(u8, String)> {
-    let entries = plan.bridges[bridge].fdb.iter().map(|(mac, behind)| {
-        let place = match behind {
+fn fdb_entries(plan: &KernelPlan, bridge: &str) -> Vec<(u8, String)> {
+    let entries = plan.bridges[bridge].fdb.iter().map(|(mac, backing)| {
+        let destination = match backing {
             PortBacking::Port(port) => port.clone(),
             PortBacking::Vxlan(at) => at.to_string(),
         };
-        (mac[5], place)
+        (mac[5], destination)
     });
     entries.collect()
 }
 
-fn at(last: u8, place: &str) -> (u8, String) {
-    (last, place.to_owned())
+fn at(last: u8, destination: &str) -> (u8, String) {
+    (last, destination.to_owned())
 }
 
 #[test]
-fn a_bridge_knows_all_who_are_on_its_network() {
+fn bridge_has_entries_for_all_network_members() {
     let plan = planned(None, &[]);
     let bridge = &plan.bridges["bn7"];
-    let ports = [("bg7".to_owned(), Port::Trunk), (tap('a'), Port::Machine { asks: false })];
+    let ports = [("bg7".to_owned(), Port::Trunk), (tap('a'), Port::Vm { floods: false })];
     assert_eq!(bridge.ports, ports.into());
     let (a, trunk) = (tap('a'), "bg7");
     let expected = [at(2, &a), at(4, trunk), at(6, trunk), at(7, trunk), at(0xff, trunk)];
-    assert_eq!(behind(&plan, "bn7"), expected);
+    assert_eq!(fdb_entries(&plan, "bn7"), expected);
     let known = bridge.neighbours.keys().map(|address| address.octets()[3]);
     assert_eq!(known.collect::<Vec<_>>(), [1, 2, 4, 6, 7]);
     // No VM has its first NIC on network 8.
@@ -94,15 +95,18 @@ fn a_bridge_knows_all_who_are_on_its_network() {
 }
 
 #[test]
-fn kernels_of_hosts_with_a_vxlan_speak_with_each_other() {
+fn vxlan_hosts_are_reached_through_kernel() {
     let plan = planned(Some(PORT), &[]);
     let far = vxlan(2).to_string();
     let (a, trunk) = (tap('a'), "bg7");
     let expected = [at(2, &a), at(4, trunk), at(6, &far), at(7, trunk), at(0xff, trunk)];
-    assert_eq!(behind(&plan, "bn7"), expected);
+    assert_eq!(fdb_entries(&plan, "bn7"), expected);
     let network = NetworkId::from_bytes([7; 32]);
-    assert_eq!(plan.bridges["bn7"].afar, [(mac_of(address(6)), (network, host(2)))].into());
-    assert_eq!(plan.guards.vxlan, Some((PORT, [IpAddr::V4(*vxlan(2).ip())].into())));
+    assert_eq!(
+        plan.bridges["bn7"].remote_senders,
+        [(mac_of(address(6)), (network, host(2)))].into()
+    );
+    assert_eq!(plan.filter.vxlan, Some((PORT, [IpAddr::V4(*vxlan(2).ip())].into())));
     // Other hosts may send to the network's members.
     let from = Some(*vxlan(1).ip());
     let ports = [("bg8", Port::Trunk), ("bx8", Port::Vxlan { id: 8, port: PORT, from })];
@@ -112,51 +116,51 @@ fn kernels_of_hosts_with_a_vxlan_speak_with_each_other() {
 }
 
 #[test]
-fn a_network_of_the_building_is_reached_without_the_switch() {
+fn external_network_bypasses_switch_through_veth_pair() {
     let plan = planned(None, &[("lan", "br0")]);
     let uplink = Port::Uplink { bridge: "br0".to_owned() };
-    let machine = Port::Machine { asks: true };
+    let vm_port = Port::Vm { floods: true };
     // The trunk is needed for the second NIC of `d`.
     let ports = [
         ("bg9".to_owned(), Port::Trunk),
         ("bp9".to_owned(), uplink),
-        (tap('c'), machine.clone()),
-        (tap('d'), machine),
+        (tap('c'), vm_port.clone()),
+        (tap('d'), vm_port),
     ];
     assert_eq!(plan.bridges["bn9"].ports, ports.into());
-    assert_eq!(behind(&plan, "bn9"), [at(20, &tap('c')), at(21, &tap('d'))]);
+    assert_eq!(fdb_entries(&plan, "bn9"), [at(20, &tap('c')), at(21, &tap('d'))]);
     assert!(plan.bridges["bn9"].neighbours.is_empty());
-    assert_eq!(plan.machines[&word('c')].first, FirstNicNetwork::Outer);
+    assert_eq!(plan.vms[&socket_id('c')].first, FirstNicNetwork::External);
 
     let without = planned(None, &[]);
     let ports: Vec<String> = without.bridges["bn9"].ports.keys().cloned().collect();
     assert_eq!(ports, [tap('c'), tap('d'), "bg9".to_owned()]);
-    assert_eq!(without.machines[&word('c')].first, FirstNicNetwork::Elsewhere);
+    assert_eq!(without.vms[&socket_id('c')].first, FirstNicNetwork::Elsewhere);
 }
 
 #[test]
-fn each_tap_has_its_guard() {
+fn each_tap_gets_filter_spec() {
     let plan = planned(None, &[("lan", "br0")]);
-    let guards = &plan.guards;
-    assert_eq!(guards.machines.keys().collect::<Vec<_>>(), [&tap('a'), &tap('c'), &tap('d')]);
-    assert_eq!(guards.trunks, ["bg7", "bg9"].map(str::to_owned).into());
-    let a = &guards.machines[&tap('a')];
+    let filter = &plan.filter;
+    assert_eq!(filter.vms.keys().collect::<Vec<_>>(), [&tap('a'), &tap('c'), &tap('d')]);
+    assert_eq!(filter.trunks, ["bg7", "bg9"].map(str::to_owned).into());
+    let a = &filter.vms[&tap('a')];
     assert_eq!(a.macs, [2, 3].map(|last| mac_of(address(last))).into());
     assert_eq!(a.sender, Some((mac_of(address(2)), address(2), None)));
     // On an external network, the port is published on the container's own address.
-    let c = &guards.machines[&tap('c')];
+    let c = &filter.vms[&tap('c')];
     assert_eq!(c.ports, [((Protocol::Tcp, 8080), 80)].into());
-    assert_eq!([a.asks, c.asks], [false, true]);
+    assert_eq!([a.floods, c.floods], [false, true]);
 }
 
 #[test]
-fn a_bridge_with_a_tagged_nic_leaves_arp_to_the_switch() {
+fn bridge_with_tagged_nic_leaves_arp_to_switch() {
     let mut state = NetworkState::clone(fabric().state());
-    state.cables.get_mut(&word('a')).unwrap().nics[0].slot = 1;
+    state.cables.get_mut(&socket_id('a')).unwrap().nics[0].slot = 1;
     let fabric = Fabric::new(Arc::new(state), Some(host(1)));
     for vms in ["a", "ab"] {
         let plan = plan(&fabric, &vms.chars().map(tap).collect(), None, &BTreeMap::new());
-        assert!(vms.chars().all(|vm| plan.machines[&word(vm)].number == 7));
+        assert!(vms.chars().all(|vm| plan.vms[&socket_id(vm)].number == 7));
         assert!(plan.bridges["bn7"].neighbours.is_empty());
     }
 }

@@ -47,15 +47,15 @@ impl Fleet {
 
     /// Checks that the fractions `cpu` and `memory` of the cluster's allocatable capacity would
     /// stay free for failover.
-    pub(super) fn kept_share(
+    pub(super) fn check_failover_share(
         &self,
         host: &Host,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
         cpu: Permille,
         memory: Permille,
     ) -> Result<(), PlacementRefusal> {
         let load = self.load_of_cluster(host.cluster);
-        let charge = wish.demand.charge(host.facts.vm_overhead);
+        let charge = request.demand.charge(host.facts.vm_overhead);
         let limit = Resources {
             cpu: load.limit.cpu.permille(left_after(cpu)),
             memory: load.limit.memory.permille(left_after(memory)),
@@ -75,10 +75,10 @@ impl Fleet {
 pub(super) fn capacity(
     fleet: &Fleet,
     host: &Host,
-    wish: &AdmissionRequest<'_>,
+    request: &AdmissionRequest<'_>,
 ) -> Result<(), PlacementRefusal> {
-    let demand = wish.demand;
-    let free = match wish.load {
+    let demand = request.demand;
+    let free = match request.load {
         LoadBasis::Now => fleet.free_on_host(host),
         LoadBasis::Ever => fleet.limit_of_host(host),
     };
@@ -90,13 +90,13 @@ pub(super) fn capacity(
         return Err(PlacementRefusal::MemoryShort { needed: needed.memory, free: free.memory });
     }
     if demand.memory_reservation > Bytes::ZERO {
-        reservation(fleet, host, wish)?;
+        reservation(fleet, host, request)?;
     }
     if !demand.resources.is_empty() {
-        resources(host, wish)?;
+        resources(host, request)?;
     }
     if demand.numa.is_some() {
-        super::numa::check(fleet, host, wish)?;
+        super::numa::check(fleet, host, request)?;
     }
     if demand.shares.any() && !host.facts.supply.shares {
         return Err(PlacementRefusal::NoShares);
@@ -107,25 +107,25 @@ pub(super) fn capacity(
 fn reservation(
     fleet: &Fleet,
     host: &Host,
-    wish: &AdmissionRequest<'_>,
+    request: &AdmissionRequest<'_>,
 ) -> Result<(), PlacementRefusal> {
-    let needed = wish.demand.memory_reservation;
-    let all = fleet.reservable_on_host(host);
-    let free = match wish.load {
-        LoadBasis::Now => all.saturating_sub(fleet.load_of_host(host).reserved),
-        LoadBasis::Ever => all,
+    let needed = request.demand.memory_reservation;
+    let total = fleet.reservable_on_host(host);
+    let free = match request.load {
+        LoadBasis::Now => total.saturating_sub(fleet.load_of_host(host).reserved),
+        LoadBasis::Ever => total,
     };
     if needed > free { Err(PlacementRefusal::ReservationShort { needed, free }) } else { Ok(()) }
 }
 
-fn resources(host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
-    for (name, needed) in &wish.demand.resources {
-        let all = host.facts.supply.resources.get(name).copied().unwrap_or(0);
-        let held = match wish.load {
+fn resources(host: &Host, request: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
+    for (name, needed) in &request.demand.resources {
+        let total = host.facts.supply.resources.get(name).copied().unwrap_or(0);
+        let held = match request.load {
             LoadBasis::Now => host.held.resources.get(name).copied().unwrap_or(0),
             LoadBasis::Ever => 0,
         };
-        let free = all.saturating_sub(held);
+        let free = total.saturating_sub(held);
         if *needed > free {
             return Err(PlacementRefusal::ResourceShort {
                 name: name.clone(),

@@ -67,7 +67,10 @@ fn check_sizes(demand: &Demand) -> Result<(), Rejection> {
     if demand.memory == Bytes::ZERO && demand.machine_memory.is_none() {
         return Err(invalid("memory demand", "0", "must be greater than zero"));
     }
-    if demand.machine_memory.is_some_and(|whole| whole < demand.memory || whole == Bytes::ZERO) {
+    if demand
+        .machine_memory
+        .is_some_and(|vm_memory| vm_memory < demand.memory || vm_memory == Bytes::ZERO)
+    {
         let rule = "must be greater than zero and at least the container's memory";
         return Err(invalid("VM memory size", &demand.memory_class().to_string(), rule));
     }
@@ -115,10 +118,10 @@ fn check_named(demand: &Demand) -> Result<(), Rejection> {
         demand.host_labels.len(),
         demand.datastore_labels.len(),
     ];
-    if let Some(most) = labels.chain(counts).max().filter(|most| *most > NAMED_MAX) {
+    if let Some(count) = labels.chain(counts).max().filter(|count| *count > NAMED_MAX) {
         let rule =
             format!("at most {NAMED_MAX} each of labels, networks and resources are allowed");
-        return Err(invalid("demand", &most.to_string(), &rule));
+        return Err(invalid("demand", &count.to_string(), &rule));
     }
     match demand.resources.iter().find(|(name, amount)| name.is_empty() || **amount == 0) {
         Some((name, _)) => {

@@ -50,14 +50,16 @@ impl Fleet {
     pub fn choose_disks(
         &self,
         host: &Host,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
     ) -> Result<DiskAssignment, PlacementRefusal> {
-        let mut parts = self.parts(host, wish)?;
-        if let Some(together) = self.disks_together(wish).filter(|_| parts.len() > 1) {
-            return self.on_one(host, &parts, wish).ok_or_else(|| PlacementRefusal::RuleBroken {
-                rule: together.rule.id,
-                name: together.rule.name.clone(),
-                kind: together.kind().name().to_owned(),
+        let mut parts = self.new_disks_for(host, request)?;
+        if let Some(together) = self.disks_together(request).filter(|_| parts.len() > 1) {
+            return self.assign_to_one_datastore(host, &parts, request).ok_or_else(|| {
+                PlacementRefusal::RuleBroken {
+                    rule: together.rule.id,
+                    name: together.rule.name.clone(),
+                    kind: together.kind().name().to_owned(),
+                }
             });
         }
         parts.sort_by(|a, b| (b.size, a.position).cmp(&(a.size, b.position)));
@@ -67,12 +69,12 @@ impl Fleet {
                 self.datastore(*id).map_or(Bytes::ZERO, |store| self.free_for_host(host, store))
             });
         }
-        let mut search = DiskSearch { parts: &parts, free, taken: Vec::new(), steps: 0 };
-        if !search.go() {
+        let mut search = DiskSearch { parts: &parts, free, chosen: Vec::new(), steps: 0 };
+        if !search.solve() {
             return Err(search.refusal());
         }
-        let taken = std::mem::take(&mut search.taken);
-        Ok(assign_disks(&parts, &taken, wish.demand.disks.len()))
+        let taken = std::mem::take(&mut search.chosen);
+        Ok(assign_disks(&parts, &taken, request.demand.disks.len()))
     }
 
     /// Returns the space on `datastore` that `host` may use for new disks. This is zero if the host
@@ -90,18 +92,18 @@ impl Fleet {
     pub(in super::super) fn suits_any_disk(
         &self,
         store: &Datastore,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
     ) -> bool {
         // Use the demand's constraint, not the chosen datastore, so that alternatives count too.
-        let delta = match (wish.delta, wish.demand.datastore) {
-            (Delta::Placed(_), _) => wish.delta,
-            (Delta::Anywhere, _) if wish.demand.disk == Bytes::ZERO => Delta::Anywhere,
+        let delta = match (request.delta, request.demand.datastore) {
+            (Delta::Placed(_), _) => request.delta,
+            (Delta::Anywhere, _) if request.demand.disk == Bytes::ZERO => Delta::Anywhere,
             (Delta::New(_) | Delta::Anywhere, Some(pinned)) => Delta::New(pinned),
-            (Delta::New(_), None) if wish.demand.disk == Bytes::ZERO => Delta::New(store.id),
+            (Delta::New(_), None) if request.demand.disk == Bytes::ZERO => Delta::New(store.id),
             (Delta::New(_) | Delta::Anywhere, None) => Delta::Anywhere,
         };
-        let wish = AdmissionRequest { delta, disks: Disks::Anywhere, ..*wish };
-        constraints(&wish).any(|(_, asked)| suits(store, &asked))
+        let request = AdmissionRequest { delta, disks: Disks::Anywhere, ..*request };
+        constraints(&request).any(|(_, required)| suits(store, &required))
     }
 
     /// Returns the largest size that the demand's disk at `position` could have on this host,
@@ -109,24 +111,25 @@ impl Fleet {
     pub fn room_for_disk(
         &self,
         host: &Host,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
         position: usize,
     ) -> Bytes {
-        let asked = constraints(wish).find(|(at, _)| *at == Some(position));
-        let stores = asked.and_then(|(_, asked)| self.candidates(host, wish, &asked).ok());
+        let required = constraints(request).find(|(at, _)| *at == Some(position));
+        let stores =
+            required.and_then(|(_, required)| self.candidates(host, request, &required).ok());
         let room = |id| self.datastore(id).map(|store| self.free_for_host(host, store));
         stores.into_iter().flatten().filter_map(room).max().unwrap_or(Bytes::ZERO)
     }
 
-    fn parts(
+    fn new_disks_for(
         &self,
         host: &Host,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
     ) -> Result<Vec<NewDisk>, PlacementRefusal> {
         let mut parts = Vec::new();
-        for (position, asked) in constraints(wish) {
-            let candidates = self.candidates(host, wish, &asked)?;
-            parts.push(NewDisk { position, size: asked.size, candidates });
+        for (position, required) in constraints(request) {
+            let candidates = self.candidates(host, request, &required)?;
+            parts.push(NewDisk { position, size: required.size, candidates });
         }
         Ok(parts)
     }
@@ -136,20 +139,20 @@ impl Fleet {
     fn candidates(
         &self,
         host: &Host,
-        wish: &AdmissionRequest<'_>,
-        asked: &DatastoreConstraints<'_>,
+        request: &AdmissionRequest<'_>,
+        required: &DatastoreConstraints<'_>,
     ) -> Result<Vec<DatastoreId>, PlacementRefusal> {
-        let reached = &host.facts.datastores;
-        if let Some(datastore) = asked.fixed.filter(|id| !reached.contains_key(id)) {
+        let reachable = &host.facts.datastores;
+        if let Some(datastore) = required.fixed.filter(|id| !reachable.contains_key(id)) {
             return Err(PlacementRefusal::DatastoreUnreachable { datastore });
         }
-        let mut refusal = PlacementRefusal::NoSuchDatastore { disk: asked.name.to_owned() };
+        let mut refusal = PlacementRefusal::NoSuchDatastore { disk: required.name.to_owned() };
         let mut candidates = Vec::new();
-        for store in reached.keys().filter_map(|id| self.datastore(*id)) {
-            if !suits(store, asked) {
+        for store in reachable.keys().filter_map(|id| self.datastore(*id)) {
+            if !suits(store, required) {
                 continue;
             }
-            match self.rule_against_datastore(store, wish) {
+            match self.rule_against_datastore(store, request) {
                 Ok(()) => candidates.push(store.id),
                 Err(refused) => refusal = refused,
             }
@@ -158,11 +161,11 @@ impl Fleet {
     }
 
     /// Puts all disks on a single datastore, choosing the tightest fit.
-    fn on_one(
+    fn assign_to_one_datastore(
         &self,
         host: &Host,
         parts: &[NewDisk],
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
     ) -> Option<DiskAssignment> {
         let needed: Bytes = parts.iter().map(|part| part.size).sum();
         let first = parts.first()?;
@@ -172,17 +175,17 @@ impl Fleet {
             (allowed && needed <= free).then_some((free, *id))
         };
         let (_, id) = first.candidates.iter().filter_map(fits).min()?;
-        Some(assign_disks(parts, &vec![id; parts.len()], wish.demand.disks.len()))
+        Some(assign_disks(parts, &vec![id; parts.len()], request.demand.disks.len()))
     }
 }
 
 /// Returns each new disk's index in the demand and its constraints. The delta disk is first and has
 /// no index.
 fn constraints<'a>(
-    wish: &AdmissionRequest<'a>,
+    request: &AdmissionRequest<'a>,
 ) -> impl Iterator<Item = (Option<usize>, DatastoreConstraints<'a>)> {
-    let (demand, disks) = (wish.demand, wish.disks);
-    let delta = match wish.delta {
+    let (demand, disks) = (request.demand, request.disks);
+    let delta = match request.delta {
         Delta::Placed(_) => None,
         Delta::Anywhere if demand.disk == Bytes::ZERO => None,
         Delta::Anywhere => Some(None),
@@ -200,25 +203,25 @@ fn constraints<'a>(
             Disks::At(ids) => ids.get(position).copied(),
         };
         let fixed = chosen.or(disk.datastore);
-        let asked =
+        let required =
             DatastoreConstraints { name: &disk.name, size: disk.size, labels: &disk.labels, fixed };
-        (Some(position), asked)
+        (Some(position), required)
     });
-    delta.map(|asked| (None, asked)).into_iter().chain(others)
+    delta.map(|required| (None, required)).into_iter().chain(others)
 }
 
-fn suits(store: &Datastore, asked: &DatastoreConstraints<'_>) -> bool {
-    asked.fixed.is_none_or(|fixed| fixed == store.id)
-        && asked.labels.iter().all(|(name, value)| {
+fn suits(store: &Datastore, required: &DatastoreConstraints<'_>) -> bool {
+    required.fixed.is_none_or(|fixed| fixed == store.id)
+        && required.labels.iter().all(|(name, value)| {
             store.meta.labels.get(name) == Some(value)
                 || (name == "class" && !store.class.is_empty() && store.class == *value)
         })
 }
 
-fn assign_disks(parts: &[NewDisk], taken: &[DatastoreId], disks: usize) -> DiskAssignment {
+fn assign_disks(parts: &[NewDisk], chosen: &[DatastoreId], disks: usize) -> DiskAssignment {
     let mut others = vec![DatastoreId::from_bytes([0; 16]); disks];
     let mut delta = None;
-    for (part, id) in parts.iter().zip(taken) {
+    for (part, id) in parts.iter().zip(chosen) {
         match part.position {
             None => delta = Some(*id),
             Some(position) => others[position] = *id,
@@ -233,13 +236,13 @@ struct DiskSearch<'a> {
     parts: &'a [NewDisk],
     free: BTreeMap<DatastoreId, Bytes>,
     /// The datastore chosen for each disk placed so far.
-    taken: Vec<DatastoreId>,
+    chosen: Vec<DatastoreId>,
     steps: u32,
 }
 
 impl DiskSearch<'_> {
-    fn go(&mut self) -> bool {
-        let Some(part) = self.parts.get(self.taken.len()) else { return true };
+    fn solve(&mut self) -> bool {
+        let Some(part) = self.parts.get(self.chosen.len()) else { return true };
         let mut tried = Vec::new();
         for (free, id) in self.fitting(part) {
             self.steps += 1;
@@ -247,18 +250,18 @@ impl DiskSearch<'_> {
                 return false;
             }
             // Two datastores with equal free space that suit the same disks are interchangeable.
-            let shape = (free, self.suited(id));
+            let shape = (free, self.candidate_mask(id));
             if tried.contains(&shape) {
                 continue;
             }
             tried.push(shape);
-            self.taken.push(id);
+            self.chosen.push(id);
             self.free.insert(id, free - part.size);
-            if self.go() {
+            if self.solve() {
                 return true;
             }
             self.free.insert(id, free);
-            self.taken.pop();
+            self.chosen.pop();
         }
         false
     }
@@ -276,7 +279,7 @@ impl DiskSearch<'_> {
     }
 
     /// Returns a bit mask in which bit `n` is set if the datastore is a candidate for disk `n`.
-    fn suited(&self, id: DatastoreId) -> u32 {
+    fn candidate_mask(&self, id: DatastoreId) -> u32 {
         let parts = self.parts.iter().enumerate();
         parts.fold(0, |set, (n, part)| set | u32::from(part.candidates.contains(&id)) << n)
     }
@@ -284,11 +287,11 @@ impl DiskSearch<'_> {
     fn refusal(&self) -> PlacementRefusal {
         // Report the largest disk that fits nowhere by itself. If there is none, report the total
         // size.
-        let most = |part: &NewDisk| {
+        let max_free = |part: &NewDisk| {
             part.candidates.iter().filter_map(|id| self.free.get(id)).max().copied()
         };
         for part in self.parts {
-            let free = most(part).unwrap_or(Bytes::ZERO);
+            let free = max_free(part).unwrap_or(Bytes::ZERO);
             if part.size > free {
                 return PlacementRefusal::DiskShort { needed: part.size, free };
             }
@@ -303,48 +306,51 @@ impl DiskSearch<'_> {
 pub(super) fn datastores(
     fleet: &Fleet,
     host: &Host,
-    wish: &AdmissionRequest<'_>,
+    request: &AdmissionRequest<'_>,
 ) -> Result<(), PlacementRefusal> {
-    let reached = &host.facts.datastores;
-    let mut asked_for = constraints(wish);
-    let first = asked_for.next();
-    if reached.is_empty() && (first.is_some() || wish.image.is_some() || !wish.is_new()) {
+    let reachable = &host.facts.datastores;
+    let mut new_disks = constraints(request);
+    let first = new_disks.next();
+    if reachable.is_empty() && (first.is_some() || request.image.is_some() || !request.is_new()) {
         return Err(PlacementRefusal::NoDatastore);
     }
-    if wish.image.is_some_and(|holding| !holding.iter().any(|id| reached.contains_key(id))) {
+    if request
+        .image
+        .is_some_and(|with_image| !with_image.iter().any(|id| reachable.contains_key(id)))
+    {
         return Err(PlacementRefusal::ImageUnreachable);
     }
-    if let Delta::Placed(datastore) = wish.delta
-        && !reached.contains_key(&datastore)
+    if let Delta::Placed(datastore) = request.delta
+        && !reachable.contains_key(&datastore)
     {
         return Err(PlacementRefusal::DatastoreUnreachable { datastore });
     }
-    match (first, asked_for.next()) {
+    match (first, new_disks.next()) {
         (None, _) => Ok(()),
-        (Some((_, only)), None) => fleet.room_for_one(host, wish, &only),
-        (Some(_), Some(_)) => fleet.choose_disks(host, wish).map(drop),
+        (Some((_, only)), None) => fleet.check_single_disk(host, request, &only),
+        (Some(_), Some(_)) => fleet.choose_disks(host, request).map(drop),
     }
 }
 
 impl Fleet {
     /// Fast path for the usual case of a single disk, which needs no search.
-    fn room_for_one(
+    fn check_single_disk(
         &self,
         host: &Host,
-        wish: &AdmissionRequest<'_>,
-        asked: &DatastoreConstraints<'_>,
+        request: &AdmissionRequest<'_>,
+        required: &DatastoreConstraints<'_>,
     ) -> Result<(), PlacementRefusal> {
-        let needed = asked.size;
-        if let Some(datastore) = asked.fixed {
-            let reached = host.facts.datastores.contains_key(&datastore);
-            let Some(store) = self.datastore(datastore).filter(|_| reached) else {
+        let needed = required.size;
+        if let Some(datastore) = required.fixed {
+            let is_reachable = host.facts.datastores.contains_key(&datastore);
+            let Some(store) = self.datastore(datastore).filter(|_| is_reachable) else {
                 return Err(PlacementRefusal::DatastoreUnreachable { datastore });
             };
-            if !suits(store, asked) {
-                return Err(PlacementRefusal::NoSuchDatastore { disk: asked.name.to_owned() });
+            if !suits(store, required) {
+                return Err(PlacementRefusal::NoSuchDatastore { disk: required.name.to_owned() });
             }
-            if !wish.matched.required.is_empty() {
-                self.rule_against_datastore(store, wish)?;
+            if !request.matched.required.is_empty() {
+                self.rule_against_datastore(store, request)?;
             }
             let free = self.free_for_host(host, store);
             return if needed > free {
@@ -353,7 +359,7 @@ impl Fleet {
                 Ok(())
             };
         }
-        let stores = self.candidates(host, wish, asked)?.into_iter();
+        let stores = self.candidates(host, request, required)?.into_iter();
         let stores = stores.filter_map(|id| self.datastore(id));
         match stores.map(|it| (self.free_for_host(host, it), it)).max_by_key(|(free, _)| *free) {
             Some((free, store)) if needed > free => Err(self.lack_of_space(store, needed, free)),

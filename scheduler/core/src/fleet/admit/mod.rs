@@ -185,8 +185,8 @@ impl<'a> AdmissionRequest<'a> {
     }
 
     pub(super) fn has_host_rules(&self) -> bool {
-        self.matched.required.iter().any(|spoken| match spoken.kind() {
-            RuleKind::Hosts { .. } => spoken.subject,
+        self.matched.required.iter().any(|matched| match matched.kind() {
+            RuleKind::Hosts { .. } => matched.subject,
             RuleKind::Together { .. }
             | RuleKind::Apart { .. }
             | RuleKind::AtMost { .. }
@@ -199,14 +199,18 @@ impl<'a> AdmissionRequest<'a> {
 
     /// Returns whether `host` matches the demand's cluster, host, label and network constraints.
     pub fn is_demanded(&self, host: &Host) -> bool {
-        demanded(host, self).is_ok() && unreached_network(host, self).is_none()
+        check_host_constraints(host, self).is_ok() && unreachable_network(host, self).is_none()
     }
 }
 
 impl Fleet {
     /// Runs all filters and returns the first refusal.
-    pub fn admit(&self, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
-        FILTERS.iter().try_for_each(|filter| filter(self, host, wish))
+    pub fn admit(
+        &self,
+        host: &Host,
+        request: &AdmissionRequest<'_>,
+    ) -> Result<(), PlacementRefusal> {
+        FILTERS.iter().try_for_each(|filter| filter(self, host, request))
     }
 
     /// Checks that `datastore` has space for a new delta disk, and that some host that reaches it
@@ -214,17 +218,17 @@ impl Fleet {
     pub fn admit_delta(
         &self,
         datastore: &Datastore,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
     ) -> Result<(), PlacementRefusal> {
-        let needed = wish.demand.disk;
+        let needed = request.demand.disk;
         let free = self.free_on_datastore(datastore);
         if needed > free {
             return Err(self.lack_of_space(datastore, needed, free));
         }
-        let wish = AdmissionRequest { delta: Delta::New(datastore.id), ..*wish };
+        let request = AdmissionRequest { delta: Delta::New(datastore.id), ..*request };
         let mut refusal = PlacementRefusal::NoDatastore;
         for host in datastore.hosts.iter().filter_map(|id| self.host(*id)) {
-            match self.admit(host, &wish) {
+            match self.admit(host, &request) {
                 Ok(()) => return Ok(()),
                 Err(refused) => refusal = refused,
             }
@@ -234,7 +238,7 @@ impl Fleet {
 
     /// Returns whether the cluster keeps `host` free as a dedicated failover host. All failover
     /// hosts are released once any other host of the cluster is unresponsive.
-    pub fn is_kept(&self, host: &Host) -> bool {
+    pub fn is_reserved_for_failover(&self, host: &Host) -> bool {
         let Some(cluster) = self.cluster(host.cluster) else { return false };
         let Admission::FailoverHosts { hosts } = &cluster.policy.admission else { return false };
         hosts.contains(&host.id)
@@ -247,8 +251,8 @@ impl Fleet {
     /// datastore is physically full, regardless of overcommit. If several clusters reach the
     /// datastore, the lowest overcommit and the largest reserve apply.
     pub fn limit_of_datastore(&self, datastore: &Datastore) -> Bytes {
-        let shut = datastore.maintenance || datastore.free == Bytes::ZERO;
-        if shut && self.feature_level >= FeatureLevel::VOLUMES {
+        let is_closed = datastore.maintenance || datastore.free == Bytes::ZERO;
+        if is_closed && self.feature_level >= FeatureLevel::VOLUMES {
             return Bytes::ZERO;
         }
         self.limit_by_policy(datastore)
@@ -300,16 +304,23 @@ fn availability(_: &Fleet, host: &Host, _: &AdmissionRequest<'_>) -> Result<(), 
     }
 }
 
-fn rules(fleet: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
-    demanded(host, wish)?;
-    if wish.matched.required.is_empty() {
+fn rules(
+    fleet: &Fleet,
+    host: &Host,
+    request: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
+    check_host_constraints(host, request)?;
+    if request.matched.required.is_empty() {
         return Ok(());
     }
-    fleet.rule_against_host(host, wish, wish.load == LoadBasis::Now)
+    fleet.rule_against_host(host, request, request.load == LoadBasis::Now)
 }
 
-fn demanded(host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
-    let demand = wish.demand;
+fn check_host_constraints(
+    host: &Host,
+    request: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
+    let demand = request.demand;
     if demand.cluster.is_some_and(|cluster| cluster != host.cluster) {
         return Err(PlacementRefusal::OtherCluster);
     }
@@ -327,37 +338,41 @@ fn demanded(host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRef
     Ok(())
 }
 
-fn networks(_: &Fleet, host: &Host, wish: &AdmissionRequest<'_>) -> Result<(), PlacementRefusal> {
-    match unreached_network(host, wish) {
+fn networks(
+    _: &Fleet,
+    host: &Host,
+    request: &AdmissionRequest<'_>,
+) -> Result<(), PlacementRefusal> {
+    match unreachable_network(host, request) {
         Some(network) => Err(PlacementRefusal::NetworkUnreachable { network: network.clone() }),
         None => Ok(()),
     }
 }
 
-fn unreached_network<'a>(host: &Host, wish: &AdmissionRequest<'a>) -> Option<&'a String> {
-    let reached = &host.facts.supply.networks;
-    wish.demand.networks.iter().find(|network| !reached.contains(*network))
+fn unreachable_network<'a>(host: &Host, request: &AdmissionRequest<'a>) -> Option<&'a String> {
+    let reachable = &host.facts.supply.networks;
+    request.demand.networks.iter().find(|network| !reachable.contains(*network))
 }
 
 /// Checks the parts of the cluster's admission policy that need only resource totals.
 fn admission(
     fleet: &Fleet,
     host: &Host,
-    wish: &AdmissionRequest<'_>,
+    request: &AdmissionRequest<'_>,
 ) -> Result<(), PlacementRefusal> {
     let Some(cluster) = fleet.cluster(host.cluster) else { return Ok(()) };
     match &cluster.policy.admission {
         Admission::Off | Admission::HostFailures { .. } | Admission::Slots { .. } => Ok(()),
         Admission::FailoverHosts { hosts } => {
-            if hosts.contains(&host.id) && fleet.is_kept(host) {
+            if hosts.contains(&host.id) && fleet.is_reserved_for_failover(host) {
                 return Err(PlacementRefusal::FailoverHost);
             }
             Ok(())
         }
-        Admission::Percentage { cpu, memory } => match wish.load {
+        Admission::Percentage { cpu, memory } => match request.load {
             LoadBasis::Ever => Ok(()),
-            LoadBasis::Now if wish.recovers || stays_in_cluster(fleet, host, wish) => Ok(()),
-            LoadBasis::Now => fleet.kept_share(host, wish, *cpu, *memory),
+            LoadBasis::Now if request.recovers || stays_in_cluster(fleet, host, request) => Ok(()),
+            LoadBasis::Now => fleet.check_failover_share(host, request, *cpu, *memory),
         },
     }
 }
@@ -371,12 +386,23 @@ fn stays_in_cluster(fleet: &Fleet, host: &Host, request: &AdmissionRequest<'_>) 
 
 /// Returns the dedicated failover hosts that an admission policy lists, even if a host failure has
 /// released them.
-pub fn kept_hosts(admission: &Admission) -> Option<&BTreeSet<HostId>> {
+pub fn failover_hosts(admission: &Admission) -> Option<&BTreeSet<HostId>> {
     match admission {
         Admission::FailoverHosts { hosts } => Some(hosts),
         Admission::Off
         | Admission::HostFailures { .. }
         | Admission::Percentage { .. }
         | Admission::Slots { .. } => None,
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+pub use self::failover_hosts as kept_hosts;
+
+#[doc(hidden)]
+impl Fleet {
+    pub fn is_kept(&self, host: &Host) -> bool {
+        self.is_reserved_for_failover(host)
     }
 }

@@ -73,11 +73,11 @@ impl Fleet {
 pub(super) fn check(
     fleet: &Fleet,
     host: &Host,
-    wish: &AdmissionRequest<'_>,
+    request: &AdmissionRequest<'_>,
 ) -> Result<(), PlacementRefusal> {
-    let Some(width) = wish.demand.numa else { return Ok(()) };
-    let fitting = fleet.fitting(host, wish.demand, wish.load);
-    let fits = match wish.numa {
+    let Some(width) = request.demand.numa else { return Ok(()) };
+    let fitting = fleet.fitting(host, request.demand, request.load);
+    let fits = match request.numa {
         None => fitting.len() >= usize::from(width),
         Some(nodes) => {
             nodes.count() == u32::from(width)

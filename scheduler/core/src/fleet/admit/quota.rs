@@ -15,20 +15,20 @@ impl Fleet {
     pub fn quota_short(&self, endpoint: EndpointId, more: Usage) -> Option<PlacementRefusal> {
         let quota = &self.endpoint(endpoint)?.quota;
         let used = self.usage(endpoint);
-        let ask = |what, limit: Option<u64>, used: u64, needed: u64| match limit {
+        let check = |what, limit: Option<u64>, used: u64, needed: u64| match limit {
             Some(limit) if needed > 0 && used.saturating_add(needed) > limit => {
                 Some(PlacementRefusal::QuotaExceeded { what, limit, used, needed })
             }
             Some(_) | None => None,
         };
-        ask(QuotaKind::Cpu, quota.cpu.map(|q| q.0), used.cpu.0, more.cpu.0)
+        check(QuotaKind::Cpu, quota.cpu.map(|q| q.0), used.cpu.0, more.cpu.0)
             .or_else(|| {
-                ask(QuotaKind::Memory, quota.memory.map(|q| q.0), used.memory.0, more.memory.0)
+                check(QuotaKind::Memory, quota.memory.map(|q| q.0), used.memory.0, more.memory.0)
             })
-            .or_else(|| ask(QuotaKind::Disk, quota.disk.map(|q| q.0), used.disk.0, more.disk.0))
+            .or_else(|| check(QuotaKind::Disk, quota.disk.map(|q| q.0), used.disk.0, more.disk.0))
             .or_else(|| {
                 let limit = quota.containers.map(u64::from);
-                ask(QuotaKind::Containers, limit, used.containers.into(), more.containers.into())
+                check(QuotaKind::Containers, limit, used.containers.into(), more.containers.into())
             })
     }
 
@@ -77,16 +77,16 @@ impl Fleet {
 pub(super) fn quota(
     fleet: &Fleet,
     host: &Host,
-    wish: &AdmissionRequest<'_>,
+    request: &AdmissionRequest<'_>,
 ) -> Result<(), PlacementRefusal> {
-    let charge = match wish.load {
+    let charge = match request.load {
         LoadBasis::Ever => return Ok(()),
-        LoadBasis::Now => wish.demand.charge(host.facts.vm_overhead),
+        LoadBasis::Now => request.demand.charge(host.facts.vm_overhead),
     };
     let mut more = Usage { cpu: charge.cpu, memory: charge.memory, ..Usage::default() };
-    if wish.is_new() {
-        more.disk = wish.demand.disk_total();
+    if request.is_new() {
+        more.disk = request.demand.disk_total();
         more.containers = 1;
     }
-    fleet.quota_short(wish.endpoint, more).map_or(Ok(()), Err)
+    fleet.quota_short(request.endpoint, more).map_or(Ok(()), Err)
 }

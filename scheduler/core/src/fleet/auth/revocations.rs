@@ -27,23 +27,23 @@ pub(in crate::fleet) const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 100
 /// whole.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct RevocationList {
-    held: Arc<Revocations>,
+    entries: Arc<Revocations>,
     /// The earliest expiry of any entry.
-    next_end: Option<Timestamp>,
+    next_expiry: Option<Timestamp>,
     /// 0 if the list is empty.
     hash: u64,
 }
 
 impl RevocationList {
-    pub fn new(held: Revocations) -> Self {
-        let next_end = held.values().map(|revocation| revocation.ends).min();
-        let hash = if held.is_empty() { 0 } else { hash::kept(&held) };
-        Self { held: Arc::new(held), next_end, hash }
+    pub fn new(entries: Revocations) -> Self {
+        let next_expiry = entries.values().map(|revocation| revocation.ends).min();
+        let hash = if entries.is_empty() { 0 } else { hash::auxiliary_entry(&entries) };
+        Self { entries: Arc::new(entries), next_expiry, hash }
     }
 
     pub fn expire(&mut self, now: Timestamp) {
-        if self.next_end.is_some_and(|end| end <= now) {
-            let mut left = (*self.held).clone();
+        if self.next_expiry.is_some_and(|end| end <= now) {
+            let mut left = (*self.entries).clone();
             left.retain(|_, revocation| revocation.ends > now);
             *self = Self::new(left);
         }
@@ -57,13 +57,13 @@ impl RevocationList {
 impl Fleet {
     /// Returns the active revocations, keyed by certificate subject.
     pub fn revocations(&self) -> &Arc<Revocations> {
-        &self.revoked.held
+        &self.revoked.entries
     }
 
     /// Returns whether the certificate is revoked.
-    pub fn revokes(&self, shown: &Certificate) -> bool {
-        let revocation = self.revoked.held.get(&shown.holder);
-        revocation.is_some_and(|revocation| shown.issued_at <= revocation.at)
+    pub fn revokes(&self, certificate: &Certificate) -> bool {
+        let revocation = self.revoked.entries.get(&certificate.holder);
+        revocation.is_some_and(|revocation| certificate.issued_at <= revocation.at)
     }
 
     /// Revokes the certificates of `holder` that were issued up to `until` (default: now).
@@ -84,25 +84,25 @@ impl Fleet {
         let until = until.map_or(at.time, |until| until.min(at.time));
         let replica = Some(&holder).filter(|holder| holder.role == SCHEDULER);
         if let Some(replica) = replica.and_then(|holder| holder.id.parse().ok())
-            && self.spoken_by(replica).is_some_and(|speaker| speaker.certified_at <= until)
+            && self.replica_info(replica).is_some_and(|info| info.certified_at <= until)
         {
             return Err(Rejection::ReplicaShows { replica });
         }
-        let mut held = (*self.revoked.held).clone();
-        let until = held.get(&holder).map_or(until, |before| before.at.max(until));
+        let mut entries = (*self.revoked.entries).clone();
+        let until = entries.get(&holder).map_or(until, |before| before.at.max(until));
         let ends = Timestamp(at.time.0.saturating_add(longest_ms));
-        held.insert(holder.clone(), Revocation { at: until, ends });
+        entries.insert(holder.clone(), Revocation { at: until, ends });
         if self.feature_level >= FeatureLevel::ENDPOINTS_REVOKED {
-            self.make_room(&mut held);
+            self.evict_old_revocations(&mut entries);
         }
-        if held.len() > REVOCATIONS_MAX {
+        if entries.len() > REVOCATIONS_MAX {
             let rule = format!(
                 "at most {REVOCATIONS_MAX} revocations can be active; rotating the \
                      certificate authority clears them"
             );
             return Err(invalid(&holder, rule));
         }
-        self.revoked = RevocationList::new(held);
+        self.revoked = RevocationList::new(entries);
         Ok(Change::CertificatesRevoked { at: until })
     }
 
@@ -113,32 +113,32 @@ impl Fleet {
         if self.feature_level < FeatureLevel::ENDPOINTS_REVOKED || !holder.is_well_formed() {
             return;
         }
-        let mut held = (*self.revoked.held).clone();
+        let mut entries = (*self.revoked.entries).clone();
         let ends = Timestamp(at.time.0.saturating_add(ENDPOINT_CERTIFIED_MS));
-        held.insert(holder, Revocation { at: at.time, ends });
-        self.make_room(&mut held);
-        self.revoked = RevocationList::new(held);
+        entries.insert(holder, Revocation { at: at.time, ends });
+        self.evict_old_revocations(&mut entries);
+        self.revoked = RevocationList::new(entries);
     }
 
     /// Enforces the cap by evicting the oldest revocations of removed endpoints. Endpoints are
     /// removed often, and their names are rarely reused.
-    fn make_room(&self, held: &mut Revocations) {
-        while held.len() > REVOCATIONS_MAX {
-            let gone = held.iter().filter(|(holder, _)| {
+    fn evict_old_revocations(&self, entries: &mut Revocations) {
+        while entries.len() > REVOCATIONS_MAX {
+            let removed = entries.iter().filter(|(holder, _)| {
                 holder.role == ENDPOINT && !self.names.endpoints.contains_key(&holder.id)
             });
-            let first = gone.min_by_key(|(_, revocation)| revocation.at);
-            let Some(first) = first.map(|(holder, _)| holder.clone()) else { break };
-            held.remove(&first);
+            let oldest = removed.min_by_key(|(_, revocation)| revocation.at);
+            let Some(oldest) = oldest.map(|(holder, _)| holder.clone()) else { break };
+            entries.remove(&oldest);
         }
     }
 
     /// Checks that the derived fields match the entries and that no entry has outlived its expiry.
     pub(in crate::fleet) fn check_revocations(&self) -> Result<(), String> {
-        if RevocationList::new((*self.revoked.held).clone()) != self.revoked {
+        if RevocationList::new((*self.revoked.entries).clone()) != self.revoked {
             return Err(format!("revocations contradict themselves: {:?}", self.revoked));
         }
-        match self.revoked.next_end {
+        match self.revoked.next_expiry {
             Some(end) if end <= self.time => Err("a revocation outlived its time".to_owned()),
             Some(_) | None => Ok(()),
         }

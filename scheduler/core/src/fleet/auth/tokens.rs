@@ -24,31 +24,31 @@ const TENANT_TOKENS_MAX: usize = 100;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct Tokens {
-    held: OrdMap<TokenId, Arc<Token>>,
+    by_id: OrdMap<TokenId, Arc<Token>>,
     /// The tokens that have an expiry time, earliest first.
-    by_end: OrdSet<(Timestamp, TokenId)>,
+    by_expiry: OrdSet<(Timestamp, TokenId)>,
     hash: HashSum,
 }
 
 impl Tokens {
     pub fn put(&mut self, token: Token) {
         self.remove(token.id);
-        self.hash.add(hash::kept(&token));
-        self.by_end.extend(token.expires_at.map(|end| (end, token.id)));
-        self.held.insert(token.id, Arc::new(token));
+        self.hash.add(hash::auxiliary_entry(&token));
+        self.by_expiry.extend(token.expires_at.map(|end| (end, token.id)));
+        self.by_id.insert(token.id, Arc::new(token));
     }
 
     fn remove(&mut self, id: TokenId) -> Option<Arc<Token>> {
-        let token = self.held.remove(&id)?;
-        self.hash.take(hash::kept(token.as_ref()));
+        let token = self.by_id.remove(&id)?;
+        self.hash.take(hash::auxiliary_entry(token.as_ref()));
         if let Some(end) = token.expires_at {
-            self.by_end.remove(&(end, id));
+            self.by_expiry.remove(&(end, id));
         }
         Some(token)
     }
 
     pub fn expire(&mut self, now: Timestamp) {
-        while let Some((end, id)) = self.by_end.get_min().copied() {
+        while let Some((end, id)) = self.by_expiry.get_min().copied() {
             if end > now {
                 break;
             }
@@ -58,8 +58,8 @@ impl Tokens {
 
     /// Deletes the tokens of a removed endpoint.
     pub fn forget_endpoint(&mut self, endpoint: EndpointId) {
-        let of = self.held.values().filter(|token| token.meta.endpoint == endpoint);
-        let ids: Vec<TokenId> = of.map(|token| token.id).collect();
+        let owned = self.by_id.values().filter(|token| token.meta.endpoint == endpoint);
+        let ids: Vec<TokenId> = owned.map(|token| token.id).collect();
         for id in ids {
             self.remove(id);
         }
@@ -73,17 +73,17 @@ impl Tokens {
 impl Fleet {
     /// Returns all tokens, ordered by id.
     pub fn tokens(&self) -> impl Iterator<Item = &Token> {
-        self.tokens.held.values().map(AsRef::as_ref)
+        self.tokens.by_id.values().map(AsRef::as_ref)
     }
 
     pub fn token(&self, id: TokenId) -> Option<&Token> {
-        self.tokens.held.get(&id).map(AsRef::as_ref)
+        self.tokens.by_id.get(&id).map(AsRef::as_ref)
     }
 
     /// Returns the valid token that matches a credential. `now` is the local replica's clock, which
     /// is needed because the fleet's time only advances with commands.
-    pub fn token_shown(&self, shown: &Credential, now: Timestamp) -> Option<&Token> {
-        self.token(shown.id()).filter(|token| token.admits(shown, now.max(self.time)))
+    pub fn authenticate_token(&self, credential: &Credential, now: Timestamp) -> Option<&Token> {
+        self.token(credential.id()).filter(|token| token.admits(credential, now.max(self.time)))
     }
 
     /// Rejects a command whose token or certificate has become invalid since the request was
@@ -91,7 +91,7 @@ impl Fleet {
     pub(in crate::fleet) fn check_principal(&self, principal: &Principal) -> Result<(), Rejection> {
         match principal {
             Principal::Token(id) if self.token(*id).is_none() => Err(Rejection::TokenEnded),
-            Principal::Certificate(shown) if self.revokes(shown) => {
+            Principal::Certificate(certificate) if self.revokes(certificate) => {
                 Err(Rejection::CertificateRevoked)
             }
             Principal::Token(_)
@@ -112,15 +112,15 @@ impl Fleet {
         if is_scoped && !at.may_touch(endpoint) {
             return Err(Rejection::NoSuchEndpoint);
         }
-        let rivals = || self.tokens().filter(|it| !is_scoped || it.meta.endpoint == endpoint);
-        if self.token(id).is_some() || rivals().any(|token| token.name == name) {
+        let in_scope = || self.tokens().filter(|it| !is_scoped || it.meta.endpoint == endpoint);
+        if self.token(id).is_some() || in_scope().any(|token| token.name == name) {
             return Err(taken(NameKind::Token, &name));
         }
         let by_tenant = is_scoped && at.endpoint != EndpointId::SYSTEM;
-        let most = if by_tenant { TENANT_TOKENS_MAX } else { TOKENS_MAX };
-        if rivals().count() >= most {
+        let limit = if by_tenant { TENANT_TOKENS_MAX } else { TOKENS_MAX };
+        if in_scope().count() >= limit {
             let owner = if endpoint == EndpointId::SYSTEM { "a cell" } else { "an endpoint" };
-            let rule = format!("{owner} can have at most {most} tokens; revoke unused tokens");
+            let rule = format!("{owner} can have at most {limit} tokens; revoke unused tokens");
             return Err(invalid(name, rule));
         }
         if matches!(grant, Grant::Join { left: 0, .. }) || lifetime_ms == Some(0) {
@@ -178,4 +178,12 @@ impl Fleet {
 
 fn invalid(value: String, rule: String) -> Rejection {
     Rejection::Invalid { what: "token".to_owned(), value, rule }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Fleet {
+    pub fn token_shown(&self, credential: &Credential, now: Timestamp) -> Option<&Token> {
+        self.authenticate_token(credential, now)
+    }
 }

@@ -28,8 +28,8 @@ impl Fleet {
 
     /// Returns the highest level that all `replicas` support, if it is higher than the cell's.
     pub fn next_level(&self, replicas: &[u64]) -> Option<FeatureLevel> {
-        let spoken = replicas.iter().map(|replica| Some(self.spoken_by(*replica)?.newest));
-        let lowest = spoken.min().flatten()?;
+        let supported = replicas.iter().map(|replica| Some(self.replica_info(*replica)?.newest));
+        let lowest = supported.min().flatten()?;
         (lowest > self.feature_level).then_some(lowest)
     }
 
@@ -69,7 +69,7 @@ mod tests {
     const NEXT: FeatureLevel = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
 
     #[test]
-    fn the_level_rises_once_every_replica_reads_the_next_and_never_falls() {
+    fn level_rises_when_all_replicas_support_it_and_never_falls() {
         let mut cell = Cell::new();
         let raise = || CommandBody::RaiseLevel { to: NEXT, replicas: vec![1, 2, 3] };
         cell.apply(speaks(1, NEXT)).unwrap();
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_build_that_does_not_read_the_cells_level_does_not_start_on_it() {
+    fn build_refuses_state_with_unsupported_feature_level() {
         let mut cell = Cell::new();
         cell.apply(speaks(1, NEXT)).unwrap();
         cell.apply(CommandBody::RaiseLevel { to: NEXT, replicas: vec![1] }).unwrap();

@@ -26,13 +26,13 @@ pub struct ReplicaInfo {
 
 impl Fleet {
     /// Returns the info that `replica` last published.
-    pub fn spoken_by(&self, replica: u64) -> Option<ReplicaInfo> {
-        self.speakers.get(&replica).copied()
+    pub fn replica_info(&self, replica: u64) -> Option<ReplicaInfo> {
+        self.replica_infos.get(&replica).copied()
     }
 
     /// Returns the ids of the replicas that have published their info and have not left.
-    pub fn speakers(&self) -> impl Iterator<Item = u64> {
-        self.speakers.keys().copied()
+    pub fn published_replicas(&self) -> impl Iterator<Item = u64> {
+        self.replica_infos.keys().copied()
     }
 
     /// The address of a replica's `/v1` API, once it has advertised one.
@@ -43,8 +43,8 @@ impl Fleet {
     /// Returns the scheduler list that is sent to nodes. `None` until the cell is bootstrapped and
     /// a replica has published its info.
     pub fn schedulers(&self) -> Option<Schedulers> {
-        let cell: CellId = self.cell.filter(|_| !self.speakers.is_empty())?;
-        let addresses = self.speakers.iter().map(|(replica, speaker)| (*replica, speaker.nodes));
+        let cell: CellId = self.cell.filter(|_| !self.replica_infos.is_empty())?;
+        let addresses = self.replica_infos.iter().map(|(replica, info)| (*replica, info.nodes));
         Some(Schedulers {
             cell,
             incarnation: self.incarnation,
@@ -58,14 +58,10 @@ impl Fleet {
         &mut self,
         _: ApplyContext,
         replica: u64,
-        speaker: ReplicaInfo,
+        info: ReplicaInfo,
     ) -> Answer {
-        let before = self.speakers.insert(replica, speaker);
-        Ok(if before == Some(speaker) {
-            Change::Nothing
-        } else {
-            Change::ReplicaSpoken { replica }
-        })
+        let before = self.replica_infos.insert(replica, info);
+        Ok(if before == Some(info) { Change::Nothing } else { Change::ReplicaSpoken { replica } })
     }
 
     /// Ignores a replica that has left, because nothing would remove its address again.
@@ -74,7 +70,8 @@ impl Fleet {
         replica: u64,
         address: ListenAddress,
     ) -> Answer {
-        if !self.speakers.contains_key(&replica) || self.api_address(replica) == Some(address) {
+        if !self.replica_infos.contains_key(&replica) || self.api_address(replica) == Some(address)
+        {
             return Ok(Change::Nothing);
         }
         self.api_addresses.insert(replica, address);
@@ -83,10 +80,22 @@ impl Fleet {
 
     pub(in crate::fleet) fn replica_left(&mut self, _: ApplyContext, replica: u64) -> Answer {
         self.api_addresses.remove(&replica);
-        Ok(match self.speakers.remove(&replica) {
+        Ok(match self.replica_infos.remove(&replica) {
             Some(_) => Change::ReplicaForgotten { replica },
             None => Change::Nothing,
         })
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Fleet {
+    pub fn speakers(&self) -> impl Iterator<Item = u64> {
+        self.published_replicas()
+    }
+
+    pub fn spoken_by(&self, replica: u64) -> Option<ReplicaInfo> {
+        self.replica_info(replica)
     }
 }
 
@@ -98,7 +107,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn nodes_are_told_of_those_who_spoke_and_did_not_leave() {
+    fn scheduler_list_has_published_replicas_until_they_leave() {
         let mut cell = Cell::new();
         assert_eq!(cell.fleet.schedulers(), None);
         cell.apply(speaks(1, FeatureLevel::FIRST)).unwrap();
@@ -108,10 +117,10 @@ mod tests {
         let left = || CommandBody::ReplicaLeft { replica: 1 };
         assert_eq!(cell.apply(left()), Ok(Change::ReplicaForgotten { replica: 1 }));
         assert_eq!(cell.apply(left()), Ok(Change::Nothing));
-        let told = cell.fleet.schedulers().unwrap();
-        assert_eq!(told.addresses, BTreeMap::from([(2, nodes_of(2))]));
-        assert_eq!(told.as_of, cell.fleet.index());
-        let read = Fleet::decode(&cell.fleet.encode()).unwrap();
-        assert_eq!(read.schedulers(), Some(told));
+        let schedulers = cell.fleet.schedulers().unwrap();
+        assert_eq!(schedulers.addresses, BTreeMap::from([(2, nodes_of(2))]));
+        assert_eq!(schedulers.as_of, cell.fleet.index());
+        let decoded = Fleet::decode(&cell.fleet.encode()).unwrap();
+        assert_eq!(decoded.schedulers(), Some(schedulers));
     }
 }

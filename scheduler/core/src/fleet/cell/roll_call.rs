@@ -54,13 +54,13 @@ impl Fleet {
 
     /// Turns a restored state into the initial state of a new incarnation at `index`, and starts
     /// the roll call.
-    pub fn begin_anew(&mut self, index: u64, incarnation: Incarnation) {
+    pub fn start_new_incarnation(&mut self, index: u64, incarnation: Incarnation) {
         self.index = self.index.max(index);
         self.incarnation = incarnation;
         // The new incarnation has different replicas, which publish their own info.
-        self.speakers = OrdMap::new();
+        self.replica_infos = OrdMap::new();
         self.api_addresses = OrdMap::new();
-        self.give_up_overwriting();
+        self.fail_overwriting_jobs();
         self.forget_migrations();
         let awaited: OrdSet<HostId> = self.hosts.keys().copied().collect();
         self.roll_call = (!awaited.is_empty()).then_some(RollCall { since: self.time, awaited });
@@ -68,7 +68,7 @@ impl Fleet {
 
     /// Rejects commands that must wait for the end of the roll call.
     pub(in crate::fleet) fn check_roll_call(&self, body: &CommandBody) -> Result<(), Rejection> {
-        let Some(call) = &self.roll_call else { return Ok(()) };
+        let Some(roll_call) = &self.roll_call else { return Ok(()) };
         match body {
             CommandBody::CreateContainer(_)
             | CommandBody::StartContainer { .. }
@@ -103,7 +103,7 @@ impl Fleet {
             | CommandBody::InspectVolume { .. }
             | CommandBody::MountFilesLive { .. }
             | CommandBody::DisconnectContainer { .. } => {
-                let awaited = u32::try_from(call.awaited.len()).unwrap_or(u32::MAX);
+                let awaited = u32::try_from(roll_call.awaited.len()).unwrap_or(u32::MAX);
                 Err(Rejection::RollCall { awaited })
             }
             CommandBody::Bootstrap(_)
@@ -213,7 +213,7 @@ impl Fleet {
                 && self.departed(id).is_none()
                 && self.datastore(found.datastore).is_some();
             if forgotten {
-                self.take_back(at, host, found);
+                self.adopt_forgotten_vm(at, host, found);
             }
             return forgotten;
         };
@@ -236,23 +236,23 @@ impl Fleet {
         if self.datastore(vm.datastore.unwrap_or(found.datastore)).is_none() {
             return false;
         }
-        if let Some(held) = self.claimed(vm).map(|held| held.id) {
-            self.end_reservation(at, held, FleetEventKind::Removed);
+        if let Some(reservation) = self.claimed(vm).map(|reservation| reservation.id) {
+            self.end_reservation(at, reservation, FleetEventKind::Removed);
         }
         if has_moved {
             self.note_moved(at, id, host);
         }
-        let state = self.state_of(host, &found);
-        let numa = self.bound(host, &found);
-        self.recall_volumes(at, &found.run.spec, found.started_at.is_some());
+        let state = self.state_of_found_vm(host, &found);
+        let numa = self.reported_numa_nodes(host, &found);
+        self.recover_volumes(at, &found.run.spec, found.started_at.is_some());
         self.recall_nics(at, id, &found.run.spec);
         // The VM's delta disk may have been replaced since the backup.
-        let is_believed = self.feature_level >= FeatureLevel::AVAILABILITY
+        let trusts_report = self.feature_level >= FeatureLevel::AVAILABILITY
             && self.datastore(found.datastore).is_some();
         self.change_container(at, id, |vm| {
             vm.state = state;
             vm.epoch = found.epoch;
-            vm.datastore = vm.datastore.filter(|_| !is_believed).or(Some(found.datastore));
+            vm.datastore = vm.datastore.filter(|_| !trusts_report).or(Some(found.datastore));
             vm.last_host = Some(host);
             vm.numa = numa;
             vm.reservation = None;
@@ -263,12 +263,12 @@ impl Fleet {
     }
 
     /// Recreates the record of a container VM that was created after the backup.
-    fn take_back(&mut self, at: ApplyContext, host: HostId, found: FoundVm) {
-        let state = self.state_of(host, &found);
-        let numa = self.bound(host, &found);
-        self.recall_volumes(at, &found.run.spec, found.started_at.is_some());
+    fn adopt_forgotten_vm(&mut self, at: ApplyContext, host: HostId, found: FoundVm) {
+        let state = self.state_of_found_vm(host, &found);
+        let numa = self.reported_numa_nodes(host, &found);
+        self.recover_volumes(at, &found.run.spec, found.started_at.is_some());
         let FoundVm { container: id, epoch, datastore, run, .. } = found;
-        self.recall_storage(at, id, &run.spec);
+        self.recover_storage_nics(at, id, &run.spec);
         let owner = run.endpoint;
         let known = owner == EndpointId::SYSTEM || self.endpoints.contains_key(&owner);
         let (endpoint, labels) = if known {
@@ -279,13 +279,13 @@ impl Fleet {
             (EndpointId::SYSTEM, labels)
         };
         let mut spec = without_volumes(&run.spec);
-        if let Some(told) = run.spec.network.attachments() {
-            let kept = self.recall_attachments(at, id, endpoint, told);
+        if let Some(reported) = run.spec.network.attachments() {
+            let attachments = self.recall_attachments(at, id, endpoint, reported);
             let is_storage = |nic: &Nic| nic.network.shared_volume().is_some();
             // The node's spec includes storage NICs even for a container VM without a network.
-            let network = match !told.nics.is_empty() && told.nics.iter().all(is_storage) {
+            let network = match !reported.nics.is_empty() && reported.nics.iter().all(is_storage) {
                 true => NetworkMode::None,
-                false => NetworkMode::Attached(Box::new(kept)),
+                false => NetworkMode::Attached(Box::new(attachments)),
             };
             spec = Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) });
         }
@@ -317,7 +317,7 @@ impl Fleet {
 
     /// Returns the state of a reported VM. The VM is charged in full even if that exceeds the
     /// host's capacity, because it is already running there.
-    fn state_of(&self, host: HostId, found: &FoundVm) -> VmState {
+    fn state_of_found_vm(&self, host: HostId, found: &FoundVm) -> VmState {
         let overhead = self.host(host).map(|host| host.facts.vm_overhead).unwrap_or_default();
         let charge = found.run.spec.demand.charge(overhead);
         match found.started_at {
@@ -326,7 +326,7 @@ impl Fleet {
         }
     }
 
-    fn bound(&self, host: HostId, found: &FoundVm) -> NumaNodes {
+    fn reported_numa_nodes(&self, host: HostId, found: &FoundVm) -> NumaNodes {
         if found.run.spec.demand.numa.is_none() {
             return NumaNodes::NONE;
         }
@@ -343,6 +343,14 @@ impl Fleet {
             return name;
         }
         format!("found-{id}")
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Fleet {
+    pub fn begin_anew(&mut self, index: u64, incarnation: Incarnation) {
+        self.start_new_incarnation(index, incarnation)
     }
 }
 

@@ -104,11 +104,11 @@ impl Fleet {
         let Some(host) = in_service.find(|host| mismatch(cluster, &host.facts).is_some()) else {
             return Ok(());
         };
-        let (name, own) = (&host.facts.name, host.facts.cpu_level().unwrap_or_default());
+        let (name, host_level) = (&host.facts.name, host.facts.cpu_level().unwrap_or_default());
         let missing = Vec::from_iter(cluster.cpu_flags_missing_on(&host.facts)).join(", ");
-        let rule = match cluster.cpu_level() > Some(own) {
+        let rule = match cluster.cpu_level() > Some(host_level) {
             true => format!(
-                "host {name} supports only {own}; choose that level, or drain the host first"
+                "host {name} supports only {host_level}; choose that level, or drain the host first"
             ),
             false => {
                 format!("host {name} lacks {missing}; leave that out, or drain the host first")
@@ -164,10 +164,10 @@ impl Fleet {
 }
 
 fn mismatch(cluster: &Cluster, host: &HostFacts) -> Option<String> {
-    let (level, own, name) = (cluster.cpu_level()?, host.cpu_level()?, &cluster.name);
+    let (level, host_level, name) = (cluster.cpu_level()?, host.cpu_level()?, &cluster.name);
     let (flags, missing) = (cluster.cpu_flags_on(Some(host)), cluster.cpu_flags_missing_on(host));
-    let problem = if own < level {
-        format!("its CPU is {own}, but cluster {name} runs guests at {level}")
+    let problem = if host_level < level {
+        format!("its CPU is {host_level}, but cluster {name} runs guests at {level}")
     } else if !missing.is_empty() {
         format!(
             "its CPU lacks {}, which cluster {name} gives guests",
@@ -179,7 +179,7 @@ fn mismatch(cluster: &Cluster, host: &HostFacts) -> Option<String> {
     Some(format!(
         "{problem}; move the host to another cluster, or run `berth policy set {name} --cpu-model \
          {}{flags}`",
-        own.min(level)
+        host_level.min(level)
     ))
 }
 
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_cluster_takes_the_best_level_of_all_its_hosts_in_any_order() {
+    fn idle_cluster_uses_highest_common_level_in_any_join_order() {
         for (levels, model) in [
             (&[V4][..], "x86-64-v4"),
             (&[V4, V3, V4], "x86-64-v3"),
@@ -259,16 +259,16 @@ mod tests {
     }
 
     #[test]
-    fn flags_follow_any_model_and_can_set_nothing_else() {
+    fn cpu_model_accepts_flags_but_no_other_options() {
         let mut cell = cell(&[V3]);
         cell.run(1, 1);
-        for (model, given) in [
+        for (model, expected) in [
             ("auto,+ssbd,+md-clear", "x86-64-v3,+ssbd,+md-clear"),
             ("x86-64-v2,+aes", "Nehalem,+aes"),
             ("EPYC,-sse4a", "EPYC,-sse4a"),
         ] {
             set_model(&mut cell, model).unwrap();
-            assert_eq!(model_on(&cell, 1), given);
+            assert_eq!(model_on(&cell, 1), expected);
         }
         for model in ["auto,", "auto,+", ",+aes", "auto,aes", "auto,+aes=off", "x86-64-v4,+aes"] {
             set_model(&mut cell, model).unwrap_err();
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_weaker_host_is_refused_by_a_busy_cluster_until_the_level_is_lowered() {
+    fn busy_cluster_refuses_weaker_host_until_level_is_lowered() {
         let mut cell = cell(&[V3]);
         cell.run(1, 1);
         let refused = join(&mut cell, 2, V2).unwrap_err().to_string();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_comes_back_weaker_stays_in_maintenance_while_it_is() {
+    fn host_returning_with_weaker_cpu_stays_in_maintenance() {
         let mut cell = cell(&[V4, V4]);
         cell.run(1, 1);
         join(&mut cell, 2, V3).unwrap();
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_rises_when_the_weakest_host_is_removed() {
+    fn level_rises_when_weakest_host_is_removed() {
         let mut cell = cell(&[V4, V2]);
         cell.silence(2);
         assert_eq!(level(&cell), Some(V2));
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_with_a_named_model_keeps_it() {
+    fn cluster_with_named_cpu_model_ignores_host_levels() {
         let mut cell = Cell::mobile(1);
         join(&mut cell, 1, V4).unwrap();
         cell.run(1, 1);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_get_the_protections_that_all_hosts_have() {
+    fn guests_get_protection_flags_common_to_all_hosts() {
         let mut cell = cell(&[]);
         join_with(&mut cell, 1, "pcid,smep,ssbd").unwrap();
         join_with(&mut cell, 2, "pcid,smep").unwrap();
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_that_the_model_names_is_required_of_every_host() {
+    fn explicit_cpu_flag_is_required_on_every_host() {
         let mut cell = cell(&[]);
         join_with(&mut cell, 1, "ssbd").unwrap();
         assert!(set_model(&mut cell, "auto,+pcid").unwrap_err().to_string().contains("lacks pcid"));
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_an_earlier_release_keeps_its_model() {
+    fn cluster_from_earlier_release_keeps_its_cpu_model() {
         let mut cell = Cell::shared(1);
         cell.raise_level(FeatureLevel::FILES_AND_PODS);
         set_model(&mut cell, AUTO).unwrap();
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cell_checks_flags_and_takes_only_guests_whose_protections_it_has() {
+    fn new_cluster_checks_flags_and_needs_guests_protections() {
         let CommandBody::FoundCell { mut bootstrap, level } = found_cell() else { panic!() };
         bootstrap.clusters.iter_mut().for_each(|(_, _, policy)| policy.cpu_model = AUTO.to_owned());
         let mut cell = Cell::empty();
@@ -390,22 +390,24 @@ mod tests {
     }
 
     #[test]
-    fn no_live_migration_crosses_cpu_vendors() {
+    fn live_migration_across_cpu_vendors_is_refused() {
         let mut cell = cell(&[V3]);
         for (n, vendor) in [(1, "GenuineIntel"), (2, "GenuineIntel"), (3, "AuthenticAMD")] {
             let mut facts = facts_with(n, V3);
             facts.labels.insert(CPU_VENDOR_LABEL.to_owned(), vendor.to_owned());
             cell.host(n, facts);
         }
-        let fits = |n| cell.fleet.are_alike(host_id(1), cell.fleet.host(host_id(n)).unwrap());
+        let fits = |n| {
+            cell.fleet.check_migration_compatible(host_id(1), cell.fleet.host(host_id(n)).unwrap())
+        };
         assert_eq!([fits(2).is_ok(), fits(3).is_ok()], [true, false]);
     }
 
     #[test]
-    fn a_restored_cell_hears_a_weaker_host_that_its_backup_did_not_know() {
+    fn roll_call_admits_unknown_weaker_host_into_maintenance() {
         let mut cell = cell(&[V3]);
         cell.run(1, 1);
-        cell.fleet.begin_anew(cell.fleet.index() + 1, berth_model::Incarnation(7));
+        cell.fleet.start_new_incarnation(cell.fleet.index() + 1, berth_model::Incarnation(7));
         cell.index = cell.fleet.index();
         cell.fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
         join(&mut cell, 2, V2).unwrap();

@@ -35,15 +35,15 @@ pub type DatastoreProblems<'a> = BTreeMap<&'a str, BTreeMap<DatastoreFault, BTre
 impl Fleet {
     /// Collects the datastore problems that connected hosts report. Scans every host, so call it
     /// once and reuse the result for all datastores.
-    pub fn datastore_troubles(&self) -> DatastoreProblems<'_> {
-        let mut troubles: DatastoreProblems<'_> = BTreeMap::new();
+    pub fn datastore_problems(&self) -> DatastoreProblems<'_> {
+        let mut problems: DatastoreProblems<'_> = BTreeMap::new();
         for host in self.hosts().filter(|host| is_connected(&host.state)) {
-            for (datastore, trouble) in host.facts.datastore_troubles() {
-                let found = troubles.entry(datastore).or_default();
-                found.entry(trouble).or_default().insert(&host.facts.name);
+            for (datastore, fault) in host.facts.datastore_faults() {
+                let found = problems.entry(datastore).or_default();
+                found.entry(fault).or_default().insert(&host.facts.name);
             }
         }
-        troubles
+        problems
     }
 
     /// Returns an alarm message if the datastore needs an operator's attention: hosts cannot use it
@@ -51,9 +51,9 @@ impl Fleet {
     pub fn datastore_alarm(
         &self,
         datastore: &Datastore,
-        troubles: &DatastoreProblems<'_>,
+        problems: &DatastoreProblems<'_>,
     ) -> Option<String> {
-        let found = troubles.get(datastore.name.as_str()).map(describe_problems);
+        let found = problems.get(datastore.name.as_str()).map(describe_problems);
         if datastore.hosts.is_empty() {
             let found = found.map_or_else(String::new, |found| format!(": {found}"));
             return Some(format!("no host can reach it{found}"));
@@ -68,9 +68,9 @@ impl Fleet {
     /// Returns the worst lock behaviour that any connected host has reported for the datastore.
     pub fn locks_of(&self, datastore: &Datastore) -> Locks {
         let hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
-        let heard = hosts.filter(|host| is_connected(&host.state));
-        let found = heard.map(|host| Locks::told(&host.facts.labels, &datastore.name));
-        found.fold(Locks::default(), Locks::and)
+        let connected = hosts.filter(|host| is_connected(&host.state));
+        let reports = connected.map(|host| Locks::from_labels(&host.facts.labels, &datastore.name));
+        reports.fold(Locks::default(), Locks::and)
     }
 
     /// Estimates the seconds from the loss of a host until another host can open its disks on the
@@ -120,15 +120,15 @@ impl Fleet {
         datastore.maintenance = maintenance;
         datastore.meta.modified = at.index;
         self.hash.add(hash::datastore(datastore));
-        let what = if maintenance {
-            self.hash.add(hash::datastore_shut(id));
+        let kind = if maintenance {
+            self.hash.add(hash::datastore_maintenance(id));
             FleetEventKind::MaintenanceBegan
         } else {
-            self.hash.take(hash::datastore_shut(id));
+            self.hash.take(hash::datastore_maintenance(id));
             self.note_opportunity(at.index);
             FleetEventKind::MaintenanceEnded
         };
-        self.emit_cell_event(at, Subject::Datastore(id), what);
+        self.emit_cell_event(at, Subject::Datastore(id), kind);
         Ok(Change::DatastoreChanged { datastore: id })
     }
 
@@ -202,20 +202,20 @@ impl Fleet {
         if let Some(by) = self.needs_datastore(datastore) {
             return Err(Rejection::InUse { what: format!("datastore {}", datastore.name), by });
         }
-        self.give_up_removals(at, id);
+        self.complete_removals_on(at, id);
         let volumes: Vec<VolumeId> = self
             .volumes()
             .filter(|volume| awaits_deletion_on(volume, id))
             .map(|volume| volume.id)
             .collect();
-        volumes.into_iter().for_each(|volume| self.give_up_volume(at, volume, true));
+        volumes.into_iter().for_each(|volume| self.begin_volume_removal(at, volume, true));
         self.forget_copies(at, id);
         if let Some(datastore) = self.datastores.remove(&id) {
             self.names.datastores.remove(&datastore.name);
             self.hash.take(hash::datastore(&datastore));
             self.hash.take(hash::datastore_charge(&datastore));
             if datastore.maintenance {
-                self.hash.take(hash::datastore_shut(id));
+                self.hash.take(hash::datastore_maintenance(id));
             }
         }
         self.emit_cell_event(at, Subject::Datastore(id), FleetEventKind::Removed);
@@ -228,7 +228,7 @@ impl Fleet {
         if let Some(host) = datastore.hosts.iter().find_map(|id| self.host(*id)) {
             return Some(format!("host {}, which is connected to it", host.facts.name));
         }
-        if let Some(vm) = self.containers().find(|vm| needs(vm, id)) {
+        if let Some(vm) = self.containers().find(|vm| needs_files_on(vm, id)) {
             return Some(format!("container VM {}", vm.name));
         }
         let is_held = |held: &&Reservation| disks_of(held).any(|(at, _)| at == id);
@@ -264,10 +264,10 @@ impl Fleet {
     /// other datastores.
     pub(in crate::fleet) fn check_datastores(
         &self,
-        reached: &BTreeMap<DatastoreId, DatastoreFacts>,
+        reachable: &BTreeMap<DatastoreId, DatastoreFacts>,
     ) -> Result<(), Rejection> {
         let mut names = BTreeSet::new();
-        for (id, facts) in reached {
+        for (id, facts) in reachable {
             check_name(NameKind::Datastore, &facts.name)?;
             let holder = self.names.datastores.get(&facts.name);
             if holder.is_some_and(|holder| holder != id) || !names.insert(&facts.name) {
@@ -283,9 +283,9 @@ impl Fleet {
         at: ApplyContext,
         host: HostId,
         before: &BTreeMap<DatastoreId, DatastoreFacts>,
-        reached: &BTreeMap<DatastoreId, DatastoreFacts>,
+        reachable: &BTreeMap<DatastoreId, DatastoreFacts>,
     ) {
-        for id in before.keys().filter(|id| !reached.contains_key(*id)) {
+        for id in before.keys().filter(|id| !reachable.contains_key(*id)) {
             let Some(datastore) = self.datastores.get_mut(id) else { continue };
             let datastore = Arc::make_mut(datastore);
             self.hash.take(hash::datastore(datastore));
@@ -294,7 +294,7 @@ impl Fleet {
             self.hash.add(hash::datastore(datastore));
             self.emit_cell_change(at, Subject::Datastore(*id), ChangedPart::Hosts);
         }
-        for (id, facts) in reached {
+        for (id, facts) in reachable {
             self.datastore_seen(at, host, *id, facts);
         }
     }
@@ -311,7 +311,7 @@ impl Fleet {
         }
         let known = self.datastore(id);
         let is_known = known.is_some();
-        let what = match known {
+        let kind = match known {
             Some(known) => self.event_of_report(changed_part(known, host, facts)),
             None => Some(FleetEventKind::Created),
         };
@@ -350,8 +350,8 @@ impl Fleet {
         datastore.meta.labels.clone_from(&facts.labels);
         datastore.meta.modified = at.index;
         self.hash.add(hash::datastore(datastore));
-        if let Some(what) = what {
-            self.emit_cell_event(at, Subject::Datastore(id), what);
+        if let Some(kind) = kind {
+            self.emit_cell_event(at, Subject::Datastore(id), kind);
         }
     }
 }
@@ -374,22 +374,22 @@ fn changed_part(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> Opti
 
 /// Formats problems as `h1 reports it as read-only; h2, h3 report it as slow`. Long host lists are
 /// truncated.
-fn describe_problems(found: &BTreeMap<DatastoreFault, BTreeSet<&str>>) -> String {
-    let told = found.iter().map(|(trouble, hosts)| {
+fn describe_problems(faults: &BTreeMap<DatastoreFault, BTreeSet<&str>>) -> String {
+    let descriptions = faults.iter().map(|(fault, hosts)| {
         let named: Vec<&str> = hosts.iter().copied().take(NAMED_MAX).collect();
         let named = named.join(", ");
         match hosts.len() {
-            ..=1 => format!("{named} reports it as {trouble}"),
-            2..=NAMED_MAX => format!("{named} report it as {trouble}"),
-            many => format!("{named} and {} more report it as {trouble}", many - NAMED_MAX),
+            ..=1 => format!("{named} reports it as {fault}"),
+            2..=NAMED_MAX => format!("{named} report it as {fault}"),
+            many => format!("{named} and {} more report it as {fault}", many - NAMED_MAX),
         }
     });
-    told.collect::<Vec<String>>().join("; ")
+    descriptions.collect::<Vec<String>>().join("; ")
 }
 
 /// Returns whether the container VM has files on the datastore that may still be needed, or is
 /// pinned to it.
-fn needs(vm: &ContainerVm, datastore: DatastoreId) -> bool {
+fn needs_files_on(vm: &ContainerVm, datastore: DatastoreId) -> bool {
     let on_it = vm.datastore == Some(datastore) || vm.spec.demand.datastore == Some(datastore);
     on_it && !is_reported_destroyed(&vm.state)
 }
@@ -397,4 +397,12 @@ fn needs(vm: &ContainerVm, datastore: DatastoreId) -> bool {
 /// Returns whether the volume is on the datastore and is waiting for a node to delete it.
 fn awaits_deletion_on(volume: &Volume, datastore: DatastoreId) -> bool {
     volume.state == VolumeState::Removing && volume.datastore() == Some(datastore)
+}
+
+// Released names.
+#[doc(hidden)]
+impl Fleet {
+    pub fn datastore_troubles(&self) -> DatastoreProblems<'_> {
+        self.datastore_problems()
+    }
 }

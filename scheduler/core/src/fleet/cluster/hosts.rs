@@ -6,7 +6,7 @@
 //!
 //! Does not: change the VMs of a silent host; `availability` does.
 
-use crate::fleet::admit::{invalid, kept_hosts};
+use crate::fleet::admit::{failover_hosts, invalid};
 use crate::fleet::names::{check_name, taken};
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::Milestone;
@@ -67,7 +67,7 @@ impl Fleet {
             self.names.hosts.remove(&before.facts.name);
         }
         self.names.hosts.insert(facts.name.clone(), id);
-        let told = match (&before, &connected) {
+        let event = match (&before, &connected) {
             (None, _) => Some(FleetEventKind::Created),
             (Some(_), None) => Some(FleetEventKind::HostConnected),
             (Some(before), Some(_)) => self.event_of_report(changed_part(&before.facts, &facts)),
@@ -95,27 +95,27 @@ impl Fleet {
         if self.indexes.switches.get(&id).copied() != switch {
             self.announce_host(id);
         }
-        if told == Some(FleetEventKind::Created) {
+        if event == Some(FleetEventKind::Created) {
             self.await_new_host(id);
         }
         self.topology_changed();
         self.mark_host(id, at.index);
         self.note_opportunity(at.index);
-        if let Some(what) = told {
-            self.emit_cell_event(at, Subject::Host(id), what);
+        if let Some(kind) = event {
+            self.emit_cell_event(at, Subject::Host(id), kind);
         }
         if is_other_cpu {
             self.host_cpu_changed(at, id);
         }
-        if let Some((left, _)) = old_cpu.filter(|(left, _)| *left != cluster) {
-            self.raise_cpu_level(at, left);
+        if let Some((old_cluster, _)) = old_cpu.filter(|(old_cluster, _)| *old_cluster != cluster) {
+            self.raise_cpu_level(at, old_cluster);
         }
         self.end_silence(at, id, Milestone::Returned);
-        self.note_cut(at, id);
+        self.record_datastore_loss(at, id);
         self.evict_removals(at, id);
         self.follow_clients_on(at, id);
         self.assign_removals(at);
-        self.end_shutdown(at, id, told == Some(FleetEventKind::HostConnected));
+        self.end_shutdown(at, id, event == Some(FleetEventKind::HostConnected));
         Ok(Change::HostChanged { host: id })
     }
 
@@ -163,12 +163,12 @@ impl Fleet {
             self.end_drain(id);
             self.note_opportunity(at.index);
         }
-        let what = if maintenance {
+        let kind = if maintenance {
             FleetEventKind::MaintenanceBegan
         } else {
             FleetEventKind::MaintenanceEnded
         };
-        self.emit_cell_event(at, Subject::Host(id), what);
+        self.emit_cell_event(at, Subject::Host(id), kind);
         Ok(Change::HostChanged { host: id })
     }
 
@@ -180,12 +180,12 @@ impl Fleet {
         if let HostState::Connected { .. } = host.state {
             return Err(Rejection::InUse { what, by: "its node, which is connected".to_owned() });
         }
-        if let Some(by) = self.held_on(id) {
+        if let Some(by) = self.host_removal_blocker(id) {
             return Err(Rejection::InUse { what, by });
         }
         let cluster = self.cluster(host.cluster);
-        let kept = cluster.and_then(|cluster| kept_hosts(&cluster.policy.admission));
-        if kept.is_some_and(|kept| kept.contains(&id)) {
+        let reserved = cluster.and_then(|cluster| failover_hosts(&cluster.policy.admission));
+        if reserved.is_some_and(|reserved| reserved.contains(&id)) {
             let by = "the cluster's policy, which reserves it for failover".to_owned();
             return Err(Rejection::InUse { what, by });
         }
@@ -205,19 +205,19 @@ impl Fleet {
 
     /// Describes a container VM or reservation that prevents the host's removal, for the error
     /// message.
-    fn held_on(&self, id: HostId) -> Option<String> {
+    fn host_removal_blocker(&self, id: HostId) -> Option<String> {
         let vm = self.containers_on(id).next();
         let vm = vm.or_else(|| self.container(self.migrations_to(id).next()?.container));
         vm.map(|vm| format!("container VM {}", vm.name)).or_else(|| {
-            let held = self.reservations_on(id).next();
-            held.map(|held| held.id.to_string())
+            let reservation = self.reservations_on(id).next();
+            reservation.map(|reservation| reservation.id.to_string())
         })
     }
 
     /// A host loss releases the dedicated failover hosts, so refused placements may now fit.
     fn note_opportunity_of_failover(&mut self, at: ApplyContext, lost: HostId) {
         let cluster = self.host(lost).and_then(|host| self.cluster(host.cluster));
-        if cluster.is_some_and(|cluster| kept_hosts(&cluster.policy.admission).is_some()) {
+        if cluster.is_some_and(|cluster| failover_hosts(&cluster.policy.admission).is_some()) {
             self.note_opportunity(at.index);
         }
     }

@@ -19,7 +19,7 @@ impl Fleet {
         let before = self.hosts.get(&id).cloned();
         host.row = match &before {
             Some(before) => before.row,
-            None => self.books.enter(id),
+            None => self.host_loads.add_host(id),
         };
         let load = self.load_of_host(&host);
         if let Some(before) = &before {
@@ -41,7 +41,7 @@ impl Fleet {
                 self.hosts.insert(id, Arc::new(record));
             }
         }
-        self.restand(id);
+        self.update_host_position(id);
         self.refresh_failover_hosts(cluster);
         if let Some(before) = before.filter(|before| before.cluster != cluster) {
             self.refresh_failover_hosts(before.cluster);
@@ -58,7 +58,7 @@ impl Fleet {
         self.levels.take(host.id);
         if let Some(record) = self.hosts.remove(&host.id) {
             self.indexes.host_changes.remove(&(record.changed, host.id));
-            self.books.leave(record.row);
+            self.host_loads.remove_host(record.row);
         }
         self.refresh_failover_hosts(host.cluster);
         self.topology_changed();
@@ -68,9 +68,9 @@ impl Fleet {
     /// state of the other hosts.
     fn refresh_failover_hosts(&mut self, cluster: ClusterId) {
         let Some(cluster) = self.clusters.get(&cluster) else { return };
-        let kept = crate::fleet::admit::kept_hosts(&cluster.policy.admission).cloned();
-        for host in kept.unwrap_or_default() {
-            self.restand(host);
+        let reserved = crate::fleet::admit::failover_hosts(&cluster.policy.admission).cloned();
+        for host in reserved.unwrap_or_default() {
+            self.update_host_position(host);
         }
     }
 

@@ -75,7 +75,7 @@ impl Fleet {
         self.put_cluster(cluster);
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
         for host in hosts {
-            self.restand(host);
+            self.update_host_position(host);
             if models_differ {
                 self.mark_host(host, at.index);
             }
@@ -115,8 +115,8 @@ impl Fleet {
         policy: &ClusterPolicy,
     ) -> Result<(), Rejection> {
         check_policy(policy)?;
-        let kept = super::admit::kept_hosts(&policy.admission).into_iter().flatten();
-        for host in kept {
+        let failover_hosts = super::admit::failover_hosts(&policy.admission).into_iter().flatten();
+        for host in failover_hosts {
             if self.host(*host).is_none_or(|host| host.cluster != id) {
                 return Err(Rejection::Invalid {
                     what: "failover host".to_owned(),

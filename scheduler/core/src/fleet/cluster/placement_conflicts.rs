@@ -32,13 +32,13 @@ impl Fleet {
         host: HostId,
     ) -> Result<(), Rejection> {
         let Some(cluster) = self.cluster_with_failover_capacity(host) else { return Ok(()) };
-        let last = self.promises.get(&cluster).copied();
+        let last = self.last_placements.get(&cluster).copied();
         if last.is_some_and(|last| last.planner != planned.by && last.index > planned.at) {
             return Err(Rejection::Overtaken { cluster });
         }
-        let promise = LastPlacement { planner: planned.by, index: self.index };
-        if last != Some(promise) {
-            self.put_last_placement(cluster, Some(promise));
+        let placement = LastPlacement { planner: planned.by, index: self.index };
+        if last != Some(placement) {
+            self.put_last_placement(cluster, Some(placement));
         }
         Ok(())
     }
@@ -47,17 +47,17 @@ impl Fleet {
     pub(in crate::fleet) fn put_last_placement(
         &mut self,
         cluster: ClusterId,
-        promise: Option<LastPlacement>,
+        placement: Option<LastPlacement>,
     ) {
-        let before = match promise {
-            Some(promise) => {
-                self.hash.add(hash::kept(&(cluster, promise)));
-                self.promises.insert(cluster, promise)
+        let before = match placement {
+            Some(placement) => {
+                self.hash.add(hash::auxiliary_entry(&(cluster, placement)));
+                self.last_placements.insert(cluster, placement)
             }
-            None => self.promises.remove(&cluster),
+            None => self.last_placements.remove(&cluster),
         };
         if let Some(before) = before {
-            self.hash.take(hash::kept(&(cluster, before)));
+            self.hash.take(hash::auxiliary_entry(&(cluster, before)));
         }
     }
 

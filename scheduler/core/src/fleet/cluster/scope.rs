@@ -178,10 +178,10 @@ impl Fleet {
     pub(in crate::fleet) fn repin(&mut self, at: ApplyContext, id: ContainerId, to: ClusterId) {
         let is_elsewhere = |vm: &&ContainerVm| vm.spec.demand.cluster.is_some_and(|own| own != to);
         let vm = self.container(id).filter(|_| self.feature_level >= FeatureLevel::TENANTS);
-        let Some(before) = vm.filter(is_elsewhere).map(hash::container_made) else { return };
+        let Some(before) = vm.filter(is_elsewhere).map(hash::container_creation) else { return };
         self.hash.take(before);
         self.change_container(at, id, |vm| Arc::make_mut(&mut vm.spec).demand.cluster = Some(to));
-        if let Some(after) = self.container(id).map(hash::container_made) {
+        if let Some(after) = self.container(id).map(hash::container_creation) {
             self.hash.add(after);
         }
     }

@@ -9,7 +9,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 pub(in crate::fleet) const DEPARTED_MAX: usize = 4096;
-pub(in crate::fleet) const KEPT_MS: u64 = 5 * 60 * 1000;
+pub(in crate::fleet) const RETENTION_MS: u64 = 5 * 60 * 1000;
 
 /// The record of a removed container VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,9 +35,9 @@ impl DepartedLog {
 
     pub fn add(&mut self, id: ContainerId, departed: Departed) {
         let at = departed.at;
-        self.hash.add(hash::kept(&(id, &departed)));
+        self.hash.add(hash::auxiliary_entry(&(id, &departed)));
         if let Some(before) = self.by_id.insert(id, departed) {
-            self.hash.take(hash::kept(&(id, &before)));
+            self.hash.take(hash::auxiliary_entry(&(id, &before)));
             self.by_age.remove(&(before.at, id));
         }
         self.by_age.insert((at, id));
@@ -49,7 +49,7 @@ impl DepartedLog {
 
     pub fn expire(&mut self, now: Timestamp) {
         while let Some((at, id)) = self.by_age.get_min().copied() {
-            if at.0.saturating_add(KEPT_MS) > now.0 {
+            if at.0.saturating_add(RETENTION_MS) > now.0 {
                 break;
             }
             self.forget(at, id);
@@ -59,7 +59,7 @@ impl DepartedLog {
     fn forget(&mut self, at: Timestamp, id: ContainerId) {
         self.by_age.remove(&(at, id));
         if let Some(departed) = self.by_id.remove(&id) {
-            self.hash.take(hash::kept(&(id, &departed)));
+            self.hash.take(hash::auxiliary_entry(&(id, &departed)));
         }
     }
 

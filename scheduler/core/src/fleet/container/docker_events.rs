@@ -41,14 +41,14 @@ pub(in crate::fleet) struct DockerEventLog {
 impl DockerEventLog {
     pub fn from_parts(ring: Vec<DockerEvent>, dropped: u64) -> Self {
         let mut log = Self { dropped, reserve: EventReserve::empty(dropped), ..Self::default() };
-        ring.into_iter().for_each(|happening| log.push(happening));
+        ring.into_iter().for_each(|event| log.push(event));
         log
     }
 
-    fn push(&mut self, happening: DockerEvent) {
-        self.hash.add(hash::kept(&happening));
-        self.text += happening.told.text_bytes();
-        self.ring.push_back(Arc::new(happening));
+    fn push(&mut self, event: DockerEvent) {
+        self.hash.add(hash::auxiliary_entry(&event));
+        self.text += event.told.text_bytes();
+        self.ring.push_back(Arc::new(event));
     }
 
     /// Drops and returns the oldest event, if the log is over a limit.
@@ -58,7 +58,7 @@ impl DockerEventLog {
         }
         let oldest = self.ring.pop_front()?;
         self.text -= oldest.told.text_bytes();
-        self.hash.take(hash::kept(&oldest));
+        self.hash.take(hash::auxiliary_entry(&oldest));
         self.dropped = oldest.index;
         Some(oldest)
     }
@@ -79,15 +79,15 @@ impl DockerEventLog {
 impl Fleet {
     /// Returns the Docker events of all endpoints after `index`, in order. Fails if any of them was
     /// dropped.
-    pub fn happenings_after(
+    pub fn all_docker_events_after(
         &self,
         index: u64,
     ) -> Result<impl Iterator<Item = &DockerEvent>, Compacted> {
-        let log = &self.happenings;
+        let log = &self.docker_events;
         if index < log.dropped {
             return Err(Compacted { oldest: log.dropped });
         }
-        let first = log.ring.iter().rposition(|happening| happening.index <= index);
+        let first = log.ring.iter().rposition(|event| event.index <= index);
         let first = first.map_or(0, |last| last + 1);
         Ok(log.ring.focus().narrow(first..).into_iter().map(AsRef::as_ref))
     }
@@ -95,8 +95,8 @@ impl Fleet {
     /// Returns all retained Docker events of one endpoint, oldest first. Includes the endpoint's
     /// reserve of events that were dropped from the shared log.
     pub fn docker_events_of(&self, owner: EndpointId) -> impl Iterator<Item = &DockerEvent> {
-        let reserved = self.happenings.reserve.of(owner).map(AsRef::as_ref);
-        reserved.chain(self.happenings.iter().filter(move |event| event.endpoint == owner))
+        let reserved = self.docker_events.reserve.of(owner).map(AsRef::as_ref);
+        reserved.chain(self.docker_events.iter().filter(move |event| event.endpoint == owner))
     }
 
     /// Returns one endpoint's Docker events after `index`. Fails if any of them was dropped.
@@ -105,10 +105,10 @@ impl Fleet {
         owner: EndpointId,
         index: u64,
     ) -> Result<Vec<&DockerEvent>, Compacted> {
-        if let Ok(shared) = self.happenings_after(index) {
+        if let Ok(shared) = self.all_docker_events_after(index) {
             return Ok(shared.filter(|event| event.endpoint == owner).collect());
         }
-        let oldest = self.happenings.reserve.dropped(owner);
+        let oldest = self.docker_events.reserve.dropped(owner);
         if index < oldest {
             return Err(Compacted { oldest });
         }
@@ -117,33 +117,38 @@ impl Fleet {
 
     /// Returns the exit code of an earlier run, if its `Died` event is still in the log.
     pub fn end_of_run(&self, id: ContainerId, run: Epoch) -> Option<i32> {
-        self.happenings.ring.iter().rev().find_map(|happening| {
-            let DockerAction::Died { epoch, code, .. } = happening.told.deed else { return None };
+        self.docker_events.ring.iter().rev().find_map(|event| {
+            let DockerAction::Died { epoch, code, .. } = event.told.deed else { return None };
             let of =
-                matches!(&happening.told.subject, DockerEventSubject::Container { id: of, .. } if *of == id);
+                matches!(&event.told.subject, DockerEventSubject::Container { id: of, .. } if *of == id);
             (of && epoch == run).then_some(code)
         })
     }
 
     /// Returns all Docker events in the shared log, oldest first.
-    pub fn happenings(&self) -> impl Iterator<Item = &DockerEvent> {
-        self.happenings.iter()
+    pub fn all_docker_events(&self) -> impl Iterator<Item = &DockerEvent> {
+        self.docker_events.iter()
     }
 
     pub(in crate::fleet) fn emit_docker_event(
         &mut self,
         at: ApplyContext,
         endpoint: EndpointId,
-        told: DockerEventBody,
+        body: DockerEventBody,
     ) {
         if endpoint != EndpointId::SYSTEM {
-            self.happenings.push(DockerEvent { index: at.index, at: at.time, endpoint, told });
+            self.docker_events.push(DockerEvent {
+                index: at.index,
+                at: at.time,
+                endpoint,
+                told: body,
+            });
         }
-        while let Some(oldest) = self.happenings.pop_excess() {
+        while let Some(oldest) = self.docker_events.pop_excess() {
             if self.feature_level < FeatureLevel::TENANTS {
-                self.happenings.reserve.skip(&oldest);
+                self.docker_events.reserve.skip(&oldest);
             } else if self.endpoints.contains_key(&oldest.endpoint) {
-                self.happenings.reserve.keep(oldest.endpoint, oldest);
+                self.docker_events.reserve.keep(oldest.endpoint, oldest);
             }
         }
     }
@@ -152,12 +157,16 @@ impl Fleet {
         &mut self,
         at: ApplyContext,
         vm: &ContainerVm,
-        deed: DockerAction,
+        action: DockerAction,
     ) {
         if vm.endpoint() == EndpointId::SYSTEM || vm.spec.is_file_server() || vm.is_builder() {
             return;
         }
-        self.emit_docker_event(at, vm.endpoint(), DockerEventBody { subject: named(vm), deed });
+        self.emit_docker_event(
+            at,
+            vm.endpoint(),
+            DockerEventBody { subject: container_subject(vm), deed: action },
+        );
     }
 
     /// Emits the Docker events for the change between two successive states of a container VM.
@@ -170,16 +179,17 @@ impl Fleet {
         if after.endpoint() == EndpointId::SYSTEM {
             return;
         }
-        for (network, deed) in rewired(before, after) {
+        for (network, action) in network_actions(before, after) {
             let (name, container) = (self.name_of_network(network), Some(after.id));
-            let outer = self.is_external(network);
-            let subject = DockerEventSubject::Network { id: network, name, container, outer };
-            self.emit_docker_event(at, after.endpoint(), DockerEventBody { subject, deed });
+            let is_external = self.is_external(network);
+            let subject =
+                DockerEventSubject::Network { id: network, name, container, outer: is_external };
+            self.emit_docker_event(at, after.endpoint(), DockerEventBody { subject, deed: action });
         }
         // The delta disk of a removed container is deleted anyway.
         let keeps_data =
             !matches!(after.state, VmState::Removing { .. }) || after.spec.writes_volume();
-        if ended(&before.state, &after.state).is_some_and(Exit::may_have_lost_writes)
+        if exit_between(&before.state, &after.state).is_some_and(Exit::may_have_lost_writes)
             && keeps_data
             && self.feature_level >= FeatureLevel::FLUSH_EVENTS
         {
@@ -187,14 +197,14 @@ impl Fleet {
             self.emit(at, after.endpoint(), subject, FleetEventKind::WritesMayBeLost);
             self.emit_container_event(at, after, DockerAction::WritesMayBeLost);
         }
-        for deed in actions_between(before, after, at.time) {
-            self.emit_container_event(at, after, deed);
+        for action in actions_between(before, after, at.time) {
+            self.emit_container_event(at, after, action);
         }
     }
 }
 
 /// Builds the event subject for a container: its id, name, image, network kind and labels.
-fn named(vm: &ContainerVm) -> DockerEventSubject {
+fn container_subject(vm: &ContainerVm) -> DockerEventSubject {
     DockerEventSubject::Container {
         id: vm.id,
         name: vm.name.clone(),
@@ -211,9 +221,9 @@ pub(in crate::fleet) fn is_reported_destroyed(state: &VmState) -> bool {
 }
 
 fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) -> Vec<DockerAction> {
-    let mut deeds = Vec::new();
+    let mut actions = Vec::new();
     if before.name != after.name {
-        deeds.push(DockerAction::Renamed { before: before.name.clone() });
+        actions.push(DockerAction::Renamed { before: before.name.clone() });
     }
     // Moving a volume or changing the cluster pin is not a container update, and network changes
     // have their own events.
@@ -221,19 +231,19 @@ fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) ->
         || before.spec.demand.cluster != after.spec.demand.cluster
         || before.spec.network != after.spec.network;
     if !Arc::ptr_eq(&before.spec, &after.spec) && !is_moved {
-        deeds.push(DockerAction::Updated);
+        actions.push(DockerAction::Updated);
     }
     if let Some(signal) = newly_signalled(&before.state, &after.state) {
-        deeds.push(DockerAction::Signalled { signal });
+        actions.push(DockerAction::Signalled { signal });
     }
     let ran = matches!(before.state, VmState::Running { .. });
     if matches!(after.state, VmState::Running { .. }) && !ran {
-        deeds.push(DockerAction::Started);
+        actions.push(DockerAction::Started);
     }
     if ran && before.epoch == after.epoch && before.is_paused() != after.is_paused() {
         match &after.state {
-            VmState::Running { .. } if after.is_paused() => deeds.push(DockerAction::Paused),
-            VmState::Running { .. } => deeds.push(DockerAction::Unpaused),
+            VmState::Running { .. } if after.is_paused() => actions.push(DockerAction::Paused),
+            VmState::Running { .. } => actions.push(DockerAction::Unpaused),
             // The pause ended with the run, so no `Unpaused` event is emitted.
             VmState::Pending { .. }
             | VmState::Created
@@ -246,19 +256,19 @@ fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) ->
     if let Some(health) = after.health.filter(|health| *health != Health::Starting)
         && before.health != after.health
     {
-        deeds.push(DockerAction::Checked(health));
+        actions.push(DockerAction::Checked(health));
     }
-    if let Some(exit) = ended(&before.state, &after.state) {
-        end(&mut deeds, before, exit, now);
+    if let Some(exit) = exit_between(&before.state, &after.state) {
+        push_exit_actions(&mut actions, before, exit, now);
     }
     if is_reported_destroyed(&after.state) && !is_reported_destroyed(&before.state) {
-        deeds.push(DockerAction::Removed);
+        actions.push(DockerAction::Removed);
     }
-    deeds
+    actions
 }
 
 /// Returns the network connect and disconnect events for this change of a running VM.
-fn rewired(before: &ContainerVm, after: &ContainerVm) -> Vec<(NetworkId, DockerAction)> {
+fn network_actions(before: &ContainerVm, after: &ContainerVm) -> Vec<(NetworkId, DockerAction)> {
     let is_ending = |state: &VmState| matches!(state, VmState::Removing { charge: Some(_), .. });
     let ran = matches!(before.state, VmState::Running { .. }) || is_ending(&before.state);
     let runs = matches!(after.state, VmState::Running { .. }) || ran && is_ending(&after.state);
@@ -272,7 +282,12 @@ fn rewired(before: &ContainerVm, after: &ContainerVm) -> Vec<(NetworkId, DockerA
     left.chain(has.difference(&had).map(|network| (*network, DockerAction::Connected))).collect()
 }
 
-fn end(deeds: &mut Vec<DockerAction>, before: &ContainerVm, exit: &Exit, now: Timestamp) {
+fn push_exit_actions(
+    actions: &mut Vec<DockerAction>,
+    before: &ContainerVm,
+    exit: &Exit,
+    now: Timestamp,
+) {
     let (lasted_ms, stop) = match &before.state {
         VmState::Running { started_at, stop, .. } => (now.0.saturating_sub(started_at.0), *stop),
         VmState::Pending { .. }
@@ -283,23 +298,23 @@ fn end(deeds: &mut Vec<DockerAction>, before: &ContainerVm, exit: &Exit, now: Ti
         | VmState::Removing { .. } => (0, None),
     };
     if exit.oom_killed {
-        deeds.push(DockerAction::OutOfMemory);
+        actions.push(DockerAction::OutOfMemory);
     }
-    deeds.push(DockerAction::Died { epoch: before.epoch, code: exit.code, lasted_ms });
+    actions.push(DockerAction::Died { epoch: before.epoch, code: exit.code, lasted_ms });
     if stop.is_some_and(|stop| stop.signal != SIGKILL) {
-        deeds.push(DockerAction::Stopped);
+        actions.push(DockerAction::Stopped);
     }
 }
 
 /// Returns the exit status if this state change ended a running process.
-fn ended<'a>(before: &VmState, after: &'a VmState) -> Option<&'a Exit> {
+fn exit_between<'a>(before: &VmState, after: &'a VmState) -> Option<&'a Exit> {
     let ran = matches!(
         before,
         VmState::Running { .. } | VmState::Removing { charge: Some(_), exit: None, .. }
     );
     match after {
         VmState::Exited { exit, .. } if ran => Some(exit),
-        VmState::Waiting { ended: Some(ended), .. } if ran => Some(&ended.exit),
+        VmState::Waiting { ended: Some(run), .. } if ran => Some(&run.exit),
         VmState::Removing { charge: None, exit: Some(exit), .. } if ran => Some(exit),
         VmState::Exited { .. }
         | VmState::Waiting { .. }
@@ -327,6 +342,21 @@ fn newly_signalled(before: &VmState, after: &VmState) -> Option<u8> {
     }
 }
 
+// Released names.
+#[doc(hidden)]
+impl Fleet {
+    pub fn happenings(&self) -> impl Iterator<Item = &DockerEvent> {
+        self.all_docker_events()
+    }
+
+    pub fn happenings_after(
+        &self,
+        index: u64,
+    ) -> Result<impl Iterator<Item = &DockerEvent>, Compacted> {
+        self.all_docker_events_after(index)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -335,53 +365,53 @@ mod tests {
     use berth_model::container::StopOrder;
     use berth_model::report::Fact;
 
-    fn told(cell: &Cell, after: u64) -> String {
-        let all = cell.fleet.happenings_after(after).unwrap();
-        let words = all.map(|happening| {
-            let deed = &happening.told.deed;
-            if let DockerAction::Died { code, .. } = deed {
+    fn event_summary(cell: &Cell, after: u64) -> String {
+        let all = cell.fleet.all_docker_events_after(after).unwrap();
+        let words = all.map(|event| {
+            let action = &event.told.deed;
+            if let DockerAction::Died { code, .. } = action {
                 format!("died{code}")
-            } else if let DockerAction::Signalled { signal } = deed {
+            } else if let DockerAction::Signalled { signal } = action {
                 format!("signal{signal}")
-            } else if let DockerAction::Checked(health) = deed {
+            } else if let DockerAction::Checked(health) = action {
                 health.name().to_owned()
-            } else if let DockerAction::Renamed { before } = deed {
+            } else if let DockerAction::Renamed { before } = action {
                 format!("renamed:{before}")
             } else {
-                format!("{deed:?}").to_lowercase()
+                format!("{action:?}").to_lowercase()
             }
         });
         words.collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn a_life_is_told_in_order_and_also_what_came_and_went_at_once() {
+    fn lifecycle_events_are_logged_in_order() {
         let mut cell = Cell::shared(1);
         let epoch = cell.run(1, 1);
-        assert_eq!(told(&cell, 0), "created started");
+        assert_eq!(event_summary(&cell, 0), "created started");
         let since = cell.index;
         let order = Some(StopOrder { signal: 15, grace_seconds: Some(1) });
         cell.apply(CommandBody::StopContainer { id: vm_id(1), order }).unwrap();
         cell.exited(1, 1, epoch, 143);
         cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
         cell.discarded(1, 1);
-        assert_eq!(told(&cell, since), "signal15 died143 stopped removed");
+        assert_eq!(event_summary(&cell, since), "signal15 died143 stopped removed");
     }
 
     #[test]
-    fn a_removal_by_force_is_told_once_it_is_down() {
+    fn forced_removal_is_logged_after_vm_stops() {
         let mut cell = Cell::shared(1);
         let epoch = cell.run(1, 1);
         let since = cell.index;
         cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: true }).unwrap();
-        assert_eq!(told(&cell, since), "signal9");
+        assert_eq!(event_summary(&cell, since), "signal9");
         cell.exited(1, 1, epoch, 137);
         cell.discarded(1, 1);
-        assert_eq!(told(&cell, since), "signal9 died137 removed");
+        assert_eq!(event_summary(&cell, since), "signal9 died137 removed");
     }
 
     #[test]
-    fn pauses_names_and_health_are_told() {
+    fn pause_rename_and_health_changes_are_logged() {
         let mut cell = Cell::shared(1);
         let epoch = cell.run(1, 1);
         let since = cell.index;
@@ -390,7 +420,7 @@ mod tests {
         }
         cell.apply(CommandBody::RenameContainer { id: vm_id(1), name: "new".into() }).unwrap();
         cell.observe(1, Fact::VmChecked { container: vm_id(1), epoch, health: Health::Unhealthy });
-        assert_eq!(told(&cell, since), "paused unpaused renamed:vm-1 unhealthy");
+        assert_eq!(event_summary(&cell, since), "paused unpaused renamed:vm-1 unhealthy");
     }
 
     /// Adds an event like a cell whose feature level has no per-endpoint event reserves.
@@ -402,11 +432,11 @@ mod tests {
     }
 
     #[test]
-    fn long_names_make_others_go_sooner() {
+    fn text_limit_evicts_oldest_events() {
         let mut log = DockerEventLog::default();
         let mut cell = Cell::shared(1);
         cell.run(1, 1);
-        let mut one = cell.fleet.happenings().next().unwrap().clone();
+        let mut one = cell.fleet.all_docker_events().next().unwrap().clone();
         one.told.deed = DockerAction::PathRead { path: "x".repeat(TEXT_MAX / 4) };
         for index in 1..=9 {
             record(&mut log, DockerEvent { index, ..one.clone() });
@@ -417,18 +447,18 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_are_forgotten_and_who_asks_for_them_is_told() {
+    fn reading_evicted_events_fails() {
         let mut log = DockerEventLog::default();
         let mut cell = Cell::shared(1);
         cell.run(1, 1);
-        let one = cell.fleet.happenings().next().unwrap().clone();
+        let one = cell.fleet.all_docker_events().next().unwrap().clone();
         for index in 1..=DOCKER_EVENTS_MAX as u64 + 2 {
             record(&mut log, DockerEvent { index, ..one.clone() });
         }
         let copy = DockerEventLog::from_parts(log.iter().cloned().collect(), log.dropped());
         assert_eq!(copy, log);
-        cell.fleet.happenings = log;
-        assert_eq!(cell.fleet.happenings_after(2).unwrap().count(), DOCKER_EVENTS_MAX);
-        assert!(cell.fleet.happenings_after(1).is_err());
+        cell.fleet.docker_events = log;
+        assert_eq!(cell.fleet.all_docker_events_after(2).unwrap().count(), DOCKER_EVENTS_MAX);
+        assert!(cell.fleet.all_docker_events_after(1).is_err());
     }
 }

@@ -35,7 +35,7 @@ impl Fleet {
         if before.is_none() {
             self.check_image_quota(endpoint, new.size)?;
         }
-        let seen = before.as_ref().is_some_and(|before| !before.removed);
+        let was_visible = before.as_ref().is_some_and(|before| !before.removed);
         let mut after = match &before {
             Some(before) => Image { removed: false, ..Image::clone(before) },
             None => Image {
@@ -62,9 +62,10 @@ impl Fleet {
         }
         after.tagged_at = at.time;
         after.meta.modified = at.index;
-        let what = if seen { FleetEventKind::Updated(part) } else { FleetEventKind::Created };
+        let kind =
+            if was_visible { FleetEventKind::Updated(part) } else { FleetEventKind::Created };
         self.put_image(after);
-        self.emit(at, endpoint, Subject::Image(id), what);
+        self.emit(at, endpoint, Subject::Image(id), kind);
         self.note_opportunity(at.index);
         Ok(Change::ImageRecorded { image: id })
     }
@@ -76,7 +77,7 @@ impl Fleet {
         reference: String,
     ) -> Answer {
         check_reference(&reference)?;
-        let mut after = self.removable(at.endpoint, id)?;
+        let mut after = self.visible_image(at.endpoint, id)?;
         if !after.references.insert(reference.clone()) {
             return Ok(Change::Nothing);
         }
@@ -94,30 +95,30 @@ impl Fleet {
         removed: RemovedImage,
     ) -> Answer {
         let (endpoint, id) = (at.endpoint, removed.id);
-        let mut after = self.removable(endpoint, id)?;
-        let taken: Vec<String> =
+        let mut after = self.visible_image(endpoint, id)?;
+        let untagged: Vec<String> =
             removed.references.into_iter().filter(|name| after.references.remove(name)).collect();
         let whole = removed.whole && after.references.is_empty();
-        let user = self.users_of_image(id, endpoint).find(|vm| !is_leaving(vm));
+        let user = self.users_of_image(id, endpoint).find(|vm| !is_being_removed(vm));
         if let Some(user) = user.filter(|_| whole && !removed.force) {
             let by = format!("container VM {}", user.name);
             return Err(Rejection::InUse { what: format!("image {id}"), by });
         }
-        if taken.is_empty() && !whole {
+        if untagged.is_empty() && !whole {
             return Ok(Change::Nothing);
         }
-        for reference in taken {
+        for reference in untagged {
             self.names.references.remove(&(endpoint, reference));
         }
         after.meta.modified = at.index;
         after.removed = whole;
         self.put_image(after);
-        let what = if whole {
+        let kind = if whole {
             FleetEventKind::Removed
         } else {
             FleetEventKind::Updated(ChangedPart::Tags)
         };
-        self.emit(at, endpoint, Subject::Image(id), what);
+        self.emit(at, endpoint, Subject::Image(id), kind);
         if whole {
             self.forget_images(id);
         }
@@ -143,7 +144,7 @@ impl Fleet {
     }
 
     /// Records that a migration has copied the image to the datastore `to`.
-    pub(in crate::fleet) fn image_came(
+    pub(in crate::fleet) fn record_image_copy(
         &mut self,
         at: ApplyContext,
         owner: EndpointId,
@@ -162,9 +163,9 @@ impl Fleet {
     /// Removes a permanently lost datastore from all image records. The caller has checked that
     /// every visible image has another copy.
     pub(in crate::fleet) fn forget_copies(&mut self, at: ApplyContext, datastore: DatastoreId) {
-        let held = self.images.values().filter(|image| image.datastores.contains(&datastore));
-        let held: Vec<Arc<Image>> = held.cloned().collect();
-        for image in held {
+        let affected = self.images.values().filter(|image| image.datastores.contains(&datastore));
+        let affected: Vec<Arc<Image>> = affected.cloned().collect();
+        for image in affected {
             let mut image = Image::clone(&image);
             image.datastores.remove(&datastore);
             image.meta.modified = at.index;
@@ -188,7 +189,7 @@ impl Fleet {
     }
 
     /// Returns a copy of an endpoint's image record, unless the endpoint has removed the image.
-    fn removable(&self, endpoint: EndpointId, id: ImageId) -> Result<Image, Rejection> {
+    fn visible_image(&self, endpoint: EndpointId, id: ImageId) -> Result<Image, Rejection> {
         let image = self.images.get(&(id, endpoint)).filter(|image| !image.removed);
         image.map(|image| Image::clone(image)).ok_or(Rejection::NoSuchImage(id))
     }
@@ -229,6 +230,6 @@ impl Fleet {
     }
 }
 
-fn is_leaving(vm: &ContainerVm) -> bool {
+fn is_being_removed(vm: &ContainerVm) -> bool {
     matches!(vm.state, VmState::Removing { .. })
 }

@@ -76,7 +76,7 @@ impl Fleet {
             HaPolicy::read(&new.spec)?;
         }
         let mut spec = new.spec;
-        self.ask_for_delay_units(&mut spec)?;
+        self.require_delay_unit_support(&mut spec)?;
         if self.endpoint(endpoint).is_some_and(Endpoint::boots_cold) {
             spec.labels.insert(BOOT_LABEL.to_owned(), COLD_BOOT.to_owned());
         }
@@ -87,8 +87,8 @@ impl Fleet {
             Some(id) => {
                 // The VM replaces the reservation in the quota usage, and may not demand more than
                 // was reserved.
-                let held = self.claimable(endpoint, id, &spec.demand)?;
-                if held.place.delta.is_none()
+                let reservation = self.claimable(endpoint, id, &spec.demand)?;
+                if reservation.place.delta.is_none()
                     && self.feature_level >= FeatureLevel::UNPINNED_RESERVATIONS
                 {
                     self.check_quota(endpoint, Usage { containers: 0, ..more })?;
@@ -96,8 +96,8 @@ impl Fleet {
                 if self.feature_level < FeatureLevel::UNPINNED_RESERVATIONS
                     || planted::is(Bug::ReservationPins)
                 {
-                    spec.demand.host = Some(held.place.host);
-                    spec.demand.datastore = held.place.delta;
+                    spec.demand.host = Some(reservation.place.host);
+                    spec.demand.datastore = reservation.place.delta;
                 }
             }
         }
@@ -203,7 +203,7 @@ impl Fleet {
         check_signal(order.signal)?;
         self.unfreeze(id);
         let vm = self.touchable(at, id)?;
-        let comes_back = vm.displaced || vm.comes_back;
+        let will_restart = vm.displaced || vm.comes_back;
         let mut state = vm.state.clone();
         match &mut state {
             // A VM with a scheduled restart stays stopped: the restart is cancelled below.
@@ -222,7 +222,7 @@ impl Fleet {
             }
             VmState::Starting { stop, .. } | VmState::Running { stop, .. } => {
                 let joined = stop.map_or(order, |earlier| join_orders(earlier, order));
-                if *stop == Some(joined) && !comes_back {
+                if *stop == Some(joined) && !will_restart {
                     return Ok(Change::Nothing);
                 }
                 *stop = Some(joined);

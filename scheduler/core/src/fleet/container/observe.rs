@@ -98,7 +98,7 @@ impl Fleet {
                         vm.restarts.pause_ms = 0;
                     }
                 });
-                self.volumes_made(at, &spec);
+                self.mark_volumes_ready(at, &spec);
                 true
             }
             VmState::Starting { .. }
@@ -155,11 +155,11 @@ impl Fleet {
         exit: Exit,
         finished_at: Timestamp,
     ) -> bool {
-        let any = planted::is(Bug::EpochUnchecked);
+        let ignores_epoch = planted::is(Bug::EpochUnchecked);
         let placed = self.container(id).filter(|vm| vm.epoch == epoch);
         match placed.filter(|vm| vm.state.charged().is_some_and(|(on, _)| on == host)) {
             Some(vm) if self.is_fenced(vm) => {
-                self.lose(at, host, id, Proof::Reported, exit);
+                self.end_lost_run(at, host, id, Proof::Reported, exit);
                 return true;
             }
             Some(_) => {}
@@ -169,7 +169,7 @@ impl Fleet {
                 }
             }
         }
-        let Some(vm) = self.container(id).filter(|vm| any || vm.epoch == epoch) else {
+        let Some(vm) = self.container(id).filter(|vm| ignores_epoch || vm.epoch == epoch) else {
             return false;
         };
         let host = match vm.state.charged() {
@@ -197,11 +197,12 @@ impl Fleet {
         let end = restarts::RunEnd {
             code: exit.code,
             lasted_ms: started_at.map(|started| finished_at.0.saturating_sub(started.0)),
-            wanted: stop.is_some() || vm.restarts.held,
+            stop_requested: stop.is_some() || vm.restarts.held,
         };
         let restarts = restarts::next(vm.spec.restart, vm.restarts, end, at.time);
         if vm.displaced || vm.comes_back {
-            let restarts = if vm.comes_back { restarts::anew(vm.restarts) } else { vm.restarts };
+            let restarts =
+                if vm.comes_back { restarts::after_planned_stop(vm.restarts) } else { vm.restarts };
             let ended = Some(FinishedRun { exit, started_at, finished_at });
             self.leave_host(at, id, VmState::Waiting { refused: None, ended });
             self.change_container(at, id, |vm| vm.restarts = restarts);
@@ -210,7 +211,7 @@ impl Fleet {
         } else {
             let (mut exit, mut restarts) = (exit, restarts);
             let failed_on = self.count_failure(vm, host, end, &mut restarts, &mut exit);
-            let has_failed = end.lasted_ms.is_none() && !end.wanted;
+            let has_failed = end.lasted_ms.is_none() && !end.stop_requested;
             let retry = has_failed.then(|| self.retry_recovery(at, id, &exit)).flatten();
             self.leave_host(at, id, VmState::Exited { exit, started_at, finished_at });
             self.change_container(at, id, |vm| {

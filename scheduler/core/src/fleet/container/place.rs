@@ -131,9 +131,9 @@ impl Fleet {
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         let store = self.datastore(datastore).ok_or(Rejection::NoSuchDatastore(datastore))?;
         let matched = self.matched(vm.endpoint(), vm.labels());
-        let wish = AdmissionRequest::create(&vm.spec.demand, self.image_datastores(vm))
+        let request = AdmissionRequest::create(&vm.spec.demand, self.image_datastores(vm))
             .by(vm.endpoint(), &matched);
-        self.admit_delta(store, &wish).map_err(Rejection::DatastoreRefuses)?;
+        self.admit_delta(store, &request).map_err(Rejection::DatastoreRefuses)?;
         self.change_container(at, id, |vm| {
             vm.datastore = Some(datastore);
             vm.state = VmState::Created;
@@ -181,17 +181,17 @@ impl Fleet {
         let vm = self.container(id).ok_or(Rejection::NoSuchContainer(id))?;
         let target = self.host(host).ok_or(Rejection::NoSuchHost)?;
         let demand = &vm.spec.demand;
-        let wish = AdmissionRequest {
+        let request = AdmissionRequest {
             numa,
             recovers: self.is_recovering(id),
             anchor: self.anchor_of(vm),
             ..AdmissionRequest::start(demand, self.image_datastores(vm), datastore)
                 .by(vm.endpoint(), &matched)
         };
-        let wish = if is_allocated { wish.already_allocated() } else { wish };
+        let request = if is_allocated { request.already_allocated() } else { request };
         let refuses = |refusal| Rejection::HostRefuses { host, refusal };
         if !planted::is(Bug::CapacityUnchecked) {
-            self.admit(target, &wish).map_err(refuses)?;
+            self.admit(target, &request).map_err(refuses)?;
         }
         let charge = demand.charge(target.facts.vm_overhead);
         // If the planner named no NUMA nodes, choose them here. The choice is identical on all
@@ -238,7 +238,9 @@ impl Fleet {
         for victim in victims {
             let displaced = match victim {
                 Victim::ContainerVm(victim) => self.displace_vm(at, host, priority, *victim),
-                Victim::Reservation(held) => self.displace_reservation(at, host, priority, *held),
+                Victim::Reservation(reservation) => {
+                    self.displace_reservation(at, host, priority, *reservation)
+                }
             };
             if let Err(rejection) = displaced {
                 *self = before;
@@ -255,16 +257,16 @@ impl Fleet {
         priority: i16,
         id: ContainerId,
     ) -> Result<(), Rejection> {
-        let not = || Rejection::NotDisplaceable(format!("container VM {id}"));
-        let vm = self.container(id).ok_or_else(not)?;
+        let not_displaceable = || Rejection::NotDisplaceable(format!("container VM {id}"));
+        let vm = self.container(id).ok_or_else(not_displaceable)?;
         let is_needed = self.feature_level >= FeatureLevel::SYSTEM_VMS && self.is_needed(vm);
-        let may = self.preempts(host) && vm.spec.demand.priority < priority && !is_needed;
+        let may_preempt = self.preempts(host) && vm.spec.demand.priority < priority && !is_needed;
         let order = own_stop(vm);
         let mut state = vm.state.clone();
         match &mut state {
             // A VM that is already stopping frees its capacity without preemption.
             VmState::Starting { host: on, stop, .. } | VmState::Running { host: on, stop, .. }
-                if may && *on == host && stop.is_none() =>
+                if may_preempt && *on == host && stop.is_none() =>
             {
                 *stop = Some(order);
             }
@@ -274,7 +276,7 @@ impl Fleet {
             | VmState::Created
             | VmState::Waiting { .. }
             | VmState::Exited { .. }
-            | VmState::Removing { .. } => return Err(not()),
+            | VmState::Removing { .. } => return Err(not_displaceable()),
         }
         self.change_container(at, id, |vm| {
             vm.state = state;

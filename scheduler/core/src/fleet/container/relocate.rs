@@ -158,7 +158,7 @@ impl Fleet {
             self.check_store_quota(volume.endpoint(), &label, needed)?;
         }
         self.change_volume(at, id, |volume| (volume.store, volume.place) = (label, place));
-        self.follow_volume(at, id);
+        self.update_users_after_move(at, id);
         Ok(())
     }
 

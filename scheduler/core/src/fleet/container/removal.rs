@@ -94,26 +94,30 @@ impl Fleet {
         }
         let killed = Exit { code: KILLED, oom_killed: false, error: String::new() };
         let exit = exit.clone().or_else(|| charge.is_some().then_some(killed));
-        self.depart(at, id, exit);
+        self.finish_removal(at, id, exit);
         true
     }
 
     /// Assigns a connected host to each removal that has no host.
     pub(in crate::fleet) fn assign_removals(&mut self, at: ApplyContext) {
-        let homeless = self.indexes.homeless.clone();
-        for id in homeless {
+        let unassigned = self.indexes.unassigned_removals.clone();
+        for id in unassigned {
             self.reassign_removal(at, id);
         }
     }
 
     /// Completes the removals on a permanently lost datastore, where no files can be discarded.
-    pub(in crate::fleet) fn give_up_removals(&mut self, at: ApplyContext, datastore: DatastoreId) {
+    pub(in crate::fleet) fn complete_removals_on(
+        &mut self,
+        at: ApplyContext,
+        datastore: DatastoreId,
+    ) {
         let left = self.containers().filter_map(|vm| {
             let VmState::Removing { charge: None, exit, .. } = &vm.state else { return None };
             (vm.datastore == Some(datastore)).then(|| (vm.id, exit.clone()))
         });
         let left: Vec<(ContainerId, Option<Exit>)> = left.collect();
-        left.into_iter().for_each(|(id, exit)| self.depart(at, id, exit));
+        left.into_iter().for_each(|(id, exit)| self.finish_removal(at, id, exit));
     }
 
     /// Reassigns an unresponsive host's removals to other hosts, except for VMs that may still be
@@ -149,14 +153,14 @@ impl Fleet {
         } else {
             // A node creates the VM's directory at the first start, so there is nothing to discard
             // yet.
-            self.depart(at, id, exit);
+            self.finish_removal(at, id, exit);
         }
     }
 
     /// Chooses the host that discards the VM's files: its last host if eligible, otherwise the
     /// eligible host with the lowest id.
     fn discarding_host(&self, vm: &ContainerVm, datastore: DatastoreId) -> Option<HostId> {
-        let will_do = |id: &HostId| {
+        let is_eligible = |id: &HostId| {
             let reaches = self.host(*id).is_some_and(|host| {
                 is_connected(&host.state) && host.facts.datastores.contains_key(&datastore)
             });
@@ -165,11 +169,11 @@ impl Fleet {
             reaches && !self.has_leftover(*id, vm.id)
         };
         vm.last_host
-            .filter(will_do)
-            .or_else(|| self.datastore(datastore)?.hosts.iter().copied().find(will_do))
+            .filter(is_eligible)
+            .or_else(|| self.datastore(datastore)?.hosts.iter().copied().find(is_eligible))
     }
 
-    fn depart(&mut self, at: ApplyContext, id: ContainerId, exit: Option<Exit>) {
+    fn finish_removal(&mut self, at: ApplyContext, id: ContainerId, exit: Option<Exit>) {
         self.drop_container(at, id);
         self.departed.add(id, Departed { exit, at: at.time });
     }

@@ -40,7 +40,7 @@ pub(in crate::fleet) struct RunEnd {
     /// Duration of the run, or `None` if the process never started.
     pub lasted_ms: Option<u64>,
     /// Whether a client requested the stop.
-    pub wanted: bool,
+    pub stop_requested: bool,
 }
 
 /// Returns the restart state after a run has ended at `now`. The VM is restarted if the result has
@@ -59,8 +59,9 @@ pub(in crate::fleet) fn next(
         RestartPolicy::Always | RestartPolicy::UnlessStopped => true,
     };
     // The failure of a start that a client requested is reported to that client, and not retried.
-    let told = end.lasted_ms.is_none() && before.count == 0 && before.pause_ms != PAUSE_UNASKED_MS;
-    if !again || end.wanted || told {
+    let is_reported_to_client =
+        end.lasted_ms.is_none() && before.count == 0 && before.pause_ms != PAUSE_UNASKED_MS;
+    if !again || end.stop_requested || is_reported_to_client {
         return Restarts { due: None, ..before };
     }
     let steady = end.lasted_ms.is_some_and(|lasted| lasted >= STEADY_MS);
@@ -78,7 +79,7 @@ pub(in crate::fleet) fn next(
 }
 
 /// Returns the reset restart state for a VM that was stopped only in order to start again.
-pub(in crate::fleet) fn anew(before: Restarts) -> Restarts {
+pub(in crate::fleet) fn after_planned_stop(before: Restarts) -> Restarts {
     let pause_ms = if before.pause_ms == PAUSE_UNASKED_MS { PAUSE_UNASKED_MS } else { 0 };
     Restarts { pause_ms, ..Restarts::default() }
 }
@@ -97,24 +98,25 @@ impl Fleet {
         // Starts after a host loss are counted separately, because they fail as long as the lost
         // host's locks are held.
         let counts = self.feature_level >= FeatureLevel::AVAILABILITY && !self.is_recovering(vm.id);
-        let care = restarts.due.filter(|_| counts).map(|_| HaPolicy::of(&vm.spec));
-        let Some(care) = care.filter(|care| care.restarts.or(care.relocations).is_some()) else {
+        let policy = restarts.due.filter(|_| counts).map(|_| HaPolicy::of(&vm.spec));
+        let Some(policy) = policy.filter(|policy| policy.restarts.or(policy.relocations).is_some())
+        else {
             return Box::default();
         };
         let steady = end.lasted_ms.is_some_and(|lasted| lasted >= STEADY_MS);
         let mut failed_on = if steady { Vec::new() } else { vm.failed_on.to_vec() };
-        let most = care.restarts.unwrap_or(0);
-        let here = failed_on.pop_if(|(last, failures)| *last == host && *failures <= most);
+        let max = policy.restarts.unwrap_or(0);
+        let here = failed_on.pop_if(|(last, failures)| *last == host && *failures <= max);
         let failures = here.map_or(1, |(_, failures)| failures + 1);
         failed_on.push((host, failures));
-        if let Some(relocations) = care.relocations
-            && failures > most
+        if let Some(relocations) = policy.relocations
+            && failures > max
             && failed_on.len() > relocations as usize
         {
             *restarts = Restarts { due: None, ..vm.restarts };
             let before = if exit.error.is_empty() { "" } else { "; " };
             exit.error = format!(
-                "{}{before}it stays down: berth.ha.restarts={most} and berth.ha.relocations={relocations} \
+                "{}{before}it stays down: berth.ha.restarts={max} and berth.ha.relocations={relocations} \
                  are used up",
                 exit.error
             );
@@ -152,7 +154,7 @@ impl Fleet {
     /// Records a refused restart as a failed start, so that the restart policy retries later.
     fn fail_restart(&mut self, at: ApplyContext, id: ContainerId, refused: &Rejection) {
         self.change_container(at, id, |vm| {
-            let end = RunEnd { code: NOT_STARTED, lasted_ms: None, wanted: false };
+            let end = RunEnd { code: NOT_STARTED, lasted_ms: None, stop_requested: false };
             vm.restarts = next(vm.spec.restart, vm.restarts, end, at.time);
             // The failed start overwrites the last run's exit, so save the time at which that run
             // ended.
@@ -176,11 +178,11 @@ mod tests {
 
     /// Returns the restart delay after each run. A run is given as its exit code and its duration
     /// in milliseconds.
-    fn check(policy: RestartPolicy, ends: &[(i32, u64)]) -> Vec<Option<u64>> {
+    fn restart_delays(policy: RestartPolicy, ends: &[(i32, u64)]) -> Vec<Option<u64>> {
         let mut restarts = Restarts::default();
         let mut pauses = Vec::new();
         for (code, lasted) in ends {
-            let end = RunEnd { code: *code, lasted_ms: Some(*lasted), wanted: false };
+            let end = RunEnd { code: *code, lasted_ms: Some(*lasted), stop_requested: false };
             restarts = next(policy, restarts, end, NOW);
             pauses.push(restarts.due.map(|due| due.0 - NOW.0));
         }
@@ -188,38 +190,39 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_a_minute_and_begin_anew_after_a_steady_run() {
+    fn backoff_doubles_up_to_a_minute_and_resets_after_steady_run() {
         let short = [(1, 5); 11];
-        let pauses: Vec<u64> = check(RestartPolicy::Always, &short).into_iter().flatten().collect();
+        let pauses: Vec<u64> =
+            restart_delays(RestartPolicy::Always, &short).into_iter().flatten().collect();
         assert_eq!(pauses[..4], [100, 200, 400, 800]);
         assert_eq!(pauses[9..], [51_200, 60_000]);
-        let steady = check(RestartPolicy::Always, &[(1, 5), (1, 5), (1, 10_000)]);
+        let steady = restart_delays(RestartPolicy::Always, &[(1, 5), (1, 5), (1, 10_000)]);
         assert_eq!(steady[2], Some(100));
     }
 
     #[test]
-    fn on_failure_counts_failures_and_stops_at_the_most() {
+    fn on_failure_policy_stops_at_retry_limit() {
         let twice = RestartPolicy::OnFailure { most: Some(2) };
-        assert_eq!(check(twice, &[(1, 5), (1, 5), (1, 5)]), [Some(100), Some(200), None]);
+        assert_eq!(restart_delays(twice, &[(1, 5), (1, 5), (1, 5)]), [Some(100), Some(200), None]);
         let any = RestartPolicy::OnFailure { most: None };
-        assert_eq!(check(any, &[(1, 5), (0, 5)]), [Some(100), None]);
-        assert_eq!(check(RestartPolicy::No, &[(1, 5)]), [None]);
+        assert_eq!(restart_delays(any, &[(1, 5), (0, 5)]), [Some(100), None]);
+        assert_eq!(restart_delays(RestartPolicy::No, &[(1, 5)]), [None]);
     }
 
-    fn always(cell: &mut Cell) -> Epoch {
+    fn run_with_restart_always(cell: &mut Cell) -> Epoch {
         let spec = ContainerSpec { restart: RestartPolicy::Always, ..spec(demand()) };
         cell.create_spec(1, 100, spec);
         cell.run(1, 1)
     }
 
     #[test]
-    fn an_end_is_followed_by_a_start_once_its_time_has_come() {
+    fn exited_vm_restarts_when_backoff_expires() {
         let mut cell = Cell::shared(1);
-        let epoch = always(&mut cell);
+        let epoch = run_with_restart_always(&mut cell);
         cell.exited(1, 1, epoch, 1);
         assert_eq!(cell.state_name(1), "exited");
         assert!(cell.fleet.container(vm_id(1)).unwrap().is_restarting());
-        let due = cell.fleet.next_expiry().expect("it is started again");
+        let due = cell.fleet.next_expiry().expect("a restart is scheduled");
         let refused = cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false });
         assert_eq!(refused, Err(Rejection::StillRunning(vm_id(1))));
         cell.time = due.0;
@@ -230,9 +233,9 @@ mod tests {
     }
 
     #[test]
-    fn who_was_stopped_by_hand_stays_down() {
+    fn manually_stopped_vm_is_not_restarted() {
         let mut cell = Cell::shared(1);
-        let epoch = always(&mut cell);
+        let epoch = run_with_restart_always(&mut cell);
         cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
         cell.exited(1, 1, epoch, 143);
         assert_eq!(cell.fleet.next_expiry(), None);

@@ -23,7 +23,7 @@ impl Fleet {
         paused: bool,
     ) -> Answer {
         let vm = self.touchable(at, id)?;
-        self.check_at_rest(vm, "be paused or unpaused")?;
+        self.check_not_migrating(vm, "be paused or unpaused")?;
         match &vm.state {
             VmState::Running { stop: None, .. } => {}
             VmState::Removing { .. } => return Err(Rejection::BeingRemoved(id)),
@@ -88,11 +88,11 @@ impl Fleet {
             }
             None => {}
         }
-        self.hash.take(hash::container_made(self.touchable(at, id)?));
+        self.hash.take(hash::container_creation(self.touchable(at, id)?));
         self.names.containers.remove(&(endpoint, before));
         self.names.containers.insert((endpoint, name.clone()), id);
         self.change_container(at, id, |vm| vm.name = name);
-        self.hash.add(hash::container_made(self.touchable(at, id)?));
+        self.hash.add(hash::container_creation(self.touchable(at, id)?));
         Ok(Change::ContainerChanged { container: id })
     }
 }
@@ -164,7 +164,7 @@ impl Fleet {
         if matches!(vm.state, VmState::Removing { .. }) {
             return Err(Rejection::BeingRemoved(id));
         }
-        self.check_at_rest(vm, "be updated")?;
+        self.check_not_migrating(vm, "be updated")?;
         let mut spec = updated(&vm.spec, update);
         spec.docker_request = docker_request.unwrap_or(spec.docker_request);
         if spec == *vm.spec {
@@ -178,8 +178,8 @@ impl Fleet {
             VmState::Starting { host, charge, .. } | VmState::Running { host, charge, .. } => {
                 let host = self.host(*host).ok_or(Rejection::NoSuchHost)?;
                 let overhead = host.facts.vm_overhead;
-                let machine = Bytes(charge.memory.0.saturating_sub(overhead.0));
-                check_machine(machine, &vm.spec.demand, &spec.demand)?;
+                let vm_memory = Bytes(charge.memory.0.saturating_sub(overhead.0));
+                check_fits_running_vm(vm_memory, &vm.spec.demand, &spec.demand)?;
                 if spec.demand.shares != vm.spec.demand.shares {
                     self.check_level(FeatureLevel::LIVE_SHARES)?;
                     if !host.facts.supply.shares {
@@ -204,14 +204,14 @@ impl Fleet {
             | VmState::Exited { .. }
             | VmState::Removing { .. } => {}
         }
-        let ends = spec.restart == RestartPolicy::No;
-        self.hash.take(hash::container_made(self.touchable(at, id)?));
+        let cancels_restart = spec.restart == RestartPolicy::No;
+        self.hash.take(hash::container_creation(self.touchable(at, id)?));
         self.change_container(at, id, |vm| {
             vm.spec = Arc::new(spec);
             vm.state = state;
-            vm.restarts.due = vm.restarts.due.filter(|_| !ends);
+            vm.restarts.due = vm.restarts.due.filter(|_| !cancels_restart);
         });
-        self.hash.add(hash::container_made(self.touchable(at, id)?));
+        self.hash.add(hash::container_creation(self.touchable(at, id)?));
         Ok(Change::ContainerChanged { container: id })
     }
 }
@@ -237,29 +237,33 @@ fn updated(spec: &ContainerSpec, update: &ContainerUpdate) -> ContainerSpec {
 
 /// Checks that a running VM of size `vm_memory`, started for the demand `current`, can satisfy
 /// `requested`.
-fn check_machine(machine: Bytes, held: &Demand, asked: &Demand) -> Result<(), Rejection> {
+fn check_fits_running_vm(
+    vm_memory: Bytes,
+    current: &Demand,
+    requested: &Demand,
+) -> Result<(), Rejection> {
     let refuse = |what: &str, value: String, rule: String| {
         Err(Rejection::Invalid { what: format!("{what} of a running container VM"), value, rule })
     };
-    if asked.memory_class() > machine {
-        let most = machine.saturating_sub(guest_overhead(machine));
+    if requested.memory_class() > vm_memory {
+        let most = vm_memory.saturating_sub(guest_overhead(vm_memory));
         let rule = format!(
-            "must be at most {most}, because the VM has {machine} and the guest kernel needs the \
+            "must be at most {most}, because the VM has {vm_memory} and the guest kernel needs the \
              rest; stop it first"
         );
-        return refuse("memory", asked.memory.to_string(), rule);
+        return refuse("memory", requested.memory.to_string(), rule);
     }
-    if asked.vcpus() != held.vcpus() {
+    if requested.vcpus() != current.vcpus() {
         let rule = format!(
             "must be more than {} and at most {} CPUs; stop it first",
-            held.vcpus() - 1,
-            held.vcpus()
+            current.vcpus() - 1,
+            current.vcpus()
         );
-        return refuse("cpu", asked.cpu.to_string(), rule);
+        return refuse("cpu", requested.cpu.to_string(), rule);
     }
-    if asked.memory_reservation != held.memory_reservation {
+    if requested.memory_reservation != current.memory_reservation {
         let rule = "cannot be changed while it runs; stop it first".to_owned();
-        return refuse("memory reservation", asked.memory_reservation.to_string(), rule);
+        return refuse("memory reservation", requested.memory_reservation.to_string(), rule);
     }
     Ok(())
 }
@@ -281,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_lasts_as_long_as_its_run() {
+    fn pause_ends_with_the_run() {
         let mut cell = Cell::shared(1);
         let epoch = cell.run(1, 1);
         assert_eq!(epoch, Epoch(1));
@@ -294,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_that_is_to_end_one_that_is_halted_lets_it_go_on() {
+    fn terminating_signal_resumes_paused_container() {
         for level in [FeatureLevel::FIRST, FeatureLevel::SIGNALS_RESUME] {
             let mut cell = Cell::shared(1);
             cell.raise_level(level);
@@ -302,9 +306,9 @@ mod tests {
             for (signal, ends) in [(1, false), (15, true), (9, true)] {
                 cell.apply(pause(1, true)).unwrap();
                 cell.apply(CommandBody::SignalContainer { id: vm_id(1), signal }).unwrap();
-                let goes_on = ends && level >= FeatureLevel::SIGNALS_RESUME;
+                let resumes = ends && level >= FeatureLevel::SIGNALS_RESUME;
                 let vm = cell.fleet.container(vm_id(1)).unwrap();
-                assert_eq!(vm.is_paused(), !goes_on, "signal {signal} at level {level}");
+                assert_eq!(vm.is_paused(), !resumes, "signal {signal} at level {level}");
             }
         }
     }
@@ -314,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_takes_limits_that_fit_its_machine_and_the_host() {
+    fn updated_limits_must_fit_running_vm_and_host() {
         let mut cell = Cell::shared(1);
         let epoch = cell.run(1, 1);
         let cpu = |milli| ContainerUpdate { cpu: Some(MilliCpus(milli)), ..Default::default() };
@@ -348,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_takes_other_shares_where_its_host_can_weigh_it() {
+    fn live_shares_update_requires_host_support() {
         let shares = ContainerUpdate { cpu_shares: Some(50), ..Default::default() };
         let mut cell = Cell::shared(1);
         cell.run(1, 1);
@@ -358,9 +362,9 @@ mod tests {
         let refused = update(&mut cell, shares.clone());
         let refusal = PlacementRefusal::NoShares;
         assert_eq!(refused, Err(Rejection::HostRefuses { host: host_id(1), refusal }));
-        let mut weighing = facts(1, "main", &[100]);
-        weighing.supply.shares = true;
-        cell.host(1, weighing);
+        let mut with_shares = facts(1, "main", &[100]);
+        with_shares.supply.shares = true;
+        cell.host(1, with_shares);
         let since = cell.index;
         update(&mut cell, shares).unwrap();
         assert_eq!(cell.fleet.container(vm_id(1)).unwrap().spec.demand.shares.cpu, Some(50));
@@ -368,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_update_asked_for_is_kept_though_nothing_else_changes() {
+    fn docker_request_is_stored_even_if_limits_are_unchanged() {
         let mut cell = Cell::shared(1);
         cell.run(1, 1);
         let ask = || CommandBody::SetUpContainer {
@@ -384,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_free_once_its_holder_has_another() {
+    fn rename_frees_the_old_name() {
         let mut cell = Cell::shared(1);
         cell.run(1, 1);
         cell.run(2, 1);

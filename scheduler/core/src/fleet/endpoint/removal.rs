@@ -12,7 +12,7 @@ use berth_model::{
 };
 
 /// Maximum number of objects of one kind that a deletion step removes.
-const STEP: usize = 256;
+const BATCH_SIZE: usize = 256;
 
 impl Fleet {
     pub(in crate::fleet) fn remove_endpoint(&mut self, at: ApplyContext, id: EndpointId) -> Answer {
@@ -33,7 +33,7 @@ impl Fleet {
         self.forget_networks(at, id);
         self.emit(at, id, Subject::Endpoint(id), FleetEventKind::Removed);
         self.events.reserve.forget(id);
-        self.happenings.reserve.forget(id);
+        self.docker_events.reserve.forget(id);
         Ok(Change::EndpointRemoved { endpoint: id })
     }
 
@@ -150,5 +150,5 @@ impl Fleet {
 }
 
 fn batch<T>(all: impl Iterator<Item = T>) -> Vec<T> {
-    all.take(STEP).collect()
+    all.take(BATCH_SIZE).collect()
 }

@@ -30,7 +30,7 @@ use std::sync::Arc;
 /// Longest name of an uplink in bytes.
 const UPLINK_MAX: usize = 255;
 /// Maximum number of name servers. The C library's resolver uses no more than three.
-const SERVERS_MAX: usize = 3;
+const NAME_SERVERS_MAX: usize = 3;
 
 impl Fleet {
     pub(in crate::fleet) fn is_external(&self, id: NetworkId) -> bool {
@@ -63,14 +63,15 @@ impl Fleet {
     /// The network that carries the published ports, if it is an external network.
     pub(in crate::fleet) fn external_route(&self, own: &Attachments) -> Option<Arc<Network>> {
         let own = self.with_networks(own);
-        own.way_out()?.found.clone().filter(|network| network.outer.is_some())
+        own.default_route_nic()?.found.clone().filter(|network| network.outer.is_some())
     }
 
     /// Rejects a network whose address range overlaps another network's on the same uplink. DHCP
     /// networks are exempt, because the DHCP server assigns their addresses.
     pub(in crate::fleet) fn check_range(&self, network: &Network) -> Result<(), Rejection> {
-        let Some(uplink) = given_on(network) else { return Ok(()) };
-        let mut others = self.networks.values().filter(|other| given_on(other) == Some(uplink));
+        let Some(uplink) = allocating_uplink(network) else { return Ok(()) };
+        let mut others =
+            self.networks.values().filter(|other| allocating_uplink(other) == Some(uplink));
         match others.find(|other| other.range.overlaps(&network.range)) {
             None => Ok(()),
             Some(other) => {
@@ -91,8 +92,8 @@ impl Fleet {
         let lease = AddressLease::Mac(mac);
         // Hardware MACs lack the locally administered bit, and berth generates MACs with these
         // prefixes.
-        let is_given = matches!(mac, [0x02, 0x42, ..] | [0x06, ..]);
-        if mac[0] & 2 == 0 || is_given {
+        let has_generated_prefix = matches!(mac, [0x02, 0x42, ..] | [0x06, ..]);
+        if mac[0] & 2 == 0 || has_generated_prefix {
             let rule = format!(
                 "on network {} it must be locally administered, such as 0a:00:00:00:00:01, and \
                  must not start with 02:42 or 06",
@@ -100,11 +101,11 @@ impl Fleet {
             );
             return Err(invalid("MAC address", &lease.to_string(), &rule));
         }
-        let is_beside = |other: &&Arc<Network>| {
+        let shares_uplink = |other: &&Arc<Network>| {
             other.id != network.id
                 && other.outer.as_ref().is_some_and(|its| its.uplink == outer.uplink)
         };
-        let mut others = self.networks.values().filter(is_beside);
+        let mut others = self.networks.values().filter(shares_uplink);
         if others.any(|other| self.indexes.claimants(other.id, lease).next().is_some()) {
             let rule = format!("it is already in use on uplink {}", outer.uplink);
             return Err(invalid("MAC address", &lease.to_string(), &rule));
@@ -119,7 +120,7 @@ impl Fleet {
     }
 
     /// If the container VM is placed, checks that its host has the network's uplink.
-    pub(in crate::fleet) fn check_reach(
+    pub(in crate::fleet) fn check_host_has_uplink(
         &self,
         vm: &ContainerVm,
         id: NetworkId,
@@ -147,19 +148,20 @@ impl Fleet {
         network: NetworkId,
         address: Ipv4Addr,
     ) -> bool {
-        let is_there = |vm: &&ContainerVm| vm.epoch == epoch && host_of(&vm.state) == Some(host);
-        let vm = self.container(id).filter(is_there);
+        let is_current_run =
+            |vm: &&ContainerVm| vm.epoch == epoch && host_of(&vm.state) == Some(host);
+        let vm = self.container(id).filter(is_current_run);
         let Some(mut own) = vm.and_then(|vm| vm.spec.network.attachments()).cloned() else {
             return false;
         };
         let fits =
-            |network: &Network| has_server(network) && check_address(network, address).is_ok();
+            |network: &Network| uses_dhcp(network) && check_address(network, address).is_ok();
         let Some(nic) = own.nics.iter_mut().find(|nic| nic.network == network) else {
             return false;
         };
         if nic.address == address
             || !self.network(network).is_some_and(fits)
-            || !self.take_from_idle(at, network, address)
+            || !self.reclaim_from_stopped_vm(at, network, address)
         {
             return false;
         }
@@ -171,7 +173,12 @@ impl Fleet {
     /// Takes an address away from a stopped container VM, because a DHCP server reassigns an
     /// address after a long downtime. Never takes it from a VM that is on a host. Returns whether
     /// the address is free afterwards.
-    fn take_from_idle(&mut self, at: ApplyContext, network: NetworkId, address: Ipv4Addr) -> bool {
+    fn reclaim_from_stopped_vm(
+        &mut self,
+        at: ApplyContext,
+        network: NetworkId,
+        address: Ipv4Addr,
+    ) -> bool {
         // Clients cannot request an address on a DHCP network, so the only claimant is the holder.
         let holder = self.indexes.claimants(network, AddressLease::Address(address)).next();
         let Some(vm) = holder.and_then(|holder| self.container(holder)) else { return true };
@@ -190,7 +197,7 @@ impl Fleet {
 }
 
 /// Whether a DHCP server assigns the network's addresses instead of berth.
-pub(in crate::fleet) fn has_server(network: &Network) -> bool {
+pub(in crate::fleet) fn uses_dhcp(network: &Network) -> bool {
     network.outer.as_ref().is_some_and(|outer| outer.dhcp)
 }
 
@@ -203,7 +210,7 @@ pub(in crate::fleet) fn mac_of_id(id: ContainerId) -> [u8; 6] {
 
 /// Returns the uplink of an external network whose addresses berth allocates, or `None` for any
 /// other network.
-fn given_on(network: &Network) -> Option<&str> {
+fn allocating_uplink(network: &Network) -> Option<&str> {
     let outer = network.outer.as_ref().filter(|outer| !outer.dhcp)?;
     Some(&outer.uplink)
 }
@@ -215,9 +222,9 @@ pub(in crate::fleet) fn check_external(network: &Network) -> Result<(), Rejectio
         let rule = format!("must be 1 to {UPLINK_MAX} characters");
         return Err(invalid("uplink", &outer.uplink, &rule));
     }
-    if outer.dns.len() > SERVERS_MAX {
+    if outer.dns.len() > NAME_SERVERS_MAX {
         let (number, rule) =
-            (outer.dns.len().to_string(), format!("at most {SERVERS_MAX} are allowed"));
+            (outer.dns.len().to_string(), format!("at most {NAME_SERVERS_MAX} are allowed"));
         return Err(invalid("number of name servers", &number, &rule));
     }
     if network.internal || network.subnet6.is_some() || !network.planned {

@@ -84,9 +84,10 @@ impl Indexes {
     pub fn take_leases(&mut self, vm: &ContainerVm) {
         for (network, lease) in claimed(vm) {
             self.leases.remove(&(network, lease, vm.id));
-            if let Some((free, barred)) = self.free.get_mut(&network).zip(lease.excluded_address())
+            if let Some((free, excluded)) =
+                self.free.get_mut(&network).zip(lease.excluded_address())
             {
-                *free = barred.min(*free);
+                *free = excluded.min(*free);
             }
         }
     }
@@ -97,12 +98,12 @@ impl Indexes {
         network: NetworkId,
         lease: AddressLease,
     ) -> impl Iterator<Item = ContainerId> {
-        let ends = (network, lease, FIRST)..=(network, lease, LAST);
-        self.leases.range(ends).map(|(_, _, id)| *id)
+        let bounds = (network, lease, FIRST)..=(network, lease, LAST);
+        self.leases.range(bounds).map(|(_, _, id)| *id)
     }
 
     /// Allocates the lowest address in the network's range that is neither held nor requested.
-    pub fn draw_address(&mut self, network: &Network) -> Option<Ipv4Addr> {
+    pub fn allocate_address(&mut self, network: &Network) -> Option<Ipv4Addr> {
         let (first, last) = network.range.addresses().into_inner();
         let from = self.free.get(&network.id).map_or(first, |free| first.max(*free));
         let is_free = |address: &Ipv4Addr| {
@@ -111,18 +112,18 @@ impl Indexes {
                 && !network.reserved.values().any(|reserved| reserved == address)
                 && leases.iter().all(|lease| self.claimants(network.id, *lease).next().is_none())
         };
-        let drawn = (from..=last).map(Ipv4Addr::from).find(is_free);
-        self.free.insert(network.id, drawn.map_or(last + 1, u32::from));
-        drawn
+        let allocated = (from..=last).map(Ipv4Addr::from).find(is_free);
+        self.free.insert(network.id, allocated.map_or(last + 1, u32::from));
+        allocated
     }
 }
 
 impl Fleet {
     /// All container VMs with a NIC on the network, including stopped VMs.
     pub fn network_users(&self, id: NetworkId) -> impl Iterator<Item = &ContainerVm> {
-        let ends =
+        let bounds =
             (id, AddressLease::Mac([0; 6]), FIRST)..=(id, AddressLease::Mac([u8::MAX; 6]), LAST);
-        let leases = self.indexes.leases.range(ends);
+        let leases = self.indexes.leases.range(bounds);
         leases.filter_map(move |(_, _, user)| self.container(*user))
     }
 

@@ -19,7 +19,7 @@ use super::admit::invalid;
 use super::cell::bootstrap::id_taken;
 use super::indexes::Indexes;
 use super::names::{check_name, taken};
-use super::network::external::{check_external, has_server};
+use super::network::external::{check_external, uses_dhcp};
 use super::network::ports::PublishedPorts;
 use super::{ApplyContext, Fleet, ORPHAN_OF, hash};
 use berth_model::change::{Answer, Change};
@@ -212,9 +212,9 @@ impl Fleet {
             .network(id)
             .filter(|network| at.may_touch(network.meta.endpoint) && id.shared_volume().is_none());
         let network = network.ok_or_else(|| Rejection::NoSuchNetwork(id.to_string()))?;
-        let is_outer = network.outer.is_some();
-        let keeps = |vm: &&ContainerVm| is_outer || vm.state.holds_volumes();
-        if let Some(user) = self.network_users(id).find(keeps) {
+        let is_external = network.outer.is_some();
+        let blocks_removal = |vm: &&ContainerVm| is_external || vm.state.holds_volumes();
+        if let Some(user) = self.network_users(id).find(blocks_removal) {
             let what = format!("network {}", network.name);
             return Err(Rejection::InUse { what, by: format!("container VM {}", user.name) });
         }
@@ -270,13 +270,17 @@ impl Fleet {
         self.emit_network_event(at, &network, DockerAction::Removed);
     }
 
-    fn emit_network_event(&mut self, at: ApplyContext, network: &Network, deed: DockerAction) {
+    fn emit_network_event(&mut self, at: ApplyContext, network: &Network, action: DockerAction) {
         if network.id.shared_volume().is_some() {
             return;
         }
         let (name, outer) = (network.name.clone(), network.outer.is_some());
         let subject = DockerEventSubject::Network { id: network.id, name, container: None, outer };
-        self.emit_docker_event(at, network.meta.endpoint, DockerEventBody { subject, deed });
+        self.emit_docker_event(
+            at,
+            network.meta.endpoint,
+            DockerEventBody { subject, deed: action },
+        );
     }
 
     pub(super) fn number_or_free(&self, wanted: Option<u32>, index: u64) -> u32 {
@@ -299,12 +303,12 @@ impl Fleet {
     fn free_subnet(&self, endpoint: EndpointId, name: &str) -> Result<Subnet, Rejection> {
         let skipped = if name == DEFAULT_NETWORK { 1 } else { 2 };
         for ((pool, prefix), skipped) in POOLS.into_iter().zip([skipped, 0, 0]) {
-            let (first, last) = ends(&pool);
+            let (first, last) = bounds(&pool);
             let block = |address: u32| ((address - first) >> (32 - prefix)) as usize;
             let mut is_free = vec![true; block(last) + 1];
             is_free[..skipped].fill(false);
             for network in self.own_networks(endpoint).filter(|one| one.subnet.overlaps(&pool)) {
-                let (start, end) = ends(&network.subnet);
+                let (start, end) = bounds(&network.subnet);
                 is_free[block(start.max(first))..=block(end.min(last))].fill(false);
             }
             if let Some(free) = (0_u32..).zip(is_free).find_map(|(n, is_free)| is_free.then_some(n))
@@ -333,7 +337,7 @@ fn overlap(one: &Subnet6, other: &Subnet6) -> bool {
 }
 
 /// Returns the first and last address of the subnet.
-fn ends(subnet: &Subnet) -> (u32, u32) {
+fn bounds(subnet: &Subnet) -> (u32, u32) {
     let first = u32::from(subnet.address);
     (first, first | !u32::from(subnet.mask()))
 }
@@ -369,16 +373,16 @@ fn check_network(network: &Network) -> Result<(), Rejection> {
         let rule = format!("must be at most {TEXT_MAX} bytes in total");
         return Err(invalid(what, &text.to_string(), &rule));
     }
-    let most = if network.outer.is_some() { EXTERNAL_MTU } else { MTU };
-    let (what, least) = match network.subnet6 {
+    let max = if network.outer.is_some() { EXTERNAL_MTU } else { MTU };
+    let (what, min) = match network.subnet6 {
         Some(_) => ("MTU of a network with IPv6", MTU_MIN_IPV6),
         None => ("MTU of a network", MTU_MIN),
     };
-    if !(least..=most).contains(&network.mtu) {
+    if !(min..=max).contains(&network.mtu) {
         return Err(invalid(
             what,
             &network.mtu.to_string(),
-            &format!("must be between {least} and {most}"),
+            &format!("must be between {min} and {max}"),
         ));
     }
     if let Some(subnet) = &network.subnet6 {
@@ -398,16 +402,16 @@ fn check_network(network: &Network) -> Result<(), Rejection> {
 }
 
 fn check_kept_addresses(network: &Network) -> Result<(), Rejection> {
-    let Some(said) = network.options.get(KeptAddresses::OPTION) else { return Ok(()) };
-    if has_server(network) {
+    let Some(value) = network.options.get(KeptAddresses::OPTION) else { return Ok(()) };
+    if uses_dhcp(network) {
         return Err(invalid(
             KeptAddresses::OPTION,
-            said,
+            value,
             "not allowed on a network that uses DHCP",
         ));
     }
-    let wrong = || invalid(KeptAddresses::OPTION, said, KeptAddresses::ACCEPTED);
-    KeptAddresses::named(said).map(drop).ok_or_else(wrong)
+    let invalid_value = || invalid(KeptAddresses::OPTION, value, KeptAddresses::ACCEPTED);
+    KeptAddresses::named(value).map(drop).ok_or_else(invalid_value)
 }
 
 /// Applies the parser's rules to a subnet that may not have been parsed from text.

@@ -30,8 +30,9 @@ impl Fleet {
         for nic in attachments.nics.iter().filter(|nic| !nic.address.is_unspecified()) {
             // Default and external networks have no DNS names. Members of an external network use
             // its name servers.
-            let has_none = |network: &Network| network.is_default() || network.outer.is_some();
-            let is_unnamed = self.network(nic.network).is_some_and(has_none);
+            let has_no_dns_names =
+                |network: &Network| network.is_default() || network.outer.is_some();
+            let is_unnamed = self.network(nic.network).is_some_and(has_no_dns_names);
             let names = if is_unnamed { Vec::new() } else { names(vm, nic) };
             let neighbour = Neighbour { container: vm.id, mac: nic.mac, names, at };
             self.indexes.neighbours.insert((nic.network, nic.address), Arc::new(neighbour));

@@ -10,7 +10,7 @@
 //! Does not: choose between several NICs with the same address (`leases`), locate NICs
 //! (`neighbours`), or apply the rules of external networks (`external`).
 
-use super::external::{has_server, mac_of_id};
+use super::external::{mac_of_id, uses_dhcp};
 use super::leases::AddressLease;
 use crate::fleet::admit::invalid;
 use crate::fleet::volume::shared::too_many_nics;
@@ -95,7 +95,7 @@ impl Fleet {
         nic: Nic,
     ) -> Answer {
         let vm = self.touchable(at, id)?;
-        self.check_at_rest(vm, "be connected to a network")?;
+        self.check_not_migrating(vm, "be connected to a network")?;
         let before = attachments_to_change(vm)?.clone();
         let mut attachments = before.clone();
         if attachments.nics.iter().any(|other| other.network == nic.network) {
@@ -103,7 +103,7 @@ impl Fleet {
             let by = format!("container {}, which is already connected to it", vm.name);
             return Err(Rejection::InUse { what, by });
         }
-        self.check_reach(vm, nic.network)?;
+        self.check_host_has_uplink(vm, nic.network)?;
         let (mut slot, endpoint) = (free_slot(&attachments.nics)?, vm.endpoint());
         if vm.spec.storage_nics().any(|nic| nic.slot == slot) {
             return Err(too_many_nics());
@@ -135,7 +135,7 @@ impl Fleet {
         network: NetworkId,
     ) -> Answer {
         let vm = self.touchable(at, id)?;
-        self.check_at_rest(vm, "be disconnected from a network")?;
+        self.check_not_migrating(vm, "be disconnected from a network")?;
         let before = attachments_to_change(vm)?.clone();
         let mut attachments = before.clone();
         attachments.nics.retain(|nic| nic.network != network);
@@ -157,14 +157,15 @@ impl Fleet {
         at: ApplyContext,
         id: ContainerId,
         endpoint: EndpointId,
-        told: &Attachments,
+        reported: &Attachments,
     ) -> Attachments {
-        let mut kept = Attachments { uplinks: told.uplinks.clone(), ..Attachments::default() };
-        for nic in &told.nics {
-            let is_double = |other: &Nic| other.network == nic.network || other.slot == nic.slot;
+        let mut restored =
+            Attachments { uplinks: reported.uplinks.clone(), ..Attachments::default() };
+        for nic in &reported.nics {
+            let is_duplicate = |other: &Nic| other.network == nic.network || other.slot == nic.slot;
             if nic.network.shared_volume().is_some()
                 || usize::from(nic.slot) >= NICS_MAX
-                || kept.nics.iter().any(is_double)
+                || restored.nics.iter().any(is_duplicate)
             {
                 continue;
             }
@@ -172,15 +173,17 @@ impl Fleet {
                 self.recall_network(at, endpoint, found);
             }
             let address = Ipv4Addr::UNSPECIFIED;
-            let anew = Nic { address, fixed: false, mac: [0; 6], ..nic.clone() };
-            let drawn = self.allocate_nic(id, endpoint, nic.clone(), true);
-            kept.nics.extend(drawn.or_else(|_| self.allocate_nic(id, endpoint, anew, true)));
+            let fresh = Nic { address, fixed: false, mac: [0; 6], ..nic.clone() };
+            let allocated = self.allocate_nic(id, endpoint, nic.clone(), true);
+            restored
+                .nics
+                .extend(allocated.or_else(|_| self.allocate_nic(id, endpoint, fresh, true)));
         }
-        for port in told.ports.iter().filter(|port| check_port(port).is_ok()) {
-            let taken = self.recall_port(id, port, &kept);
-            kept.ports.push(PublishedPort { taken, ..port.clone() });
+        for port in reported.ports.iter().filter(|port| check_port(port).is_ok()) {
+            let taken = self.recall_port(id, port, &restored);
+            restored.ports.push(PublishedPort { taken, ..port.clone() });
         }
-        kept
+        restored
     }
 
     /// Like [`Self::recall_attachments`], for a container VM that the restored cell still has.
@@ -188,16 +191,16 @@ impl Fleet {
         &mut self,
         at: ApplyContext,
         id: ContainerId,
-        told: &ContainerSpec,
+        reported: &ContainerSpec,
     ) {
-        self.recall_storage(at, id, told);
+        self.recover_storage_nics(at, id, reported);
         let Some(vm) = self.container(id) else { return };
         let endpoint = vm.endpoint();
         let Some(own) = vm.spec.network.attachments().cloned() else { return };
-        let told = told.network.attachments().unwrap_or(&own);
-        let kept = self.recall_attachments(at, id, endpoint, told);
-        if kept != own {
-            self.rewire(at, id, kept);
+        let reported = reported.network.attachments().unwrap_or(&own);
+        let restored = self.recall_attachments(at, id, endpoint, reported);
+        if restored != own {
+            self.rewire(at, id, restored);
         }
     }
 
@@ -210,17 +213,18 @@ impl Fleet {
         mut attachments: Attachments,
     ) {
         let Some(vm) = self.containers.get(&id) else { return };
-        self.hash.take(hash::container_made(vm));
+        self.hash.take(hash::container_creation(vm));
         let mut spec = ContainerSpec::clone(&vm.spec);
-        let left = spec.network.attachments().map(|own| own.uplinks.clone()).unwrap_or_default();
-        spec.demand.networks.retain(|network| !left.contains(network));
+        let old_uplinks =
+            spec.network.attachments().map(|own| own.uplinks.clone()).unwrap_or_default();
+        spec.demand.networks.retain(|network| !old_uplinks.contains(network));
         attachments.uplinks = self.add_network_demand(&attachments, &mut spec.demand);
         spec.network = NetworkMode::Attached(Box::new(attachments));
         self.change_container(at, id, |vm| vm.spec = Arc::new(spec));
         if let Some(vm) = self.containers.get(&id) {
-            self.hash.add(hash::container_made(vm));
+            self.hash.add(hash::container_creation(vm));
         }
-        if !left.is_empty() {
+        if !old_uplinks.is_empty() {
             // The VM may need fewer uplinks, so more hosts may be eligible.
             self.note_opportunity(at.index);
         }
@@ -253,17 +257,17 @@ impl Fleet {
         is_up: bool,
     ) -> Result<Nic, Rejection> {
         let network = self.networks.get(&nic.network);
-        let is_open =
+        let is_attachable =
             |it: &&Arc<Network>| it.meta.endpoint == endpoint && it.id.shared_volume().is_none();
-        let network = network.filter(is_open).cloned();
+        let network = network.filter(is_attachable).cloned();
         let network = network.ok_or_else(|| Rejection::NoSuchNetwork(nic.network.to_string()))?;
         let names = nic.text_bytes();
         if names > NAMES_MAX {
             let rule = format!("must be at most {NAMES_MAX} bytes in total");
             return Err(invalid("size of aliases and links", &names.to_string(), &rule));
         }
-        let is_served = has_server(&network);
-        if is_served && nic.fixed {
+        let is_dhcp = uses_dhcp(&network);
+        if is_dhcp && nic.fixed {
             let rule = format!(
                 "network {} assigns addresses by DHCP, so a static address is not allowed",
                 network.name
@@ -273,16 +277,16 @@ impl Fleet {
         let address = if !nic.address.is_unspecified() {
             check_address(&network, nic.address)?;
             nic.address
-        } else if is_served {
+        } else if is_dhcp {
             Ipv4Addr::UNSPECIFIED
         } else {
-            self.indexes.draw_address(&network).ok_or_else(|| Rejection::NetworkFull {
+            self.indexes.allocate_address(&network).ok_or_else(|| Rejection::NetworkFull {
                 network: network.name.clone(),
                 range: network.range.to_string(),
             })?
         };
         let mac = match nic.mac {
-            [0, 0, 0, 0, 0, 0] if is_served => mac_of_id(id),
+            [0, 0, 0, 0, 0, 0] if is_dhcp => mac_of_id(id),
             [0, 0, 0, 0, 0, 0] => mac_of(address),
             mac => mac,
         };

@@ -28,7 +28,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 /// Linux's default ephemeral port range, used when the client requests no host port.
-const ANY: (u16, u16) = (32_768, 60_999);
+const EPHEMERAL_PORTS: (u16, u16) = (32_768, 60_999);
 const OTHER_ENDPOINT: &str = "another endpoint";
 
 /// The container VM that a published port forwards to.
@@ -87,7 +87,7 @@ impl Indexes {
     /// Lowers the free-port search hint, so that the port can be allocated again.
     pub fn port_freed(&mut self, port: u16) {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
-            let free = self.free_ports.get_mut(&protocol).filter(|_| port >= ANY.0);
+            let free = self.free_ports.get_mut(&protocol).filter(|_| port >= EPHEMERAL_PORTS.0);
             if let Some(free) = free {
                 *free = port.min(*free);
             }
@@ -178,19 +178,19 @@ impl Fleet {
         &self,
         id: ContainerId,
         port: &PublishedPort,
-        kept: &Attachments,
+        restored: &Attachments,
     ) -> u16 {
-        if let Some(network) = self.external_route(kept) {
-            return own_port(&network, port, &kept.ports).unwrap_or(0);
+        if let Some(network) = self.external_route(restored) {
+            return own_port(&network, port, &restored.ports).unwrap_or(0);
         }
         let wanted = host_port(port);
-        let is_own = kept.ports.iter().any(|other| exclude(&host_port(other), &wanted));
+        let is_own = restored.ports.iter().any(|other| conflicts(&host_port(other), &wanted));
         if port.taken > 0 && !is_own && self.port_holder(id, &wanted).is_none() {
             return port.taken;
         }
         let free = match self.reserved_ports(id) {
-            [] => self.free_port(id, port, range(port).0, &kept.ports),
-            reserved => self.free_reserved_port(id, port, reserved, &kept.ports),
+            [] => self.free_port(id, port, range(port).0, &restored.ports),
+            reserved => self.free_reserved_port(id, port, reserved, &restored.ports),
         };
         free.unwrap_or(0)
     }
@@ -229,7 +229,7 @@ impl Fleet {
     }
 
     fn check_port_address(&self, address: Ipv4Addr) -> Result<(), Rejection> {
-        if address.is_unspecified() || address.is_loopback() || self.is_at_a_host(address) {
+        if address.is_unspecified() || address.is_loopback() || self.is_host_address(address) {
             return Ok(());
         }
         let rule = "cannot assign requested address, for no host has it";
@@ -243,12 +243,13 @@ impl Fleet {
         if port.among != (0, 0) || !port.address.is_unspecified() {
             return range(port).0;
         }
-        let known = self.indexes.free_ports.get(&port.protocol).copied().unwrap_or(ANY.0);
+        let known =
+            self.indexes.free_ports.get(&port.protocol).copied().unwrap_or(EPHEMERAL_PORTS.0);
         let is_free = |taken: &u16| {
             let wanted = HostPort { port: *taken, ..host_port(port) };
             !self.is_own_port(*taken) && self.port_holder(id, &wanted).is_none()
         };
-        let free = (known..=ANY.1).find(is_free).unwrap_or(ANY.1 + 1);
+        let free = (known..=EPHEMERAL_PORTS.1).find(is_free).unwrap_or(EPHEMERAL_PORTS.1 + 1);
         self.indexes.free_ports.insert(port.protocol, free);
         free
     }
@@ -269,10 +270,10 @@ impl Fleet {
                 && (first..=last).contains(&other.taken)
         };
         let from = own.iter().rfind(alike).map_or(from, |other| other.taken);
-        let (mut against, endpoint) = (None, self.owner_of(id));
+        let (mut conflict, endpoint) = (None, self.owner_of(id));
         for taken in (from..=last).chain(first..from) {
             let wanted = HostPort { port: taken, ..host_port(port) };
-            let holder = if own.iter().any(|other| exclude(&host_port(other), &wanted)) {
+            let holder = if own.iter().any(|other| conflicts(&host_port(other), &wanted)) {
                 Some(PortOwner::Container(id))
             } else if self.is_own_port(taken) {
                 Some(PortOwner::Hosts)
@@ -283,7 +284,7 @@ impl Fleet {
             };
             match holder {
                 None => return Ok(taken),
-                Some(holder) => against = against.or(Some(holder)),
+                Some(holder) => conflict = conflict.or(Some(holder)),
             }
         }
         let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
@@ -292,7 +293,7 @@ impl Fleet {
         let is_foreign = |holder| {
             self.feature_level >= FeatureLevel::TENANTS && self.owner_of(holder) != endpoint
         };
-        let holder = match against {
+        let holder = match conflict {
             Some(PortOwner::Container(holder)) if is_foreign(holder) => OTHER_ENDPOINT.to_owned(),
             Some(PortOwner::OtherEndpoint) => OTHER_ENDPOINT.to_owned(),
             Some(PortOwner::Container(holder)) => {
@@ -309,9 +310,9 @@ impl Fleet {
         let first = HostPort { address: Ipv4Addr::UNSPECIFIED, ..*wanted };
         let last = HostPort { address: Ipv4Addr::BROADCAST, ..*wanted };
         let mut same = self.indexes.published.range(first..=last);
-        let against =
-            same.find(|(other, published)| published.container != id && exclude(other, wanted));
-        against.map(|(_, published)| published.container)
+        let conflict =
+            same.find(|(other, published)| published.container != id && conflicts(other, wanted));
+        conflict.map(|(_, published)| published.container)
     }
 
     /// Adds the VM's published ports to the index. `place` is the cluster and switch of its host,
@@ -326,12 +327,12 @@ impl Fleet {
             return;
         }
         let attachments = self.with_networks(attachments);
-        let way = attachments.way_out();
-        let network = way.and_then(|nic| nic.found.as_deref());
+        let route = attachments.default_route_nic();
+        let network = route.and_then(|nic| nic.found.as_deref());
         if network.is_some_and(|network| network.outer.is_some()) {
             return;
         }
-        let way = place.zip(way);
+        let route = place.zip(route);
         let own = self.endpoint(vm.endpoint()).map(|endpoint| &endpoint.policy.clusters);
         let served_by = match own.filter(|clusters| !clusters.is_empty()) {
             Some(own) => {
@@ -341,7 +342,7 @@ impl Fleet {
             None => ServingClusters::All,
         };
         for port in attachments.ports.iter().filter(|port| port.taken > 0) {
-            let at = way.and_then(|((cluster, at), nic)| {
+            let at = route.and_then(|((cluster, at), nic)| {
                 let network = nic.found.as_ref()?;
                 let target = PortTarget {
                     network: nic.network,
@@ -373,14 +374,14 @@ impl Fleet {
 
 /// Returns the range from which the host port is allocated.
 fn range(port: &PublishedPort) -> (u16, u16) {
-    if port.among == (0, 0) { ANY } else { port.among }
+    if port.among == (0, 0) { EPHEMERAL_PORTS } else { port.among }
 }
 
 fn host_port(port: &PublishedPort) -> HostPort {
     HostPort { protocol: port.protocol, port: port.taken, address: port.address }
 }
 
-fn exclude(one: &HostPort, other: &HostPort) -> bool {
+fn conflicts(one: &HostPort, other: &HostPort) -> bool {
     let same_address = one.address == other.address
         || one.address.is_unspecified()
         || other.address.is_unspecified();

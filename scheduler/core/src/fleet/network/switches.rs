@@ -74,7 +74,7 @@ impl Fleet {
 
     /// Whether any host has the address. Also true if no host reports its addresses, as with older
     /// nodes.
-    pub(in crate::fleet) fn is_at_a_host(&self, address: Ipv4Addr) -> bool {
+    pub(in crate::fleet) fn is_host_address(&self, address: Ipv4Addr) -> bool {
         let address = IpAddr::V4(address);
         let mut from = self.indexes.addresses.range((address, FIRST)..);
         self.indexes.addresses.is_empty() || from.next().is_some_and(|(own, _)| *own == address)
@@ -112,15 +112,15 @@ fn switch_of(facts: &HostFacts) -> Option<SwitchAddress> {
 
 fn addresses_of(facts: &HostFacts) -> HostAddresses {
     let vxlan = facts.labels.get(VXLAN_LABEL).and_then(|label| label.parse().ok());
-    HostAddresses { all: listed(facts, ADDRESSES_LABEL).collect(), vxlan }
+    HostAddresses { all: parse_list_label(facts, ADDRESSES_LABEL).collect(), vxlan }
 }
 
 fn own_ports(facts: &HostFacts) -> impl Iterator<Item = u16> {
-    listed(facts, OWN_PORTS_LABEL)
+    parse_list_label(facts, OWN_PORTS_LABEL)
 }
 
 /// Parses a comma-separated label value, skipping invalid entries.
-fn listed<T: FromStr>(facts: &HostFacts, label: &str) -> impl Iterator<Item = T> {
+fn parse_list_label<T: FromStr>(facts: &HostFacts, label: &str) -> impl Iterator<Item = T> {
     let text = facts.labels.get(label).map_or("", String::as_str);
     text.split(',').filter_map(|part| part.trim().parse().ok())
 }

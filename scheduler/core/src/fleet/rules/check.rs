@@ -18,18 +18,23 @@ impl Fleet {
     pub fn rule_against_host(
         &self,
         host: &Host,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
         counting: bool,
     ) -> Result<(), PlacementRefusal> {
-        for spoken in wish.matched.required.iter().filter(|it| counting || it.scope().is_none()) {
-            if self.breaks_on(host, spoken, wish) == 0 || self.is_no_worse(host, spoken, wish) {
+        for rule_match in
+            request.matched.required.iter().filter(|it| counting || it.scope().is_none())
+        {
+            if self.breaks_on(host, rule_match, request) == 0
+                || self.is_no_worse(host, rule_match, request)
+            {
                 continue;
             }
-            if is_scope(&spoken.rule) {
+            if is_scope(&rule_match.rule) {
                 return Err(PlacementRefusal::OtherCluster);
             }
-            let nowhere = spoken.scope().filter(|scope| self.bucket(host, scope).is_none());
-            return Err(refusal(&spoken.rule, nowhere));
+            let missing_level =
+                rule_match.scope().filter(|scope| self.bucket(host, scope).is_none());
+            return Err(refusal(&rule_match.rule, missing_level));
         }
         Ok(())
     }
@@ -121,25 +126,25 @@ impl Fleet {
     pub fn rule_against_datastore(
         &self,
         datastore: &Datastore,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
     ) -> Result<(), PlacementRefusal> {
-        if !wish.is_new() {
+        if !request.is_new() {
             return Ok(());
         }
-        for spoken in &wish.matched.required {
-            let kept = match spoken.scope() {
-                None => evaluate::datastore_breaks(spoken, datastore) == 0,
+        for rule_match in &request.matched.required {
+            let is_satisfied = match rule_match.scope() {
+                None => evaluate::datastore_breaks(rule_match, datastore) == 0,
                 Some(Scope::Datastore) => {
                     let bucket = [Bucket::datastore(datastore.id)];
-                    let group = self.group_of(spoken);
-                    let least = || self.least(spoken, group, wish);
-                    let least = least_if_spread(spoken, least);
-                    evaluate::allows(spoken, group, PlacementBuckets::In(&bucket), least)
+                    let group = self.group_of(rule_match);
+                    let least = || self.least(rule_match, group, request);
+                    let least = least_if_spread(rule_match, least);
+                    evaluate::allows(rule_match, group, PlacementBuckets::In(&bucket), least)
                 }
                 Some(Scope::Host | Scope::Domain(_) | Scope::Cluster) => true,
             };
-            if !kept {
-                return Err(refusal(&spoken.rule, None));
+            if !is_satisfied {
+                return Err(refusal(&rule_match.rule, None));
             }
         }
         Ok(())
@@ -147,12 +152,12 @@ impl Fleet {
 
     /// Returns the required rule, if any, that forces all disks of a placement onto one datastore
     /// of any choice: a `together` rule with datastore scope that has no members yet.
-    pub fn disks_together<'a>(&self, wish: &AdmissionRequest<'a>) -> Option<&'a RuleMatch> {
-        wish.matched.required.iter().find(|spoken| {
-            wish.is_new()
-                && spoken.subject
-                && matches!(spoken.kind(), RuleKind::Together { scope: Scope::Datastore })
-                && self.group_of(spoken).is_none_or(|group| group.occupied() == 0)
+    pub fn disks_together<'a>(&self, request: &AdmissionRequest<'a>) -> Option<&'a RuleMatch> {
+        request.matched.required.iter().find(|rule_match| {
+            request.is_new()
+                && rule_match.subject
+                && matches!(rule_match.kind(), RuleKind::Together { scope: Scope::Datastore })
+                && self.group_of(rule_match).is_none_or(|group| group.occupied() == 0)
         })
     }
 
@@ -161,26 +166,28 @@ impl Fleet {
     /// host rules, and reaches the request's [`Anchor`]. Free capacity is ignored.
     pub fn least(
         &self,
-        spoken: &RuleMatch,
+        rule_match: &RuleMatch,
         group: Option<&GroupCounts>,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
     ) -> u32 {
-        let (Some(group), Some(scope)) = (group, spoken.scope()) else { return 0 };
+        let (Some(group), Some(scope)) = (group, rule_match.scope()) else { return 0 };
         let Some(level) = self.level(scope) else { return 0 };
         if let Scope::Datastore = scope {
-            return self
-                .least_of_datastores(group, &AdmissionRequest { anchor: Anchor::None, ..*wish });
+            return self.least_of_datastores(
+                group,
+                &AdmissionRequest { anchor: Anchor::None, ..*request },
+            );
         }
-        let of_all = evaluate::least(Some(group), level);
-        if !self.limits_buckets(wish) {
-            return of_all;
+        let overall_min = evaluate::least(Some(group), level);
+        if !self.limits_buckets(request) {
+            return overall_min;
         }
         let mut least = None;
-        for host in self.hosts_for(wish) {
+        for host in self.hosts_for(request) {
             let Some(bucket) = self.bucket(host, scope) else { continue };
             let subjects = group.subjects_in(bucket);
-            if least.is_none_or(|least| subjects < least) && self.could_take(host, wish) {
-                if subjects <= of_all {
+            if least.is_none_or(|least| subjects < least) && self.could_take(host, request) {
+                if subjects <= overall_min {
                     return subjects;
                 }
                 least = Some(subjects);
@@ -194,27 +201,27 @@ impl Fleet {
         request.picks_hosts() || !request.anchors().all(|id| self.is_reached_by_all(id))
     }
 
-    fn least_of_datastores(&self, group: &GroupCounts, wish: &AdmissionRequest<'_>) -> u32 {
+    fn least_of_datastores(&self, group: &GroupCounts, request: &AdmissionRequest<'_>) -> u32 {
         let fewest = |datastore: &Datastore| group.subjects_in(Bucket::datastore(datastore.id));
-        let could = |datastore: &&Datastore| {
-            self.suits_any_disk(datastore, wish)
+        let is_eligible = |datastore: &&Datastore| {
+            self.suits_any_disk(datastore, request)
                 && datastore
                     .hosts
                     .iter()
                     .filter_map(|id| self.host(*id))
-                    .any(|host| self.could_take(host, wish))
+                    .any(|host| self.could_take(host, request))
         };
-        self.datastores().filter(could).map(fewest).min().unwrap_or(0)
+        self.datastores().filter(is_eligible).map(fewest).min().unwrap_or(0)
     }
 
     /// Whether the host is open and matches the request's constraints, regardless of its current
     /// load.
-    pub fn could_take(&self, host: &Host, wish: &AdmissionRequest<'_>) -> bool {
-        self.stand(host.id).is_some_and(|stand| stand.open)
-            && wish.is_demanded(host)
-            && wish.anchors().all(|id| host.facts.datastores.contains_key(&id))
-            && (!wish.has_host_rules() || {
-                let strict = AdmissionRequest { origin: None, ..*wish };
+    pub fn could_take(&self, host: &Host, request: &AdmissionRequest<'_>) -> bool {
+        self.host_position(host.id).is_some_and(|position| position.open)
+            && request.is_demanded(host)
+            && request.anchors().all(|id| host.facts.datastores.contains_key(&id))
+            && (!request.has_host_rules() || {
+                let strict = AdmissionRequest { origin: None, ..*request };
                 self.rule_against_host(host, &strict, false).is_ok()
             })
     }
@@ -222,12 +229,12 @@ impl Fleet {
     /// Returns a superset of the hosts that the request may use, narrowed only by cheap checks.
     pub fn hosts_for<'a>(
         &'a self,
-        wish: &AdmissionRequest<'_>,
+        request: &AdmissionRequest<'_>,
     ) -> Box<dyn Iterator<Item = &'a Host> + 'a> {
-        match (wish.demand.host, wish.demand.cluster) {
+        match (request.demand.host, request.demand.cluster) {
             (Some(host), _) => Box::new(self.host(host).into_iter()),
             (None, Some(cluster)) => Box::new(self.hosts_of(cluster)),
-            (None, None) => match wish.anchors().next().and_then(|id| self.datastore(id)) {
+            (None, None) => match request.anchors().next().and_then(|id| self.datastore(id)) {
                 Some(anchor) => Box::new(anchor.hosts.iter().filter_map(|id| self.host(*id))),
                 None => Box::new(self.hosts()),
             },
@@ -237,17 +244,17 @@ impl Fleet {
 
 /// `missing_level` is the fault domain level that the host lacks, if that is the reason for the
 /// refusal.
-fn refusal(rule: &Rule, nowhere: Option<&Scope>) -> PlacementRefusal {
+fn refusal(rule: &Rule, missing_level: Option<&Scope>) -> PlacementRefusal {
     let kind = rule.spec.kind.name();
-    let kind = match nowhere {
+    let kind = match missing_level {
         Some(Scope::Domain(level)) => format!("{kind}, and the host is in no {level}"),
         Some(Scope::Host | Scope::Cluster | Scope::Datastore) | None => kind.to_owned(),
     };
     PlacementRefusal::RuleBroken { rule: rule.id, name: rule.name.clone(), kind }
 }
 
-fn least_if_spread(spoken: &RuleMatch, least: impl FnOnce() -> u32) -> u32 {
-    match spoken.kind() {
+fn least_if_spread(rule_match: &RuleMatch, least: impl FnOnce() -> u32) -> u32 {
+    match rule_match.kind() {
         RuleKind::Spread { .. } => least(),
         RuleKind::Together { .. }
         | RuleKind::Apart { .. }

@@ -32,17 +32,17 @@ impl Fleet {
     }
 
     /// The counts of the group to which a rule match belongs.
-    pub fn group_of(&self, spoken: &RuleMatch) -> Option<&GroupCounts> {
+    pub fn group_of(&self, rule_match: &RuleMatch) -> Option<&GroupCounts> {
         if self.groups.is_empty() {
             None
         } else {
-            self.groups.get(&spoken.key()).map(AsRef::as_ref)
+            self.groups.get(&rule_match.key()).map(AsRef::as_ref)
         }
     }
 
     /// Returns the host's position in the scopes of rules.
-    pub fn stand(&self, host: HostId) -> Option<&Arc<HostPosition>> {
-        self.levels.stands.get(&host)
+    pub fn host_position(&self, host: HostId) -> Option<&Arc<HostPosition>> {
+        self.levels.positions.get(&host)
     }
 
     /// The buckets of one scope; `None` for a fault domain level that no host names.
@@ -60,7 +60,7 @@ impl Fleet {
         match scope {
             Scope::Host => Some(Bucket::host(host.id)),
             Scope::Cluster => Some(Bucket::cluster(host.cluster)),
-            Scope::Domain(level) => self.stand(host.id)?.domain(level),
+            Scope::Domain(level) => self.host_position(host.id)?.domain(level),
             Scope::Datastore => None,
         }
     }
@@ -70,20 +70,20 @@ impl Fleet {
         &mut self,
         matched: &MatchedRules,
         host: HostId,
-        way: Way,
+        direction: Way,
     ) {
         if matched.is_empty() {
             return;
         }
-        let Some(stand) = self.levels.stands.get(&host).cloned() else { return };
-        for spoken in matched.iter() {
-            let bucket = match spoken.scope() {
+        let Some(position) = self.levels.positions.get(&host).cloned() else { return };
+        for rule_match in matched.iter() {
+            let bucket = match rule_match.scope() {
                 Some(Scope::Host) => Some(Bucket::host(host)),
-                Some(Scope::Cluster) => Some(Bucket::cluster(stand.cluster)),
-                Some(Scope::Domain(level)) => stand.domain(level),
+                Some(Scope::Cluster) => Some(Bucket::cluster(position.cluster)),
+                Some(Scope::Domain(level)) => position.domain(level),
                 Some(Scope::Datastore) | None => continue,
             };
-            self.count(spoken, bucket.as_slice(), way);
+            self.count(rule_match, bucket.as_slice(), direction);
         }
     }
 
@@ -93,33 +93,33 @@ impl Fleet {
         &mut self,
         matched: &MatchedRules,
         datastores: &[DatastoreId],
-        way: Way,
+        direction: Way,
     ) {
         if datastores.is_empty() {
             return;
         }
         let of_datastores =
-            matched.iter().filter(|spoken| spoken.scope() == Some(&Scope::Datastore));
+            matched.iter().filter(|rule_match| rule_match.scope() == Some(&Scope::Datastore));
         let mut buckets = Vec::new();
-        for spoken in of_datastores {
+        for rule_match in of_datastores {
             if buckets.is_empty() {
                 buckets.extend(datastores.iter().copied().map(Bucket::datastore));
             }
-            self.count(spoken, &buckets, way);
+            self.count(rule_match, &buckets, direction);
         }
     }
 
-    fn count(&mut self, spoken: &RuleMatch, buckets: &[Bucket], way: Way) {
-        let key = spoken.key();
-        match way {
+    fn count(&mut self, rule_match: &RuleMatch, buckets: &[Bucket], direction: Way) {
+        let key = rule_match.key();
+        match direction {
             Way::In => {
                 let group = self.groups.entry(key).or_default();
-                Arc::make_mut(group).enter(spoken.counted(), buckets);
+                Arc::make_mut(group).enter(rule_match.counted(), buckets);
             }
             Way::Out => {
                 let Some(group) = self.groups.get_mut(&key) else { return };
                 let group = Arc::make_mut(group);
-                group.leave(spoken.counted(), buckets);
+                group.leave(rule_match.counted(), buckets);
                 if group.is_empty() {
                     self.groups.remove(&key);
                 }
@@ -132,10 +132,10 @@ impl Fleet {
         self.forget_counts(rule.id);
         if rule.spec.kind.scope().is_some() {
             self.count_all(|_, labels, owner| {
-                let theirs =
+                let applies =
                     rule.meta.endpoint == EndpointId::SYSTEM || rule.meta.endpoint == owner;
-                let spoken = if theirs { RuleMatch::of(rule, labels) } else { None };
-                MatchedRules { required: spoken.into_iter().collect(), preferred: Vec::new() }
+                let rule_match = if applies { RuleMatch::of(rule, labels) } else { None };
+                MatchedRules { required: rule_match.into_iter().collect(), preferred: Vec::new() }
             });
         }
     }
@@ -185,19 +185,19 @@ impl Fleet {
     }
 
     /// Updates the host's position, and moves the counts of its members to the new buckets.
-    pub(in super::super) fn restand(&mut self, id: HostId) {
+    pub(in super::super) fn update_host_position(&mut self, id: HostId) {
         let Some(host) = self.host(id) else { return };
-        let stand = HostPosition::of(host, self.is_kept(host));
-        let before = self.levels.stands.get(&id).cloned();
-        if before.as_deref() == Some(&stand) {
+        let position = HostPosition::of(host, self.is_reserved_for_failover(host));
+        let before = self.levels.positions.get(&id).cloned();
+        if before.as_deref() == Some(&position) {
             return;
         }
-        let moves = before.is_some_and(|before| !before.same_buckets(&stand));
+        let moves = before.is_some_and(|before| !before.same_buckets(&position));
         let placed = if moves { self.matched_on(id) } else { Vec::new() };
         for matched in &placed {
             self.count_on_host(matched, id, Way::Out);
         }
-        self.levels.put(id, stand);
+        self.levels.put(id, position);
         for matched in &placed {
             self.count_on_host(matched, id, Way::In);
         }
@@ -213,5 +213,13 @@ impl Fleet {
             .reservations_on(host)
             .map(|held| self.matched(held.meta.endpoint, &held.wish.labels));
         of_vms.chain(of_reservations).collect()
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Fleet {
+    pub fn stand(&self, host: HostId) -> Option<&Arc<HostPosition>> {
+        self.host_position(host)
     }
 }

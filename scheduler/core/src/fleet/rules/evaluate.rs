@@ -23,12 +23,12 @@ pub enum PlacementBuckets<'a> {
 
 /// Whether a placement in `place` satisfies the rule; see [`breaks`].
 pub fn allows(
-    spoken: &RuleMatch,
+    rule_match: &RuleMatch,
     group: Option<&GroupCounts>,
     place: PlacementBuckets<'_>,
     least: u32,
 ) -> bool {
-    breaks(spoken, group, place, least) == 0
+    breaks(rule_match, group, place, least) == 0
 }
 
 /// Returns the number of violations that a placement in `place` would cause. `group` must not count
@@ -36,36 +36,36 @@ pub fn allows(
 /// [`least`]), and only `Spread` uses it. Returns zero for `Hosts` and `Datastores`, which
 /// [`host_breaks`] and [`datastore_breaks`] evaluate.
 pub fn breaks(
-    spoken: &RuleMatch,
+    rule_match: &RuleMatch,
     group: Option<&GroupCounts>,
     place: PlacementBuckets<'_>,
     least: u32,
 ) -> u32 {
-    let PlacementBuckets::In(buckets) = place else { return u32::from(restricts(spoken)) };
+    let PlacementBuckets::In(buckets) = place else { return u32::from(restricts(rule_match)) };
     if buckets.is_empty() {
         return 0;
     }
-    match spoken.kind() {
-        RuleKind::Together { .. } if spoken.subject => together(group, buckets),
-        RuleKind::Apart { .. } if spoken.subject => {
-            worst(buckets, |bucket| others(group, bucket, spoken.same.as_deref()))
+    match rule_match.kind() {
+        RuleKind::Together { .. } if rule_match.subject => together(group, buckets),
+        RuleKind::Apart { .. } if rule_match.subject => {
+            worst(buckets, |bucket| others(group, bucket, rule_match.same.as_deref()))
         }
-        RuleKind::AtMost { count, .. } if spoken.subject => {
+        RuleKind::AtMost { count, .. } if rule_match.subject => {
             worst(buckets, |bucket| (subjects(group, bucket) + 1).saturating_sub(*count))
         }
-        RuleKind::Spread { max_skew, .. } if spoken.subject => worst(buckets, |bucket| {
+        RuleKind::Spread { max_skew, .. } if rule_match.subject => worst(buckets, |bucket| {
             (subjects(group, bucket) + 1).saturating_sub(least.saturating_add(*max_skew))
         }),
-        RuleKind::Near { .. } if spoken.subject => {
+        RuleKind::Near { .. } if rule_match.subject => {
             // The first member of an affinity group is its own peer, and can go anywhere.
-            if spoken.peer && group.is_none_or(|group| !group.has_peer_in_bucket()) {
+            if rule_match.peer && group.is_none_or(|group| !group.has_peer_in_bucket()) {
                 return 0;
             }
             worst(buckets, |bucket| u32::from(peers(group, bucket) == 0))
         }
         RuleKind::Away { .. } => worst(buckets, |bucket| {
-            let of_peers = if spoken.subject { peers(group, bucket) } else { 0 };
-            let of_subjects = if spoken.peer { subjects(group, bucket) } else { 0 };
+            let of_peers = if rule_match.subject { peers(group, bucket) } else { 0 };
+            let of_subjects = if rule_match.peer { subjects(group, bucket) } else { 0 };
             of_peers.saturating_add(of_subjects)
         }),
         RuleKind::Together { .. }
@@ -79,8 +79,8 @@ pub fn breaks(
 }
 
 /// The score penalty for `breaks` violations of the rule.
-pub fn cost(spoken: &RuleMatch, breaks: u32) -> u32 {
-    match spoken.rule.spec.strength {
+pub fn cost(rule_match: &RuleMatch, breaks: u32) -> u32 {
+    match rule_match.rule.spec.strength {
         Strength::Required => 0,
         Strength::Preferred { weight } => breaks.saturating_mul(u32::from(weight)),
     }
@@ -88,14 +88,14 @@ pub fn cost(spoken: &RuleMatch, breaks: u32) -> u32 {
 
 /// Whether placing this member can violate the rule at all. A member that is only a peer of `Near`
 /// cannot.
-fn restricts(spoken: &RuleMatch) -> bool {
-    match spoken.kind() {
+fn restricts(rule_match: &RuleMatch) -> bool {
+    match rule_match.kind() {
         RuleKind::Away { .. } => true,
         RuleKind::Together { .. }
         | RuleKind::Apart { .. }
         | RuleKind::AtMost { .. }
         | RuleKind::Spread { .. }
-        | RuleKind::Near { .. } => spoken.subject,
+        | RuleKind::Near { .. } => rule_match.subject,
         RuleKind::Hosts { .. } | RuleKind::Datastores { .. } => false,
     }
 }
@@ -139,22 +139,23 @@ fn worst(buckets: &[Bucket], breaks: impl Fn(Bucket) -> u32) -> u32 {
 /// also linear in the number of occupied buckets.
 pub fn least(group: Option<&GroupCounts>, level: &ScopeBuckets) -> u32 {
     let Some(group) = group else { return 0 };
-    let occupied_shut = level.shut().filter(|bucket| group.subjects_in(*bucket) > 0).count() as u64;
-    let occupied_open = u64::from(group.occupied()).saturating_sub(occupied_shut);
+    let occupied_closed =
+        level.closed().filter(|bucket| group.subjects_in(*bucket) > 0).count() as u64;
+    let occupied_open = u64::from(group.occupied()).saturating_sub(occupied_closed);
     if occupied_open < u64::from(level.open()) {
         return 0;
     }
-    if occupied_shut == 0 {
+    if occupied_closed == 0 {
         return group.lowest().unwrap_or(0);
     }
-    let open = group.buckets().filter(|(bucket, _)| !level.is_shut(*bucket));
+    let open = group.buckets().filter(|(bucket, _)| !level.is_closed(*bucket));
     open.map(|(_, tally)| tally.subjects).filter(|subjects| *subjects > 0).min().unwrap_or(0)
 }
 
 /// Violations of a `Hosts` rule by a placement on `host`: 0 or 1.
-pub fn host_breaks(spoken: &RuleMatch, host: &Host, cluster: &str) -> u32 {
-    match spoken.kind() {
-        RuleKind::Hosts { within, not } if spoken.subject => {
+pub fn host_breaks(rule_match: &RuleMatch, host: &Host, cluster: &str) -> u32 {
+    match rule_match.kind() {
+        RuleKind::Hosts { within, not } if rule_match.subject => {
             u32::from(host_matches(within, host, cluster) == *not)
         }
         RuleKind::Hosts { .. }
@@ -169,9 +170,9 @@ pub fn host_breaks(spoken: &RuleMatch, host: &Host, cluster: &str) -> u32 {
 }
 
 /// Violations of a `Datastores` rule by a disk on `datastore`: 0 or 1.
-pub fn datastore_breaks(spoken: &RuleMatch, datastore: &Datastore) -> u32 {
-    match spoken.kind() {
-        RuleKind::Datastores { within, not } if spoken.subject => {
+pub fn datastore_breaks(rule_match: &RuleMatch, datastore: &Datastore) -> u32 {
+    match rule_match.kind() {
+        RuleKind::Datastores { within, not } if rule_match.subject => {
             u32::from(datastore_matches(within, datastore) == *not)
         }
         RuleKind::Datastores { .. }

@@ -21,7 +21,7 @@ pub struct GroupCounts {
     buckets: OrdMap<Bucket, BucketCounts>,
     /// Histogram: maps a subject count to the number of buckets with that count. Has no zero
     /// entries.
-    steps: BTreeMap<u32, u32>,
+    histogram: BTreeMap<u32, u32>,
 }
 
 /// The counts of one bucket.
@@ -85,17 +85,17 @@ impl GroupCounts {
 
     /// The number of buckets that hold a subject.
     pub fn occupied(&self) -> u32 {
-        self.steps.values().sum()
+        self.histogram.values().sum()
     }
 
     /// The lowest subject count among the buckets that hold a subject.
     pub fn lowest(&self) -> Option<u32> {
-        self.steps.first_key_value().map(|(count, _)| *count)
+        self.histogram.first_key_value().map(|(count, _)| *count)
     }
 
     /// The highest subject count of any bucket.
     pub fn highest(&self) -> u32 {
-        self.steps.last_key_value().map_or(0, |(count, _)| *count)
+        self.histogram.last_key_value().map_or(0, |(count, _)| *count)
     }
 
     /// Adds a member to `buckets`, which must have no duplicates.
@@ -117,7 +117,7 @@ impl GroupCounts {
                     None => drop(tally.same.insert(value.into(), 1)),
                 }
             }
-            self.step(before, before + 1);
+            self.update_histogram(before, before + 1);
         }
     }
 
@@ -145,23 +145,23 @@ impl GroupCounts {
                 self.buckets.remove(bucket);
             }
             if counted.subject {
-                self.step(before, before - 1);
+                self.update_histogram(before, before - 1);
             }
         }
     }
 
     /// Updates the histogram after a bucket's subject count has changed.
-    fn step(&mut self, from: u32, to: u32) {
+    fn update_histogram(&mut self, from: u32, to: u32) {
         if from > 0
-            && let Some(count) = self.steps.get_mut(&from)
+            && let Some(count) = self.histogram.get_mut(&from)
         {
             *count -= 1;
             if *count == 0 {
-                self.steps.remove(&from);
+                self.histogram.remove(&from);
             }
         }
         if to > 0 {
-            *self.steps.entry(to).or_default() += 1;
+            *self.histogram.entry(to).or_default() += 1;
         }
     }
 }
@@ -172,7 +172,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn one_in_two_buckets_counts_once() {
+    fn member_in_two_buckets_counts_once_in_total() {
         let mut group = GroupCounts::default();
         let counted = Counted { subject: true, peer: false, same: Some("a") };
         let buckets = [Bucket([1; 16]), Bucket([2; 16])];
@@ -185,7 +185,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_enters_and_leaves_leaves_nothing(
+        fn removing_all_members_leaves_an_empty_group(
             ones in prop::collection::vec(
                 (any::<bool>(), any::<bool>(), any::<Option<bool>>(), 0..4_u8), 0..20,
             ),

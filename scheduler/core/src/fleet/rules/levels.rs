@@ -23,7 +23,7 @@ pub struct HostPosition {
 }
 
 impl HostPosition {
-    pub(in super::super) fn of(host: &Host, kept: bool) -> HostPosition {
+    pub(in super::super) fn of(host: &Host, is_failover_host: bool) -> HostPosition {
         let path = &host.facts.supply.domain;
         let connected = match host.state {
             HostState::Connected { .. } => true,
@@ -31,7 +31,7 @@ impl HostPosition {
         };
         HostPosition {
             cluster: host.cluster,
-            open: connected && !host.maintenance && !kept,
+            open: connected && !host.maintenance && !is_failover_host,
             domains: (1..=path.len())
                 .map(|depth| (path[depth - 1].0.clone(), Bucket::domain(&path[..depth])))
                 .collect(),
@@ -54,7 +54,7 @@ impl HostPosition {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScopeBuckets {
     open: u32,
-    shut: OrdSet<Bucket>,
+    closed: OrdSet<Bucket>,
     /// The hosts in each bucket. Empty for the host scope, where each bucket is a single host.
     members: OrdMap<Bucket, BucketHosts>,
 }
@@ -73,12 +73,12 @@ impl ScopeBuckets {
     }
 
     /// The closed buckets, which have no open host.
-    pub fn shut(&self) -> impl Iterator<Item = Bucket> {
-        self.shut.iter().copied()
+    pub fn closed(&self) -> impl Iterator<Item = Bucket> {
+        self.closed.iter().copied()
     }
 
-    pub fn is_shut(&self, bucket: Bucket) -> bool {
-        self.shut.contains(&bucket)
+    pub fn is_closed(&self, bucket: Bucket) -> bool {
+        self.closed.contains(&bucket)
     }
 
     pub fn members(&self, bucket: Bucket) -> Option<&BucketHosts> {
@@ -95,7 +95,7 @@ impl ScopeBuckets {
         members.hosts.insert(host);
         members.open += u32::from(open);
         let is_open = members.open > 0;
-        self.turn(bucket, was_open, is_open);
+        self.update_open_state(bucket, was_open, is_open);
     }
 
     fn leave(&mut self, bucket: Bucket, host: HostId, open: bool) {
@@ -104,19 +104,19 @@ impl ScopeBuckets {
         members.hosts.remove(&host);
         members.open -= u32::from(open);
         let (is_open, gone) = (members.open > 0, members.hosts.is_empty());
-        self.turn(bucket, was_open, is_open);
+        self.update_open_state(bucket, was_open, is_open);
         if gone {
             self.members.remove(&bucket);
-            self.shut.remove(&bucket);
+            self.closed.remove(&bucket);
         }
     }
 
-    fn turn(&mut self, bucket: Bucket, was_open: bool, is_open: bool) {
+    fn update_open_state(&mut self, bucket: Bucket, was_open: bool, is_open: bool) {
         if is_open {
-            self.shut.remove(&bucket);
+            self.closed.remove(&bucket);
             self.open += u32::from(!was_open);
         } else {
-            self.shut.insert(bucket);
+            self.closed.insert(bucket);
             self.open -= u32::from(was_open);
         }
     }
@@ -124,7 +124,7 @@ impl ScopeBuckets {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in super::super) struct Levels {
-    pub stands: OrdMap<HostId, Arc<HostPosition>>,
+    pub positions: OrdMap<HostId, Arc<HostPosition>>,
     hosts: ScopeBuckets,
     clusters: ScopeBuckets,
     datastores: ScopeBuckets,
@@ -175,47 +175,59 @@ impl Levels {
     }
 
     /// Sets a host's position, and returns its previous position.
-    pub fn put(&mut self, id: HostId, stand: HostPosition) -> Option<Arc<HostPosition>> {
+    pub fn put(&mut self, id: HostId, position: HostPosition) -> Option<Arc<HostPosition>> {
         let before = self.take(id);
-        let open = stand.open;
+        let open = position.open;
         if open {
             self.hosts.open += 1;
         } else {
-            self.hosts.shut.insert(Bucket::host(id));
+            self.hosts.closed.insert(Bucket::host(id));
         }
-        self.clusters.enter(Bucket::cluster(stand.cluster), id, open);
-        for datastore in &stand.datastores {
+        self.clusters.enter(Bucket::cluster(position.cluster), id, open);
+        for datastore in &position.datastores {
             self.datastores.enter(Bucket::datastore(*datastore), id, open);
             let clusters = self.clusters_at.entry(*datastore).or_default();
-            *Arc::make_mut(clusters).entry(stand.cluster).or_default() += 1;
+            *Arc::make_mut(clusters).entry(position.cluster).or_default() += 1;
         }
-        for (name, bucket) in &stand.domains {
+        for (name, bucket) in &position.domains {
             self.domains.entry(name.clone()).or_default().enter(*bucket, id, open);
         }
-        self.stands.insert(id, Arc::new(stand));
+        self.positions.insert(id, Arc::new(position));
         before
     }
 
     pub fn take(&mut self, id: HostId) -> Option<Arc<HostPosition>> {
-        let stand = self.stands.remove(&id)?;
-        let open = stand.open;
+        let position = self.positions.remove(&id)?;
+        let open = position.open;
         if open {
             self.hosts.open -= 1;
         } else {
-            self.hosts.shut.remove(&Bucket::host(id));
+            self.hosts.closed.remove(&Bucket::host(id));
         }
-        self.clusters.leave(Bucket::cluster(stand.cluster), id, open);
-        for datastore in &stand.datastores {
+        self.clusters.leave(Bucket::cluster(position.cluster), id, open);
+        for datastore in &position.datastores {
             self.datastores.leave(Bucket::datastore(*datastore), id, open);
-            self.leave_cluster(*datastore, stand.cluster);
+            self.leave_cluster(*datastore, position.cluster);
         }
-        for (name, bucket) in &stand.domains {
+        for (name, bucket) in &position.domains {
             let Some(level) = self.domains.get_mut(name) else { continue };
             level.leave(*bucket, id, open);
             if level.members.is_empty() {
                 self.domains.remove(name);
             }
         }
-        Some(stand)
+        Some(position)
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl ScopeBuckets {
+    pub fn is_shut(&self, bucket: Bucket) -> bool {
+        self.is_closed(bucket)
+    }
+
+    pub fn shut(&self) -> impl Iterator<Item = Bucket> {
+        self.closed()
     }
 }

@@ -13,12 +13,11 @@
 //! `invariants` compares them with a recount. `evaluate` needs no fleet, so a planner can call it
 //! with projected counts.
 //!
-//! Does not: act on a rule that is violated after placement; `broken` lists such violations.
+//! Does not: act on a rule that is violated after placement; `violations` lists such violations.
 //!
 //! Hosts, fault domains and clusters count everything that is allocated on a host. Datastores count
 //! everything that has a disk there, running or not.
 
-mod broken;
 mod change;
 mod check;
 mod counts;
@@ -26,8 +25,8 @@ mod evaluate;
 mod group;
 mod levels;
 mod rule_index;
+mod violations;
 
-pub use broken::{Broken, PlacedSubject};
 pub(super) use change::check_selector;
 pub(super) use counts::Way;
 pub use evaluate::{
@@ -39,6 +38,7 @@ pub(super) use levels::Levels;
 pub use levels::{BucketHosts, HostPosition, ScopeBuckets};
 pub(super) use rule_index::RuleIndex;
 pub use rule_index::{MatchedRules, RuleMatch};
+pub use violations::{Broken, PlacedSubject};
 
 use berth_model::{ClusterId, DatastoreId, HostId, RuleId};
 use std::sync::Arc;

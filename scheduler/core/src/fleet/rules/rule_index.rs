@@ -120,7 +120,7 @@ fn peers_of(kind: &RuleKind) -> Option<&Selector> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in super::super) struct RuleIndex {
     pub rules: OrdMap<RuleId, Arc<Rule>>,
-    shelves: OrdMap<EndpointId, EndpointRules>,
+    by_endpoint: OrdMap<EndpointId, EndpointRules>,
 }
 
 /// The rules of one endpoint.
@@ -155,21 +155,21 @@ fn selector_slot<'a>(selector: &'a Selector, each: Option<&'a str>) -> SelectorS
 impl RuleIndex {
     pub fn put(&mut self, rule: Arc<Rule>) {
         self.take(rule.id);
-        let shelf = self.shelves.entry(rule.meta.endpoint).or_default();
+        let endpoint_rules = self.by_endpoint.entry(rule.meta.endpoint).or_default();
         let each = rule.spec.each.as_deref();
         let selectors = [Some(&rule.spec.selector), peers_of(&rule.spec.kind)];
         for selector in selectors.into_iter().flatten() {
             match selector_slot(selector, each) {
                 SelectorSlot::Values(name, values) => {
-                    let by_value = shelf.by_value.entry(name.to_owned()).or_default();
+                    let by_value = endpoint_rules.by_value.entry(name.to_owned()).or_default();
                     for value in values {
                         by_value.entry(value.clone()).or_default().insert(rule.id);
                     }
                 }
                 SelectorSlot::Name(name) => {
-                    shelf.by_name.entry(name.to_owned()).or_default().insert(rule.id);
+                    endpoint_rules.by_name.entry(name.to_owned()).or_default().insert(rule.id);
                 }
-                SelectorSlot::Rest => drop(shelf.rest.insert(rule.id)),
+                SelectorSlot::Rest => drop(endpoint_rules.rest.insert(rule.id)),
             }
         }
         self.rules.insert(rule.id, rule);
@@ -177,26 +177,26 @@ impl RuleIndex {
 
     pub fn take(&mut self, id: RuleId) -> Option<Arc<Rule>> {
         let rule = self.rules.remove(&id)?;
-        let shelf = self.shelves.get_mut(&rule.meta.endpoint)?;
+        let endpoint_rules = self.by_endpoint.get_mut(&rule.meta.endpoint)?;
         let each = rule.spec.each.as_deref();
         let selectors = [Some(&rule.spec.selector), peers_of(&rule.spec.kind)];
         for selector in selectors.into_iter().flatten() {
             match selector_slot(selector, each) {
                 SelectorSlot::Values(name, values) => {
-                    let Some(by_value) = shelf.by_value.get_mut(name) else { continue };
+                    let Some(by_value) = endpoint_rules.by_value.get_mut(name) else { continue };
                     for value in values {
                         take_from(by_value, value, id);
                     }
                     if by_value.is_empty() {
-                        shelf.by_value.remove(name);
+                        endpoint_rules.by_value.remove(name);
                     }
                 }
-                SelectorSlot::Name(name) => take_from(&mut shelf.by_name, name, id),
-                SelectorSlot::Rest => drop(shelf.rest.remove(&id)),
+                SelectorSlot::Name(name) => take_from(&mut endpoint_rules.by_name, name, id),
+                SelectorSlot::Rest => drop(endpoint_rules.rest.remove(&id)),
             }
         }
-        if *shelf == EndpointRules::default() {
-            self.shelves.remove(&rule.meta.endpoint);
+        if *endpoint_rules == EndpointRules::default() {
+            self.by_endpoint.remove(&rule.meta.endpoint);
         }
         Some(rule)
     }
@@ -215,10 +215,10 @@ impl RuleIndex {
         candidates.sort_unstable();
         candidates.dedup();
         for rule in candidates.iter().filter_map(|id| self.rules.get(id)) {
-            if let Some(spoken) = RuleMatch::of(rule, labels) {
+            if let Some(rule_match) = RuleMatch::of(rule, labels) {
                 match rule.spec.strength {
-                    Strength::Required => matched.required.push(spoken),
-                    Strength::Preferred { .. } => matched.preferred.push(spoken),
+                    Strength::Required => matched.required.push(rule_match),
+                    Strength::Preferred { .. } => matched.preferred.push(rule_match),
                 }
             }
         }
@@ -226,16 +226,18 @@ impl RuleIndex {
     }
 
     fn gather(&self, endpoint: EndpointId, labels: &Labels, candidates: &mut Vec<RuleId>) {
-        let Some(shelf) = self.shelves.get(&endpoint) else { return };
-        candidates.extend(&shelf.rest);
-        if shelf.by_value.is_empty() && shelf.by_name.is_empty() {
+        let Some(endpoint_rules) = self.by_endpoint.get(&endpoint) else { return };
+        candidates.extend(&endpoint_rules.rest);
+        if endpoint_rules.by_value.is_empty() && endpoint_rules.by_name.is_empty() {
             return;
         }
         for (name, value) in labels {
-            if let Some(ids) = shelf.by_value.get(name).and_then(|values| values.get(value)) {
+            if let Some(ids) =
+                endpoint_rules.by_value.get(name).and_then(|values| values.get(value))
+            {
                 candidates.extend(ids);
             }
-            if let Some(ids) = shelf.by_name.get(name) {
+            if let Some(ids) = endpoint_rules.by_name.get(name) {
                 candidates.extend(ids);
             }
         }

@@ -170,18 +170,18 @@ struct StoredReservation {
 /// Returns the distinct specs in order of first use, and the reservations that refer to them by
 /// index.
 fn shared_specs(fleet: &Fleet) -> (Vec<&PlacementSpec>, Vec<StoredReservation>) {
-    let mut wishes = Vec::new();
+    let mut specs = Vec::new();
     let mut positions = BTreeMap::new();
     let mut records = Vec::with_capacity(fleet.reservations.len());
     for held in fleet.reservations() {
         let shape = (&held.wish.demand, &held.wish.labels);
-        let wish = *positions.entry(shape).or_insert_with(|| {
-            wishes.push(held.wish.as_ref());
-            u32::try_from(wishes.len() - 1).unwrap_or(u32::MAX)
+        let spec_index = *positions.entry(shape).or_insert_with(|| {
+            specs.push(held.wish.as_ref());
+            u32::try_from(specs.len() - 1).unwrap_or(u32::MAX)
         });
         records.push(StoredReservation {
             id: held.id,
-            wish,
+            wish: spec_index,
             gang: held.gang,
             place: held.place.clone(),
             charge: held.charge,
@@ -189,15 +189,15 @@ fn shared_specs(fleet: &Fleet) -> (Vec<&PlacementSpec>, Vec<StoredReservation>) 
             meta: held.meta.clone(),
         });
     }
-    (wishes, records)
+    (specs, records)
 }
 
 impl StoredReservation {
-    fn into_record(self, wishes: &[(Arc<PlacementSpec>, u64)]) -> Option<ReservationRecord> {
-        let (wish, hash) = wishes.get(usize::try_from(self.wish).ok()?)?;
+    fn into_record(self, specs: &[(Arc<PlacementSpec>, u64)]) -> Option<ReservationRecord> {
+        let (spec, hash) = specs.get(usize::try_from(self.wish).ok()?)?;
         let held = Reservation {
             id: self.id,
-            wish: Arc::clone(wish),
+            wish: Arc::clone(spec),
             gang: self.gang,
             place: self.place,
             charge: self.charge,
@@ -209,7 +209,7 @@ impl StoredReservation {
 }
 
 pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
-    let (wishes, reservations) = shared_specs(fleet);
+    let (specs, reservations) = shared_specs(fleet);
     codec::encode(&SnapshotOut {
         index: fleet.index,
         time: fleet.time,
@@ -221,22 +221,22 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
         datastores: fleet.datastores().collect(),
         images: fleet.images.values().map(AsRef::as_ref).collect(),
         containers: fleet.containers().collect(),
-        wishes,
+        wishes: specs,
         reservations,
         rules: fleet.rules().map(AsRef::as_ref).collect(),
         departed: fleet.departed.iter().collect(),
         keys: fleet.keys.iter().collect(),
         events_dropped: fleet.events.dropped(),
         events: fleet.events.iter().collect(),
-        happenings_dropped: fleet.happenings.dropped(),
-        happenings: fleet.happenings.iter().collect(),
-        promises: fleet.promises.iter().collect(),
+        happenings_dropped: fleet.docker_events.dropped(),
+        happenings: fleet.docker_events.iter().collect(),
+        promises: fleet.last_placements.iter().collect(),
         roll_call: fleet
             .roll_call
             .as_ref()
             .map(|call| (call.since, call.awaited.iter().copied().collect())),
         feature_level: fleet.feature_level,
-        speakers: fleet.speakers.iter().map(|(replica, said)| (*replica, *said)).collect(),
+        speakers: fleet.replica_infos.iter().map(|(replica, info)| (*replica, *info)).collect(),
         tokens: fleet.tokens().collect(),
         revoked: fleet.revocations(),
     })
@@ -259,8 +259,8 @@ pub(super) fn fleet_of(read: SnapshotIn) -> Result<Fleet, FormatError> {
         departed.add(id, record);
     }
     let mut keys = IdempotencyKeys::default();
-    for (key, kept) in read.keys {
-        keys.put(key, kept);
+    for (key, key_record) in read.keys {
+        keys.put(key, key_record);
     }
     let mut rules = RuleIndex::default();
     for rule in read.rules {
@@ -270,12 +270,12 @@ pub(super) fn fleet_of(read: SnapshotIn) -> Result<Fleet, FormatError> {
     for token in read.tokens {
         tokens.put(token);
     }
-    let wishes: Vec<_> =
-        read.wishes.into_iter().map(|wish| (wish.clone(), hash::placement_spec(&wish))).collect();
+    let specs: Vec<_> =
+        read.wishes.into_iter().map(|spec| (spec.clone(), hash::placement_spec(&spec))).collect();
     let mut reservations = OrdMap::new();
     for record in read.reservations {
         let id = record.id;
-        let held = record.into_record(&wishes).ok_or_else(|| {
+        let held = record.into_record(&specs).ok_or_else(|| {
             FormatError::Contradiction(format!("{id} refers to a missing placement spec"))
         })?;
         reservations.insert(id, Arc::new(held));
@@ -296,13 +296,13 @@ pub(super) fn fleet_of(read: SnapshotIn) -> Result<Fleet, FormatError> {
         departed,
         keys,
         events: EventLog::from_parts(read.events, read.events_dropped),
-        happenings: DockerEventLog::from_parts(read.happenings, read.happenings_dropped),
-        promises: read.promises.into_iter().collect(),
+        docker_events: DockerEventLog::from_parts(read.happenings, read.happenings_dropped),
+        last_placements: read.promises.into_iter().collect(),
         roll_call: read
             .roll_call
             .map(|(since, awaited)| RollCall { since, awaited: awaited.into_iter().collect() }),
         feature_level: read.feature_level,
-        speakers: read.speakers.into_iter().collect(),
+        replica_infos: read.speakers.into_iter().collect(),
         tokens,
         revoked: RevocationList::new(read.revoked),
         ..Fleet::default()

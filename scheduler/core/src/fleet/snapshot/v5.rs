@@ -63,7 +63,7 @@ impl Storage {
         }
     }
 
-    fn enter(self, fleet: &mut Fleet) -> Result<(), FormatError> {
+    fn load_into(self, fleet: &mut Fleet) -> Result<(), FormatError> {
         fleet.volumes = self.volumes.into_iter().map(|volume| (volume.id, volume)).collect();
         let stores = self.stores.into_iter();
         fleet.volume_stores = stores.map(|(owner, label, store)| ((owner, label), store)).collect();
@@ -89,15 +89,15 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
     let vms = fleet
         .containers()
         .filter(|vm| vm.comes_back || vm.ended_before.is_some() || !vm.failed_on.is_empty());
-    let besides = vms.map(|vm| ContainerExtras {
+    let extras = vms.map(|vm| ContainerExtras {
         container: vm.id,
         comes_back: vm.comes_back,
         ended_before: vm.ended_before,
         failed_on: vm.failed_on.clone(),
     });
-    let besides: Vec<ContainerExtras> = besides.collect();
+    let extras: Vec<ContainerExtras> = extras.collect();
     let mut payload = v4::encode(fleet);
-    payload.extend(codec::encode(&(besides, Storage::of(fleet))));
+    payload.extend(codec::encode(&(extras, Storage::of(fleet))));
     payload
 }
 
@@ -106,9 +106,9 @@ pub(super) fn decode(payload: &[u8]) -> Result<Fleet, FormatError> {
     fleet_of(codec::decode(payload, payload.len())?)
 }
 
-pub(super) fn fleet_of((read, besides, storage): SnapshotIn) -> Result<Fleet, FormatError> {
+pub(super) fn fleet_of((read, extras, storage): SnapshotIn) -> Result<Fleet, FormatError> {
     let mut fleet = v4::fleet_of(read)?;
-    for ContainerExtras { container, comes_back, ended_before, failed_on } in besides {
+    for ContainerExtras { container, comes_back, ended_before, failed_on } in extras {
         let vm = fleet.containers.get_mut(&container).ok_or_else(|| {
             FormatError::Contradiction(format!(
                 "container VM {container} has run data but does not exist"
@@ -119,6 +119,6 @@ pub(super) fn fleet_of((read, besides, storage): SnapshotIn) -> Result<Fleet, Fo
         vm.ended_before = ended_before;
         vm.failed_on = failed_on;
     }
-    storage.enter(&mut fleet)?;
+    storage.load_into(&mut fleet)?;
     Ok(fleet)
 }

@@ -36,7 +36,7 @@ pub(super) fn encode(fleet: &Fleet) -> Vec<u8> {
             .collect(),
         relocated: fleet.containers().filter_map(|vm| Some((vm.id, vm.relocated_from?))).collect(),
         events: fleet.events.reserve.stored(),
-        docker_events: fleet.happenings.reserve.stored(),
+        docker_events: fleet.docker_events.reserve.stored(),
     };
     let mut payload = v5::encode(fleet);
     payload.extend(codec::encode(&tenancy));
@@ -63,7 +63,7 @@ pub(super) fn fleet_of(read: v5::SnapshotIn, tenancy: Tenancy) -> Result<Fleet, 
         object(&mut fleet.containers, id)?.relocated_from = Some(from);
     }
     fleet.events.reserve = EventReserve::from_stored(tenancy.events);
-    fleet.happenings.reserve = EventReserve::from_stored(tenancy.docker_events);
+    fleet.docker_events.reserve = EventReserve::from_stored(tenancy.docker_events);
     Ok(fleet)
 }
 

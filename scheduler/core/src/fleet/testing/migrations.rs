@@ -11,8 +11,9 @@ pub fn migrating(mut facts: HostFacts) -> HostFacts {
 }
 
 /// An operator's `Migrate` command. Each move is a container VM number and a target host number.
-pub fn migrate(moves: &[(u8, u8)], manner: Manner) -> CommandBody {
-    let moves = moves.iter().map(|(n, to)| Move { container: vm_id(*n), to: host_id(*to), manner });
+pub fn migrate(moves: &[(u8, u8)], mode: Manner) -> CommandBody {
+    let moves =
+        moves.iter().map(|(n, to)| Move { container: vm_id(*n), to: host_id(*to), manner: mode });
     CommandBody::Migrate {
         moves: moves.collect(),
         reason: MigrationReason::new(Cause::Operator, "asked"),

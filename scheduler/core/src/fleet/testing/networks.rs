@@ -108,6 +108,6 @@ impl Cell {
     /// The NICs and published ports of container VM `n`.
     pub fn attachments(&self, n: u8) -> &Attachments {
         let vm = self.fleet.container(vm_id(n)).expect("container VM");
-        vm.spec.network.attachments().expect("one that is on networks")
+        vm.spec.network.attachments().expect("the container VM has network attachments")
     }
 }

@@ -17,7 +17,7 @@ fn end(cell: &mut Cell, n: u8) {
 }
 
 #[test]
-fn who_deletes_a_backup_is_alone_with_those_of_its_volume() {
+fn backup_deletion_conflicts_with_jobs_on_backups_of_same_volume() {
     let mut cell = Cell::with_volumes(1);
     for n in 1..=2 {
         cell.create_volume(new_volume(n, 100)).unwrap();

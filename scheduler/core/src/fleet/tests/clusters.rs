@@ -96,7 +96,7 @@ fn datastore_of_volume(cell: &Cell, n: u8) -> Option<u8> {
 }
 
 #[test]
-fn an_endpoint_gets_hosts_only_in_its_clusters() {
+fn endpoint_gets_hosts_only_in_allowed_clusters() {
     let mut cell = cell_of(&[1, 3, 5], Storage::Shared);
     allow(&mut cell, &[OTHER_CLUSTER]);
     reload(&mut cell);
@@ -119,7 +119,7 @@ fn an_endpoint_gets_hosts_only_in_its_clusters() {
 }
 
 #[test]
-fn a_delta_disk_is_allocated_in_the_clusters_of_its_endpoint() {
+fn delta_disk_is_allocated_in_endpoints_clusters() {
     let mut cell = cell_of(&[1, 3, 5], Storage::PerCluster);
     allow(&mut cell, &[OTHER_CLUSTER, THIRD_CLUSTER]);
     for (n, cluster) in [(1, THIRD_CLUSTER), (2, CLUSTER)] {

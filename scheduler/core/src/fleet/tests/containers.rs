@@ -35,7 +35,7 @@ fn disk(cell: &Cell) -> Bytes {
 const ONE: Resources = Resources { cpu: MilliCpus::whole(1), memory: Bytes::gib(1) };
 
 #[test]
-fn a_whole_life_charges_what_it_holds_and_nothing_after() {
+fn resources_are_charged_and_released_across_lifecycle() {
     let mut cell = Cell::shared(1);
     cell.apply(new_container(1, spec(demand()))).unwrap();
     assert_eq!((cell.state_name(1), disk(&cell)), ("pending", Bytes::ZERO));
@@ -57,7 +57,7 @@ fn a_whole_life_charges_what_it_holds_and_nothing_after() {
 }
 
 #[test]
-fn create_says_what_is_wrong() {
+fn invalid_create_is_rejected_with_specific_error() {
     let mut cell = Cell::shared(1);
     let mut create = |change: fn(&mut Demand)| {
         let mut demand = demand();
@@ -86,7 +86,7 @@ fn create_says_what_is_wrong() {
 }
 
 #[test]
-fn a_name_is_free_again_as_soon_as_its_holder_is_removed() {
+fn name_is_reusable_as_soon_as_removal_starts() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     let named_alike = |n: u8| {
@@ -112,7 +112,7 @@ fn a_name_is_free_again_as_soon_as_its_holder_is_removed() {
 }
 
 #[test]
-fn an_endpoint_cannot_touch_anothers_container_but_the_system_can() {
+fn only_owner_and_system_endpoint_can_modify_container() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, demand());
     for body in [start(1), stop(1), remove(1, true)] {
@@ -123,7 +123,7 @@ fn an_endpoint_cannot_touch_anothers_container_but_the_system_can() {
 }
 
 #[test]
-fn start_is_refused_where_it_makes_no_sense() {
+fn start_is_refused_in_invalid_states() {
     let mut cell = Cell::shared(1);
     assert_eq!(cell.apply(start(1)), Err(Rejection::NoSuchContainer(vm_id(1))));
     cell.apply(new_container(1, spec(demand()))).unwrap();
@@ -140,7 +140,7 @@ fn start_is_refused_where_it_makes_no_sense() {
 }
 
 #[test]
-fn a_stop_takes_a_waiting_one_back_to_where_it_came_from() {
+fn stopping_waiting_vm_restores_previous_state() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, demand());
     cell.apply(start(1)).unwrap();
@@ -157,7 +157,7 @@ fn a_stop_takes_a_waiting_one_back_to_where_it_came_from() {
 }
 
 #[test]
-fn a_stop_of_what_does_not_run_changes_nothing() {
+fn stopping_non_running_vm_changes_nothing() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, demand());
     assert_eq!(cell.apply(stop(1)), Ok(Change::Nothing));
@@ -167,7 +167,7 @@ fn a_stop_of_what_does_not_run_changes_nothing() {
 }
 
 #[test]
-fn of_two_stops_the_later_signal_and_the_shorter_grace_count() {
+fn repeated_stop_uses_latest_signal_and_shortest_grace_period() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);
     let mut order = |signal, grace_seconds| {
@@ -186,7 +186,7 @@ fn of_two_stops_the_later_signal_and_the_shorter_grace_count() {
 }
 
 #[test]
-fn a_stop_without_order_takes_signal_and_grace_of_the_container() {
+fn stop_defaults_to_containers_signal_and_grace_period() {
     let mut cell = Cell::shared(1);
     let mut spec = spec(demand());
     spec.stop_signal = 3;
@@ -200,7 +200,7 @@ fn a_stop_without_order_takes_signal_and_grace_of_the_container() {
 }
 
 #[test]
-fn a_stop_ordered_while_starting_is_kept_when_it_runs() {
+fn stop_ordered_while_starting_persists_once_running() {
     let mut cell = Cell::shared(1);
     let epoch = cell.start(1, 1);
     cell.apply(stop(1)).unwrap();
@@ -228,7 +228,7 @@ fn facts_of_another_epoch_or_host_change_nothing() {
 }
 
 #[test]
-fn a_failed_start_is_an_exit_that_never_started() {
+fn failed_start_is_recorded_as_exit_without_start_time() {
     let mut cell = Cell::shared(1);
     let epoch = cell.start(1, 1);
     let failed = Fact::VmStartFailed {
@@ -249,7 +249,7 @@ fn a_failed_start_is_an_exit_that_never_started() {
 }
 
 #[test]
-fn one_that_removes_itself_is_discarded_where_it_ran_and_its_exit_is_told() {
+fn auto_remove_vm_is_discarded_on_last_host_and_keeps_exit_code() {
     let mut cell = Cell::shared(2);
     let mut spec = spec(demand());
     spec.auto_remove = true;
@@ -275,7 +275,7 @@ fn one_that_removes_itself_is_discarded_where_it_ran_and_its_exit_is_told() {
 }
 
 #[test]
-fn a_restart_brings_another_run_also_of_one_that_removes_itself() {
+fn restart_starts_new_run_even_with_auto_remove() {
     let mut cell = Cell::shared(1);
     let restart = || CommandBody::RestartContainer { id: vm_id(1), order: None };
     assert!(matches!(cell.apply(restart()), Err(Rejection::LevelTooLow { .. })));
@@ -303,7 +303,7 @@ fn a_restart_brings_another_run_also_of_one_that_removes_itself() {
 }
 
 #[test]
-fn what_runs_is_removed_by_force_only_and_charged_until_it_is_over() {
+fn running_vm_needs_forced_removal_and_stays_charged_until_exit() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     assert_eq!(cell.apply(remove(1, false)), Err(Rejection::StillRunning(vm_id(1))));
@@ -317,7 +317,7 @@ fn what_runs_is_removed_by_force_only_and_charged_until_it_is_over() {
 }
 
 #[test]
-fn a_discard_without_an_exit_counts_as_killed() {
+fn discard_without_exit_report_counts_as_killed() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);
     cell.apply(remove(1, true)).unwrap();
@@ -327,7 +327,7 @@ fn a_discard_without_an_exit_counts_as_killed() {
 }
 
 #[test]
-fn what_never_started_is_gone_at_once() {
+fn never_started_vm_is_removed_immediately() {
     let mut cell = Cell::shared(1);
     cell.apply(new_container(1, spec(demand()))).unwrap();
     cell.create(2, 100, demand());
@@ -345,7 +345,7 @@ fn discards_on(cell: &Cell, n: u8) -> Option<u8> {
 }
 
 #[test]
-fn what_is_stored_is_discarded_by_the_last_host_or_another_that_reaches_it() {
+fn stopped_vm_is_discarded_by_last_host_or_host_sharing_datastore() {
     let mut cell = Cell::shared(3);
     for n in [1, 2] {
         let epoch = cell.run(n, 2);
@@ -362,7 +362,7 @@ fn what_is_stored_is_discarded_by_the_last_host_or_another_that_reaches_it() {
 }
 
 #[test]
-fn a_removal_that_no_host_can_do_waits_for_one() {
+fn removal_waits_until_a_host_reaches_the_datastore() {
     let mut cell = Cell::shared(2);
     let epoch = cell.run(1, 1);
     cell.exited(1, 1, epoch, 0);
@@ -379,7 +379,7 @@ fn a_removal_that_no_host_can_do_waits_for_one() {
 }
 
 #[test]
-fn what_may_still_run_is_given_up_by_its_own_host_only() {
+fn possibly_running_vm_is_discarded_only_by_own_host() {
     let mut cell = Cell::shared(2);
     cell.run(1, 1);
     cell.apply(remove(1, true)).unwrap();
@@ -390,7 +390,7 @@ fn what_may_still_run_is_given_up_by_its_own_host_only() {
 }
 
 #[test]
-fn what_runs_on_a_silent_host_is_left_alone() {
+fn vm_on_silent_host_stays_running_and_charged() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();

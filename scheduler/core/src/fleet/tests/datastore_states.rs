@@ -12,15 +12,15 @@ use berth_model::{
 use std::collections::BTreeSet;
 
 /// Facts of a host that reports these datastore faults.
-fn troubled(n: u8, reached: &[u8], troubles: &[(u8, DatastoreFault)]) -> HostFacts {
+fn facts_with_faults(n: u8, reached: &[u8], faults: &[(u8, DatastoreFault)]) -> HostFacts {
     let mut facts = storing(n, reached);
-    facts.labels.extend(troubles.iter().map(|(store, found)| problem_label(*store, *found)));
+    facts.labels.extend(faults.iter().map(|(store, found)| problem_label(*store, *found)));
     facts
 }
 
 fn alarm(cell: &Cell, n: u8) -> Option<String> {
     let datastore = cell.fleet.datastore(store_id(n)).unwrap();
-    cell.fleet.datastore_alarm(datastore, &cell.fleet.datastore_troubles())
+    cell.fleet.datastore_alarm(datastore, &cell.fleet.datastore_problems())
 }
 
 fn forget(cell: &mut Cell, n: u8) -> Result<Change, Rejection> {
@@ -28,7 +28,7 @@ fn forget(cell: &mut Cell, n: u8) -> Result<Change, Rejection> {
 }
 
 /// Tries to forget datastore `n`, and returns the object that blocks it.
-fn kept_by(cell: &mut Cell, n: u8) -> String {
+fn forget_blocker(cell: &mut Cell, n: u8) -> String {
     match forget(cell, n) {
         Err(Rejection::InUse { what, by }) => {
             assert_eq!(what, format!("datastore store-{n}"));
@@ -39,18 +39,18 @@ fn kept_by(cell: &mut Cell, n: u8) -> String {
 }
 
 #[test]
-fn each_trouble_of_a_connected_host_raises_an_alarm_until_it_ends() {
+fn datastore_fault_on_connected_host_raises_alarm_until_cleared() {
     let mut cell = Cell::with_volumes(3);
     assert_eq!(alarm(&cell, 100), None);
-    cell.host(2, troubled(2, &[102], &[(100, ReadOnly)]));
-    cell.host(3, troubled(3, &[100, 103], &[(100, Slow)]));
+    cell.host(2, facts_with_faults(2, &[102], &[(100, ReadOnly)]));
+    cell.host(3, facts_with_faults(3, &[100, 103], &[(100, Slow)]));
     let both = "host-2 reports it as read-only; host-3 reports it as slow";
     assert_eq!(alarm(&cell, 100).unwrap(), both);
     assert_eq!(alarm(&cell, 102), None);
     cell.apply(CommandBody::HostSilent { host: host_id(2) }).unwrap();
     assert_eq!(alarm(&cell, 100).unwrap(), "host-3 reports it as slow");
     for n in 1..=3 {
-        cell.host(n, troubled(n, &[100 + n], &[(100, Gone)]));
+        cell.host(n, facts_with_faults(n, &[100 + n], &[(100, Gone)]));
     }
     let gone = "no host can reach it: host-1, host-2, host-3 report it as gone";
     assert_eq!(alarm(&cell, 100).unwrap(), gone);
@@ -59,18 +59,18 @@ fn each_trouble_of_a_connected_host_raises_an_alarm_until_it_ends() {
     }
     assert_eq!(alarm(&cell, 100), None);
     for n in 1..=6 {
-        cell.host(n, troubled(n, &[100], &[(100, Slow)]));
+        cell.host(n, facts_with_faults(n, &[100], &[(100, Slow)]));
     }
     let many = "host-1, host-2, host-3, host-4 and 2 more report it as slow";
     assert_eq!(alarm(&cell, 100).unwrap(), many);
 }
 
 #[test]
-fn what_lies_on_a_slow_datastore_starts_and_what_is_new_goes_elsewhere() {
+fn slow_datastore_allows_starts_but_refuses_new_disks() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
-    cell.host(1, troubled(1, &[100, 101], &[(100, Slow)]));
+    cell.host(1, facts_with_faults(1, &[100, 101], &[(100, Slow)]));
     cell.run(1, 1);
 
     let short = PlacementRefusal::DiskShort { needed: Bytes::gib(10), free: Bytes::ZERO };
@@ -89,12 +89,12 @@ fn what_lies_on_a_slow_datastore_starts_and_what_is_new_goes_elsewhere() {
     // The first release ignored slow datastores, and its logs must always replay with the same
     // result.
     let mut cell = Cell::shared(1);
-    cell.host(1, troubled(1, &[100], &[(100, Slow)]));
+    cell.host(1, facts_with_faults(1, &[100], &[(100, Slow)]));
     cell.create(1, 100, demand());
 }
 
 #[test]
-fn a_datastore_is_forgotten_once_nothing_needs_it() {
+fn datastore_can_be_forgotten_only_when_unused() {
     let mut cell = Cell::with_volumes(2);
     assert_eq!(forget(&mut cell, 9), Err(Rejection::NoSuchDatastore(store_id(9))));
     let place = StorePlace::Datastore { datastore: store_id(102), folder: "main".to_owned() };
@@ -104,14 +104,14 @@ fn a_datastore_is_forgotten_once_nothing_needs_it() {
     let epoch = cell.run(1, 2);
     cell.exited(1, 2, epoch, 0);
     cell.apply(new_image(&[], 102)).unwrap();
-    assert_eq!(kept_by(&mut cell, 102), "host host-2, which is connected to it");
+    assert_eq!(forget_blocker(&mut cell, 102), "host host-2, which is connected to it");
 
     cell.host(2, storing(2, &[100]));
-    assert_eq!(kept_by(&mut cell, 102), "container VM vm-1");
+    assert_eq!(forget_blocker(&mut cell, 102), "container VM vm-1");
     cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
-    assert_eq!(kept_by(&mut cell, 102), "volume data-1");
+    assert_eq!(forget_blocker(&mut cell, 102), "volume data-1");
     cell.apply(CommandBody::RemoveVolume { id: volume_id(1), keep: false }).unwrap();
-    assert_eq!(kept_by(&mut cell, 102), "volume store fast of endpoint default");
+    assert_eq!(forget_blocker(&mut cell, 102), "volume store fast of endpoint default");
     cell.apply_as_system(set_store("fast", None)).unwrap();
     // No host can discard the files that the container and the volume left on the datastore.
     assert_eq!((cell.state_name(1), cell.fleet.volumes().count()), ("removing", 1));
@@ -125,7 +125,7 @@ fn a_datastore_is_forgotten_once_nothing_needs_it() {
         cell.host(n, storing(n, &[]));
     }
     let image = format!("image {}, which is on no other datastore", IMAGE.short());
-    assert_eq!(kept_by(&mut cell, 100), image);
+    assert_eq!(forget_blocker(&mut cell, 100), image);
 
     // A forgotten datastore that reappears is registered as empty.
     cell.host(2, storing(2, &[102]));
@@ -134,22 +134,22 @@ fn a_datastore_is_forgotten_once_nothing_needs_it() {
 
 /// A removed volume's name can be reused, so the operator needs the id to cancel the cleanup.
 #[test]
-fn what_a_removed_volume_left_on_a_lost_datastore_is_let_go_of_by_its_id() {
+fn cleanup_of_removed_volume_on_lost_datastore_is_cancelled_by_id() {
     let mut cell = Cell::with_volumes(1);
     let id = volume_id(1);
     cell.create_volume(new_volume(1, 101)).unwrap();
     let work = Box::new(VolumeWork::Move { to: store_id(100) });
     cell.apply(CommandBody::StartVolumeJob { id, work }).unwrap();
     let since = cell.fleet.volume(id).unwrap().job.as_ref().unwrap().since;
-    let tell = |state| {
+    let report_job = |state| {
         let report = Box::new(JobReport { state, snapshots: None });
         CommandBody::TellVolumeJob { id, since, report }
     };
-    cell.apply(tell(JobState::Done { note: String::new() })).unwrap();
+    cell.apply(report_job(JobState::Done { note: String::new() })).unwrap();
     cell.apply(CommandBody::RemoveVolume { id, keep: false }).unwrap();
     cell.host(1, storing(1, &[100]));
     assert_eq!(cell.fleet.volume(id).unwrap().state, VolumeState::Removing);
-    assert_eq!(kept_by(&mut cell, 101), format!("the clean-up of volume {id}"));
-    cell.apply_as_system(tell(JobState::Cancelled)).unwrap();
+    assert_eq!(forget_blocker(&mut cell, 101), format!("the clean-up of volume {id}"));
+    cell.apply_as_system(report_job(JobState::Cancelled)).unwrap();
     forget(&mut cell, 101).unwrap();
 }

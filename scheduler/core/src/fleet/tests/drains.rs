@@ -20,45 +20,48 @@ fn boot(cell: &mut Cell) {
 }
 
 /// Whether host 1 is in maintenance, and whether it is drained.
-fn stands(cell: &Cell) -> (bool, bool) {
+fn maintenance_and_drain(cell: &Cell) -> (bool, bool) {
     (cell.fleet.host(host_id(1)).unwrap().maintenance, cell.fleet.drain_of(host_id(1)).is_some())
 }
 
 #[test]
-fn a_drain_turns_back_what_comes_and_ends_with_the_maintenance() {
+fn drain_cancels_incoming_migrations_and_ends_with_maintenance() {
     let mut cell = Cell::mobile(2);
     cell.run(1, 2);
     cell.apply(migrate(&[(1, 1)], Manner::Live)).unwrap();
     cell.apply(maintenance(true)).unwrap();
-    assert_eq!(stands(&cell), (true, false));
+    assert_eq!(maintenance_and_drain(&cell), (true, false));
     cell.apply(CommandBody::DrainHost { host: host_id(1) }).unwrap();
     assert!(cell.fleet.migration_of(vm_id(1)).unwrap().cancelled.is_some());
     assert_eq!(cell.apply(CommandBody::DrainHost { host: host_id(1) }), Ok(Change::Nothing));
     boot(&mut cell);
-    assert_eq!(stands(&cell), (true, true));
+    assert_eq!(maintenance_and_drain(&cell), (true, true));
     cell.apply(maintenance(false)).unwrap();
-    assert_eq!(stands(&cell), (false, false));
+    assert_eq!(maintenance_and_drain(&cell), (false, false));
 }
 
 #[test]
-fn what_is_frozen_for_a_reboot_starts_there_again_unless_somebody_stopped_it() {
+fn frozen_vms_restart_on_same_host_after_reboot_unless_stopped() {
     let mut cell = Cell::mobile(2);
     (1..=3).for_each(|n| _ = cell.run(n, 1));
     cell.apply(shut_down(true, None)).unwrap();
     (1..=2).for_each(|n| _ = cell.exited(n, 1, Epoch(1), 143));
     cell.apply(CommandBody::StopContainer { id: vm_id(2), order: None }).unwrap();
     cell.host(1, Cell::mobile_facts(1));
-    assert_eq!((cell.state_name(1), stands(&cell)), ("exited", (true, true)));
+    assert_eq!((cell.state_name(1), maintenance_and_drain(&cell)), ("exited", (true, true)));
     cell.fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
     boot(&mut cell);
     // The node had no time to report this exit before the reboot.
     cell.exited(3, 1, Epoch(1), 255);
     assert_eq!([1, 2, 3].map(|n| cell.host_of(n)), [Some(1), None, Some(1)]);
-    assert_eq!((stands(&cell), cell.fleet.frozen_on(host_id(1)).count()), ((false, false), 0));
+    assert_eq!(
+        (maintenance_and_drain(&cell), cell.fleet.frozen_on(host_id(1)).count()),
+        ((false, false), 0)
+    );
 }
 
 #[test]
-fn what_fails_over_for_a_shutdown_waits_for_another_host_but_for_what_opted_out() {
+fn shutdown_fails_vms_over_unless_ha_is_off() {
     let mut cell = Cell::mobile(2);
     cell.run(1, 1);
     cell.run_under(2, 1, "berth.ha=off");
@@ -67,22 +70,22 @@ fn what_fails_over_for_a_shutdown_waits_for_another_host_but_for_what_opted_out(
     assert_eq!([1, 2].map(|n| cell.state_name(n)), ["waiting", "exited"]);
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
     cell.host(1, Cell::mobile_facts(1));
-    assert_eq!((cell.host_of(2), stands(&cell)), (Some(1), (false, false)));
+    assert_eq!((cell.host_of(2), maintenance_and_drain(&cell)), (Some(1), (false, false)));
 }
 
 #[test]
-fn a_host_that_was_in_maintenance_before_its_shutdown_is_so_afterwards() {
+fn maintenance_set_before_shutdown_survives_reboot() {
     let mut cell = Cell::mobile(2);
     cell.run(1, 1);
     cell.apply(maintenance(true)).unwrap();
     cell.apply(shut_down(false, Some(ShutdownPolicy::Migrate))).unwrap();
     assert!(cell.fleet.may_leave(cell.fleet.container(vm_id(1)).unwrap()).is_ok(), "not stopped");
     boot(&mut cell);
-    assert_eq!(stands(&cell), (true, false));
+    assert_eq!(maintenance_and_drain(&cell), (true, false));
 }
 
 #[test]
-fn what_was_frozen_on_a_host_that_is_removed_starts_elsewhere() {
+fn frozen_vm_of_removed_host_starts_elsewhere() {
     let mut cell = Cell::mobile(2);
     let epoch = cell.run(1, 1);
     cell.apply(shut_down(false, Some(ShutdownPolicy::Freeze))).unwrap();

@@ -2,7 +2,7 @@
 //! ownership.
 
 use super::super::testing::*;
-use super::networks::{addresses, connect, disconnect, remove_network, start, taken};
+use super::networks::{addresses, connect, disconnect, host_ports, remove_network, start};
 use berth_model::change::{Answer, Change};
 use berth_model::command::{CommandBody, Decision, NewNetwork};
 use berth_model::report::Fact;
@@ -28,7 +28,7 @@ fn published(cell: &Cell) -> usize {
 }
 
 #[test]
-fn who_is_on_one_has_it_first_and_runs_where_it_is_reached() {
+fn external_network_takes_first_nic_and_requires_host_with_uplink() {
     let mut cell = cell(false);
     cell.create_spec(1, 100, attached(vec![nic(1), nic(3)], Vec::new()));
     assert_eq!(slots(&cell, 1), [(network_id(3), 0), (network_id(1), 1)]);
@@ -61,7 +61,7 @@ fn who_is_on_one_has_it_first_and_runs_where_it_is_reached() {
 }
 
 #[test]
-fn ports_of_an_address_of_its_own_are_none_of_the_hosts() {
+fn ports_on_containers_own_address_use_no_host_ports() {
     let mut cell = cell(false);
     cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));
     for n in [2, 3] {
@@ -70,16 +70,16 @@ fn ports_of_an_address_of_its_own_are_none_of_the_hosts() {
     let epoch = cell.run(1, 1);
     cell.run(2, 1);
     cell.run(3, 1);
-    assert_eq!((taken(&cell, 2), published(&cell)), (vec![80, 80], 1));
+    assert_eq!((host_ports(&cell, 2), published(&cell)), (vec![80, 80], 1));
     // Network 1 sorts first by name, so it becomes the default route.
     let refused = cell.apply(connect(2, nic(1))).unwrap_err();
     assert!(matches!(refused, Rejection::PortTaken { .. }), "{refused}");
     cell.exited(1, 1, epoch, 0);
     cell.apply(connect(2, nic(1))).unwrap();
-    assert_eq!((taken(&cell, 2), published(&cell)), (vec![80, 32_768], 2));
+    assert_eq!((host_ports(&cell, 2), published(&cell)), (vec![80, 32_768], 2));
     assert!(cell.apply(start(1)).is_err());
     cell.apply(disconnect(2, 1)).unwrap();
-    assert_eq!((taken(&cell, 2), published(&cell)), (vec![80, 80], 0));
+    assert_eq!((host_ports(&cell, 2), published(&cell)), (vec![80, 80], 0));
     cell.apply(start(1)).unwrap();
 
     let at_a_host = PublishedPort { address: Ipv4Addr::new(192, 0, 2, 1), ..port(80, 80) };
@@ -92,27 +92,27 @@ fn ports_of_an_address_of_its_own_are_none_of_the_hosts() {
 }
 
 #[test]
-fn what_a_client_asks_of_a_host_outlasts_its_networks() {
+fn explicit_uplink_demand_survives_network_disconnect() {
     let mut cell = cell(false);
     let mut own = attached(vec![nic(1)], Vec::new());
     own.demand.networks.insert("lan".to_owned());
     cell.create_spec(1, 100, own);
     cell.create_spec(2, 100, attached(vec![nic(1)], Vec::new()));
-    let asks = |cell: &Cell| {
+    let demanded_uplinks = |cell: &Cell| {
         [1, 2].map(|n| cell.fleet.container(vm_id(n)).unwrap().spec.demand.networks.len())
     };
     for n in [1, 2] {
         cell.apply(connect(n, nic(3))).unwrap();
     }
-    assert_eq!(asks(&cell), [1, 1]);
+    assert_eq!(demanded_uplinks(&cell), [1, 1]);
     for n in [1, 2] {
         cell.apply(disconnect(n, 3)).unwrap();
     }
-    assert_eq!(asks(&cell), [1, 0]);
+    assert_eq!(demanded_uplinks(&cell), [1, 0]);
 }
 
 #[test]
-fn nobody_has_the_mac_of_another_in_the_building() {
+fn requested_mac_cannot_collide_on_external_network() {
     let mut cell = cell(false);
     let other = NewNetwork { name: "other".to_owned(), ..external_network(4, false) };
     let body = CommandBody::CreateNetwork(Box::new(other));
@@ -134,7 +134,7 @@ fn nobody_has_the_mac_of_another_in_the_building() {
 }
 
 #[test]
-fn an_address_that_a_server_gave_is_held_like_any_other() {
+fn dhcp_address_is_held_like_allocated_address() {
     let mut cell = cell(true);
     for n in 1..=3 {
         cell.create_spec(n, 100, attached(vec![nic(3)], Vec::new()));
@@ -168,7 +168,7 @@ fn an_address_that_a_server_gave_is_held_like_any_other() {
 }
 
 #[test]
-fn no_address_of_the_building_is_given_twice() {
+fn external_address_is_never_allocated_twice() {
     let mut cell = cell(false);
     let mut create = |new: NewNetwork| {
         let body = CommandBody::CreateNetwork(Box::new(new));
@@ -199,9 +199,9 @@ fn no_address_of_the_building_is_given_twice() {
 }
 
 #[test]
-fn what_a_network_of_the_building_cannot_be_is_said() {
+fn invalid_external_network_settings_are_rejected() {
     let mut cell = cell(false);
-    let wrong: [fn(&mut NewNetwork); 6] = [
+    let invalid_changes: [fn(&mut NewNetwork); 6] = [
         |new| new.internal = true,
         |new| new.subnet6 = Some("fd00:1::/64".parse().unwrap()),
         |new| new.subnet = None,
@@ -209,7 +209,7 @@ fn what_a_network_of_the_building_cannot_be_is_said() {
         |new| new.outer.as_mut().unwrap().uplink = String::new(),
         |new| new.outer.as_mut().unwrap().dns = vec![Ipv4Addr::LOCALHOST.into(); 4],
     ];
-    for (n, change) in wrong.into_iter().enumerate() {
+    for (n, change) in invalid_changes.into_iter().enumerate() {
         let mut new = external_network(4, false);
         change(&mut new);
         let refused = cell.create_network(new);

@@ -36,7 +36,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn command_version_4() {
+fn command_encoding_version_4_is_stable() {
     let command = Command {
         principal: Principal::Certificate(Certificate {
             holder: CertificateSubject::new("client", "ci"),
@@ -56,7 +56,7 @@ fn command_version_4() {
 }
 
 #[test]
-fn place_and_observe_version_4() {
+fn place_and_observe_encoding_version_4_is_stable() {
     let place = CommandBody::Place {
         planned: Planned { at: 300, by: 7 },
         items: vec![PlaceItem {
@@ -95,13 +95,13 @@ fn place_and_observe_version_4() {
 }
 
 #[test]
-fn rules_and_reservations_version_4() {
+fn rule_and_reservation_encoding_version_4_is_stable() {
     let place = Placement { delta: Some(store_id(7)), ..on(6) };
     let item = ReserveItem { hold_ms: Some(60_000), ..reserve_item(5, place) };
-    let wish = PlacementSpec { demand: demand(), labels: labels("app=web") };
+    let placement = PlacementSpec { demand: demand(), labels: labels("app=web") };
     let reserve = CommandBody::Reserve(Box::new(Reserve {
         planned: Planned { at: 300, by: 7 },
-        wishes: vec![Arc::new(wish)],
+        wishes: vec![Arc::new(placement)],
         items: vec![item],
         gang: None,
     }));
@@ -129,7 +129,7 @@ fn rules_and_reservations_version_4() {
 }
 
 #[test]
-fn replicas_version_4() {
+fn replica_command_encoding_version_4_is_stable() {
     for (body, expected) in [
         (
             speaks(2, FeatureLevel::FIRST),
@@ -165,7 +165,7 @@ fn replicas_version_4() {
 }
 
 #[test]
-fn images_version_4() {
+fn image_command_encoding_version_4_is_stable() {
     let layer = ImageLayer { id: LayerId::from_bytes([2; 32]), size: Bytes::mib(4) };
     let (references, config) = (vec!["a:1".to_owned()], ImageConfig::default());
     let record = CommandBody::RecordImage(Box::new(NewImage {
@@ -206,7 +206,7 @@ fn images_version_4() {
 }
 
 #[test]
-fn tokens_version_4() {
+fn token_command_encoding_version_4_is_stable() {
     let join = Grant::Join { process: Joiner::Replica(4), left: 2 };
     let joiner = NewToken { lifetime_ms: Some(60_000), ..new_token(2, join) };
     for (body, expected) in [
@@ -240,7 +240,7 @@ fn tokens_version_4() {
 }
 
 #[test]
-fn commands_of_level_2() {
+fn level_2_command_encoding_is_stable() {
     let defaults = EndpointDefaults::default();
     let bootstrap = Bootstrap {
         cell: CellId::from_bytes([9; 16]),
@@ -404,7 +404,7 @@ fn commands_of_level_2() {
 }
 
 #[test]
-fn commands_about_migrations() {
+fn migration_command_encoding_is_stable() {
     let (host, policy) = (host_id(1), Some(berth_model::availability::ShutdownPolicy::Migrate));
     let bodies = [
         migrate(&[(5, 2)], berth_model::mobility::Manner::Cold),
@@ -426,7 +426,7 @@ fn commands_about_migrations() {
 }
 
 #[test]
-fn commands_of_feature_level_3() {
+fn level_3_command_encoding_is_stable() {
     let command =
         command(ENDPOINT, CommandBody::SetPlacementLabels { endpoint: ENDPOINT, shown: true });
     let bytes = encode_command(&command);
@@ -436,7 +436,7 @@ fn commands_of_feature_level_3() {
 
 /// The snapshot is long, so the test compares only its length and SHA-256 digest.
 #[test]
-fn snapshot_version_4() {
+fn snapshot_encoding_version_4_is_stable() {
     let mut cell = Cell::shared(2);
     let epoch = cell.run(1, 1);
     cell.exited(1, 1, epoch, 3);
@@ -460,7 +460,7 @@ fn snapshot_version_4() {
 
 /// Compares only the bytes that version 5 appends to a version 4 snapshot.
 #[test]
-fn snapshot_version_5() {
+fn snapshot_encoding_version_5_is_stable() {
     let mut cell = Cell::shared(1);
     cell.raise_level(FeatureLevel::SNAPSHOT_5);
     let epoch = cell.run(1, 1);
@@ -481,7 +481,7 @@ fn snapshot_version_5() {
 
 /// Replicas that run the first release compare their state hash with this value.
 #[test]
-fn the_hash_of_a_cell_without_volumes_is_as_it_was() {
+fn state_hash_without_volumes_is_stable() {
     assert_eq!(format!("{:016x}", Fleet::default().state_hash()), "defbcc9cb599a078");
     let datastore = Datastore {
         id: store_id(100),
@@ -504,7 +504,7 @@ fn the_hash_of_a_cell_without_volumes_is_as_it_was() {
 }
 
 #[test]
-fn damaged_or_newer_bytes_are_an_error_and_not_a_fleet() {
+fn decoding_rejects_corrupt_bytes_and_unsupported_versions() {
     let cell = Cell::shared(1);
     let mut bytes = cell.fleet.encode();
     let last = bytes.len() - 1;

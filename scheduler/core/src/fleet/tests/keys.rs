@@ -8,7 +8,7 @@ use berth_model::command::CommandBody;
 use berth_model::{FeatureLevel, IdempotencyKey, Rejection, Timestamp};
 
 #[test]
-fn a_command_that_comes_again_has_one_effect_and_the_first_answer() {
+fn repeated_command_applies_once_and_returns_first_result() {
     let mut cell = Cell::shared(1);
     let create = || new_container(1, spec(demand()));
     let first = cell.apply_with_key(7, create());
@@ -21,7 +21,7 @@ fn a_command_that_comes_again_has_one_effect_and_the_first_answer() {
 }
 
 #[test]
-fn another_command_under_a_used_key_is_refused() {
+fn key_reuse_for_different_command_is_refused() {
     let mut cell = Cell::shared(1);
     cell.apply_with_key(7, new_container(1, spec(demand()))).unwrap();
     let other = cell.apply_with_key(7, new_container(2, spec(demand())));
@@ -30,7 +30,7 @@ fn another_command_under_a_used_key_is_refused() {
 }
 
 #[test]
-fn a_rejected_command_may_be_tried_again_under_its_key() {
+fn rejected_command_can_be_retried_with_same_key() {
     let mut cell = Cell::shared(1);
     let start = || CommandBody::StartContainer { id: vm_id(1) };
     assert!(cell.apply_with_key(7, start()).is_err());
@@ -39,7 +39,7 @@ fn a_rejected_command_may_be_tried_again_under_its_key() {
 }
 
 #[test]
-fn a_key_is_forgotten_ten_minutes_later_by_leader_time() {
+fn key_expires_after_ten_minutes_of_leader_time() {
     let mut cell = Cell::shared(1);
     cell.apply_with_key(7, new_container(1, spec(demand()))).unwrap();
     cell.time += keys::RETENTION_MS - 2;
@@ -49,51 +49,52 @@ fn a_key_is_forgotten_ten_minutes_later_by_leader_time() {
     assert!(matches!(late, Err(Rejection::NameTaken { .. })));
 }
 
-fn numbered(n: u32) -> IdempotencyKey {
+fn numbered_key(n: u32) -> IdempotencyKey {
     let mut bytes = [0; 16];
     bytes[..4].copy_from_slice(&n.to_le_bytes());
     IdempotencyKey::from_bytes(bytes)
 }
 
-fn kept(keys: &keys::IdempotencyKeys, key: &IdempotencyKey) -> bool {
+fn is_retained(keys: &keys::IdempotencyKeys, key: &IdempotencyKey) -> bool {
     keys.answer(FeatureLevel::FIRST, key, &[0; 32]) == Some(Ok(Change::Nothing))
 }
 
 #[test]
-fn keys_are_bounded_and_the_oldest_go_first() {
+fn keys_are_capped_and_oldest_are_evicted_first() {
     // The cap on idempotency keys at the first feature level. A later level raises it.
-    let once = 65_536;
-    for (level, first_kept) in [(FeatureLevel::FIRST, 1), (FeatureLevel::NEWEST, 0)] {
+    let initial_cap = 65_536;
+    for (level, first_retained) in [(FeatureLevel::FIRST, 1), (FeatureLevel::NEWEST, 0)] {
         let mut keys = keys::IdempotencyKeys::default();
-        for n in 0..=once {
-            keys.keep(level, numbered(n), ([0; 32], Change::Nothing), Timestamp(u64::from(n)));
+        for n in 0..=initial_cap {
+            keys.keep(level, numbered_key(n), ([0; 32], Change::Nothing), Timestamp(u64::from(n)));
         }
-        assert_eq!(keys.iter().count(), (once + 1 - first_kept) as usize);
-        assert_eq!(kept(&keys, &numbered(0)), first_kept == 0);
-        assert!(kept(&keys, &numbered(1)));
+        assert_eq!(keys.iter().count(), (initial_cap + 1 - first_retained) as usize);
+        assert_eq!(is_retained(&keys, &numbered_key(0)), first_retained == 0);
+        assert!(is_retained(&keys, &numbered_key(1)));
     }
 }
 
 #[test]
-fn a_key_that_no_client_knows_is_kept_while_its_command_may_be_tried() {
-    let fleeting = IdempotencyKey::from_bytes([0xff; 16]);
-    assert!(fleeting.is_fleeting() && !numbered(7).is_fleeting());
-    let soon = keys::TRANSIENT.as_millis() as u64;
-    for (level, until) in [(FeatureLevel::FIRST, keys::RETENTION_MS), (FeatureLevel::NEWEST, soon)]
+fn transient_key_is_retained_only_for_retry_window() {
+    let transient = IdempotencyKey::from_bytes([0xff; 16]);
+    assert!(transient.is_fleeting() && !numbered_key(7).is_fleeting());
+    let transient_ms = keys::TRANSIENT.as_millis() as u64;
+    for (level, retention_ms) in
+        [(FeatureLevel::FIRST, keys::RETENTION_MS), (FeatureLevel::NEWEST, transient_ms)]
     {
         let mut keys = keys::IdempotencyKeys::default();
         let now = 1_000_000_000;
-        keys.keep(level, fleeting, ([0; 32], Change::Nothing), Timestamp(now));
-        keys.expire(Timestamp(now + until - 1));
-        assert!(kept(&keys, &fleeting), "{level}");
-        keys.expire(Timestamp(now + until));
-        assert!(!kept(&keys, &fleeting), "{level}");
+        keys.keep(level, transient, ([0; 32], Change::Nothing), Timestamp(now));
+        keys.expire(Timestamp(now + retention_ms - 1));
+        assert!(is_retained(&keys, &transient), "{level}");
+        keys.expire(Timestamp(now + retention_ms));
+        assert!(!is_retained(&keys, &transient), "{level}");
     }
 }
 
 /// The leader raises the feature level while a scheduler is retrying a client's command.
 #[test]
-fn a_fleeting_key_is_known_again_by_a_cell_whose_level_rose_meanwhile() {
+fn transient_key_still_deduplicates_after_feature_level_rises() {
     let mut cell = Cell::shared(1);
     let mut create = command(ENDPOINT, new_container(1, spec(demand())));
     create.key = Some(IdempotencyKey::from_bytes([0xff; 16]));
@@ -104,7 +105,7 @@ fn a_fleeting_key_is_known_again_by_a_cell_whose_level_rose_meanwhile() {
 }
 
 #[test]
-fn a_deadline_that_has_passed_changes_nothing() {
+fn command_past_deadline_is_rejected_without_effect() {
     let mut cell = Cell::shared(1);
     let mut late = command(ENDPOINT, new_container(1, spec(demand())));
     late.deadline = Some(Timestamp(cell.time));
@@ -115,7 +116,7 @@ fn a_deadline_that_has_passed_changes_nothing() {
 }
 
 #[test]
-fn time_never_goes_back() {
+fn fleet_time_never_decreases() {
     let mut cell = Cell::shared(1);
     let before = cell.fleet.time();
     cell.time = 5;
@@ -124,7 +125,7 @@ fn time_never_goes_back() {
 }
 
 #[test]
-fn a_departed_one_is_remembered_for_five_minutes() {
+fn removed_container_is_remembered_for_five_minutes() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     cell.exited(1, 1, epoch, 7);
@@ -133,7 +134,7 @@ fn a_departed_one_is_remembered_for_five_minutes() {
     let touch = |cell: &mut Cell, maintenance| {
         cell.apply(CommandBody::SetMaintenance { host: host_id(1), maintenance }).unwrap();
     };
-    cell.time += departed::KEPT_MS - 10;
+    cell.time += departed::RETENTION_MS - 10;
     touch(&mut cell, true);
     assert_eq!(cell.fleet.departed(vm_id(1)).unwrap().exit, Some(exit(7)));
     cell.time += 20;

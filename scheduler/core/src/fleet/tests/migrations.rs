@@ -15,14 +15,14 @@ use berth_model::{
     PlacementRefusal, Quota, Rejection, RuleKind, Scope, Timestamp, VolumeWork, Want,
 };
 
-fn obstacle(cell: &mut Cell, body: CommandBody) -> MigrationBlocker {
+fn blocker(cell: &mut Cell, body: CommandBody) -> MigrationBlocker {
     let before = cell.fleet.migrations().len();
     let Err(Rejection::Immovable { why, .. }) = cell.apply(body) else { panic!("not refused so") };
     assert_eq!(cell.fleet.migrations().len(), before);
     *why
 }
 
-fn want(cell: &Cell, host: u8) -> &'static str {
+fn order_kind(cell: &Cell, host: u8) -> &'static str {
     let assignment = assignment_for(&cell.fleet, host_id(host));
     match assignment.vms.get(&vm_id(1)).map(|order| &order.want) {
         None => "nothing",
@@ -44,7 +44,7 @@ fn placed(cell: &Cell, host: u8) -> u32 {
 }
 
 /// Returns a three-host cell in which container VM 1 is live-migrating from host 1 to host 2.
-fn under_way() -> Cell {
+fn migrating_cell() -> Cell {
     let mut cell = Cell::mobile(3);
     cell.run(1, 1);
     cell.apply(migrate(&[(1, 2)], Live)).unwrap();
@@ -52,31 +52,31 @@ fn under_way() -> Cell {
 }
 
 #[test]
-fn either_host_settles_a_live_migration_and_no_other_does() {
-    for teller in [1, 2] {
-        let mut cell = under_way();
+fn only_source_or_target_can_report_live_migration_outcome() {
+    for reporter in [1, 2] {
+        let mut cell = migrating_cell();
         let number = cell.fleet.migration_of(vm_id(1)).unwrap().number;
-        assert_eq!([1, 2, 3].map(|host| want(&cell, host)), ["send", "receive", "nothing"]);
+        assert_eq!([1, 2, 3].map(|host| order_kind(&cell, host)), ["send", "receive", "nothing"]);
         assert_eq!(cell.moved(1, 3), Change::Nothing);
         let since = cell.index;
-        cell.moved(1, teller);
+        cell.moved(1, reporter);
         assert_eq!(cell.fleet.hosts_changed_since(since).count(), 2);
-        assert_eq!([1, 2].map(|host| want(&cell, host)), ["nothing", "run"]);
+        assert_eq!([1, 2].map(|host| order_kind(&cell, host)), ["nothing", "run"]);
         assert_eq!([1, 2].map(|host| placed(&cell, host)), [0, 1]);
         assert_eq!(cell.fleet.container(vm_id(1)).unwrap().epoch, Epoch(1));
         assert_eq!(outcome(&cell).name(), "moved");
         // The other host's late report of the first migration must not complete the next migration.
         cell.apply(migrate(&[(1, 1)], Live)).unwrap();
         let late = Fact::VmMoved { container: vm_id(1), number, cost: MigrationCost::default() };
-        assert_eq!(cell.observe(3 - teller, late), Change::Nothing);
-        cell.stayed(1, teller);
+        assert_eq!(cell.observe(3 - reporter, late), Change::Nothing);
+        cell.stayed(1, reporter);
         assert_eq!((cell.host_of(1), placed(&cell, 1)), (Some(2), 0));
         assert_eq!(outcome(&cell), &MigrationOutcome::Failed { why: "the link broke".to_owned() });
     }
 }
 
 #[test]
-fn the_room_on_the_target_is_held_beyond_the_reach_of_clients_and_quotas() {
+fn target_reservation_is_hidden_from_clients_and_exempt_from_quota() {
     let mut cell = Cell::mobile(2);
     (2..=4).for_each(|n| _ = cell.run(n, 2));
     cell.run(1, 1);
@@ -99,12 +99,12 @@ fn the_room_on_the_target_is_held_beyond_the_reach_of_clients_and_quotas() {
 }
 
 #[test]
-fn what_cannot_move_is_told_why() {
+fn refused_migration_reports_its_blocker() {
     let mut cell = Cell::mobile(2);
     cell.host(3, storing(3, &[100]));
     cell.host(4, migrating(storing(4, &[104])));
     cell.create(1, 100, demand());
-    let to = |cell: &mut Cell, host| obstacle(cell, migrate(&[(1, host)], Live));
+    let to = |cell: &mut Cell, host| blocker(cell, migrate(&[(1, host)], Live));
     assert_eq!(to(&mut cell, 2), MigrationBlocker::NotRunning);
     let epoch = cell.start(1, 1);
     assert_eq!(to(&mut cell, 2), MigrationBlocker::Starting);
@@ -131,14 +131,14 @@ fn what_cannot_move_is_told_why() {
 }
 
 #[test]
-fn rules_count_one_that_moves_on_both_hosts_and_never_against_itself() {
+fn rules_count_migrating_vm_on_both_hosts_without_self_conflict() {
     let mut cell = Cell::mobile(3);
     cell.apply(rule(1, "app=a", RuleKind::AtMost { scope: Scope::Cluster, count: 2 })).unwrap();
     cell.apply(rule(2, "app=a", RuleKind::Apart { scope: Scope::Host, unless_same: None }))
         .unwrap();
     cell.run_under(1, 1, "app=a");
     cell.run_under(2, 2, "app=a");
-    assert!(obstacle(&mut cell, migrate(&[(1, 2)], Live)).to_string().contains("rule-2"));
+    assert!(blocker(&mut cell, migrate(&[(1, 2)], Live)).to_string().contains("rule-2"));
     // The two VMs may swap hosts, since both hosts have free capacity.
     let mut swapping = Cell { fleet: cell.fleet.clone(), log: Vec::new(), ..cell };
     swapping.apply(migrate(&[(1, 2), (2, 1)], Live)).unwrap();
@@ -146,12 +146,12 @@ fn rules_count_one_that_moves_on_both_hosts_and_never_against_itself() {
     assert_eq!(cell.fleet.broken_rules(), []);
     cell.apply(CommandBody::RemoveRule { id: berth_model::RuleId::from_bytes([1; 16]) }).unwrap();
     for host in [1, 3] {
-        assert!(obstacle(&mut cell, migrate(&[(2, host)], Live)).to_string().contains("rule-2"));
+        assert!(blocker(&mut cell, migrate(&[(2, host)], Live)).to_string().contains("rule-2"));
     }
 }
 
 #[test]
-fn a_violation_that_is_ending_does_not_justify_a_new_one() {
+fn ending_rule_violation_does_not_justify_new_violation() {
     let apart = RuleKind::Apart { scope: Scope::Host, unless_same: None };
     for kind in [apart, RuleKind::AtMost { scope: Scope::Host, count: 1 }] {
         let mut cell = Cell::mobile(3);
@@ -178,17 +178,17 @@ fn a_violation_that_is_ending_does_not_justify_a_new_one() {
 }
 
 #[test]
-fn those_that_a_rule_keeps_together_move_as_one_and_only_they_exceed_a_limit() {
+fn colocated_vms_migrate_together_and_may_exceed_concurrency_limit() {
     let mut cell = Cell::mobile(4);
     cell.apply(rule(1, "app=a", RuleKind::Together { scope: Scope::Host })).unwrap();
     (1..=3).for_each(|n| _ = cell.run_under(n, 1, "app=a"));
     (4..=6).for_each(|n| _ = cell.run(n, 3));
-    assert!(obstacle(&mut cell, migrate(&[(1, 2), (2, 2)], Live)).to_string().contains("rule-1"));
+    assert!(blocker(&mut cell, migrate(&[(1, 2), (2, 2)], Live)).to_string().contains("rule-1"));
     let limit = |what: &str| MigrationBlocker::Limit { what: what.to_owned(), most: 2 };
-    assert_eq!(obstacle(&mut cell, migrate(&[(4, 2), (5, 4), (6, 4)], Live)), limit("host host-3"));
+    assert_eq!(blocker(&mut cell, migrate(&[(4, 2), (5, 4), (6, 4)], Live)), limit("host host-3"));
     cell.apply(migrate(&[(4, 2)], Live)).unwrap();
     let all = || migrate(&[(1, 2), (2, 2), (3, 2)], Live);
-    assert_eq!(obstacle(&mut cell, all()), limit("host host-2"));
+    assert_eq!(blocker(&mut cell, all()), limit("host host-2"));
     cell.moved(4, 2);
     cell.apply(all()).unwrap();
     (1..=3).for_each(|n| _ = cell.moved(n, 2));
@@ -196,7 +196,7 @@ fn those_that_a_rule_keeps_together_move_as_one_and_only_they_exceed_a_limit() {
 }
 
 #[test]
-fn one_that_others_are_to_be_near_does_not_leave_them_behind() {
+fn near_rule_anchor_cannot_migrate_without_its_dependents() {
     let mut cell = Cell::mobile(2);
     let near = RuleKind::Near { scope: Scope::Host, with: selector("app=db") };
     cell.apply(rule(1, "app=web", near)).unwrap();
@@ -204,14 +204,14 @@ fn one_that_others_are_to_be_near_does_not_leave_them_behind() {
     cell.run_under(2, 1, "app=web");
     let rule = "rule-1".to_owned();
     assert_eq!(
-        obstacle(&mut cell, migrate(&[(1, 2)], Live)),
+        blocker(&mut cell, migrate(&[(1, 2)], Live)),
         MigrationBlocker::LeavesBehind { rule }
     );
     cell.apply(migrate(&[(2, 2), (1, 2)], Live)).unwrap();
 }
 
 #[test]
-fn an_order_to_end_the_run_reaches_its_host_only_after_the_outcome() {
+fn interrupting_command_cancels_migration_and_waits_for_outcome() {
     let id = vm_id(1);
     for (body, then) in [
         (CommandBody::StopContainer { id, order: None }, "stop"),
@@ -222,28 +222,31 @@ fn an_order_to_end_the_run_reaches_its_host_only_after_the_outcome() {
         (CommandBody::HostSilent { host: host_id(2) }, "run"),
     ] {
         for moves in [false, true] {
-            let mut cell = under_way();
+            let mut cell = migrating_cell();
             let since = cell.index;
             cell.apply(body.clone()).unwrap();
             assert_eq!(cell.fleet.hosts_changed_since(since).count(), 2);
-            assert_eq!([1, 2].map(|host| want(&cell, host)), ["cancel"; 2], "{body:?}");
+            assert_eq!([1, 2].map(|host| order_kind(&cell, host)), ["cancel"; 2], "{body:?}");
             _ = if moves { cell.moved(1, 2) } else { cell.stayed(1, 1) };
             let expected = if moves { ["nothing", then] } else { [then, "nothing"] };
-            assert_eq!([1, 2].map(|host| want(&cell, host)), expected, "{body:?}");
+            assert_eq!([1, 2].map(|host| order_kind(&cell, host)), expected, "{body:?}");
             assert_eq!(outcome(&cell).name(), if moves { "moved" } else { "cancelled" });
         }
     }
 }
 
 #[test]
-fn a_run_that_ends_on_the_source_ends_its_migration() {
-    let mut cell = under_way();
+fn exit_on_source_fails_migration() {
+    let mut cell = migrating_cell();
     cell.exited(1, 1, Epoch(1), 0);
-    assert_eq!((outcome(&cell).name(), placed(&cell, 2), want(&cell, 2)), ("failed", 0, "nothing"));
+    assert_eq!(
+        (outcome(&cell).name(), placed(&cell, 2), order_kind(&cell, 2)),
+        ("failed", 0, "nothing")
+    );
 }
 
 #[test]
-fn what_would_change_the_machine_waits_for_the_migration_and_the_other_way_round() {
+fn migration_and_vm_reconfiguration_exclude_each_other() {
     let mut cell = Cell::mobile(2);
     cell.apply_as_system(set_store(DEFAULT_STORE, Some(any_datastore()))).unwrap();
     cell.create_volume(new_volume(1, 100)).unwrap();
@@ -265,13 +268,13 @@ fn what_would_change_the_machine_waits_for_the_migration_and_the_other_way_round
     cell.moved(1, 2);
     cell.apply(snapshot).unwrap();
     assert!(matches!(
-        obstacle(&mut cell, migrate(&[(1, 1)], Live)),
+        blocker(&mut cell, migrate(&[(1, 1)], Live)),
         MigrationBlocker::VolumeBusy { .. }
     ));
 }
 
 #[test]
-fn the_target_knows_the_network_beforehand_and_neighbours_and_ports_follow() {
+fn target_gets_network_early_and_neighbours_and_ports_follow_migration() {
     let mut cell = Cell::mobile(2);
     cell.create_network(new_network(1)).unwrap();
     cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));
@@ -288,11 +291,14 @@ fn the_target_knows_the_network_beforehand_and_neighbours_and_ports_follow() {
 }
 
 #[test]
-fn a_cold_one_is_stopped_and_then_started_on_the_target_unless_somebody_stops_it() {
+fn cold_migration_restarts_vm_on_target_unless_user_stops_it() {
     let mut cell = Cell::mobile(2);
     let epoch = cell.run(1, 1);
     cell.apply(migrate(&[(1, 2)], Cold)).unwrap();
-    assert_eq!(([1, 2].map(|host| want(&cell, host)), placed(&cell, 2)), (["stop", "nothing"], 1));
+    assert_eq!(
+        ([1, 2].map(|host| order_kind(&cell, host)), placed(&cell, 2)),
+        (["stop", "nothing"], 1)
+    );
     assert_eq!(cell.moved(1, 2), Change::Nothing);
     cell.exited(1, 1, epoch, 143);
     assert_eq!((cell.state_name(1), cell.host_of(1), placed(&cell, 2)), ("starting", Some(2), 1));
@@ -305,7 +311,7 @@ fn a_cold_one_is_stopped_and_then_started_on_the_target_unless_somebody_stops_it
 }
 
 #[test]
-fn a_cold_one_whose_target_will_not_do_any_more_waits_for_any_host() {
+fn cold_migration_to_unavailable_target_requeues_vm() {
     let mut cell = Cell::mobile(2);
     let epoch = cell.run(1, 1);
     cell.apply(migrate(&[(1, 2)], Cold)).unwrap();
@@ -315,8 +321,8 @@ fn a_cold_one_whose_target_will_not_do_any_more_waits_for_any_host() {
 }
 
 #[test]
-fn a_snapshot_keeps_open_and_ended_ones_and_the_oldest_are_forgotten() {
-    let mut cell = under_way();
+fn snapshot_preserves_open_migrations_and_capped_history() {
+    let mut cell = migrating_cell();
     let mut fleet = cell.fleet.clone();
     for turn in 0..1100_u64 {
         let open = fleet.migration_of(vm_id(1)).unwrap().clone();
@@ -335,18 +341,18 @@ fn a_snapshot_keeps_open_and_ended_ones_and_the_oldest_are_forgotten() {
         (cell.fleet.state_hash(), cell.fleet.encode()),
         (fleet.state_hash(), fleet.encode())
     );
-    assert_eq!(want(&cell, 2), "receive");
+    assert_eq!(order_kind(&cell, 2), "receive");
 }
 
 #[test]
-fn a_restored_cell_finds_a_run_where_it_moved_under_the_same_epoch() {
-    let mut cell = under_way();
+fn restored_cell_adopts_migrated_run_with_same_epoch() {
+    let mut cell = migrating_cell();
     let run = run_order(&cell.fleet, host_id(1), cell.fleet.container(vm_id(1)).unwrap()).unwrap();
     let (container, datastore, started_at) = (vm_id(1), store_id(100), Some(Timestamp(5)));
     let found = FoundVm { container, epoch: Epoch(1), datastore, started_at, run };
     let found = Fact::VmFound(Box::new(found));
     assert_eq!(cell.observe(3, found.clone()), Change::Nothing, "without a restore it is made up");
-    cell.fleet.begin_anew(cell.index, Incarnation(1_700_000_000));
+    cell.fleet.start_new_incarnation(cell.index, Incarnation(1_700_000_000));
     assert_eq!((cell.fleet.migrations().len(), placed(&cell, 2)), (0, 0));
     cell.observe(3, found.clone());
     assert_eq!((cell.state_name(1), cell.host_of(1)), ("running", Some(3)));
@@ -355,7 +361,7 @@ fn a_restored_cell_finds_a_run_where_it_moved_under_the_same_epoch() {
 }
 
 #[test]
-fn a_start_that_fails_after_a_cold_move_is_tried_again_by_the_restart_policy() {
+fn restart_policy_retries_failed_start_after_cold_migration() {
     let mut cell = Cell::mobile(2);
     let restart = berth_model::RestartPolicy::Always;
     cell.create_spec(1, 100, berth_model::ContainerSpec { restart, ..spec(demand()) });

@@ -4,17 +4,19 @@
 use super::super::Fleet;
 use super::super::testing::*;
 use super::oracle;
-use super::random::drawing::{about_migrations, about_tenants, aimed, numbered, step};
+use super::random::strategies::{
+    migration_commands, step, tenant_commands, with_current_job, with_migration_number,
+};
 use crate::mobility::{Mover, Usage, advise, drain_status};
 use berth_model::availability::BalancingMode;
 use berth_model::command::Command;
 use berth_model::{CommandBody, EndpointId, HostFacts, Timestamp};
 use proptest::prelude::*;
 
-fn focused() -> impl Strategy<Value = Command> {
+fn migration_command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        5 => about_migrations().prop_map(|body| command(ENDPOINT, body)),
-        1 => about_tenants().prop_map(|body| command(EndpointId::SYSTEM, body)),
+        5 => migration_commands().prop_map(|body| command(ENDPOINT, body)),
+        1 => tenant_commands().prop_map(|body| command(EndpointId::SYSTEM, body)),
     ]
 }
 
@@ -22,8 +24,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn whatever_comes_while_things_move_the_fleet_stays_whole_and_takes_what_is_planned(
-        steps in prop::collection::vec((step(), prop::option::of(focused())), 1..50),
+    fn random_commands_during_migrations_preserve_invariants_and_plans_apply(
+        steps in prop::collection::vec((step(), prop::option::of(migration_command())), 1..50),
     ) {
         let mut cell = Cell::mobile(3);
         cell.host(4, HostFacts { cluster: "side".to_owned(), ..Cell::mobile_facts(4) });
@@ -35,18 +37,18 @@ proptest! {
             policy.balancing.mode = BalancingMode::Automatic;
         });
         let (mut mover, usage) = (Mover::default(), Usage::default());
-        for ((drawn, pass, plans), moving) in steps {
-            let drawn = moving.unwrap_or(drawn);
-            let drawn = numbered(&cell.fleet, aimed(&cell.fleet, drawn));
-            cell.time += pass;
+        for ((random_command, elapsed_ms, run_planner), migration_step) in steps {
+            let random_command = migration_step.unwrap_or(random_command);
+            let random_command = with_migration_number(&cell.fleet, with_current_job(&cell.fleet, random_command));
+            cell.time += elapsed_ms;
             let (before, mut idle) = (cell.fleet.clone(), cell.fleet.clone());
-            if cell.apply_command(drawn).is_err() {
+            if cell.apply_command(random_command).is_err() {
                 idle.advance(cell.index, Timestamp(cell.time));
                 prop_assert_eq!(idle.encode(), cell.fleet.encode());
             }
             oracle::check_step(&before, &cell.fleet)?;
             let now = Timestamp(cell.time);
-            for proposal in if plans { mover.plan(&cell.fleet, &usage, now) } else { Vec::new() } {
+            for proposal in if run_planner { mover.plan(&cell.fleet, &usage, now) } else { Vec::new() } {
                 let (before, body): (_, CommandBody) = (cell.fleet.clone(), proposal.command());
                 // Undo the test cell's clock tick, so that nothing expires or restarts between
                 // planning and applying.

@@ -15,10 +15,10 @@ use berth_model::{
 
 /// Returns a cell in which host n has only the local datastore 100 + n. Container VM 1 runs on host
 /// 1, with its image and volume 1 on that host's datastore.
-fn apart(hosts: u8) -> Cell {
+fn cell_with_local_datastores(hosts: u8) -> Cell {
     let mut cell = Cell::new();
     cell.raise_level(FeatureLevel::NEWEST);
-    (1..=hosts).for_each(|n| mirroring(&mut cell, n, &[100 + n]));
+    (1..=hosts).for_each(|n| add_mirroring_host(&mut cell, n, &[100 + n]));
     cell.apply(new_image(&["busybox:latest"], 101)).unwrap();
     cell.apply_as_system(set_store(DEFAULT_STORE, Some(any_datastore()))).unwrap();
     cell.create_volume(new_volume(1, 101)).unwrap();
@@ -27,7 +27,7 @@ fn apart(hosts: u8) -> Cell {
     cell
 }
 
-fn mirroring(cell: &mut Cell, n: u8, datastores: &[u8]) {
+fn add_mirroring_host(cell: &mut Cell, n: u8, datastores: &[u8]) {
     let mut facts = migrating(storing(n, datastores));
     facts.labels.insert(MIRRORS_LABEL.to_owned(), "1".to_owned());
     cell.host(n, facts);
@@ -38,7 +38,7 @@ fn charged(cell: &Cell) -> [Bytes; 2] {
 }
 
 /// Returns the numbers of the datastores that store VM 1's delta disk and volume 1.
-fn places(cell: &Cell) -> [u8; 2] {
+fn disk_datastores(cell: &Cell) -> [u8; 2] {
     let (vm, volume) = (cell.fleet.container(vm_id(1)), cell.fleet.volume(volume_id(1)));
     [vm.unwrap().datastore, volume.unwrap().datastore()].map(|id| id.unwrap().as_bytes()[0])
 }
@@ -62,22 +62,22 @@ fn refusal(cell: &mut Cell, body: CommandBody) -> String {
 }
 
 #[test]
-fn disks_are_charged_at_both_ends_until_the_run_has_moved_and_the_old_ones_are_deleted() {
-    let mut cell = apart(2);
+fn disks_are_charged_on_both_datastores_until_source_copies_are_deleted() {
+    let mut cell = cell_with_local_datastores(2);
     let [all, _] = charged(&cell);
     cell.apply(migrate(&[(1, 2)], Live)).unwrap();
-    assert_eq!((charged(&cell), places(&cell)), ([all, all], [101, 101]));
-    let told = assignment_for(&cell.fleet, host_id(2)).vms.remove(&vm_id(1)).unwrap();
-    let Want::Receive { run, order } = told.want else { panic!("{told:?}") };
+    assert_eq!((charged(&cell), disk_datastores(&cell)), ([all, all], [101, 101]));
+    let vm_order = assignment_for(&cell.fleet, host_id(2)).vms.remove(&vm_id(1)).unwrap();
+    let Want::Receive { run, order } = vm_order.want else { panic!("{vm_order:?}") };
     let Some(Mount::Volume(mount)) = run.spec.mounts().next() else { panic!("{run:?}") };
     let volume = mount.found.unwrap().datastore().unwrap();
     let image = order.copies.image.as_ref().unwrap().to;
-    assert_eq!([told.datastore, volume, run.image_datastore, image], [store_id(102); 4]);
+    assert_eq!([vm_order.datastore, volume, run.image_datastore, image], [store_id(102); 4]);
     assert_eq!(Fleet::decode(&cell.fleet.encode()).unwrap().state_hash(), cell.fleet.state_hash());
 
     cell.moved(1, 1);
     assert_eq!(
-        (places(&cell), discards(&cell, 1), discards(&cell, 2)),
+        (disk_datastores(&cell), discards(&cell, 1), discards(&cell, 2)),
         ([102; 2], Some(101), None)
     );
     let now = assignment_for(&cell.fleet, host_id(2)).vms.remove(&vm_id(1)).unwrap();
@@ -95,13 +95,13 @@ fn disks_are_charged_at_both_ends_until_the_run_has_moved_and_the_old_ones_are_d
 }
 
 #[test]
-fn copies_of_one_that_stayed_are_deleted_and_those_of_one_that_was_forgotten_are_not() {
-    let mut cell = apart(2);
+fn target_copies_are_deleted_after_failure_but_not_after_restore() {
+    let mut cell = cell_with_local_datastores(2);
     let before = charged(&cell);
     cell.apply(migrate(&[(1, 2)], Live)).unwrap();
     cell.stayed(1, 2);
     assert_eq!(
-        (places(&cell), discards(&cell, 1), discards(&cell, 2)),
+        (disk_datastores(&cell), discards(&cell, 1), discards(&cell, 2)),
         ([101; 2], None, Some(102))
     );
     let cleared = end_job(&mut cell, None);
@@ -110,55 +110,55 @@ fn copies_of_one_that_stayed_are_deleted_and_those_of_one_that_was_forgotten_are
     assert_eq!(charged(&cell), before);
 
     cell.apply(migrate(&[(1, 2)], Live)).unwrap();
-    cell.fleet.begin_anew(cell.index, Incarnation(1_700_000_000));
-    assert_eq!((discards(&cell, 2), cell.fleet.volumes_at_work().count()), (None, 0));
+    cell.fleet.start_new_incarnation(cell.index, Incarnation(1_700_000_000));
+    assert_eq!((discards(&cell, 2), cell.fleet.busy_volumes().count()), (None, 0));
 }
 
 #[test]
-fn no_delta_goes_where_a_host_that_has_lost_the_datastore_is_still_to_delete_one() {
-    let mut cell = apart(2);
-    mirroring(&mut cell, 3, &[102]);
+fn migration_is_refused_while_target_datastore_has_pending_delta_deletion() {
+    let mut cell = cell_with_local_datastores(2);
+    add_mirroring_host(&mut cell, 3, &[102]);
     cell.apply(migrate(&[(1, 2)], Live)).unwrap();
-    mirroring(&mut cell, 2, &[]);
+    add_mirroring_host(&mut cell, 2, &[]);
     cell.stayed(1, 1);
     end_job(&mut cell, None);
     assert!(refusal(&mut cell, migrate(&[(1, 3)], Live)).contains("still being deleted"));
 }
 
 #[test]
-fn what_is_not_copied_is_refused_by_name() {
-    let mut cell = apart(2);
+fn storage_migration_refusals_state_their_reason() {
+    let mut cell = cell_with_local_datastores(2);
     let live = || migrate(&[(1, 2)], Live);
     assert!(refusal(&mut cell, migrate(&[(1, 2)], Cold)).contains("only by a live migration"));
-    let shut = |maintenance| CommandBody::SetDatastoreMaintenance {
+    let set_maintenance = |maintenance| CommandBody::SetDatastoreMaintenance {
         datastore: store_id(102),
         maintenance,
     };
-    cell.apply_as_system(shut(true)).unwrap();
+    cell.apply_as_system(set_maintenance(true)).unwrap();
     assert!(refusal(&mut cell, live()).contains("host-2 cannot run it"));
-    cell.apply_as_system(shut(false)).unwrap();
+    cell.apply_as_system(set_maintenance(false)).unwrap();
     cell.create_spec(2, 101, mounting(&[(1, true)]));
     assert!(refusal(&mut cell, live()).contains("volume data-1 is also used by another container"));
     let work = Box::new(VolumeWork::Snapshot { name: "one".to_owned(), keep: 0 });
     cell.apply(CommandBody::StartVolumeJob { id: volume_id(1), work }).unwrap();
-    let taken = VolumeSnapshot { name: "one".to_owned(), taken_at: Timestamp(1) };
-    end_job(&mut cell, Some(vec![taken]));
+    let snapshot = VolumeSnapshot { name: "one".to_owned(), taken_at: Timestamp(1) };
+    end_job(&mut cell, Some(vec![snapshot]));
     assert!(refusal(&mut cell, live()).contains("volume data-1 has snapshots"));
 }
 
 #[test]
-fn a_drain_copies_disks_but_rather_takes_a_host_that_reaches_them() {
-    let mut cell = apart(2);
+fn drain_copies_disks_but_prefers_host_with_shared_datastore() {
+    let mut cell = cell_with_local_datastores(2);
     cell.apply_as_system(CommandBody::DrainHost { host: host_id(1) }).unwrap();
     let planned = Mover::default().plan(&cell.fleet, &Usage::default(), Timestamp(cell.time));
     assert_eq!(planned[0].moves[0].to, host_id(2));
-    mirroring(&mut cell, 3, &[101]);
+    add_mirroring_host(&mut cell, 3, &[101]);
     assert_eq!(moves_for(&cell.fleet, vm_id(1), None, false).unwrap()[0].to, host_id(3));
 }
 
 #[test]
-fn how_far_it_is_counts_from_its_source_alone() {
-    let mut cell = apart(2);
+fn only_source_host_can_report_migration_progress() {
+    let mut cell = cell_with_local_datastores(2);
     cell.apply(migrate(&[(1, 2)], Live)).unwrap();
     let number = cell.fleet.migration_of(vm_id(1)).unwrap().number;
     let progress = Progress { left: Bytes(1), total: Bytes(2) };

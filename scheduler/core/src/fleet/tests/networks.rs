@@ -37,7 +37,7 @@ pub(super) fn addresses(cell: &Cell, n: u8) -> Vec<String> {
     cell.attachments(n).nics.iter().map(|nic| nic.address.to_string()).collect()
 }
 
-pub(super) fn taken(cell: &Cell, n: u8) -> Vec<u16> {
+pub(super) fn host_ports(cell: &Cell, n: u8) -> Vec<u16> {
     cell.attachments(n).ports.iter().map(|port| port.taken).collect()
 }
 
@@ -45,15 +45,15 @@ fn subnet(cell: &Cell, id: NetworkId) -> String {
     cell.fleet.network(id).unwrap().subnet.to_string()
 }
 
-fn drawn(n: u8, name: &str) -> NewNetwork {
+fn auto_subnet_network(n: u8, name: &str) -> NewNetwork {
     NewNetwork { name: name.to_owned(), subnet: None, ..new_network(n) }
 }
 
 /// Returns the network name and action of each Docker network event after log index `after`.
-fn told(cell: &Cell, after: u64) -> Vec<(String, DockerAction)> {
-    let all = cell.fleet.happenings_after(after).unwrap().map(|happening| &happening.told);
-    let networks = all.filter_map(|told| match &told.subject {
-        DockerEventSubject::Network { name, .. } => Some((name.clone(), told.deed.clone())),
+fn network_events(cell: &Cell, after: u64) -> Vec<(String, DockerAction)> {
+    let all = cell.fleet.all_docker_events_after(after).unwrap().map(|record| &record.told);
+    let networks = all.filter_map(|event| match &event.subject {
+        DockerEventSubject::Network { name, .. } => Some((name.clone(), event.deed.clone())),
         DockerEventSubject::Container { .. }
         | DockerEventSubject::Image { .. }
         | DockerEventSubject::Volume { .. } => None,
@@ -62,20 +62,20 @@ fn told(cell: &Cell, after: u64) -> Vec<(String, DockerAction)> {
 }
 
 #[test]
-fn subnets_are_drawn_as_docker_draws_them_and_never_overlap_in_one_endpoint() {
+fn subnets_follow_docker_pools_and_never_overlap_within_endpoint() {
     let mut cell = Cell::with_networks(1);
-    cell.create_network(drawn(3, "a")).unwrap();
-    cell.create_network(drawn(4, DEFAULT_NETWORK)).unwrap();
-    cell.create_network(drawn(5, "b")).unwrap();
+    cell.create_network(auto_subnet_network(3, "a")).unwrap();
+    cell.create_network(auto_subnet_network(4, DEFAULT_NETWORK)).unwrap();
+    cell.create_network(auto_subnet_network(5, "b")).unwrap();
     let subnets = [3, 4, 5].map(|n| subnet(&cell, network_id(n)));
     assert_eq!(subnets, ["172.18.0.0/16", "172.17.0.0/16", "172.19.0.0/16"]);
     cell.apply(remove_network(3)).unwrap();
-    cell.create_network(drawn(6, "c")).unwrap();
+    cell.create_network(auto_subnet_network(6, "c")).unwrap();
     assert_eq!(subnet(&cell, network_id(6)), "172.18.0.0/16");
     // Twelve more networks exhaust the first address pool, and allocation continues in the next
     // pool.
     for n in 7..=19 {
-        cell.create_network(drawn(n, &format!("n{n}"))).unwrap();
+        cell.create_network(auto_subnet_network(n, &format!("n{n}"))).unwrap();
     }
     assert_eq!(subnet(&cell, network_id(18)), "172.31.0.0/16");
     assert_eq!(subnet(&cell, network_id(19)), "192.168.0.0/20");
@@ -95,14 +95,14 @@ fn subnets_are_drawn_as_docker_draws_them_and_never_overlap_in_one_endpoint() {
 }
 
 #[test]
-fn what_is_wrong_with_a_network_is_said() {
+fn invalid_network_definitions_are_refused() {
     let mut cell = Cell::with_networks(1);
     let name = "net-1".to_owned();
     let named = cell.create_network(NewNetwork { name: name.clone(), ..new_network(3) });
     let kind = NameKind::Network;
     assert_eq!(named, Err(Rejection::NameTaken { kind, name, holder: None }));
     let outside = Ipv4Addr::new(10, 4, 0, 1);
-    let wrong: [fn(&mut NewNetwork, Ipv4Addr); 12] = [
+    let invalid_changes: [fn(&mut NewNetwork, Ipv4Addr); 12] = [
         |new, _| new.name = "a/b".to_owned(),
         |new, _| new.id = network_id(1),
         |new, _| new.mtu = 1401,
@@ -119,7 +119,7 @@ fn what_is_wrong_with_a_network_is_said() {
         |new, outside| new.subnet = Some(Subnet { address: outside, prefix: 24 }),
         |new, _| new.labels = [("note".to_owned(), "x".repeat(16 << 10))].into(),
     ];
-    for (n, change) in wrong.into_iter().enumerate() {
+    for (n, change) in invalid_changes.into_iter().enumerate() {
         let mut new = new_network(3);
         change(&mut new, outside);
         let refused = cell.create_network(new);
@@ -128,7 +128,7 @@ fn what_is_wrong_with_a_network_is_said() {
 }
 
 #[test]
-fn a_subnet_in_which_no_machine_can_be_is_refused() {
+fn special_purpose_subnets_are_refused() {
     let mut cell = Cell::with_networks(1);
     let ipv4 = ["0.1.0.0/16", "127.5.0.0/24", "224.1.0.0/16", "240.0.0.0/8", "255.255.255.0/24"];
     let ipv4 =
@@ -146,7 +146,7 @@ fn a_subnet_in_which_no_machine_can_be_is_refused() {
 }
 
 #[test]
-fn an_address_is_held_until_its_holder_goes_and_then_drawn_next() {
+fn allocated_address_is_held_until_removal_and_then_reused() {
     let mut cell = Cell::with_networks(1);
     for n in 1..=5 {
         cell.create_spec(n, 100, attached(vec![nic(1)], Vec::new()));
@@ -169,7 +169,7 @@ fn an_address_is_held_until_its_holder_goes_and_then_drawn_next() {
 }
 
 #[test]
-fn an_address_of_the_clients_choice_is_one_that_a_container_may_have() {
+fn static_address_must_be_usable_host_address_in_subnet() {
     let mut cell = Cell::with_networks(1);
     let reserved = [("router".to_owned(), Ipv4Addr::new(10, 3, 0, 2))].into();
     cell.create_network(NewNetwork { reserved, ..new_network(3) }).unwrap();
@@ -183,26 +183,26 @@ fn an_address_of_the_clients_choice_is_one_that_a_container_may_have() {
     for address in ["10.3.0.0", "10.3.0.1", "10.3.0.2", "10.3.0.7", "10.4.0.2"] {
         assert!(matches!(create(at(3, address)), Err(Rejection::Invalid { .. })), "{address}");
     }
-    let group = Nic { mac: [1, 0, 0, 0, 0, 1], ..nic(3) };
-    assert!(matches!(create(group), Err(Rejection::Invalid { .. })));
+    let multicast = Nic { mac: [1, 0, 0, 0, 0, 1], ..nic(3) };
+    assert!(matches!(create(multicast), Err(Rejection::Invalid { .. })));
     assert_eq!(create(nic(9)), Err(Rejection::NoSuchNetwork(network_id(9).to_string())));
     let twice = new_container(4, attached(vec![nic(1), nic(1)], Vec::new()));
     assert!(matches!(cell.apply(twice), Err(Rejection::Invalid { .. })));
 }
 
 #[test]
-fn a_restored_cell_can_be_told_of_each_container_with_its_networks() {
+fn container_with_its_networks_must_fit_in_roll_call_report() {
     let mut cell = Cell::with_networks(1);
-    let called = |length| Nic { aliases: vec!["x".repeat(length)], ..nic(1) };
-    let refused = cell.apply(new_container(1, attached(vec![called(4 << 10)], Vec::new())));
+    let nic_with_alias = |length| Nic { aliases: vec!["x".repeat(length)], ..nic(1) };
+    let refused = cell.apply(new_container(1, attached(vec![nic_with_alias(4 << 10)], Vec::new())));
     assert!(refused.unwrap_err().to_string().contains("size of aliases and links"));
-    let described = |length| ContainerSpec {
+    let spec_with_environment = |length| ContainerSpec {
         environment: vec!["x".repeat(length)],
-        ..attached(vec![called(4000)], Vec::new())
+        ..attached(vec![nic_with_alias(4000)], Vec::new())
     };
-    let refused = cell.apply(new_container(1, described(895 << 10))).unwrap_err();
+    let refused = cell.apply(new_container(1, spec_with_environment(895 << 10))).unwrap_err();
     assert!(refused.to_string().contains("at most 917504 bytes in total"), "{refused}");
-    cell.create_spec(1, 100, described(885 << 10));
+    cell.create_spec(1, 100, spec_with_environment(885 << 10));
     cell.apply(connect(1, nic(2))).unwrap();
     let labels = [("note".to_owned(), "x".repeat(15 << 10))].into();
     cell.create_network(NewNetwork { labels, ..new_network(3) }).unwrap();
@@ -212,24 +212,24 @@ fn a_restored_cell_can_be_told_of_each_container_with_its_networks() {
 }
 
 #[test]
-fn what_runs_comes_to_networks_and_leaves_them() {
+fn running_container_connects_to_and_disconnects_from_networks() {
     let mut cell = Cell::with_networks(1);
     cell.create_spec(1, 100, attached(vec![nic(1)], Vec::new()));
     let since = cell.index;
     let epoch = cell.run(1, 1);
-    let deed = |name: &str, deed: DockerAction| (name.to_owned(), deed);
-    assert_eq!(told(&cell, since), [deed("net-1", DockerAction::Connected)]);
+    let event = |name: &str, event: DockerAction| (name.to_owned(), event);
+    assert_eq!(network_events(&cell, since), [event("net-1", DockerAction::Connected)]);
     let since = cell.index;
     cell.apply(connect(1, nic(2))).unwrap();
     assert_eq!(cell.fleet.hosts_changed_since(since).count(), 1, "its node is told");
-    assert_eq!(told(&cell, since), [deed("net-2", DockerAction::Connected)]);
+    assert_eq!(network_events(&cell, since), [event("net-2", DockerAction::Connected)]);
     let Want::Run(run) = &assignment_for(&cell.fleet, host_id(1)).vms[&vm_id(1)].want else {
         panic!("it runs");
     };
     let nics = &run.spec.network.attachments().unwrap().nics;
     let found = |nic: &Nic| (nic.slot, nic.found.as_ref().unwrap().name.clone());
-    let told_to_node: Vec<_> = nics.iter().map(found).collect();
-    assert_eq!(told_to_node, [(0, "net-1".to_owned()), (1, "net-2".to_owned())]);
+    let assigned_nics: Vec<_> = nics.iter().map(found).collect();
+    assert_eq!(assigned_nics, [(0, "net-1".to_owned()), (1, "net-2".to_owned())]);
 
     let again = cell.apply(connect(1, nic(2))).unwrap_err();
     assert!(
@@ -243,8 +243,8 @@ fn what_runs_comes_to_networks_and_leaves_them() {
     assert_eq!(cell.attachments(1).nics[1].slot, 0, "the least that is free");
     let since = cell.index;
     cell.exited(1, 1, epoch, 0);
-    let left = ["net-1", "net-2"].map(|name| deed(name, DockerAction::Disconnected));
-    assert_eq!(told(&cell, since), left);
+    let left = ["net-1", "net-2"].map(|name| event(name, DockerAction::Disconnected));
+    assert_eq!(network_events(&cell, since), left);
 
     // A stopped container VM does not block the removal of a network.
     cell.apply(remove_network(1)).unwrap();
@@ -258,7 +258,7 @@ fn what_runs_comes_to_networks_and_leaves_them() {
 }
 
 #[test]
-fn a_port_is_that_of_the_first_who_starts() {
+fn published_port_goes_to_first_container_that_starts() {
     let mut cell = Cell::with_networks(1);
     for (n, ports) in [(1, vec![port(80, 80)]), (2, vec![port(80, 80)]), (3, vec![port(80, 82); 2])]
     {
@@ -269,7 +269,7 @@ fn a_port_is_that_of_the_first_who_starts() {
     let (port, holder) = ("0.0.0.0:80".to_owned(), "container vm-1".to_owned());
     assert_eq!(refused, Err(Rejection::PortTaken { port, holder }));
     cell.run(3, 1);
-    assert_eq!(taken(&cell, 3), [81, 82]);
+    assert_eq!(host_ports(&cell, 3), [81, 82]);
     // The container keeps its port during a client-requested restart.
     cell.apply(CommandBody::RestartContainer { id: vm_id(1), order: None }).unwrap();
     cell.exited(1, 1, epoch, 0);
@@ -277,11 +277,11 @@ fn a_port_is_that_of_the_first_who_starts() {
     assert!(cell.apply(start(2)).is_err());
     cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
     cell.apply(start(2)).unwrap();
-    assert_eq!(taken(&cell, 2), [80]);
+    assert_eq!(host_ports(&cell, 2), [80]);
 }
 
 #[test]
-fn a_container_publishes_no_more_ports_than_a_start_can_look_for() {
+fn published_ports_per_container_are_capped() {
     let mut cell = Cell::with_networks(1);
     let with = |count| attached(vec![nic(1)], vec![port(0, 0); count]);
     cell.apply(new_container(1, with(256))).unwrap();
@@ -290,7 +290,7 @@ fn a_container_publishes_no_more_ports_than_a_start_can_look_for() {
 }
 
 #[test]
-fn a_port_of_one_address_excludes_that_of_all_and_no_other() {
+fn port_on_specific_address_conflicts_with_wildcard_but_not_other_addresses() {
     let mut cell = Cell::with_networks(2);
     let own = |last| PublishedPort { address: Ipv4Addr::new(192, 0, 2, last), ..port(80, 80) };
     for (n, port) in [(1, own(1)), (2, own(2)), (3, port(80, 80)), (4, port(0, 0))] {
@@ -300,11 +300,11 @@ fn a_port_of_one_address_excludes_that_of_all_and_no_other() {
     cell.run(2, 1);
     assert!(matches!(cell.apply(start(3)), Err(Rejection::PortTaken { .. })));
     cell.run(4, 1);
-    assert_eq!(taken(&cell, 4), [32_768]);
+    assert_eq!(host_ports(&cell, 4), [32_768]);
 }
 
 #[test]
-fn a_restart_by_policy_waits_for_its_port() {
+fn policy_restart_waits_until_published_port_is_free() {
     let mut cell = Cell::with_networks(1);
     let own = attached(vec![nic(1)], vec![port(80, 80)]);
     cell.create_spec(1, 100, ContainerSpec { restart: RestartPolicy::Always, ..own.clone() });
@@ -312,26 +312,26 @@ fn a_restart_by_policy_waits_for_its_port() {
     let epoch = cell.run(1, 1);
     cell.exited(1, 1, epoch, 1);
     let other = cell.run(2, 1);
-    let pass = |cell: &mut Cell| {
-        cell.time = cell.fleet.next_expiry().expect("it is started again").0;
+    let advance_to_next_expiry = |cell: &mut Cell| {
+        cell.time = cell.fleet.next_expiry().expect("a restart is scheduled").0;
         cell.apply(CommandBody::Release { ids: Vec::new() }).unwrap();
     };
-    pass(&mut cell);
+    advance_to_next_expiry(&mut cell);
     assert_eq!(cell.state_name(1), "exited");
     cell.exited(2, 1, other, 0);
-    pass(&mut cell);
-    assert_eq!((cell.state_name(1), taken(&cell, 1)), ("waiting", vec![80]));
+    advance_to_next_expiry(&mut cell);
+    assert_eq!((cell.state_name(1), host_ports(&cell, 1)), ("waiting", vec![80]));
 }
 
 #[test]
-fn others_find_it_by_its_names_where_it_runs() {
+fn neighbour_entry_tracks_container_names_and_switch() {
     let mut cell = Cell::with_networks(2);
     let aliases = vec!["Web".to_owned(), "vm-1".to_owned()];
     cell.create_spec(1, 100, attached(vec![Nic { aliases, ..nic(1) }], vec![port(80, 80)]));
     cell.run(1, 2);
     let neighbour = |cell: &Cell| {
         let all = cell.fleet.network_locations().neighbours;
-        let one = all.values().next().expect("one that runs");
+        let one = all.values().next().expect("the running container has a neighbour entry");
         (one.names.join(" "), one.at)
     };
     let id = vm_id(1).short();
@@ -352,7 +352,7 @@ fn others_find_it_by_its_names_where_it_runs() {
 }
 
 #[test]
-fn networks_are_known_at_their_level_unless_some_host_does_not_know_them() {
+fn network_support_requires_feature_level_and_switch_on_every_host() {
     let mut cell = Cell::new();
     assert!(!cell.fleet.knows_networks());
     let refused = cell.create_network(new_network(1));
@@ -370,7 +370,7 @@ fn networks_are_known_at_their_level_unless_some_host_does_not_know_them() {
 }
 
 #[test]
-fn a_host_without_a_switch_takes_networks_from_nobody_else() {
+fn host_without_switch_does_not_disable_existing_networks() {
     let mut cell = Cell::with_networks(1);
     cell.host(2, facts(2, "main", &[100]));
     assert!(cell.fleet.knows_networks());
@@ -382,9 +382,9 @@ fn a_host_without_a_switch_takes_networks_from_nobody_else() {
 }
 
 #[test]
-fn an_endpoint_goes_with_its_default_network_and_with_no_other() {
+fn endpoint_removal_deletes_default_network_and_is_blocked_by_others() {
     let mut cell = Cell::with_networks(1);
-    for new in [drawn(3, DEFAULT_NETWORK), drawn(4, "a")] {
+    for new in [auto_subnet_network(3, DEFAULT_NETWORK), auto_subnet_network(4, "a")] {
         let body = CommandBody::CreateNetwork(Box::new(new));
         cell.apply_command(command(OTHER_ENDPOINT, body)).unwrap();
     }
@@ -396,7 +396,7 @@ fn an_endpoint_goes_with_its_default_network_and_with_no_other() {
 }
 
 #[test]
-fn a_snapshot_has_networks_and_what_is_on_them() {
+fn snapshot_preserves_networks_and_attachments() {
     let mut cell = Cell::with_networks(1);
     cell.create_spec(1, 100, attached(vec![nic(1), nic(2)], vec![port(80, 80)]));
     cell.run(1, 1);
@@ -415,9 +415,9 @@ fn a_snapshot_has_networks_and_what_is_on_them() {
 
 /// Address allocation must not scan the earlier allocations, or this test would take minutes.
 #[test]
-fn a_network_holds_twenty_thousand() {
+fn network_scales_to_twenty_thousand_containers() {
     let mut cell = Cell::with_networks(1);
-    cell.create_network(drawn(3, "large")).unwrap();
+    cell.create_network(auto_subnet_network(3, "large")).unwrap();
     let mut fleet = cell.fleet.clone();
     let mut apply = |n: u32, body: CommandBody| {
         let (index, time) = (cell.index + u64::from(n), Timestamp(cell.time + u64::from(n)));

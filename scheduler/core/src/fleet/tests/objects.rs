@@ -13,7 +13,7 @@ use berth_model::{
 };
 
 #[test]
-fn nothing_but_a_bootstrap_is_taken_before_the_cell_is_set_up() {
+fn commands_are_rejected_before_bootstrap() {
     let mut cell = Cell::empty();
     let seen = CommandBody::HostSeen { host: host_id(1), facts: Box::new(facts(1, "main", &[1])) };
     assert_eq!(cell.apply(seen), Err(Rejection::NotBootstrapped));
@@ -24,7 +24,7 @@ fn nothing_but_a_bootstrap_is_taken_before_the_cell_is_set_up() {
 }
 
 #[test]
-fn a_cluster_name_is_taken_once_and_its_policy_has_bounds() {
+fn cluster_needs_unique_name_and_valid_policy() {
     let mut cell = Cell::new();
     let create = |n: u8, name: &str, policy: ClusterPolicy| CommandBody::CreateCluster {
         id: ClusterId::from_bytes([n; 16]),
@@ -46,7 +46,7 @@ fn a_cluster_name_is_taken_once_and_its_policy_has_bounds() {
 }
 
 #[test]
-fn the_system_endpoint_is_nobodys_to_create() {
+fn system_endpoint_cannot_be_created() {
     let mut cell = Cell::new();
     let create = CommandBody::CreateEndpoint {
         id: EndpointId::SYSTEM,
@@ -57,7 +57,7 @@ fn the_system_endpoint_is_nobodys_to_create() {
 }
 
 #[test]
-fn a_host_names_a_cluster_that_exists_and_a_name_that_is_free() {
+fn host_registration_needs_existing_cluster_and_unique_names() {
     let mut cell = Cell::shared(1);
     let seen = |n: u8, facts| CommandBody::HostSeen { host: host_id(n), facts: Box::new(facts) };
     assert_eq!(
@@ -79,7 +79,7 @@ fn a_host_names_a_cluster_that_exists_and_a_name_that_is_free() {
 }
 
 #[test]
-fn the_same_facts_again_change_nothing() {
+fn repeated_host_facts_only_reconnect_silent_host() {
     let mut cell = Cell::shared(1);
     let again =
         || CommandBody::HostSeen { host: host_id(1), facts: Box::new(facts(1, "main", &[100])) };
@@ -91,7 +91,7 @@ fn the_same_facts_again_change_nothing() {
 }
 
 #[test]
-fn a_datastore_knows_who_reaches_it() {
+fn datastore_tracks_hosts_that_reach_it() {
     let mut cell = Cell::shared(2);
     let hosts = |cell: &Cell, n| cell.fleet.datastore(store_id(n)).unwrap().hosts.len();
     assert_eq!(hosts(&cell, 100), 2);
@@ -100,7 +100,7 @@ fn a_datastore_knows_who_reaches_it() {
 }
 
 #[test]
-fn lowered_capacity_is_recorded_and_ends_nothing() {
+fn reduced_host_capacity_does_not_stop_running_vms() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);
     cell.run(2, 1);
@@ -116,7 +116,7 @@ fn lowered_capacity_is_recorded_and_ends_nothing() {
 }
 
 #[test]
-fn a_reference_moves_to_the_image_recorded_last() {
+fn reference_moves_to_most_recently_recorded_image() {
     let mut cell = Cell::shared(1);
     let other = ImageId::from_bytes([2; 32]);
     let newer = NewImage {
@@ -137,7 +137,7 @@ fn a_reference_moves_to_the_image_recorded_last() {
 }
 
 #[test]
-fn an_endpoint_does_not_see_anothers_images_but_the_system_sees_all() {
+fn images_are_visible_only_to_owner_and_system_endpoint() {
     let cell = Cell::shared(1);
     assert!(cell.fleet.image(OTHER_ENDPOINT, IMAGE).is_none());
     assert!(cell.fleet.image_by_reference(OTHER_ENDPOINT, "busybox:latest").is_none());
@@ -148,14 +148,14 @@ fn an_endpoint_does_not_see_anothers_images_but_the_system_sees_all() {
 }
 
 #[test]
-fn an_image_on_an_unknown_datastore_is_refused() {
+fn image_on_unknown_datastore_is_refused() {
     let mut cell = Cell::shared(1);
     let refused = cell.apply(new_image(&["a:b"], 77));
     assert_eq!(refused, Err(Rejection::NoSuchDatastore(store_id(77))));
 }
 
 #[test]
-fn a_prefix_finds_one_none_or_many() {
+fn id_prefix_lookup_reports_unique_missing_or_ambiguous_match() {
     let mut cell = Cell::shared(1);
     cell.apply(new_container(0x1a, spec(demand()))).unwrap();
     cell.apply(new_container(0x1b, spec(demand()))).unwrap();
@@ -176,7 +176,7 @@ fn a_prefix_finds_one_none_or_many() {
 }
 
 #[test]
-fn the_same_image_in_two_endpoints_is_one_to_the_system() {
+fn image_shared_by_two_endpoints_is_unambiguous_to_system_endpoint() {
     let mut cell = Cell::shared(1);
     cell.apply_command(command(OTHER_ENDPOINT, new_image(&["x:1"], 100))).unwrap();
     let found = cell.fleet.image_by_prefix(EndpointId::SYSTEM, "01");
@@ -189,7 +189,7 @@ fn remove(force: bool) -> CommandBody {
 }
 
 #[test]
-fn an_image_that_is_used_goes_by_force_alone_and_its_record_with_the_last_user() {
+fn force_removed_image_record_remains_until_last_container_is_removed() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     assert!(matches!(cell.apply(remove(false)), Err(Rejection::InUse { .. })));
@@ -211,7 +211,7 @@ fn an_image_that_is_used_goes_by_force_alone_and_its_record_with_the_last_user()
 }
 
 #[test]
-fn an_image_recorded_again_is_seen_again() {
+fn recording_removed_image_again_makes_it_visible() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);
     cell.apply(remove(true)).unwrap();
@@ -221,7 +221,7 @@ fn an_image_recorded_again_is_seen_again() {
 }
 
 #[test]
-fn a_tag_moves_and_taking_one_away_leaves_the_others() {
+fn removing_one_tag_preserves_other_tags() {
     let mut cell = Cell::shared(1);
     let tag =
         |reference: &str| CommandBody::TagImage { id: IMAGE, reference: reference.to_owned() };

@@ -12,26 +12,26 @@ use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A container VM or reservation, with the properties that rules evaluate.
-struct One<'a> {
+struct Occupant<'a> {
     owner: EndpointId,
     labels: &'a BTreeMap<String, String>,
     demand: &'a Demand,
     host: Option<HostId>,
     stores: BTreeSet<DatastoreId>,
     /// Whether this step placed the occupant (on its host, on its datastores).
-    fresh: (bool, bool),
+    newly_placed: (bool, bool),
 }
 
 type Outcome = Result<(), TestCaseError>;
 
 pub(super) fn check_step(before: &Fleet, after: &Fleet) -> Outcome {
-    limits(before, after)?;
-    quotas(before, after)?;
-    difference(before, after)?;
-    matching(after)
+    check_limits(before, after)?;
+    check_quotas(before, after)?;
+    check_diff(before, after)?;
+    check_rule_matching(after)
 }
 
-fn limits(before: &Fleet, after: &Fleet) -> Outcome {
+fn check_limits(before: &Fleet, after: &Fleet) -> Outcome {
     for host in after.hosts() {
         let was = before.host(host.id);
         let load_before = was.map(|host| before.load_of_host(host)).unwrap_or_default();
@@ -43,8 +43,8 @@ fn limits(before: &Fleet, after: &Fleet) -> Outcome {
         prop_assert!(load.reserved <= load_before.reserved.max(reservable));
         for (name, amount) in &host.held.resources {
             let was = held.resources.get(name).copied().unwrap_or(0);
-            let there = host.facts.supply.resources.get(name).copied().unwrap_or(0);
-            prop_assert!(*amount <= was.max(there));
+            let supply = host.facts.supply.resources.get(name).copied().unwrap_or(0);
+            prop_assert!(*amount <= was.max(supply));
         }
         for (position, bound) in host.held.numa.iter().enumerate() {
             let was = held.numa.get(position).copied().unwrap_or_default();
@@ -67,7 +67,7 @@ fn limits(before: &Fleet, after: &Fleet) -> Outcome {
     Ok(())
 }
 
-fn quotas(before: &Fleet, after: &Fleet) -> Outcome {
+fn check_quotas(before: &Fleet, after: &Fleet) -> Outcome {
     for endpoint in after.endpoints() {
         let (was, is) = (before.usage(endpoint.id), after.usage(endpoint.id));
         let quota = &endpoint.quota;
@@ -89,7 +89,7 @@ fn quotas(before: &Fleet, after: &Fleet) -> Outcome {
 }
 
 /// Checks the result of `diff` against a direct comparison of the two fleets.
-fn difference(before: &Fleet, after: &Fleet) -> Outcome {
+fn check_diff(before: &Fleet, after: &Fleet) -> Outcome {
     let diff = after.diff(before);
     let hosts: BTreeSet<HostId> = before.hosts().chain(after.hosts()).map(|host| host.id).collect();
     let changed: Vec<HostId> =
@@ -98,9 +98,9 @@ fn difference(before: &Fleet, after: &Fleet) -> Outcome {
     for host in after.hosts() {
         let was = before.host(host.id).map(|host| before.load_of_host(host)).unwrap_or_default();
         let load = after.load_of_host(host);
-        let told = diff.loads.iter().find(|change| change.host == host.id);
+        let reported = diff.loads.iter().find(|change| change.host == host.id);
         if load != was {
-            prop_assert_eq!(told.map(|change| (change.before, change.now)), Some((was, load)));
+            prop_assert_eq!(reported.map(|change| (change.before, change.now)), Some((was, load)));
         }
     }
     let stores: BTreeSet<DatastoreId> =
@@ -121,14 +121,15 @@ fn difference(before: &Fleet, after: &Fleet) -> Outcome {
 }
 
 /// Checks the indexed rule lookup against a linear scan of all rules.
-fn matching(fleet: &Fleet) -> Outcome {
+fn check_rule_matching(fleet: &Fleet) -> Outcome {
     for vm in fleet.containers() {
         let found = fleet.matched(vm.endpoint(), vm.labels());
-        let theirs = |owner: EndpointId| owner == EndpointId::SYSTEM || owner == vm.endpoint();
-        let all = fleet.rules().filter(|rule| theirs(rule.meta.endpoint));
+        let in_rule_scope =
+            |owner: EndpointId| owner == EndpointId::SYSTEM || owner == vm.endpoint();
+        let all = fleet.rules().filter(|rule| in_rule_scope(rule.meta.endpoint));
         let (mut required, preferred): (Vec<RuleMatch>, Vec<RuleMatch>) = all
             .filter_map(|rule| RuleMatch::of(rule, vm.labels()))
-            .partition(|spoken| spoken.rule.spec.strength == Strength::Required);
+            .partition(|rule_match| rule_match.rule.spec.strength == Strength::Required);
         let clusters = fleet.endpoint(vm.endpoint()).map(|endpoint| &endpoint.policy.clusters);
         if let Some(clusters) = clusters.filter(|clusters| !clusters.is_empty()) {
             required.insert(0, fleet.cluster_scope(clusters));
@@ -142,57 +143,67 @@ fn matching(fleet: &Fleet) -> Outcome {
 /// Checks by pairwise comparison that no placement made in this step violates a required rule.
 /// `alone` means that the step placed or ended nothing else.
 pub(super) fn check_rules(before: &Fleet, after: &Fleet, alone: bool) -> Outcome {
-    prop_assert_eq!(rule_against(before, after, after, alone), None);
+    prop_assert_eq!(violated_rule(before, after, after, alone), None);
     Ok(())
 }
 
 /// Describes the first required rule of `judge` that is violated by a placement made between
 /// `before` and `after`. All three fleets must have the same hosts.
-pub(super) fn rule_against(
+pub(super) fn violated_rule(
     before: &Fleet,
     after: &Fleet,
     judge: &Fleet,
     alone: bool,
 ) -> Option<String> {
-    let all = ones(before, after);
-    for one in all.iter().filter(|one| one.fresh.0 || one.fresh.1) {
+    let all = occupants(before, after);
+    for occupant in all.iter().filter(|occupant| occupant.newly_placed.0 || occupant.newly_placed.1)
+    {
         for rule in judge.rules().filter(|rule| rule.spec.strength == Strength::Required) {
-            let theirs = |other: &One<'_>| {
+            let in_rule_scope = |other: &Occupant<'_>| {
                 let owner = rule.meta.endpoint;
                 owner == EndpointId::SYSTEM || owner == other.owner
             };
-            let value = |other: &One<'_>| {
+            let value = |other: &Occupant<'_>| {
                 rule.spec.each.as_ref().map(|each| other.labels.get(each).cloned())
             };
-            if !theirs(one) || value(one) == Some(None) {
+            if !in_rule_scope(occupant) || value(occupant) == Some(None) {
                 continue;
             }
-            let others: Vec<&One<'_>> = all
+            let others: Vec<&Occupant<'_>> = all
                 .iter()
-                .filter(|other| !std::ptr::eq(*other, one))
-                .filter(|other| theirs(other) && value(other) == value(one))
+                .filter(|other| !std::ptr::eq(*other, occupant))
+                .filter(|other| in_rule_scope(other) && value(other) == value(occupant))
                 .collect();
-            if !keeps(judge, &rule.spec, one, &others, alone) {
-                return Some(format!("{rule:?} on {:?} {:?}", one.host, one.stores));
+            if !satisfies_rule(judge, &rule.spec, occupant, &others, alone) {
+                return Some(format!("{rule:?} on {:?} {:?}", occupant.host, occupant.stores));
             }
         }
     }
     None
 }
 
-fn keeps(fleet: &Fleet, spec: &RuleSpec, one: &One<'_>, others: &[&One<'_>], alone: bool) -> bool {
-    let subject = spec.selector.matches(one.labels);
+fn satisfies_rule(
+    fleet: &Fleet,
+    spec: &RuleSpec,
+    occupant: &Occupant<'_>,
+    others: &[&Occupant<'_>],
+    alone: bool,
+) -> bool {
+    let subject = spec.selector.matches(occupant.labels);
     let scope = match &spec.kind {
         RuleKind::Hosts { within, not } => {
-            let host = one.host.filter(|_| one.fresh.0 && subject).and_then(|id| fleet.host(id));
+            let host = occupant
+                .host
+                .filter(|_| occupant.newly_placed.0 && subject)
+                .and_then(|id| fleet.host(id));
             return host.is_none_or(|host| {
                 let cluster = &fleet.cluster(host.cluster).unwrap().name;
                 host_matches(within, host, cluster) != *not
             });
         }
         RuleKind::Datastores { within, not } => {
-            let mut stores = one.stores.iter().filter_map(|id| fleet.datastore(*id));
-            return !one.fresh.1
+            let mut stores = occupant.stores.iter().filter_map(|id| fleet.datastore(*id));
+            return !occupant.newly_placed.1
                 || !subject
                 || stores.all(|store| datastore_matches(within, store) != *not);
         }
@@ -203,13 +214,14 @@ fn keeps(fleet: &Fleet, spec: &RuleSpec, one: &One<'_>, others: &[&One<'_>], alo
         | RuleKind::Near { scope, .. }
         | RuleKind::Away { scope, .. } => scope,
     };
-    let fresh = if *scope == Scope::Datastore { one.fresh.1 } else { one.fresh.0 };
-    let own = buckets(fleet, one, scope);
-    if !fresh || (*scope == Scope::Datastore && own.is_empty()) {
+    let newly_placed =
+        if *scope == Scope::Datastore { occupant.newly_placed.1 } else { occupant.newly_placed.0 };
+    let own = buckets(fleet, occupant, scope);
+    if !newly_placed || (*scope == Scope::Datastore && own.is_empty()) {
         return true;
     }
-    let in_one = |other: &&&One<'_>| !buckets(fleet, other, scope).is_disjoint(&own);
-    let placed = |other: &&&One<'_>| !buckets(fleet, other, scope).is_empty();
+    let shares_bucket = |other: &&&Occupant<'_>| !buckets(fleet, other, scope).is_disjoint(&own);
+    let placed = |other: &&&Occupant<'_>| !buckets(fleet, other, scope).is_empty();
     let subjects = || {
         others
             .iter()
@@ -220,42 +232,47 @@ fn keeps(fleet: &Fleet, spec: &RuleSpec, one: &One<'_>, others: &[&One<'_>], alo
     let of = |selector: &Selector| {
         others.iter().copied().filter(|other| selector.matches(other.labels)).collect::<Vec<_>>()
     };
-    let somewhere = !own.is_empty();
+    let has_bucket = !own.is_empty();
     match &spec.kind {
         RuleKind::Together { .. } => {
             let subjects = subjects();
             let alone = !subjects.iter().any(|other| placed(&other));
-            !subject || somewhere && (alone || subjects.iter().any(|other| in_one(&other)))
+            !subject || has_bucket && (alone || subjects.iter().any(|other| shares_bucket(&other)))
         }
         RuleKind::Apart { unless_same, .. } => {
-            let label =
-                |other: &One<'_>| unless_same.as_ref().and_then(|l| other.labels.get(l).cloned());
-            let shares = |other: &One<'_>| label(one).is_some() && label(other) == label(one);
+            let label = |other: &Occupant<'_>| {
+                unless_same.as_ref().and_then(|l| other.labels.get(l).cloned())
+            };
+            let shares =
+                |other: &Occupant<'_>| label(occupant).is_some() && label(other) == label(occupant);
             let together = subjects();
             !subject
-                || somewhere
-                    && together.iter().filter(|other| in_one(other)).all(|other| shares(other))
+                || has_bucket
+                    && together
+                        .iter()
+                        .filter(|other| shares_bucket(other))
+                        .all(|other| shares(other))
         }
         RuleKind::AtMost { count, .. } => {
             let most = own.iter().map(|bucket| {
-                let held = |other: &&&One<'_>| buckets(fleet, other, scope).contains(bucket);
+                let held = |other: &&&Occupant<'_>| buckets(fleet, other, scope).contains(bucket);
                 1 + subjects().iter().filter(held).count()
             });
-            !subject || somewhere && most.max().unwrap_or(0) <= *count as usize
+            !subject || has_bucket && most.max().unwrap_or(0) <= *count as usize
         }
         RuleKind::Spread { max_skew, .. } => {
             if !subject || !alone {
-                return !subject || somewhere;
+                return !subject || has_bucket;
             }
             let subjects = subjects();
             let count = |bucket: &Bucket| {
-                let held = |other: &&&One<'_>| buckets(fleet, other, scope).contains(bucket);
+                let held = |other: &&&Occupant<'_>| buckets(fleet, other, scope).contains(bucket);
                 subjects.iter().filter(held).count()
             };
-            let matched = fleet.matched(one.owner, one.labels);
-            let wish = AdmissionRequest::run(one.demand, None).by(one.owner, &matched);
+            let matched = fleet.matched(occupant.owner, occupant.labels);
+            let request = AdmissionRequest::run(occupant.demand, None).by(occupant.owner, &matched);
             let open: Vec<&Host> =
-                fleet.hosts().filter(|host| fleet.could_take(host, &wish)).collect();
+                fleet.hosts().filter(|host| fleet.could_take(host, &request)).collect();
             let least = if *scope == Scope::Datastore {
                 let stores = open.iter().flat_map(|host| host.facts.datastores.keys().copied());
                 stores.map(|id| count(&Bucket::datastore(id))).min()
@@ -263,32 +280,33 @@ fn keeps(fleet: &Fleet, spec: &RuleSpec, one: &One<'_>, others: &[&One<'_>], alo
                 open.iter().filter_map(|host| fleet.bucket(host, scope)).map(|b| count(&b)).min()
             };
             let fullest = own.iter().map(count).max().unwrap_or(0) + 1;
-            somewhere && fullest <= least.unwrap_or(0) + *max_skew as usize
+            has_bucket && fullest <= least.unwrap_or(0) + *max_skew as usize
         }
         RuleKind::Near { with, .. } => {
-            let company = of(with);
-            let first = with.matches(one.labels) && !company.iter().any(|other| placed(&other));
-            !subject || somewhere && (first || company.iter().any(|other| in_one(&other)))
+            let anchors = of(with);
+            let first =
+                with.matches(occupant.labels) && !anchors.iter().any(|other| placed(&other));
+            !subject || has_bucket && (first || anchors.iter().any(|other| shares_bucket(&other)))
         }
         RuleKind::Away { from, .. } => {
-            let peer = from.matches(one.labels);
-            let far = !subject || !of(from).iter().any(|other| in_one(&other));
-            let other_way = !peer || !subjects().iter().any(|other| in_one(&other));
-            !(subject || peer) || somewhere && far && other_way
+            let peer = from.matches(occupant.labels);
+            let far = !subject || !of(from).iter().any(|other| shares_bucket(&other));
+            let other_way = !peer || !subjects().iter().any(|other| shares_bucket(&other));
+            !(subject || peer) || has_bucket && far && other_way
         }
         RuleKind::Hosts { .. } | RuleKind::Datastores { .. } => true,
     }
 }
 
-fn buckets(fleet: &Fleet, one: &One<'_>, scope: &Scope) -> BTreeSet<Bucket> {
+fn buckets(fleet: &Fleet, occupant: &Occupant<'_>, scope: &Scope) -> BTreeSet<Bucket> {
     if *scope == Scope::Datastore {
-        return one.stores.iter().copied().map(Bucket::datastore).collect();
+        return occupant.stores.iter().copied().map(Bucket::datastore).collect();
     }
-    let host = one.host.and_then(|id| fleet.host(id));
+    let host = occupant.host.and_then(|id| fleet.host(id));
     host.and_then(|host| fleet.bucket(host, scope)).into_iter().collect()
 }
 
-fn ones<'a>(before: &Fleet, after: &'a Fleet) -> Vec<One<'a>> {
+fn occupants<'a>(before: &Fleet, after: &'a Fleet) -> Vec<Occupant<'a>> {
     let vms = after.containers().map(|vm| {
         let host = vm.state.charged().map(|(host, _)| host);
         let was = before.container(vm.id);
@@ -296,25 +314,25 @@ fn ones<'a>(before: &Fleet, after: &'a Fleet) -> Vec<One<'a>> {
         let stored = was.and_then(|vm| vm.datastore);
         let volumes = vm.spec.demand.disks.iter().filter_map(|disk| disk.datastore);
         let volumes = volumes.filter(|_| vm.datastore.is_some());
-        One {
+        Occupant {
             owner: vm.endpoint(),
             labels: vm.labels(),
             demand: &vm.spec.demand,
             host,
             stores: vm.datastore.into_iter().chain(volumes).collect(),
-            fresh: (host.is_some() && host != was_on, vm.datastore != stored),
+            newly_placed: (host.is_some() && host != was_on, vm.datastore != stored),
         }
     });
     let held = after.reservations().map(|held| {
-        let fresh =
+        let newly_placed =
             before.reservation(held.id).is_none_or(|was| was.meta.created != held.meta.created);
-        One {
+        Occupant {
             owner: held.meta.endpoint,
             labels: &held.wish.labels,
             demand: &held.wish.demand,
             host: Some(held.place.host),
             stores: held.place.delta.into_iter().chain(held.place.disks.clone()).collect(),
-            fresh: (fresh, fresh),
+            newly_placed: (newly_placed, newly_placed),
         }
     });
     vms.chain(held).collect()

@@ -25,7 +25,7 @@ fn cell() -> Cell {
     cell.run(1, 1);
     cell.create(2, 100, demand());
     let apart = RuleKind::Apart { scope: Scope::Host, unless_same: None };
-    cell.apply(rule(1, "app=web", apart)).expect("a rule of its own endpoint");
+    cell.apply(rule(1, "app=web", apart)).expect("an endpoint can create a rule");
     cell
 }
 
@@ -55,12 +55,12 @@ fn commands() {
     let fuzz = Fuzz::new(seeds).with_memory(4 << 20, 256);
     fuzz.run(|input| -> Result<(), FormatError> {
         let command = decode_command(&seal_as(&sealed[0], input))?;
-        let shown = format!("{command:?}");
+        let description = format!("{command:?}");
         let mut fleet = cell.fleet.clone();
         // Either result is acceptable, as long as `apply` does not panic.
         let _ = fleet.apply(cell.index + 1, Timestamp(cell.time + 1), command);
         if let Err(broken) = fleet.check_invariants() {
-            panic!("{broken} after {shown}");
+            panic!("{broken} after {description}");
         }
         Ok(())
     });
@@ -75,7 +75,7 @@ fn snapshots() {
 
 /// A node's certificate proves only the host's identity. The content of its messages is untrusted.
 #[test]
-fn what_a_node_says() {
+fn node_report_messages() {
     let cell = cell();
     let epoch = cell.fleet.container(vm_id(1)).map_or(Epoch(0), |vm| vm.epoch);
     let (container, time) = (vm_id(1), Timestamp(1 << 40));
@@ -95,10 +95,10 @@ fn what_a_node_says() {
     ];
     let fuzz = Fuzz::new(messages.map(|message| codec::encode(&message)));
     fuzz.with_memory(4 << 20, 256).run(|input| -> Result<(), CodecError> {
-        let said: FromNode = codec::decode(input, session::MESSAGE_MAX)?;
-        let shown = format!("{said:?}");
+        let decoded: FromNode = codec::decode(input, session::MESSAGE_MAX)?;
+        let description = format!("{decoded:?}");
         let host = host_id(1);
-        let body = match said {
+        let body = match decoded {
             FromNode::Register { facts, .. } | FromNode::Facts(facts) => {
                 CommandBody::HostSeen { host, facts }
             }
@@ -113,7 +113,7 @@ fn what_a_node_says() {
         // Either result is acceptable, as long as `apply` does not panic.
         let _ = fleet.apply(cell.index + 1, Timestamp(cell.time + 1), command(ENDPOINT, body));
         if let Err(broken) = fleet.check_invariants() {
-            panic!("{broken} after {shown}");
+            panic!("{broken} after {description}");
         }
         Ok(())
     });

@@ -6,7 +6,7 @@ use berth_model::command::{CommandBody, Decision, PlaceItem, Planned};
 use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Demand, Epoch, Explanation, MilliCpus, Rejection, VmState};
 
-fn wait(cell: &mut Cell, n: u8, demand: Demand) {
+fn create_waiting(cell: &mut Cell, n: u8, demand: Demand) {
     cell.create(n, 100, demand);
     cell.apply(CommandBody::StartContainer { id: vm_id(n) }).unwrap();
 }
@@ -25,10 +25,10 @@ fn refusal(rejected: Result<berth_model::ContainerId, Rejection>) -> PlacementRe
 }
 
 #[test]
-fn a_host_that_filled_up_after_planning_is_refused() {
+fn placement_on_host_that_filled_after_planning_is_refused() {
     let mut cell = Cell::shared(1);
     for n in 1..=5 {
-        wait(&mut cell, n, demand());
+        create_waiting(&mut cell, n, demand());
     }
     let items =
         (1..=5).map(|n| PlaceItem { container: vm_id(n), decision: on(1, 1) }).collect::<Vec<_>>();
@@ -46,16 +46,16 @@ fn a_host_that_filled_up_after_planning_is_refused() {
 }
 
 #[test]
-fn a_host_that_does_not_qualify_any_more_is_refused() {
+fn placement_on_ineligible_host_is_refused() {
     let mut cell = Cell::shared(2);
     cell.host(3, facts(3, "side", &[100]));
     cell.host(4, facts(4, "main", &[104]));
     cell.host(5, facts(5, "main", &[]));
     let pinned = Demand { cluster: Some(CLUSTER), host: Some(host_id(1)), ..demand() };
-    wait(&mut cell, 1, pinned);
+    create_waiting(&mut cell, 1, pinned);
     assert_eq!(refusal(cell.place(1, on(3, 1))), PlacementRefusal::OtherCluster);
     assert_eq!(refusal(cell.place(1, on(2, 1))), PlacementRefusal::OtherHost);
-    wait(&mut cell, 2, demand());
+    create_waiting(&mut cell, 2, demand());
     assert_eq!(refusal(cell.place(2, on(4, 1))), PlacementRefusal::ImageUnreachable);
     assert_eq!(refusal(cell.place(2, on(5, 1))), PlacementRefusal::NoDatastore);
     cell.apply(new_image(&[], 104)).unwrap();
@@ -69,9 +69,9 @@ fn a_host_that_does_not_qualify_any_more_is_refused() {
 }
 
 #[test]
-fn each_start_takes_the_next_epoch_and_no_other() {
+fn each_start_must_use_next_epoch() {
     let mut cell = Cell::shared(1);
-    wait(&mut cell, 1, demand());
+    create_waiting(&mut cell, 1, demand());
     for offered in [0, 2] {
         assert_eq!(
             cell.place(1, on(1, offered)),
@@ -87,7 +87,7 @@ fn each_start_takes_the_next_epoch_and_no_other() {
 }
 
 #[test]
-fn what_waits_no_more_is_not_placed() {
+fn placement_of_vm_that_is_not_waiting_is_refused() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, demand());
     assert_eq!(cell.place(1, on(1, 1)), Err(Rejection::NotWaiting(vm_id(1))));
@@ -99,7 +99,7 @@ fn what_waits_no_more_is_not_placed() {
 }
 
 #[test]
-fn a_datastore_takes_what_fits_and_what_it_was_asked_for() {
+fn datastore_placement_checks_capacity_and_pinned_datastore() {
     let mut cell = Cell::shared(1);
     cell.host(2, facts(2, "main", &[100, 102]));
     let place = |cell: &mut Cell, n: u8, demand: Demand| {
@@ -123,9 +123,9 @@ fn a_datastore_takes_what_fits_and_what_it_was_asked_for() {
 }
 
 #[test]
-fn a_refusal_is_recorded_and_a_start_clears_it() {
+fn placement_refusal_is_recorded_and_cleared_by_new_start() {
     let mut cell = Cell::shared(1);
-    wait(&mut cell, 1, demand());
+    create_waiting(&mut cell, 1, demand());
     let explanation = Explanation { considered: 3, ..Explanation::default() };
     cell.place(1, Decision::Nowhere(explanation.clone())).unwrap();
     let VmState::Waiting { refused, .. } = cell.state(1) else { panic!("waits") };
@@ -139,11 +139,11 @@ fn a_refusal_is_recorded_and_a_start_clears_it() {
 }
 
 #[test]
-fn what_could_help_a_refused_one_is_an_opportunity_and_the_rest_is_not() {
+fn opportunity_index_advances_only_when_capacity_becomes_available() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     let before = cell.fleet.opportunity();
-    wait(&mut cell, 2, demand());
+    create_waiting(&mut cell, 2, demand());
     cell.place(2, Decision::Nowhere(Explanation::default())).unwrap();
     cell.apply(CommandBody::StopContainer { id: vm_id(1), order: None }).unwrap();
     cell.apply(CommandBody::SetMaintenance { host: host_id(1), maintenance: true }).unwrap();

@@ -30,7 +30,7 @@ fn quota(cell: &mut Cell, quota: Quota) {
 }
 
 #[test]
-fn reserves_and_overcommit_make_the_limit() {
+fn limits_derive_from_reserves_and_overcommit() {
     let mut cell = Cell::shared(1);
     let half = ClusterPolicy {
         cpu_reserve: Permille(500),
@@ -49,7 +49,7 @@ fn reserves_and_overcommit_make_the_limit() {
 }
 
 #[test]
-fn a_policy_says_what_is_wrong_with_it() {
+fn invalid_cluster_policy_is_refused() {
     let mut cell = Cell::shared(1);
     let admissions = [
         Admission::HostFailures { count: 0 },
@@ -61,21 +61,21 @@ fn a_policy_says_what_is_wrong_with_it() {
         Admission::Slots { cpu: MilliCpus(1), memory: Bytes(1), failures: 5 },
     ];
     for admission in admissions {
-        let wrong = ClusterPolicy { admission, ..policy(&cell) };
-        assert!(matches!(set(&mut cell, wrong), Err(Rejection::Invalid { .. })));
+        let invalid = ClusterPolicy { admission, ..policy(&cell) };
+        assert!(matches!(set(&mut cell, invalid), Err(Rejection::Invalid { .. })));
     }
-    let wrong = ClusterPolicy { disk_reserve: Permille(901), ..policy(&cell) };
-    assert!(matches!(set(&mut cell, wrong), Err(Rejection::Invalid { .. })));
+    let invalid = ClusterPolicy { disk_reserve: Permille(901), ..policy(&cell) };
+    assert!(matches!(set(&mut cell, invalid), Err(Rejection::Invalid { .. })));
     let same = policy(&cell);
     assert_eq!(set(&mut cell, same), Ok(Change::Nothing));
 }
 
 #[test]
-fn a_percentage_of_the_cluster_is_kept() {
+fn percentage_admission_control_reserves_failover_capacity() {
     let mut cell = Cell::shared(2);
     let admission = Admission::Percentage { cpu: Permille(500), memory: Permille(1) };
-    let keeping = ClusterPolicy { admission, ..policy(&cell) };
-    set(&mut cell, keeping).unwrap();
+    let with_admission = ClusterPolicy { admission, ..policy(&cell) };
+    set(&mut cell, with_admission).unwrap();
     for n in 1..=4 {
         cell.reserve(n, placement_spec(""), on(1 + n % 2)).unwrap();
     }
@@ -88,7 +88,7 @@ fn a_percentage_of_the_cluster_is_kept() {
 }
 
 #[test]
-fn a_quota_is_asked_at_create_at_start_and_at_reserve() {
+fn quota_is_enforced_on_create_start_and_reserve() {
     let mut cell = Cell::shared(2);
     quota(&mut cell, Quota { containers: Some(2), cpu: Some(MilliCpus(1500)), ..Quota::default() });
     cell.run(1, 1);
@@ -116,7 +116,7 @@ fn a_quota_is_asked_at_create_at_start_and_at_reserve() {
 }
 
 #[test]
-fn an_endpoint_may_want_that_the_machines_of_its_containers_boot_by_themselves() {
+fn cold_boot_endpoint_labels_new_containers_for_cold_boot() {
     let mut cell = Cell::shared(1);
     let (defaults, quota) = (EndpointDefaults::default(), Quota::default());
     let set = |cold_boot| CommandBody::SetUpEndpoint {
@@ -144,7 +144,7 @@ fn an_endpoint_may_want_that_the_machines_of_its_containers_boot_by_themselves()
 }
 
 #[test]
-fn a_cluster_says_which_hosts_serve_published_ports() {
+fn cluster_setting_selects_hosts_that_serve_published_ports() {
     let mut cell = Cell::shared(1);
     let set_up = |cell: &Cell, ports_where_it_runs| CommandBody::SetUpCluster {
         cluster: CLUSTER,
@@ -171,7 +171,7 @@ fn a_cluster_says_which_hosts_serve_published_ports() {
 }
 
 #[test]
-fn what_is_in_use_is_not_removed() {
+fn objects_in_use_cannot_be_removed() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);
     let host = CommandBody::RemoveHost { host: host_id(1) };
@@ -204,7 +204,7 @@ fn what_is_in_use_is_not_removed() {
 }
 
 #[test]
-fn a_condition_that_does_not_hold_changes_nothing() {
+fn command_with_failed_precondition_has_no_effect() {
     let mut cell = Cell::shared(1);
     let modified = cell.fleet.host(host_id(1)).unwrap().meta.modified;
     let subject = Subject::Host(host_id(1));
@@ -226,7 +226,7 @@ fn gib(name: &str, size: u64) -> DiskDemand {
 }
 
 #[test]
-fn disks_of_many_sizes_go_where_they_fit() {
+fn disks_of_different_sizes_are_packed_onto_datastores() {
     let mut cell = Cell::shared(0);
     cell.host(1, facts(1, "main", &[100, 101, 102]));
     // The disks fit only as three specific pairs, each of which fills a datastore exactly.
@@ -234,9 +234,9 @@ fn disks_of_many_sizes_go_where_they_fit() {
     let disks = disks.map(|(name, size)| gib(name, size)).to_vec();
     let demand = Demand { disk: Bytes::ZERO, disks, ..demand() };
     let matched = cell.fleet.matched(ENDPOINT, &Default::default());
-    let wish = AdmissionRequest::run(&demand, None).by(ENDPOINT, &matched);
+    let request = AdmissionRequest::run(&demand, None).by(ENDPOINT, &matched);
     let host = cell.fleet.host(host_id(1)).unwrap();
-    let (delta, stores) = cell.fleet.choose_disks(host, &wish).unwrap();
+    let (delta, stores) = cell.fleet.choose_disks(host, &request).unwrap();
     assert_eq!(delta, None);
     for pair in [(0, 1), (2, 3), (4, 5)] {
         assert_eq!(stores[pair.0], stores[pair.1]);
@@ -247,7 +247,7 @@ fn disks_of_many_sizes_go_where_they_fit() {
 }
 
 #[test]
-fn numa_nodes_are_taken_where_they_fit_tightest() {
+fn numa_nodes_are_chosen_by_best_fit() {
     let mut cell = Cell::shared(0);
     let mut facts = facts(1, "main", &[100]);
     let node = |id: u16, cpus| berth_model::cluster::host::NumaNode {
@@ -270,10 +270,11 @@ fn numa_nodes_are_taken_where_they_fit_tightest() {
     assert_eq!(choose(&cell, 2, 4), Some(NumaNodes::of(&[0, 2])));
     assert_eq!(choose(&cell, 2, 5), None);
     let labels = Default::default();
-    let wish = PlacementSpec { demand: demand(1, 1), labels };
-    cell.reserve(1, wish.clone(), Placement { numa: NumaNodes::of(&[1]), ..on(1) }).unwrap();
+    let request = PlacementSpec { demand: demand(1, 1), labels };
+    cell.reserve(1, request.clone(), Placement { numa: NumaNodes::of(&[1]), ..on(1) }).unwrap();
     assert_eq!(choose(&cell, 1, 1), Some(NumaNodes::of(&[2])));
-    let full = cell.reserve(2, wish, Placement { numa: NumaNodes::of(&[1]), ..on(1) }).unwrap_err();
+    let full =
+        cell.reserve(2, request, Placement { numa: NumaNodes::of(&[1]), ..on(1) }).unwrap_err();
     assert!(matches!(
         full,
         Rejection::HostRefuses { refusal: PlacementRefusal::NumaShort { .. }, .. }
@@ -296,28 +297,28 @@ fn fits_somehow(free: &mut [u64], disks: &[u64]) -> bool {
 
 proptest! {
     #[test]
-    fn disks_go_where_they_fit_exactly_if_they_can(
+    fn disk_placement_succeeds_exactly_when_brute_force_finds_fit(
         sizes in prop::collection::vec(1..50_u64, 1..7),
-        rooms in prop::collection::vec(0..100_u64, 1..4),
+        capacities in prop::collection::vec(0..100_u64, 1..4),
         delta in 0..40_u64,
     ) {
         let mut cell = Cell::shared(0);
-        let stores: Vec<u8> = (100..).take(rooms.len()).collect();
+        let stores: Vec<u8> = (100..).take(capacities.len()).collect();
         let mut facts = facts(1, "main", &stores);
-        for (store, room) in stores.iter().zip(&rooms) {
-            facts.datastores.get_mut(&store_id(*store)).unwrap().capacity = Bytes::gib(*room);
+        for (store, capacity) in stores.iter().zip(&capacities) {
+            facts.datastores.get_mut(&store_id(*store)).unwrap().capacity = Bytes::gib(*capacity);
         }
         cell.host(1, facts);
         let disks = sizes.iter().map(|size| gib(&format!("disk-{size}"), *size)).collect();
         let demand = Demand { disk: Bytes::gib(delta), disks, ..demand() };
-        let wish = AdmissionRequest::run(&demand, None);
+        let request = AdmissionRequest::run(&demand, None);
         let host = cell.fleet.host(host_id(1)).unwrap();
-        let chosen = cell.fleet.choose_disks(host, &wish);
+        let chosen = cell.fleet.choose_disks(host, &request);
         let all: Vec<u64> = sizes.iter().copied().chain([delta]).collect();
-        prop_assert_eq!(chosen.is_ok(), fits_somehow(&mut rooms.clone(), &all));
-        prop_assert_eq!(chosen.is_ok(), cell.fleet.admit(host, &wish).is_ok());
+        prop_assert_eq!(chosen.is_ok(), fits_somehow(&mut capacities.clone(), &all));
+        prop_assert_eq!(chosen.is_ok(), cell.fleet.admit(host, &request).is_ok());
         if let Ok((delta, disks)) = chosen {
-            let mut left: Vec<u64> = rooms.clone();
+            let mut left: Vec<u64> = capacities.clone();
             for (store, size) in disks.iter().chain(&delta).zip(&all) {
                 let at = stores.iter().position(|n| store_id(*n) == *store).unwrap();
                 left[at] = left[at].checked_sub(*size).unwrap();

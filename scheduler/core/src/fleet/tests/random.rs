@@ -2,7 +2,7 @@
 //! after each command, identical logs produce identical fleets, a rejection changes nothing, and a
 //! snapshot round-trips.
 
-pub mod drawing;
+pub mod strategies;
 
 use super::super::testing::*;
 use super::super::{ApplyContext, Fleet, admit::AdmissionRequest};
@@ -11,8 +11,8 @@ use berth_model::change::Change;
 use berth_model::command::{CommandBody, Decision, PlaceItem, Planned};
 use berth_model::event::FleetEventKind;
 use berth_model::{ContainerId, EndpointId, FeatureLevel, Timestamp};
-use drawing::{aimed, numbered, step};
 use proptest::prelude::*;
+use strategies::{step, with_current_job, with_migration_number};
 
 /// Returns the number of items that a command places or preempts, or `None` if it is not a
 /// placement command.
@@ -26,7 +26,7 @@ fn placed_items(body: &CommandBody) -> Option<usize> {
 
 /// Encodes the fleet after advancing its index and time, which also runs expiry. A rejected command
 /// must produce exactly this state.
-fn essence(fleet: &Fleet, index: u64, time: Timestamp) -> Vec<u8> {
+fn encode_advanced(fleet: &Fleet, index: u64, time: Timestamp) -> Vec<u8> {
     let mut fleet = fleet.clone();
     fleet.advance(index, time);
     fleet.encode()
@@ -36,7 +36,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn whatever_comes_the_fleet_stays_whole(
+    fn random_commands_preserve_invariants_and_determinism(
         newest in any::<bool>(),
         steps in prop::collection::vec(step(), 1..60),
     ) {
@@ -49,13 +49,13 @@ proptest! {
             one.apply(0, time, command.clone()).unwrap();
             two.apply(0, time, command).unwrap();
         }
-        for (command, pass, plan) in steps {
+        for (command, elapsed_ms, plan) in steps {
             index += 1;
-            time = Timestamp(time.0 + pass);
-            let before = essence(&one, index, time);
+            time = Timestamp(time.0 + elapsed_ms);
+            let before = encode_advanced(&one, index, time);
             let untouched = one.clone();
             let placed = placed_items(&command.body);
-            let command = numbered(&one, aimed(&one, command));
+            let command = with_migration_number(&one, with_current_job(&one, command));
             let answer = one.apply(index, time, command.clone());
             prop_assert_eq!(&answer, &two.apply(index, time, command));
             prop_assert_eq!(one.check_invariants(), Ok(()));
@@ -120,16 +120,16 @@ fn first_fit(fleet: &Fleet, id: ContainerId) -> Option<Decision> {
         );
     }
     let Some(datastore) = vm.datastore else {
-        let wish = AdmissionRequest::create(&vm.spec.demand, image).by(vm.endpoint(), &matched);
+        let request = AdmissionRequest::create(&vm.spec.demand, image).by(vm.endpoint(), &matched);
         let wanted = vm.spec.demand.datastore;
         let mut stores =
             without.datastores().filter(|store| wanted.is_none_or(|wanted| wanted == store.id));
-        let fits = stores.find(|store| without.admit_delta(store, &wish).is_ok())?;
+        let fits = stores.find(|store| without.admit_delta(store, &request).is_ok())?;
         return Some(Decision::Datastore(fits.id));
     };
-    let wish =
+    let request =
         AdmissionRequest::start(&vm.spec.demand, image, datastore).by(vm.endpoint(), &matched);
-    let host = without.hosts().find(|host| without.admit(host, &wish).is_ok())?;
+    let host = without.hosts().find(|host| without.admit(host, &request).is_ok())?;
     Some(Decision::Host { host: host.id, epoch: vm.epoch.next() })
 }
 

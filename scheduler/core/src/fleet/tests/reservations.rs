@@ -18,9 +18,9 @@ fn placed(cell: &Cell, host: u8) -> u32 {
 }
 
 fn sized(cpus: u64) -> PlacementSpec {
-    let mut wish = placement_spec("");
-    wish.demand.cpu = MilliCpus::whole(cpus);
-    wish
+    let mut spec = placement_spec("");
+    spec.demand.cpu = MilliCpus::whole(cpus);
+    spec
 }
 
 /// Returns a cell with preemption enabled in the cluster `main`.
@@ -32,13 +32,13 @@ fn preempting(hosts: u8) -> Cell {
     cell
 }
 
-fn told(cell: &Cell, subject: Subject) -> Vec<FleetEventKind> {
+fn event_kinds(cell: &Cell, subject: Subject) -> Vec<FleetEventKind> {
     let events = cell.fleet.events_after(0).unwrap();
     events.filter(|event| event.subject == subject).map(|event| event.what).collect()
 }
 
 #[test]
-fn a_reservation_takes_room_until_it_is_released() {
+fn reservation_holds_capacity_until_released() {
     let mut cell = Cell::shared(1);
     cell.reserve(1, sized(3), on(1)).unwrap();
     assert_eq!(cell.fleet.usage(ENDPOINT).cpu, MilliCpus::whole(3));
@@ -54,11 +54,11 @@ fn a_reservation_takes_room_until_it_is_released() {
     assert_eq!(cell.fleet.usage(ENDPOINT), Default::default());
     cell.reserve(2, sized(2), on(1)).unwrap();
     let subject = Subject::Reservation(reservation_id(1));
-    assert_eq!(told(&cell, subject), [FleetEventKind::Created, FleetEventKind::Removed]);
+    assert_eq!(event_kinds(&cell, subject), [FleetEventKind::Created, FleetEventKind::Removed]);
 }
 
 #[test]
-fn the_same_reservation_twice_is_one_whatever_place_is_offered() {
+fn repeated_reservation_is_idempotent_even_on_different_host() {
     let mut cell = Cell::shared(2);
     cell.reserve(1, sized(1), on(1)).unwrap();
     assert_eq!(cell.reserve(1, sized(1), on(2)), Ok(reservation_id(1)));
@@ -66,13 +66,13 @@ fn the_same_reservation_twice_is_one_whatever_place_is_offered() {
     let other = cell.reserve(1, sized(2), on(1));
     assert_eq!(other, Err(Rejection::OtherReservation(reservation_id(1))));
     let item = ReserveItem { endpoint: OTHER_ENDPOINT, ..reserve_item(2, on(1)) };
-    let anothers = cell.reserve_all(vec![sized(1)], vec![item], None);
-    assert_eq!(anothers, [Err(Rejection::NoSuchEndpoint)]);
+    let foreign = cell.reserve_all(vec![sized(1)], vec![item], None);
+    assert_eq!(foreign, [Err(Rejection::NoSuchEndpoint)]);
 }
 
 /// Simulates a client that retries because the first response was lost.
 #[test]
-fn a_repeated_request_does_not_hold_again_what_was_let_go_of() {
+fn retried_request_does_not_recreate_released_reservation() {
     let mut cell = Cell::shared(1);
     cell.raise_level(FeatureLevel::NEWEST);
     let once = reservation_id(2).once();
@@ -90,7 +90,7 @@ fn a_repeated_request_does_not_hold_again_what_was_let_go_of() {
 
 /// Replicas of the first release do not check idempotency keys when they apply a reservation.
 #[test]
-fn where_nothing_that_ended_is_remembered_a_used_key_stops_no_reservation() {
+fn used_key_does_not_block_reservation_at_first_feature_level() {
     let mut cell = Cell::shared(1);
     cell.apply_with_key(1, CommandBody::Release { ids: Vec::new() }).unwrap();
     assert_eq!(cell.reserve(1, sized(1), on(1)), Ok(reservation_id(1)));
@@ -99,7 +99,7 @@ fn where_nothing_that_ended_is_remembered_a_used_key_stops_no_reservation() {
 /// A client is still waiting for the rest of its request when an earlier reservation of the request
 /// ends and frees capacity.
 #[test]
-fn a_request_goes_on_when_something_of_it_has_ended_but_does_not_begin_again() {
+fn partly_released_request_can_continue_but_not_restart() {
     let mut cell = Cell::shared(1);
     cell.raise_level(FeatureLevel::NEWEST);
     let ids = [0, 1, 2].map(|position| ReservationId::of_request(&[7; 16], position));
@@ -111,14 +111,14 @@ fn a_request_goes_on_when_something_of_it_has_ended_but_does_not_begin_again() {
     cell.apply(CommandBody::Release { ids: vec![ids[0]] }).unwrap();
     assert_eq!(reserve(&mut cell, &ids[2..]), [Ok(ids[2])]);
     cell.apply(CommandBody::Release { ids: vec![ids[2]] }).unwrap();
-    let never = ReservationId::of_request(&[7; 16], 3);
+    let unused_id = ReservationId::of_request(&[7; 16], 3);
     let gone = |id| Err(Rejection::NoSuchReservation(id));
-    let again = reserve(&mut cell, &[ids[0], ids[1], ids[2], never]);
-    assert_eq!(again, [gone(ids[0]), Ok(ids[1]), gone(ids[2]), gone(never)]);
+    let again = reserve(&mut cell, &[ids[0], ids[1], ids[2], unused_id]);
+    assert_eq!(again, [gone(ids[0]), Ok(ids[1]), gone(ids[2]), gone(unused_id)]);
 }
 
 #[test]
-fn a_reservation_ends_by_leader_time_unless_it_is_extended() {
+fn reservation_expires_by_leader_time_unless_extended() {
     let mut cell = Cell::shared(1);
     let held = |n: u8| ReserveItem { hold_ms: Some(1000), ..reserve_item(n, on(1)) };
     cell.reserve_all(vec![sized(1)], vec![held(1), held(2)], None);
@@ -131,14 +131,14 @@ fn a_reservation_ends_by_leader_time_unless_it_is_extended() {
     assert!(cell.fleet.reservation(reservation_id(1)).is_none());
     assert_eq!(placed(&cell, 1), 1);
     let subject = Subject::Reservation(reservation_id(1));
-    assert_eq!(told(&cell, subject), [FleetEventKind::Created, FleetEventKind::Expired]);
+    assert_eq!(event_kinds(&cell, subject), [FleetEventKind::Created, FleetEventKind::Expired]);
     cell.apply(extend(None)).unwrap();
     cell.time += 1_000_000;
     assert_eq!(cell.apply(extend(None)), Ok(Change::Nothing));
 }
 
 #[test]
-fn a_gang_is_held_whole_or_not_at_all() {
+fn gang_is_reserved_atomically() {
     let mut cell = Cell::shared(2);
     let gang = Some(GangId::from_bytes([1; 16]));
     let items = |hosts: [u8; 3]| {
@@ -157,7 +157,7 @@ fn a_gang_is_held_whole_or_not_at_all() {
 }
 
 #[test]
-fn everything_on_a_host_that_can_be_held_is_held() {
+fn reservation_charges_memory_disks_numa_and_custom_resources() {
     let mut cell = Cell::shared(0);
     let mut facts = facts(1, "main", &[100, 101]);
     facts.supply.resources.insert("gpu".to_owned(), 2);
@@ -175,14 +175,14 @@ fn everything_on_a_host_that_can_be_held_is_held() {
         }],
         ..demand()
     };
-    let wish = PlacementSpec { demand, labels: Default::default() };
+    let spec = PlacementSpec { demand, labels: Default::default() };
     let place = |numa: usize, disk: u8| Placement {
         numa: NumaNodes::of(&[numa]),
         delta: Some(store_id(100)),
         disks: vec![store_id(disk)],
         ..on(1)
     };
-    cell.reserve(1, wish.clone(), place(0, 100)).unwrap();
+    cell.reserve(1, spec.clone(), place(0, 100)).unwrap();
     let host = cell.fleet.host(host_id(1)).unwrap();
     assert_eq!(
         (cell.fleet.load_of_host(host).reserved, host.held.resources["gpu"]),
@@ -190,13 +190,13 @@ fn everything_on_a_host_that_can_be_held_is_held() {
     );
     assert_eq!(host.held.numa.len(), 1);
     assert_eq!(cell.fleet.datastore(store_id(100)).unwrap().charged, Bytes::gib(70));
-    let full = cell.reserve(2, wish.clone(), place(0, 100)).unwrap_err();
+    let full = cell.reserve(2, spec.clone(), place(0, 100)).unwrap_err();
     assert!(matches!(
         full,
         Rejection::HostRefuses { refusal: PlacementRefusal::DiskShort { .. }, .. }
     ));
-    cell.reserve(2, wish.clone(), place(0, 101)).unwrap();
-    let third = cell.reserve(3, wish, place(1, 101)).unwrap_err();
+    cell.reserve(2, spec.clone(), place(0, 101)).unwrap();
+    let third = cell.reserve(3, spec, place(1, 101)).unwrap_err();
     assert!(matches!(
         third,
         Rejection::HostRefuses { refusal: PlacementRefusal::ResourceShort { .. }, .. }
@@ -204,17 +204,17 @@ fn everything_on_a_host_that_can_be_held_is_held() {
 }
 
 #[test]
-fn a_more_important_one_displaces_reservations_only_where_the_policy_says_so() {
+fn higher_priority_preempts_reservation_only_if_policy_allows() {
     for mut cell in [Cell::shared(1), preempting(1)] {
-        let may = cell.fleet.cluster(CLUSTER).unwrap().policy.preemption;
+        let preempts = cell.fleet.cluster(CLUSTER).unwrap().policy.preemption;
         cell.reserve(1, sized(4), on(1)).unwrap();
         let mut urgent = sized(2);
         urgent.demand.priority = 5;
         let victims = vec![Victim::Reservation(reservation_id(1))];
         let item = ReserveItem { victims, ..reserve_item(2, on(1)) };
         let held = cell.reserve_all(vec![urgent], vec![item.clone()], None).remove(0);
-        assert_eq!(held.is_ok(), may);
-        assert_eq!(cell.fleet.reservation(reservation_id(1)).is_none(), may);
+        assert_eq!(held.is_ok(), preempts);
+        assert_eq!(cell.fleet.reservation(reservation_id(1)).is_none(), preempts);
         // Preemption requires a strictly higher priority.
         let item = ReserveItem { id: reservation_id(3), ..item };
         let equal = cell.reserve_all(vec![sized(1)], vec![item], None).remove(0);
@@ -230,16 +230,16 @@ fn create_on(cell: &mut Cell, n: u8, reservation: u8, demand: Demand) -> Result<
     cell.apply(CommandBody::CreateContainer(Box::new(NewContainer { reservation, ..*new })))
 }
 
-fn reserved_whole() -> (PlacementSpec, Placement) {
-    let wish = PlacementSpec { demand: demand(), labels: Default::default() };
-    (wish, Placement { delta: Some(store_id(100)), ..on(2) })
+fn full_reservation() -> (PlacementSpec, Placement) {
+    let spec = PlacementSpec { demand: demand(), labels: Default::default() };
+    (spec, Placement { delta: Some(store_id(100)), ..on(2) })
 }
 
 #[test]
-fn a_container_vm_made_on_a_reservation_takes_its_room_over() {
+fn container_created_on_reservation_takes_over_its_capacity() {
     let mut cell = Cell::shared(2);
-    let (wish, place) = reserved_whole();
-    cell.reserve(1, wish, place).unwrap();
+    let (spec, place) = full_reservation();
+    cell.reserve(1, spec, place).unwrap();
     let usage = cell.fleet.usage(ENDPOINT);
     let larger = Demand { cpu: MilliCpus::whole(2), ..demand() };
     let other = Err(Rejection::OtherReservation(reservation_id(1)));
@@ -262,10 +262,10 @@ fn a_container_vm_made_on_a_reservation_takes_its_room_over() {
 }
 
 #[test]
-fn a_refused_step_leaves_the_reservation_as_it_was() {
+fn refused_placement_leaves_reservation_intact() {
     let mut cell = Cell::shared(2);
-    let (wish, place) = reserved_whole();
-    cell.reserve(1, wish, place).unwrap();
+    let (spec, place) = full_reservation();
+    cell.reserve(1, spec, place).unwrap();
     create_on(&mut cell, 1, 1, demand()).unwrap();
     cell.place(1, Decision::Datastore(store_id(100))).unwrap();
     cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap();
@@ -282,7 +282,7 @@ fn a_refused_step_leaves_the_reservation_as_it_was() {
 }
 
 #[test]
-fn a_displaced_container_vm_waits_again_after_its_end() {
+fn preempted_vm_is_requeued_after_exit() {
     let mut cell = preempting(1);
     let epoch = cell.run(1, 1);
     let urgent = Demand { cpu: MilliCpus::whole(4), priority: 1, ..demand() };
@@ -296,7 +296,7 @@ fn a_displaced_container_vm_waits_again_after_its_end() {
     assert!(matches!(cell.place(2, displace()), Err(Rejection::NotDisplaceable(_))));
     cell.exited(1, 1, epoch, 143);
     assert!(matches!(cell.state(1), VmState::Waiting { ended: Some(_), .. }));
-    let what = told(&cell, Subject::ContainerVm(vm_id(1)));
+    let what = event_kinds(&cell, Subject::ContainerVm(vm_id(1)));
     assert_eq!(what.last(), Some(&FleetEventKind::Displaced));
     cell.place(2, Decision::Host { host: host_id(1), epoch: Epoch(1) }).unwrap();
     let waiting: Vec<EndpointId> =
@@ -305,7 +305,7 @@ fn a_displaced_container_vm_waits_again_after_its_end() {
 }
 
 #[test]
-fn one_that_its_owner_stops_while_it_is_displaced_stays_stopped() {
+fn preempted_vm_stopped_by_owner_is_not_requeued() {
     let mut cell = preempting(1);
     let epoch = cell.run(1, 1);
     cell.create(2, 100, Demand { priority: 1, ..demand() });
@@ -318,7 +318,7 @@ fn one_that_its_owner_stops_while_it_is_displaced_stays_stopped() {
 }
 
 #[test]
-fn the_policy_of_failover_hosts_keeps_them_until_another_is_lost() {
+fn failover_host_is_unusable_until_another_host_fails() {
     let mut cell = Cell::shared(3);
     let hosts = [host_id(3)].into();
     let policy = ClusterPolicy {

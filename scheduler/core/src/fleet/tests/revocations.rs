@@ -29,7 +29,7 @@ fn alice(issued_at: u64) -> Certificate {
 }
 
 #[test]
-fn what_a_holder_had_counts_no_longer_and_what_they_get_afterwards_does() {
+fn revocation_rejects_earlier_certificates_and_accepts_later_ones() {
     let mut cell = Cell::shared(1);
     let drain = |issued_at| Command {
         principal: Principal::Certificate(alice(issued_at)),
@@ -47,13 +47,13 @@ fn what_a_holder_had_counts_no_longer_and_what_they_get_afterwards_does() {
     assert!(cell.fleet.revokes(&alice(at)) && !cell.fleet.revokes(&alice(at + 1)));
     let bob = Certificate { holder: CertificateSubject::new("client", "bob"), ..alice(at) };
     assert!(!cell.fleet.revokes(&bob));
-    let read = Fleet::decode(&cell.fleet.encode()).unwrap();
-    assert!(read.revokes(&alice(at)));
-    assert_eq!(read.state_hash(), cell.fleet.state_hash());
+    let decoded = Fleet::decode(&cell.fleet.encode()).unwrap();
+    assert!(decoded.revokes(&alice(at)));
+    assert_eq!(decoded.state_hash(), cell.fleet.state_hash());
 }
 
 #[test]
-fn it_is_forgotten_once_the_last_of_them_has_expired() {
+fn revocation_is_dropped_after_longest_certificate_lifetime() {
     let mut cell = Cell::new();
     let empty = cell.fleet.revoked.clone();
     cell.apply(revoke("client", "alice")).unwrap();
@@ -66,7 +66,7 @@ fn it_is_forgotten_once_the_last_of_them_has_expired() {
 }
 
 #[test]
-fn no_replica_is_cut_off_by_a_slip() {
+fn current_certificate_of_replica_cannot_be_revoked() {
     let mut cell = Cell::new();
     cell.apply(speaks(2, FeatureLevel::FIRST)).unwrap();
     let refused = cell.apply(revoke("scheduler", "2"));
@@ -74,19 +74,21 @@ fn no_replica_is_cut_off_by_a_slip() {
     assert!(cell.fleet.revocations().is_empty());
     // After the replica presents a new certificate, only the new one is protected. A scheduler
     // outside the Raft group has no protection.
-    let ReplicaInfo { newest, nodes, certified_at: old } = cell.fleet.spoken_by(2).unwrap();
+    let ReplicaInfo { newest, nodes, certified_at: old } = cell.fleet.replica_info(2).unwrap();
     let certified_at = Timestamp(cell.time);
     cell.apply(CommandBody::ReplicaSpeaks { replica: 2, newest, nodes, certified_at }).unwrap();
     assert_eq!(cell.apply(revoke("scheduler", "2")), Err(Rejection::ReplicaShows { replica: 2 }));
     cell.apply(revoke_until("scheduler", "2", certified_at.0 - 1)).unwrap();
-    let shown =
+    let certificate =
         |issued_at| Certificate { holder: CertificateSubject::new("scheduler", "2"), issued_at };
-    assert!(cell.fleet.revokes(&shown(old)) && !cell.fleet.revokes(&shown(certified_at)));
+    assert!(
+        cell.fleet.revokes(&certificate(old)) && !cell.fleet.revokes(&certificate(certified_at))
+    );
     cell.apply(revoke("scheduler", "3")).unwrap();
 }
 
 #[test]
-fn a_newer_one_can_be_kept_and_what_was_revoked_stays_so() {
+fn revocation_cutoff_spares_newer_certificates_and_never_decreases() {
     let mut cell = Cell::new();
     cell.apply(revoke_until("client", "alice", 700)).unwrap();
     assert!(cell.fleet.revokes(&alice(700)) && !cell.fleet.revokes(&alice(701)));
@@ -99,7 +101,7 @@ fn a_newer_one_can_be_kept_and_what_was_revoked_stays_so() {
 }
 
 #[test]
-fn there_are_so_many_and_each_names_a_holder() {
+fn revocations_are_capped_and_need_a_subject() {
     let mut cell = Cell::new();
     for (role, id) in [("client", ""), ("", "a"), ("client", "a/b"), ("client", "a b")] {
         assert!(matches!(cell.apply(revoke(role, id)), Err(Rejection::Invalid { .. })), "{id}");
@@ -116,29 +118,29 @@ fn there_are_so_many_and_each_names_a_holder() {
 }
 
 #[test]
-fn certificates_of_an_endpoint_end_with_it_and_are_nothing_to_the_next_of_its_name() {
-    let shown = |issued_at| Certificate {
+fn removed_endpoint_certificates_are_invalid_for_new_endpoint_with_same_name() {
+    let certificate = |issued_at| Certificate {
         holder: CertificateSubject::new("endpoint", "other"),
         issued_at: Timestamp(issued_at),
     };
     for level in [FeatureLevel::FIRST, FeatureLevel::ENDPOINTS_REVOKED] {
         let mut cell = Cell::new();
         cell.raise_level(level);
-        let old = shown(cell.time);
+        let old = certificate(cell.time);
         cell.apply(CommandBody::RemoveEndpoint { id: OTHER_ENDPOINT }).unwrap();
         let (id, name) = (EndpointId::from_bytes([3; 16]), "other".to_owned());
         let defaults = Default::default();
         cell.apply(CommandBody::CreateEndpoint { id, name, defaults }).unwrap();
-        let knows = level >= FeatureLevel::ENDPOINTS_REVOKED;
-        assert_eq!(cell.fleet.revokes(&old), knows, "replicas of {level} agree");
-        assert!(!cell.fleet.revokes(&shown(cell.time)));
+        let revoked = level >= FeatureLevel::ENDPOINTS_REVOKED;
+        assert_eq!(cell.fleet.revokes(&old), revoked, "replicas of {level} agree");
+        assert!(!cell.fleet.revokes(&certificate(cell.time)));
     }
     let issued_days = u64::from(berth_wire::pki::ISSUED_DAYS);
     assert!(ENDPOINT_CERTIFIED_MS > issued_days * 24 * 60 * 60 * 1000);
 }
 
 #[test]
-fn endpoints_that_went_first_make_way_for_other_revocations() {
+fn oldest_endpoint_revocations_are_evicted_when_list_is_full() {
     let mut cell = Cell::new();
     cell.raise_level(FeatureLevel::ENDPOINTS_REVOKED);
     let revoke = |id: &str| {

@@ -33,15 +33,15 @@ fn rack() -> Scope {
 }
 
 /// Returns the hosts, out of 1 to 4, that would accept another reservation with these labels.
-fn taken_by(cell: &Cell, labels: &str) -> Vec<u8> {
-    let wish = placement_spec(labels);
-    (1..=4).filter(|n| trial(cell, &wish, on(*n)).is_ok()).collect()
+fn accepting_hosts(cell: &Cell, labels: &str) -> Vec<u8> {
+    let request = placement_spec(labels);
+    (1..=4).filter(|n| try_reserve(cell, &request, on(*n)).is_ok()).collect()
 }
 
-fn trial(cell: &Cell, wish: &PlacementSpec, place: Placement) -> Result<(), Rejection> {
+fn try_reserve(cell: &Cell, request: &PlacementSpec, place: Placement) -> Result<(), Rejection> {
     let (index, time) = (cell.index, cell.time);
     let mut copy = Cell { fleet: cell.fleet.clone(), index, time, log: Vec::new() };
-    copy.reserve(200, wish.clone(), place).map(drop)
+    copy.reserve(200, request.clone(), place).map(drop)
 }
 
 fn broken(cell: &Cell) -> Vec<usize> {
@@ -49,13 +49,13 @@ fn broken(cell: &Cell) -> Vec<usize> {
 }
 
 #[test]
-fn the_first_of_those_together_chooses_and_the_others_follow() {
+fn together_rule_confines_group_to_first_members_bucket() {
     let mut cell = racks();
     cell.apply(rule(1, "app=web", RuleKind::Together { scope: rack() })).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2, 3, 4]);
     cell.reserve(1, placement_spec("app=web"), on(3)).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
-    assert_eq!(taken_by(&cell, "app=db"), [1, 2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=db"), [1, 2, 3, 4]);
     let refused = cell.reserve(2, placement_spec("app=web"), on(1)).unwrap_err();
     let Rejection::HostRefuses { refusal: PlacementRefusal::RuleBroken { name, kind, .. }, .. } =
         refused
@@ -66,7 +66,7 @@ fn the_first_of_those_together_chooses_and_the_others_follow() {
 }
 
 #[test]
-fn no_two_of_those_apart_share_a_host_unless_they_share_a_label() {
+fn apart_rule_separates_hosts_unless_label_matches() {
     let mut cell = racks();
     let apart = |unless_same: Option<&str>| RuleKind::Apart {
         scope: Scope::Host,
@@ -74,17 +74,17 @@ fn no_two_of_those_apart_share_a_host_unless_they_share_a_label() {
     };
     cell.apply(rule(1, "app=web", apart(None))).unwrap();
     cell.reserve(1, placement_spec("app=web,team=x"), on(1)).unwrap();
-    assert_eq!(taken_by(&cell, "app=web,team=x"), [2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web,team=x"), [2, 3, 4]);
     let id = RuleId::from_bytes([1; 16]);
     let spec = RuleSpec { kind: apart(Some("team")), ..cell.fleet.rule(id).unwrap().spec.clone() };
     cell.apply(CommandBody::ReplaceRule { id, spec }).unwrap();
-    assert_eq!(taken_by(&cell, "app=web,team=x"), [1, 2, 3, 4]);
-    assert_eq!(taken_by(&cell, "app=web,team=y"), [2, 3, 4]);
-    assert_eq!(taken_by(&cell, "app=web"), [2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web,team=x"), [1, 2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web,team=y"), [2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [2, 3, 4]);
 }
 
 #[test]
-fn at_most_so_many_are_counted_for_each_value() {
+fn at_most_rule_counts_each_label_value_separately() {
     let mut cell = racks();
     let CommandBody::CreateRule(mut new) =
         rule(1, "", RuleKind::AtMost { scope: rack(), count: 1 })
@@ -94,61 +94,61 @@ fn at_most_so_many_are_counted_for_each_value() {
     new.spec.each = Some("app".to_owned());
     cell.apply(CommandBody::CreateRule(new)).unwrap();
     cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
-    assert_eq!(taken_by(&cell, "app=db"), [1, 2, 3, 4]);
-    assert_eq!(taken_by(&cell, ""), [1, 2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=db"), [1, 2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, ""), [1, 2, 3, 4]);
 }
 
 #[test]
-fn a_spread_levels_the_buckets_that_could_take_one() {
+fn spread_rule_balances_only_eligible_buckets() {
     let mut cell = racks();
     cell.apply(rule(1, "app=web", RuleKind::Spread { scope: rack(), max_skew: 1 })).unwrap();
     cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [3, 4]);
     cell.reserve(2, placement_spec("app=web"), on(3)).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2, 3, 4]);
     cell.reserve(3, placement_spec("app=web"), on(1)).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [3, 4]);
     // A rack whose hosts are all in maintenance is excluded from the skew.
     for n in [3, 4] {
         let host = host_id(n);
         cell.apply(CommandBody::SetMaintenance { host, maintenance: true }).unwrap();
     }
-    assert_eq!(taken_by(&cell, "app=web"), [1, 2]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2]);
     cell.apply(CommandBody::SetMaintenance { host: host_id(4), maintenance: false }).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [4]);
     // A rack that the request's host pin rules out is also excluded.
     let pinned = Demand { host: Some(host_id(1)), ..placement_spec("").demand };
     let pinned = PlacementSpec { demand: pinned, labels: labels("app=web") };
-    assert_eq!(trial(&cell, &pinned, on(1)), Ok(()));
+    assert_eq!(try_reserve(&cell, &pinned, on(1)), Ok(()));
 }
 
 #[test]
-fn one_near_another_waits_for_it_and_one_that_is_its_own_company_does_not() {
+fn near_rule_needs_placed_anchor_unless_subject_is_own_anchor() {
     let mut cell = racks();
     let near = |with: &str| RuleKind::Near { scope: rack(), with: selector(with) };
     cell.apply(rule(1, "app=web", near("app=db"))).unwrap();
     cell.apply(rule(2, "app=peer", near("app=peer"))).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [0_u8; 0]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [0_u8; 0]);
     cell.reserve(1, placement_spec("app=db"), on(3)).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [3, 4]);
     cell.reserve(2, placement_spec("app=peer"), on(1)).unwrap();
-    assert_eq!(taken_by(&cell, "app=peer"), [1, 2]);
+    assert_eq!(accepting_hosts(&cell, "app=peer"), [1, 2]);
 }
 
 #[test]
-fn away_holds_both_ways() {
+fn away_rule_is_symmetric() {
     let mut cell = racks();
     let away = RuleKind::Away { scope: Scope::Host, from: selector("app=noisy") };
     cell.apply(rule(1, "app=web", away)).unwrap();
     cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
     cell.reserve(2, placement_spec("app=noisy"), on(2)).unwrap();
-    assert_eq!(taken_by(&cell, "app=noisy"), [2, 3, 4]);
-    assert_eq!(taken_by(&cell, "app=web"), [1, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=noisy"), [2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [1, 3, 4]);
 }
 
 #[test]
-fn hosts_are_asked_for_by_name_cluster_and_label() {
+fn hosts_rule_selects_by_name_and_cluster() {
     let mut cell = racks();
     cell.host(5, facts(5, "side", &[100]));
     let within = |names: &[&str]| HostSelector {
@@ -160,82 +160,82 @@ fn hosts_are_asked_for_by_name_cluster_and_label() {
     cell.apply(rule(2, "app=db", hosts(within(&["host-1"]), true))).unwrap();
     let side = HostSelector { clusters: BTreeSet::from(["side".to_owned()]), ..within(&[]) };
     cell.apply(rule(3, "app=far", hosts(side, false))).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [1, 2]);
-    assert_eq!(taken_by(&cell, "app=db"), [2, 3, 4]);
-    assert_eq!(taken_by(&cell, "app=far"), [0_u8; 0]);
-    assert!(trial(&cell, &placement_spec("app=far"), on(5)).is_ok());
+    assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2]);
+    assert_eq!(accepting_hosts(&cell, "app=db"), [2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=far"), [0_u8; 0]);
+    assert!(try_reserve(&cell, &placement_spec("app=far"), on(5)).is_ok());
 }
 
 #[test]
-fn a_host_without_the_level_is_refused_by_a_required_rule_over_it() {
+fn required_rack_rule_refuses_host_without_rack() {
     let mut cell = racks();
     cell.host(4, facts(4, "main", &[100]));
     cell.apply(rule(1, "app=web", RuleKind::AtMost { scope: rack(), count: 9 })).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2, 3]);
     let refused = cell.reserve(1, placement_spec("app=web"), on(4)).unwrap_err().to_string();
     assert!(refused.contains("rule-1 (at-most, and the host is in no rack)"), "{refused}");
 }
 
 fn disk(store: u8) -> (PlacementSpec, Placement) {
-    let wish = PlacementSpec { demand: demand(), labels: labels("app=web") };
-    (wish, Placement { delta: Some(store_id(store)), ..on(1) })
+    let request = PlacementSpec { demand: demand(), labels: labels("app=web") };
+    (request, Placement { delta: Some(store_id(store)), ..on(1) })
 }
 
 #[test]
-fn disks_are_kept_apart_and_on_the_datastores_that_a_rule_names() {
+fn datastore_rules_separate_disks_and_restrict_datastores() {
     let mut cell = racks();
     let apart = RuleKind::Apart { scope: Scope::Datastore, unless_same: None };
     cell.apply(rule(1, "app=web", apart)).unwrap();
-    let (wish, place) = disk(100);
-    cell.reserve(1, wish.clone(), place.clone()).unwrap();
-    assert!(trial(&cell, &wish, place.clone()).is_err());
-    assert!(trial(&cell, &wish, disk(101).1).is_ok());
+    let (request, place) = disk(100);
+    cell.reserve(1, request.clone(), place.clone()).unwrap();
+    assert!(try_reserve(&cell, &request, place.clone()).is_err());
+    assert!(try_reserve(&cell, &request, disk(101).1).is_ok());
     let within = DatastoreSelector { ids: BTreeSet::from([store_id(101)]), ..Default::default() };
     cell.apply(rule(2, "app=web", RuleKind::Datastores { within, not: true })).unwrap();
-    assert!(trial(&cell, &wish, disk(101).1).is_err());
+    assert!(try_reserve(&cell, &request, disk(101).1).is_err());
     // The delta disk of a stopped container VM still counts against the rule.
     cell.apply(CommandBody::RemoveRule { id: RuleId::from_bytes([2; 16]) }).unwrap();
     cell.apply(CommandBody::Release { ids: vec![reservation_id(1)] }).unwrap();
     let mut spec = spec(demand());
     spec.labels = labels("app=web");
     cell.create_spec(1, 100, spec);
-    assert!(trial(&cell, &wish, place).is_err());
+    assert!(try_reserve(&cell, &request, place).is_err());
 }
 
 #[test]
-fn a_rule_that_comes_later_counts_what_is_there_and_reports_it() {
+fn new_rule_counts_existing_placements_and_reports_violations() {
     let mut cell = racks();
     cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
     cell.reserve(2, placement_spec("app=web"), on(1)).unwrap();
     cell.reserve(3, placement_spec("app=web"), on(2)).unwrap();
     cell.apply(rule(1, "app=web", RuleKind::AtMost { scope: rack(), count: 2 })).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [3, 4]);
     assert_eq!(broken(&cell), [3]);
     // When a host changes racks, its placements count in the new rack.
     cell.host(2, racked(2, "b"));
     assert_eq!(broken(&cell), [0_usize; 0]);
-    assert_eq!(taken_by(&cell, "app=web"), [2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [2, 3, 4]);
     cell.apply(CommandBody::RemoveRule { id: RuleId::from_bytes([1; 16]) }).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2, 3, 4]);
 }
 
 #[test]
-fn a_rule_of_an_endpoint_does_not_speak_of_anothers_but_the_systems_does() {
+fn endpoint_rule_applies_to_own_placements_and_system_rule_to_all() {
     let mut cell = racks();
     let apart = RuleKind::Apart { scope: Scope::Host, unless_same: None };
     let body = rule(1, "app=web", apart);
     cell.apply_command(command(OTHER_ENDPOINT, body.clone())).unwrap();
     cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [1, 2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2, 3, 4]);
     let id = RuleId::from_bytes([1; 16]);
     assert_eq!(cell.apply(CommandBody::RemoveRule { id }), Err(Rejection::NoSuchRule(id)));
     cell.apply_command(command(OTHER_ENDPOINT, CommandBody::RemoveRule { id })).unwrap();
     cell.apply_command(command(berth_model::EndpointId::SYSTEM, body)).unwrap();
-    assert_eq!(taken_by(&cell, "app=web"), [2, 3, 4]);
+    assert_eq!(accepting_hosts(&cell, "app=web"), [2, 3, 4]);
 }
 
 #[test]
-fn a_rule_says_what_is_wrong_with_it() {
+fn invalid_rule_is_refused() {
     let mut cell = racks();
     let apart = || RuleKind::Apart { scope: Scope::Host, unless_same: None };
     cell.apply(rule(1, "app=web", apart())).unwrap();
@@ -268,7 +268,7 @@ fn a_rule_says_what_is_wrong_with_it() {
 /// A datastore rule must count volumes: spreading a database is useless unless its data is spread
 /// too.
 #[test]
-fn volumes_count_on_their_datastores_and_never_against_their_own_container() {
+fn datastore_rule_counts_volumes_except_against_own_container() {
     let mut cell = Cell::with_volumes(3);
     let apart = RuleKind::Apart { scope: Scope::Datastore, unless_same: None };
     cell.apply(rule(1, "app=db", apart)).unwrap();

@@ -4,7 +4,7 @@
 use super::super::Fleet;
 use super::super::testing::*;
 use super::oracle;
-use super::random::drawing::{labels, rule_spec};
+use super::random::strategies::{labels, rule_spec};
 use berth_model::change::Change;
 use berth_model::command::{CommandBody, NewRule, Planned, Reserve, ReserveItem};
 use berth_model::{
@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// Returns a cell with five hosts in two clusters, and three datastores. Hosts 1 to 4 are in two
 /// racks, and host 5 has no rack.
-fn roomy() -> Cell {
+fn large_capacity_cell() -> Cell {
     let mut cell = Cell::new();
     for n in 1..=5_u8 {
         let cluster = if n < 4 { "main" } else { "side" };
@@ -103,13 +103,13 @@ fn check_put(cell: &mut Cell, body: CommandBody) -> Result<(), TestCaseError> {
     let Ok(Change::Reserved { items }) = answer else { panic!("{answer:?}") };
     match &items[0] {
         Ok(_) => {
-            prop_assert_eq!(oracle::rule_against(&before, &cell.fleet, &before, true), None);
+            prop_assert_eq!(oracle::violated_rule(&before, &cell.fleet, &before, true), None);
         }
         Err(Rejection::HostRefuses { refusal: PlacementRefusal::RuleBroken { .. }, .. }) => {
             let mut free = without_rules(&before);
             let from = free.fleet.clone();
             free.apply(body).unwrap();
-            prop_assert!(oracle::rule_against(&from, &free.fleet, &before, true).is_some());
+            prop_assert!(oracle::violated_rule(&from, &free.fleet, &before, true).is_some());
         }
         Err(Rejection::HostRefuses { refusal: PlacementRefusal::Maintenance, .. }) => {}
         Err(other) => return Err(TestCaseError::fail(format!("{other:?}"))),
@@ -121,11 +121,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn apply_takes_what_keeps_the_rules_and_nothing_else(
+    fn apply_accepts_exactly_the_placements_that_satisfy_rules(
         specs in prop::collection::vec(rule_spec(), 1..4),
         steps in prop::collection::vec(step(), 1..25),
     ) {
-        let mut cell = roomy();
+        let mut cell = large_capacity_cell();
         for (n, spec) in (0..).zip(specs) {
             let spec = RuleSpec { strength: Strength::Required, ..spec };
             let id = RuleId::from_bytes([n; 16]);

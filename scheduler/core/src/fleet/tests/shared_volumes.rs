@@ -66,7 +66,7 @@ fn storage_nic(cell: &Cell, n: u8) -> Nic {
 }
 
 #[test]
-fn clients_run_on_any_host_and_only_the_file_server_has_the_disk() {
+fn clients_run_on_any_host_and_only_file_server_holds_disk() {
     let mut cell = cell();
     for (n, writes) in [(1, true), (2, true), (3, false)] {
         cell.create_spec(n, 100, mounting(&[(1, writes)]));
@@ -94,7 +94,7 @@ fn clients_run_on_any_host_and_only_the_file_server_has_the_disk() {
 }
 
 #[test]
-fn a_file_server_stays_while_it_is_needed_and_comes_back_for_a_new_client() {
+fn file_server_stops_when_idle_and_restarts_for_new_client() {
     let mut cell = cell();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     assert_eq!(cell.fleet.file_server(volume_id(1)), None);
@@ -116,7 +116,7 @@ fn a_file_server_stays_while_it_is_needed_and_comes_back_for_a_new_client() {
 }
 
 #[test]
-fn the_host_of_the_file_server_learns_of_a_later_client() {
+fn file_server_host_is_notified_of_new_client() {
     let mut cell = cell();
     for n in [1, 2] {
         cell.create_spec(n, 100, mounting(&[(1, true)]));
@@ -129,7 +129,7 @@ fn the_host_of_the_file_server_learns_of_a_later_client() {
 }
 
 #[test]
-fn an_idle_file_server_goes_with_its_volume() {
+fn idle_file_server_is_removed_with_volume() {
     let mut cell = cell();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     let epoch = cell.run(1, 2);
@@ -144,7 +144,7 @@ fn an_idle_file_server_goes_with_its_volume() {
 }
 
 #[test]
-fn a_start_changes_nothing_if_the_quota_has_no_room_for_all_file_servers() {
+fn start_has_no_effect_if_file_servers_exceed_quota() {
     let mut cell = cell();
     cell.create_volume(shared(3, 101)).unwrap();
     cell.create_spec(1, 100, mounting(&[(1, true), (3, true)]));
@@ -156,7 +156,7 @@ fn a_start_changes_nothing_if_the_quota_has_no_room_for_all_file_servers() {
 }
 
 #[test]
-fn a_volume_becomes_shared_only_while_no_container_has_it() {
+fn volume_cannot_become_shared_while_in_use() {
     let mut cell = cell();
     for n in [1, 2] {
         cell.create_spec(n, 100, mounting(&[(2, true)]));
@@ -172,7 +172,7 @@ fn a_volume_becomes_shared_only_while_no_container_has_it() {
 }
 
 #[test]
-fn a_restored_cell_adopts_the_storage_nics_that_are_in_use() {
+fn restored_cell_adopts_storage_nics_in_use() {
     let mut cell = cell();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     cell.create_spec(2, 100, mounting(&[(2, true)]));
@@ -223,7 +223,7 @@ fn a_restored_cell_adopts_the_storage_nics_that_are_in_use() {
 }
 
 #[test]
-fn only_a_mount_joins_a_storage_network() {
+fn storage_network_can_be_joined_only_through_mount() {
     let mut cell = cell();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     let network = NetworkId::of_storage(volume_id(1));
@@ -240,7 +240,7 @@ fn only_a_mount_joins_a_storage_network() {
 }
 
 #[test]
-fn sharing_needs_feature_level_7_and_its_commands_keep_their_bytes() {
+fn sharing_needs_level_7_and_command_encoding_is_stable() {
     let refused = Cell::with_volumes(1).create_volume(shared(1, 101));
     assert!(matches!(refused, Err(Rejection::LevelTooLow { .. })), "{refused:?}");
     for (body, variant) in [(CommandBody::ShareVolume { id: volume_id(1) }, 78), (RECONCILE, 79)] {

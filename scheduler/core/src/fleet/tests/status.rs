@@ -22,7 +22,7 @@ fn down(fleet: &Fleet) -> Vec<(u8, Downtime)> {
 }
 
 #[test]
-fn container_vms_on_a_dead_host_do_not_count_as_running() {
+fn vms_on_dead_host_do_not_count_as_running() {
     let mut cell = cell();
     cell.run_labelled(1, 1, 101, "berth.ha=exactly-one");
     cell.run_labelled(2, 1, 100, "");
@@ -44,7 +44,7 @@ fn container_vms_on_a_dead_host_do_not_count_as_running() {
 }
 
 #[test]
-fn a_failover_that_ha_has_given_up_is_downtime_until_the_next_start() {
+fn abandoned_failover_counts_as_downtime_until_next_start() {
     let mut cell = cell();
     cell.run_labelled(1, 1, 100, "");
     cell.lose(1);
@@ -66,7 +66,7 @@ fn a_failover_that_ha_has_given_up_is_downtime_until_the_next_start() {
 }
 
 #[test]
-fn a_restart_loop_is_downtime_from_its_third_restart() {
+fn restart_loop_counts_as_downtime_from_third_restart() {
     let mut cell = cell();
     cell.create_spec(1, 100, ContainerSpec { restart: RestartPolicy::Always, ..spec(demand()) });
     let mut crash = || {
@@ -80,7 +80,7 @@ fn a_restart_loop_is_downtime_from_its_third_restart() {
 }
 
 #[test]
-fn a_violated_rule_is_reported_to_its_owner() {
+fn rule_violation_is_reported_to_rule_owner() {
     let mut cell = cell();
     cell.run_labelled(1, 1, 100, "app=web");
     cell.run_labelled(2, 1, 100, "app=web");
@@ -96,7 +96,7 @@ fn a_violated_rule_is_reported_to_its_owner() {
 }
 
 #[test]
-fn a_closed_incident_keeps_the_evidence_of_its_diagnosis() {
+fn closed_incident_retains_diagnosis_evidence() {
     let mut cell = cell();
     cell.run_labelled(1, 1, 100, "");
     let incident = cell.lose(1);
@@ -113,7 +113,7 @@ fn a_closed_incident_keeps_the_evidence_of_its_diagnosis() {
 }
 
 #[test]
-fn a_report_makes_an_event_only_if_it_changes_the_configuration() {
+fn host_report_emits_event_only_on_configuration_change() {
     let mut cell = cell();
     let mut report = |change: fn(&mut berth_model::HostFacts)| {
         let (index, host) = (cell.fleet.index(), cell.fleet.host(host_id(1)).unwrap());
@@ -128,7 +128,7 @@ fn a_report_makes_an_event_only_if_it_changes_the_configuration() {
 }
 
 #[test]
-fn a_datastore_in_maintenance_is_named_as_the_cause_of_a_refusal() {
+fn refusal_names_datastore_maintenance_as_cause() {
     let mut cell = cell();
     let maintenance =
         CommandBody::SetDatastoreMaintenance { datastore: store_id(100), maintenance: true };
@@ -138,7 +138,7 @@ fn a_datastore_in_maintenance_is_named_as_the_cause_of_a_refusal() {
 }
 
 #[test]
-fn pins_are_removed_from_feature_level_10_on() {
+fn unpinning_requires_feature_level_10() {
     let mut cell = Cell::guarded(2);
     cell.create(
         1,
@@ -157,7 +157,7 @@ fn pins_are_removed_from_feature_level_10_on() {
 }
 
 #[test]
-fn a_removal_on_an_unresponsive_host_is_no_downtime() {
+fn removal_on_unresponsive_host_does_not_count_as_downtime() {
     let mut cell = cell();
     cell.run_labelled(1, 1, 101, "berth.ha=exactly-one");
     cell.silence(1);

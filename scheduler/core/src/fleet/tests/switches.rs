@@ -2,7 +2,7 @@
 //! numbers and subnets.
 
 use super::super::testing::*;
-use super::networks::{start, taken};
+use super::networks::{host_ports, start};
 use crate::assignment::run_order;
 use berth_model::command::{CommandBody, NewNetwork};
 use berth_model::network::OWN_PORTS_LABEL;
@@ -11,16 +11,16 @@ use berth_model::{FoundVm, HostFacts, NetworkId, PublishedPort, Rejection, Subne
 use std::net::Ipv4Addr;
 
 /// Returns the facts of host `n`, which reserves `ports` for its own use.
-fn needing(n: u8, ports: &str) -> HostFacts {
+fn facts_with_own_ports(n: u8, ports: &str) -> HostFacts {
     let mut facts = switched(n, facts(n, "main", &[100]));
     facts.labels.insert(OWN_PORTS_LABEL.to_owned(), ports.to_owned());
     facts
 }
 
 #[test]
-fn a_port_that_a_host_needs_is_no_containers() {
+fn ports_reserved_by_hosts_cannot_be_published() {
     let mut cell = Cell::with_networks(2);
-    cell.host(2, needing(2, "7150,32768,x"));
+    cell.host(2, facts_with_own_ports(2, "7150,32768,x"));
     assert!(cell.fleet.is_own_port(7150) && !cell.fleet.is_own_port(7149));
     let all = [(1, port(7150, 7150)), (2, port(0, 0)), (3, port(0, 0)), (4, port(0, 0))];
     for (n, port) in all {
@@ -30,23 +30,23 @@ fn a_port_that_a_host_needs_is_no_containers() {
     assert!(refused.contains("0.0.0.0:7150 failed: port is already allocated to the hosts"));
     let epoch = cell.run(2, 1);
     cell.run(3, 1);
-    assert_eq!((taken(&cell, 2), taken(&cell, 3)), (vec![32_769], vec![32_770]));
+    assert_eq!((host_ports(&cell, 2), host_ports(&cell, 3)), (vec![32_769], vec![32_770]));
     // A freed port is the next to be allocated.
     cell.exited(2, 1, epoch, 0);
     cell.run(4, 1);
-    assert_eq!(taken(&cell, 4), [32_769]);
-    cell.host(2, needing(2, ""));
+    assert_eq!(host_ports(&cell, 4), [32_769]);
+    cell.host(2, facts_with_own_ports(2, ""));
     cell.apply(start(1)).unwrap();
     cell.apply(start(2)).unwrap();
-    assert_eq!(taken(&cell, 2), [32_768]);
+    assert_eq!(host_ports(&cell, 2), [32_768]);
 }
 
 #[test]
-fn a_port_is_published_at_an_address_that_some_host_has() {
+fn published_port_address_must_belong_to_a_host() {
     let mut cell = Cell::with_networks(2);
     let all = cell.fleet.host_addresses().flat_map(|(_, addresses)| &addresses.all);
     assert_eq!(all.count(), 2);
-    for (n, address, is_there) in [
+    for (n, address, address_exists) in [
         (1, Ipv4Addr::new(192, 0, 2, 2), true),
         (2, Ipv4Addr::new(192, 0, 2, 3), false),
         (3, Ipv4Addr::LOCALHOST, true),
@@ -54,14 +54,14 @@ fn a_port_is_published_at_an_address_that_some_host_has() {
         let port = PublishedPort { address, ..port(80, 80) };
         cell.create_spec(n, 100, attached(vec![nic(1)], vec![port]));
         let answer = cell.apply(start(n));
-        assert_eq!(answer.is_ok(), is_there, "{answer:?}");
+        assert_eq!(answer.is_ok(), address_exists, "{answer:?}");
         let text = answer.map_or_else(|refused| refused.to_string(), |_| String::new());
-        assert_eq!(text.contains("cannot assign requested address"), !is_there, "{text}");
+        assert_eq!(text.contains("cannot assign requested address"), !address_exists, "{text}");
     }
 }
 
 #[test]
-fn two_hosts_do_not_come_with_one_switch_key() {
+fn duplicate_switch_key_is_refused() {
     let mut cell = Cell::with_networks(2);
     let seen = |n, key| {
         let facts = Box::new(switched(key, facts(n, "main", &[100])));
@@ -76,7 +76,7 @@ fn two_hosts_do_not_come_with_one_switch_key() {
 
 /// Two diverged logs create different networks at the same index, as can happen after a restore.
 #[test]
-fn a_network_that_comes_back_has_a_number_of_its_own() {
+fn network_adopted_after_restore_gets_unique_number() {
     let mut cell = Cell::with_networks(1);
     let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
     let mut other = Cell { fleet, index, time, log: Vec::new() };
@@ -96,7 +96,7 @@ fn a_network_that_comes_back_has_a_number_of_its_own() {
 }
 
 #[test]
-fn ipv6_subnets_of_one_endpoint_do_not_overlap_either() {
+fn ipv6_subnets_do_not_overlap_within_endpoint() {
     let mut cell = Cell::with_networks(1);
     let with = |n, subnet: &str| NewNetwork {
         subnet6: Some(subnet.parse::<Subnet6>().unwrap()),
@@ -104,9 +104,9 @@ fn ipv6_subnets_of_one_endpoint_do_not_overlap_either() {
     };
     cell.create_network(with(3, "::/64")).unwrap();
     cell.create_network(with(4, "::/64")).unwrap();
-    let drawn = |cell: &Cell, n| cell.fleet.network(network_id(n)).unwrap().subnet6.unwrap();
-    assert_eq!(drawn(&cell, 3).to_string(), "fd03:303:303:303::/64");
-    assert_ne!(drawn(&cell, 3), drawn(&cell, 4));
+    let subnet6_of = |cell: &Cell, n| cell.fleet.network(network_id(n)).unwrap().subnet6.unwrap();
+    assert_eq!(subnet6_of(&cell, 3).to_string(), "fd03:303:303:303::/64");
+    assert_ne!(subnet6_of(&cell, 3), subnet6_of(&cell, 4));
     cell.create_network(with(5, "fd00:1::/64")).unwrap();
     let (subnet, network) = ("fd00:1::/48".to_owned(), "net-5".to_owned());
     let refused = cell.create_network(with(6, &subnet));
@@ -115,7 +115,7 @@ fn ipv6_subnets_of_one_endpoint_do_not_overlap_either() {
 
 /// Creating a network must examine only the networks of the same endpoint.
 #[test]
-fn an_endpoint_has_two_thousand_networks() {
+fn endpoint_scales_to_two_thousand_networks() {
     let Cell { mut fleet, index, time, .. } = Cell::with_networks(1);
     let id = |n: u32| {
         let mut bytes = [9; 32];

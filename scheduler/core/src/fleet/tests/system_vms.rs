@@ -47,7 +47,7 @@ fn with_client(host: u8) -> (Cell, Epoch, ContainerId) {
     (cell, epoch, server)
 }
 
-fn want(cell: &Cell, host: u8, id: ContainerId) -> &'static str {
+fn order_kind(cell: &Cell, host: u8, id: ContainerId) -> &'static str {
     match assignment_for(&cell.fleet, host_id(host)).vms[&id].want {
         Want::Run(_) => "run",
         Want::Pause(_) | Want::Send { .. } | Want::Receive { .. } => "other",
@@ -64,7 +64,7 @@ fn remove(id: ContainerId) -> CommandBody {
     CommandBody::RemoveContainer { id, force: true }
 }
 
-fn losses(cell: &Cell) -> usize {
+fn write_loss_events(cell: &Cell) -> usize {
     let events = cell.fleet.events_after(0).unwrap();
     events.filter(|event| event.what == FleetEventKind::WritesMayBeLost).count()
 }
@@ -84,7 +84,7 @@ fn settle(cell: &mut Cell) -> Vec<PlaceItem> {
 }
 
 #[test]
-fn a_forced_removal_cuts_the_power_only_if_no_volume_is_written() {
+fn forced_removal_skips_clean_stop_only_without_writable_volumes() {
     for (mounts, wanted) in [
         (&[][..], "discard"),
         (&[(2, false)], "discard"),
@@ -95,55 +95,62 @@ fn a_forced_removal_cuts_the_power_only_if_no_volume_is_written() {
         cell.create_spec(1, 100, mounting(mounts));
         let epoch = cell.run(1, 2);
         cell.apply(remove(vm_id(1))).unwrap();
-        assert_eq!(want(&cell, 2, vm_id(1)), wanted, "{mounts:?}");
+        assert_eq!(order_kind(&cell, 2, vm_id(1)), wanted, "{mounts:?}");
         cell.exited(1, 2, epoch, 137);
-        assert_eq!((want(&cell, 2, vm_id(1)), losses(&cell)), ("discard", 0), "{mounts:?}");
+        assert_eq!(
+            (order_kind(&cell, 2, vm_id(1)), write_loss_events(&cell)),
+            ("discard", 0),
+            "{mounts:?}"
+        );
     }
 }
 
 #[test]
-fn a_missed_flush_and_a_fence_are_reported() {
+fn missed_flush_and_fence_report_possible_write_loss() {
     let (mut cell, epoch, _) = with_client(2);
     let exit = Exit::not_flushed(exit(137), "a deadline passed");
     let finished_at = Timestamp(cell.time);
     cell.observe(2, Fact::VmExited { container: vm_id(1), epoch, exit, finished_at });
-    assert_eq!(losses(&cell), 1);
+    assert_eq!(write_loss_events(&cell), 1);
     cell.run(1, 2);
     cell.lose(2);
-    assert_eq!(losses(&cell), 2);
+    assert_eq!(write_loss_events(&cell), 2);
 }
 
 #[test]
-fn a_file_server_runs_until_its_stopping_clients_have_stopped() {
+fn file_server_runs_until_stopping_clients_have_exited() {
     for end_client in [stop, remove] {
         for end_server in [stop, remove] {
             let (mut cell, epoch, server) = with_client(2);
             cell.apply(end_client(vm_id(1))).unwrap();
             cell.apply_as_system(end_server(server)).unwrap();
-            assert_eq!((want(&cell, 2, vm_id(1)), want(&cell, 1, server)), ("stop", "run"));
+            assert_eq!(
+                (order_kind(&cell, 2, vm_id(1)), order_kind(&cell, 1, server)),
+                ("stop", "run")
+            );
             assert_eq!(cell.fleet.network_locations().neighbours.len(), 2, "they reach each other");
             let before = cell.index;
             cell.exited(1, 2, epoch, 0);
-            assert_eq!(want(&cell, 1, server), "stop");
+            assert_eq!(order_kind(&cell, 1, server), "stop");
             assert!(cell.fleet.hosts_changed_since(before).any(|host| host == host_id(1)));
         }
     }
 }
 
 #[test]
-fn a_client_on_a_silent_host_does_not_hold_its_file_server() {
+fn client_on_silent_host_does_not_delay_file_server_stop() {
     let (mut cell, _, server) = with_client(2);
     for id in [vm_id(1), server] {
         cell.apply_as_system(stop(id)).unwrap();
     }
     let before = cell.index;
     cell.silence(2);
-    assert_eq!(want(&cell, 1, server), "stop");
+    assert_eq!(order_kind(&cell, 1, server), "stop");
     assert!(cell.fleet.hosts_changed_since(before).any(|host| host == host_id(1)));
 }
 
 #[test]
-fn a_client_gets_a_host_after_its_file_server() {
+fn client_is_placed_after_file_server() {
     let mut cell = cell();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap();
@@ -153,7 +160,7 @@ fn a_client_gets_a_host_after_its_file_server() {
 }
 
 #[test]
-fn a_client_waits_with_the_refusal_of_its_file_server() {
+fn client_waits_while_file_server_cannot_be_placed() {
     let mut cell = cell();
     let mut facts = Arc::unwrap_or_clone(cell.fleet.host(host_id(1)).unwrap().facts.clone());
     facts.datastores = storing(1, &[100, 101]).datastores;
@@ -173,7 +180,7 @@ fn a_client_waits_with_the_refusal_of_its_file_server() {
 }
 
 #[test]
-fn a_file_server_has_its_clients_priority_and_is_not_preempted_under_them() {
+fn file_server_inherits_client_priority_and_is_not_preempted_while_in_use() {
     let (mut cell, _, server_id) = with_client(2);
     let policy = ClusterPolicy { preemption: true, ..ClusterPolicy::default() };
     cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
@@ -190,13 +197,13 @@ fn a_file_server_has_its_clients_priority_and_is_not_preempted_under_them() {
 }
 
 #[test]
-fn a_lease_keeps_an_idle_file_server_until_it_ends() {
+fn lease_keeps_idle_file_server_running_until_expiry() {
     let (mut cell, epoch, id) = with_client(2);
     assert!(cell.apply(CommandBody::KeepInUse { id: vm_id(1) }).is_err(), "not a system VM");
     cell.exited(1, 2, epoch, 0);
     cell.apply(CommandBody::KeepInUse { id }).unwrap();
-    for (later, is_stopped) in [(LEASE_MS / 2, false), (LEASE_MS / 2, true)] {
-        cell.time += later;
+    for (elapsed_ms, is_stopped) in [(LEASE_MS / 2, false), (LEASE_MS / 2, true)] {
+        cell.time += elapsed_ms;
         cell.apply(RECONCILE).unwrap();
         assert_eq!(
             matches!(server(&cell).state, VmState::Running { stop: Some(_), .. }),
@@ -212,12 +219,12 @@ fn a_lease_keeps_an_idle_file_server_until_it_ends() {
 }
 
 #[test]
-fn a_drain_waits_for_a_lease_up_to_its_deadline() {
+fn drain_waits_for_leased_system_vm_until_deadline() {
     let (mut cell, _, id) = with_client(2);
     cell.time += 60_000;
     cell.apply(CommandBody::DrainHost { host: host_id(1) }).unwrap();
-    for (later, waits) in [(0, true), (DRAIN_WAIT_MS - 1000, true), (1000, false)] {
-        cell.time += later;
+    for (elapsed_ms, waits) in [(0, true), (DRAIN_WAIT_MS - 1000, true), (1000, false)] {
+        cell.time += elapsed_ms;
         cell.apply(CommandBody::KeepInUse { id }).unwrap();
         let now = Timestamp(cell.time);
         let left = drain_status(&cell.fleet, host_id(1), now).unwrap().left;

@@ -5,7 +5,7 @@ mod removal;
 
 use super::super::Fleet;
 use super::super::testing::*;
-use super::networks::{remove_network, start, taken};
+use super::networks::{host_ports, remove_network, start};
 use super::tokens::{create, new_token};
 use berth_model::change::Answer;
 use berth_model::command::{NewImage, NewToken, RemovedImage};
@@ -63,7 +63,7 @@ fn publish(cell: &mut Cell, owner: EndpointId, n: u8, among: (u16, u16)) -> Resu
     apply_as(cell, owner, new_container(n, spec)).unwrap();
     cell.place(n, berth_model::command::Decision::Datastore(store_id(100))).unwrap();
     apply_as(cell, owner, start(n)).map_err(|rejection| rejection.to_string())?;
-    Ok(taken(cell, n)[0])
+    Ok(host_ports(cell, n)[0])
 }
 
 fn token(n: u8, endpoint: EndpointId, name: &str) -> CommandBody {
@@ -72,7 +72,7 @@ fn token(n: u8, endpoint: EndpointId, name: &str) -> CommandBody {
 }
 
 #[test]
-fn the_commands_of_level_5_are_refused_below_it() {
+fn level_5_commands_are_refused_at_level_4() {
     let mut cell = two_tenants(FeatureLevel(4));
     for body in [
         set_policy(ENDPOINT, ranges(&["80"])),
@@ -89,7 +89,7 @@ fn the_commands_of_level_5_are_refused_below_it() {
 }
 
 #[test]
-fn a_policy_is_set_by_an_operator_and_refers_to_objects_that_exist() {
+fn endpoint_policy_needs_operator_and_existing_objects() {
     let mut cell = two_tenants(FeatureLevel::TENANTS);
     let policy = |clusters: &[ClusterId], default_cluster| {
         let clusters = clusters.iter().copied().collect();
@@ -122,7 +122,7 @@ fn a_policy_is_set_by_an_operator_and_refers_to_objects_that_exist() {
 }
 
 #[test]
-fn an_endpoint_with_port_ranges_publishes_only_in_them() {
+fn endpoint_publishes_only_within_assigned_port_ranges() {
     let mut cell = two_tenants(FeatureLevel::TENANTS);
     cell.apply_as_system(set_policy(ENDPOINT, ranges(&["8000-8001", "9000"]))).unwrap();
     reload(&mut cell);
@@ -136,7 +136,7 @@ fn an_endpoint_with_port_ranges_publishes_only_in_them() {
 }
 
 #[test]
-fn other_endpoints_cannot_use_a_reserved_port_until_it_is_released() {
+fn reserved_port_is_unavailable_to_other_endpoints_until_released() {
     let mut cell = two_tenants(FeatureLevel::TENANTS);
     cell.apply_as_system(set_policy(ENDPOINT, ranges(&["8000-8009", "32768-32769"]))).unwrap();
     reload(&mut cell);
@@ -163,7 +163,7 @@ fn port_ranges_of_different_endpoints_do_not_overlap() {
 }
 
 #[test]
-fn a_port_conflict_names_only_a_container_of_the_same_endpoint() {
+fn port_conflict_names_container_only_within_same_endpoint() {
     for (level, holder) in [(4, "container vm-1"), (5, "another endpoint")] {
         let mut cell = two_tenants(FeatureLevel(level));
         let conflict = |holder| {
@@ -176,7 +176,7 @@ fn a_port_conflict_names_only_a_container_of_the_same_endpoint() {
 }
 
 #[test]
-fn images_are_limited_in_number_and_size() {
+fn image_quota_limits_count_and_total_size() {
     let image = |n: u8, mib| {
         let CommandBody::RecordImage(new) = new_image(&[], 100) else { unreachable!("an image") };
         let (id, size) = (ImageId::from_bytes([n; 32]), Bytes::mib(mib));
@@ -209,7 +209,7 @@ fn images_are_limited_in_number_and_size() {
 }
 
 #[test]
-fn networks_are_limited_in_number() {
+fn network_quota_limits_count() {
     let mut cell = two_tenants(FeatureLevel::TENANTS);
     let policy = EndpointPolicy { max_networks: Some(2), ..EndpointPolicy::default() };
     cell.apply_as_system(set_policy(ENDPOINT, policy)).unwrap();
@@ -239,7 +239,7 @@ fn token_names_are_unique_per_endpoint_from_level_5() {
 }
 
 #[test]
-fn a_tenant_creates_a_limited_number_of_tokens_and_only_its_own() {
+fn tenant_tokens_are_capped_and_limited_to_own_endpoint() {
     let mut cell = two_tenants(FeatureLevel::TENANTS);
     for owner in [OTHER_ENDPOINT, EndpointId::SYSTEM] {
         assert_eq!(cell.apply(token(1, owner, "foreign")), Err(Rejection::NoSuchEndpoint));

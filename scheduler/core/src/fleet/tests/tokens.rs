@@ -34,33 +34,38 @@ fn operator(n: u8) -> NewToken {
 }
 
 #[test]
-fn who_shows_the_secret_is_known_until_the_token_ends_or_is_revoked() {
+fn token_authenticates_until_expiry_or_revocation() {
     let mut cell = Cell::new();
     let credential = |n: u8| -> Credential {
         let digits = format!("{n:02x}");
         format!("berth-{}-{}", digits.repeat(16), digits.repeat(32)).parse().unwrap()
     };
     let (own, other) = (credential(1), credential(2));
-    let new = |shown: &Credential, lifetime_ms| NewToken {
-        id: shown.id(),
-        digest: shown.digest(),
+    let new = |presented: &Credential, lifetime_ms| NewToken {
+        id: presented.id(),
+        digest: presented.digest(),
         lifetime_ms,
-        ..operator(shown.id().as_bytes()[0])
+        ..operator(presented.id().as_bytes()[0])
     };
     cell.apply(create(new(&own, Some(1000)))).unwrap();
-    let made = cell.time;
-    let known = |cell: &Cell, shown, now| cell.fleet.token_shown(shown, Timestamp(now)).is_some();
-    assert!(known(&cell, &own, 0) && known(&cell, &own, made + 999));
-    assert!(!known(&cell, &own, made + 1000), "no command need come for a token to end");
-    assert!(!known(&cell, &other, 0));
+    let created_at = cell.time;
+    let authenticates = |cell: &Cell, presented, now| {
+        cell.fleet.authenticate_token(presented, Timestamp(now)).is_some()
+    };
+    assert!(authenticates(&cell, &own, 0) && authenticates(&cell, &own, created_at + 999));
+    assert!(
+        !authenticates(&cell, &own, created_at + 1000),
+        "no command need come for a token to end"
+    );
+    assert!(!authenticates(&cell, &other, 0));
     cell.apply(CommandBody::RevokeToken { id: own.id() }).unwrap();
-    assert!(!known(&cell, &own, 0));
+    assert!(!authenticates(&cell, &own, 0));
     let again = cell.apply(CommandBody::RevokeToken { id: own.id() });
     assert_eq!(again, Err(Rejection::NoSuchToken(own.id())));
 }
 
 #[test]
-fn a_revoked_holder_changes_nothing_even_with_a_command_on_its_way() {
+fn in_flight_command_of_revoked_token_is_rejected() {
     let mut cell = Cell::shared(1);
     cell.apply(create(operator(1))).unwrap();
     let drain = |maintenance| Command {
@@ -75,7 +80,7 @@ fn a_revoked_holder_changes_nothing_even_with_a_command_on_its_way() {
 }
 
 #[test]
-fn a_name_is_taken_once_and_free_again_after() {
+fn token_name_is_unique_and_reusable_after_revocation() {
     let mut cell = Cell::new();
     cell.apply(create(operator(1))).unwrap();
     let same_name = || NewToken { name: "token-1".to_owned(), ..operator(2) };
@@ -86,12 +91,12 @@ fn a_name_is_taken_once_and_free_again_after() {
 }
 
 #[test]
-fn the_tokens_of_an_endpoint_go_with_it() {
+fn endpoint_removal_deletes_endpoint_tokens() {
     let mut cell = Cell::new();
-    let of = |endpoint| NewToken { endpoint, ..operator(1) };
-    let nobody = EndpointId::from_bytes([9; 16]);
-    assert_eq!(cell.apply(create(of(nobody))), Err(Rejection::NoSuchEndpoint));
-    cell.apply(create(of(OTHER_ENDPOINT))).unwrap();
+    let owned_by = |endpoint| NewToken { endpoint, ..operator(1) };
+    let unknown_endpoint = EndpointId::from_bytes([9; 16]);
+    assert_eq!(cell.apply(create(owned_by(unknown_endpoint))), Err(Rejection::NoSuchEndpoint));
+    cell.apply(create(owned_by(OTHER_ENDPOINT))).unwrap();
     cell.apply(create(operator(2))).unwrap();
     cell.apply(CommandBody::RemoveEndpoint { id: OTHER_ENDPOINT }).unwrap();
     let left: Vec<TokenId> = cell.fleet.tokens().map(|token| token.id).collect();
@@ -99,7 +104,7 @@ fn the_tokens_of_an_endpoint_go_with_it() {
 }
 
 #[test]
-fn a_join_token_is_good_for_so_many_machines() {
+fn join_token_has_limited_number_of_uses() {
     let mut cell = Cell::new();
     let join = |left| new_token(1, Grant::Join { process: Joiner::NewHost, left });
     assert!(matches!(cell.apply(create(join(0))), Err(Rejection::Invalid { .. })));
@@ -109,6 +114,6 @@ fn a_join_token_is_good_for_so_many_machines() {
     assert_eq!(cell.apply(spend()), Ok(Change::TokenSpent { left: 0 }));
     assert_eq!(cell.apply(spend()), Err(Rejection::NoSuchToken(token_id(1))));
     cell.apply(create(operator(2))).unwrap();
-    let not_for_that = cell.apply(CommandBody::SpendToken { id: token_id(2) });
-    assert!(matches!(not_for_that, Err(Rejection::Invalid { .. })));
+    let api_token_spent = cell.apply(CommandBody::SpendToken { id: token_id(2) });
+    assert!(matches!(api_token_spent, Err(Rejection::Invalid { .. })));
 }

@@ -14,7 +14,7 @@ use berth_model::{
 };
 use std::net::Ipv4Addr;
 
-const TEN: Bytes = Bytes::gib(10);
+const TEN_GIB: Bytes = Bytes::gib(10);
 
 fn start(n: u8, work: VolumeWork) -> CommandBody {
     CommandBody::StartVolumeJob { id: volume_id(n), work: Box::new(work) }
@@ -32,11 +32,11 @@ fn restore() -> VolumeWork {
     VolumeWork::Restore { store: "vault".to_owned(), backup: "data-1/a".to_owned() }
 }
 
-fn to(n: u8) -> VolumeWork {
+fn move_to(n: u8) -> VolumeWork {
     VolumeWork::Move { to: store_id(n) }
 }
 
-fn noted(note: &str) -> JobState {
+fn done_with_note(note: &str) -> JobState {
     JobState::Done { note: note.to_owned() }
 }
 
@@ -54,9 +54,9 @@ fn state(cell: &Cell) -> JobState {
 
 /// Applies a report for the current job of volume 1. `snapshots` lists the snapshots in the
 /// volume's disk.
-fn tell(cell: &mut Cell, state: JobState, snapshots: &[&str]) -> Answer {
-    let told = report(cell, state, snapshots);
-    cell.apply(told)
+fn apply_report(cell: &mut Cell, state: JobState, snapshots: &[&str]) -> Answer {
+    let report_command = report(cell, state, snapshots);
+    cell.apply(report_command)
 }
 
 fn report(cell: &Cell, state: JobState, snapshots: &[&str]) -> CommandBody {
@@ -96,28 +96,28 @@ fn is_invalid(answer: &Answer) -> bool {
 }
 
 #[test]
-fn a_snapshot_is_charged_from_its_beginning_until_the_disk_has_it_no_more() {
+fn snapshot_is_charged_from_job_start_until_deletion() {
     let mut cell = cell(1);
     cell.apply(start(1, snapshot("a"))).unwrap();
     assert_eq!(charged(&cell), [Bytes::gib(20); 3]);
-    assert_eq!(cell.fleet.volumes_at_work().count(), 1);
-    tell(&mut cell, noted(""), &["a"]).unwrap();
+    assert_eq!(cell.fleet.busy_volumes().count(), 1);
+    apply_report(&mut cell, done_with_note(""), &["a"]).unwrap();
     assert_eq!(charged(&cell), [Bytes::gib(20); 3]);
-    assert_eq!(cell.fleet.volumes_at_work().count(), 0);
+    assert_eq!(cell.fleet.busy_volumes().count(), 0);
 
     // A resize raises the charge of the snapshot as well.
     cell.apply(CommandBody::ResizeVolume { id: volume_id(1), size: Bytes::gib(11) }).unwrap();
     assert_eq!(charged(&cell), [Bytes::gib(22); 3]);
     cell.apply(start(1, VolumeWork::DropSnapshot { name: "a".to_owned() })).unwrap();
-    tell(&mut cell, noted(""), &[]).unwrap();
+    apply_report(&mut cell, done_with_note(""), &[]).unwrap();
     assert_eq!(charged(&cell), [Bytes::gib(11); 3]);
     cell.apply(start(1, snapshot("b"))).unwrap();
-    tell(&mut cell, failed("no"), &[]).unwrap();
+    apply_report(&mut cell, failed("no"), &[]).unwrap();
     assert_eq!(charged(&cell), [Bytes::gib(11); 3]);
 }
 
 #[test]
-fn one_thing_at_a_time_goes_on_and_nothing_that_cannot_be() {
+fn concurrent_and_invalid_volume_jobs_are_refused() {
     let mut cell = cell(1);
     cell.apply(start(1, snapshot("a"))).unwrap();
     let resize = || CommandBody::ResizeVolume { id: volume_id(1), size: Bytes::gib(11) };
@@ -125,7 +125,7 @@ fn one_thing_at_a_time_goes_on_and_nothing_that_cannot_be() {
     for body in [start(1, snapshot("b")), resize(), keep()] {
         assert_eq!(cell.apply(body), busy("snapshot"));
     }
-    tell(&mut cell, noted(""), &["a"]).unwrap();
+    apply_report(&mut cell, done_with_note(""), &["a"]).unwrap();
     let taken = cell.apply(start(1, snapshot("a")));
     assert!(matches!(taken, Err(Rejection::NameTaken { .. })), "{taken:?}");
     let back_up = |store: &str, name: &str| {
@@ -134,7 +134,7 @@ fn one_thing_at_a_time_goes_on_and_nothing_that_cannot_be() {
     };
     let verify =
         |backup: &str| VolumeWork::Verify { store: "vault".to_owned(), backup: backup.to_owned() };
-    let clear = VolumeWork::Clear { datastore: store_id(101), end: noted("") };
+    let clear = VolumeWork::Clear { datastore: store_id(101), end: done_with_note("") };
     for work in [
         snapshot("a/b"),
         VolumeWork::DropSnapshot { name: "b".to_owned() },
@@ -143,39 +143,39 @@ fn one_thing_at_a_time_goes_on_and_nothing_that_cannot_be() {
         back_up("../vault", "a"),
         verify("a"),
         verify("../data-1/a"),
-        to(100),
+        move_to(100),
         clear,
     ] {
         let name = work.name();
         let refused = cell.apply(start(1, work));
         assert!(is_invalid(&refused), "{name}: {refused:?}");
     }
-    assert_eq!(cell.apply(start(1, to(9))), Err(Rejection::NoSuchDatastore(store_id(9))));
+    assert_eq!(cell.apply(start(1, move_to(9))), Err(Rejection::NoSuchDatastore(store_id(9))));
     assert_eq!(cell.apply(start(2, snapshot("a"))), Err(Rejection::NoSuchVolume(volume_id(2))));
-    let strangers = command(OTHER_ENDPOINT, start(1, snapshot("b")));
-    assert_eq!(cell.apply_command(strangers), Err(Rejection::NoSuchVolume(volume_id(1))));
+    let foreign = command(OTHER_ENDPOINT, start(1, snapshot("b")));
+    assert_eq!(cell.apply_command(foreign), Err(Rejection::NoSuchVolume(volume_id(1))));
 }
 
 #[test]
-fn a_snapshot_needs_room_and_no_end_to_maintenance() {
+fn snapshot_needs_space_and_quota_but_is_allowed_in_maintenance() {
     let mut cell = cell(1);
-    let shut = |maintenance| CommandBody::SetDatastoreMaintenance {
+    let set_maintenance = |maintenance| CommandBody::SetDatastoreMaintenance {
         datastore: store_id(100),
         maintenance,
     };
-    cell.apply_as_system(shut(true)).unwrap();
+    cell.apply_as_system(set_maintenance(true)).unwrap();
     cell.apply(start(1, snapshot("a"))).unwrap();
-    tell(&mut cell, noted(""), &["a"]).unwrap();
-    cell.apply_as_system(shut(false)).unwrap();
+    apply_report(&mut cell, done_with_note(""), &["a"]).unwrap();
+    cell.apply_as_system(set_maintenance(false)).unwrap();
 
     let store = |quota| {
-        let store = VolumeStore { place: any_datastore(), capacity: TEN, quota };
+        let store = VolumeStore { place: any_datastore(), capacity: TEN_GIB, quota };
         let (label, store) = (DEFAULT_STORE.to_owned(), Some(Box::new(store)));
         CommandBody::SetVolumeStore { endpoint: ENDPOINT, label, store }
     };
     // A quota below the current usage is accepted, but blocks new allocations.
     cell.apply_as_system(store(Some(Bytes::gib(15)))).unwrap();
-    let (limit, used, needed) = (Bytes::gib(15).0, Bytes::gib(20).0, TEN.0);
+    let (limit, used, needed) = (Bytes::gib(15).0, Bytes::gib(20).0, TEN_GIB.0);
     let over = Rejection::QuotaExceeded { what: QuotaKind::VolumeStore, limit, used, needed };
     assert_eq!(cell.apply(start(1, snapshot("b"))), Err(over.clone()));
     assert_eq!(cell.create_volume(new_volume(2, 100)), Err(over));
@@ -189,59 +189,59 @@ fn a_snapshot_needs_room_and_no_end_to_maintenance() {
     cell.apply(CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults, quota }).unwrap();
 
     cell.create_volume(NewVolume { size: Bytes::gib(75), ..new_volume(2, 100) }).unwrap();
-    let short = PlacementRefusal::DiskShort { needed: TEN, free: Bytes::gib(5) };
+    let short = PlacementRefusal::DiskShort { needed: TEN_GIB, free: Bytes::gib(5) };
     assert_eq!(cell.apply(start(1, snapshot("b"))), Err(Rejection::DatastoreRefuses(short)));
 }
 
 #[test]
-fn there_are_only_so_many_snapshots_whatever_a_disk_says() {
+fn snapshots_are_capped_even_if_disk_reports_more() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(NewVolume { size: Bytes::mib(16), ..new_volume(1, 100) }).unwrap();
     cell.apply(start(1, snapshot("a"))).unwrap();
     let names: Vec<String> = (0..=SNAPSHOTS_MAX).map(|n| format!("s{n}")).collect();
     let names: Vec<&str> = ["../a"].into_iter().chain(names.iter().map(String::as_str)).collect();
-    tell(&mut cell, noted(""), &names).unwrap();
+    apply_report(&mut cell, done_with_note(""), &names).unwrap();
     let snapshots = &volume(&cell).snapshots;
     assert_eq!((snapshots.len(), snapshots[0].name.as_str()), (SNAPSHOTS_MAX, "s0"));
     assert!(is_invalid(&cell.apply(start(1, snapshot("b")))));
 }
 
 #[test]
-fn an_nfs_directory_is_left_to_its_server() {
+fn volume_jobs_are_refused_on_nfs_volumes() {
     let mut cell = Cell::with_volumes(1);
     let (server, path) = (Ipv4Addr::new(10, 0, 0, 5), "/srv".to_owned());
     let export = NfsExport { server, path, uid: 0, gid: 0, minor: 2 };
-    let (place, capacity) = (StorePlace::Nfs(export.clone()), TEN);
+    let (place, capacity) = (StorePlace::Nfs(export.clone()), TEN_GIB);
     let store = |quota| {
         let store = VolumeStore { place: place.clone(), capacity, quota };
         let (label, store) = ("nfs".to_owned(), Some(Box::new(store)));
         CommandBody::SetVolumeStore { endpoint: ENDPOINT, label, store }
     };
-    assert!(is_invalid(&cell.apply_as_system(store(Some(TEN)))));
+    assert!(is_invalid(&cell.apply_as_system(store(Some(TEN_GIB)))));
     cell.apply_as_system(store(None)).unwrap();
     let place = VolumePlace::Nfs { export, directory: "data".to_owned() };
     let (store, size) = ("nfs".to_owned(), Bytes::ZERO);
     cell.create_volume(NewVolume { store, place, size, ..new_volume(1, 100) }).unwrap();
-    for work in [snapshot("a"), to(101), restore()] {
+    for work in [snapshot("a"), move_to(101), restore()] {
         let refused = cell.apply(start(1, work)).unwrap_err().to_string();
         assert!(refused.contains("use the NFS server for snapshots"), "{refused}");
     }
 }
 
 #[test]
-fn what_a_container_has_is_not_overwritten_and_what_is_overwritten_nobody_starts_with() {
+fn overwriting_job_and_running_container_exclude_each_other() {
     let mut cell = cell(1);
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     let epoch = cell.run(1, 1);
     cell.apply(start(1, snapshot("a"))).unwrap();
-    tell(&mut cell, noted(""), &["a"]).unwrap();
+    apply_report(&mut cell, done_with_note(""), &["a"]).unwrap();
     let held = Rejection::VolumeHeld { volume: "data-1".to_owned(), holder: "vm-1".to_owned() };
     for work in [revert("a"), restore()] {
         assert_eq!(cell.apply(start(1, work)), Err(held.clone()));
     }
     let by =
         "container VM vm-1; its snapshots a can be moved only while the volume is not attached";
-    assert_eq!(cell.apply(start(1, to(101))), in_use(by));
+    assert_eq!(cell.apply(start(1, move_to(101))), in_use(by));
     cell.exited(1, 1, epoch, 0);
 
     cell.apply(start(1, revert("a"))).unwrap();
@@ -253,99 +253,99 @@ fn what_a_container_has_is_not_overwritten_and_what_is_overwritten_nobody_starts
     ] {
         assert_eq!(cell.apply(body), busy("revert"));
     }
-    tell(&mut cell, noted(""), &["a"]).unwrap();
+    apply_report(&mut cell, done_with_note(""), &["a"]).unwrap();
     // A job that does not overwrite the volume's data does not block a start.
     cell.apply(start(1, VolumeWork::DropSnapshot { name: "a".to_owned() })).unwrap();
     cell.run(1, 1);
 }
 
 #[test]
-fn what_only_readers_have_stays_as_it_is() {
+fn volume_mounted_read_only_refuses_snapshot_and_move_jobs() {
     let mut cell = cell(1);
     cell.create_spec(1, 100, mounting(&[(1, false)]));
     cell.run(1, 1);
     let drop = VolumeWork::DropSnapshot { name: "a".to_owned() };
-    for work in [snapshot("a"), drop, to(101)] {
+    for work in [snapshot("a"), drop, move_to(101)] {
         let refused = cell.apply(start(1, work));
         assert_eq!(refused, in_use("container VM vm-1, which mounts it read-only"));
     }
 }
 
 #[test]
-fn what_is_told_late_or_of_another_job_changes_nothing() {
+fn stale_or_mismatched_job_reports_are_ignored() {
     let mut cell = cell(1);
     cell.apply(start(1, snapshot("a"))).unwrap();
     let first = volume(&cell).job.as_ref().unwrap().since;
     let going = |permille| JobState::Going { permille };
-    for (told, is) in [(300, 300), (200, 300), (5000, 1000)] {
-        tell(&mut cell, going(told), &[]).unwrap();
-        assert_eq!(state(&cell), going(is));
+    for (reported, expected) in [(300, 300), (200, 300), (5000, 1000)] {
+        apply_report(&mut cell, going(reported), &[]).unwrap();
+        assert_eq!(state(&cell), going(expected));
     }
-    tell(&mut cell, JobState::Cancelled, &[]).unwrap();
-    assert_eq!(tell(&mut cell, going(1000), &[]), Ok(Change::Nothing));
+    apply_report(&mut cell, JobState::Cancelled, &[]).unwrap();
+    assert_eq!(apply_report(&mut cell, going(1000), &[]), Ok(Change::Nothing));
     assert_eq!(state(&cell), JobState::Cancelled);
-    tell(&mut cell, noted(&"x".repeat(600)), &["a"]).unwrap();
-    assert_eq!(state(&cell), noted(&"x".repeat(500)));
-    assert_eq!(tell(&mut cell, failed("x"), &[]), Ok(Change::Nothing));
+    apply_report(&mut cell, done_with_note(&"x".repeat(600)), &["a"]).unwrap();
+    assert_eq!(state(&cell), done_with_note(&"x".repeat(500)));
+    assert_eq!(apply_report(&mut cell, failed("x"), &[]), Ok(Change::Nothing));
 
     cell.apply(start(1, snapshot("b"))).unwrap();
-    let report = Box::new(JobReport { state: noted(""), snapshots: None });
+    let report = Box::new(JobReport { state: done_with_note(""), snapshots: None });
     let late = CommandBody::TellVolumeJob { id: volume_id(1), since: first, report };
     assert_eq!(cell.apply(late), Ok(Change::Nothing));
     assert_eq!(state(&cell), going(0));
 }
 
 #[test]
-fn backups_are_remembered_by_series_and_a_restored_volume_has_its_disk() {
+fn backups_are_tracked_per_series_and_restore_makes_volume_ready() {
     let mut cell = cell(1);
-    let mut begun = Vec::new();
+    let mut start_times = Vec::new();
     for name in ["nightly-20261217T084123Z", "nightly-20261218T084123Z", "mine"] {
         let (store, name) = ("vault".to_owned(), name.to_owned());
         cell.apply(start(1, VolumeWork::BackUp { store, name, keep: 2 })).unwrap();
-        begun.push(volume(&cell).job.as_ref().unwrap().since);
-        tell(&mut cell, noted(""), &[]).unwrap();
+        start_times.push(volume(&cell).job.as_ref().unwrap().since);
+        apply_report(&mut cell, done_with_note(""), &[]).unwrap();
     }
-    let told: Vec<(&str, Timestamp)> =
+    let backups: Vec<(&str, Timestamp)> =
         volume(&cell).backups.iter().map(|(series, at)| (series.as_str(), *at)).collect();
-    assert_eq!(told, [("vault", begun[2]), ("vault/nightly", begun[1])]);
-    assert_eq!(charged(&cell), [TEN; 3], "they cost nothing here");
+    assert_eq!(backups, [("vault", start_times[2]), ("vault/nightly", start_times[1])]);
+    assert_eq!(charged(&cell), [TEN_GIB; 3], "they cost nothing here");
 
     cell.apply(start(1, restore())).unwrap();
-    tell(&mut cell, failed("no"), &[]).unwrap();
+    apply_report(&mut cell, failed("no"), &[]).unwrap();
     assert_eq!(volume(&cell).state, VolumeState::Planned);
     cell.apply(start(1, restore())).unwrap();
-    tell(&mut cell, noted(""), &[]).unwrap();
+    apply_report(&mut cell, done_with_note(""), &[]).unwrap();
     assert_eq!(volume(&cell).state, VolumeState::Ready);
 }
 
 #[test]
-fn a_volume_that_moved_takes_its_containers_along() {
+fn volume_move_updates_disk_demand_of_its_containers() {
     let mut cell = cell(2);
     let count = 5;
     cell.apply(rule(1, "", RuleKind::AtMost { scope: Scope::Datastore, count })).unwrap();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     let epoch = cell.run(1, 1);
     let on = |cell: &Cell, n: u8| cell.fleet.datastore(store_id(n)).unwrap().charged;
-    cell.apply(start(1, to(101))).unwrap();
-    assert_eq!((on(&cell, 100), on(&cell, 101)), (Bytes::gib(20), TEN));
+    cell.apply(start(1, move_to(101))).unwrap();
+    assert_eq!((on(&cell, 100), on(&cell, 101)), (Bytes::gib(20), TEN_GIB));
     let before = cell.index;
-    tell(&mut cell, noted("moved"), &[]).unwrap();
+    apply_report(&mut cell, done_with_note("moved"), &[]).unwrap();
     let work = volume(&cell).work().cloned();
-    let clear = VolumeWork::Clear { datastore: store_id(100), end: noted("moved") };
+    let clear = VolumeWork::Clear { datastore: store_id(100), end: done_with_note("moved") };
     assert_eq!((volume(&cell).datastore(), work), (Some(store_id(101)), Some(clear)));
-    assert_eq!((on(&cell, 100), on(&cell, 101)), (Bytes::gib(20), TEN), "both have files");
+    assert_eq!((on(&cell, 100), on(&cell, 101)), (Bytes::gib(20), TEN_GIB), "both have files");
     let vm = cell.fleet.container(vm_id(1)).unwrap();
     assert_eq!(vm.spec.demand.disks[0].datastore, Some(store_id(101)));
     assert_eq!(cell.fleet.hosts_changed_since(before).count(), 1, "its node is told");
-    let events = cell.fleet.happenings_after(before).unwrap().count();
+    let events = cell.fleet.all_docker_events_after(before).unwrap().count();
     assert_eq!(events, 0, "the container is as it was");
 
     // The move's clean-up job survives a snapshot round trip of the fleet.
     let mut cell = Cell { fleet: Fleet::decode(&cell.fleet.encode()).unwrap(), ..cell };
-    tell(&mut cell, noted(""), &[]).unwrap();
+    apply_report(&mut cell, done_with_note(""), &[]).unwrap();
     let job = volume(&cell).job.clone().unwrap();
-    assert_eq!((job.work, job.state), (to(101), noted("moved")));
-    assert_eq!((on(&cell, 100), on(&cell, 101)), (TEN, TEN));
+    assert_eq!((job.work, job.state), (move_to(101), done_with_note("moved")));
+    assert_eq!((on(&cell, 100), on(&cell, 101)), (TEN_GIB, TEN_GIB));
     cell.exited(1, 1, epoch, 0);
     let epoch = epoch.next();
     cell.apply(CommandBody::StartContainer { id: vm_id(1) }).unwrap();
@@ -356,30 +356,30 @@ fn a_volume_that_moved_takes_its_containers_along() {
 }
 
 #[test]
-fn what_a_move_left_is_told_with_its_end() {
+fn move_result_reports_leftover_files() {
     let mut cell = cell(1);
-    cell.apply(start(1, to(101))).unwrap();
-    tell(&mut cell, failed("the disk is full"), &[]).unwrap();
+    cell.apply(start(1, move_to(101))).unwrap();
+    apply_report(&mut cell, failed("the disk is full"), &[]).unwrap();
     assert_eq!(volume(&cell).datastore(), Some(store_id(100)));
-    tell(&mut cell, failed("no answer"), &[]).unwrap();
+    apply_report(&mut cell, failed("no answer"), &[]).unwrap();
     assert_eq!(state(&cell), failed("the disk is full; no answer"));
 
-    cell.apply(start(1, to(101))).unwrap();
-    tell(&mut cell, noted(""), &[]).unwrap();
+    cell.apply(start(1, move_to(101))).unwrap();
+    apply_report(&mut cell, done_with_note(""), &[]).unwrap();
     // Only an operator may cancel the clean-up of the old files. The endpoint's cancellation, which
     // may have been meant for the move, is ignored.
-    assert_eq!(tell(&mut cell, JobState::Cancelled, &[]), Ok(Change::Nothing));
+    assert_eq!(apply_report(&mut cell, JobState::Cancelled, &[]), Ok(Change::Nothing));
     let cancel = report(&cell, JobState::Cancelled, &[]);
     cell.apply_as_system(cancel).unwrap();
-    assert_eq!(state(&cell), noted("its old files stay on store-100"));
+    assert_eq!(state(&cell), done_with_note("its old files stay on store-100"));
     assert_eq!(cell.fleet.datastore(store_id(100)).unwrap().charged, Bytes::ZERO);
 }
 
 #[test]
-fn what_is_removed_is_called_by_its_id() {
+fn busy_error_names_removed_volume_by_id() {
     let mut cell = cell(1);
-    cell.apply(start(1, to(101))).unwrap();
-    tell(&mut cell, noted(""), &[]).unwrap();
+    cell.apply(start(1, move_to(101))).unwrap();
+    apply_report(&mut cell, done_with_note(""), &[]).unwrap();
     let remove = |keep| CommandBody::RemoveVolume { id: volume_id(1), keep };
     cell.apply(remove(false)).unwrap();
     let (volume, work) = (volume_id(1).to_string(), "clean-up".to_owned());
@@ -387,7 +387,7 @@ fn what_is_removed_is_called_by_its_id() {
 }
 
 #[test]
-fn a_removed_volume_is_there_until_its_job_has_ended() {
+fn removed_volume_record_remains_until_job_ends() {
     let mut cell = cell(1);
     cell.apply(start(1, restore())).unwrap();
     let remove = |keep| CommandBody::RemoveVolume { id: volume_id(1), keep };
@@ -395,7 +395,7 @@ fn a_removed_volume_is_there_until_its_job_has_ended() {
     assert_eq!((volume(&cell).state, state(&cell)), (VolumeState::Removing, JobState::Cancelled));
     let gone = || CommandBody::VolumeGone { id: volume_id(1) };
     assert_eq!(cell.apply(gone()), Ok(Change::Nothing));
-    tell(&mut cell, failed("it was cancelled"), &[]).unwrap();
+    apply_report(&mut cell, failed("it was cancelled"), &[]).unwrap();
     // The volume was never used by a container, but the job may have left files to delete.
     cell.apply(gone()).unwrap();
     assert_eq!(cell.fleet.volumes().count(), 0);
@@ -403,61 +403,62 @@ fn a_removed_volume_is_there_until_its_job_has_ended() {
     // If no host reaches the datastore, the job never ends. A second removal with `keep` drops the
     // record.
     cell.create_volume(new_volume(1, 100)).unwrap();
-    cell.apply(start(1, to(101))).unwrap();
+    cell.apply(start(1, move_to(101))).unwrap();
     cell.apply(remove(false)).unwrap();
     cell.apply(remove(true)).unwrap();
     assert_eq!((cell.fleet.volumes().count(), charged(&cell)), (0, [Bytes::ZERO; 3]));
 }
 
 #[test]
-fn progress_is_nothing_to_the_node_that_has_the_volume() {
+fn volume_job_does_not_change_node_assignment() {
     let mut cell = cell(1);
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     cell.run(1, 1);
     let before = assignment_for(&cell.fleet, host_id(1)).vms;
     cell.apply(start(1, snapshot("a"))).unwrap();
-    tell(&mut cell, noted(""), &["a"]).unwrap();
+    apply_report(&mut cell, done_with_note(""), &["a"]).unwrap();
     assert_eq!(assignment_for(&cell.fleet, host_id(1)).vms, before);
 }
 
 #[test]
-fn a_restored_cell_overwrites_nothing_that_it_forgot() {
+fn cell_restore_fails_pending_jobs_that_overwrite_data() {
     let mut cell = cell(1);
     cell.create_volume(new_volume(2, 100)).unwrap();
     cell.apply(start(1, restore())).unwrap();
     cell.apply(start(2, snapshot("a"))).unwrap();
-    cell.fleet.begin_anew(cell.index + 1, Incarnation(9));
+    cell.fleet.start_new_incarnation(cell.index + 1, Incarnation(9));
     cell.fleet.check_invariants().unwrap();
     assert_eq!(state(&cell), failed("the cell was restored"));
-    let at_work: Vec<_> = cell.fleet.volumes_at_work().map(|volume| volume.id).collect();
-    assert_eq!(at_work, [volume_id(2)]);
+    let with_jobs: Vec<_> = cell.fleet.busy_volumes().map(|volume| volume.id).collect();
+    assert_eq!(with_jobs, [volume_id(2)]);
     cell.index += 1;
     let refused = cell.apply(start(1, snapshot("a")));
     assert!(matches!(refused, Err(Rejection::RollCall { .. })), "{refused:?}");
 }
 
 #[test]
-fn an_alarm_says_what_a_datastore_lacks() {
+fn datastore_alarm_reports_overallocation_or_low_free_space() {
     let mut cell = cell(1);
     let alarm = |cell: &Cell| {
         let datastore = cell.fleet.datastore(store_id(100)).unwrap();
-        cell.fleet.datastore_alarm(datastore, &cell.fleet.datastore_troubles())
+        cell.fleet.datastore_alarm(datastore, &cell.fleet.datastore_problems())
     };
-    let seen = |cell: &mut Cell, capacity: u64, free: u64| {
+    let report_space = |cell: &mut Cell, capacity: u64, free: u64| {
         let mut facts = storing(1, &[100, 101]);
         let datastore = facts.datastores.get_mut(&store_id(100)).unwrap();
         (datastore.capacity, datastore.free) = (Bytes::gib(capacity), Bytes::gib(free));
         cell.host(1, facts);
     };
     assert_eq!(alarm(&cell), None);
-    seen(&mut cell, 5, 4);
+    report_space(&mut cell, 5, 4);
     assert_eq!(alarm(&cell).unwrap(), "10 GiB is allocated, above the limit of 5 GiB");
-    seen(&mut cell, 100, 7);
+    report_space(&mut cell, 100, 7);
     assert_eq!(alarm(&cell).unwrap(), "7 % of its space is free");
     // Maintenance does not raise an alarm.
-    seen(&mut cell, 100, 90);
+    report_space(&mut cell, 100, 90);
     let maintenance = true;
-    let shut = CommandBody::SetDatastoreMaintenance { datastore: store_id(100), maintenance };
-    cell.apply_as_system(shut).unwrap();
+    let set_maintenance =
+        CommandBody::SetDatastoreMaintenance { datastore: store_id(100), maintenance };
+    cell.apply_as_system(set_maintenance).unwrap();
     assert_eq!(alarm(&cell), None);
 }

@@ -7,7 +7,7 @@ use berth_model::command::CommandBody;
 use berth_model::{EndpointId, Rejection, VolumeSchedule};
 
 #[test]
-fn schedules_are_for_operators_to_set_and_go_with_their_endpoint() {
+fn volume_schedules_are_set_by_operators_and_removed_with_endpoint() {
     let mut cell = Cell::with_volumes(1);
     let schedule = |every_minutes, keep, store: Option<&str>| {
         let (selector, store) = (selector("app=db"), store.map(str::to_owned));
@@ -21,7 +21,7 @@ fn schedules_are_for_operators_to_set_and_go_with_their_endpoint() {
     assert_eq!(cell.apply(hourly()), Err(Rejection::NoSuchEndpoint));
     cell.apply_as_system(hourly()).unwrap();
     assert_eq!(cell.apply_as_system(hourly()), Ok(Change::Nothing));
-    for (name, wrong) in [
+    for (name, invalid) in [
         ("a/b", schedule(60, 1, None)),
         ("manual", schedule(60, 1, None)),
         ("a", schedule(4, 1, None)),
@@ -31,7 +31,7 @@ fn schedules_are_for_operators_to_set_and_go_with_their_endpoint() {
         ("a", schedule(60, 1001, Some("vault"))),
         ("a", schedule(60, 1, Some(".."))),
     ] {
-        let refused = cell.apply_as_system(set(ENDPOINT, name, wrong));
+        let refused = cell.apply_as_system(set(ENDPOINT, name, invalid));
         assert!(matches!(refused, Err(Rejection::Invalid { .. })), "{refused:?}");
     }
     cell.apply_as_system(set(ENDPOINT, "a", schedule(5, 1000, Some("vault")))).unwrap();

@@ -15,7 +15,7 @@ use berth_model::{
 };
 use std::net::Ipv4Addr;
 
-const TEN: Bytes = Bytes::gib(10);
+const TEN_GIB: Bytes = Bytes::gib(10);
 
 fn start(n: u8) -> CommandBody {
     CommandBody::StartContainer { id: vm_id(n) }
@@ -29,7 +29,7 @@ fn remove(n: u8, keep: bool) -> CommandBody {
     CommandBody::RemoveVolume { id: volume_id(n), keep }
 }
 
-fn shut(n: u8, maintenance: bool) -> CommandBody {
+fn set_maintenance(n: u8, maintenance: bool) -> CommandBody {
     CommandBody::SetDatastoreMaintenance { datastore: store_id(n), maintenance }
 }
 
@@ -47,17 +47,17 @@ fn held(volume: &str, holder: &str) -> Rejection {
 }
 
 /// Ends the run of container `n`, removes the container, and reports its files as deleted.
-fn end(cell: &mut Cell, n: u8, epoch: Epoch) {
+fn exit_and_remove(cell: &mut Cell, n: u8, epoch: Epoch) {
     cell.exited(n, 1, epoch, 0);
     cell.apply(CommandBody::RemoveContainer { id: vm_id(n), force: false }).unwrap();
     cell.discarded(n, 1);
 }
 
 #[test]
-fn a_volume_is_charged_from_its_creation_until_its_disk_is_gone() {
+fn volume_is_charged_from_creation_until_disk_deletion() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();
-    assert_eq!(charged(&cell), (TEN, TEN));
+    assert_eq!(charged(&cell), (TEN_GIB, TEN_GIB));
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     assert_eq!(volume(&cell, 1).state, VolumeState::Planned);
     let epoch = cell.start(1, 1);
@@ -65,26 +65,26 @@ fn a_volume_is_charged_from_its_creation_until_its_disk_is_gone() {
     cell.started(1, 1, epoch);
     assert_eq!(volume(&cell, 1).state, VolumeState::Ready);
     assert!(matches!(cell.apply(remove(1, false)), Err(Rejection::InUse { .. })));
-    end(&mut cell, 1, epoch);
+    exit_and_remove(&mut cell, 1, epoch);
 
     cell.apply(remove(1, false)).unwrap();
     assert_eq!(volume(&cell, 1).state, VolumeState::Removing);
     assert_eq!(cell.apply(remove(1, false)), Ok(Change::Nothing));
-    assert_eq!((charged(&cell), cell.fleet.volumes_of(ENDPOINT).count()), ((TEN, TEN), 0));
+    assert_eq!((charged(&cell), cell.fleet.volumes_of(ENDPOINT).count()), ((TEN_GIB, TEN_GIB), 0));
     // The name of a volume that is being removed can be reused.
-    let namesake = NewVolume { name: "data-1".to_owned(), ..new_volume(2, 100) };
-    cell.create_volume(namesake).unwrap();
+    let same_name = NewVolume { name: "data-1".to_owned(), ..new_volume(2, 100) };
+    cell.create_volume(same_name).unwrap();
     assert_eq!(cell.fleet.volume_named(ENDPOINT, "data-1").unwrap().id, volume_id(2));
     let gone = |n| CommandBody::VolumeGone { id: volume_id(n) };
     cell.apply(gone(1)).unwrap();
     for n in [1, 2] {
         assert_eq!(cell.apply(gone(n)), Ok(Change::Nothing));
     }
-    assert_eq!(charged(&cell), (TEN, TEN));
+    assert_eq!(charged(&cell), (TEN_GIB, TEN_GIB));
 }
 
 #[test]
-fn what_no_start_asked_for_is_gone_at_once_and_so_is_the_record_of_a_disk_that_is_kept() {
+fn record_of_unused_or_kept_volume_is_dropped_immediately() {
     let mut cell = Cell::with_volumes(1);
     for n in 1..=3 {
         cell.create_volume(new_volume(n, 100)).unwrap();
@@ -93,7 +93,7 @@ fn what_no_start_asked_for_is_gone_at_once_and_so_is_the_record_of_a_disk_that_i
     // An offline inspection of a container creates the disks of its volumes.
     cell.apply(visit(2)).unwrap();
     let epoch = cell.run(3, 1);
-    end(&mut cell, 3, epoch);
+    exit_and_remove(&mut cell, 3, epoch);
     for n in [1, 2] {
         cell.apply(CommandBody::RemoveContainer { id: vm_id(n), force: false }).unwrap();
     }
@@ -110,7 +110,7 @@ fn what_no_start_asked_for_is_gone_at_once_and_so_is_the_record_of_a_disk_that_i
 }
 
 #[test]
-fn create_says_what_is_wrong() {
+fn invalid_volume_creation_is_refused() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();
     let mut create = |change: fn(&mut NewVolume)| {
@@ -121,7 +121,7 @@ fn create_says_what_is_wrong() {
     let (kind, name) = (NameKind::Volume, "data-1".to_owned());
     let taken = Rejection::NameTaken { kind, name, holder: None };
     assert_eq!(create(|new| new.name = "data-1".to_owned()), taken);
-    let wrong: [fn(&mut NewVolume); 7] = [
+    let invalid: [fn(&mut NewVolume); 7] = [
         |new| new.name = "a/b".to_owned(),
         |new| new.id = volume_id(1),
         |new| new.size = Bytes::mib(15),
@@ -130,7 +130,7 @@ fn create_says_what_is_wrong() {
         |new| new.place = VolumePlace::Disk { datastore: store_id(100), folder: "..".to_owned() },
         |new| new.epoch = Some(Epoch(u64::MAX)),
     ];
-    for change in wrong {
+    for change in invalid {
         let refused = create(change);
         assert!(matches!(refused, Rejection::Invalid { .. }), "{refused}");
     }
@@ -152,7 +152,7 @@ fn create_says_what_is_wrong() {
 }
 
 #[test]
-fn a_container_names_volumes_of_its_endpoint_and_asks_for_hosts_that_reach_them() {
+fn container_mounts_only_own_endpoint_volumes_and_demands_their_datastores() {
     let mut cell = Cell::with_volumes(1);
     for n in 1..=17 {
         let size = Bytes::mib(16);
@@ -160,8 +160,8 @@ fn a_container_names_volumes_of_its_endpoint_and_asks_for_hosts_that_reach_them(
     }
     let create = |n, volumes: &[(u8, bool)]| new_container(n, mounting(volumes));
     cell.apply_command(command(OTHER_ENDPOINT, new_image(&[], 100))).unwrap();
-    let strangers = cell.apply_command(command(OTHER_ENDPOINT, create(1, &[(1, true)])));
-    assert_eq!(strangers, Err(Rejection::NoSuchVolume(volume_id(1))));
+    let foreign = cell.apply_command(command(OTHER_ENDPOINT, create(1, &[(1, true)])));
+    assert_eq!(foreign, Err(Rejection::NoSuchVolume(volume_id(1))));
     cell.apply(remove(17, false)).unwrap();
     let gone = cell.apply(create(1, &[(1, true), (17, true)]));
     assert_eq!(gone, Err(Rejection::NoSuchVolume(volume_id(17))));
@@ -183,7 +183,7 @@ fn a_container_names_volumes_of_its_endpoint_and_asks_for_hosts_that_reach_them(
 }
 
 #[test]
-fn the_first_of_two_starts_has_the_volume_until_it_cannot_run_any_more() {
+fn first_started_container_holds_volume_until_exit() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();
     for n in [1, 2] {
@@ -205,7 +205,7 @@ fn the_first_of_two_starts_has_the_volume_until_it_cannot_run_any_more() {
 }
 
 #[test]
-fn one_that_is_stopped_before_it_has_a_host_lets_go_of_its_volumes() {
+fn container_stopped_before_placement_releases_volumes() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();
     for n in [1, 2] {
@@ -218,7 +218,7 @@ fn one_that_is_stopped_before_it_has_a_host_lets_go_of_its_volumes() {
 }
 
 #[test]
-fn readers_share_a_volume_and_a_writer_waits_for_all() {
+fn readers_share_volume_and_block_writer() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();
     for n in [1, 2] {
@@ -231,7 +231,7 @@ fn readers_share_a_volume_and_a_writer_waits_for_all() {
 }
 
 #[test]
-fn an_nfs_directory_has_any_number_of_writers_and_costs_nothing() {
+fn nfs_volume_allows_multiple_writers_and_is_not_charged() {
     let mut cell = Cell::with_volumes(1);
     let (server, path) = (Ipv4Addr::new(10, 0, 0, 5), "/srv".to_owned());
     let export = NfsExport { server, path, uid: 0, gid: 0, minor: 2 };
@@ -241,8 +241,10 @@ fn an_nfs_directory_has_any_number_of_writers_and_costs_nothing() {
         let place = VolumePlace::Nfs { export: export.clone(), directory: directory.to_owned() };
         NewVolume { store: "nfs".to_owned(), place, size, ..new_volume(n, 100) }
     };
-    for wrong in [new(1, "data", TEN), new(1, "../data", Bytes::ZERO), new(1, "", Bytes::ZERO)] {
-        assert!(matches!(cell.create_volume(wrong), Err(Rejection::Invalid { .. })));
+    for invalid in
+        [new(1, "data", TEN_GIB), new(1, "../data", Bytes::ZERO), new(1, "", Bytes::ZERO)]
+    {
+        assert!(matches!(cell.create_volume(invalid), Err(Rejection::Invalid { .. })));
     }
     cell.create_volume(new(1, "main/data", Bytes::ZERO)).unwrap();
     assert_eq!((volume(&cell, 1).state, charged(&cell).1), (VolumeState::Ready, Bytes::ZERO));
@@ -250,41 +252,42 @@ fn an_nfs_directory_has_any_number_of_writers_and_costs_nothing() {
         cell.create_spec(n, 100, mounting(&[(1, true)]));
         cell.run(n, 1);
     }
-    let resize = CommandBody::ResizeVolume { id: volume_id(1), size: TEN };
+    let resize = CommandBody::ResizeVolume { id: volume_id(1), size: TEN_GIB };
     assert!(matches!(cell.apply(resize), Err(Rejection::Invalid { .. })));
     for n in [1, 2] {
-        end(&mut cell, n, Epoch(1));
+        exit_and_remove(&mut cell, n, Epoch(1));
     }
     cell.apply(remove(1, false)).unwrap();
     assert_eq!(cell.fleet.volumes().count(), 0, "no node has anything to delete");
 }
 
 #[test]
-fn a_restart_policy_tries_again_later_while_another_has_the_volume() {
+fn policy_restart_retries_while_another_container_holds_volume() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();
-    let again = ContainerSpec { restart: RestartPolicy::Always, ..mounting(&[(1, true)]) };
-    cell.create_spec(1, 100, again);
+    let restarting_spec =
+        ContainerSpec { restart: RestartPolicy::Always, ..mounting(&[(1, true)]) };
+    cell.create_spec(1, 100, restarting_spec);
     cell.create_spec(2, 100, mounting(&[(1, true)]));
     let epoch = cell.run(1, 1);
     let ended = Timestamp(cell.time);
     cell.exited(1, 1, epoch, 1);
     let other = cell.run(2, 1);
-    let when_due = |cell: &mut Cell| {
-        cell.time = cell.fleet.next_expiry().expect("it is tried again").0;
+    let advance_to_next_expiry = |cell: &mut Cell| {
+        cell.time = cell.fleet.next_expiry().expect("a restart is scheduled").0;
         cell.apply(CommandBody::Release { ids: Vec::new() }).unwrap();
     };
-    when_due(&mut cell);
+    advance_to_next_expiry(&mut cell);
     let VmState::Exited { exit, started_at: None, .. } = cell.state(1) else { panic!("no start") };
     assert_eq!((exit.code, exit.error), (128, stored_text(&held("data-1", "vm-2"))));
     assert_eq!(cell.fleet.container(vm_id(1)).unwrap().ended_before, Some(ended), "it has run");
     cell.exited(2, 1, other, 0);
-    when_due(&mut cell);
+    advance_to_next_expiry(&mut cell);
     assert_eq!(cell.state_name(1), "waiting");
 }
 
 #[test]
-fn what_removes_itself_takes_the_volumes_along_that_were_made_for_it() {
+fn auto_remove_deletes_unshared_anonymous_volumes() {
     let mut cell = Cell::with_volumes(1);
     for (n, anonymous) in [(1, true), (2, false), (3, true)] {
         cell.create_volume(NewVolume { anonymous, ..new_volume(n, 100) }).unwrap();
@@ -299,7 +302,7 @@ fn what_removes_itself_takes_the_volumes_along_that_were_made_for_it() {
 }
 
 #[test]
-fn a_stored_container_that_named_an_anonymous_volume_keeps_it_from_level_3_on() {
+fn anonymous_volume_mounted_by_name_survives_auto_remove_from_level_3() {
     for (level, state) in [
         (FeatureLevel::VOLUMES, VolumeState::Removing),
         (FeatureLevel::NAMED_MOUNTS, VolumeState::Ready),
@@ -320,7 +323,7 @@ fn a_stored_container_that_named_an_anonymous_volume_keeps_it_from_level_3_on() 
 }
 
 #[test]
-fn a_volume_grows_while_it_is_in_use_and_never_shrinks() {
+fn volume_grows_online_and_never_shrinks() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
@@ -341,7 +344,7 @@ fn a_volume_grows_while_it_is_in_use_and_never_shrinks() {
 }
 
 #[test]
-fn labels_are_given_anew_if_nobody_else_changed_the_volume() {
+fn volume_relabel_replaces_labels_and_honours_precondition() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(NewVolume { labels: labels("app=web"), ..new_volume(1, 100) }).unwrap();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
@@ -359,13 +362,13 @@ fn labels_are_given_anew_if_nobody_else_changed_the_volume() {
     assert_eq!(cell.apply_command(late), Err(Rejection::ConditionFailed { modified }));
     let unknown = Err(Rejection::NoSuchVolume(volume_id(1)));
     assert_eq!(cell.apply_command(command(OTHER_ENDPOINT, label(""))), unknown);
-    end(&mut cell, 1, epoch);
+    exit_and_remove(&mut cell, 1, epoch);
     cell.apply(remove(1, false)).unwrap();
     assert_eq!(cell.apply(label("")), unknown);
 }
 
 #[test]
-fn stores_are_for_operators_to_set_and_go_with_their_endpoint() {
+fn volume_stores_are_set_by_operators_and_removed_with_endpoint() {
     let mut cell = Cell::with_volumes(1);
     let fast = || set_store("fast", Some(any_datastore()));
     assert_eq!(cell.apply(fast()), Err(Rejection::NoSuchEndpoint));
@@ -409,19 +412,22 @@ fn stores_are_for_operators_to_set_and_go_with_their_endpoint() {
 }
 
 #[test]
-fn a_datastore_in_maintenance_or_without_space_takes_nothing_new() {
+fn full_or_maintenance_datastore_refuses_new_disks() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(1, 100)).unwrap();
     cell.create_spec(1, 100, mounting(&[(1, true)]));
-    cell.apply_as_system(shut(100, true)).unwrap();
-    assert_eq!(cell.apply_as_system(shut(100, true)), Ok(Change::Nothing));
-    assert_eq!(cell.apply_as_system(shut(9, true)), Err(Rejection::NoSuchDatastore(store_id(9))));
-    let short = PlacementRefusal::DiskShort { needed: TEN, free: Bytes::ZERO };
+    cell.apply_as_system(set_maintenance(100, true)).unwrap();
+    assert_eq!(cell.apply_as_system(set_maintenance(100, true)), Ok(Change::Nothing));
+    assert_eq!(
+        cell.apply_as_system(set_maintenance(9, true)),
+        Err(Rejection::NoSuchDatastore(store_id(9)))
+    );
+    let short = PlacementRefusal::DiskShort { needed: TEN_GIB, free: Bytes::ZERO };
     let refused = Err(Rejection::DatastoreRefuses(short));
     assert_eq!(cell.create_volume(new_volume(2, 100)), refused);
     cell.run(1, 1);
     let before = cell.index;
-    cell.apply_as_system(shut(100, false)).unwrap();
+    cell.apply_as_system(set_maintenance(100, false)).unwrap();
     assert!(cell.fleet.opportunity() > before, "what was refused is tried again");
     cell.create_volume(new_volume(2, 100)).unwrap();
 
@@ -442,7 +448,7 @@ fn a_datastore_in_maintenance_or_without_space_takes_nothing_new() {
 }
 
 #[test]
-fn an_adopted_volume_is_there_and_begins_above_every_epoch_of_its_cell() {
+fn adopted_volume_is_ready_with_epoch_above_previous_cell() {
     let mut cell = Cell::with_volumes(1);
     let found = NewVolume { epoch: Some(Epoch(7)), ..new_volume(1, 100) };
     cell.create_volume(found).unwrap();
@@ -451,7 +457,7 @@ fn an_adopted_volume_is_there_and_begins_above_every_epoch_of_its_cell() {
 }
 
 #[test]
-fn a_snapshot_gives_back_volumes_stores_and_maintenance() {
+fn snapshot_preserves_volumes_stores_and_maintenance() {
     let mut cell = Cell::with_volumes(2);
     for n in 1..=3 {
         cell.create_volume(new_volume(n, 100 + n % 2)).unwrap();
@@ -459,7 +465,7 @@ fn a_snapshot_gives_back_volumes_stores_and_maintenance() {
     cell.create_spec(1, 100, mounting(&[(1, true), (2, false)]));
     cell.run(1, 1);
     cell.apply(remove(3, false)).unwrap();
-    cell.apply_as_system(shut(102, true)).unwrap();
+    cell.apply_as_system(set_maintenance(102, true)).unwrap();
     let bytes = cell.fleet.encode();
     let decoded = Fleet::decode(&bytes).unwrap();
     assert_eq!((decoded.encode(), decoded.state_hash()), (bytes, cell.fleet.state_hash()));

@@ -1,7 +1,7 @@
 //! Fleet state for pushed files: offline inspection of their volume, and conversion of a copy to a
 //! live mount. See [`berth_model::files`].
 
-use super::jobs::check_content;
+use super::jobs::check_not_being_overwritten;
 use super::shared::{server_demand, server_spec, set_link};
 use crate::fleet::{ApplyContext, Fleet};
 use berth_model::change::{Answer, Change};
@@ -40,7 +40,7 @@ impl Fleet {
         if !(is_files || volume.is_shared() && self.feature_level >= FeatureLevel::OFFLINE_COPIES) {
             return Err(Rejection::NoSuchVolume(id));
         }
-        check_content(volume)?;
+        check_not_being_overwritten(volume)?;
         if let Some((holder, _)) = self.volume_holders(id).next() {
             let (volume, holder) = (volume.name.clone(), holder.name.clone());
             return Err(Rejection::VolumeHeld { volume, holder });

@@ -23,14 +23,14 @@ use berth_model::{
 use std::sync::Arc;
 
 /// Maximum length of a job's `note` or `why` text, in characters.
-const WORDS_MAX: usize = 500;
-const JUST_BEGUN: JobState = JobState::Going { permille: 0 };
+const MESSAGE_CHARS_MAX: usize = 500;
+const INITIAL_JOB_STATE: JobState = JobState::Going { permille: 0 };
 
 impl Fleet {
     /// Returns the volumes that have an active job, in ID order, including volumes that are being
     /// removed.
-    pub fn volumes_at_work(&self) -> impl Iterator<Item = &Volume> {
-        self.indexes.volumes_at_work.iter().filter_map(|id| self.volume(*id))
+    pub fn busy_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.indexes.busy_volumes.iter().filter_map(|id| self.volume(*id))
     }
 
     pub(in crate::fleet) fn start_volume_job(
@@ -44,11 +44,11 @@ impl Fleet {
             return Err(Rejection::NoSuchVolume(id));
         }
         check_idle(volume)?;
-        self.check_users_at_rest(id)?;
+        self.check_volume_users_not_migrating(id)?;
         self.check_work(volume, &work)?;
         let last = volume.job.as_ref().map_or(0, |job| job.since.0);
         let since = Timestamp(at.time.0.max(last.saturating_add(1)));
-        let job = VolumeJob { work, since, state: JUST_BEGUN };
+        let job = VolumeJob { work, since, state: INITIAL_JOB_STATE };
         self.change_volume(at, id, |volume| volume.job = Some(job));
         Ok(Change::VolumeChanged { volume: id })
     }
@@ -64,12 +64,12 @@ impl Fleet {
     ) -> Answer {
         let volume = self.touchable_volume(at, id)?;
         let current = volume.job.as_ref();
-        let current = current.filter(|job| job.since == since && job.state.goes_on());
+        let current = current.filter(|job| job.since == since && job.state.is_in_progress());
         let (Some(job), Some(place)) = (current.cloned(), volume.datastore()) else {
             return Ok(Change::Nothing);
         };
         let snapshots = report.snapshots.map_or_else(|| volume.snapshots.clone(), valid_snapshots);
-        let told = match (&job.work, report.state) {
+        let reported = match (&job.work, report.state) {
             // An endpoint's cancellation is meant for the move, not for its clean-up. Cancelling
             // the clean-up would leave files behind that are not charged.
             (VolumeWork::Clear { .. }, JobState::Cancelled)
@@ -82,31 +82,31 @@ impl Fleet {
                 let name = self.datastore(*datastore).map_or("", |found| found.name.as_str());
                 JobState::Failed { why: format!("its old files stay on {name}") }
             }
-            (_, told) => told,
+            (_, reported) => reported,
         };
-        let is_done = matches!(told, JobState::Done { .. });
-        let next = next(job.clone(), place, told);
-        if next == job && snapshots == volume.snapshots {
+        let is_done = matches!(reported, JobState::Done { .. });
+        let updated = next_job(job.clone(), place, reported);
+        if updated == job && snapshots == volume.snapshots {
             return Ok(Change::Nothing);
         }
         self.change_volume(at, id, |volume| {
             volume.snapshots = snapshots;
             if is_done {
-                take_over(volume, &job);
+                apply_job_effects(volume, &job);
             }
-            volume.job = Some(next);
+            volume.job = Some(updated);
         });
         if self.volume(id).and_then(Volume::datastore) != Some(place) {
-            self.follow_volume(at, id);
+            self.update_users_after_move(at, id);
         }
         Ok(Change::VolumeChanged { volume: id })
     }
 
     /// Fails all revert and restore jobs after the cell is restored from a backup. Their disks may
     /// hold newer data that must not be overwritten.
-    pub(in crate::fleet) fn give_up_overwriting(&mut self) {
+    pub(in crate::fleet) fn fail_overwriting_jobs(&mut self) {
         let at = ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
-        let volumes = self.volumes_at_work().filter(|volume| is_overwritten(volume));
+        let volumes = self.busy_volumes().filter(|volume| is_overwritten(volume));
         let volumes: Vec<VolumeId> = volumes.map(|volume| volume.id).collect();
         for id in volumes {
             self.change_volume(at, id, |volume| {
@@ -119,11 +119,11 @@ impl Fleet {
 
     /// After a volume has moved to another datastore, updates the disk demands of its users and
     /// notifies their nodes.
-    pub(in crate::fleet) fn follow_volume(&mut self, at: ApplyContext, id: VolumeId) {
+    pub(in crate::fleet) fn update_users_after_move(&mut self, at: ApplyContext, id: VolumeId) {
         let users: Vec<ContainerId> = self.direct_users(id).map(|vm| vm.id).collect();
         for user in users {
             let Some(vm) = self.container(user) else { continue };
-            let before = hash::container_made(vm);
+            let before = hash::container_creation(vm);
             let mut spec = ContainerSpec::clone(&vm.spec);
             // The demand's disks are in the order in which `add_volume_demand` added them. Names
             // cannot be matched: a volume that a restored cell adopted may have a different name in
@@ -142,7 +142,7 @@ impl Fleet {
                     *refused = None;
                 }
             });
-            if let Some(after) = self.container(user).map(hash::container_made) {
+            if let Some(after) = self.container(user).map(hash::container_creation) {
                 self.hash.add(after);
             }
         }
@@ -165,10 +165,10 @@ impl Fleet {
                     return Err(taken(NameKind::Snapshot, name));
                 }
                 if volume.snapshots.len() >= SNAPSHOTS_MAX {
-                    let more = (volume.snapshots.len() + 1).to_string();
+                    let count = (volume.snapshots.len() + 1).to_string();
                     let rule =
                         format!("at most {SNAPSHOTS_MAX} are allowed; remove a snapshot first");
-                    return Err(invalid("number of snapshots", &more, &rule));
+                    return Err(invalid("number of snapshots", &count, &rule));
                 }
                 let datastore = self.datastore(place).ok_or(Rejection::NoSuchDatastore(place))?;
                 self.check_free_for_snapshot(datastore, volume.size)?;
@@ -234,13 +234,13 @@ impl Fleet {
     /// folder. Checks for conflicts with the jobs of all the endpoint's volumes.
     fn check_folder(&self, volume: &Volume, work: &VolumeWork) -> Result<(), Rejection> {
         let deletes = |work: &VolumeWork| matches!(work, VolumeWork::DropBackup { .. });
-        let others = self.volumes_at_work().filter(|other| other.endpoint() == volume.endpoint());
+        let others = self.busy_volumes().filter(|other| other.endpoint() == volume.endpoint());
         for other in others {
-            if let Some(goes_on) = other.work()
-                && (deletes(work) || deletes(goes_on))
-                && folder(other, goes_on) == folder(volume, work)
+            if let Some(other_work) = other.work()
+                && (deletes(work) || deletes(other_work))
+                && folder(other, other_work) == folder(volume, work)
             {
-                return Err(busy(other, goes_on));
+                return Err(busy(other, other_work));
             }
         }
         Ok(())
@@ -275,7 +275,7 @@ pub(in crate::fleet) fn check_idle(volume: &Volume) -> Result<(), Rejection> {
 }
 
 /// Returns an error if a revert or restore job is overwriting the volume's disk.
-pub(in crate::fleet) fn check_content(volume: &Volume) -> Result<(), Rejection> {
+pub(in crate::fleet) fn check_not_being_overwritten(volume: &Volume) -> Result<(), Rejection> {
     if is_overwritten(volume) { check_idle(volume) } else { Ok(()) }
 }
 
@@ -307,29 +307,29 @@ pub(in crate::fleet) fn valid_snapshots(mut snapshots: Vec<VolumeSnapshot>) -> V
 }
 
 /// Returns the job after applying the `reported` state. `place` is the volume's current datastore.
-fn next(job: VolumeJob, place: DatastoreId, told: JobState) -> VolumeJob {
+fn next_job(job: VolumeJob, place: DatastoreId, reported: JobState) -> VolumeJob {
     let VolumeJob { work, since, state } = job;
-    let (work, state) = match (told, work) {
-        (JobState::Going { permille }, work) => (work, further(state, permille)),
+    let (work, state) = match (reported, work) {
+        (JobState::Going { permille }, work) => (work, advance_progress(state, permille)),
         (JobState::Cancelled, work) => (work, JobState::Cancelled),
         (end, VolumeWork::Move { to }) => {
-            let end = cut(end);
+            let end = truncate_message(end);
             let datastore = if matches!(end, JobState::Done { .. }) { place } else { to };
-            (VolumeWork::Clear { datastore, end }, JUST_BEGUN)
+            (VolumeWork::Clear { datastore, end }, INITIAL_JOB_STATE)
         }
         (cleared, VolumeWork::Clear { datastore, end }) => {
             // The user requested a move, so present the result as the move's instead of the
             // clean-up's.
             let to = if matches!(end, JobState::Done { .. }) { place } else { datastore };
-            (VolumeWork::Move { to }, cut(joined(end, cleared)))
+            (VolumeWork::Move { to }, truncate_message(append_cleanup_error(end, cleared)))
         }
-        (end, work) => (work, cut(end)),
+        (end, work) => (work, truncate_message(end)),
     };
     VolumeJob { work, since, state }
 }
 
 /// Updates a job's progress. Progress never decreases, and a cancelled job stays cancelled.
-fn further(state: JobState, permille: u16) -> JobState {
+fn advance_progress(state: JobState, permille: u16) -> JobState {
     match state {
         JobState::Going { permille: before } => {
             JobState::Going { permille: permille.min(1000).max(before) }
@@ -339,9 +339,11 @@ fn further(state: JobState, permille: u16) -> JobState {
 }
 
 /// Returns a move's result, with the error of a failed clean-up appended.
-fn joined(end: JobState, cleared: JobState) -> JobState {
-    let JobState::Failed { why: left } = cleared else { return end };
-    let join = |text: String| if text.is_empty() { left } else { format!("{text}; {left}") };
+fn append_cleanup_error(end: JobState, cleared: JobState) -> JobState {
+    let JobState::Failed { why: cleanup_error } = cleared else { return end };
+    let join = |text: String| {
+        if text.is_empty() { cleanup_error } else { format!("{text}; {cleanup_error}") }
+    };
     match end {
         JobState::Done { note } => JobState::Done { note: join(note) },
         JobState::Failed { why } => JobState::Failed { why: join(why) },
@@ -349,17 +351,17 @@ fn joined(end: JobState, cleared: JobState) -> JobState {
     }
 }
 
-fn cut(end: JobState) -> JobState {
-    let cut = |text: String| text.chars().take(WORDS_MAX).collect();
+fn truncate_message(end: JobState) -> JobState {
+    let truncate = |text: String| text.chars().take(MESSAGE_CHARS_MAX).collect();
     match end {
-        JobState::Done { note } => JobState::Done { note: cut(note) },
-        JobState::Failed { why } => JobState::Failed { why: cut(why) },
+        JobState::Done { note } => JobState::Done { note: truncate(note) },
+        JobState::Failed { why } => JobState::Failed { why: truncate(why) },
         JobState::Going { .. } | JobState::Cancelled => end,
     }
 }
 
 /// Applies the effects of a successful job to the volume.
-fn take_over(volume: &mut Volume, job: &VolumeJob) {
+fn apply_job_effects(volume: &mut Volume, job: &VolumeJob) {
     match &job.work {
         VolumeWork::BackUp { store, name, keep: _ } => {
             let series = series(name).map(|series| format!("{store}/{series}"));
@@ -434,4 +436,12 @@ fn check_backup(store: &str, backup: &str) -> Result<(), Rejection> {
 
 fn in_use(volume: &Volume, by: String) -> Rejection {
     Rejection::InUse { what: format!("volume {}", volume.name), by }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Fleet {
+    pub fn volumes_at_work(&self) -> impl Iterator<Item = &Volume> {
+        self.busy_volumes()
+    }
 }

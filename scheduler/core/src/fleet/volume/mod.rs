@@ -42,7 +42,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum length of a folder name or label, in bytes.
-const PART_MAX: usize = 64;
+const COMPONENT_LEN_MAX: usize = 64;
 /// Upper bound on an adopted volume's epoch, higher than any epoch that a cell assigns. See
 /// `Incarnation::epoch_after`.
 const EPOCH_MAX: Epoch = Epoch(u64::MAX / 2);
@@ -156,7 +156,7 @@ impl Fleet {
         if keep && !volume.job.as_ref().is_some_and(|job| job.state == JobState::Cancelled) {
             check_idle(volume)?;
         }
-        self.give_up_volume(at, id, keep);
+        self.begin_volume_removal(at, id, keep);
         Ok(Change::VolumeChanged { volume: id })
     }
 
@@ -178,7 +178,7 @@ impl Fleet {
             return Err(Rejection::NoSuchVolume(id));
         }
         let before = volume.size;
-        let datastore = volume.datastore().ok_or_else(|| no_size(size))?;
+        let datastore = volume.datastore().ok_or_else(|| nfs_size_rejection(size))?;
         check_size(size)?;
         if size < before {
             let rule =
@@ -189,13 +189,13 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         check_idle(volume)?;
-        self.check_users_at_rest(id)?;
-        let more = with_snapshots(size - before, volume.snapshots.len());
-        self.check_room(volume.endpoint(), &volume.store, datastore, more)?;
+        self.check_volume_users_not_migrating(id)?;
+        let additional = with_snapshots(size - before, volume.snapshots.len());
+        self.check_volume_space(volume.endpoint(), &volume.store, datastore, additional)?;
         self.change_volume(at, id, |volume| volume.size = size);
         // Notify the hosts of running users, so that they see the new size immediately.
-        let held_on = self.direct_users(id).filter_map(|vm| vm.state.charged());
-        let hosts: Vec<HostId> = held_on.map(|(host, _)| host).collect();
+        let placements = self.direct_users(id).filter_map(|vm| vm.state.charged());
+        let hosts: Vec<HostId> = placements.map(|(host, _)| host).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
         Ok(Change::VolumeChanged { volume: id })
     }
@@ -243,7 +243,7 @@ impl Fleet {
 
     /// Starts removing a volume. The name is freed immediately, but the record remains until the
     /// disk is deleted.
-    pub(super) fn give_up_volume(&mut self, at: ApplyContext, id: VolumeId, keep: bool) {
+    pub(super) fn begin_volume_removal(&mut self, at: ApplyContext, id: VolumeId, keep: bool) {
         let Some(volume) = self.volumes.get(&id).cloned() else { return };
         if volume.state != VolumeState::Removing {
             self.names.volumes.remove(&(volume.endpoint(), volume.name.clone()));
@@ -252,7 +252,7 @@ impl Fleet {
         self.remove_file_server(at, id);
         // Runs that a restored cell has no record of also used epochs. Raise the volume's epoch
         // above theirs, so that the deletion covers their writes too.
-        let forgotten = self.incarnation.first_epoch();
+        let min_epoch = self.incarnation.first_epoch();
         let untouched = self.is_unused(&volume);
         if keep || untouched || volume.datastore().is_none() {
             self.drop_volume(at, id);
@@ -260,7 +260,7 @@ impl Fleet {
         }
         self.change_volume(at, id, |volume| {
             volume.state = VolumeState::Removing;
-            volume.epoch = volume.epoch.max(forgotten);
+            volume.epoch = volume.epoch.max(min_epoch);
             if let Some(job) = &mut volume.job {
                 cancel(job);
             }
@@ -292,9 +292,9 @@ impl Fleet {
         self.account_usage(volume.endpoint(), disk(volume.charge()), way);
     }
 
-    fn emit_volume_event(&mut self, at: ApplyContext, volume: &Volume, deed: DockerAction) {
+    fn emit_volume_event(&mut self, at: ApplyContext, volume: &Volume, action: DockerAction) {
         let subject = DockerEventSubject::Volume { name: volume.name.clone() };
-        self.emit_docker_event(at, volume.endpoint(), DockerEventBody { subject, deed });
+        self.emit_docker_event(at, volume.endpoint(), DockerEventBody { subject, deed: action });
     }
 }
 
@@ -341,20 +341,20 @@ impl Fleet {
                 if new.epoch.is_none() {
                     self.check_takes_disks(*datastore, new.size)?;
                 }
-                let more = with_snapshots(new.size, new.snapshots.len());
-                self.check_room(endpoint, &new.store, *datastore, more)
+                let additional = with_snapshots(new.size, new.snapshots.len());
+                self.check_volume_space(endpoint, &new.store, *datastore, additional)
             }
-            VolumePlace::Nfs { .. } if new.size > Bytes::ZERO => Err(no_size(new.size)),
+            VolumePlace::Nfs { .. } if new.size > Bytes::ZERO => Err(nfs_size_rejection(new.size)),
             VolumePlace::Nfs { directory, .. } => check_directory(directory),
         }
     }
 
     /// Returns whether a volume reported by a node has a valid location and size.
-    pub(super) fn is_sound(&self, volume: &Volume) -> bool {
+    pub(super) fn is_valid_reported_volume(&self, volume: &Volume) -> bool {
         match &volume.place {
             VolumePlace::Disk { datastore, folder } => {
                 self.datastores.contains_key(datastore)
-                    && check_part("volume folder", folder).is_ok()
+                    && check_path_component("volume folder", folder).is_ok()
                     && check_size(volume.size).is_ok()
             }
             VolumePlace::Nfs { directory, .. } => {
@@ -364,16 +364,16 @@ impl Fleet {
     }
 
     /// Checks that the datastore and the quotas allow `additional` bytes to be allocated.
-    fn check_room(
+    fn check_volume_space(
         &self,
         endpoint: EndpointId,
         label: &str,
         datastore: DatastoreId,
-        more: Bytes,
+        additional: Bytes,
     ) -> Result<(), Rejection> {
         let datastore = self.datastore(datastore).ok_or(Rejection::NoSuchDatastore(datastore))?;
-        self.check_free(datastore, more)?;
-        self.check_volume_quotas(endpoint, label, more)
+        self.check_free(datastore, additional)?;
+        self.check_volume_quotas(endpoint, label, additional)
     }
 }
 
@@ -398,9 +398,9 @@ pub(super) fn check_size(size: Bytes) -> Result<(), Rejection> {
     ))
 }
 
-fn no_size(asked: Bytes) -> Rejection {
+fn nfs_size_rejection(requested: Bytes) -> Rejection {
     let rule = "an NFS volume has no size of its own; it uses the space of the export";
-    invalid("volume size", &asked.to_string(), rule)
+    invalid("volume size", &requested.to_string(), rule)
 }
 
 /// Checks that `directory` is a relative path that stays below the NFS export.
@@ -412,12 +412,12 @@ fn check_directory(directory: &str) -> Result<(), Rejection> {
 }
 
 /// Checks that `text` is safe to use as one component of a path or address.
-pub(super) fn check_part(what: &str, text: &str) -> Result<(), Rejection> {
-    if text.len() <= PART_MAX && check_name(NameKind::Volume, text).is_ok() {
+pub(super) fn check_path_component(what: &str, text: &str) -> Result<(), Rejection> {
+    if text.len() <= COMPONENT_LEN_MAX && check_name(NameKind::Volume, text).is_ok() {
         return Ok(());
     }
     let rule = format!(
-        "must be 1 to {PART_MAX} letters, digits, `_`, `.` and `-`, and start with a letter \
+        "must be 1 to {COMPONENT_LEN_MAX} letters, digits, `_`, `.` and `-`, and start with a letter \
              or digit"
     );
     Err(invalid(what, text, &rule))

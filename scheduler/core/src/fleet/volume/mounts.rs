@@ -10,7 +10,7 @@
 //! Does not: resolve conflicting attachments in a restored cell. The disk's lock and the epoch
 //! stored next to the disk do that.
 
-use super::jobs::check_content;
+use super::jobs::check_not_being_overwritten;
 use crate::fleet::admit::invalid;
 use crate::fleet::names::check_name;
 use crate::fleet::{ApplyContext, Fleet, ORPHAN_OF};
@@ -41,9 +41,9 @@ impl Fleet {
             let volume = self.volume(id).filter(|volume| volume.datastore().is_some())?;
             let others = self.direct_users(id).filter(|one| one.id != vm.id);
             let mut holders = others.filter(|one| one.state.holds_volumes());
-            let against =
+            let holder =
                 holders.find(|one| writes || one.spec.mounted().get(&id) == Some(&true))?;
-            Some((volume, against))
+            Some((volume, holder))
         })
     }
 
@@ -137,7 +137,7 @@ impl Fleet {
             return Ok(());
         }
         for id in vm.spec.all_volumes() {
-            check_content(self.mountable(vm.endpoint(), id)?)?;
+            check_not_being_overwritten(self.mountable(vm.endpoint(), id)?)?;
         }
         match self.volume_held(vm) {
             None => Ok(()),
@@ -183,7 +183,7 @@ impl Fleet {
 
     /// Marks the spec's planned volumes as ready. Called once the container's process runs, which
     /// proves that their disks exist.
-    pub(in crate::fleet) fn volumes_made(&mut self, at: ApplyContext, spec: &ContainerSpec) {
+    pub(in crate::fleet) fn mark_volumes_ready(&mut self, at: ApplyContext, spec: &ContainerSpec) {
         for id in spec.mounted().into_keys() {
             if self.volume(id).is_some_and(|volume| volume.state == VolumeState::Planned) {
                 self.change_volume(at, id, |volume| volume.state = VolumeState::Ready);
@@ -194,17 +194,17 @@ impl Fleet {
     /// Removes the anonymous volumes of a removed container, unless another container uses them.
     pub(in crate::fleet) fn remove_anonymous(&mut self, at: ApplyContext, spec: &ContainerSpec) {
         let keeps_named = self.feature_level >= FeatureLevel::NAMED_MOUNTS;
-        let goes = |it: &Volume| if keeps_named { spec.removes(it) } else { it.anonymous };
+        let is_removed = |it: &Volume| if keeps_named { spec.removes(it) } else { it.anonymous };
         for id in spec.all_volumes() {
-            if self.volume(id).is_some_and(goes) && self.volume_users(id).next().is_none() {
-                self.give_up_volume(at, id, false);
+            if self.volume(id).is_some_and(is_removed) && self.volume_users(id).next().is_none() {
+                self.begin_volume_removal(at, id, false);
             }
         }
     }
 
     /// Recovers volume records from a run that a node reports to a restored cell. `runs` means that
     /// the container's process has started, so the disks exist.
-    pub(in crate::fleet) fn recall_volumes(
+    pub(in crate::fleet) fn recover_volumes(
         &mut self,
         at: ApplyContext,
         spec: &ContainerSpec,
@@ -216,16 +216,16 @@ impl Fleet {
             if let Mount::Volume(VolumeMount { found: Some(found), link, .. }) = mount
                 && !link.is_some_and(|link| link.is_client())
             {
-                self.recall_volume(at, *found);
+                self.recover_volume(at, *found);
             }
         }
         if runs {
-            self.volumes_made(at, spec);
+            self.mark_volumes_ready(at, spec);
         }
     }
 
-    fn recall_volume(&mut self, at: ApplyContext, found: Volume) {
-        if !self.is_sound(&found) {
+    fn recover_volume(&mut self, at: ApplyContext, found: Volume) {
+        if !self.is_valid_reported_volume(&found) {
             return;
         }
         // Clamp the reported epoch: earlier incarnations never assigned an epoch above the first
@@ -234,7 +234,7 @@ impl Fleet {
         // The backup shows the volume as being removed, but it was later kept and adopted. The disk
         // is in use and must not be deleted.
         if self.volume(found.id).is_some_and(|volume| volume.state == VolumeState::Removing) {
-            self.give_up_volume(at, found.id, true);
+            self.begin_volume_removal(at, found.id, true);
         }
         if self.volumes.contains_key(&found.id) {
             self.change_volume(at, found.id, |volume| {
@@ -276,12 +276,12 @@ pub(in crate::fleet) fn datastores_of_vm(vm: &ContainerVm) -> Vec<DatastoreId> {
 /// Returns the volume without the fields that change while it is mounted and do not affect the
 /// mount.
 fn without_volatile_fields(volume: &Volume) -> Volume {
-    let mut told = volume.clone();
-    told.snapshots = Vec::new();
-    told.backups = BTreeMap::new();
-    told.job = None;
-    told.meta.modified = told.meta.created;
-    told
+    let mut stripped = volume.clone();
+    stripped.snapshots = Vec::new();
+    stripped.backups = BTreeMap::new();
+    stripped.job = None;
+    stripped.meta.modified = stripped.meta.created;
+    stripped
 }
 
 /// Returns a shared volume as the clients of its file server see it. The result does not change
@@ -307,7 +307,7 @@ fn with_volumes(
     if spec.all_volumes().next().is_none() {
         return Arc::clone(spec);
     }
-    let told = spec.mounts().map(|mount| match mount {
+    let mounts = spec.mounts().map(|mount| match mount {
         Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => mount.text(),
         Mount::Volume(mount) => {
             let is_client = mount.link.is_some_and(|link| link.is_client());
@@ -316,6 +316,6 @@ fn with_volumes(
             Mount::Volume(VolumeMount { found, ..mount }).text()
         }
     });
-    let volumes = told.collect();
+    let volumes = mounts.collect();
     Arc::new(ContainerSpec { volumes, ..ContainerSpec::clone(spec) })
 }

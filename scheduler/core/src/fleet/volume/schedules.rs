@@ -3,7 +3,7 @@
 //! Does not: decide when a job is due, or start it. The leader does, with the same jobs that users
 //! start.
 
-use super::check_part;
+use super::check_path_component;
 use crate::fleet::admit::invalid;
 use crate::fleet::rules::check_selector;
 use crate::fleet::{ApplyContext, Fleet, hash};
@@ -45,7 +45,7 @@ impl Fleet {
         }
         if let Some(schedule) = &schedule {
             // The schedule's name becomes part of the names of its snapshots and backups.
-            check_part("schedule name", &name)?;
+            check_path_component("schedule name", &name)?;
             if name == MANUAL {
                 let rule = "the name is reserved for manual snapshots and backups";
                 return Err(invalid("schedule name", &name, rule));
@@ -85,19 +85,19 @@ fn check_schedule(schedule: &VolumeSchedule) -> Result<(), Rejection> {
         let every = format!("{every_minutes} minutes");
         return Err(invalid("schedule interval", &every, "must be between 5 minutes and 366 days"));
     }
-    let most = match store {
+    let keep_max = match store {
         Some(store) => {
-            check_part("backup store", store)?;
+            check_path_component("backup store", store)?;
             BACKUPS_MAX
         }
         // Leave one slot free: a new snapshot is taken before the oldest is deleted.
         None => SNAPSHOTS_MAX as u16 - 1,
     };
-    if !(1..=most).contains(keep) {
+    if !(1..=keep_max).contains(keep) {
         return Err(invalid(
             "retention count",
             &keep.to_string(),
-            &format!("must be between 1 and {most}"),
+            &format!("must be between 1 and {keep_max}"),
         ));
     }
     Ok(())

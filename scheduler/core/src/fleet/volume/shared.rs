@@ -100,13 +100,13 @@ impl Fleet {
     /// Adopts the storage NICs of a run that a host reports to a restored cell. Since the backup,
     /// the volume may have become shared, and the address of a removed container VM may have been
     /// reused.
-    pub(in crate::fleet) fn recall_storage(
+    pub(in crate::fleet) fn recover_storage_nics(
         &mut self,
         at: ApplyContext,
         id: ContainerId,
-        told: &ContainerSpec,
+        reported: &ContainerSpec,
     ) {
-        let nics = told.network.attachments().into_iter().flat_map(|it| &it.nics);
+        let nics = reported.network.attachments().into_iter().flat_map(|it| &it.nics);
         for network in nics.filter_map(|nic| nic.found.as_deref()) {
             if let Some(volume) = network.id.shared_volume() {
                 self.ensure_storage_network(
@@ -117,7 +117,7 @@ impl Fleet {
                 );
             }
         }
-        for (volume, link) in storage_links(&told.volumes) {
+        for (volume, link) in storage_links(&reported.volumes) {
             if self.volume(volume).is_some_and(|it| it.datastore().is_some() && !it.is_shared()) {
                 // Ignore a failure: a container without a free NIC slot keeps its direct mount, and
                 // the disk's lock keeps it from opening the disk.
@@ -127,7 +127,7 @@ impl Fleet {
             let claimants = self.indexes.claimants(NetworkId::of_storage(volume), lease);
             let others: Vec<ContainerId> = claimants.filter(|other| *other != id).collect();
             for other in others {
-                self.give_up_address(at, other, volume);
+                self.release_storage_address(at, other, volume);
             }
             self.relink(at, id, volume, link);
         }
@@ -135,7 +135,7 @@ impl Fleet {
 
     /// Frees a container VM's address on the volume's storage network. A client gets another
     /// address, and a file server is removed.
-    fn give_up_address(&mut self, at: ApplyContext, id: ContainerId, volume: VolumeId) {
+    fn release_storage_address(&mut self, at: ApplyContext, id: ContainerId, volume: VolumeId) {
         let own = self.container(id).and_then(|vm| storage_links(&vm.spec.volumes).remove(&volume));
         let Some(own) = own else { return };
         if !own.is_client() {
@@ -164,10 +164,10 @@ impl Fleet {
         id: ContainerId,
         spec: ContainerSpec,
     ) {
-        let Some(before) = self.container(id).map(hash::container_made) else { return };
+        let Some(before) = self.container(id).map(hash::container_creation) else { return };
         self.hash.take(before);
         self.change_container(at, id, |vm| vm.spec = Arc::new(spec));
-        if let Some(after) = self.container(id).map(hash::container_made) {
+        if let Some(after) = self.container(id).map(hash::container_creation) {
             self.hash.add(after);
         }
     }

@@ -1,6 +1,6 @@
 //! An endpoint's volume stores, which map a label to the location of new volumes.
 
-use super::{check_part, check_size};
+use super::{check_path_component, check_size};
 use crate::fleet::admit::invalid;
 use crate::fleet::{ApplyContext, Fleet, hash};
 use berth_model::change::{Answer, Change};
@@ -68,7 +68,7 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         if let Some(store) = &store {
-            check_part("volume store label", &label)?;
+            check_path_component("volume store label", &label)?;
             self.check_store(store)?;
         }
         self.put_volume_store((endpoint, label), store);
@@ -125,7 +125,7 @@ impl Fleet {
                 return Ok(());
             }
         };
-        check_part("volume folder", folder)?;
+        check_path_component("volume folder", folder)?;
         check_size(store.capacity)
     }
 }

@@ -20,7 +20,7 @@ impl World {
                 let now = self.now();
                 self.usage.note(&self.cell.fleet, host_id(host), &[(vm_id(n), used)], now);
             }
-            self.pass(10);
+            self.advance(10);
         }
     }
 
@@ -37,19 +37,19 @@ const SKEWED: [(u8, &str); 6] = [(1, ""), (1, ""), (1, ""), (1, ""), (2, ""), (2
 const EVEN: [(u8, &str); 4] = [(1, ""), (1, ""), (2, ""), (2, "")];
 
 #[test]
-fn a_skewed_cluster_is_balanced_after_the_hold_time_and_then_left_alone() {
+fn skewed_cluster_is_balanced_once_after_hold_time() {
     let mut world = World::new(3, &SKEWED).automatic(BalancingGoal::Reservations);
-    world.pass(55);
+    world.advance(55);
     assert_eq!(world.causes(), []);
-    world.pass(3600);
+    world.advance(3600);
     assert_eq!((world.counts(), world.causes()), ([2, 2, 2], vec![Cause::Balance; 2]));
 }
 
 #[test]
-fn advice_says_what_would_move_and_moves_nothing() {
+fn advice_lists_proposed_moves_without_migrating() {
     let mut world = World::new(3, &SKEWED);
     world.cell.change_availability(|policy| policy.balancing.goal = BalancingGoal::Use);
-    world.pass(200);
+    world.advance(200);
     let advice = world.advice();
     assert_eq!((world.causes(), advice.goal), (Vec::new(), BalancingGoal::Reservations));
     assert_eq!((advice.proposals.len(), advice.after.sum()), (2, 0));
@@ -60,7 +60,7 @@ fn advice_says_what_would_move_and_moves_nothing() {
 }
 
 #[test]
-fn the_threshold_says_which_imbalance_is_worth_moves() {
+fn imbalance_below_threshold_causes_no_moves() {
     for (threshold, moves) in [(1, 0), (3, 1)] {
         let mut world = World::new(2, &[(1, ""); 3]).automatic(BalancingGoal::Use);
         world.cell.change_availability(|policy| policy.balancing.threshold = threshold);
@@ -70,38 +70,38 @@ fn the_threshold_says_which_imbalance_is_worth_moves() {
 }
 
 #[test]
-fn hosts_that_are_unlike_and_all_idle_are_left_so() {
+fn uneven_but_lightly_loaded_hosts_are_not_balanced() {
     let mut world = World::new(2, &[(1, ""); 3]).automatic(BalancingGoal::Use);
     world.trace(600, |_, _| 400);
     assert_eq!(world.causes(), []);
 }
 
 #[test]
-fn balancing_leaves_alone_what_labels_and_rules_hold_and_rests_while_disarmed() {
+fn balancing_respects_labels_and_rules_and_pauses_while_disarmed() {
     let vms = [(1, "berth.ha.move=never"), (1, "home=x"), (1, "app=a"), (1, "app=a")];
     let mut world = World::new(3, &vms).automatic(BalancingGoal::Reservations);
     world.apply(prefer("home=x", 1));
     world.apply(rule(1, "app=a", TOGETHER));
     world.cell.change_availability(|policy| policy.armed = false);
-    world.pass(200);
+    world.advance(200);
     assert_eq!(world.causes(), []);
     world.cell.change_availability(|policy| policy.armed = true);
-    world.pass(600);
+    world.advance(600);
     assert_eq!(world.hosts(), [1, 1, 2, 2]);
 }
 
 #[test]
-fn a_lasting_load_is_balanced_by_use_and_nothing_by_use_without_measurements() {
+fn balancing_by_usage_needs_measurements_and_spreads_sustained_load() {
     let mut world = World::new(2, &EVEN).automatic(BalancingGoal::Use);
     world.trace(900, |n, _| if n <= 2 { 1000 } else { 10 });
     assert_eq!((world.causes().len(), world.hosts()[0] == world.hosts()[1]), (1, false));
     let mut unmeasured = World::new(3, &SKEWED).automatic(BalancingGoal::Use);
-    unmeasured.pass(200);
+    unmeasured.advance(200);
     assert_eq!(unmeasured.causes(), []);
 }
 
 #[test]
-fn a_load_that_swings_between_hosts_moves_nothing_to_and_fro() {
+fn oscillating_load_does_not_cause_migration_thrashing() {
     for half_period in [20, 50, 130, 600, 1500] {
         // The load alternates between the hosts, so no move helps for long.
         let mut world = World::new(2, &EVEN).automatic(BalancingGoal::Use);
@@ -124,7 +124,7 @@ fn a_load_that_swings_between_hosts_moves_nothing_to_and_fro() {
 }
 
 #[test]
-fn none_is_moved_for_balance_more_often_than_its_budget() {
+fn balancing_respects_hourly_move_budget_per_vm() {
     let vms = [(1, ""), (1, "berth.ha.move=never"), (2, "berth.ha.move=never")];
     for (budget, moves) in [(1, 1), (2, 2)] {
         let mut world = World::new(2, &vms).automatic(BalancingGoal::Use);
@@ -137,11 +137,11 @@ fn none_is_moved_for_balance_more_often_than_its_budget() {
 }
 
 #[test]
-fn packing_empties_hosts_as_advised_but_takes_no_room_that_is_kept_for_a_loss() {
+fn packing_empties_hosts_but_preserves_failover_capacity() {
     let vms = [(1, ""), (1, ""), (2, ""), (3, "")];
     let mut world = World::new(3, &vms).automatic(BalancingGoal::Pack);
     assert_eq!(world.advice().could_be_emptied.len(), 2);
-    world.pass(600);
+    world.advance(600);
     assert_eq!(world.counts(), [4, 0, 0]);
 
     let mut world = World::new(3, &vms).automatic(BalancingGoal::Pack);
@@ -150,6 +150,6 @@ fn packing_empties_hosts_as_advised_but_takes_no_room_that_is_kept_for_a_loss() 
     let policy =
         ClusterPolicy { admission, ..world.cell.fleet.cluster(CLUSTER).unwrap().policy.clone() };
     world.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy });
-    world.pass(200);
+    world.advance(200);
     assert_eq!(world.causes(), []);
 }

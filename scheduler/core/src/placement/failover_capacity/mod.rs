@@ -30,12 +30,12 @@ use tracker::ClusterTracker;
 /// The failover capacity of all clusters.
 #[derive(Debug, Default)]
 pub struct FailoverCapacity {
-    watches: BTreeMap<ClusterId, ClusterTracker>,
+    trackers: BTreeMap<ClusterId, ClusterTracker>,
 }
 
 impl FailoverCapacity {
     /// Whether the admission policy needs a restart plan or slots, which this module tracks.
-    pub fn is_asked(admission: &Admission) -> bool {
+    pub fn is_needed_for(admission: &Admission) -> bool {
         match admission {
             Admission::HostFailures { .. }
             | Admission::FailoverHosts { .. }
@@ -53,27 +53,28 @@ impl FailoverCapacity {
         fleet: &Fleet,
         clusters: impl Iterator<Item = &'a Cluster>,
     ) -> FailoverCapacity {
-        let kept = clusters.filter(|cluster| Self::is_asked(&cluster.policy.admission));
-        let watches =
-            kept.map(|cluster| (cluster.id, ClusterTracker::new(fleet, cluster))).collect();
-        FailoverCapacity { watches }
+        let tracked = clusters.filter(|cluster| Self::is_needed_for(&cluster.policy.admission));
+        let trackers =
+            tracked.map(|cluster| (cluster.id, ClusterTracker::new(fleet, cluster))).collect();
+        FailoverCapacity { trackers }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.watches.is_empty()
+        self.trackers.is_empty()
     }
 
     /// Applies the reservations that were added, removed or changed since `older`.
     pub fn follow_reservations(&mut self, fleet: &Fleet, older: &Fleet) {
         let cluster = |fleet: &Fleet, id| {
-            let host = fleet.reservation(id).and_then(|held| fleet.host(held.place.host));
+            let host =
+                fleet.reservation(id).and_then(|reservation| fleet.host(reservation.place.host));
             host.map(|host| host.cluster)
         };
-        for (id, held) in fleet.reservations_changed(older) {
+        for (id, reservation) in fleet.reservations_changed(older) {
             let (before, now) = (cluster(older, id), cluster(fleet, id));
             for cluster in before.into_iter().chain(now.filter(|now| before != Some(*now))) {
-                if let Some(watch) = self.watches.get_mut(&cluster) {
-                    watch.follow_reservation(fleet, id, held);
+                if let Some(tracker) = self.trackers.get_mut(&cluster) {
+                    tracker.follow_reservation(fleet, id, reservation);
                 }
             }
         }
@@ -81,8 +82,8 @@ impl FailoverCapacity {
 
     /// Reloads a host and its container VMs from `fleet`.
     pub fn follow(&mut self, fleet: &Fleet, host: &Host) {
-        if let Some(watch) = self.watches.get_mut(&host.cluster) {
-            watch.follow(fleet, host);
+        if let Some(tracker) = self.trackers.get_mut(&host.cluster) {
+            tracker.follow(fleet, host);
         }
     }
 
@@ -93,23 +94,23 @@ impl FailoverCapacity {
         host: &Host,
         newcomer: &MemberSpec<'_>,
     ) -> Result<(), PlacementRefusal> {
-        match self.watches.get_mut(&host.cluster) {
-            Some(watch) => watch.admit(fleet, host, newcomer),
+        match self.trackers.get_mut(&host.cluster) {
+            Some(tracker) => tracker.admit(fleet, host, newcomer),
             None => Ok(()),
         }
     }
 
     /// Counts a pending decision that is not in the fleet yet.
     pub fn take(&mut self, fleet: &Fleet, host: &Host, ticket: u32, newcomer: &MemberSpec<'_>) {
-        if let Some(watch) = self.watches.get_mut(&host.cluster) {
-            watch.take(fleet, host, MemberKey::Ticket(ticket), newcomer);
+        if let Some(tracker) = self.trackers.get_mut(&host.cluster) {
+            tracker.take(fleet, host, MemberKey::Ticket(ticket), newcomer);
         }
     }
 
     /// Stops counting a pending decision.
     pub fn give_back(&mut self, ticket: u32) {
-        for watch in self.watches.values_mut() {
-            watch.leave(MemberKey::Ticket(ticket));
+        for tracker in self.trackers.values_mut() {
+            tracker.leave(MemberKey::Ticket(ticket));
         }
     }
 }
@@ -165,4 +166,12 @@ pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId
 struct MemberSlots {
     handle: Handle,
     slot: Slot,
+}
+
+// Released names.
+#[doc(hidden)]
+impl FailoverCapacity {
+    pub fn is_asked(admission: &Admission) -> bool {
+        Self::is_needed_for(admission)
+    }
 }

@@ -56,16 +56,16 @@ impl<'a> MemberSpec<'a> {
         }
     }
 
-    pub fn of_reservation(held: &'a Reservation) -> MemberSpec<'a> {
+    pub fn of_reservation(reservation: &'a Reservation) -> MemberSpec<'a> {
         MemberSpec {
-            endpoint: held.meta.endpoint,
-            demand: &held.wish.demand,
-            labels: &held.wish.labels,
-            seed: seed_of(held.id.as_bytes()),
-            charge: held.charge,
-            delta: held.place.delta,
-            disks: held.place.disks.clone(),
-            bound: held.wish.demand.host.is_some(),
+            endpoint: reservation.meta.endpoint,
+            demand: &reservation.wish.demand,
+            labels: &reservation.wish.labels,
+            seed: seed_of(reservation.id.as_bytes()),
+            charge: reservation.charge,
+            delta: reservation.place.delta,
+            disks: reservation.place.disks.clone(),
+            bound: reservation.wish.demand.host.is_some(),
         }
     }
 

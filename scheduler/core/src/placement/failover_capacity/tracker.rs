@@ -31,7 +31,7 @@ enum AdmissionModel {
 /// The failover capacity of one cluster.
 #[derive(Debug)]
 pub(super) struct ClusterTracker {
-    kept: AdmissionModel,
+    model: AdmissionModel,
     hosts: Vec<HostId>,
     slots: BTreeMap<HostId, Slot>,
     members: BTreeMap<MemberKey, TrackedMember>,
@@ -48,7 +48,7 @@ pub(super) struct ClusterTracker {
 /// A member that the tracker counts.
 #[derive(Clone, Copy, Debug)]
 enum TrackedMember {
-    Standing(MemberSlots, CpuMemory),
+    Movable(MemberSlots, CpuMemory),
     Bound(HostId, CpuMemory),
 }
 
@@ -73,28 +73,28 @@ impl ClusterTracker {
         let mut here: Vec<&Host> =
             fleet.hosts().filter(|host| host.cluster == cluster.id).collect();
         here.sort_by(|a, b| host_order(a).cmp(&host_order(b)));
-        let seen: Vec<Seen> =
+        let planner_hosts: Vec<Seen> =
             here.iter().map(|host| failover_host(fleet, host, CpuMemory::default())).collect();
         let slots: BTreeMap<HostId, Slot> =
             here.iter().zip(0..).map(|(host, slot)| (host.id, slot)).collect();
         let kept = match admission {
             Admission::FailoverHosts { hosts } => {
                 let kept = hosts.iter().filter_map(|id| slots.get(id).copied()).collect();
-                AdmissionModel::Dedicated(Box::new(Dedicated::new(&seen, kept)))
+                AdmissionModel::Dedicated(Box::new(Dedicated::new(&planner_hosts, kept)))
             }
             Admission::Slots { cpu, memory, failures } => {
                 let size = SlotSize::Fixed(CpuMemory { cpu: cpu.0, memory: memory.0 });
                 AdmissionModel::Slots(SlotPolicy::new(size, u32::from(*failures)))
             }
             Admission::HostFailures { count: 2 } => {
-                AdmissionModel::Failures(Box::new(Failover::new(&seen, Tolerance::Two)))
+                AdmissionModel::Failures(Box::new(Failover::new(&planner_hosts, Tolerance::Two)))
             }
             Admission::Off | Admission::Percentage { .. } | Admission::HostFailures { .. } => {
-                AdmissionModel::Failures(Box::new(Failover::new(&seen, Tolerance::One)))
+                AdmissionModel::Failures(Box::new(Failover::new(&planner_hosts, Tolerance::One)))
             }
         };
-        let mut watch = ClusterTracker {
-            kept,
+        let mut tracker = ClusterTracker {
+            model: kept,
             hosts: here.iter().map(|host| host.id).collect(),
             slots,
             members: BTreeMap::new(),
@@ -107,12 +107,12 @@ impl ClusterTracker {
             next: 0,
         };
         for host in here {
-            watch.follow(fleet, host);
+            tracker.follow(fleet, host);
         }
-        for held in fleet.reservations() {
-            watch.follow_reservation(fleet, held.id, Some(held));
+        for reservation in fleet.reservations() {
+            tracker.follow_reservation(fleet, reservation.id, Some(reservation));
         }
-        watch
+        tracker
     }
 
     /// Updates a reservation, which may have changed hosts. `None` means that it was removed.
@@ -120,16 +120,17 @@ impl ClusterTracker {
         &mut self,
         fleet: &Fleet,
         id: ReservationId,
-        held: Option<&Reservation>,
+        reservation: Option<&Reservation>,
     ) {
         let key = MemberKey::Placed(Victim::Reservation(id));
-        let now = held.map(|held| (held.place.host, MemberSpec::of_reservation(held)));
+        let now = reservation
+            .map(|reservation| (reservation.place.host, MemberSpec::of_reservation(reservation)));
         if now.as_ref().is_some_and(|(host, now)| self.is_current(fleet, key, *host, now)) {
             return;
         }
         let bound = match self.members.get(&key) {
             Some(TrackedMember::Bound(host, _)) => Some(*host),
-            Some(TrackedMember::Standing(..)) | None => None,
+            Some(TrackedMember::Movable(..)) | None => None,
         };
         self.leave(key);
         if let Some(host) = bound.and_then(|host| fleet.host(host)) {
@@ -181,8 +182,8 @@ impl ClusterTracker {
     ) -> bool {
         let bound = now.is_bound(fleet);
         match self.members.get(&key) {
-            Some(TrackedMember::Standing(standing, room)) => {
-                !bound && *room == now.room() && self.hosts[standing.slot as usize] == host
+            Some(TrackedMember::Movable(movable, room)) => {
+                !bound && *room == now.room() && self.hosts[movable.slot as usize] == host
             }
             Some(TrackedMember::Bound(at, room)) => bound && *room == now.room() && *at == host,
             None => false,
@@ -192,16 +193,16 @@ impl ClusterTracker {
     fn set_host(&mut self, fleet: &Fleet, host: &Host) {
         let Some(slot) = self.slots.get(&host.id).copied() else { return };
         let bound = self.bound.get(&host.id).copied().unwrap_or_default();
-        let seen = failover_host(fleet, host, bound);
-        match &mut self.kept {
+        let planner_host = failover_host(fleet, host, bound);
+        match &mut self.model {
             AdmissionModel::Failures(failover) => {
-                if failover.cluster().host(slot) != seen {
-                    failover.set_host(slot, seen);
+                if failover.cluster().host(slot) != planner_host {
+                    failover.set_host(slot, planner_host);
                 }
             }
-            AdmissionModel::Dedicated(dedicated) => dedicated.set_host(slot, seen),
+            AdmissionModel::Dedicated(dedicated) => dedicated.set_host(slot, planner_host),
             AdmissionModel::Slots(policy) => {
-                policy.set_host(slot, seen.receives.then_some(seen.limit))
+                policy.set_host(slot, planner_host.receives.then_some(planner_host.limit))
             }
         }
     }
@@ -218,7 +219,7 @@ impl ClusterTracker {
         }
         let handle = self.free.last().copied().unwrap_or(self.next);
         let vm = self.vm(fleet, newcomer);
-        let outcome = match &mut self.kept {
+        let outcome = match &mut self.model {
             AdmissionModel::Failures(failover) => failover.would_hold(handle, &vm, slot),
             AdmissionModel::Dedicated(dedicated) => dedicated.would_hold(handle, &vm, slot),
             AdmissionModel::Slots(policy) => policy.would_hold(vm.demand),
@@ -238,7 +239,7 @@ impl ClusterTracker {
         let bound = self.bound.get(&host.id).copied().unwrap_or_default();
         let (now, then) =
             (failover_host(fleet, host, bound), failover_host(fleet, host, bound.plus(room)));
-        let outcome = match &mut self.kept {
+        let outcome = match &mut self.model {
             AdmissionModel::Failures(failover) => {
                 failover.set_host(slot, then);
                 let outcome = failover.holds();
@@ -270,14 +271,14 @@ impl ClusterTracker {
                 self.next - 1
             });
             let vm = self.vm(fleet, newcomer);
-            match &mut self.kept {
+            match &mut self.model {
                 AdmissionModel::Failures(failover) => failover.place(handle, vm, slot),
                 AdmissionModel::Dedicated(dedicated) => {
                     dedicated.failover().place(handle, vm, slot)
                 }
                 AdmissionModel::Slots(policy) => policy.place(room),
             }
-            TrackedMember::Standing(MemberSlots { handle, slot }, room)
+            TrackedMember::Movable(MemberSlots { handle, slot }, room)
         };
         self.members.insert(key, member);
         self.on_host.entry(host.id).or_default().insert(key);
@@ -294,8 +295,8 @@ impl ClusterTracker {
                 }
                 host
             }
-            TrackedMember::Standing(MemberSlots { handle, slot }, room) => {
-                match &mut self.kept {
+            TrackedMember::Movable(MemberSlots { handle, slot }, room) => {
+                match &mut self.model {
                     AdmissionModel::Failures(failover) => drop(failover.remove(handle)),
                     AdmissionModel::Dedicated(dedicated) => {
                         drop(dedicated.failover().remove(handle))
@@ -314,18 +315,18 @@ impl ClusterTracker {
     /// Plans restarts for the loss of the given hosts, as `(member, source, target)`.
     pub fn restart_plan(&mut self, lost: &[HostId]) -> Vec<(MemberKey, HostId, Option<HostId>)> {
         let slots: Vec<Slot> = lost.iter().filter_map(|id| self.slots.get(id).copied()).collect();
-        let plan = match &mut self.kept {
+        let plan = match &mut self.model {
             AdmissionModel::Failures(failover) => failover.restart_plan(&slots),
             AdmissionModel::Dedicated(dedicated) => dedicated.failover().restart_plan(&slots),
             AdmissionModel::Slots(_) => Vec::new(),
         };
-        let standing = self.members.iter().filter_map(|(key, member)| match member {
-            TrackedMember::Standing(standing, _) => {
-                Some((standing.handle, (*key, self.hosts[standing.slot as usize])))
+        let movable = self.members.iter().filter_map(|(key, member)| match member {
+            TrackedMember::Movable(movable, _) => {
+                Some((movable.handle, (*key, self.hosts[movable.slot as usize])))
             }
             TrackedMember::Bound(..) => None,
         });
-        let by_handle: BTreeMap<Handle, (MemberKey, HostId)> = standing.collect();
+        let by_handle: BTreeMap<Handle, (MemberKey, HostId)> = movable.collect();
         plan.into_iter()
             .filter_map(|(handle, target)| {
                 let (key, from) = *by_handle.get(&handle)?;
@@ -335,10 +336,10 @@ impl ClusterTracker {
     }
 
     /// Describes a member for an error message.
-    fn shown(&self, fleet: &Fleet, handle: Handle) -> String {
+    fn describe_member(&self, fleet: &Fleet, handle: Handle) -> String {
         let found = self.members.iter().find_map(|(key, member)| match member {
-            TrackedMember::Standing(standing, _) if standing.handle == handle => Some(*key),
-            TrackedMember::Standing(..) | TrackedMember::Bound(..) => None,
+            TrackedMember::Movable(movable, _) if movable.handle == handle => Some(*key),
+            TrackedMember::Movable(..) | TrackedMember::Bound(..) => None,
         });
         match found {
             Some(MemberKey::Placed(Victim::ContainerVm(id))) => {
@@ -367,7 +368,7 @@ impl ClusterTracker {
                      restarted, for lack of capacity or because of a rule ({cpu}, {memory} of \
                      memory); the first is {}",
                     names.join(" and "),
-                    self.shown(fleet, *vm)
+                    self.describe_member(fleet, *vm)
                 );
                 PlacementRefusal::FailoverShort { lost: lost.iter().filter_map(id).collect(), kept }
             }

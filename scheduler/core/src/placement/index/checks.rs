@@ -20,7 +20,7 @@ const NARROW_MAX: usize = 32;
 
 /// One counting rule, prepared for one request.
 pub struct RuleCheck<'a> {
-    pub spoken: &'a RuleMatch,
+    pub rule_match: &'a RuleMatch,
     pub view: &'a CountsView,
     /// Buckets of the rule's scope. `None` if each host is its own bucket.
     axis: Option<&'a Axis>,
@@ -33,10 +33,10 @@ pub struct RuleCheck<'a> {
 /// Checks that need more than the leaf: several disks, datastore rules and restart plans.
 pub trait FinalCheck {
     /// Returns the additional penalty for the host, or `None` if the host is refused.
-    fn ask(&mut self, leaf: usize) -> Option<u32>;
+    fn check(&mut self, leaf: usize) -> Option<u32>;
 
     /// Whether the check always passes with no penalty.
-    fn is_idle(&self) -> bool {
+    fn is_noop(&self) -> bool {
         false
     }
 }
@@ -45,11 +45,11 @@ pub trait FinalCheck {
 pub struct NoFinalCheck;
 
 impl FinalCheck for NoFinalCheck {
-    fn ask(&mut self, _: usize) -> Option<u32> {
+    fn check(&mut self, _: usize) -> Option<u32> {
         Some(0)
     }
 
-    fn is_idle(&self) -> bool {
+    fn is_noop(&self) -> bool {
         true
     }
 }
@@ -67,25 +67,25 @@ pub struct HostChecks<'a, L> {
 impl<'a> RuleCheck<'a> {
     /// `least` is the lowest subject count of any eligible bucket. Only `Spread` rules use it.
     pub fn of(
-        spoken: &'a RuleMatch,
+        rule_match: &'a RuleMatch,
         view: &'a CountsView,
         dense: &'a Dense,
         least: u32,
     ) -> RuleCheck<'a> {
-        let axis = spoken.scope().and_then(|scope| dense.layout.axis(scope));
-        let required = match spoken.rule.spec.strength {
+        let axis = rule_match.scope().and_then(|scope| dense.layout.axis(scope));
+        let required = match rule_match.rule.spec.strength {
             Strength::Required => true,
             Strength::Preferred { .. } => false,
         };
-        let nowhere = axis.is_none() && matches!(spoken.scope(), Some(Scope::Domain(_)));
-        RuleCheck { spoken, view, axis, nowhere, required, least }
+        let nowhere = axis.is_none() && matches!(rule_match.scope(), Some(Scope::Domain(_)));
+        RuleCheck { rule_match, view, axis, nowhere, required, least }
     }
 
     /// Number of rule violations that a placement in bucket `number` would cause.
     fn breaks_in(&self, axis: &Axis, number: u32) -> u32 {
         if number == NONE {
             return breaks(
-                self.spoken,
+                self.rule_match,
                 Some(&self.view.group),
                 PlacementBuckets::Nowhere,
                 self.least,
@@ -94,14 +94,14 @@ impl<'a> RuleCheck<'a> {
         let number = number as usize;
         let (subjects, peers) = (self.view.subjects[number], self.view.peers[number]);
         let group = &self.view.group;
-        let found = match self.spoken.kind() {
-            RuleKind::Together { .. } if self.spoken.subject => {
+        let found = match self.rule_match.kind() {
+            RuleKind::Together { .. } if self.rule_match.subject => {
                 match (subjects, group.occupied()) {
                     (0, 1..) => group.subjects().max(1),
                     (_, _) => 0,
                 }
             }
-            RuleKind::Apart { unless_same: None, .. } if self.spoken.subject => subjects,
+            RuleKind::Apart { unless_same: None, .. } if self.rule_match.subject => subjects,
             RuleKind::Apart { unless_same: Some(_), .. } => {
                 if subjects == 0 {
                     0
@@ -109,18 +109,18 @@ impl<'a> RuleCheck<'a> {
                     self.breaks_at(axis.buckets[number])
                 }
             }
-            RuleKind::AtMost { count, .. } if self.spoken.subject => {
+            RuleKind::AtMost { count, .. } if self.rule_match.subject => {
                 (subjects + 1).saturating_sub(*count)
             }
-            RuleKind::Spread { max_skew, .. } if self.spoken.subject => {
+            RuleKind::Spread { max_skew, .. } if self.rule_match.subject => {
                 (subjects + 1).saturating_sub(self.least.saturating_add(*max_skew))
             }
-            RuleKind::Near { .. } if self.spoken.subject => {
-                u32::from(peers == 0 && (!self.spoken.peer || group.has_peer_in_bucket()))
+            RuleKind::Near { .. } if self.rule_match.subject => {
+                u32::from(peers == 0 && (!self.rule_match.peer || group.has_peer_in_bucket()))
             }
             RuleKind::Away { .. } => {
-                let of_peers = if self.spoken.subject { peers } else { 0 };
-                let of_subjects = if self.spoken.peer { subjects } else { 0 };
+                let of_peers = if self.rule_match.subject { peers } else { 0 };
+                let of_subjects = if self.rule_match.peer { subjects } else { 0 };
                 of_peers.saturating_add(of_subjects)
             }
             RuleKind::Together { .. }
@@ -136,13 +136,13 @@ impl<'a> RuleCheck<'a> {
     }
 
     fn breaks_at(&self, bucket: Bucket) -> u32 {
-        breaks(self.spoken, Some(&self.view.group), PlacementBuckets::In(&[bucket]), self.least)
+        breaks(self.rule_match, Some(&self.view.group), PlacementBuckets::In(&[bucket]), self.least)
     }
 
     fn breaks_on(&self, dense: &Dense, leaf: usize) -> u32 {
         if self.nowhere {
             return breaks(
-                self.spoken,
+                self.rule_match,
                 Some(&self.view.group),
                 PlacementBuckets::Nowhere,
                 self.least,
@@ -156,24 +156,24 @@ impl<'a> RuleCheck<'a> {
     }
 
     /// Converts a violation count to a penalty. Returns `None` if a required rule is violated.
-    fn judged(&self, breaks: u32) -> Option<u32> {
+    fn penalty_for(&self, breaks: u32) -> Option<u32> {
         match (breaks, self.required) {
             (0, _) => Some(0),
             (_, true) => None,
-            (breaks, false) => Some(cost(self.spoken, breaks)),
+            (breaks, false) => Some(cost(self.rule_match, breaks)),
         }
     }
 
     /// The only leaf ranges that can satisfy a required affinity rule. `None` if the rule does not
     /// narrow the search to a few ranges.
     fn narrows(&self, dense: &Dense) -> Option<Vec<Range<usize>>> {
-        if !self.required || !self.spoken.subject || self.nowhere {
+        if !self.required || !self.rule_match.subject || self.nowhere {
             return None;
         }
         let group = &self.view.group;
-        let by_peers = match self.spoken.kind() {
+        let by_peers = match self.rule_match.kind() {
             RuleKind::Together { .. } if group.occupied() > 0 => false,
-            RuleKind::Near { .. } if !self.spoken.peer || group.has_peer_in_bucket() => true,
+            RuleKind::Near { .. } if !self.rule_match.peer || group.has_peer_in_bucket() => true,
             RuleKind::Together { .. }
             | RuleKind::Near { .. }
             | RuleKind::Apart { .. }
@@ -208,8 +208,8 @@ impl<'a> RuleCheck<'a> {
 
 impl<L: FinalCheck> HostChecks<'_, L> {
     /// Whether there is nothing to check.
-    pub fn none(&self) -> bool {
-        self.rules.is_empty() && self.clusters.is_empty() && self.last.is_idle()
+    pub fn is_empty(&self) -> bool {
+        self.rules.is_empty() && self.clusters.is_empty() && self.last.is_noop()
     }
 
     /// The shortest list of leaf ranges to which a rule restricts the search. `None` means all
@@ -232,7 +232,7 @@ impl<L: FinalCheck> SearchFilter for HostChecks<'_, L> {
             let Some(axis) = rule.axis else { continue };
             let number = axis.of_block[block];
             if number != MIXED {
-                added = added.saturating_add(rule.judged(rule.breaks_in(axis, number))?);
+                added = added.saturating_add(rule.penalty_for(rule.breaks_in(axis, number))?);
             }
         }
         Some(added)
@@ -241,15 +241,15 @@ impl<L: FinalCheck> SearchFilter for HostChecks<'_, L> {
     fn leaf(&mut self, leaf: usize) -> Option<u32> {
         if !self.clusters.is_empty() {
             let row = &self.dense.rows[leaf];
-            let most = self.clusters.get(row.cluster as usize).copied().flatten()?;
-            if row.overhead > most {
+            let overhead_max = self.clusters.get(row.cluster as usize).copied().flatten()?;
+            if row.overhead > overhead_max {
                 return None;
             }
         }
         let mut added = 0_u32;
         for rule in &self.rules {
-            added = added.saturating_add(rule.judged(rule.breaks_on(self.dense, leaf))?);
+            added = added.saturating_add(rule.penalty_for(rule.breaks_on(self.dense, leaf))?);
         }
-        Some(added.saturating_add(self.last.ask(leaf)?))
+        Some(added.saturating_add(self.last.check(leaf)?))
     }
 }

@@ -8,7 +8,7 @@
 
 use super::dense::Dense;
 use super::journal::Journal;
-use super::shape::{RequestShape, TAKES};
+use super::shape::{RequestShape, TAKES_DISK};
 use super::stores::StoreKeys;
 use super::tree::{MinTree, REFUSED};
 use crate::fleet::Fleet;
@@ -17,7 +17,7 @@ use crate::placement::PlacementQuery;
 use std::collections::BTreeMap;
 
 /// Number of leaves that are prefetched and refreshed together.
-const RUN: usize = 32;
+const BATCH_LEN: usize = 32;
 
 /// Maximum number of cached shape classes.
 const CLASSES_MAX: usize = 256;
@@ -27,7 +27,7 @@ const CLASSES_MAX: usize = 256;
 pub struct ShapeClass {
     pub shape: RequestShape,
     hash: u64,
-    used: u64,
+    last_used: u64,
     /// Positions in the host and datastore journals up to which the keys are current. `None` forces
     /// a full rebuild.
     at: Option<(usize, usize)>,
@@ -47,7 +47,7 @@ impl ShapeClass {
         ShapeClass {
             shape,
             hash,
-            used: 0,
+            last_used: 0,
             at: None,
             demanded: Vec::new(),
             host_penalties: Vec::new(),
@@ -76,17 +76,17 @@ impl ShapeClass {
             self.refresh_store(fleet, dense, store);
         }
         // Prefetch a batch of leaves, so that their cache misses overlap.
-        let mut run = [0; RUN];
+        let mut batch = [0; BATCH_LEN];
         let mut changed_hosts = changed_hosts.peekable();
         while changed_hosts.peek().is_some() {
             let mut length = 0;
-            for (place, leaf) in run.iter_mut().zip(&mut changed_hosts) {
+            for (place, leaf) in batch.iter_mut().zip(&mut changed_hosts) {
                 *place = leaf;
                 length += 1;
             }
             let touch = |leaf: &usize| self.tree.key(*leaf) ^ u64::from(dense.rows[*leaf].placed);
-            std::hint::black_box(run[..length].iter().map(touch).fold(0, |all, one| all ^ one));
-            for leaf in &run[..length] {
+            std::hint::black_box(batch[..length].iter().map(touch).fold(0, |all, one| all ^ one));
+            for leaf in &batch[..length] {
                 self.refresh_leaf(dense, *leaf);
             }
         }
@@ -119,7 +119,7 @@ impl ShapeClass {
     }
 
     /// Starts maintaining datastore keys if it has not already. Call it after a refresh.
-    pub fn keep_stores(&mut self, dense: &Dense) {
+    pub fn track_stores(&mut self, dense: &Dense) {
         if self.store_keys.is_none() {
             self.store_keys = Some(StoreKeys::of(self, dense));
         }
@@ -170,7 +170,7 @@ impl ShapeClass {
     }
 
     pub fn takes(&self, store: usize) -> bool {
-        self.masks[store] & TAKES != 0
+        self.masks[store] & TAKES_DISK != 0
     }
 }
 
@@ -185,13 +185,18 @@ pub struct ShapeClasses {
 
 impl ShapeClasses {
     /// Returns the number of a request's class, and creates the class if needed.
-    pub fn of(&mut self, ask: &PlacementQuery<'_>, matched: &MatchedRules, seeks: bool) -> usize {
+    pub fn of(
+        &mut self,
+        query: &PlacementQuery<'_>,
+        matched: &MatchedRules,
+        needs_datastore: bool,
+    ) -> usize {
         self.clock += 1;
         let latest = self.all.get(self.latest);
-        if !latest.is_some_and(|class| class.shape.is_of(ask, matched, seeks)) {
-            self.latest = self.find(ask, matched, seeks);
+        if !latest.is_some_and(|class| class.shape.is_of(query, matched, needs_datastore)) {
+            self.latest = self.find_or_add(query, matched, needs_datastore);
         }
-        self.all[self.latest].used = self.clock;
+        self.all[self.latest].last_used = self.clock;
         self.latest
     }
 
@@ -211,25 +216,30 @@ impl ShapeClasses {
     }
 
     /// Whether a class for this request would replace another.
-    pub fn would_evict(&self, ask: &PlacementQuery<'_>, matched: &MatchedRules) -> bool {
-        self.all.len() >= CLASSES_MAX && self.known(ask, matched, false).is_none()
+    pub fn would_evict(&self, query: &PlacementQuery<'_>, matched: &MatchedRules) -> bool {
+        self.all.len() >= CLASSES_MAX && self.lookup(query, matched, false).is_none()
     }
 
-    fn known(
+    fn lookup(
         &self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         matched: &MatchedRules,
-        seeks: bool,
+        needs_datastore: bool,
     ) -> Option<usize> {
-        let candidates = self.by_hash.get(&RequestShape::hash_of(ask, matched))?;
+        let candidates = self.by_hash.get(&RequestShape::hash_of(query, matched))?;
         let mut numbers = candidates.iter().map(|number| *number as usize);
-        numbers.find(|number| self.all[*number].shape.is_of(ask, matched, seeks))
+        numbers.find(|number| self.all[*number].shape.is_of(query, matched, needs_datastore))
     }
 
-    fn find(&mut self, ask: &PlacementQuery<'_>, matched: &MatchedRules, seeks: bool) -> usize {
-        self.known(ask, matched, seeks).unwrap_or_else(|| {
-            let hash = RequestShape::hash_of(ask, matched);
-            self.add(ShapeClass::new(RequestShape::of(ask, matched, seeks), hash))
+    fn find_or_add(
+        &mut self,
+        query: &PlacementQuery<'_>,
+        matched: &MatchedRules,
+        needs_datastore: bool,
+    ) -> usize {
+        self.lookup(query, matched, needs_datastore).unwrap_or_else(|| {
+            let hash = RequestShape::hash_of(query, matched);
+            self.add(ShapeClass::new(RequestShape::of(query, matched, needs_datastore), hash))
         })
     }
 
@@ -239,13 +249,13 @@ impl ShapeClasses {
             self.all.push(class);
             self.all.len() - 1
         } else {
-            let used = |number: &usize| self.all[*number].used;
-            let oldest = (0..self.all.len()).min_by_key(used).unwrap_or(0);
-            let gone = std::mem::replace(&mut self.all[oldest], class);
-            if let Some(numbers) = self.by_hash.get_mut(&gone.hash) {
+            let last_used = |number: &usize| self.all[*number].last_used;
+            let oldest = (0..self.all.len()).min_by_key(last_used).unwrap_or(0);
+            let evicted = std::mem::replace(&mut self.all[oldest], class);
+            if let Some(numbers) = self.by_hash.get_mut(&evicted.hash) {
                 numbers.retain(|number| *number as usize != oldest);
                 if numbers.is_empty() {
-                    self.by_hash.remove(&gone.hash);
+                    self.by_hash.remove(&evicted.hash);
                 }
             }
             oldest

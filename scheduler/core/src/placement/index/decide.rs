@@ -2,7 +2,7 @@
 
 use super::checks::{FinalCheck, HostChecks, NoFinalCheck, RuleCheck};
 use super::dense::Dense;
-use super::shape::{RequestShape, TAKES};
+use super::shape::{RequestShape, TAKES_DISK};
 use super::tree::{REFUSED, SearchFilter};
 use super::{PlacementIndex, numa};
 use crate::fleet::Fleet;
@@ -21,42 +21,45 @@ const FEW: usize = 32;
 
 impl PlacementIndex {
     /// Chooses the host, NUMA nodes and datastores in one decision.
-    pub fn decide(&mut self, ask: &PlacementQuery<'_>) -> Option<Placement> {
+    pub fn decide(&mut self, query: &PlacementQuery<'_>) -> Option<Placement> {
         self.refresh();
-        if self.takes_over(ask.instead_of) {
-            return scan::decide(&self.foreseen(), &self.guides, ask);
+        if self.takes_over(query.instead_of) {
+            return scan::decide(&self.projected(), &self.guides, query);
         }
-        let matched = self.matched(ask);
-        let (leaf, class) = self.best(ask, &matched)?;
-        self.place(ask, &matched, leaf, class)
+        let matched = self.matched(query);
+        let (leaf, class) = self.best(query, &matched)?;
+        self.place(query, &matched, leaf, class)
     }
 
     /// Like `decide`, but a container VM that fails over stays in its cluster if the cluster has
     /// room.
-    pub fn decide_at_home(&mut self, ask: &PlacementQuery<'_>) -> Option<Placement> {
-        let may_leave = ask.demand.cluster.is_none() && self.fleet.clusters().len() > 1;
-        let Some(home) = ask.lost_in.filter(|_| may_leave) else { return self.decide(ask) };
+    pub fn decide_at_home(&mut self, query: &PlacementQuery<'_>) -> Option<Placement> {
+        let may_leave = query.demand.cluster.is_none() && self.fleet.clusters().len() > 1;
+        let Some(home) = query.lost_in.filter(|_| may_leave) else { return self.decide(query) };
         if planted::is(Bug::HomeClusterPinned) {
-            let demand = &Demand { cluster: Some(home), ..ask.demand.clone() };
-            return self.decide(&PlacementQuery { demand, ..*ask }).or_else(|| self.decide(ask));
+            let demand = &Demand { cluster: Some(home), ..query.demand.clone() };
+            return self
+                .decide(&PlacementQuery { demand, ..*query })
+                .or_else(|| self.decide(query));
         }
-        let at_home = self.decide(&PlacementQuery { within: Some(home), ..*ask });
-        at_home.or_else(|| self.decide(ask).filter(|_| !planted::is(Bug::FailoverStaysHome)))
+        let at_home = self.decide(&PlacementQuery { within: Some(home), ..*query });
+        at_home.or_else(|| self.decide(query).filter(|_| !planted::is(Bug::FailoverStaysHome)))
     }
 
     /// Chooses another datastore for the unused delta disk of a container VM that no host admits
     /// with its current datastore. Scans all hosts.
     pub fn decide_other_datastore(
         &mut self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         vm: &ContainerVm,
     ) -> Option<DatastoreId> {
         self.refresh();
-        let reservation = Vec::from_iter(ask.instead_of.map(Victim::Reservation));
-        let freed = self.foreseen().without(&reservation).without_delta(vm);
-        let ask = PlacementQuery { delta: Delta::Anywhere, instead_of: None, ..*ask };
-        let decide = |within| scan::decide(&freed, &self.guides, &PlacementQuery { within, ..ask });
-        let place = ask.lost_in.and_then(|home| decide(Some(home))).or_else(|| decide(None))?;
+        let reservation = Vec::from_iter(query.instead_of.map(Victim::Reservation));
+        let freed = self.projected().without(&reservation).without_delta(vm);
+        let query = PlacementQuery { delta: Delta::Anywhere, instead_of: None, ..*query };
+        let decide =
+            |within| scan::decide(&freed, &self.guides, &PlacementQuery { within, ..query });
+        let place = query.lost_in.and_then(|home| decide(Some(home))).or_else(|| decide(None))?;
         place.delta.filter(|datastore| vm.datastore != Some(*datastore))
     }
 
@@ -64,31 +67,31 @@ impl PlacementIndex {
     /// suits rare requests only.
     pub fn decide_among(
         &mut self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         wanted: impl Fn(HostId) -> bool,
     ) -> Option<Placement> {
         self.refresh();
-        scan::decide_among(&self.foreseen(), &self.guides, ask, wanted)
+        scan::decide_among(&self.projected(), &self.guides, query, wanted)
     }
 
     /// Chooses the datastore for the delta disk of a new container VM.
-    pub fn decide_datastore(&mut self, ask: &PlacementQuery<'_>) -> Option<DatastoreId> {
+    pub fn decide_datastore(&mut self, query: &PlacementQuery<'_>) -> Option<DatastoreId> {
         self.refresh();
-        let ask = &PlacementQuery { load: LoadBasis::Ever, ..*ask };
-        let matched = self.matched(ask);
-        let plain = !self.takes_over(ask.instead_of)
-            && matches!(ask.delta, Delta::Anywhere)
-            && ask.demand.host.is_none()
-            && ask.demand.cluster.is_none()
-            && ask.demand.disks.is_empty()
-            && !matched.iter().any(|spoken| spoken.scope() == Some(&Scope::Datastore));
-        if !plain {
-            return scan::decide_datastore(&self.foreseen(), ask);
+        let query = &PlacementQuery { load: LoadBasis::Ever, ..*query };
+        let matched = self.matched(query);
+        let is_simple = !self.takes_over(query.instead_of)
+            && matches!(query.delta, Delta::Anywhere)
+            && query.demand.host.is_none()
+            && query.demand.cluster.is_none()
+            && query.demand.disks.is_empty()
+            && !matched.iter().any(|rule_match| rule_match.scope() == Some(&Scope::Datastore));
+        if !is_simple {
+            return scan::decide_datastore(&self.projected(), query);
         }
-        let class = self.classes.of(ask, &matched, true);
+        let class = self.classes.of(query, &matched, true);
         let class = self.classes.get_mut(class);
         class.refresh(&self.fleet, &self.dense, &self.hosts, &self.stores);
-        class.keep_stores(&self.dense);
+        class.track_stores(&self.dense);
         let store = class.store_keys.as_ref()?.least()?;
         Some(self.dense.stores[store].id)
     }
@@ -96,66 +99,67 @@ impl PlacementIndex {
     /// Returns the leaf of the best host, and the shape class if the search used one.
     fn best(
         &mut self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         matched: &MatchedRules,
     ) -> Option<(usize, Option<usize>)> {
-        let few = self.few(ask).or_else(|| self.scope_leaves(ask, matched));
-        let class = if few.is_some() { None } else { Some(self.classes.of(ask, matched, false)) };
+        let candidates = self.pinned_leaves(query).or_else(|| self.scope_leaves(query, matched));
+        let class =
+            if candidates.is_some() { None } else { Some(self.classes.of(query, matched, false)) };
         if let Some(class) = class {
             let class = self.classes.get_mut(class);
             class.refresh(&self.fleet, &self.dense, &self.hosts, &self.stores);
         }
-        if ask.load == LoadBasis::Now {
-            for spoken in matched.iter() {
-                self.views.ensure(spoken, &self.fleet, &self.dense.layout, &self.tickets);
+        if query.load == LoadBasis::Now {
+            for rule_match in matched.iter() {
+                self.views.ensure(rule_match, &self.fleet, &self.dense.layout, &self.tickets);
             }
         }
-        let keeps = ask.is_under_admission() && !self.keeping.is_empty();
-        let sorts = RequestShape::sorts(ask, matched);
-        if !keeps && !sorts {
-            return self.search(ask, matched, few, class, NoFinalCheck);
+        let checks_failover = query.is_under_admission() && !self.failover_capacity.is_empty();
+        let assigns_per_host = RequestShape::assigns_per_host(query, matched);
+        if !checks_failover && !assigns_per_host {
+            return self.search(query, matched, candidates, class, NoFinalCheck);
         }
-        let foreseen = self.foreseen_disks_and_groups();
-        let mut keeping = std::mem::take(&mut self.keeping);
+        let projected = self.projected_disks_and_groups();
+        let mut failover_capacity = std::mem::take(&mut self.failover_capacity);
         let last = FinalChecks {
-            foreseen: &foreseen,
+            projected: &projected,
             dense: &self.dense,
-            ask,
+            query,
             matched,
-            sorts,
-            keeping: keeps.then_some(&mut keeping),
+            assigns_per_host,
+            failover_capacity: checks_failover.then_some(&mut failover_capacity),
         };
-        let found = self.search(ask, matched, few, class, last);
-        self.keeping = keeping;
+        let found = self.search(query, matched, candidates, class, last);
+        self.failover_capacity = failover_capacity;
         found
     }
 
     fn search<L: FinalCheck>(
         &self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         matched: &MatchedRules,
-        few: Option<Vec<usize>>,
+        candidates: Option<Vec<usize>>,
         class: Option<usize>,
         last: L,
     ) -> Option<(usize, Option<usize>)> {
-        let clusters = self.gates(ask)?;
-        let found = match (few, class) {
+        let clusters = self.gates(query)?;
+        let found = match (candidates, class) {
             (Some(leaves), _) => {
-                let shape = RequestShape::of(ask, matched, false);
+                let shape = RequestShape::of(query, matched, false);
                 let demands = |leaf| shape.demands(&self.fleet, &self.dense, leaf);
-                let rules = self.rules(ask, matched, &demands);
+                let rules = self.rules(query, matched, &demands);
                 let mut checks = HostChecks { dense: &self.dense, rules, clusters, last };
-                self.search_few(ask, &shape, leaves, &mut checks)
+                self.search_few(query, &shape, leaves, &mut checks)
             }
             (None, Some(class)) => {
                 let class = self.classes.get(class);
-                let rules = self.rules(ask, matched, &|leaf| class.demanded[leaf]);
+                let rules = self.rules(query, matched, &|leaf| class.demanded[leaf]);
                 let mut checks = HostChecks { dense: &self.dense, rules, clusters, last };
-                if checks.none() {
+                if checks.is_empty() {
                     class.tree.least()
                 } else {
                     let ranges = checks.narrowest();
-                    let ranges = ranges.unwrap_or_else(|| vec![self.range(ask)]);
+                    let ranges = ranges.unwrap_or_else(|| vec![self.range(query)]);
                     let found =
                         ranges.into_iter().map(|range| class.tree.search(range, &mut checks));
                     found.flatten().min()
@@ -168,14 +172,14 @@ impl PlacementIndex {
 
     fn search_few<L: FinalCheck>(
         &self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         shape: &RequestShape,
         leaves: Vec<usize>,
         checks: &mut HostChecks<'_, L>,
     ) -> Option<(u64, usize)> {
         let (fleet, dense) = (&*self.fleet, &self.dense);
         let wanted = |leaf: usize| {
-            ask.demand.host.is_none_or(|host| dense.layout.hosts[leaf] == Some(host))
+            query.demand.host.is_none_or(|host| dense.layout.hosts[leaf] == Some(host))
                 && shape.demands(fleet, dense, leaf)
         };
         let mut best = None;
@@ -197,11 +201,11 @@ impl PlacementIndex {
     }
 
     /// Returns the candidate leaves if a pin to a host or datastore leaves only a few.
-    fn few(&self, ask: &PlacementQuery<'_>) -> Option<Vec<usize>> {
-        if let Some(host) = ask.demand.host {
+    fn pinned_leaves(&self, query: &PlacementQuery<'_>) -> Option<Vec<usize>> {
+        if let Some(host) = query.demand.host {
             return Some(self.dense.layout.leaf(host).into_iter().collect());
         }
-        let store = match ask.delta {
+        let store = match query.delta {
             Delta::New(id) | Delta::Placed(id) => self.dense.layout.store(id),
             Delta::Anywhere => return None,
         };
@@ -213,20 +217,24 @@ impl PlacementIndex {
     /// Returns the leaves of the endpoint's clusters if checking them individually is cheaper than
     /// using a shape class. With many different scopes, each class would be evicted before its next
     /// use.
-    fn scope_leaves(&self, ask: &PlacementQuery<'_>, matched: &MatchedRules) -> Option<Vec<usize>> {
+    fn scope_leaves(
+        &self,
+        query: &PlacementQuery<'_>,
+        matched: &MatchedRules,
+    ) -> Option<Vec<usize>> {
         if matched.required.is_empty() {
             return None;
         }
-        let clusters = &self.fleet.endpoint(ask.endpoint)?.policy.clusters;
+        let clusters = &self.fleet.endpoint(query.endpoint)?.policy.clusters;
         let ranges = || clusters.iter().map(|id| self.dense.layout.cluster_range(*id));
         let count: usize = ranges().map(|range| range.len()).sum();
-        let is_cheaper =
-            count <= FEW || count < self.dense.rows.len() && self.classes.would_evict(ask, matched);
+        let is_cheaper = count <= FEW
+            || count < self.dense.rows.len() && self.classes.would_evict(query, matched);
         (!clusters.is_empty() && is_cheaper).then(|| ranges().flatten().collect())
     }
 
-    fn range(&self, ask: &PlacementQuery<'_>) -> std::ops::Range<usize> {
-        match ask.cluster() {
+    fn range(&self, query: &PlacementQuery<'_>) -> std::ops::Range<usize> {
+        match query.cluster() {
             Some(cluster) => self.dense.layout.cluster_range(cluster),
             None => 0..self.dense.rows.len(),
         }
@@ -235,22 +243,22 @@ impl PlacementIndex {
     /// Prepares the counting rules for checks against hosts.
     fn rules<'a>(
         &'a self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         matched: &'a MatchedRules,
         demanded: &dyn Fn(usize) -> bool,
     ) -> Vec<RuleCheck<'a>> {
-        if ask.load == LoadBasis::Ever || matched.is_empty() {
+        if query.load == LoadBasis::Ever || matched.is_empty() {
             return Vec::new();
         }
-        let on_hosts = matched.iter().filter(|spoken| match spoken.scope() {
+        let on_hosts = matched.iter().filter(|rule_match| match rule_match.scope() {
             Some(Scope::Host | Scope::Domain(_) | Scope::Cluster) => true,
             Some(Scope::Datastore) | None => false,
         });
         on_hosts
-            .filter_map(|spoken| {
-                let least = self.least(ask, matched, spoken, demanded);
-                let view = self.views.get(&spoken.key())?;
-                Some(RuleCheck::of(spoken, view, &self.dense, least))
+            .filter_map(|rule_match| {
+                let least = self.least(query, matched, rule_match, demanded);
+                let view = self.views.get(&rule_match.key())?;
+                Some(RuleCheck::of(rule_match, view, &self.dense, least))
             })
             .collect()
     }
@@ -259,25 +267,25 @@ impl PlacementIndex {
     /// Equals `Fleet::least` with every ticket applied.
     fn least(
         &self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         matched: &MatchedRules,
-        spoken: &RuleMatch,
+        rule_match: &RuleMatch,
         demanded: &dyn Fn(usize) -> bool,
     ) -> u32 {
-        let (RuleKind::Spread { scope, .. }, true) = (spoken.kind(), spoken.subject) else {
+        let (RuleKind::Spread { scope, .. }, true) = (rule_match.kind(), rule_match.subject) else {
             return 0;
         };
-        let Some(view) = self.views.get(&spoken.key()) else { return 0 };
+        let Some(view) = self.views.get(&rule_match.key()) else { return 0 };
         if view.group.is_empty() {
             return 0;
         }
-        let request = ask.wish(matched);
+        let request = query.admission_request(matched);
         if !self.fleet.limits_buckets(&request) {
             return self.fleet.level(scope).map_or(0, |level| least(Some(&view.group), level));
         }
-        let (dense, demand) = (&self.dense, ask.demand);
+        let (dense, demand) = (&self.dense, query.demand);
         let cluster = demand.cluster.map(|id| dense.layout.clusters.number(Bucket::cluster(id)));
-        let could = |leaf: usize| {
+        let is_eligible = |leaf: usize| {
             let row = &dense.rows[leaf];
             row.open
                 && cluster.is_none_or(|number| number == Some(row.cluster as usize))
@@ -293,7 +301,8 @@ impl PlacementIndex {
                 for (number, hull) in axis.hulls.iter().enumerate() {
                     let subjects = view.subjects[number];
                     let fewer = fewest.is_none_or(|fewest| subjects < fewest);
-                    let here = |leaf: usize| axis.of_leaf[leaf] as usize == number && could(leaf);
+                    let here =
+                        |leaf: usize| axis.of_leaf[leaf] as usize == number && is_eligible(leaf);
                     if fewer && hull.clone().any(here) {
                         fewest = Some(subjects);
                     }
@@ -301,7 +310,7 @@ impl PlacementIndex {
                 fewest
             }
             None if matches!(scope, Scope::Host) => {
-                let hosts = self.dense.layout.taken().filter(|(leaf, _)| could(*leaf));
+                let hosts = self.dense.layout.occupied().filter(|(leaf, _)| is_eligible(*leaf));
                 let counts = hosts.map(|(_, id)| view.group.subjects_in(Bucket::host(id)));
                 least_of(counts)
             }
@@ -313,33 +322,33 @@ impl PlacementIndex {
     /// Completes the placement on the chosen host with NUMA nodes and datastores.
     fn place(
         &mut self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         matched: &MatchedRules,
         leaf: usize,
         class: Option<usize>,
     ) -> Option<Placement> {
         let host = self.dense.layout.hosts[leaf]?;
         self.latest = (host, leaf);
-        let numa = self.nodes(ask, leaf)?;
-        if RequestShape::sorts(ask, matched) {
-            let foreseen = self.foreseen_disks_and_groups();
-            let chosen = datastore::choose(&foreseen, foreseen.host(host)?, ask, matched)?;
+        let numa = self.nodes(query, leaf)?;
+        if RequestShape::assigns_per_host(query, matched) {
+            let projected = self.projected_disks_and_groups();
+            let chosen = datastore::choose(&projected, projected.host(host)?, query, matched)?;
             return Some(Placement { host, numa, delta: chosen.delta, disks: chosen.disks });
         }
-        let made = match class {
+        let new_disk_store = match class {
             Some(class) => {
                 let class = self.classes.get(class);
                 let mask = |store| class.masks[store];
                 self.store_on(&class.shape, leaf, mask, |store| class.store_penalty(store))
             }
             None => {
-                let shape = RequestShape::of(ask, matched, false);
+                let shape = RequestShape::of(query, matched, false);
                 let mask = |store| shape.mask(&self.fleet, &self.dense, store);
                 let penalty = |store| shape.store_penalty(&self.fleet, &self.dense, store);
                 self.store_on(&shape, leaf, mask, penalty)
             }
         };
-        let (delta, disks) = match (ask.delta, made, ask.demand.disks.is_empty()) {
+        let (delta, disks) = match (query.delta, new_disk_store, query.demand.disks.is_empty()) {
             (Delta::Placed(id), None, _) => (Some(id), Vec::new()),
             (Delta::Placed(id), Some(disk), _) => (Some(id), vec![disk]),
             (Delta::Anywhere | Delta::New(_), Some(delta), true) => (Some(delta), Vec::new()),
@@ -349,11 +358,11 @@ impl PlacementIndex {
         Some(Placement { host, numa, delta, disks })
     }
 
-    fn nodes(&self, ask: &PlacementQuery<'_>, leaf: usize) -> Option<NumaNodes> {
-        let (Some(width), LoadBasis::Now) = (ask.demand.numa, ask.load) else {
+    fn nodes(&self, query: &PlacementQuery<'_>, leaf: usize) -> Option<NumaNodes> {
+        let (Some(width), LoadBasis::Now) = (query.demand.numa, query.load) else {
             return Some(NumaNodes::NONE);
         };
-        let charge = ask.demand.charge(self.dense.rows[leaf].overhead);
+        let charge = query.demand.charge(self.dense.rows[leaf].overhead);
         numa::choose(self.dense.cold[leaf].as_ref()?, charge, width)
     }
 
@@ -368,11 +377,11 @@ impl PlacementIndex {
         let size = shape.one_disk()?.size;
         let only = self.dense.rows[leaf].only_store;
         if let Some(store) = self.dense.stores.get(only as usize) {
-            return (mask(only as usize) & TAKES != 0).then_some(store.id);
+            return (mask(only as usize) & TAKES_DISK != 0).then_some(store.id);
         }
         let cold = self.dense.cold[leaf].as_ref()?;
         let takes =
-            |store: &&u32| shape.on_host(cold, **store, mask(**store as usize)) & TAKES != 0;
+            |store: &&u32| shape.on_host(cold, **store, mask(**store as usize)) & TAKES_DISK != 0;
         let takers = cold.stores.iter().filter(takes).map(|store| *store as usize);
         let scores = takers.map(|number| {
             let store = &self.dense.stores[number];
@@ -402,27 +411,27 @@ fn least_of(counts: impl Iterator<Item = u32>) -> Option<u32> {
 
 /// The final checks: assigning datastores and consulting restart plans.
 struct FinalChecks<'a> {
-    foreseen: &'a Fleet,
+    projected: &'a Fleet,
     dense: &'a Dense,
-    ask: &'a PlacementQuery<'a>,
+    query: &'a PlacementQuery<'a>,
     matched: &'a MatchedRules,
-    sorts: bool,
-    keeping: Option<&'a mut FailoverCapacity>,
+    assigns_per_host: bool,
+    failover_capacity: Option<&'a mut FailoverCapacity>,
 }
 
 impl FinalCheck for FinalChecks<'_> {
-    fn ask(&mut self, leaf: usize) -> Option<u32> {
+    fn check(&mut self, leaf: usize) -> Option<u32> {
         let mut penalty = 0;
-        if self.sorts {
-            let host = self.foreseen.host(self.dense.layout.hosts[leaf]?)?;
-            penalty = datastore::choose(self.foreseen, host, self.ask, self.matched)?.penalty;
+        if self.assigns_per_host {
+            let host = self.projected.host(self.dense.layout.hosts[leaf]?)?;
+            penalty = datastore::choose(self.projected, host, self.query, self.matched)?.penalty;
         }
-        if let Some(keeping) = &mut self.keeping {
-            let host = self.foreseen.host(self.dense.layout.hosts[leaf]?)?;
+        if let Some(failover_capacity) = &mut self.failover_capacity {
+            let host = self.projected.host(self.dense.layout.hosts[leaf]?)?;
             let (delta, disks) =
-                disk_locations(self.foreseen, self.dense, self.ask, self.matched, leaf)?;
-            let newcomer = self.ask.newcomer(host.facts.vm_overhead, delta, &disks);
-            keeping.admit(self.foreseen, host, &newcomer).ok()?;
+                disk_locations(self.projected, self.dense, self.query, self.matched, leaf)?;
+            let newcomer = self.query.newcomer(host.facts.vm_overhead, delta, &disks);
+            failover_capacity.admit(self.projected, host, &newcomer).ok()?;
         }
         Some(penalty)
     }
@@ -430,24 +439,24 @@ impl FinalCheck for FinalChecks<'_> {
 
 /// Returns the datastores that the delta disk and the other disks would get on this host.
 fn disk_locations(
-    foreseen: &Fleet,
+    projected: &Fleet,
     dense: &Dense,
-    ask: &PlacementQuery<'_>,
+    query: &PlacementQuery<'_>,
     matched: &MatchedRules,
     leaf: usize,
 ) -> Option<(Option<DatastoreId>, Vec<DatastoreId>)> {
     let only = dense.stores.get(dense.rows[leaf].only_store as usize);
-    if ask.demand.disks.is_empty() {
-        match (ask.delta, only) {
+    if query.demand.disks.is_empty() {
+        match (query.delta, only) {
             (Delta::Placed(id) | Delta::New(id), _) => return Some((Some(id), Vec::new())),
-            (Delta::Anywhere, _) if ask.demand.disk == Bytes::ZERO => {
+            (Delta::Anywhere, _) if query.demand.disk == Bytes::ZERO => {
                 return Some((None, Vec::new()));
             }
             (Delta::Anywhere, Some(only)) => return Some((Some(only.id), Vec::new())),
             (Delta::Anywhere, None) => {}
         }
     }
-    let host = foreseen.host(dense.layout.hosts[leaf]?)?;
-    let chosen = datastore::choose(foreseen, host, ask, matched)?;
+    let host = projected.host(dense.layout.hosts[leaf]?)?;
+    let chosen = datastore::choose(projected, host, query, matched)?;
     Some((chosen.delta, chosen.disks))
 }

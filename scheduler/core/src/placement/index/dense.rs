@@ -39,7 +39,7 @@ pub struct HotRow {
     pub shares: bool,
     /// Whether countable resources or NUMA nodes of the host are allocated, in the fleet or by
     /// tickets.
-    pub things: bool,
+    pub has_devices: bool,
 }
 
 /// The host fields that few decisions read.
@@ -77,7 +77,7 @@ pub struct DatastoreRow {
     /// When the datastore's name, labels or size last changed.
     modified: u64,
     /// Space allocated by tickets.
-    taken: Bytes,
+    pending: Bytes,
     /// Leaves of the hosts that reach the datastore.
     pub leaves: Box<[u32]>,
     pub shared: bool,
@@ -89,7 +89,7 @@ impl DatastoreRow {
     }
 
     /// The fields that determine whether the datastore accepts a disk. Used to detect changes.
-    pub fn books(&self) -> (Bytes, Bytes, u64) {
+    pub fn capacity_state(&self) -> (Bytes, Bytes, u64) {
         (self.limit, self.charged, self.modified)
     }
 }
@@ -103,7 +103,7 @@ pub struct PolicyRow {
     pub guide: Guide,
     pub admission: Admission,
     /// Resources that tickets have allocated on the cluster's hosts.
-    pub taken: Resources,
+    pub pending: Resources,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -112,7 +112,7 @@ pub struct Dense {
     /// Indexed by leaf.
     pub rows: Vec<HotRow>,
     /// Indexed by leaf.
-    taking: Vec<PendingLoad>,
+    pending: Vec<PendingLoad>,
     /// Indexed by leaf. `None` for padding leaves.
     pub cold: Vec<Option<ColdRow>>,
     pub stores: Vec<DatastoreRow>,
@@ -128,7 +128,7 @@ impl Dense {
         let leaves = layout.hosts.len();
         let mut dense = Dense {
             rows: vec![HotRow { cluster: NONE, ..HotRow::default() }; leaves],
-            taking: vec![PendingLoad::default(); leaves],
+            pending: vec![PendingLoad::default(); leaves],
             cold: vec![None; leaves],
             layout,
             ..Dense::default()
@@ -174,16 +174,16 @@ impl Dense {
 
     /// Reloads the `open` flag of the hosts in clusters with dedicated failover hosts. The flag
     /// changes when a host fails or returns. Returns the changed leaves.
-    pub fn open_again(&mut self, fleet: &Fleet) -> Vec<usize> {
+    pub fn refresh_open_flags(&mut self, fleet: &Fleet) -> Vec<usize> {
         let mut changed = Vec::new();
-        for (leaf, id) in self.layout.taken() {
-            let keeps = self
+        for (leaf, id) in self.layout.occupied() {
+            let has_failover_hosts = self
                 .policy(leaf)
                 .is_some_and(|policy| matches!(policy.admission, Admission::FailoverHosts { .. }));
-            if !keeps {
+            if !has_failover_hosts {
                 continue;
             }
-            let open = fleet.stand(id).is_some_and(|stand| stand.open);
+            let open = fleet.host_position(id).is_some_and(|stand| stand.open);
             if self.rows[leaf].open != open {
                 changed.push(leaf);
             }
@@ -220,9 +220,9 @@ impl Dense {
             overhead: host.facts.vm_overhead,
             reserved,
             placed,
-            things: host.held != HostAllocations::default(),
+            has_devices: host.held != HostAllocations::default(),
             cluster: self.layout.clusters.of_leaf[leaf],
-            open: fleet.stand(host.id).is_some_and(|stand| stand.open),
+            open: fleet.host_position(host.id).is_some_and(|stand| stand.open),
             shares: host.facts.supply.shares,
             only_store: self.cold[leaf].as_ref().map_or(NONE, |cold| match &*cold.stores {
                 [only] if cold.slow.is_empty() => *only,
@@ -238,7 +238,7 @@ impl Dense {
             limit: fleet.limit_of_datastore(datastore),
             charged: datastore.charged,
             modified: datastore.meta.modified,
-            taken: Bytes::ZERO,
+            pending: Bytes::ZERO,
             leaves: leaves.collect(),
             shared: DatastoreScore::is_shared(fleet, datastore),
         }
@@ -246,26 +246,26 @@ impl Dense {
 
     /// Sets a host's load to the fleet's value plus the tickets' allocations.
     pub fn read_load(&mut self, load: HostLoad, leaf: usize) {
-        let (row, taking) = (&mut self.rows[leaf], &self.taking[leaf]);
-        row.charged = load.charged + taking.charge;
-        row.reserved = load.reserved + taking.reserved;
-        row.placed = load.placed + taking.count;
+        let (row, pending) = (&mut self.rows[leaf], &self.pending[leaf]);
+        row.charged = load.charged + pending.charge;
+        row.reserved = load.reserved + pending.reserved;
+        row.placed = load.placed + pending.count;
     }
 
     /// Sets a host's allocated countable resources and NUMA nodes to the fleet's values plus the
     /// tickets' allocations.
-    pub fn read_things(&mut self, held: &HostAllocations, leaf: usize, tickets: &Tickets) {
+    pub fn read_devices(&mut self, held: &HostAllocations, leaf: usize, tickets: &Tickets) {
         let Some(cold) = &mut self.cold[leaf] else { return };
         if cold.held != *held {
             cold.held.clone_from(held);
         }
         for number in std::mem::take(&mut cold.tickets) {
-            if let Some(taken) = tickets.get(number) {
+            if let Some(allocation) = tickets.get(number) {
                 cold.tickets.push(number);
-                add_things(cold, taken);
+                add_devices(cold, allocation);
             }
         }
-        self.rows[leaf].things =
+        self.rows[leaf].has_devices =
             cold.held != HostAllocations::default() || !cold.tickets.is_empty();
     }
 
@@ -273,51 +273,51 @@ impl Dense {
     pub fn read_store(&mut self, fleet: &Fleet, datastore: &Datastore, number: usize) {
         let store = &mut self.stores[number];
         store.limit = fleet.limit_of_datastore(datastore);
-        store.charged = datastore.charged + store.taken;
+        store.charged = datastore.charged + store.pending;
         store.modified = datastore.meta.modified;
     }
 
     /// Adds a new ticket's allocations to the host, cluster and datastore rows.
-    pub fn enter(&mut self, number: u32, taken: &TicketAllocation) {
-        if let Some(row) = self.rows.get_mut(taken.leaf) {
-            row.charged = row.charged + taken.charge;
-            row.reserved += taken.reserved;
-            row.placed += taken.count;
-            let taking = &mut self.taking[taken.leaf];
-            taking.charge = taking.charge + taken.charge;
-            taking.reserved += taken.reserved;
-            taking.count += taken.count;
-            if taken.has_things()
-                && let Some(cold) = &mut self.cold[taken.leaf]
+    pub fn add_ticket(&mut self, number: u32, allocation: &TicketAllocation) {
+        if let Some(row) = self.rows.get_mut(allocation.leaf) {
+            row.charged = row.charged + allocation.charge;
+            row.reserved += allocation.reserved;
+            row.placed += allocation.count;
+            let pending = &mut self.pending[allocation.leaf];
+            pending.charge = pending.charge + allocation.charge;
+            pending.reserved += allocation.reserved;
+            pending.count += allocation.count;
+            if allocation.has_devices()
+                && let Some(cold) = &mut self.cold[allocation.leaf]
             {
                 cold.tickets.push(number);
-                add_things(cold, taken);
-                row.things = true;
+                add_devices(cold, allocation);
+                row.has_devices = true;
             }
         }
-        if let Some(policy) = self.policies.get_mut(taken.cluster as usize) {
-            policy.taken = policy.taken + taken.charge;
+        if let Some(policy) = self.policies.get_mut(allocation.cluster as usize) {
+            policy.pending = policy.pending + allocation.charge;
         }
-        for (_, store, size) in &taken.disks {
+        for (_, store, size) in &allocation.disks {
             let Some(store) = self.stores.get_mut(*store as usize) else { continue };
             store.charged += *size;
-            store.taken += *size;
+            store.pending += *size;
         }
     }
 
     /// Removes a ticket's allocations. The caller must then reload the affected rows.
-    pub fn leave(&mut self, taken: &TicketAllocation) {
-        if let Some(taking) = self.taking.get_mut(taken.leaf) {
-            taking.charge = taking.charge - taken.charge;
-            taking.reserved -= taken.reserved;
-            taking.count -= taken.count;
+    pub fn remove_ticket(&mut self, allocation: &TicketAllocation) {
+        if let Some(pending) = self.pending.get_mut(allocation.leaf) {
+            pending.charge = pending.charge - allocation.charge;
+            pending.reserved -= allocation.reserved;
+            pending.count -= allocation.count;
         }
-        if let Some(policy) = self.policies.get_mut(taken.cluster as usize) {
-            policy.taken = policy.taken - taken.charge;
+        if let Some(policy) = self.policies.get_mut(allocation.cluster as usize) {
+            policy.pending = policy.pending - allocation.charge;
         }
-        for (_, store, size) in &taken.disks {
+        for (_, store, size) in &allocation.disks {
             if let Some(store) = self.stores.get_mut(*store as usize) {
-                store.taken -= *size;
+                store.pending -= *size;
             }
         }
     }
@@ -347,16 +347,16 @@ fn limit_of_node(policy: Option<&ClusterPolicy>, capacity: Resources) -> Resourc
     }
 }
 
-fn add_things(cold: &mut ColdRow, taken: &TicketAllocation) {
-    for (name, amount) in &taken.resources {
+fn add_devices(cold: &mut ColdRow, allocation: &TicketAllocation) {
+    for (name, amount) in &allocation.resources {
         *cold.held.resources.entry(name.clone()).or_default() += amount;
     }
     let nodes = cold.numa.len();
-    for position in taken.numa.positions().filter(|position| *position < nodes) {
+    for position in allocation.numa.positions().filter(|position| *position < nodes) {
         if cold.held.numa.len() <= position {
             cold.held.numa.resize(position + 1, Resources::default());
         }
-        cold.held.numa[position] = cold.held.numa[position] + taken.numa_share;
+        cold.held.numa[position] = cold.held.numa[position] + allocation.numa_share;
     }
 }
 
@@ -367,6 +367,6 @@ fn policy_of(guides: &Guides, id: ClusterId, found: Option<&Cluster>) -> PolicyR
         rank: found.map_or(Strategy::Spread, |cluster| cluster.policy.strategy).into(),
         guide: guides.of(id).clone(),
         admission: found.map_or(Admission::Off, |cluster| cluster.policy.admission.clone()),
-        taken: Resources::default(),
+        pending: Resources::default(),
     }
 }

@@ -15,28 +15,28 @@ use berth_model::{Bytes, Permille, Resources, Usage};
 impl PlacementIndex {
     /// Returns, per cluster, the largest hypervisor memory overhead that the quota and the failover
     /// capacity allow. Returns `None` if the quota refuses the request everywhere.
-    pub(super) fn gates(&self, ask: &PlacementQuery<'_>) -> Option<Vec<Option<Bytes>>> {
-        let quota = self.quota_left(ask)?;
-        let pinned = ask.cluster();
-        let keeps = ask.is_under_admission()
-            && self.dense.policies.iter().any(|policy| kept(&policy.admission).is_some());
-        if quota == Bytes(u64::MAX) && pinned.is_none() && !keeps {
+    pub(super) fn gates(&self, query: &PlacementQuery<'_>) -> Option<Vec<Option<Bytes>>> {
+        let quota = self.quota_left(query)?;
+        let pinned = query.cluster();
+        let reserves_share = query.is_under_admission()
+            && self.dense.policies.iter().any(|policy| reserved_share(&policy.admission).is_some());
+        if quota == Bytes(u64::MAX) && pinned.is_none() && !reserves_share {
             return Some(Vec::new());
         }
         let gate = |policy: &PolicyRow| {
             if pinned.is_some_and(|pinned| pinned != policy.id) {
                 return None;
             }
-            let kept = if keeps { kept(&policy.admission) } else { None };
-            let Some((cpu, memory)) = kept else { return Some(quota) };
+            let reserved = if reserves_share { reserved_share(&policy.admission) } else { None };
+            let Some((cpu, memory)) = reserved else { return Some(quota) };
             let load = self.fleet.load_of_cluster(policy.id);
             let left = |share: Permille| Permille(1000_u32.saturating_sub(share.0));
-            let charged = load.charged + policy.taken;
+            let charged = load.charged + policy.pending;
             let limit = Resources {
                 cpu: load.limit.cpu.permille(left(cpu)),
                 memory: load.limit.memory.permille(left(memory)),
             };
-            let needed = charged + ask.demand.charge(Bytes::ZERO);
+            let needed = charged + query.demand.charge(Bytes::ZERO);
             if needed.cpu > limit.cpu || needed.memory > limit.memory {
                 return None;
             }
@@ -47,47 +47,47 @@ impl PlacementIndex {
 
     /// Returns the largest hypervisor memory overhead that the endpoint's quota allows, or `None`
     /// if the request exceeds the quota even without overhead.
-    fn quota_left(&self, ask: &PlacementQuery<'_>) -> Option<Bytes> {
+    fn quota_left(&self, query: &PlacementQuery<'_>) -> Option<Bytes> {
         const NO_LIMIT: Option<Bytes> = Some(Bytes(u64::MAX));
-        if ask.load == LoadBasis::Ever {
+        if query.load == LoadBasis::Ever {
             return NO_LIMIT;
         }
-        let Some(endpoint) = self.fleet.endpoint(ask.endpoint) else { return NO_LIMIT };
+        let Some(endpoint) = self.fleet.endpoint(query.endpoint) else { return NO_LIMIT };
         let quota = &endpoint.quota;
         if *quota == Default::default() {
             return NO_LIMIT;
         }
-        let used = self.fleet.usage(ask.endpoint);
-        let taken = self.tickets.usage.get(&ask.endpoint).copied().unwrap_or_default();
-        let mut more = Usage { cpu: ask.demand.cpu, ..Usage::default() };
-        if !matches!(ask.delta, Delta::Placed(_)) {
-            more.disk = ask.demand.disk_total();
+        let used = self.fleet.usage(query.endpoint);
+        let pending = self.tickets.usage.get(&query.endpoint).copied().unwrap_or_default();
+        let mut more = Usage { cpu: query.demand.cpu, ..Usage::default() };
+        if !matches!(query.delta, Delta::Placed(_)) {
+            more.disk = query.demand.disk_total();
             more.containers = 1;
         }
-        let fits = |limit: Option<u64>, used: u64, taken: u64, more: u64| {
+        let fits = |limit: Option<u64>, used: u64, pending: u64, more: u64| {
             more == 0
                 || limit
-                    .is_none_or(|limit| used.saturating_add(taken).saturating_add(more) <= limit)
+                    .is_none_or(|limit| used.saturating_add(pending).saturating_add(more) <= limit)
         };
-        let counted = u64::from(used.containers) + u64::from(taken.containers);
-        let all = fits(quota.cpu.map(|cpu| cpu.0), used.cpu.0, taken.cpu.0, more.cpu.0)
-            && fits(quota.disk.map(|disk| disk.0), used.disk.0, taken.disk.0, more.disk.0)
+        let counted = u64::from(used.containers) + u64::from(pending.containers);
+        let all = fits(quota.cpu.map(|cpu| cpu.0), used.cpu.0, pending.cpu.0, more.cpu.0)
+            && fits(quota.disk.map(|disk| disk.0), used.disk.0, pending.disk.0, more.disk.0)
             && fits(quota.containers.map(u64::from), counted, 0, u64::from(more.containers));
         if !all {
             return None;
         }
         let Some(limit) = quota.memory else { return NO_LIMIT };
-        let machine = ask.demand.memory_class();
-        let needed = used.memory + taken.memory + machine;
+        let vm_memory = query.demand.memory_class();
+        let needed = used.memory + pending.memory + vm_memory;
         if needed <= limit {
             return Some(limit - needed);
         }
         // A request for no memory passes even if the quota is already exceeded.
-        (machine == Bytes::ZERO).then_some(Bytes::ZERO)
+        (vm_memory == Bytes::ZERO).then_some(Bytes::ZERO)
     }
 }
 
-fn kept(admission: &Admission) -> Option<(Permille, Permille)> {
+fn reserved_share(admission: &Admission) -> Option<(Permille, Permille)> {
     match admission {
         Admission::Percentage { cpu, memory } => Some((*cpu, *memory)),
         Admission::Off

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_that_changed_twice_is_told_once() {
+    fn row_changed_twice_is_reported_once() {
         let mut journal = Journal::new(3);
         for number in [0, 1, 0, 2, 0] {
             journal.add(number);
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_lags_too_far_behind_is_told_so() {
+    fn lagging_reader_gets_none() {
         let mut journal = Journal::new(1);
         for _ in 0..5000 {
             journal.add(0);

@@ -86,8 +86,8 @@ impl LeafLayout {
             stores: fleet.datastores().map(|store| store.id).collect(),
             ..LeafLayout::default()
         };
-        let stand = |host: &Host| (host.facts.supply.domain.clone(), host.cluster);
-        for group in sorted.chunk_by(|a, b| stand(a) == stand(b)) {
+        let location = |host: &Host| (host.facts.supply.domain.clone(), host.cluster);
+        for group in sorted.chunk_by(|a, b| location(a) == location(b)) {
             if group.len() >= BLOCK {
                 layout.hosts.resize(layout.hosts.len().next_multiple_of(BLOCK), None);
             }
@@ -168,7 +168,7 @@ impl LeafLayout {
     }
 
     /// Iterates over the leaves that hold a host, in leaf order.
-    pub fn taken(&self) -> impl Iterator<Item = (usize, HostId)> {
+    pub fn occupied(&self) -> impl Iterator<Item = (usize, HostId)> {
         self.hosts.iter().enumerate().filter_map(|(leaf, id)| Some((leaf, (*id)?)))
     }
 

@@ -65,23 +65,23 @@ pub struct PlacementIndex {
     guides: Guides,
     /// Number of placements since the guides were last learned.
     arrivals: u64,
-    learned_at: u64,
+    placed_when_learned: u64,
     dense: Dense,
     hosts: Journal,
     stores: Journal,
     classes: ShapeClasses,
     views: CountsViews,
     tickets: Tickets,
-    keeping: FailoverCapacity,
+    failover_capacity: FailoverCapacity,
     /// Cache of the last request's endpoint, labels and matched rules. Consecutive requests are
     /// usually alike.
     matched: (EndpointId, BTreeMap<String, String>, Arc<MatchedRules>),
     /// Host and leaf of the last decision, cached for the `take` that usually follows.
     latest: (HostId, usize),
     /// The fleet with every ticket applied. Built lazily.
-    foreseen: Option<Arc<Fleet>>,
+    projected: Option<Arc<Fleet>>,
     /// A ticket has added load to a host since `projected` was built.
-    has_unforeseen_load: bool,
+    has_unprojected_load: bool,
 }
 
 impl PlacementIndex {
@@ -94,17 +94,17 @@ impl PlacementIndex {
             rules: Vec::new(),
             guides,
             arrivals: 0,
-            learned_at: 0,
+            placed_when_learned: 0,
             hosts: Journal::default(),
             stores: Journal::default(),
             classes: ShapeClasses::default(),
             views: CountsViews::default(),
             tickets: Tickets::default(),
-            keeping: FailoverCapacity::default(),
+            failover_capacity: FailoverCapacity::default(),
             matched: (EndpointId::SYSTEM, BTreeMap::new(), Arc::default()),
             latest: (HostId::from_bytes([0; 16]), usize::MAX),
-            foreseen: None,
-            has_unforeseen_load: false,
+            projected: None,
+            has_unprojected_load: false,
         }
     }
 
@@ -114,21 +114,21 @@ impl PlacementIndex {
     }
 
     /// Returns the rules that match a request.
-    pub fn matched(&mut self, ask: &PlacementQuery<'_>) -> Arc<MatchedRules> {
-        if ask.lost_in.is_some() {
-            return Arc::new(ask.matched(&self.fleet));
+    pub fn matched(&mut self, query: &PlacementQuery<'_>) -> Arc<MatchedRules> {
+        if query.lost_in.is_some() {
+            return Arc::new(query.matched(&self.fleet));
         }
         let (endpoint, labels, matched) = &self.matched;
-        if *endpoint == ask.endpoint && labels == ask.labels {
+        if *endpoint == query.endpoint && labels == query.labels {
             return Arc::clone(matched);
         }
-        let matched = Arc::new(ask.matched(&self.fleet));
-        self.matched = (ask.endpoint, ask.labels.clone(), Arc::clone(&matched));
+        let matched = Arc::new(query.matched(&self.fleet));
+        self.matched = (query.endpoint, query.labels.clone(), Arc::clone(&matched));
         matched
     }
 
     /// Resets the cache of matched rules, because the rules may have changed.
-    fn match_again(&mut self) {
+    fn reset_matched_rules(&mut self) {
         let matched = self.fleet.matched(EndpointId::SYSTEM, &BTreeMap::new());
         self.matched = (EndpointId::SYSTEM, BTreeMap::new(), Arc::new(matched));
     }

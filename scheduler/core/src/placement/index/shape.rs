@@ -22,11 +22,11 @@ use berth_model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The datastore can take the request's only new disk.
-pub const TAKES: u8 = 1;
+pub const TAKES_DISK: u8 = 1;
 /// The datastore holds the image.
-pub const HOLDS: u8 = 2;
+pub const HOLDS_IMAGE: u8 = 2;
 /// The datastore holds the existing delta disk.
-pub const IS: u8 = 4;
+pub const HOLDS_DELTA: u8 = 4;
 
 /// The properties of a request that determine its key on each host.
 #[derive(Clone, Debug)]
@@ -54,8 +54,8 @@ pub struct RequestShape {
     needs: u8,
     preference: bool,
     /// Datastores must be assigned separately for each candidate host.
-    pub sorts: bool,
-    seeks: bool,
+    pub assigns_per_host: bool,
+    needs_datastore: bool,
 }
 
 /// The only new disk of a request.
@@ -68,8 +68,12 @@ pub struct OneDisk<'a> {
 impl RequestShape {
     /// `needs_datastore` requests a datastore even for a delta disk of size zero, as a container
     /// create does.
-    pub fn of(ask: &PlacementQuery<'_>, matched: &MatchedRules, seeks: bool) -> RequestShape {
-        let demand = ask.demand;
+    pub fn of(
+        query: &PlacementQuery<'_>,
+        matched: &MatchedRules,
+        needs_datastore: bool,
+    ) -> RequestShape {
+        let demand = query.demand;
         let mut shape = RequestShape {
             cpu: demand.cpu,
             memory: demand.memory_class(),
@@ -79,34 +83,39 @@ impl RequestShape {
             resources: demand.resources.clone(),
             networks: demand.networks.clone(),
             host_labels: demand.host_labels.clone(),
-            delta: ask.delta,
+            delta: query.delta,
             disk: demand.disk,
             datastore_labels: demand.datastore_labels.clone(),
             disks: demand.disks.clone(),
-            image: ask.image.cloned(),
-            load: ask.load,
+            image: query.image.cloned(),
+            load: query.load,
             fixed: fixed(matched).cloned().collect(),
             needs: 0,
             preference: false,
-            sorts: RequestShape::sorts(ask, matched),
-            seeks,
+            assigns_per_host: RequestShape::assigns_per_host(query, matched),
+            needs_datastore,
         };
         shape.preference = shape.fixed.iter().any(is_preferred);
-        shape.needs = (u8::from(shape.one_disk().is_some()) * TAKES)
-            | (u8::from(shape.image.is_some()) * HOLDS)
-            | (u8::from(shape.is_placed()) * IS);
+        shape.needs = (u8::from(shape.one_disk().is_some()) * TAKES_DISK)
+            | (u8::from(shape.image.is_some()) * HOLDS_IMAGE)
+            | (u8::from(shape.is_placed()) * HOLDS_DELTA);
         shape
     }
 
     /// Whether a request is of this shape.
-    pub fn is_of(&self, ask: &PlacementQuery<'_>, matched: &MatchedRules, seeks: bool) -> bool {
-        let demand = ask.demand;
+    pub fn is_of(
+        &self,
+        query: &PlacementQuery<'_>,
+        matched: &MatchedRules,
+        needs_datastore: bool,
+    ) -> bool {
+        let demand = query.demand;
         self.cpu == demand.cpu
-            && self.seeks == seeks
+            && self.needs_datastore == needs_datastore
             && self.memory == demand.memory_class()
             && self.disk == demand.disk
-            && self.delta == ask.delta
-            && self.load == ask.load
+            && self.delta == query.delta
+            && self.load == query.load
             && self.reservation == demand.memory_reservation
             && self.numa == demand.numa
             && self.shares == demand.shares.any()
@@ -115,24 +124,24 @@ impl RequestShape {
             && self.networks == demand.networks
             && self.host_labels == demand.host_labels
             && self.datastore_labels == demand.datastore_labels
-            && self.image.as_ref() == ask.image
-            && self.sorts == RequestShape::sorts(ask, matched)
-            && self.fixed.iter().map(identity).eq(fixed(matched).map(identity))
+            && self.image.as_ref() == query.image
+            && self.assigns_per_host == RequestShape::assigns_per_host(query, matched)
+            && self.fixed.iter().map(rule_id).eq(fixed(matched).map(rule_id))
     }
 
     /// Hashes a request's shape. Different shapes rarely collide.
-    pub fn hash_of(ask: &PlacementQuery<'_>, matched: &MatchedRules) -> u64 {
-        let Demand { cpu, memory, machine_memory, disk, memory_reservation, .. } = ask.demand;
-        let machine = machine_memory.map_or(0, |memory| memory.0.rotate_left(32) | 1);
-        let delta = match ask.delta {
+    pub fn hash_of(query: &PlacementQuery<'_>, matched: &MatchedRules) -> u64 {
+        let Demand { cpu, memory, machine_memory, disk, memory_reservation, .. } = query.demand;
+        let vm_memory = machine_memory.map_or(0, |memory| memory.0.rotate_left(32) | 1);
+        let delta = match query.delta {
             Delta::Anywhere => 0,
             Delta::New(id) => word(id.as_bytes()) | 1,
             Delta::Placed(id) => word(id.as_bytes()) << 1 | 1,
         };
-        let load = u64::from(ask.load == LoadBasis::Ever);
-        let words = [cpu.0, memory.0, machine, disk.0, memory_reservation.0, delta, load];
+        let load = u64::from(query.load == LoadBasis::Ever);
+        let words = [cpu.0, memory.0, vm_memory, disk.0, memory_reservation.0, delta, load];
         // An FNV-style hash: cheap, and identical on every platform.
-        let rules = fixed(matched).map(|rule| word(identity(rule).as_bytes()));
+        let rules = fixed(matched).map(|rule| word(rule_id(rule).as_bytes()));
         words.into_iter().chain(rules).fold(0xcbf2_9ce4_8422_2325, |hash, word| {
             (hash ^ word).wrapping_mul(0x0100_0000_01b3).rotate_left(23)
         })
@@ -141,7 +150,7 @@ impl RequestShape {
     /// Returns the new disk if the request creates exactly one.
     pub fn one_disk(&self) -> Option<OneDisk<'_>> {
         let delta = match self.delta {
-            Delta::Anywhere if self.disk == Bytes::ZERO && !self.seeks => None,
+            Delta::Anywhere if self.disk == Bytes::ZERO && !self.needs_datastore => None,
             Delta::Anywhere => Some(None),
             Delta::New(id) => Some(Some(id)),
             Delta::Placed(_) => None,
@@ -159,16 +168,16 @@ impl RequestShape {
 
     /// Whether datastores must be assigned separately for each host, because the request creates
     /// several disks or matches a rule with datastore scope.
-    pub fn sorts(ask: &PlacementQuery<'_>, matched: &MatchedRules) -> bool {
-        let delta = match ask.delta {
-            Delta::Anywhere => ask.demand.disk > Bytes::ZERO,
+    pub fn assigns_per_host(query: &PlacementQuery<'_>, matched: &MatchedRules) -> bool {
+        let delta = match query.delta {
+            Delta::Anywhere => query.demand.disk > Bytes::ZERO,
             Delta::New(_) => true,
             Delta::Placed(_) => false,
         };
-        let disks = ask.demand.disks.len() + usize::from(delta);
+        let disks = query.demand.disks.len() + usize::from(delta);
         disks > 1
             || (disks == 1
-                && matched.iter().any(|spoken| spoken.scope() == Some(&Scope::Datastore)))
+                && matched.iter().any(|rule_match| rule_match.scope() == Some(&Scope::Datastore)))
     }
 
     pub fn charge(&self, overhead: Bytes) -> Resources {
@@ -184,16 +193,18 @@ impl RequestShape {
                 && self.suits(fleet, store.id, disk.labels)
         });
         let holds = self.image.as_ref().is_some_and(|image| image.contains(&store.id));
-        let is = self.delta == Delta::Placed(store.id);
-        (u8::from(takes) * TAKES) | (u8::from(holds) * HOLDS) | (u8::from(is) * IS)
+        let holds_delta = self.delta == Delta::Placed(store.id);
+        (u8::from(takes) * TAKES_DISK)
+            | (u8::from(holds) * HOLDS_IMAGE)
+            | (u8::from(holds_delta) * HOLDS_DELTA)
     }
 
     /// Adjusts a datastore's mask for one host, which creates no new disks on datastores that are
     /// slow for it.
     pub fn on_host(&self, host: &ColdRow, store: u32, mask: u8) -> u8 {
-        let makes = !host.slow.contains(&store)
+        let can_create = !host.slow.contains(&store)
             || self.one_disk().is_none_or(|disk| disk.size == Bytes::ZERO);
-        if makes { mask } else { mask & !TAKES }
+        if can_create { mask } else { mask & !TAKES_DISK }
     }
 
     /// Whether the delta disk already exists. Datastore rules are then ignored.
@@ -210,9 +221,10 @@ impl RequestShape {
             store.meta.labels.get(name) == Some(value)
                 || (name == "class" && !store.class.is_empty() && store.class == *value)
         });
-        let kept =
-            |spoken: &RuleMatch| is_preferred(spoken) || datastore_breaks(spoken, store) == 0;
-        labelled && (self.is_placed() || self.fixed.iter().all(kept))
+        let is_satisfied = |rule_match: &RuleMatch| {
+            is_preferred(rule_match) || datastore_breaks(rule_match, store) == 0
+        };
+        labelled && (self.is_placed() || self.fixed.iter().all(is_satisfied))
     }
 
     /// Penalty of a datastore from preferred rules.
@@ -221,7 +233,10 @@ impl RequestShape {
             return 0;
         }
         let Some(store) = fleet.datastore(dense.stores[store].id) else { return 0 };
-        let costs = self.fixed.iter().map(|spoken| cost(spoken, datastore_breaks(spoken, store)));
+        let costs = self
+            .fixed
+            .iter()
+            .map(|rule_match| cost(rule_match, datastore_breaks(rule_match, store)));
         costs.fold(0, u32::saturating_add)
     }
 
@@ -239,10 +254,9 @@ impl RequestShape {
         let reached = self.networks.iter().all(|network| facts.supply.networks.contains(network));
         labelled
             && reached
-            && self
-                .fixed
-                .iter()
-                .all(|spoken| is_preferred(spoken) || host_broken(spoken, fleet, dense, leaf) == 0)
+            && self.fixed.iter().all(|rule_match| {
+                is_preferred(rule_match) || host_broken(rule_match, fleet, dense, leaf) == 0
+            })
     }
 
     /// Penalty of a host from preferred rules.
@@ -250,7 +264,7 @@ impl RequestShape {
         if !self.preference {
             return 0;
         }
-        let broken = |spoken| cost(spoken, host_broken(spoken, fleet, dense, leaf));
+        let broken = |rule_match| cost(rule_match, host_broken(rule_match, fleet, dense, leaf));
         self.fixed.iter().map(broken).fold(0, u32::saturating_add)
     }
 
@@ -306,8 +320,8 @@ impl RequestShape {
             if found & self.needs != self.needs {
                 return REFUSED;
             }
-            if self.preference && !self.sorts && self.needs & TAKES != 0 {
-                let takers = stores.iter().filter(|store| mask(**store) & TAKES != 0);
+            if self.preference && !self.assigns_per_host && self.needs & TAKES_DISK != 0 {
+                let takers = stores.iter().filter(|store| mask(**store) & TAKES_DISK != 0);
                 let least = takers.map(|store| store_penalty(*store as usize)).min();
                 penalty = penalty.saturating_add(least.unwrap_or(0));
             }
@@ -337,25 +351,25 @@ impl RequestShape {
 
 /// Returns the matched rules that do not depend on counts: host rules and datastore rules.
 fn fixed(matched: &MatchedRules) -> impl Iterator<Item = &RuleMatch> {
-    matched.iter().filter(|spoken| spoken.subject && spoken.scope().is_none())
+    matched.iter().filter(|rule_match| rule_match.subject && rule_match.scope().is_none())
 }
 
-fn identity(spoken: &RuleMatch) -> RuleId {
-    spoken.rule.id
+fn rule_id(rule_match: &RuleMatch) -> RuleId {
+    rule_match.rule.id
 }
 
-fn is_preferred(spoken: &RuleMatch) -> bool {
-    match spoken.rule.spec.strength {
+fn is_preferred(rule_match: &RuleMatch) -> bool {
+    match rule_match.rule.spec.strength {
         Strength::Required => false,
         Strength::Preferred { .. } => true,
     }
 }
 
-fn host_broken(spoken: &RuleMatch, fleet: &Fleet, dense: &Dense, leaf: usize) -> u32 {
-    let RuleKind::Hosts { .. } = spoken.kind() else { return 0 };
+fn host_broken(rule_match: &RuleMatch, fleet: &Fleet, dense: &Dense, leaf: usize) -> u32 {
+    let RuleKind::Hosts { .. } = rule_match.kind() else { return 0 };
     let host = dense.layout.hosts[leaf].and_then(|id| fleet.host(id));
     let cluster = dense.policy(leaf).map_or("", |policy| policy.name.as_str());
-    host.map_or(0, |host| host_breaks(spoken, host, cluster))
+    host.map_or(0, |host| host_breaks(rule_match, host, cluster))
 }
 
 fn word(id: &[u8; 16]) -> u64 {

@@ -8,7 +8,7 @@
 
 use super::class::ShapeClass;
 use super::dense::Dense;
-use super::shape::TAKES;
+use super::shape::TAKES_DISK;
 use super::tree::{MinTree, REFUSED};
 use crate::placement::score::DatastoreScore;
 use std::cmp::Reverse;
@@ -76,7 +76,7 @@ impl StoreKeys {
 
     fn count(&mut self, class: &ShapeClass, dense: &Dense, leaf: usize, before: u8, state: u8) {
         let Some(cold) = &dense.cold[leaf] else { return };
-        let takes = |store: &&u32| class.shape.on_host(cold, **store, TAKES) != 0;
+        let takes = |store: &&u32| class.shape.on_host(cold, **store, TAKES_DISK) != 0;
         for store in cold.stores.iter().filter(takes) {
             let (ever, now) = &mut self.counts[*store as usize];
             *ever = *ever + u32::from(state & EVER) - u32::from(before & EVER);

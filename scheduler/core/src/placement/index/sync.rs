@@ -26,11 +26,11 @@ impl PlacementIndex {
         // Allocation limits are computed differently at different feature levels.
         self.stale |= fleet.feature_level() != self.fleet.feature_level();
         let diff = fleet.diff(&self.fleet);
-        if !self.keeping.is_empty() && !self.stale {
-            self.keeping.follow_reservations(fleet, &self.fleet);
+        if !self.failover_capacity.is_empty() && !self.stale {
+            self.failover_capacity.follow_reservations(fleet, &self.fleet);
         }
         self.fleet = Arc::clone(fleet);
-        self.foreseen = None;
+        self.projected = None;
         let leaves = if self.stale { None } else { self.leaves_of(&diff, fleet) };
         let Some(leaves) = leaves else {
             for ticket in settled {
@@ -45,7 +45,7 @@ impl PlacementIndex {
         let mut touched =
             Touched { leaves: Vec::with_capacity(settled.len()), ..Touched::default() };
         for ticket in settled {
-            self.give_back(ticket, &mut touched);
+            self.release_ticket(ticket, &mut touched);
         }
         let layout = &self.dense.layout;
         touched.stores.extend(diff.datastores.iter().filter_map(|id| layout.store(*id)));
@@ -53,10 +53,10 @@ impl PlacementIndex {
         touched.groups.extend(diff.groups);
         for (leaf, host) in leaves {
             // The allocations are reloaded together with the load, which has usually changed too.
-            self.dense.rows[leaf].things |= host.held != HostAllocations::default();
+            self.dense.rows[leaf].has_devices |= host.held != HostAllocations::default();
             touched.leaves.push(leaf);
         }
-        self.read_again(touched);
+        self.reload(touched);
         self.learn_if_due();
     }
 
@@ -77,7 +77,9 @@ impl PlacementIndex {
             let leaf = leaf?;
             let (cold, host) = (self.dense.cold[leaf].as_ref()?, fleet.host(id)?);
             let moved = self.dense.policy(leaf).is_none_or(|policy| policy.id != host.cluster);
-            if moved || (!Arc::ptr_eq(&cold.facts, &host.facts) && !alike(&cold.facts, &host.facts))
+            if moved
+                || (!Arc::ptr_eq(&cold.facts, &host.facts)
+                    && !are_equivalent(&cold.facts, &host.facts))
             {
                 return None;
             }
@@ -93,46 +95,46 @@ impl PlacementIndex {
             self.rules = self.fleet.rules().cloned().collect();
             self.classes = ShapeClasses::default();
             self.views.clear();
-            self.match_again();
+            self.reset_matched_rules();
             self.regroup();
         } else {
             // An endpoint's set of clusters may have changed.
-            self.match_again();
+            self.reset_matched_rules();
         }
         for (leaf, host) in leaves {
             self.dense.read_whole_host(&self.fleet, host, *leaf);
             self.hosts.add(*leaf);
         }
-        for leaf in self.dense.open_again(&self.fleet) {
+        for leaf in self.dense.refresh_open_flags(&self.fleet) {
             self.hosts.add(leaf);
         }
-        if !self.keeping.is_empty() {
+        if !self.failover_capacity.is_empty() {
             self.rebuild_failover_capacity();
         }
     }
 
     fn rebuild_failover_capacity(&mut self) {
-        self.keeping = FailoverCapacity::of(&self.fleet);
+        self.failover_capacity = FailoverCapacity::of(&self.fleet);
         let numbers: Vec<u32> = self.tickets.iter().map(|(number, _)| number).collect();
-        numbers.into_iter().for_each(|number| self.keep(number));
+        numbers.into_iter().for_each(|number| self.track_for_failover(number));
     }
 
     /// Releases a ticket's allocations. The rows are reloaded afterwards.
-    pub(super) fn give_back(&mut self, ticket: u32, touched: &mut Touched) {
-        let Some(taken) = self.tickets.remove(ticket) else { return };
-        self.keeping.give_back(ticket);
-        self.dense.leave(&taken);
-        if taken.leaf < self.dense.rows.len() {
-            touched.leaves.push(taken.leaf);
+    pub(super) fn release_ticket(&mut self, ticket: u32, touched: &mut Touched) {
+        let Some(allocation) = self.tickets.remove(ticket) else { return };
+        self.failover_capacity.give_back(ticket);
+        self.dense.remove_ticket(&allocation);
+        if allocation.leaf < self.dense.rows.len() {
+            touched.leaves.push(allocation.leaf);
         }
-        let stores = taken.disks.iter().map(|(_, store, _)| *store as usize);
+        let stores = allocation.disks.iter().map(|(_, store, _)| *store as usize);
         touched.stores.extend(stores.filter(|store| *store < self.dense.stores.len()));
-        touched.groups.extend(taken.groups.into_iter().map(|(key, ..)| key));
+        touched.groups.extend(allocation.groups.into_iter().map(|(key, ..)| key));
     }
 
     /// Reloads the touched host rows, datastore rows and rule counts from the fleet and the
     /// tickets.
-    pub(super) fn read_again(&mut self, touched: Touched) {
+    pub(super) fn reload(&mut self, touched: Touched) {
         let Touched { mut leaves, mut stores, groups } = touched;
         leaves.sort_unstable();
         leaves.dedup();
@@ -142,11 +144,11 @@ impl PlacementIndex {
         stores.sort_unstable();
         stores.dedup();
         for store in stores {
-            let before = self.dense.stores[store].books();
+            let before = self.dense.stores[store].capacity_state();
             if let Some(datastore) = self.fleet.datastore(self.dense.stores[store].id) {
                 self.dense.read_store(&self.fleet, datastore, store);
             }
-            if before != self.dense.stores[store].books() {
+            if before != self.dense.stores[store].capacity_state() {
                 self.stores.add(store);
             }
         }
@@ -160,16 +162,16 @@ impl PlacementIndex {
         self.dense.read_load(self.fleet.load_of_row(self.dense.layout.rows[leaf]), leaf);
         let mut changed = before != self.dense.rows[leaf];
         // Reading the `Host` is likely a cache miss, so do it only when needed.
-        if (before.things || !self.keeping.is_empty())
+        if (before.has_devices || !self.failover_capacity.is_empty())
             && let Some(host) = self.dense.layout.hosts[leaf].and_then(|id| self.fleet.host(id))
         {
-            if !self.keeping.is_empty() {
-                self.keeping.follow(&self.fleet, host);
+            if !self.failover_capacity.is_empty() {
+                self.failover_capacity.follow(&self.fleet, host);
             }
-            if before.things {
+            if before.has_devices {
                 let held = |dense: &Dense| dense.cold[leaf].as_ref().map(|cold| cold.held.clone());
                 let held_before = held(&self.dense);
-                self.dense.read_things(&host.held, leaf, &self.tickets);
+                self.dense.read_devices(&host.held, leaf, &self.tickets);
                 changed |= held_before != held(&self.dense);
             }
         }
@@ -194,13 +196,13 @@ impl PlacementIndex {
         self.stores = Journal::new(self.dense.stores.len());
         self.classes = ShapeClasses::default();
         self.views.clear();
-        self.foreseen = None;
+        self.projected = None;
         self.latest.1 = usize::MAX;
-        self.match_again();
+        self.reset_matched_rules();
         self.tickets.move_to(&self.dense.layout, &self.dense.rows);
         self.regroup();
-        for (number, taken) in self.tickets.iter() {
-            self.dense.enter(number, taken);
+        for (number, allocation) in self.tickets.iter() {
+            self.dense.add_ticket(number, allocation);
         }
         self.rules = self.fleet.rules().cloned().collect();
         self.rebuild_failover_capacity();
@@ -209,13 +211,13 @@ impl PlacementIndex {
     fn learning_is_due(&self) -> bool {
         // A guide keeps opening hosts for its forecasts until its weights reflect the idle capacity.
         let part = if self.guides.has_learned() { 32 } else { 4 };
-        self.arrivals >= LEARN_AFTER.max(self.learned_at / part)
+        self.arrivals >= LEARN_AFTER.max(self.placed_when_learned / part)
     }
 
     fn learn(&mut self) {
         self.guides = std::mem::take(&mut self.guides).learn_again(&self.fleet);
         self.arrivals = 0;
-        self.learned_at =
+        self.placed_when_learned =
             self.fleet.hosts().map(|host| u64::from(self.fleet.load_of_host(host).placed)).sum();
     }
 
@@ -228,25 +230,25 @@ impl PlacementIndex {
     }
 
     /// Returns the fleet with every ticket applied, for queries that the rows cannot answer.
-    pub(crate) fn foreseen(&mut self) -> Arc<Fleet> {
-        if std::mem::take(&mut self.has_unforeseen_load) {
-            self.foreseen = None;
+    pub(crate) fn projected(&mut self) -> Arc<Fleet> {
+        if std::mem::take(&mut self.has_unprojected_load) {
+            self.projected = None;
         }
-        self.foreseen_disks_and_groups()
+        self.projected_disks_and_groups()
     }
 
     /// Like `projected`, but host loads and endpoint usage may be outdated, so it is rebuilt less
     /// often.
-    pub(super) fn foreseen_disks_and_groups(&mut self) -> Arc<Fleet> {
+    pub(super) fn projected_disks_and_groups(&mut self) -> Arc<Fleet> {
         if self.tickets.is_empty() {
             return Arc::clone(&self.fleet);
         }
-        let made = self.foreseen.take().unwrap_or_else(|| Arc::new(self.foresee()));
-        self.foreseen = Some(Arc::clone(&made));
-        made
+        let projection = self.projected.take().unwrap_or_else(|| Arc::new(self.project_tickets()));
+        self.projected = Some(Arc::clone(&projection));
+        projection
     }
 
-    fn foresee(&self) -> Fleet {
+    fn project_tickets(&self) -> Fleet {
         let (dense, tickets) = (&self.dense, &self.tickets);
         let mut fleet = Fleet::clone(&self.fleet);
         let taken = || tickets.iter().map(|(_, taken)| taken);
@@ -265,26 +267,26 @@ impl PlacementIndex {
         let groups = tickets.by_group.keys();
         let groups = groups.map(|key| (key.clone(), group_of(key, &self.fleet, tickets)));
         fleet.project_counts(groups);
-        let loads = dense.policies.iter().map(|policy| (policy.id, policy.taken));
-        fleet.project_more(&tickets.usage, loads);
+        let loads = dense.policies.iter().map(|policy| (policy.id, policy.pending));
+        fleet.project_added_usage(&tickets.usage, loads);
         fleet
     }
 }
 
 /// Whether two sets of host facts are equivalent for placement, ignoring the host's capacity and
 /// countable resources.
-fn alike(one: &HostFacts, other: &HostFacts) -> bool {
+fn are_equivalent(one: &HostFacts, other: &HostFacts) -> bool {
     one.name == other.name
         && one.vm_overhead == other.vm_overhead
         && one.labels == other.labels
         && one.supply.domain == other.supply.domain
         && one.supply.networks == other.supply.networks
-        && names(one).eq(names(other))
+        && datastore_names(one).eq(datastore_names(other))
 }
 
 /// Ids and names of the datastores that a host reaches. Host labels use these names to mark slow
 /// datastores.
-fn names(facts: &HostFacts) -> impl Iterator<Item = (&DatastoreId, &String)> {
+fn datastore_names(facts: &HostFacts) -> impl Iterator<Item = (&DatastoreId, &String)> {
     facts.datastores.iter().map(|(id, facts)| (id, &facts.name))
 }
 

@@ -12,26 +12,26 @@ use berth_model::{Bytes, DatastoreId, HostId, NumaNodes, ReservationId, Resource
 
 impl PlacementIndex {
     /// Counts a decision until its ticket is settled and the next fleet is loaded.
-    pub fn take(&mut self, ask: &PlacementQuery<'_>, place: &Placement) -> Ticket {
+    pub fn take(&mut self, query: &PlacementQuery<'_>, place: &Placement) -> Ticket {
         self.refresh();
-        let matched = self.matched(ask);
-        let taken = self.taken(ask, place, &matched);
-        self.enter(taken)
+        let matched = self.matched(query);
+        let allocation = self.allocation_for(query, place, &matched);
+        self.add_ticket(allocation)
     }
 
     /// Like `take`, but for the datastore of a new container VM. Only the disks are counted.
-    pub fn take_datastore(&mut self, ask: &PlacementQuery<'_>, datastore: DatastoreId) -> Ticket {
+    pub fn take_datastore(&mut self, query: &PlacementQuery<'_>, datastore: DatastoreId) -> Ticket {
         self.refresh();
-        let matched = self.matched(ask);
-        let nowhere = HostId::from_bytes([0; 16]);
-        let mut taken = self.nothing(ask, nowhere);
-        if !self.takes_over(ask.instead_of) {
-            let volumes = ask.demand.disks.iter();
+        let matched = self.matched(query);
+        let no_host = HostId::from_bytes([0; 16]);
+        let mut allocation = self.empty_allocation(query, no_host);
+        if !self.takes_over(query.instead_of) {
+            let volumes = query.demand.disks.iter();
             let volumes = volumes.filter_map(|disk| Some((disk.datastore?, disk.size)));
-            let disks = volumes.chain([(datastore, ask.demand.disk)]);
-            self.take_disks(&mut taken, ask, disks, &matched);
+            let disks = volumes.chain([(datastore, query.demand.disk)]);
+            self.take_disks(&mut allocation, query, disks, &matched);
         }
-        self.enter(taken)
+        self.add_ticket(allocation)
     }
 
     /// Marks a decision as committed or dropped. The next `sync` releases the ticket.
@@ -41,12 +41,14 @@ impl PlacementIndex {
 
     /// Chooses a placement and the victims to preempt for it. Prefers the fewest victims, then the
     /// lowest priority, then the smallest. Considers only clusters whose policy allows preemption.
-    pub fn displace(&mut self, ask: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
+    pub fn displace(&mut self, query: &PlacementQuery<'_>) -> Option<(Placement, Vec<Victim>)> {
         self.refresh();
-        let fleet = self.foreseen();
-        match ask.instead_of {
-            Some(own) => victims::displace(&fleet.without(&[Victim::Reservation(own)]), ask),
-            None => victims::displace(&fleet, ask),
+        let fleet = self.projected();
+        match query.instead_of {
+            Some(reservation) => {
+                victims::displace(&fleet.without(&[Victim::Reservation(reservation)]), query)
+            }
+            None => victims::displace(&fleet, query),
         }
     }
 
@@ -54,76 +56,78 @@ impl PlacementIndex {
     /// `removed`. Scans all hosts.
     pub fn decide_without(
         &mut self,
-        ask: &PlacementQuery<'_>,
-        gone: &[Victim],
+        query: &PlacementQuery<'_>,
+        removed: &[Victim],
     ) -> Option<(Placement, Vec<Victim>)> {
         self.refresh();
-        let fleet = self.foreseen().without(gone);
-        let place = scan::decide(&fleet, &self.guides, ask);
-        place.map(|place| (place, Vec::new())).or_else(|| victims::displace(&fleet, ask))
+        let fleet = self.projected().without(removed);
+        let place = scan::decide(&fleet, &self.guides, query);
+        place.map(|place| (place, Vec::new())).or_else(|| victims::displace(&fleet, query))
     }
 
     /// Counts how many more such requests fit, up to `max`, by placing them one at a time and then
     /// undoing the placements.
-    pub fn room_for(&mut self, ask: &PlacementQuery<'_>, most: u64) -> u64 {
+    pub fn room_for(&mut self, query: &PlacementQuery<'_>, max: u64) -> u64 {
         let mut tickets = Vec::new();
-        while (tickets.len() as u64) < most {
-            let Some(place) = self.decide(ask) else { break };
-            let ticket = self.take(ask, &place);
+        while (tickets.len() as u64) < max {
+            let Some(place) = self.decide(query) else { break };
+            let ticket = self.take(query, &place);
             tickets.push(ticket);
         }
         let room = tickets.len() as u64;
         for ticket in tickets.into_iter().rev() {
-            self.drop_at_once(ticket);
+            self.release_now(ticket);
         }
         room
     }
 
     /// Releases a ticket immediately, without waiting for the next sync.
-    fn drop_at_once(&mut self, ticket: Ticket) {
+    fn release_now(&mut self, ticket: Ticket) {
         let mut touched = Touched::default();
-        self.give_back(ticket.0, &mut touched);
+        self.release_ticket(ticket.0, &mut touched);
         let arrivals = self.arrivals;
-        self.read_again(touched);
+        self.reload(touched);
         self.arrivals = arrivals.saturating_sub(1);
-        self.foreseen = None;
+        self.projected = None;
     }
 
-    fn enter(&mut self, taken: TicketAllocation) -> Ticket {
-        self.views.add(&taken, &self.dense.layout);
-        if taken.leaf < self.dense.rows.len() {
-            self.hosts.add(taken.leaf);
+    fn add_ticket(&mut self, allocation: TicketAllocation) -> Ticket {
+        self.views.add(&allocation, &self.dense.layout);
+        if allocation.leaf < self.dense.rows.len() {
+            self.hosts.add(allocation.leaf);
         }
-        for (_, store, _) in &taken.disks {
+        for (_, store, _) in &allocation.disks {
             if (*store as usize) < self.dense.stores.len() {
                 self.stores.add(*store as usize);
             }
         }
-        if !taken.disks.is_empty() || !taken.groups.is_empty() {
-            self.foreseen = None;
+        if !allocation.disks.is_empty() || !allocation.groups.is_empty() {
+            self.projected = None;
         }
-        self.has_unforeseen_load = true;
-        self.arrivals += u64::from(taken.count);
-        let number = self.tickets.add(taken);
-        if let Some(taken) = self.tickets.get(number) {
-            self.dense.enter(number, taken);
+        self.has_unprojected_load = true;
+        self.arrivals += u64::from(allocation.count);
+        let number = self.tickets.add(allocation);
+        if let Some(allocation) = self.tickets.get(number) {
+            self.dense.add_ticket(number, allocation);
         }
-        self.keep(number);
+        self.track_for_failover(number);
         Ticket(number)
     }
 
     /// Adds a ticket to the failover capacity tracking.
-    pub(super) fn keep(&mut self, number: u32) {
-        if self.keeping.is_empty() {
+    pub(super) fn track_for_failover(&mut self, number: u32) {
+        if self.failover_capacity.is_empty() {
             return;
         }
-        let Some(taken) = self.tickets.get(number) else { return };
-        if let (Some(newcomer), Some(host)) = (taken.newcomer(), self.fleet.host(taken.host)) {
-            self.keeping.take(&self.fleet, host, number, &newcomer);
+        let Some(allocation) = self.tickets.get(number) else { return };
+        if let (Some(newcomer), Some(host)) =
+            (allocation.newcomer(), self.fleet.host(allocation.host))
+        {
+            self.failover_capacity.take(&self.fleet, host, number, &newcomer);
         }
     }
 
-    fn nothing(&self, ask: &PlacementQuery<'_>, host: HostId) -> TicketAllocation {
+    fn empty_allocation(&self, query: &PlacementQuery<'_>, host: HostId) -> TicketAllocation {
         let leaf = match self.latest {
             (latest, leaf) if latest == host && leaf < self.dense.rows.len() => Some(leaf),
             _ => self.dense.layout.leaf(host),
@@ -139,117 +143,126 @@ impl PlacementIndex {
             numa_share: Resources::default(),
             count: 0,
             disks: Vec::new(),
-            endpoint: ask.endpoint,
+            endpoint: query.endpoint,
             usage: Usage::default(),
-            labels: ask.labels.clone(),
+            labels: query.labels.clone(),
             groups: Vec::new(),
-            kept: None,
+            failover: None,
         }
     }
 
-    fn taken(
+    fn allocation_for(
         &self,
-        ask: &PlacementQuery<'_>,
+        query: &PlacementQuery<'_>,
         place: &Placement,
         matched: &MatchedRules,
     ) -> TicketAllocation {
-        let mut taken = self.nothing(ask, place.host);
-        if self.takes_over(ask.instead_of) {
-            return taken;
+        let mut allocation = self.empty_allocation(query, place.host);
+        if self.takes_over(query.instead_of) {
+            return allocation;
         }
-        let demand = ask.demand;
-        let leaf = (taken.leaf < self.dense.rows.len()).then_some(taken.leaf);
+        let demand = query.demand;
+        let leaf = (allocation.leaf < self.dense.rows.len()).then_some(allocation.leaf);
         let overhead = leaf.map_or(Bytes::ZERO, |leaf| self.dense.rows[leaf].overhead);
-        taken.charge = demand.charge(overhead);
-        taken.reserved = demand.memory_reservation;
-        taken.resources.clone_from(&demand.resources);
-        taken.numa = place.numa;
-        taken.numa_share = numa_share(taken.charge, place.numa.count());
-        taken.count = 1;
+        allocation.charge = demand.charge(overhead);
+        allocation.reserved = demand.memory_reservation;
+        allocation.resources.clone_from(&demand.resources);
+        allocation.numa = place.numa;
+        allocation.numa_share = numa_share(allocation.charge, place.numa.count());
+        allocation.count = 1;
         // Recorded even if no cluster reserves failover capacity, because a policy may change
         // before the ticket is settled.
-        taken.kept = Some(Box::new(FailoverTicket {
+        allocation.failover = Some(Box::new(FailoverTicket {
             demand: demand.clone(),
-            seed: ask.seed,
-            delta: match ask.delta {
+            seed: query.seed,
+            delta: match query.delta {
                 Delta::Placed(id) => Some(id),
                 Delta::Anywhere | Delta::New(_) => place.delta,
             },
             disks: place.disks.clone(),
         }));
-        taken.usage =
-            Usage { cpu: taken.charge.cpu, memory: taken.charge.memory, ..Usage::default() };
+        allocation.usage = Usage {
+            cpu: allocation.charge.cpu,
+            memory: allocation.charge.memory,
+            ..Usage::default()
+        };
         // Existing disks are already charged to their datastores.
-        let new = !matches!(ask.delta, Delta::Placed(_));
+        let new = !matches!(query.delta, Delta::Placed(_));
         let disks = place.disks.iter().copied().zip(demand.disks.iter().map(|disk| disk.size));
         let delta = place.delta.map(|delta| (delta, demand.disk));
         let disks = delta.into_iter().chain(disks).filter(|_| new);
-        self.take_disks(&mut taken, ask, disks, matched);
-        taken
+        self.take_disks(&mut allocation, query, disks, matched);
+        allocation
     }
 
     fn take_disks(
         &self,
-        taken: &mut TicketAllocation,
-        ask: &PlacementQuery<'_>,
+        allocation: &mut TicketAllocation,
+        query: &PlacementQuery<'_>,
         disks: impl IntoIterator<Item = (DatastoreId, Bytes)>,
         matched: &MatchedRules,
     ) {
-        if ask.wish(matched).is_new() {
-            taken.usage.disk = ask.demand.disk_total();
-            taken.usage.containers = 1;
+        if query.admission_request(matched).is_new() {
+            allocation.usage.disk = query.demand.disk_total();
+            allocation.usage.containers = 1;
         }
         let layout = &self.dense.layout;
         let number = |id| layout.store(id).map_or(super::layout::NONE, |store| store as u32);
-        taken.disks = disks.into_iter().map(|(id, size)| (id, number(id), size)).collect();
-        taken.groups = self.groups_of(taken, matched);
+        allocation.disks = disks.into_iter().map(|(id, size)| (id, number(id), size)).collect();
+        allocation.groups = self.groups_of(allocation, matched);
     }
 
     /// Recomputes every ticket's rule groups under the current rules.
     pub(super) fn regroup(&mut self) {
         let numbers: Vec<u32> = self.tickets.iter().map(|(number, _)| number).collect();
         for number in numbers {
-            let Some(taken) = self.tickets.get(number) else { continue };
-            let matched = self.fleet.matched(taken.endpoint, &taken.labels);
-            let groups = self.groups_of(taken, &matched);
+            let Some(allocation) = self.tickets.get(number) else { continue };
+            let matched = self.fleet.matched(allocation.endpoint, &allocation.labels);
+            let groups = self.groups_of(allocation, &matched);
             self.tickets.regroup(number, groups);
         }
     }
 
     /// Returns the rule counts that include a ticket: host-based scopes if it occupies a host, and
     /// datastore scopes if it has disks.
-    fn groups_of(&self, taken: &TicketAllocation, matched: &MatchedRules) -> Vec<TicketCounts> {
+    fn groups_of(
+        &self,
+        allocation: &TicketAllocation,
+        matched: &MatchedRules,
+    ) -> Vec<TicketCounts> {
         if matched.is_empty() {
             return Vec::new();
         }
         let mut disks: Vec<Bucket> =
-            taken.disks.iter().map(|(id, ..)| Bucket::datastore(*id)).collect();
+            allocation.disks.iter().map(|(id, ..)| Bucket::datastore(*id)).collect();
         disks.sort_unstable();
         disks.dedup();
-        let counted = matched.iter().filter_map(|spoken| {
-            let buckets = match spoken.scope()? {
+        let counted = matched.iter().filter_map(|rule_match| {
+            let buckets = match rule_match.scope()? {
                 Scope::Datastore if disks.is_empty() => return None,
                 Scope::Datastore => disks.clone(),
-                Scope::Host | Scope::Domain(_) | Scope::Cluster if taken.count == 0 => return None,
+                Scope::Host | Scope::Domain(_) | Scope::Cluster if allocation.count == 0 => {
+                    return None;
+                }
                 scope @ (Scope::Host | Scope::Domain(_) | Scope::Cluster) => {
-                    self.buckets_on(scope, taken)
+                    self.buckets_on(scope, allocation)
                 }
             };
-            Some((spoken.key(), spoken.clone(), buckets))
+            Some((rule_match.key(), rule_match.clone(), buckets))
         });
         counted.collect()
     }
 
     /// The ticket's buckets in a host-based scope. Empty if its host has no fault domain at that
     /// level.
-    fn buckets_on(&self, scope: &Scope, taken: &TicketAllocation) -> Vec<Bucket> {
+    fn buckets_on(&self, scope: &Scope, allocation: &TicketAllocation) -> Vec<Bucket> {
         match scope {
             Scope::Datastore => Vec::new(),
-            Scope::Host => vec![Bucket::host(taken.host)],
+            Scope::Host => vec![Bucket::host(allocation.host)],
             Scope::Domain(_) | Scope::Cluster => {
                 let axis = self.dense.layout.axis(scope);
                 let number = axis.and_then(|axis| {
-                    let number = *axis.of_leaf.get(taken.leaf)? as usize;
+                    let number = *axis.of_leaf.get(allocation.leaf)? as usize;
                     axis.buckets.get(number).copied()
                 });
                 number.into_iter().collect()

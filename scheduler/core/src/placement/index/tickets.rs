@@ -40,7 +40,7 @@ pub struct TicketAllocation {
     pub labels: BTreeMap<String, String>,
     pub groups: Vec<TicketCounts>,
     /// Input for restart plans. `None` if the ticket allocates only disks.
-    pub kept: Option<Box<FailoverTicket>>,
+    pub failover: Option<Box<FailoverTicket>>,
 }
 
 /// The part of a ticket that restart plans use.
@@ -55,21 +55,21 @@ pub struct FailoverTicket {
 impl TicketAllocation {
     /// Describes the ticket as a cluster member, for failover capacity checks.
     pub fn newcomer(&self) -> Option<MemberSpec<'_>> {
-        let kept = self.kept.as_deref()?;
+        let failover = self.failover.as_deref()?;
         Some(MemberSpec {
             endpoint: self.endpoint,
-            demand: &kept.demand,
+            demand: &failover.demand,
             labels: &self.labels,
-            seed: kept.seed,
+            seed: failover.seed,
             charge: self.charge,
-            delta: kept.delta,
-            disks: kept.disks.clone(),
-            bound: kept.demand.host.is_some(),
+            delta: failover.delta,
+            disks: failover.disks.clone(),
+            bound: failover.demand.host.is_some(),
         })
     }
 
     /// Whether the ticket allocates countable resources or NUMA nodes.
-    pub fn has_things(&self) -> bool {
+    pub fn has_devices(&self) -> bool {
         !self.resources.is_empty() || !self.numa.is_empty()
     }
 }
@@ -89,19 +89,19 @@ pub struct Tickets {
 }
 
 impl Tickets {
-    pub fn add(&mut self, taken: TicketAllocation) -> u32 {
+    pub fn add(&mut self, allocation: TicketAllocation) -> u32 {
         let number = self.vacant.pop().unwrap_or(self.slots.len() as u32);
-        let usage = self.usage.entry(taken.endpoint).or_default();
-        usage.cpu += taken.usage.cpu;
-        usage.memory += taken.usage.memory;
-        usage.disk += taken.usage.disk;
-        usage.containers += taken.usage.containers;
-        for (key, ..) in &taken.groups {
+        let usage = self.usage.entry(allocation.endpoint).or_default();
+        usage.cpu += allocation.usage.cpu;
+        usage.memory += allocation.usage.memory;
+        usage.disk += allocation.usage.disk;
+        usage.containers += allocation.usage.containers;
+        for (key, ..) in &allocation.groups {
             self.by_group.entry(key.clone()).or_default().push(number);
         }
         match self.slots.get_mut(number as usize) {
-            Some(slot) => *slot = Some(taken),
-            None => self.slots.push(Some(taken)),
+            Some(slot) => *slot = Some(allocation),
+            None => self.slots.push(Some(allocation)),
         }
         number
     }
@@ -124,25 +124,25 @@ impl Tickets {
     }
 
     pub fn remove(&mut self, number: u32) -> Option<TicketAllocation> {
-        let taken = self.slots.get_mut(number as usize)?.take()?;
-        if let Some(usage) = self.usage.get_mut(&taken.endpoint) {
-            usage.cpu -= taken.usage.cpu;
-            usage.memory -= taken.usage.memory;
-            usage.disk -= taken.usage.disk;
-            usage.containers -= taken.usage.containers;
+        let allocation = self.slots.get_mut(number as usize)?.take()?;
+        if let Some(usage) = self.usage.get_mut(&allocation.endpoint) {
+            usage.cpu -= allocation.usage.cpu;
+            usage.memory -= allocation.usage.memory;
+            usage.disk -= allocation.usage.disk;
+            usage.containers -= allocation.usage.containers;
         }
-        for (key, ..) in &taken.groups {
+        for (key, ..) in &allocation.groups {
             self.ungroup(key, number);
         }
         self.vacant.push(number);
-        Some(taken)
+        Some(allocation)
     }
 
     /// Replaces a ticket's rule groups after the rules changed.
     pub fn regroup(&mut self, number: u32, groups: Vec<TicketCounts>) {
-        let Some(Some(taken)) = self.slots.get_mut(number as usize) else { return };
-        let before = std::mem::replace(&mut taken.groups, groups);
-        let after: Vec<GroupKey> = taken.groups.iter().map(|(key, ..)| key.clone()).collect();
+        let Some(Some(allocation)) = self.slots.get_mut(number as usize) else { return };
+        let before = std::mem::replace(&mut allocation.groups, groups);
+        let after: Vec<GroupKey> = allocation.groups.iter().map(|(key, ..)| key.clone()).collect();
         for (key, ..) in before {
             self.ungroup(&key, number);
         }
@@ -163,20 +163,21 @@ impl Tickets {
     /// Renumbers the tickets' hosts and datastores for a new layout, and recomputes their charges
     /// with the hosts' current overhead.
     pub fn move_to(&mut self, layout: &LeafLayout, rows: &[HotRow]) {
-        for taken in self.slots.iter_mut().flatten() {
-            taken.leaf = layout.leaf(taken.host).unwrap_or(usize::MAX);
-            taken.cluster = layout.clusters.of_leaf.get(taken.leaf).copied().unwrap_or(NONE);
-            if let (Some(kept), Some(row)) = (&taken.kept, rows.get(taken.leaf)) {
-                let charge = kept.demand.charge(row.overhead);
-                if let Some(usage) = self.usage.get_mut(&taken.endpoint) {
-                    usage.memory -= taken.usage.memory;
+        for allocation in self.slots.iter_mut().flatten() {
+            allocation.leaf = layout.leaf(allocation.host).unwrap_or(usize::MAX);
+            allocation.cluster =
+                layout.clusters.of_leaf.get(allocation.leaf).copied().unwrap_or(NONE);
+            if let (Some(failover), Some(row)) = (&allocation.failover, rows.get(allocation.leaf)) {
+                let charge = failover.demand.charge(row.overhead);
+                if let Some(usage) = self.usage.get_mut(&allocation.endpoint) {
+                    usage.memory -= allocation.usage.memory;
                     usage.memory += charge.memory;
                 }
-                taken.usage.memory = charge.memory;
-                taken.charge = charge;
-                taken.numa_share = numa_share(charge, taken.numa.count());
+                allocation.usage.memory = charge.memory;
+                allocation.charge = charge;
+                allocation.numa_share = numa_share(charge, allocation.numa.count());
             }
-            for (id, number, _) in &mut taken.disks {
+            for (id, number, _) in &mut allocation.disks {
                 *number = layout.store(*id).map_or(NONE, |store| store as u32);
             }
         }

@@ -72,29 +72,29 @@ impl MinTree {
             return;
         };
         let before = std::mem::replace(&mut self.blocks[block], least);
-        let above = block / BLOCK;
-        if before != least && !self.is_dirty[above] {
-            self.is_dirty[above] = true;
-            self.dirty.push(above as u32);
+        let super_block = block / BLOCK;
+        if before != least && !self.is_dirty[super_block] {
+            self.is_dirty[super_block] = true;
+            self.dirty.push(super_block as u32);
         }
     }
 
     /// Recomputes the minimum of each dirty super block.
     pub fn close(&mut self) {
-        while let Some(above) = self.dirty.pop() {
-            let above = above as usize;
-            self.is_dirty[above] = false;
-            self.supers[above] = least_of(row(&self.blocks, above));
+        while let Some(super_block) = self.dirty.pop() {
+            let super_block = super_block as usize;
+            self.is_dirty[super_block] = false;
+            self.supers[super_block] = least_of(row(&self.blocks, super_block));
         }
     }
 
     /// Returns the smallest key and the leftmost leaf that has it.
     pub fn least(&self) -> Option<(u64, usize)> {
-        let (above, key) = position_of_least(&self.supers);
+        let (super_block, key) = position_of_least(&self.supers);
         if key == REFUSED {
             return None;
         }
-        let block = above * BLOCK + first(row(&self.blocks, above), key);
+        let block = super_block * BLOCK + first(row(&self.blocks, super_block), key);
         let leaf = block * BLOCK + first(row(&self.keys, block), key);
         Some((key, leaf))
     }
@@ -104,7 +104,7 @@ impl MinTree {
     pub fn search(
         &self,
         range: Range<usize>,
-        test: &mut impl SearchFilter,
+        filter: &mut impl SearchFilter,
     ) -> Option<(u64, usize)> {
         let mut best = (REFUSED, usize::MAX);
         // Start at the global minimum. That leaf or a neighbour is usually admitted, which gives a
@@ -112,11 +112,11 @@ impl MinTree {
         if let Some((_, leaf)) = self.least()
             && range.contains(&leaf)
         {
-            self.search_super(leaf / SUPER, &range, test, &mut best);
+            self.search_super(leaf / SUPER, &range, filter, &mut best);
         }
-        for above in range.start / SUPER..range.end.min(self.keys.len()).div_ceil(SUPER) {
-            if self.supers[above] <= best.0 {
-                self.search_super(above, &range, test, &mut best);
+        for super_block in range.start / SUPER..range.end.min(self.keys.len()).div_ceil(SUPER) {
+            if self.supers[super_block] <= best.0 {
+                self.search_super(super_block, &range, filter, &mut best);
             }
         }
         (best.0 != REFUSED).then_some(best)
@@ -124,12 +124,12 @@ impl MinTree {
 
     fn search_super(
         &self,
-        above: usize,
+        super_block: usize,
         range: &Range<usize>,
-        test: &mut impl SearchFilter,
+        filter: &mut impl SearchFilter,
         best: &mut (u64, usize),
     ) {
-        let first = above * BLOCK;
+        let first = super_block * BLOCK;
         for block in first..first + BLOCK {
             let least = self.blocks[block];
             let leaf = block * BLOCK;
@@ -141,9 +141,9 @@ impl MinTree {
             {
                 continue;
             }
-            let Some(added) = test.block(block) else { continue };
+            let Some(added) = filter.block(block) else { continue };
             if (worse(least, added), leaf) < *best {
-                self.search_block(block, range, test, best);
+                self.search_block(block, range, filter, best);
             }
         }
     }
@@ -152,7 +152,7 @@ impl MinTree {
         &self,
         block: usize,
         range: &Range<usize>,
-        test: &mut impl SearchFilter,
+        filter: &mut impl SearchFilter,
         best: &mut (u64, usize),
     ) {
         let from = block * BLOCK;
@@ -161,7 +161,7 @@ impl MinTree {
             if key == REFUSED || (key, leaf) >= *best {
                 continue;
             }
-            let Some(added) = test.leaf(leaf) else { continue };
+            let Some(added) = filter.leaf(leaf) else { continue };
             let found = (worse(key, added), leaf);
             if found < *best {
                 *best = found;
@@ -170,8 +170,8 @@ impl MinTree {
     }
 }
 
-fn row(keys: &[u64], above: usize) -> &[u64] {
-    &keys[above * BLOCK..(above + 1) * BLOCK]
+fn row(keys: &[u64], parent: usize) -> &[u64] {
+    &keys[parent * BLOCK..(parent + 1) * BLOCK]
 }
 
 /// Computes the minimum in four independent lanes, so that the comparisons can run in parallel.
@@ -203,12 +203,12 @@ mod tests {
 
     /// A filter that refuses the leaves below `from` and those with penalty 3, and penalizes the
     /// others.
-    struct Odd {
+    struct PenaltyFilter {
         from: usize,
         added: Vec<u32>,
     }
 
-    impl SearchFilter for Odd {
+    impl SearchFilter for PenaltyFilter {
         fn block(&mut self, block: usize) -> Option<u32> {
             let leaves = block * BLOCK..(block + 1) * BLOCK;
             leaves.filter_map(|leaf| self.leaf(leaf)).min()
@@ -222,7 +222,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_least_is_found_after_any_changes_and_with_any_test(
+        fn least_and_search_match_brute_force_after_random_updates(
             keys in prop::collection::vec(0..40_u64, 1..700),
             changes in prop::collection::vec((0..700_usize, 0..45_u64), 0..60),
             added in prop::collection::vec(0..4_u32, 700),
@@ -241,7 +241,7 @@ mod tests {
             let numbered = || keys.iter().enumerate().filter(|(_, key)| **key != REFUSED);
             let least = numbered().map(|(leaf, key)| (*key, leaf)).min();
             prop_assert_eq!(tree.least(), least);
-            let mut test = Odd { from, added };
+            let mut test = PenaltyFilter { from, added };
             let expected = numbered()
                 .filter(|(leaf, _)| (start..end).contains(leaf))
                 .filter_map(|(leaf, key)| Some((worse(*key, test.leaf(leaf)?), leaf)))

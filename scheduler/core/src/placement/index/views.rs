@@ -44,13 +44,13 @@ impl CountsViews {
     /// Builds the view of a counting rule unless it is cached.
     pub fn ensure(
         &mut self,
-        spoken: &RuleMatch,
+        rule_match: &RuleMatch,
         fleet: &Fleet,
         layout: &LeafLayout,
         tickets: &Tickets,
     ) {
-        let Some(scope) = spoken.scope() else { return };
-        let key = spoken.key();
+        let Some(scope) = rule_match.scope() else { return };
+        let key = rule_match.key();
         if self.by_key.contains_key(&key) {
             return;
         }
@@ -62,10 +62,10 @@ impl CountsViews {
     }
 
     /// Adds a new ticket to the cached views of its rule groups.
-    pub fn add(&mut self, taken: &TicketAllocation, layout: &LeafLayout) {
-        for (key, spoken, buckets) in &taken.groups {
+    pub fn add(&mut self, allocation: &TicketAllocation, layout: &LeafLayout) {
+        for (key, rule_match, buckets) in &allocation.groups {
             if let Some(view) = self.by_key.get_mut(key) {
-                view.group.enter(spoken.counted(), buckets);
+                view.group.enter(rule_match.counted(), buckets);
                 for bucket in buckets {
                     view.renumber(*bucket, layout);
                 }
@@ -114,9 +114,10 @@ impl CountsView {
 pub fn group_of(key: &GroupKey, fleet: &Fleet, tickets: &Tickets) -> GroupCounts {
     let mut group = fleet.group(key).map_or_else(GroupCounts::default, |group| (**group).clone());
     for number in tickets.by_group.get(key).into_iter().flatten() {
-        let groups = tickets.get(*number).map(|taken| taken.groups.as_slice());
-        for (_, spoken, buckets) in groups.into_iter().flatten().filter(|(own, ..)| own == key) {
-            group.enter(spoken.counted(), buckets);
+        let groups = tickets.get(*number).map(|allocation| allocation.groups.as_slice());
+        for (_, rule_match, buckets) in groups.into_iter().flatten().filter(|(own, ..)| own == key)
+        {
+            group.enter(rule_match.counted(), buckets);
         }
     }
     group

@@ -1,6 +1,6 @@
 //! Tests of placement decisions, explanations of refusals, and suggested relaxations.
 
-mod agree;
+mod equivalence;
 mod preemption;
 mod relaxing;
 
@@ -23,35 +23,35 @@ fn image() -> BTreeSet<DatastoreId> {
 }
 
 /// Decides with both the full scan and the index, and asserts that they agree. Explains a refusal.
-fn decide(fleet: &Fleet, ask: &PlacementQuery<'_>) -> Result<Placement, Explanation> {
+fn decide(fleet: &Fleet, query: &PlacementQuery<'_>) -> Result<Placement, Explanation> {
     let guides = Guides::learn(fleet);
-    let found = scan::decide(fleet, &guides, ask);
-    let mut mirror = PlacementIndex::new(Arc::new(fleet.clone()));
-    assert_eq!(mirror.decide(ask), found);
-    found.ok_or_else(|| explain(fleet, ask, Explanation::HOSTS_MAX))
+    let found = scan::decide(fleet, &guides, query);
+    let mut index = PlacementIndex::new(Arc::new(fleet.clone()));
+    assert_eq!(index.decide(query), found);
+    found.ok_or_else(|| explain(fleet, query, Explanation::HOSTS_MAX))
 }
 
 /// Chooses the host for a container VM whose delta disk is on the shared datastore.
 fn start(cell: &Cell, demand: &Demand) -> Result<HostId, Explanation> {
     let (labels, image) = (BTreeMap::new(), image());
-    let ask = PlacementQuery::start(ENDPOINT, demand, &labels, Some(&image), store_id(100));
-    decide(&cell.fleet, &ask).map(|place| place.host)
+    let query = PlacementQuery::start(ENDPOINT, demand, &labels, Some(&image), store_id(100));
+    decide(&cell.fleet, &query).map(|place| place.host)
 }
 
 fn create(cell: &Cell, demand: &Demand) -> Result<DatastoreId, Explanation> {
     let (labels, image) = (BTreeMap::new(), image());
-    let ask = PlacementQuery::create(ENDPOINT, demand, &labels, Some(&image));
-    let found = scan::decide_datastore(&cell.fleet, &ask);
-    let mut mirror = PlacementIndex::new(Arc::new(cell.fleet.clone()));
-    assert_eq!(mirror.decide_datastore(&ask), found);
-    found.ok_or_else(|| explain(&cell.fleet, &ask, Explanation::HOSTS_MAX))
+    let query = PlacementQuery::create(ENDPOINT, demand, &labels, Some(&image));
+    let found = scan::decide_datastore(&cell.fleet, &query);
+    let mut index = PlacementIndex::new(Arc::new(cell.fleet.clone()));
+    assert_eq!(index.decide_datastore(&query), found);
+    found.ok_or_else(|| explain(&cell.fleet, &query, Explanation::HOSTS_MAX))
 }
 
 /// Chooses a datastore and a host in one decision.
 fn run(cell: &Cell, demand: &Demand) -> Result<(DatastoreId, HostId), Explanation> {
     let (labels, image) = (BTreeMap::new(), image());
-    let ask = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
-    decide(&cell.fleet, &ask).map(|place| (place.delta.unwrap(), place.host))
+    let query = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
+    decide(&cell.fleet, &query).map(|place| (place.delta.unwrap(), place.host))
 }
 
 /// A cell with hosts 1 and 2 on the shared datastore, in a separate cluster that uses `strategy`.
@@ -74,7 +74,7 @@ fn sized(cpus: u64, gib: u64) -> Demand {
 }
 
 #[test]
-fn spread_takes_the_host_with_the_fewest_and_pack_the_fullest() {
+fn spread_picks_emptiest_host_and_pack_picks_fullest() {
     for (strategy, expected) in [(Strategy::Spread, 2), (Strategy::Pack, 1)] {
         let mut cell = with_strategy(strategy);
         cell.run(1, 1);
@@ -83,7 +83,7 @@ fn spread_takes_the_host_with_the_fewest_and_pack_the_fullest() {
 }
 
 #[test]
-fn balance_takes_the_host_whose_cpu_and_memory_stay_together() {
+fn balance_picks_host_with_least_cpu_memory_skew() {
     let mut cell = with_strategy(Strategy::Balance);
     cell.create(1, 100, sized(8, 1));
     cell.start(1, 1);
@@ -92,13 +92,13 @@ fn balance_takes_the_host_whose_cpu_and_memory_stay_together() {
 }
 
 #[test]
-fn ties_go_to_the_least_id() {
+fn ties_are_broken_by_lowest_host_id() {
     let cell = Cell::shared(3);
     assert_eq!(start(&cell, &demand()), Ok(host_id(1)));
 }
 
 #[test]
-fn a_datastore_that_more_hosts_reach_is_taken_before_an_emptier_one() {
+fn datastore_reached_by_more_hosts_beats_emptier_datastore() {
     let mut cell = Cell::shared(0);
     cell.host(1, facts(1, "main", &[100, 101]));
     cell.host(2, facts(2, "main", &[100, 102]));
@@ -111,7 +111,7 @@ fn a_datastore_that_more_hosts_reach_is_taken_before_an_emptier_one() {
 }
 
 #[test]
-fn a_datastore_whose_hosts_are_full_is_taken_last() {
+fn datastore_whose_hosts_are_full_ranks_last() {
     let mut cell = Cell::shared(0);
     cell.host(1, facts(1, "main", &[100, 101]));
     cell.host(2, facts(2, "main", &[100, 102]));
@@ -122,7 +122,7 @@ fn a_datastore_whose_hosts_are_full_is_taken_last() {
 }
 
 #[test]
-fn a_create_fits_a_full_host_but_not_one_too_small() {
+fn create_accepts_full_host_but_not_undersized_host() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, sized(4, 1));
     cell.start(1, 1);
@@ -135,7 +135,7 @@ fn a_create_fits_a_full_host_but_not_one_too_small() {
 }
 
 #[test]
-fn overcommit_counts_for_each_cluster() {
+fn overcommit_ratios_apply_per_cluster() {
     let mut cell = Cell::shared(0);
     let policy = ClusterPolicy {
         cpu_overcommit: Permille(2000),
@@ -155,7 +155,7 @@ fn overcommit_counts_for_each_cluster() {
 }
 
 #[test]
-fn a_demand_stays_in_its_cluster_host_and_datastore() {
+fn cluster_host_and_datastore_pins_are_respected() {
     let mut cell = Cell::shared(2);
     cell.host(3, facts(3, "side", &[100, 103]));
     let side = Demand { cluster: Some(OTHER_CLUSTER), ..demand() };
@@ -164,12 +164,12 @@ fn a_demand_stays_in_its_cluster_host_and_datastore() {
     assert_eq!(start(&cell, &second), Ok(host_id(2)));
     let local = Demand { datastore: Some(store_id(103)), ..demand() };
     assert_eq!(run(&cell, &local), Ok((store_id(103), host_id(3))));
-    let torn = Demand { cluster: Some(CLUSTER), ..local };
-    assert!(run(&cell, &torn).is_err());
+    let conflicting = Demand { cluster: Some(CLUSTER), ..local };
+    assert!(run(&cell, &conflicting).is_err());
 }
 
 #[test]
-fn a_refusal_counts_each_host_under_the_first_filter_that_refused_it() {
+fn explanation_counts_each_host_under_first_refusing_filter() {
     let mut cell = Cell::shared(2);
     cell.host(3, facts(3, "side", &[100]));
     cell.host(4, facts(4, "main", &[104]));
@@ -191,13 +191,13 @@ fn a_refusal_counts_each_host_under_the_first_filter_that_refused_it() {
 }
 
 #[test]
-fn an_empty_cell_explains_itself() {
+fn cell_without_hosts_gives_empty_explanation() {
     let explanation = create(&Cell::new(), &demand()).unwrap_err();
     assert_eq!(explanation, Explanation::default());
 }
 
 #[test]
-fn the_smallest_cut_is_suggested_in_the_unit_that_is_short() {
+fn smallest_reduction_of_scarce_resource_is_suggested() {
     let cell = Cell::shared(1);
     let relaxation = |demand: &Demand| start(&cell, demand).unwrap_err().relaxation;
     assert_eq!(relaxation(&sized(5, 1)), Some(Relaxation::LessCpu(MilliCpus::whole(1))));
@@ -213,7 +213,7 @@ fn the_smallest_cut_is_suggested_in_the_unit_that_is_short() {
 }
 
 #[test]
-fn giving_up_a_wish_counts_as_a_tenth() {
+fn small_cpu_reduction_is_preferred_to_dropping_host_pin() {
     let mut cell = Cell::shared(2);
     let mut small = facts(1, "main", &[100]);
     small.capacity = Resources { cpu: MilliCpus(950), memory: Bytes::gib(4) };
@@ -227,53 +227,53 @@ fn giving_up_a_wish_counts_as_a_tenth() {
 }
 
 #[test]
-fn one_that_takes_over_a_reservation_gets_its_place_on_a_host_that_is_full() {
+fn reservation_takeover_gets_reserved_host_even_if_full() {
     let mut cell = Cell::shared(2);
-    let wish = PlacementSpec { demand: sized(4, 4), labels: BTreeMap::new() };
-    let hold = PlacementQuery::hold(ENDPOINT, &wish);
+    let spec = PlacementSpec { demand: sized(4, 4), labels: BTreeMap::new() };
+    let hold = PlacementQuery::hold(ENDPOINT, &spec);
     for n in [1, 2] {
         let place = decide(&cell.fleet, &hold).unwrap();
-        cell.apply(agree::reserve(n, &wish, place)).unwrap();
+        cell.apply(equivalence::reserve(n, &spec, place)).unwrap();
     }
     let (labels, image) = (BTreeMap::new(), image());
-    let start = PlacementQuery::start(ENDPOINT, &wish.demand, &labels, Some(&image), store_id(100));
+    let start = PlacementQuery::start(ENDPOINT, &spec.demand, &labels, Some(&image), store_id(100));
     assert!(decide(&cell.fleet, &start).is_err());
     let second = PlacementQuery { instead_of: Some(reservation_id(2)), ..start };
     assert_eq!(decide(&cell.fleet, &second).map(|place| place.host), Ok(host_id(2)));
-    let gone = PlacementQuery { instead_of: Some(reservation_id(3)), ..start };
-    assert!(decide(&cell.fleet, &gone).is_err());
+    let missing = PlacementQuery { instead_of: Some(reservation_id(3)), ..start };
+    assert!(decide(&cell.fleet, &missing).is_err());
 }
 
 #[test]
-fn a_decision_on_its_way_counts_until_it_is_settled_and_the_next_fleet_shows() {
+fn pending_decision_counts_until_settled_and_synced() {
     let cell = Cell::shared(1);
     let fleet = Arc::new(cell.fleet.clone());
-    let wish = PlacementSpec { demand: sized(4, 1), labels: BTreeMap::new() };
-    let ask = PlacementQuery::hold(ENDPOINT, &wish);
-    let mut mirror = PlacementIndex::new(Arc::clone(&fleet));
-    let place = mirror.decide(&ask).unwrap();
-    let ticket = mirror.take(&ask, &place);
-    assert_eq!(mirror.decide(&ask), None);
-    mirror.sync(&fleet);
-    assert_eq!(mirror.decide(&ask), None);
-    mirror.settle(ticket);
-    assert_eq!(mirror.decide(&ask), None);
-    mirror.sync(&fleet);
-    assert_eq!(mirror.decide(&ask), Some(place));
+    let spec = PlacementSpec { demand: sized(4, 1), labels: BTreeMap::new() };
+    let query = PlacementQuery::hold(ENDPOINT, &spec);
+    let mut index = PlacementIndex::new(Arc::clone(&fleet));
+    let place = index.decide(&query).unwrap();
+    let ticket = index.take(&query, &place);
+    assert_eq!(index.decide(&query), None);
+    index.sync(&fleet);
+    assert_eq!(index.decide(&query), None);
+    index.settle(ticket);
+    assert_eq!(index.decide(&query), None);
+    index.sync(&fleet);
+    assert_eq!(index.decide(&query), Some(place));
 }
 
 #[test]
-fn more_shapes_than_are_remembered_are_decided_all_the_same() {
+fn decisions_stay_correct_when_shape_classes_are_evicted() {
     let cell = Cell::shared(3);
     let fleet = Arc::new(cell.fleet.clone());
-    let mut mirror = PlacementIndex::new(Arc::clone(&fleet));
+    let mut index = PlacementIndex::new(Arc::clone(&fleet));
     for round in 0..2 {
         for cpu in 1..400 {
             let demand = Demand { cpu: MilliCpus(cpu * 11), ..sized(1, 1) };
-            let wish = PlacementSpec { demand, labels: BTreeMap::new() };
-            let ask = PlacementQuery::hold(ENDPOINT, &wish);
-            let expected = scan::decide(&fleet, &Guides::default(), &ask);
-            assert_eq!(mirror.decide(&ask), expected, "round {round}, {cpu}");
+            let spec = PlacementSpec { demand, labels: BTreeMap::new() };
+            let query = PlacementQuery::hold(ENDPOINT, &spec);
+            let expected = scan::decide(&fleet, &Guides::default(), &query);
+            assert_eq!(index.decide(&query), expected, "round {round}, {cpu}");
         }
     }
 }

@@ -31,7 +31,7 @@ fn run(cell: &mut Cell, n: u8, host: u8, priority: i16, cpus: u64) {
 
 fn hold(cell: &mut Cell, n: u8, host: u8, priority: i16, cpus: u64) {
     let demand = Demand { priority, disk: berth_model::Bytes::ZERO, ..sized(cpus, 1) };
-    let wish = PlacementSpec { demand, labels: BTreeMap::new() };
+    let spec = PlacementSpec { demand, labels: BTreeMap::new() };
     let place =
         Placement { host: host_id(host), numa: NumaNodes::NONE, delta: None, disks: Vec::new() };
     let item = ReserveItem {
@@ -44,7 +44,7 @@ fn hold(cell: &mut Cell, n: u8, host: u8, priority: i16, cpus: u64) {
     };
     let reserve = Reserve {
         planned: Planned::default(),
-        wishes: vec![Arc::new(wish)],
+        wishes: vec![Arc::new(spec)],
         items: vec![item],
         gang: None,
     };
@@ -54,10 +54,10 @@ fn hold(cell: &mut Cell, n: u8, host: u8, priority: i16, cpus: u64) {
 
 fn displace(cell: &Cell, demand: &Demand) -> Option<(HostId, Vec<Victim>)> {
     let labels = BTreeMap::new();
-    let ask = PlacementQuery::start(ENDPOINT, demand, &labels, None, store_id(100));
-    let mut mirror = PlacementIndex::new(Arc::new(cell.fleet.clone()));
-    assert_eq!(mirror.decide(&ask), None);
-    mirror.displace(&ask).map(|(place, victims)| (place.host, victims))
+    let query = PlacementQuery::start(ENDPOINT, demand, &labels, None, store_id(100));
+    let mut index = PlacementIndex::new(Arc::new(cell.fleet.clone()));
+    assert_eq!(index.decide(&query), None);
+    index.displace(&query).map(|(place, victims)| (place.host, victims))
 }
 
 fn vms(ids: &[u8]) -> Vec<Victim> {
@@ -69,7 +69,7 @@ fn urgent(cpus: u64) -> Demand {
 }
 
 #[test]
-fn the_fewest_give_way_even_if_they_are_more_important() {
+fn fewest_victims_are_chosen_even_if_higher_priority() {
     let mut cell = cell(2);
     for n in 1..=4 {
         run(&mut cell, n, 1, 0, 1);
@@ -81,7 +81,7 @@ fn the_fewest_give_way_even_if_they_are_more_important() {
 }
 
 #[test]
-fn of_as_many_the_least_important_then_the_smallest_give_way() {
+fn equal_victim_counts_are_ranked_by_priority_then_size() {
     let mut cell = cell(2);
     run(&mut cell, 1, 1, 10, 2);
     run(&mut cell, 2, 1, 20, 2);
@@ -92,7 +92,7 @@ fn of_as_many_the_least_important_then_the_smallest_give_way() {
 }
 
 #[test]
-fn none_of_the_same_priority_gives_way_nor_where_the_policy_forbids_it() {
+fn no_preemption_of_equal_priority_or_if_policy_forbids() {
     let mut cell = cell(1);
     run(&mut cell, 1, 1, 100, 4);
     assert_eq!(displace(&cell, &urgent(1)), None);
@@ -102,17 +102,17 @@ fn none_of_the_same_priority_gives_way_nor_where_the_policy_forbids_it() {
 }
 
 #[test]
-fn for_a_reservation_only_reservations_give_way() {
+fn reservation_preempts_only_other_reservations() {
     let mut cell = cell(2);
     run(&mut cell, 1, 1, 0, 4);
     hold(&mut cell, 2, 2, 0, 2);
     hold(&mut cell, 3, 2, 0, 2);
-    let wish = PlacementSpec {
+    let spec = PlacementSpec {
         demand: Demand { disk: berth_model::Bytes::ZERO, ..urgent(3) },
         labels: BTreeMap::new(),
     };
-    let mut mirror = PlacementIndex::new(Arc::new(cell.fleet.clone()));
-    let (place, victims) = mirror.displace(&PlacementQuery::hold(ENDPOINT, &wish)).unwrap();
+    let mut index = PlacementIndex::new(Arc::new(cell.fleet.clone()));
+    let (place, victims) = index.displace(&PlacementQuery::hold(ENDPOINT, &spec)).unwrap();
     assert_eq!(place.host, host_id(2));
     let both = [2, 3].map(|n| Victim::Reservation(ReservationId::from_bytes([n; 16])));
     assert_eq!(victims, both);
@@ -123,7 +123,7 @@ proptest! {
 
     /// Compares with a brute-force search over all subsets of each host's container VMs.
     #[test]
-    fn no_smaller_set_would_do(
+    fn chosen_victim_set_is_minimal(
         running in prop::collection::vec((1..3_u8, 0..3_i16, 1..4_u64, 1..3_u64), 1..7),
         cpus in 1..5_u64,
         gib in 1..5_u64,
@@ -142,9 +142,9 @@ proptest! {
         }
         let demand = Demand { priority: 100, ..sized(cpus, gib) };
         let labels = BTreeMap::new();
-        let ask = PlacementQuery::start(ENDPOINT, &demand, &labels, None, store_id(100));
-        let mut mirror = PlacementIndex::new(Arc::new(cell.fleet.clone()));
-        if mirror.decide(&ask).is_some() {
+        let query = PlacementQuery::start(ENDPOINT, &demand, &labels, None, store_id(100));
+        let mut index = PlacementIndex::new(Arc::new(cell.fleet.clone()));
+        if index.decide(&query).is_some() {
             return Ok(());
         }
         let mut best: Option<(usize, i16)> = None;
@@ -159,14 +159,14 @@ proptest! {
             let Some((_, host, _)) = chosen.first().copied().filter(|_| one_host) else { continue };
             let ids: Vec<u8> = chosen.iter().map(|(n, ..)| *n).collect();
             let freed = cell.fleet.without(&vms(&ids));
-            let matched = ask.matched(&freed);
-            if freed.admit(freed.host(host_id(host)).unwrap(), &ask.wish(&matched)).is_ok() {
+            let matched = query.matched(&freed);
+            if freed.admit(freed.host(host_id(host)).unwrap(), &query.admission_request(&matched)).is_ok() {
                 let highest = chosen.iter().map(|(.., priority)| *priority).max().unwrap();
                 let harm = (chosen.len(), highest);
                 best = Some(best.map_or(harm, |best| best.min(harm)));
             }
         }
-        let found = mirror.displace(&ask).map(|(_, victims)| {
+        let found = index.displace(&query).map(|(_, victims)| {
             let priority = |victim: &Victim| match victim {
                 Victim::ContainerVm(id) => {
                     cell.fleet.container(*id).unwrap().spec.demand.priority

@@ -54,13 +54,13 @@ fn quota(cell: &mut Cell, quota: Quota) {
 
 fn relaxation(cell: &Cell, demand: &Demand) -> Option<Relaxation> {
     let (labels, image) = (Labels::new(), image());
-    let ask = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
-    assert_eq!(scan::decide(&cell.fleet, &Guides::default(), &ask), None);
-    explain(&cell.fleet, &ask, 10).relaxation
+    let query = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
+    assert_eq!(scan::decide(&cell.fleet, &Guides::default(), &query), None);
+    explain(&cell.fleet, &query, 10).relaxation
 }
 
 #[test]
-fn the_rule_that_is_in_the_way_is_named() {
+fn relaxation_names_blocking_rule() {
     let mut cell = Cell::shared(2);
     rule(&mut cell, 1, RuleKind::Apart { scope: Scope::Host, unless_same: None });
     cell.run(1, 1);
@@ -70,7 +70,7 @@ fn the_rule_that_is_in_the_way_is_named() {
 }
 
 #[test]
-fn a_full_cell_needs_one_more_host() {
+fn full_cell_suggests_one_more_host() {
     let mut cell = Cell::shared(2);
     for n in [1, 2] {
         cell.create(n, 100, sized(4, 4));
@@ -81,7 +81,7 @@ fn a_full_cell_needs_one_more_host() {
 }
 
 #[test]
-fn a_domain_that_is_short_of_hosts_is_named() {
+fn relaxation_names_fault_domain_that_needs_another_host() {
     let mut cell = Cell::new();
     for n in [1, 2] {
         let mut facts = facts(n, "main", &[100]);
@@ -97,13 +97,13 @@ fn a_domain_that_is_short_of_hosts_is_named() {
     let web = Selector { terms: vec![Term::Exists("app".to_owned())] };
     rule_for(&mut cell, 1, web, RuleKind::Together { scope: rack });
     let (demand, image) = (sized(1, 1), image());
-    let ask = PlacementQuery::run(ENDPOINT, &demand, &labels, Some(&image));
+    let query = PlacementQuery::run(ENDPOINT, &demand, &labels, Some(&image));
     let one_more = Relaxation::OneMoreHost { domain: "rack r1".to_owned() };
-    assert_eq!(explain(&cell.fleet, &ask, 10).relaxation, Some(one_more));
+    assert_eq!(explain(&cell.fleet, &query, 10).relaxation, Some(one_more));
 }
 
 #[test]
-fn the_quota_that_is_short_is_named_with_how_much_is_missing() {
+fn relaxation_names_exceeded_quota_and_missing_amount() {
     let mut cell = Cell::shared(1);
     quota(&mut cell, Quota { cpu: Some(MilliCpus(1500)), ..Quota::default() });
     cell.run(1, 1);
@@ -112,7 +112,7 @@ fn the_quota_that_is_short_is_named_with_how_much_is_missing() {
 }
 
 #[test]
-fn what_is_kept_for_a_loss_is_said() {
+fn refusal_for_failover_capacity_suggests_skipping_admission() {
     let mut cell = Cell::shared(2);
     let admission = Admission::Percentage { cpu: Permille(900), memory: Permille(900) };
     cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy: policy(admission) }).unwrap();
@@ -120,7 +120,7 @@ fn what_is_kept_for_a_loss_is_said() {
 }
 
 #[test]
-fn wishes_about_the_host_are_given_up_one_by_one() {
+fn each_host_constraint_can_be_relaxed() {
     let cell = Cell::shared(1);
     let network = Demand { networks: BTreeSet::from(["net".to_owned()]), ..sized(1, 1) };
     let expected = Relaxation::WithoutNetwork("net".to_owned());
@@ -140,7 +140,7 @@ fn wishes_about_the_host_are_given_up_one_by_one() {
 }
 
 #[test]
-fn disks_beside_the_delta_are_cut_and_freed_too() {
+fn extra_disks_can_be_shrunk_or_lose_datastore_labels() {
     let cell = Cell::shared(1);
     let disk = |size, label: Option<&str>| DiskDemand {
         name: "data".to_owned(),
@@ -148,9 +148,9 @@ fn disks_beside_the_delta_are_cut_and_freed_too() {
         labels: label.map(|value| ("tier".to_owned(), value.to_owned())).into_iter().collect(),
         datastore: None,
     };
-    let whole = cell.fleet.free_on_datastore(cell.fleet.datastore(store_id(100)).unwrap());
+    let free = cell.fleet.free_on_datastore(cell.fleet.datastore(store_id(100)).unwrap());
     let with = |disk| Demand { disk: Bytes::ZERO, disks: vec![disk], ..sized(1, 1) };
-    let large = with(disk(whole + Bytes::gib(3), None));
+    let large = with(disk(free + Bytes::gib(3), None));
     assert_eq!(relaxation(&cell, &large), Some(Relaxation::LessDisk(Bytes::gib(3))));
     let picky = with(disk(Bytes::gib(1), Some("nvme")));
     assert_eq!(relaxation(&cell, &picky), Some(Relaxation::AnyDatastore));
@@ -199,8 +199,8 @@ fn helps(cell: &Cell, demand: &Demand, relaxation: &Relaxation) -> bool {
             }
         }
     }
-    let ask = PlacementQuery::run(endpoint, &demand, &labels, Some(&image));
-    scan::decide(&fleet, &Guides::default(), &ask).is_some()
+    let query = PlacementQuery::run(endpoint, &demand, &labels, Some(&image));
+    scan::decide(&fleet, &Guides::default(), &query).is_some()
 }
 
 fn change(fleet: &mut Fleet, body: CommandBody) {
@@ -220,13 +220,13 @@ fn with_one_more(fleet: &Fleet, demand: &Demand, domain: &str) -> bool {
         .map(|host| host.id)
         .collect();
     hosts.into_iter().any(|like| {
-        let (larger, _) = fleet.with_one_like(like).unwrap();
-        let ask = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
-        scan::decide(&larger, &Guides::default(), &ask).is_some()
+        let (larger, _) = fleet.with_additional_host(like).unwrap();
+        let query = PlacementQuery::run(ENDPOINT, demand, &labels, Some(&image));
+        scan::decide(&larger, &Guides::default(), &query).is_some()
     })
 }
 
-fn wanted() -> impl Strategy<Value = Demand> {
+fn any_demand() -> impl Strategy<Value = Demand> {
     let pins = (any::<Option<bool>>(), any::<bool>(), any::<bool>());
     let rare = (
         prop::option::weighted(0.2, 1..3_u8),
@@ -263,7 +263,7 @@ fn wanted() -> impl Strategy<Value = Demand> {
 
 proptest! {
     #[test]
-    fn a_suggested_change_lets_the_request_in_and_counts_add_up(
+    fn suggested_relaxation_admits_request_and_refusal_counts_add_up(
         hosts in prop::collection::vec(
             (0..5_u64, 0..5_u64, any::<bool>(), 0..3_u8, 0..2_u64, 0..3_u8),
             0..5,
@@ -272,7 +272,7 @@ proptest! {
         kept in prop::option::weighted(0.3, 100..900_u32),
         limit in prop::option::weighted(0.3, 1..4_u64),
         runs in 0..3_u8,
-        demand in wanted(),
+        demand in any_demand(),
     ) {
         let mut cell = Cell::shared(0);
         for (n, (cpus, gib, main, stores, gpus, rack)) in (1..).zip(&hosts) {
@@ -299,8 +299,8 @@ proptest! {
         for n in 1..=runs {
             let (labels, image) = (Labels::new(), image());
             let small = sized(1, 1);
-            let ask = PlacementQuery::run(ENDPOINT, &small, &labels, Some(&image));
-            if let Some(place) = scan::decide(&cell.fleet, &Guides::default(), &ask) {
+            let query = PlacementQuery::run(ENDPOINT, &small, &labels, Some(&image));
+            if let Some(place) = scan::decide(&cell.fleet, &Guides::default(), &query) {
                 cell.create(n, place.delta.unwrap().as_bytes()[0], small);
                 cell.start(n, place.host.as_bytes()[0]);
             }
@@ -313,8 +313,8 @@ proptest! {
         let containers = limit.map(|limit| limit as u32);
         quota(&mut cell, Quota { cpu: limit.map(MilliCpus::whole), containers, ..Quota::default() });
         let (labels, image) = (Labels::new(), image());
-        let ask = PlacementQuery::run(ENDPOINT, &demand, &labels, Some(&image));
-        if let Ok(place) = super::decide(&cell.fleet, &ask) {
+        let query = PlacementQuery::run(ENDPOINT, &demand, &labels, Some(&image));
+        if let Ok(place) = super::decide(&cell.fleet, &query) {
             prop_assert!(demand.host.is_none_or(|wanted| wanted == place.host));
             let chosen = place.delta.unwrap();
             prop_assert!(demand.datastore.is_none_or(|wanted| wanted == chosen));
@@ -322,7 +322,7 @@ proptest! {
             prop_assert!(host.facts.datastores.contains_key(&chosen));
             return Ok(());
         }
-        let explanation = explain(&cell.fleet, &ask, 3);
+        let explanation = explain(&cell.fleet, &query, 3);
         prop_assert_eq!(explanation.considered as usize, hosts.len());
         prop_assert_eq!(explanation.refused.values().sum::<u32>(), explanation.considered);
         prop_assert!(explanation.hosts.len() <= 3);

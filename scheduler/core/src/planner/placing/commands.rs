@@ -1,6 +1,6 @@
 //! Batches decisions into `Reserve` commands, and routes the commands' results back to the jobs.
 
-use super::job::{JobUnit, OrderedSpec, PlacementAttempt, PlacementJob, may_differ};
+use super::job::{JobUnit, OrderedSpec, PlacementAttempt, PlacementJob, is_retryable};
 use super::request::{PlaceFailure, PlaceItemRequest, PlaceMode, PlacedItem};
 use super::slab::{Slab, SlabKey};
 use super::worker::{Now, PlacementWorker};
@@ -29,15 +29,15 @@ pub struct ReserveProposal {
 #[derive(Debug)]
 pub(super) struct ReserveBatch {
     reserve: Box<Reserve>,
-    held: Vec<BatchItem>,
+    entries: Vec<BatchItem>,
     gang: bool,
     /// The index's fleet already reflects this command, so its tickets are settled.
-    shown: bool,
+    is_reflected: bool,
 }
 
 impl ReserveBatch {
     pub(super) fn len(&self) -> usize {
-        self.held.len()
+        self.entries.len()
     }
 }
 
@@ -54,13 +54,13 @@ struct BatchItem {
 /// A batch under construction.
 #[derive(Default)]
 pub(super) struct BatchBuilder {
-    wishes: Vec<Arc<PlacementSpec>>,
+    specs: Vec<Arc<PlacementSpec>>,
     positions: BTreeMap<OrderedSpec, u32>,
     /// The previous item's spec and its position, cached because consecutive items usually share a
     /// spec.
     last: Option<(Arc<PlacementSpec>, u32)>,
     items: Vec<ReserveItem>,
-    held: Vec<BatchItem>,
+    entries: Vec<BatchItem>,
     /// The job that preempted last, and its victims.
     victims: Option<(SlabKey, Vec<Victim>)>,
     bytes: usize,
@@ -98,21 +98,21 @@ impl BatchBuilder {
     pub fn push<R>(&mut self, jobs: &mut Slab<PlacementJob<R>>, decided: Decided) {
         let Decided { attempt, item, place, victims, ticket } = decided;
         let Some(job) = jobs.get_mut(attempt.key) else { return };
-        let wanted = job.wanted.items[item as usize];
-        let wish = self.position(job.wish(wanted.wish));
-        let hold_ms = match job.wanted.mode {
+        let request = job.request.items[item as usize];
+        let spec_position = self.position(job.spec(request.wish));
+        let hold_ms = match job.request.mode {
             PlaceMode::Hold { hold_ms } => hold_ms,
             PlaceMode::Decide => return,
         };
-        job.sent += 1;
+        job.in_flight += 1;
         if !victims.is_empty() {
             self.victims = Some((attempt.key, [self.victims_of(attempt.key), &victims].concat()));
         }
         self.deadline = self.deadline.max(job.deadline);
         self.bytes += ITEM_BYTES + ID_BYTES * (place.disks.len() + victims.len());
-        let (id, endpoint) = (wanted.id, wanted.endpoint);
-        self.items.push(ReserveItem { id, wish, endpoint, place, hold_ms, victims });
-        self.held.push(BatchItem {
+        let (id, endpoint) = (request.id, request.endpoint);
+        self.items.push(ReserveItem { id, wish: spec_position, endpoint, place, hold_ms, victims });
+        self.entries.push(BatchItem {
             key: attempt.key,
             item,
             tries: attempt.tries,
@@ -120,19 +120,19 @@ impl BatchBuilder {
         });
     }
 
-    fn position(&mut self, wish: &Arc<PlacementSpec>) -> u32 {
+    fn position(&mut self, spec: &Arc<PlacementSpec>) -> u32 {
         if let Some((last, position)) = &self.last
-            && Arc::ptr_eq(last, wish)
+            && Arc::ptr_eq(last, spec)
         {
             return *position;
         }
-        let next = u32::try_from(self.wishes.len()).expect("a batch is small");
-        let position = *self.positions.entry(OrderedSpec(Arc::clone(wish))).or_insert(next);
+        let next = u32::try_from(self.specs.len()).expect("a batch is small");
+        let position = *self.positions.entry(OrderedSpec(Arc::clone(spec))).or_insert(next);
         if position == next {
-            self.bytes += berth_wire::codec::encode(wish).len();
-            self.wishes.push(Arc::clone(wish));
+            self.bytes += berth_wire::codec::encode(spec).len();
+            self.specs.push(Arc::clone(spec));
         }
-        self.last = Some((Arc::clone(wish), position));
+        self.last = Some((Arc::clone(spec), position));
         position
     }
 }
@@ -158,22 +158,22 @@ impl<R> PlacementWorker<R> {
     /// Encodes the decisions as a `Reserve` command, and tracks the batch until its outcome is
     /// reported.
     pub(super) fn dispatch(&mut self, builder: BatchBuilder, gang: Option<GangId>, now: Now) {
-        let Some(first) = builder.held.first().map(|taken| taken.key) else { return };
-        let same = builder.held.iter().all(|taken| taken.key == first);
+        let Some(first) = builder.entries.first().map(|entry| entry.key) else { return };
+        let same = builder.entries.iter().all(|entry| entry.key == first);
         let Some(job) = self.jobs.get(first) else { return };
-        let wanted = &job.wanted;
+        let request = &job.request;
         let (principal, traceparent) = if same {
-            (wanted.principal.clone(), wanted.traceparent.clone())
+            (request.principal.clone(), request.traceparent.clone())
         } else {
             (Principal::Scheduler(self.limits.replica), None)
         };
         let left = builder.deadline.saturating_sub(now.ms);
         let reserve = Reserve {
             planned: Planned {
-                at: self.mirror.as_ref().map_or(0, |mirror| mirror.fleet().index()),
+                at: self.index.as_ref().map_or(0, |index| index.fleet().index()),
                 by: self.limits.planner,
             },
-            wishes: builder.wishes,
+            wishes: builder.specs,
             items: builder.items,
             gang,
         };
@@ -181,7 +181,7 @@ impl<R> PlacementWorker<R> {
             principal,
             // The API listener has already authorized the endpoint of each item.
             endpoint: EndpointId::SYSTEM,
-            request: RequestId::from_bytes(*wanted.request_id.as_bytes()),
+            request: RequestId::from_bytes(*request.request_id.as_bytes()),
             traceparent,
             // Each item's id serves as its idempotency key.
             key: None,
@@ -194,75 +194,77 @@ impl<R> PlacementWorker<R> {
         let number = self.next_batch;
         self.next_batch += 1;
         let gang = gang.is_some();
-        self.batches
-            .insert(number, ReserveBatch { reserve, held: builder.held, gang, shown: false });
+        self.batches.insert(
+            number,
+            ReserveBatch { reserve, entries: builder.entries, gang, is_reflected: false },
+        );
         self.proposals.push(ReserveProposal { number, bytes, left });
     }
 
     /// Records the outcome of a command. If the command was applied, `fleet` must include it.
     pub fn settle(&mut self, number: u64, outcome: ReserveOutcome, fleet: &Arc<Fleet>, now: Now) {
         let Some(batch) = self.batches.remove(&number) else { return };
-        let ReserveBatch { reserve, mut held, gang, .. } = batch;
-        for ticket in held.iter_mut().filter_map(|taken| taken.ticket.take()) {
+        let ReserveBatch { reserve, mut entries, gang, .. } = batch;
+        for ticket in entries.iter_mut().filter_map(|entry| entry.ticket.take()) {
             self.drop_ticket(ticket);
         }
         self.follow(fleet);
         match outcome {
             ReserveOutcome::Answered { index, answer: Ok(Change::Reserved { items }) }
-                if items.len() == held.len() =>
+                if items.len() == entries.len() =>
             {
                 if gang && items.iter().any(Result::is_err) {
                     let why = items.into_iter().find_map(Result::err);
-                    self.gang_rejected(held, why.map(broken_by));
+                    self.gang_rejected(entries, why.map(root_cause));
                 } else {
-                    self.answered(held, *reserve, items, index);
+                    self.answered(entries, *reserve, items, index);
                 }
             }
             ReserveOutcome::Answered { answer: Err(rejection), .. } => {
-                self.rejected(held, &rejection)
+                self.rejected(entries, &rejection)
             }
             ReserveOutcome::Answered { .. } | ReserveOutcome::Unknown => {
-                self.again(held, |job| {
-                    job.doubt = true;
-                    job.trouble = PlaceFailure::Unknown;
+                self.requeue(entries, |job| {
+                    job.has_unknown_outcome = true;
+                    job.failure = PlaceFailure::Unknown;
                 });
             }
             // These failures need an operator or are permanent, so fail without retrying.
             ReserveOutcome::Refused(
-                trouble @ (PlaceFailure::LowSpace | PlaceFailure::TooLarge | PlaceFailure::Stopped),
+                failure @ (PlaceFailure::LowSpace | PlaceFailure::TooLarge | PlaceFailure::Stopped),
             ) => {
-                for key in self.give_back(held) {
+                for key in self.finish_items(entries) {
                     if let Some(job) = self.jobs.get_mut(key) {
-                        job.trouble = trouble.clone();
+                        job.failure = failure.clone();
                     }
                     self.give_up(key);
                 }
             }
-            ReserveOutcome::Refused(trouble) => {
+            ReserveOutcome::Refused(failure) => {
                 self.paused_until = now.ms + PAUSE_MS;
-                self.again(held, |job| job.trouble = trouble.clone());
+                self.requeue(entries, |job| job.failure = failure.clone());
             }
         }
     }
 
     fn answered(
         &mut self,
-        held: Vec<BatchItem>,
+        entries: Vec<BatchItem>,
         reserve: Reserve,
         items: Vec<Result<ReservationId, Rejection>>,
         index: u64,
     ) {
         let mut conflicts = false;
-        held.iter().for_each(|taken| self.sent_back(taken.key));
-        for ((taken, item), answer) in held.into_iter().zip(reserve.items).zip(items) {
-            let BatchItem { key, item: position, tries, ticket: _ } = taken;
+        entries.iter().for_each(|entry| self.finish_item(entry.key));
+        for ((entry, item), answer) in entries.into_iter().zip(reserve.items).zip(items) {
+            let BatchItem { key, item: position, tries, ticket: _ } = entry;
             match answer {
                 Ok(id) => {
                     self.counts.held += 1;
-                    let placed = self.as_held(id, item.place, item.victims);
+                    let placed = self.actual_placement(id, item.place, item.victims);
                     self.answer_item(key, position, Ok(placed), index);
                 }
-                Err(rejection) if may_differ(&rejection) && tries < TRIES_MAX => {
+                Err(rejection) if is_retryable(&rejection) && tries < TRIES_MAX => {
                     conflicts = true;
                     self.counts.conflicts += 1;
                     let tries = tries + 1;
@@ -275,82 +277,84 @@ impl<R> PlacementWorker<R> {
             }
         }
         if conflicts {
-            self.hopes.note_dropped();
+            self.requeue_triggers.note_dropped();
         }
     }
 
     /// Fails a job after a rejection that no retry can fix. Reports `Unknown` if the job may hold
     /// reservations anyway, unless its ids belong to another request.
     fn reject(&mut self, key: SlabKey, rejection: Rejection) {
-        let is_others = matches!(rejection, Rejection::OtherReservation(_));
-        let trouble = if !is_others && self.holds(key) {
+        let is_foreign_id = matches!(rejection, Rejection::OtherReservation(_));
+        let failure = if !is_foreign_id && self.may_hold_reservations(key) {
             PlaceFailure::Unknown
         } else {
             PlaceFailure::Rejected(rejection)
         };
-        self.fail(key, trouble);
+        self.fail(key, failure);
     }
 
     /// Whether any command of the job has created a reservation or may still do so.
-    fn holds(&self, key: SlabKey) -> bool {
-        let (Some(job), Some(mirror)) = (self.jobs.get(key), &self.mirror) else { return false };
+    fn may_hold_reservations(&self, key: SlabKey) -> bool {
+        let (Some(job), Some(index)) = (self.jobs.get(key), &self.index) else { return false };
         let is_held = |item: &PlaceItemRequest| {
-            let held = mirror.fleet().reservation(item.id);
-            held.is_some_and(|held| held.meta.endpoint == item.endpoint)
+            let reservation = index.fleet().reservation(item.id);
+            reservation.is_some_and(|reservation| reservation.meta.endpoint == item.endpoint)
         };
-        job.doubt || job.sent > 0 || job.wanted.items.iter().any(is_held)
+        job.has_unknown_outcome || job.in_flight > 0 || job.request.items.iter().any(is_held)
     }
 
     /// Returns the reservation's actual placement. If two requests used the same id, the earlier
     /// request determined it.
-    pub(super) fn as_held(
+    pub(super) fn actual_placement(
         &self,
         id: ReservationId,
         place: Placement,
         victims: Vec<Victim>,
     ) -> PlacedItem {
-        let found = self.mirror.as_ref().and_then(|mirror| mirror.fleet().reservation(id));
+        let found = self.index.as_ref().and_then(|index| index.fleet().reservation(id));
         match found {
-            Some(held) if held.place != place => {
-                PlacedItem { place: held.place.clone(), reservation: Some(id), victims: Vec::new() }
-            }
+            Some(reservation) if reservation.place != place => PlacedItem {
+                place: reservation.place.clone(),
+                reservation: Some(id),
+                victims: Vec::new(),
+            },
             Some(_) | None => PlacedItem { place, reservation: Some(id), victims },
         }
     }
 
     /// Releases the decisions of a batch that was never proposed.
     pub(super) fn withdraw(&mut self, mut builder: BatchBuilder) {
-        for ticket in builder.held.iter_mut().filter_map(|taken| taken.ticket.take()) {
+        for ticket in builder.entries.iter_mut().filter_map(|entry| entry.ticket.take()) {
             self.drop_ticket(ticket);
         }
-        self.give_back(builder.held);
+        self.finish_items(builder.entries);
     }
 
     /// Settles the tickets of commands that `fleet` already reflects. Their results arrive slightly
     /// later, and double counting until then could refuse a request that fits.
-    pub(super) fn let_shown_go(&mut self, fleet: &Fleet) {
-        let Some(mirror) = &mut self.mirror else { return };
-        for batch in self.batches.values_mut().filter(|batch| !batch.shown) {
+    pub(super) fn settle_reflected_batches(&mut self, fleet: &Fleet) {
+        let Some(index) = &mut self.index else { return };
+        for batch in self.batches.values_mut().filter(|batch| !batch.is_reflected) {
             let mut items = batch.reserve.items.iter();
-            let shows = |item: Option<&ReserveItem>| {
+            let is_reserved = |item: Option<&ReserveItem>| {
                 item.is_some_and(|item| fleet.reservation(item.id).is_some())
             };
             // Rejected items have no reservation, so check both the first and the last item.
-            batch.shown = shows(items.next()) || shows(items.next_back());
-            if batch.shown {
-                for ticket in batch.held.iter_mut().filter_map(|taken| taken.ticket.take()) {
-                    mirror.settle(ticket);
+            batch.is_reflected = is_reserved(items.next()) || is_reserved(items.next_back());
+            if batch.is_reflected {
+                for ticket in batch.entries.iter_mut().filter_map(|entry| entry.ticket.take()) {
+                    index.settle(ticket);
                 }
             }
         }
     }
 
-    fn gang_rejected(&mut self, held: Vec<BatchItem>, why: Option<Rejection>) {
-        self.counts.conflicts += held.len() as u64;
-        let differs = why.as_ref().is_none_or(may_differ);
-        let tries = held.iter().map(|taken| taken.tries).max().unwrap_or_default();
-        let keys = self.give_back(held);
-        self.hopes.note_dropped();
+    fn gang_rejected(&mut self, entries: Vec<BatchItem>, why: Option<Rejection>) {
+        self.counts.conflicts += entries.len() as u64;
+        let differs = why.as_ref().is_none_or(is_retryable);
+        let tries = entries.iter().map(|entry| entry.tries).max().unwrap_or_default();
+        let keys = self.finish_items(entries);
+        self.requeue_triggers.note_dropped();
         for key in keys {
             match &why {
                 Some(rejection) if !differs || tries >= TRIES_MAX => {
@@ -368,21 +372,21 @@ impl<R> PlacementWorker<R> {
     }
 
     /// Handles the rejection of a whole command, because of its deadline or its content.
-    fn rejected(&mut self, held: Vec<BatchItem>, rejection: &Rejection) {
-        if may_differ(rejection) {
-            self.again(held, |job| job.trouble = PlaceFailure::Full);
+    fn rejected(&mut self, entries: Vec<BatchItem>, rejection: &Rejection) {
+        if is_retryable(rejection) {
+            self.requeue(entries, |job| job.failure = PlaceFailure::Full);
             return;
         }
-        for key in self.give_back(held) {
+        for key in self.finish_items(entries) {
             self.reject(key, rejection.clone());
         }
     }
 
     /// Requeues all items of a batch, after calling `note` on each of their jobs.
-    fn again(&mut self, held: Vec<BatchItem>, note: impl Fn(&mut PlacementJob<R>)) {
+    fn requeue(&mut self, entries: Vec<BatchItem>, note: impl Fn(&mut PlacementJob<R>)) {
         let attempts: Vec<_> =
-            held.iter().map(|taken| (taken.key, taken.item, taken.tries)).collect();
-        for key in self.give_back(held) {
+            entries.iter().map(|entry| (entry.key, entry.item, entry.tries)).collect();
+        for key in self.finish_items(entries) {
             if let Some(job) = self.jobs.get_mut(key) {
                 note(job);
             }
@@ -396,29 +400,29 @@ impl<R> PlacementWorker<R> {
             }
             self.queue(PlacementAttempt { tries, ..PlacementAttempt::new(key, unit) });
         }
-        self.hopes.note_dropped();
+        self.requeue_triggers.note_dropped();
     }
 
     /// Marks the items as not in flight. Returns the keys of their jobs, without duplicates.
-    fn give_back(&mut self, held: Vec<BatchItem>) -> Vec<SlabKey> {
+    fn finish_items(&mut self, entries: Vec<BatchItem>) -> Vec<SlabKey> {
         let mut keys = Vec::new();
-        for taken in held {
-            self.sent_back(taken.key);
-            keys.push(taken.key);
+        for entry in entries {
+            self.finish_item(entry.key);
+            keys.push(entry.key);
         }
         keys.sort_unstable();
         keys.dedup();
         keys
     }
 
-    fn sent_back(&mut self, key: SlabKey) {
+    fn finish_item(&mut self, key: SlabKey) {
         if let Some(job) = self.jobs.get_mut(key) {
-            job.sent -= 1;
+            job.in_flight -= 1;
         }
     }
 }
 
 /// Unwraps `GangBroken` to the rejection of the item that caused the gang to fail.
-fn broken_by(rejection: Rejection) -> Rejection {
+fn root_cause(rejection: Rejection) -> Rejection {
     if let Rejection::GangBroken(why) = rejection { *why } else { rejection }
 }

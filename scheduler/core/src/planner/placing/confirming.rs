@@ -14,7 +14,7 @@ pub(super) struct Confirming {
     /// The fleet is confirmed current for all jobs up to this arrival number.
     confirmed: u64,
     /// A confirmation is in progress for the jobs up to this arrival number.
-    asked: Option<u64>,
+    requested: Option<u64>,
     waiting: Vec<PlacementAttempt>,
 }
 
@@ -26,7 +26,7 @@ impl<R> PlacementWorker<R> {
         if !self.limits.confirms || job.arrival <= self.confirming.confirmed {
             return true;
         }
-        job.trouble = PlaceFailure::NoLeader;
+        job.failure = PlaceFailure::NoLeader;
         self.confirming.waiting.push(attempt);
         false
     }
@@ -35,9 +35,9 @@ impl<R> PlacementWorker<R> {
     /// has reached it, and then call [`Self::confirm`]. Only one confirmation is in progress at a
     /// time.
     pub fn wants_confirmation(&mut self) -> bool {
-        let wants = self.confirming.asked.is_none() && !self.confirming.waiting.is_empty();
+        let wants = self.confirming.requested.is_none() && !self.confirming.waiting.is_empty();
         if wants {
-            self.confirming.asked = Some(self.arrivals);
+            self.confirming.requested = Some(self.arrivals);
         }
         wants
     }
@@ -45,23 +45,23 @@ impl<R> PlacementWorker<R> {
     /// Completes a confirmation. `Ok` means that the fleet includes everything committed before the
     /// confirmation was requested.
     pub fn confirm(&mut self, outcome: &Result<(), PlaceFailure>) {
-        let Some(asked) = self.confirming.asked.take() else { return };
+        let Some(requested) = self.confirming.requested.take() else { return };
         if outcome.is_ok() {
-            self.confirming.confirmed = asked;
+            self.confirming.confirmed = requested;
         }
         for attempt in std::mem::take(&mut self.confirming.waiting) {
             let Some(job) = self.jobs.get_mut(attempt.key) else { continue };
-            if job.arrival > asked {
+            if job.arrival > requested {
                 self.confirming.waiting.push(attempt);
                 continue;
             }
             match outcome {
                 Ok(()) => {
-                    job.trouble = PlaceFailure::Full;
+                    job.failure = PlaceFailure::Full;
                     self.queue(attempt);
                 }
-                Err(trouble) => {
-                    job.trouble = trouble.clone();
+                Err(failure) => {
+                    job.failure = failure.clone();
                     self.give_up(attempt.key);
                 }
             }

@@ -30,30 +30,31 @@ struct UnplacedItem {
 }
 
 pub(super) fn class_of<R>(job: &PlacementJob<R>, item: &PlaceItemRequest) -> AttemptClass {
-    AttemptClass::Shape(item.endpoint, OrderedSpec(Arc::clone(job.wish(item.wish))))
+    AttemptClass::Shape(item.endpoint, OrderedSpec(Arc::clone(job.spec(item.wish))))
 }
 
 /// Finds a placement and takes a ticket for it. `item` is only copied to the result.
 /// `earlier_victims` are the victims of earlier items in the same command.
 fn find(
-    mirror: &mut PlacementIndex,
-    wanted: &PlaceItemRequest,
-    wish: &PlacementSpec,
+    index: &mut PlacementIndex,
+    request: &PlaceItemRequest,
+    spec: &PlacementSpec,
     item: u32,
-    gone: &[Victim],
+    earlier_victims: &[Victim],
 ) -> Option<FoundPlacement> {
-    let ask = PlacementQuery::hold(wanted.endpoint, wish).with_id(wanted.id.as_bytes());
-    let (place, victims) = match gone {
-        [] => mirror.decide(&ask).map(|it| (it, Vec::new())).or_else(|| mirror.displace(&ask))?,
+    let query = PlacementQuery::hold(request.endpoint, spec).with_id(request.id.as_bytes());
+    let (place, victims) = match earlier_victims {
+        [] => index.decide(&query).map(|it| (it, Vec::new())).or_else(|| index.displace(&query))?,
         _ => {
             // The index still counts the earlier victims. That is merely conservative, unless
             // required rules count them.
-            let has_no_rule = mirror.matched(&ask).required.is_empty();
-            let free = has_no_rule.then(|| mirror.decide(&ask)).flatten();
-            free.map(|it| (it, Vec::new())).or_else(|| mirror.decide_without(&ask, gone))?
+            let has_no_rule = index.matched(&query).required.is_empty();
+            let free = has_no_rule.then(|| index.decide(&query)).flatten();
+            free.map(|it| (it, Vec::new()))
+                .or_else(|| index.decide_without(&query, earlier_victims))?
         }
     };
-    let ticket = mirror.take(&ask, &place);
+    let ticket = index.take(&query, &place);
     Some(FoundPlacement { item, place, victims, ticket })
 }
 
@@ -66,22 +67,25 @@ impl<R> PlacementWorker<R> {
         now: Now,
     ) {
         let Some(job) = self.jobs.get(attempt.key).filter(|job| job.is_open(item)) else { return };
-        let wanted = job.wanted.items[item as usize];
-        let wish = Arc::clone(job.wish(wanted.wish));
-        if job.doubt && self.already_held(attempt, item, &wanted) {
+        let request = job.request.items[item as usize];
+        let spec = Arc::clone(job.spec(request.wish));
+        if job.has_unknown_outcome && self.already_held(attempt, item, &request) {
             return;
         }
         self.refresh();
-        let Some(mirror) = &mut self.mirror else { return };
+        let Some(index) = &mut self.index else { return };
         self.counts.decided += 1;
-        match find(mirror, &wanted, &wish, item, builder.victims_of(attempt.key)) {
+        match find(index, &request, &spec, item, builder.victims_of(attempt.key)) {
             Some(FoundPlacement { place, victims, ticket, .. }) => {
                 builder.push(&mut self.jobs, Decided { attempt, item, place, victims, ticket });
                 if attempt.first_of_class {
-                    self.ask_next(&AttemptClass::Shape(wanted.endpoint, OrderedSpec(wish)));
+                    self.retry_next_in_class(&AttemptClass::Shape(
+                        request.endpoint,
+                        OrderedSpec(spec),
+                    ));
                 }
             }
-            None if self.already_held(attempt, item, &wanted) => {}
+            None if self.already_held(attempt, item, &request) => {}
             None if self.is_confirmed(attempt) => self.no_place(attempt, builder.len() > 0, now),
             None => {}
         }
@@ -93,15 +97,15 @@ impl<R> PlacementWorker<R> {
         &mut self,
         attempt: PlacementAttempt,
         item: u32,
-        wanted: &PlaceItemRequest,
+        request: &PlaceItemRequest,
     ) -> bool {
-        let Some(fleet) = self.mirror.as_ref().map(|mirror| mirror.fleet()) else { return false };
-        let Some(held) = fleet.reservation(wanted.id) else { return false };
-        if held.meta.endpoint != wanted.endpoint {
+        let Some(fleet) = self.index.as_ref().map(|index| index.fleet()) else { return false };
+        let Some(existing) = fleet.reservation(request.id) else { return false };
+        if existing.meta.endpoint != request.endpoint {
             return false;
         }
         let revision = fleet.index();
-        let (place, reservation) = (held.place.clone(), Some(wanted.id));
+        let (place, reservation) = (existing.place.clone(), Some(request.id));
         let placed = PlacedItem { place, reservation, victims: Vec::new() };
         if self.is_confirmed(attempt) {
             self.answer_item(attempt.key, item, Ok(placed), revision);
@@ -112,20 +116,20 @@ impl<R> PlacementWorker<R> {
     pub(super) fn decide_whole(&mut self, attempt: PlacementAttempt, builder_open: bool, now: Now) {
         let key = attempt.key;
         let Some(job) = self.jobs.get(key) else { return };
-        let (mode, gang) = (job.wanted.mode, job.wanted.gang);
-        if job.doubt && self.all_held(attempt) {
+        let (mode, gang) = (job.request.mode, job.request.gang);
+        if job.has_unknown_outcome && self.all_held(attempt) {
             return;
         }
         if mode == PlaceMode::Decide && !self.is_confirmed(attempt) {
             return;
         }
-        let (found, nowhere) = self.find_all(key);
+        let (found, unplaced) = self.find_all(key);
         match (mode, gang) {
-            (PlaceMode::Decide, None) => self.answer_dry_run(key, found, &nowhere),
-            (PlaceMode::Decide, Some(_)) if nowhere.is_empty() => {
-                self.answer_dry_run(key, found, &nowhere)
+            (PlaceMode::Decide, None) => self.answer_dry_run(key, found, &unplaced),
+            (PlaceMode::Decide, Some(_)) if unplaced.is_empty() => {
+                self.answer_dry_run(key, found, &unplaced)
             }
-            (PlaceMode::Hold { .. }, _) if nowhere.is_empty() => {
+            (PlaceMode::Hold { .. }, _) if unplaced.is_empty() => {
                 let mut builder = BatchBuilder::default();
                 for FoundPlacement { item, place, victims, ticket } in found {
                     let decided = Decided { attempt, item, place, victims, ticket };
@@ -139,14 +143,14 @@ impl<R> PlacementWorker<R> {
                     self.fail(key, PlaceFailure::TooLarge);
                 }
             }
-            (PlaceMode::Decide, Some(_)) => self.refuse_gang(key, found, &nowhere),
+            (PlaceMode::Decide, Some(_)) => self.refuse_gang(key, found, &unplaced),
             (PlaceMode::Hold { .. }, _) => {
                 if self.all_held(attempt) || !self.is_confirmed(attempt) {
                     self.drop_found(found);
                 } else if self.is_final(attempt, builder_open)
                     && self.jobs.get(key).is_some_and(|job| !job.waits(now.ms))
                 {
-                    self.refuse_gang(key, found, &nowhere);
+                    self.refuse_gang(key, found, &unplaced);
                 } else {
                     self.drop_found(found);
                     self.no_place(attempt, builder_open, now);
@@ -159,36 +163,36 @@ impl<R> PlacementWorker<R> {
     /// does not fit.
     fn find_all(&mut self, key: SlabKey) -> (Vec<FoundPlacement>, Vec<UnplacedItem>) {
         self.refresh();
-        let (mut found, mut nowhere, mut gone) = (Vec::new(), Vec::new(), Vec::new());
-        let (Some(job), Some(mirror)) = (self.jobs.get(key), &mut self.mirror) else {
-            return (found, nowhere);
+        let (mut found, mut unplaced, mut earlier_victims) = (Vec::new(), Vec::new(), Vec::new());
+        let (Some(job), Some(index)) = (self.jobs.get(key), &mut self.index) else {
+            return (found, unplaced);
         };
-        for (item, wanted) in (0..).zip(&job.wanted.items) {
+        for (item, request) in (0..).zip(&job.request.items) {
             self.counts.decided += 1;
-            match find(mirror, wanted, job.wish(wanted.wish), item, &gone) {
+            match find(index, request, job.spec(request.wish), item, &earlier_victims) {
                 Some(place) => {
-                    gone.extend(&place.victims);
+                    earlier_victims.extend(&place.victims);
                     found.push(place);
                 }
                 None => {
-                    nowhere.push(UnplacedItem { item, found_before: found.len() });
-                    if job.wanted.gang.is_some() {
+                    unplaced.push(UnplacedItem { item, found_before: found.len() });
+                    if job.request.gang.is_some() {
                         break;
                     }
                 }
             }
         }
-        (found, nowhere)
+        (found, unplaced)
     }
 
     /// Whether every item already has a reservation, because an earlier command of the gang was
     /// applied.
     fn all_held(&mut self, attempt: PlacementAttempt) -> bool {
-        let (Some(job), Some(mirror)) = (self.jobs.get(attempt.key), &self.mirror) else {
+        let (Some(job), Some(index)) = (self.jobs.get(attempt.key), &self.index) else {
             return false;
         };
-        let items = job.wanted.items.clone();
-        let fleet = mirror.fleet();
+        let items = job.request.items.clone();
+        let fleet = index.fleet();
         let held = items.iter().all(|item| {
             fleet.reservation(item.id).is_some_and(|held| held.meta.endpoint == item.endpoint)
         });
@@ -205,15 +209,15 @@ impl<R> PlacementWorker<R> {
         &mut self,
         key: SlabKey,
         found: Vec<FoundPlacement>,
-        nowhere: &[UnplacedItem],
+        unplaced: &[UnplacedItem],
     ) {
-        let revision = self.mirror.as_ref().map_or(0, |mirror| mirror.fleet().index());
+        let revision = self.index.as_ref().map_or(0, |index| index.fleet().index());
         // Items of the same shape share the explanation of the first such item.
         let mut explained: Vec<(AttemptClass, u64)> = Vec::new();
-        for UnplacedItem { item, found_before } in nowhere {
+        for UnplacedItem { item, found_before } in unplaced {
             self.counts.refused += 1;
             let Some(job) = self.jobs.get(key) else { break };
-            let class = class_of(job, &job.wanted.items[*item as usize]);
+            let class = class_of(job, &job.request.items[*item as usize]);
             let target = ExplainTarget::Item(key, *item);
             match explained.iter().find(|(known, _)| *known == class) {
                 Some((_, number)) => self.explaining.join(*number, target),
@@ -225,7 +229,7 @@ impl<R> PlacementWorker<R> {
             }
         }
         if let Some(job) = self.jobs.get_mut(key) {
-            job.true_at(revision);
+            job.raise_revision(revision);
         }
         for FoundPlacement { item, place, victims, ticket } in found {
             self.counts.told += 1;
@@ -235,8 +239,8 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    fn refuse_gang(&mut self, key: SlabKey, found: Vec<FoundPlacement>, nowhere: &[UnplacedItem]) {
-        if let Some(UnplacedItem { item, found_before }) = nowhere.first() {
+    fn refuse_gang(&mut self, key: SlabKey, found: Vec<FoundPlacement>, unplaced: &[UnplacedItem]) {
+        if let Some(UnplacedItem { item, found_before }) = unplaced.first() {
             self.counts.refused += 1;
             self.request_explanation(
                 key,
@@ -256,27 +260,27 @@ impl<R> PlacementWorker<R> {
         found: &[FoundPlacement],
         target: ExplainTarget,
     ) -> u64 {
-        let (Some(job), Some(mirror)) = (self.jobs.get(key), &self.mirror) else { return 0 };
+        let (Some(job), Some(index)) = (self.jobs.get(key), &self.index) else { return 0 };
         let before = found.iter().map(|found| {
-            let wanted = job.wanted.items[found.item as usize];
+            let request = job.request.items[found.item as usize];
             AssumedPlacement {
-                id: wanted.id,
-                endpoint: wanted.endpoint,
-                wish: Arc::clone(job.wish(wanted.wish)),
+                id: request.id,
+                endpoint: request.endpoint,
+                spec: Arc::clone(job.spec(request.wish)),
                 place: found.place.clone(),
                 victims: found.victims.clone(),
             }
         });
-        let wanted = job.wanted.items[item as usize];
-        let question = ExplainRequest {
-            fleet: Arc::clone(mirror.fleet()),
+        let request = job.request.items[item as usize];
+        let explain_request = ExplainRequest {
+            fleet: Arc::clone(index.fleet()),
             before: before.collect(),
-            id: wanted.id,
-            endpoint: wanted.endpoint,
-            wish: Arc::clone(job.wish(wanted.wish)),
-            hosts: job.wanted.explain_hosts,
+            id: request.id,
+            endpoint: request.endpoint,
+            spec: Arc::clone(job.spec(request.wish)),
+            hosts: job.request.explain_hosts,
         };
-        self.explaining.ask(question, target)
+        self.explaining.enqueue(explain_request, target)
     }
 
     /// Whether a refusal is final: no pending decision could still fail, or the item has been
@@ -288,7 +292,7 @@ impl<R> PlacementWorker<R> {
     /// Handles an attempt that found no placement: defers, parks or refuses it.
     fn no_place(&mut self, attempt: PlacementAttempt, builder_open: bool, now: Now) {
         if !self.is_final(attempt, builder_open) {
-            self.doubtful.push((self.next_batch + u64::from(builder_open), attempt));
+            self.tentative_refusals.push((self.next_batch + u64::from(builder_open), attempt));
             return;
         }
         let Some(job) = self.jobs.get(attempt.key) else { return };
@@ -298,16 +302,17 @@ impl<R> PlacementWorker<R> {
         }
         let (class, endpoint, position) = match attempt.unit {
             JobUnit::Item(item) => {
-                let wanted = &job.wanted.items[item as usize];
-                (class_of(job, wanted), wanted.endpoint, item)
+                let request = &job.request.items[item as usize];
+                (class_of(job, request), request.endpoint, item)
             }
             JobUnit::Whole => {
-                let first = job.wanted.items.first();
+                let first = job.request.items.first();
                 let endpoint = first.map_or(EndpointId::SYSTEM, |item| item.endpoint);
                 (AttemptClass::Whole(attempt.key), endpoint, 0)
             }
         };
-        let refused = ParkedRefusal { endpoint, kinds: ChangeKinds::ALL, at: self.hopes.now() };
+        let refused =
+            ParkedRefusal { endpoint, kinds: ChangeKinds::ALL, at: self.requeue_triggers.now() };
         self.parked.park(class, refused, (job.arrival, position), attempt);
     }
 
@@ -324,19 +329,19 @@ impl<R> PlacementWorker<R> {
                 );
             }
             JobUnit::Whole => {
-                let (found, nowhere) = self.find_all(attempt.key);
-                if nowhere.is_empty() {
+                let (found, unplaced) = self.find_all(attempt.key);
+                if unplaced.is_empty() {
                     // Capacity appeared at the last moment, so requeue the job to reserve it.
                     self.drop_found(found);
                     self.queue(attempt);
                 } else {
-                    self.refuse_gang(attempt.key, found, &nowhere);
+                    self.refuse_gang(attempt.key, found, &unplaced);
                 }
             }
         }
     }
 
-    fn ask_next(&mut self, class: &AttemptClass) {
+    fn retry_next_in_class(&mut self, class: &AttemptClass) {
         if let Some((_, next)) = self.parked.next(class) {
             self.queue(PlacementAttempt { first_of_class: true, refusals: 0, ..next });
         }
@@ -349,8 +354,8 @@ impl<R> PlacementWorker<R> {
     }
 
     pub(super) fn drop_ticket(&mut self, ticket: Ticket) {
-        if let Some(mirror) = &mut self.mirror {
-            mirror.settle(ticket);
+        if let Some(index) = &mut self.index {
+            index.settle(ticket);
             self.stale = true;
         }
     }

@@ -23,7 +23,7 @@ pub(super) struct ExplainRequest {
     /// Admission control can refuse one ID and admit another.
     pub id: ReservationId,
     pub endpoint: EndpointId,
-    pub wish: Arc<PlacementSpec>,
+    pub spec: Arc<PlacementSpec>,
     pub hosts: usize,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct ExplainRequest {
 pub(super) struct AssumedPlacement {
     pub id: ReservationId,
     pub endpoint: EndpointId,
-    pub wish: Arc<PlacementSpec>,
+    pub spec: Arc<PlacementSpec>,
     pub place: Placement,
     pub victims: Vec<Victim>,
 }
@@ -67,20 +67,20 @@ pub(super) struct ExplainQueue {
 impl ExplainQueue {
     /// Queues an explanation, or joins an equivalent queued one. Returns its number, for use with
     /// `join`.
-    pub fn ask(&mut self, question: ExplainRequest, target: ExplainTarget) -> u64 {
-        let class = AttemptClass::Shape(question.endpoint, OrderedSpec(Arc::clone(&question.wish)));
-        let known = (class, question.hosts);
-        let alone = !question.before.is_empty();
-        if !alone && let Some(number) = self.open.get(&known) {
+    pub fn enqueue(&mut self, request: ExplainRequest, target: ExplainTarget) -> u64 {
+        let class = AttemptClass::Shape(request.endpoint, OrderedSpec(Arc::clone(&request.spec)));
+        let key = (class, request.hosts);
+        let is_exclusive = !request.before.is_empty();
+        if !is_exclusive && let Some(number) = self.open.get(&key) {
             let number = *number;
             self.join(number, target);
             return number;
         }
         self.last += 1;
-        if !alone {
-            self.open.insert(known, self.last);
+        if !is_exclusive {
+            self.open.insert(key, self.last);
         }
-        self.queue.push_back((self.last, question));
+        self.queue.push_back((self.last, request));
         self.targets.insert(self.last, vec![target]);
         self.last
     }
@@ -94,7 +94,7 @@ impl ExplainQueue {
 #[derive(Debug)]
 pub struct ExplainTask {
     number: u64,
-    question: ExplainRequest,
+    request: ExplainRequest,
 }
 
 /// A computed explanation.
@@ -108,20 +108,20 @@ pub struct Explained {
 impl ExplainTask {
     /// Computes the explanation. Scans every host.
     pub fn run(self) -> Explained {
-        let ExplainRequest { fleet, before, id, endpoint, wish, hosts } = self.question;
+        let ExplainRequest { fleet, before, id, endpoint, spec, hosts } = self.request;
         let index = fleet.index();
-        let ask = PlacementQuery::hold(endpoint, &wish).with_id(id.as_bytes());
+        let query = PlacementQuery::hold(endpoint, &spec).with_id(id.as_bytes());
         let explanation = if before.is_empty() {
-            explain(&fleet, &ask, hosts)
+            explain(&fleet, &query, hosts)
         } else {
-            explain(&with_held(&fleet, before), &ask, hosts)
+            explain(&with_assumed(&fleet, before), &query, hosts)
         };
         Explained { number: self.number, index, explanation }
     }
 }
 
 /// Returns a copy of the fleet with the assumed placements reserved.
-fn with_held(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
+fn with_assumed(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
     let mut fleet = fleet.clone();
     let reservation = |victim: &Victim| match victim {
         Victim::Reservation(_) => true,
@@ -133,11 +133,18 @@ fn with_held(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
         items: Vec::with_capacity(before.len()),
         gang: None,
     };
-    for (wish, held) in (0..).zip(before) {
-        let AssumedPlacement { id, endpoint, wish: shape, place, mut victims } = held;
+    for (spec_position, assumed) in (0..).zip(before) {
+        let AssumedPlacement { id, endpoint, spec: shape, place, mut victims } = assumed;
         victims.retain(reservation);
         reserve.wishes.push(shape);
-        reserve.items.push(ReserveItem { id, wish, endpoint, place, hold_ms: None, victims });
+        reserve.items.push(ReserveItem {
+            id,
+            wish: spec_position,
+            endpoint,
+            place,
+            hold_ms: None,
+            victims,
+        });
     }
     let command = Command::new(
         Principal::Local,
@@ -154,16 +161,16 @@ impl<R> PlacementWorker<R> {
     /// The next explanation that a request still waits for. Any number may be in progress.
     pub fn next_explanation(&mut self) -> Option<ExplainTask> {
         loop {
-            let (number, question) = self.explaining.queue.pop_front()?;
+            let (number, request) = self.explaining.queue.pop_front()?;
             let class =
-                AttemptClass::Shape(question.endpoint, OrderedSpec(Arc::clone(&question.wish)));
-            let known = (class, question.hosts);
-            if self.explaining.open.get(&known) == Some(&number) {
-                self.explaining.open.remove(&known);
+                AttemptClass::Shape(request.endpoint, OrderedSpec(Arc::clone(&request.spec)));
+            let key = (class, request.hosts);
+            if self.explaining.open.get(&key) == Some(&number) {
+                self.explaining.open.remove(&key);
             }
             let waits = |target: &ExplainTarget| self.jobs.get(target.key()).is_some();
             if self.explaining.targets.get(&number).is_some_and(|all| all.iter().any(waits)) {
-                return Some(ExplainTask { number, question });
+                return Some(ExplainTask { number, request });
             }
             self.explaining.targets.remove(&number);
         }
@@ -179,7 +186,7 @@ impl<R> PlacementWorker<R> {
                 }
                 ExplainTarget::Whole(key, blocker) => {
                     let Some(job) = self.jobs.get_mut(key) else { continue };
-                    job.true_at(*index);
+                    job.raise_revision(*index);
                     job.refuse_all(blocker, explanation);
                     self.finish(key);
                 }

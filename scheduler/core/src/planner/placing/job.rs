@@ -9,7 +9,7 @@ use std::sync::Arc;
 /// A request in progress. `R` is its response channel.
 #[derive(Debug)]
 pub(super) struct PlacementJob<R> {
-    pub wanted: PlaceBatch,
+    pub request: PlaceBatch,
     pub reply: R,
     /// Deadline in milliseconds on the caller's clock.
     pub deadline: u64,
@@ -18,15 +18,15 @@ pub(super) struct PlacementJob<R> {
     /// Sequence number of the job's arrival.
     pub arrival: u64,
     answers: Vec<Option<Result<PlacedItem, Box<Explanation>>>>,
-    left: usize,
+    remaining: usize,
     revision: u64,
     blocker: Option<u32>,
     /// A command with items of this job had an unknown outcome.
-    pub doubt: bool,
+    pub has_unknown_outcome: bool,
     /// Number of items in commands that are in flight.
-    pub sent: u32,
+    pub in_flight: u32,
     /// The failure to report if the deadline passes.
-    pub trouble: PlaceFailure,
+    pub failure: PlaceFailure,
 }
 
 /// The part of a job that is decided in one step.
@@ -96,38 +96,44 @@ impl PartialEq for OrderedSpec {
 impl Eq for OrderedSpec {}
 
 impl<R> PlacementJob<R> {
-    pub fn new(wanted: PlaceBatch, reply: R, deadline: u64, wait_until: u64, arrival: u64) -> Self {
-        let left = wanted.items.len();
+    pub fn new(
+        request: PlaceBatch,
+        reply: R,
+        deadline: u64,
+        wait_until: u64,
+        arrival: u64,
+    ) -> Self {
+        let remaining = request.items.len();
         Self {
-            wanted,
+            request,
             reply,
             deadline,
             wait_until,
             arrival,
-            answers: vec![None; left],
-            left,
+            answers: vec![None; remaining],
+            remaining,
             revision: 0,
             blocker: None,
-            doubt: false,
-            sent: 0,
-            trouble: PlaceFailure::Full,
+            has_unknown_outcome: false,
+            in_flight: 0,
+            failure: PlaceFailure::Full,
         }
     }
 
     /// Whether all items of the job are decided in one step.
     pub fn is_whole(&self) -> bool {
-        self.wanted.gang.is_some() || self.wanted.mode == PlaceMode::Decide
+        self.request.gang.is_some() || self.request.mode == PlaceMode::Decide
     }
 
     /// The highest priority of the job's specs.
     pub fn priority(&self) -> i16 {
-        let items = self.wanted.items.iter();
-        items.map(|item| self.wish(item.wish).demand.priority).max().unwrap_or_default()
+        let items = self.request.items.iter();
+        items.map(|item| self.spec(item.wish).demand.priority).max().unwrap_or_default()
     }
 
     /// The spec at a position, which was validated when the job arrived.
-    pub fn wish(&self, position: u32) -> &Arc<PlacementSpec> {
-        &self.wanted.wishes[position as usize]
+    pub fn spec(&self, position: u32) -> &Arc<PlacementSpec> {
+        &self.request.wishes[position as usize]
     }
 
     /// Whether the job is still willing to wait for capacity at time `now`.
@@ -143,9 +149,9 @@ impl<R> PlacementJob<R> {
     pub fn answer(&mut self, item: u32, answer: Result<PlacedItem, Box<Explanation>>) -> bool {
         if let Some(open @ None) = self.answers.get_mut(item as usize) {
             *open = Some(answer);
-            self.left -= 1;
+            self.remaining -= 1;
         }
-        self.left == 0
+        self.remaining == 0
     }
 
     /// Refuses every open item with the explanation of the blocking item.
@@ -154,17 +160,17 @@ impl<R> PlacementJob<R> {
         for open in self.answers.iter_mut().filter(|answer| answer.is_none()) {
             *open = Some(Err(Box::new(explanation.clone())));
         }
-        self.left = 0;
+        self.remaining = 0;
     }
 
-    pub fn true_at(&mut self, revision: u64) {
+    pub fn raise_revision(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
     }
 
     /// Builds the response once all items have a result. Returns `Unknown` if an item was refused
     /// after a command with an unknown outcome, because that command could still reserve it.
     pub fn finish(self) -> (R, Result<PlaceAnswer, PlaceFailure>) {
-        if self.doubt && self.answers.iter().flatten().any(Result::is_err) {
+        if self.has_unknown_outcome && self.answers.iter().flatten().any(Result::is_err) {
             return (self.reply, Err(PlaceFailure::Unknown));
         }
         let answer = PlaceAnswer {
@@ -176,16 +182,16 @@ impl<R> PlacementJob<R> {
     }
 
     /// Builds the failure response for a job that is abandoned, for example at its deadline.
-    pub fn given_up(self) -> (R, Result<PlaceAnswer, PlaceFailure>) {
+    pub fn into_failure(self) -> (R, Result<PlaceAnswer, PlaceFailure>) {
         let held = |answer: &Option<Result<PlacedItem, _>>| matches!(answer, Some(Ok(_)));
-        let holds = self.wanted.mode != PlaceMode::Decide && self.answers.iter().any(held);
-        let unsure = self.doubt || self.sent > 0 || holds;
-        (self.reply, Err(if unsure { PlaceFailure::Unknown } else { self.trouble }))
+        let holds = self.request.mode != PlaceMode::Decide && self.answers.iter().any(held);
+        let unsure = self.has_unknown_outcome || self.in_flight > 0 || holds;
+        (self.reply, Err(if unsure { PlaceFailure::Unknown } else { self.failure }))
     }
 }
 
 /// Whether a rejected decision could succeed on a retry.
-pub(super) fn may_differ(rejection: &Rejection) -> bool {
+pub(super) fn is_retryable(rejection: &Rejection) -> bool {
     match rejection {
         Rejection::HostRefuses { .. }
         | Rejection::DatastoreRefuses(_)

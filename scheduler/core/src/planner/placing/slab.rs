@@ -30,7 +30,7 @@ impl<T> Slab<T> {
             *entry = Some(value);
             return SlabKey { slot, generation: *generation };
         }
-        let slot = u32::try_from(self.slots.len()).expect("memory ends before 2^32 jobs");
+        let slot = u32::try_from(self.slots.len()).expect("fewer than 2^32 jobs fit in memory");
         self.slots.push((0, Some(value)));
         SlabKey { slot, generation: 0 }
     }
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_of_a_removed_entry_finds_nothing_in_its_slot() {
+    fn stale_key_does_not_find_new_entry_in_reused_slot() {
         let mut slab = Slab::default();
         let first = slab.insert('a');
         assert_eq!(slab.remove(first), Some('a'));

@@ -21,7 +21,7 @@ type TestWorker = PlacementWorker<&'static str>;
 
 struct World {
     cell: Cell,
-    desks: Vec<TestWorker>,
+    workers: Vec<TestWorker>,
     /// Commands in flight, with the index of their worker, in the order of proposal.
     log: Vec<(usize, ReserveProposal)>,
     answers: Vec<FinishedJob<&'static str>>,
@@ -31,12 +31,12 @@ struct World {
 
 impl World {
     /// Creates `hosts` hosts with 4 CPUs and 4 GiB each, and `workers` placement workers.
-    fn new(hosts: u8, desks: u64) -> World {
+    fn new(hosts: u8, workers: u64) -> World {
         let limits =
             |replica| WorkerLimits { confirms: true, ..WorkerLimits::new(replica, 1 << 20, None) };
         World {
             cell: Cell::shared(hosts),
-            desks: (1..=desks).map(|replica| PlacementWorker::new(limits(replica))).collect(),
+            workers: (1..=workers).map(|replica| PlacementWorker::new(limits(replica))).collect(),
             log: Vec::new(),
             answers: Vec::new(),
             ms: 1000,
@@ -48,7 +48,7 @@ impl World {
         Now { ms: self.ms, leader: Timestamp(self.cell.time) }
     }
 
-    fn wanted(&mut self, items: usize, demand: Demand) -> PlaceBatch {
+    fn new_request(&mut self, items: usize, demand: Demand) -> PlaceBatch {
         let labels = Default::default();
         let items = (0..items).map(|_| {
             self.last_id += 1;
@@ -67,20 +67,20 @@ impl World {
         }
     }
 
-    fn submit(&mut self, desk: usize, name: &'static str, wanted: PlaceBatch) {
+    fn submit(&mut self, worker: usize, name: &'static str, request: PlaceBatch) {
         let deadline = self.ms + 10_000;
-        self.desks[desk].submit(wanted, name, deadline, 0);
+        self.workers[worker].submit(request, name, deadline, 0);
     }
 
-    fn wait(&mut self, desk: usize, name: &'static str, wanted: PlaceBatch, ms: u64) {
+    fn wait(&mut self, worker: usize, name: &'static str, request: PlaceBatch, ms: u64) {
         let (deadline, until) = (self.ms + 100_000, self.ms + ms);
-        self.desks[desk].submit(wanted, name, deadline, until);
+        self.workers[worker].submit(request, name, deadline, until);
     }
 
     /// Runs one turn of a worker on the latest fleet, including its confirmations and explanations.
-    fn turn(&mut self, desk: usize) {
+    fn turn(&mut self, worker: usize) {
         let (fleet, now) = (Arc::new(self.cell.fleet.clone()), self.now());
-        let one = &mut self.desks[desk];
+        let one = &mut self.workers[worker];
         one.turn(&fleet, now);
         while one.wants_confirmation() {
             one.confirm(&Ok(()));
@@ -89,32 +89,32 @@ impl World {
         while let Some(task) = one.next_explanation() {
             one.explained(&task.run());
         }
-        self.log.extend(one.take_proposals().into_iter().map(|proposal| (desk, proposal)));
+        self.log.extend(one.take_proposals().into_iter().map(|proposal| (worker, proposal)));
         self.answers.extend(one.take_done());
     }
 
     /// Applies the in-flight command at `position` and reports the outcome to its worker.
     fn deliver(&mut self, position: usize) {
-        let (desk, proposal) = self.log.remove(position);
+        let (worker, proposal) = self.log.remove(position);
         let command = format::decode_command(&proposal.bytes).unwrap();
         let answer = self.cell.apply_command(command);
         let (fleet, now) = (Arc::new(self.cell.fleet.clone()), self.now());
         let outcome = ReserveOutcome::Answered { index: self.cell.index, answer };
-        self.desks[desk].settle(proposal.number, outcome, &fleet, now);
+        self.workers[worker].settle(proposal.number, outcome, &fleet, now);
     }
 
     /// Alternates turns and deliveries until no command is in flight.
     fn run(&mut self) {
         for _ in 0..1000 {
-            for desk in 0..self.desks.len() {
-                self.turn(desk);
+            for worker in 0..self.workers.len() {
+                self.turn(worker);
             }
             if self.log.is_empty() {
                 return;
             }
             self.deliver(0);
         }
-        panic!("it does not end: {:?}", self.desks);
+        panic!("it does not end: {:?}", self.workers);
     }
 
     fn answer(&mut self, name: &str) -> Result<PlaceAnswer, PlaceFailure> {
@@ -142,7 +142,7 @@ impl World {
     }
 
     fn counts(&mut self) -> WorkerCounts {
-        self.desks.iter_mut().map(PlacementWorker::take_counts).fold(
+        self.workers.iter_mut().map(PlacementWorker::take_counts).fold(
             WorkerCounts::default(),
             |sum, one| WorkerCounts {
                 decided: sum.decided + one.decided,
@@ -161,15 +161,15 @@ fn small() -> Demand {
 }
 
 /// A demand that fills a host.
-fn whole() -> Demand {
+fn full_host() -> Demand {
     Demand { cpu: MilliCpus::whole(4), ..small() }
 }
 
 #[test]
-fn what_is_answered_as_held_was_applied() {
+fn reservation_is_reported_only_after_apply() {
     let mut world = World::new(2, 1);
-    let wanted = world.wanted(1, small());
-    world.submit(0, "one", wanted.clone());
+    let request = world.new_request(1, small());
+    world.submit(0, "one", request.clone());
     world.turn(0);
     assert!(!world.is_answered("one"));
     world.deliver(0);
@@ -177,18 +177,18 @@ fn what_is_answered_as_held_was_applied() {
     let answer = world.answer("one").unwrap();
     assert_eq!(answer.revision_index, world.cell.index);
     let placed = answer.items[0].as_ref().unwrap();
-    assert_eq!(placed.reservation, Some(wanted.items[0].id));
-    let held = world.cell.fleet.reservation(wanted.items[0].id).unwrap();
+    assert_eq!(placed.reservation, Some(request.items[0].id));
+    let held = world.cell.fleet.reservation(request.items[0].id).unwrap();
     assert_eq!(held.place, placed.place);
-    assert_eq!(world.desks[0].jobs(), 0);
+    assert_eq!(world.workers[0].jobs(), 0);
 }
 
 #[test]
-fn requests_that_are_there_together_share_a_command() {
+fn concurrent_requests_share_one_command() {
     let mut world = World::new(2, 1);
     for name in ["a", "b", "c"] {
-        let wanted = world.wanted(2, small());
-        world.submit(0, name, wanted);
+        let request = world.new_request(2, small());
+        world.submit(0, name, request);
     }
     world.turn(0);
     assert_eq!(world.log.len(), 1);
@@ -199,16 +199,16 @@ fn requests_that_are_there_together_share_a_command() {
 }
 
 #[test]
-fn decisions_that_are_under_way_count() {
+fn in_flight_decisions_count_against_capacity() {
     let mut world = World::new(1, 1);
     for name in ["a", "b"] {
-        let wanted = world.wanted(2, small());
-        world.submit(0, name, wanted);
+        let request = world.new_request(2, small());
+        world.submit(0, name, request);
         world.turn(0);
     }
     assert_eq!(world.log.len(), 2);
-    let wanted = world.wanted(1, small());
-    world.submit(0, "late", wanted);
+    let request = world.new_request(1, small());
+    world.submit(0, "late", request);
     world.turn(0);
     // The in-flight commands could still fail, so the request is retried once they are settled.
     assert!(!world.is_answered("late"));
@@ -221,12 +221,12 @@ fn decisions_that_are_under_way_count() {
 }
 
 #[test]
-fn two_desks_that_take_the_same_room_conflict_and_never_oversell() {
+fn competing_workers_conflict_but_never_oversubscribe() {
     let mut world = World::new(2, 2);
-    for (desk, name) in [(0, "left"), (1, "right")] {
-        let wanted = world.wanted(5, small());
-        world.submit(desk, name, wanted);
-        world.turn(desk);
+    for (worker, name) in [(0, "left"), (1, "right")] {
+        let request = world.new_request(5, small());
+        world.submit(worker, name, request);
+        world.turn(worker);
     }
     assert_eq!(world.log.len(), 2);
     world.run();
@@ -240,14 +240,14 @@ fn two_desks_that_take_the_same_room_conflict_and_never_oversell() {
 }
 
 #[test]
-fn a_gang_is_held_whole_or_not_at_all() {
+fn gang_is_reserved_atomically() {
     let mut world = World::new(2, 1);
     let gang = |number: u8| Some(GangId::from_bytes([number; 16]));
-    let fits = PlaceBatch { gang: gang(1), ..world.wanted(6, small()) };
+    let fits = PlaceBatch { gang: gang(1), ..world.new_request(6, small()) };
     world.submit(0, "fits", fits);
-    let torn = PlaceBatch { gang: gang(2), ..world.wanted(3, small()) };
-    world.submit(0, "torn", torn);
-    let rest = world.wanted(2, small());
+    let too_large = PlaceBatch { gang: gang(2), ..world.new_request(3, small()) };
+    world.submit(0, "torn", too_large);
+    let rest = world.new_request(2, small());
     world.submit(0, "rest", rest);
     world.run();
     assert_eq!(world.hosts_of("fits").len(), 6);
@@ -259,13 +259,13 @@ fn a_gang_is_held_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_gang_that_lost_its_room_to_another_desk_holds_nothing() {
+fn gang_that_loses_race_to_other_worker_reserves_nothing() {
     let mut world = World::new(2, 2);
     let gang = Some(GangId::from_bytes([1; 16]));
-    let team = PlaceBatch { gang, ..world.wanted(5, small()) };
+    let team = PlaceBatch { gang, ..world.new_request(5, small()) };
     world.submit(0, "team", team);
     world.turn(0);
-    let other = world.wanted(4, small());
+    let other = world.new_request(4, small());
     world.submit(1, "other", other);
     world.turn(1);
     world.deliver(1);
@@ -282,9 +282,9 @@ fn a_gang_that_lost_its_room_to_another_desk_holds_nothing() {
 }
 
 #[test]
-fn a_dry_run_tells_and_leaves_nothing() {
+fn dry_run_returns_placements_without_reserving() {
     let mut world = World::new(1, 1);
-    let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.wanted(5, small()) };
+    let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.new_request(5, small()) };
     world.submit(0, "dry", dry);
     world.turn(0);
     assert!(world.log.is_empty());
@@ -296,85 +296,87 @@ fn a_dry_run_tells_and_leaves_nothing() {
     let explanation = answer.items[4].as_ref().unwrap_err();
     assert_eq!(explanation.refused.get(&Filter::Capacity), Some(&1));
     assert_eq!(explanation.considered, 1);
-    let real = world.wanted(4, small());
+    let real = world.new_request(4, small());
     world.submit(0, "real", real);
     world.run();
     assert_eq!(world.hosts_of("real"), [1; 4]);
 }
 
 #[test]
-fn a_repeated_request_finds_what_the_first_one_got() {
+fn repeated_request_returns_existing_reservation() {
     let mut world = World::new(1, 2);
-    let wanted = world.wanted(1, whole());
-    world.submit(0, "first", wanted.clone());
+    let request = world.new_request(1, full_host());
+    world.submit(0, "first", request.clone());
     world.run();
     let first = world.answer("first").unwrap();
-    world.submit(1, "again", wanted);
+    world.submit(1, "again", request);
     world.run();
     assert_eq!(world.answer("again").unwrap().items, first.items);
     assert_eq!(world.held(), 1);
 }
 
 #[test]
-fn a_request_that_cannot_stand_is_rejected() {
+fn invalid_requests_are_rejected() {
     let mut world = World::new(1, 1);
-    let mut no_such_shape = world.wanted(1, small());
+    let mut no_such_shape = world.new_request(1, small());
     no_such_shape.items[0].wish = 7;
     world.submit(0, "shape", no_such_shape);
-    let mut nobody = world.wanted(1, small());
-    nobody.items[0].endpoint = EndpointId::from_bytes([77; 16]);
-    world.submit(0, "nobody", nobody);
+    let mut unknown_endpoint = world.new_request(1, small());
+    unknown_endpoint.items[0].endpoint = EndpointId::from_bytes([77; 16]);
+    world.submit(0, "nobody", unknown_endpoint);
     world.run();
     let shape = world.answer("shape");
     assert!(matches!(shape, Err(PlaceFailure::Rejected(Rejection::Invalid { .. }))), "{shape:?}");
     assert_eq!(world.answer("nobody"), Err(PlaceFailure::Rejected(Rejection::NoSuchEndpoint)));
-    let mut desk: TestWorker = PlacementWorker::new(WorkerLimits::new(1, 1 << 20, Some(1000)));
-    for (name, hold_ms, stands) in
+    let mut worker: TestWorker = PlacementWorker::new(WorkerLimits::new(1, 1 << 20, Some(1000)));
+    for (name, hold_ms, is_valid) in
         [("forever", None, false), ("long", Some(1001), false), ("short", Some(1000), true)]
     {
-        let wanted = PlaceBatch { mode: PlaceMode::Hold { hold_ms }, ..world.wanted(1, small()) };
-        desk.submit(wanted, name, 10_000, 0);
-        assert_eq!(desk.take_done().is_empty(), stands, "{name}");
+        let request =
+            PlaceBatch { mode: PlaceMode::Hold { hold_ms }, ..world.new_request(1, small()) };
+        worker.submit(request, name, 10_000, 0);
+        assert_eq!(worker.take_done().is_empty(), is_valid, "{name}");
     }
 }
 
 #[test]
-fn a_request_for_nothing_is_answered_and_one_whose_client_has_gone_is_forgotten() {
+fn empty_request_is_answered_and_abandoned_job_is_dropped() {
     let mut world = World::new(1, 1);
-    let nothing = world.wanted(0, small());
+    let nothing = world.new_request(0, small());
     world.submit(0, "nothing", nothing);
     world.turn(0);
     assert_eq!(world.answer("nothing").unwrap().items, []);
-    let taken = world.wanted(1, whole());
+    let taken = world.new_request(1, full_host());
     world.submit(0, "taken", taken);
     world.run();
-    let waiting = world.wanted(1, whole());
+    let waiting = world.new_request(1, full_host());
     world.wait(0, "gone", waiting, 5000);
     world.run();
-    world.desks[0].retain(|name| *name != "gone");
-    assert_eq!(world.desks[0].jobs(), 0);
-    assert!(!world.desks[0].hopes_for_change());
+    world.workers[0].retain(|name| *name != "gone");
+    assert_eq!(world.workers[0].jobs(), 0);
+    assert!(!world.workers[0].has_parked_attempts());
 }
 
 #[test]
-fn a_command_stays_within_its_bounds() {
+fn commands_respect_item_and_byte_limits() {
     let mut world = World::new(1, 1);
-    world.desks[0] = PlacementWorker::new(WorkerLimits {
+    world.workers[0] = PlacementWorker::new(WorkerLimits {
         batch_items: 2,
         ..WorkerLimits::new(1, 1 << 20, None)
     });
-    let wanted = world.wanted(4, small());
-    world.submit(0, "four", wanted);
+    let request = world.new_request(4, small());
+    world.submit(0, "four", request);
     world.turn(0);
     assert_eq!(world.log.len(), 2);
     world.run();
     assert_eq!(world.hosts_of("four"), [1; 4]);
-    world.desks[0] = PlacementWorker::new(WorkerLimits {
+    world.workers[0] = PlacementWorker::new(WorkerLimits {
         command_bytes: 200,
         ..WorkerLimits::new(1, 1 << 20, None)
     });
     let gang = Some(GangId::from_bytes([1; 16]));
-    let large = PlaceBatch { gang, ..world.wanted(3, Demand { cpu: MilliCpus(1), ..small() }) };
+    let large =
+        PlaceBatch { gang, ..world.new_request(3, Demand { cpu: MilliCpus(1), ..small() }) };
     world.cell.host(2, facts(2, "main", &[100]));
     world.submit(0, "large", large);
     world.run();
@@ -382,13 +384,13 @@ fn a_command_stays_within_its_bounds() {
 }
 
 #[test]
-fn a_reservation_of_a_lower_priority_gives_way_where_the_policy_allows() {
+fn lower_priority_reservation_is_preempted_if_policy_allows() {
     let mut world = World::new(1, 1);
-    let low = world.wanted(1, whole());
+    let low = world.new_request(1, full_host());
     world.submit(0, "low", low.clone());
     world.run();
-    let high = Demand { priority: 5, ..whole() };
-    let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.wanted(1, high.clone()) };
+    let high = Demand { priority: 5, ..full_host() };
+    let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.new_request(1, high.clone()) };
     world.submit(0, "before", dry.clone());
     world.run();
     assert!(world.answer("before").unwrap().items[0].is_err());
@@ -402,20 +404,20 @@ fn a_reservation_of_a_lower_priority_gives_way_where_the_policy_allows() {
     world.cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy }).unwrap();
     world.submit(0, "dry", dry);
     world.run();
-    let shown = world.answer("dry").unwrap().items.remove(0).unwrap();
-    assert_eq!(shown.victims, [berth_model::Victim::Reservation(low.items[0].id)]);
+    let predicted = world.answer("dry").unwrap().items.remove(0).unwrap();
+    assert_eq!(predicted.victims, [berth_model::Victim::Reservation(low.items[0].id)]);
     assert_eq!(world.held(), 1);
-    let real = world.wanted(1, high);
+    let real = world.new_request(1, high);
     world.submit(0, "real", real.clone());
     world.run();
     let placed = world.answer("real").unwrap().items.remove(0).unwrap();
-    assert_eq!(placed.victims, shown.victims);
+    assert_eq!(placed.victims, predicted.victims);
     assert!(world.cell.fleet.reservation(low.items[0].id).is_none());
     assert!(world.cell.fleet.reservation(real.items[0].id).is_some());
 }
 
 #[test]
-fn two_desks_at_once_keep_together_what_each_would_keep_alone() {
+fn concurrent_workers_preserve_failover_capacity() {
     let mut world = World::new(2, 2);
     let mut policy = world.cell.fleet.cluster(CLUSTER).unwrap().policy.clone();
     policy.admission = Admission::HostFailures { count: 1 };
@@ -423,9 +425,9 @@ fn two_desks_at_once_keep_together_what_each_would_keep_alone() {
     // Each request takes three of a host's four CPUs, so only one request leaves room for a
     // failover.
     let demand = Demand { cpu: MilliCpus::whole(3), ..small() };
-    for (desk, name) in [(0, "one"), (1, "other")] {
-        let wanted = world.wanted(1, demand.clone());
-        world.submit(desk, name, wanted);
+    for (worker, name) in [(0, "one"), (1, "other")] {
+        let request = world.new_request(1, demand.clone());
+        world.submit(worker, name, request);
     }
     world.run();
     assert_eq!(world.held(), 1);

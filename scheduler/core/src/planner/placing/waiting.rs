@@ -29,7 +29,7 @@ impl<R> PlacementWorker<R> {
     pub(super) fn requeue_tentative(&mut self) {
         let oldest = self.batches.keys().next().copied().unwrap_or(u64::MAX);
         let ready: Vec<PlacementAttempt> = self
-            .doubtful
+            .tentative_refusals
             .extract_if(.., |(before, _)| *before <= oldest)
             .map(|(_, attempt)| attempt)
             .collect();
@@ -42,7 +42,7 @@ impl<R> PlacementWorker<R> {
         if self.parked.is_empty() {
             return;
         }
-        for (_, attempt) in self.parked.hopeful(&self.hopes) {
+        for (_, attempt) in self.parked.take_retries(&self.requeue_triggers) {
             self.queue(PlacementAttempt { first_of_class: true, refusals: 0, ..attempt });
         }
     }
@@ -59,7 +59,7 @@ impl<R> PlacementWorker<R> {
                 .collect();
         }
         let mut found = Vec::new();
-        for (position, item) in (0..).zip(&job.wanted.items) {
+        for (position, item) in (0..).zip(&job.request.items) {
             if job.is_open(position) {
                 let class = super::decide::class_of(job, item);
                 found.extend(self.parked.remove(&class, &(arrival, position)));

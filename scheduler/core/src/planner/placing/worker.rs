@@ -47,7 +47,7 @@ pub type FinishedJob<R> = (R, Result<PlaceAnswer, PlaceFailure>);
 #[derive(Debug)]
 pub struct PlacementWorker<R> {
     pub(super) limits: WorkerLimits,
-    pub(super) mirror: Option<PlacementIndex>,
+    pub(super) index: Option<PlacementIndex>,
     /// Tickets were settled, but the index counts them until its next sync.
     pub(super) stale: bool,
     pub(super) jobs: Slab<PlacementJob<R>>,
@@ -55,9 +55,9 @@ pub struct PlacementWorker<R> {
     queue: FairQueue<AttemptOrder, PlacementAttempt>,
     /// Attempts that were refused while commands were in flight. Each is retried once all batches
     /// below its number are settled.
-    pub(super) doubtful: Vec<(u64, PlacementAttempt)>,
+    pub(super) tentative_refusals: Vec<(u64, PlacementAttempt)>,
     pub(super) parked: Parked<AttemptClass, AttemptOrder, PlacementAttempt>,
-    pub(super) hopes: RequeueTriggers,
+    pub(super) requeue_triggers: RequeueTriggers,
     /// Each job's next timer: the end of its wait or its deadline.
     pub(super) deadlines: BTreeSet<(u64, SlabKey)>,
     pub(super) batches: BTreeMap<u64, ReserveBatch>,
@@ -74,14 +74,14 @@ impl<R> PlacementWorker<R> {
     pub fn new(limits: WorkerLimits) -> Self {
         Self {
             limits,
-            mirror: None,
+            index: None,
             stale: false,
             jobs: Slab::default(),
             arrivals: 0,
             queue: FairQueue::default(),
-            doubtful: Vec::new(),
+            tentative_refusals: Vec::new(),
             parked: Parked::default(),
-            hopes: RequeueTriggers::default(),
+            requeue_triggers: RequeueTriggers::default(),
             deadlines: BTreeSet::new(),
             batches: BTreeMap::new(),
             next_batch: 0,
@@ -96,25 +96,25 @@ impl<R> PlacementWorker<R> {
 
     /// Accepts a job, which gets a response by `deadline`. Items that do not fit wait for capacity
     /// until `wait_until`. Both times are on the clock of `Now::ms`.
-    pub fn submit(&mut self, wanted: PlaceBatch, reply: R, deadline: u64, wait_until: u64) {
-        if let Some(trouble) = self.validation_error(&wanted) {
-            self.done.push((reply, Err(trouble)));
+    pub fn submit(&mut self, request: PlaceBatch, reply: R, deadline: u64, wait_until: u64) {
+        if let Some(failure) = self.validation_error(&request) {
+            self.done.push((reply, Err(failure)));
             return;
         }
-        if wanted.items.is_empty() {
-            let revision_index = self.mirror.as_ref().map_or(0, |mirror| mirror.fleet().index());
+        if request.items.is_empty() {
+            let revision_index = self.index.as_ref().map_or(0, |index| index.fleet().index());
             let answer = PlaceAnswer { revision_index, items: Vec::new(), blocker: None };
             self.done.push((reply, Ok(answer)));
             return;
         }
         self.arrivals += 1;
         let job =
-            PlacementJob::new(wanted, reply, deadline, wait_until.min(deadline), self.arrivals);
-        let (whole, items) = (job.is_whole(), job.wanted.items.len());
+            PlacementJob::new(request, reply, deadline, wait_until.min(deadline), self.arrivals);
+        let (is_whole, items) = (job.is_whole(), job.request.items.len());
         let first_end = if wait_until > 0 { job.wait_until } else { deadline };
         let key = self.jobs.insert(job);
         self.deadlines.insert((first_end, key));
-        if whole {
+        if is_whole {
             self.queue(PlacementAttempt::new(key, JobUnit::Whole));
             return;
         }
@@ -123,23 +123,27 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    fn validation_error(&self, wanted: &PlaceBatch) -> Option<PlaceFailure> {
+    fn validation_error(&self, request: &PlaceBatch) -> Option<PlaceFailure> {
         let invalid = |what: &str, value: String, rule: String| {
             let what = what.to_owned();
             Some(PlaceFailure::Rejected(Rejection::Invalid { what, value, rule }))
         };
-        let shapes = wanted.wishes.len();
-        if let Some(item) = wanted.items.iter().find(|item| item.wish as usize >= shapes) {
+        let shapes = request.wishes.len();
+        if let Some(item) = request.items.iter().find(|item| item.wish as usize >= shapes) {
             let rule = format!("the request has {shapes} shapes, numbered from 0");
             return invalid("shape index", item.wish.to_string(), rule);
         }
-        let PlaceMode::Hold { hold_ms } = wanted.mode else { return None };
-        let most = self.limits.max_hold_ms?;
-        if hold_ms.is_some_and(|hold_ms| hold_ms <= most) {
+        let PlaceMode::Hold { hold_ms } = request.mode else { return None };
+        let max_hold_ms = self.limits.max_hold_ms?;
+        if hold_ms.is_some_and(|hold_ms| hold_ms <= max_hold_ms) {
             return None;
         }
         let value = hold_ms.map_or("no limit".to_owned(), |hold_ms| format!("{hold_ms} ms"));
-        invalid("reservation hold time", value, format!("must be at most {most} ms in this cell"))
+        invalid(
+            "reservation hold time",
+            value,
+            format!("must be at most {max_hold_ms} ms in this cell"),
+        )
     }
 
     /// Syncs with `fleet` and decides the queued items. Collect the results with
@@ -182,7 +186,7 @@ impl<R> PlacementWorker<R> {
     }
 
     /// Whether any attempt is parked, so that a fleet change should trigger a turn.
-    pub fn hopes_for_change(&self) -> bool {
+    pub fn has_parked_attempts(&self) -> bool {
         !self.parked.is_empty()
     }
 
@@ -197,7 +201,7 @@ impl<R> PlacementWorker<R> {
     pub fn stop(&mut self) {
         for key in self.jobs.keys().collect::<Vec<_>>() {
             if let Some(job) = self.jobs.get_mut(key) {
-                job.trouble = PlaceFailure::Stopped;
+                job.failure = PlaceFailure::Stopped;
             }
             self.give_up(key);
         }
@@ -206,7 +210,7 @@ impl<R> PlacementWorker<R> {
     /// Drops the placement index if the worker is idle. The index is as large as the fleet.
     pub fn rest(&mut self) {
         if self.jobs.len() == 0 && self.batches.is_empty() {
-            self.mirror = None;
+            self.index = None;
         }
     }
 
@@ -223,21 +227,21 @@ impl<R> PlacementWorker<R> {
     /// Updates the placement index to `fleet`. Builds the index if there are jobs and it does not
     /// exist.
     pub fn follow(&mut self, fleet: &Arc<Fleet>) {
-        if self.jobs.len() == 0 && self.mirror.is_none() {
+        if self.jobs.len() == 0 && self.index.is_none() {
             return;
         }
-        if self.mirror.as_ref().is_some_and(|mirror| mirror.fleet().index() >= fleet.index()) {
+        if self.index.as_ref().is_some_and(|index| index.fleet().index() >= fleet.index()) {
             self.refresh();
             return;
         }
-        self.let_shown_go(fleet);
-        match &mut self.mirror {
-            Some(mirror) => {
+        self.settle_reflected_batches(fleet);
+        match &mut self.index {
+            Some(index) => {
                 // Track changes only if some refused attempt could be retried.
-                if !self.parked.is_empty() || !self.doubtful.is_empty() {
-                    self.hopes.note(mirror.fleet(), fleet);
+                if !self.parked.is_empty() || !self.tentative_refusals.is_empty() {
+                    self.requeue_triggers.note(index.fleet(), fleet);
                 }
-                mirror.sync(fleet);
+                index.sync(fleet);
             }
             none @ None => *none = Some(PlacementIndex::new(Arc::clone(fleet))),
         }
@@ -249,9 +253,9 @@ impl<R> PlacementWorker<R> {
         if !std::mem::take(&mut self.stale) {
             return;
         }
-        if let Some(mirror) = &mut self.mirror {
-            let fleet = Arc::clone(mirror.fleet());
-            mirror.sync(&fleet);
+        if let Some(index) = &mut self.index {
+            let fleet = Arc::clone(index.fleet());
+            index.sync(&fleet);
         }
     }
 
@@ -260,11 +264,11 @@ impl<R> PlacementWorker<R> {
     /// `small_batches` commands are in flight, the next waits until it would hold as many items as
     /// they do together. The delay is bounded by the latency of the commands in flight.
     fn may_decide(&self) -> bool {
-        let under_way = self.batches.len();
+        let in_flight = self.batches.len();
         let items = || self.batches.values().map(ReserveBatch::len).sum();
         !self.queue.is_empty()
-            && under_way < self.limits.batches
-            && (under_way < self.limits.small_batches || self.queue.len() >= items())
+            && in_flight < self.limits.batches
+            && (in_flight < self.limits.small_batches || self.queue.len() >= items())
     }
 
     fn decide(&mut self, now: Now) {
@@ -286,7 +290,7 @@ impl<R> PlacementWorker<R> {
                     }
                 }
                 JobUnit::Whole => {
-                    let items = self.jobs.get(attempt.key).map_or(0, |job| job.wanted.items.len());
+                    let items = self.jobs.get(attempt.key).map_or(0, |job| job.request.items.len());
                     left = left.saturating_sub(items.max(1));
                     self.decide_whole(attempt, builder.len() > 0, now);
                 }
@@ -300,11 +304,11 @@ impl<R> PlacementWorker<R> {
         let Some(job) = self.jobs.get(attempt.key) else { return };
         let (priority, endpoint, position) = match attempt.unit {
             JobUnit::Item(item) => {
-                let wanted = job.wanted.items[item as usize];
-                (job.wish(wanted.wish).demand.priority, wanted.endpoint, item)
+                let request = job.request.items[item as usize];
+                (job.spec(request.wish).demand.priority, request.endpoint, item)
             }
             JobUnit::Whole => {
-                let first = job.wanted.items.first();
+                let first = job.request.items.first();
                 (job.priority(), first.map_or(EndpointId::SYSTEM, |item| item.endpoint), 0)
             }
         };
@@ -319,7 +323,7 @@ impl<R> PlacementWorker<R> {
         revision: u64,
     ) {
         let Some(job) = self.jobs.get_mut(key) else { return };
-        job.true_at(revision);
+        job.raise_revision(revision);
         if job.answer(item, answer) {
             self.finish(key);
         }
@@ -332,17 +336,17 @@ impl<R> PlacementWorker<R> {
         }
     }
 
-    pub(super) fn fail(&mut self, key: SlabKey, trouble: PlaceFailure) {
+    pub(super) fn fail(&mut self, key: SlabKey, failure: PlaceFailure) {
         self.unpark(key);
         if let Some(job) = self.remove(key) {
-            self.done.push((job.reply, Err(trouble)));
+            self.done.push((job.reply, Err(failure)));
         }
     }
 
     pub(super) fn give_up(&mut self, key: SlabKey) {
         self.unpark(key);
         if let Some(job) = self.remove(key) {
-            self.done.push(job.given_up());
+            self.done.push(job.into_failure());
         }
     }
 
@@ -351,5 +355,13 @@ impl<R> PlacementWorker<R> {
         self.deadlines.remove(&(job.deadline, key));
         self.deadlines.remove(&(job.wait_until, key));
         Some(job)
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl<R> PlacementWorker<R> {
+    pub fn hopes_for_change(&self) -> bool {
+        self.has_parked_attempts()
     }
 }

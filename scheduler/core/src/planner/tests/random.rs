@@ -29,28 +29,28 @@ fn rule(number: u8) -> CommandBody {
 
 /// One random container VM: CPUs, priority, whether it belongs to the other endpoint, and the value
 /// of the label `app`.
-type One = (u64, i16, bool, Option<u8>);
+type RandomVm = (u64, i16, bool, Option<u8>);
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
     #[test]
-    fn every_plan_is_taken_whole_however_many_are_under_way(
+    fn apply_accepts_every_decision_with_several_plans_in_flight(
         hosts in 1..5_u8,
-        ones in prop::collection::vec(
+        vms in prop::collection::vec(
             (1..4_u64, 0..3_i16, any::<bool>(), prop::option::of(0..2_u8)), 1..24),
         ends in prop::collection::vec(1..24_u8, 0..6),
         kept in prop::option::of(0..5_u8),
     ) {
-        let ones: Vec<One> = ones;
+        let vms: Vec<RandomVm> = vms;
         let mut cell = Cell::shared(hosts);
         cell.apply_command(command(OTHER_ENDPOINT, new_image(&[], 100))).unwrap();
         if let Some(number) = kept {
             cell.apply(rule(number)).unwrap();
         }
-        let mut story = Story::of(cell);
-        let mut under_way: Vec<Plan> = Vec::new();
+        let mut scenario = Scenario::of(cell);
+        let mut in_flight: Vec<Plan> = Vec::new();
         let mut endpoints: Vec<EndpointId> = Vec::new();
-        for (n, (cpus, priority, other, app)) in (1..).zip(&ones) {
+        for (n, (cpus, priority, other, app)) in (1..).zip(&vms) {
             let endpoint = if *other { OTHER_ENDPOINT } else { ENDPOINT };
             endpoints.push(endpoint);
             let demand = Demand {
@@ -63,46 +63,46 @@ proptest! {
             if let Some(app) = app {
                 spec.labels.insert("app".to_owned(), app.to_string());
             }
-            story.cell.apply_command(command(endpoint, new_container(n, spec))).unwrap();
-            under_way.push(story.plan());
-            if under_way.len() > 2 {
-                take(&mut story, &mut under_way, &endpoints);
+            scenario.cell.apply_command(command(endpoint, new_container(n, spec))).unwrap();
+            in_flight.push(scenario.plan());
+            if in_flight.len() > 2 {
+                apply_oldest(&mut scenario, &mut in_flight, &endpoints);
             }
         }
         for round in 0..40 {
-            under_way.push(story.plan());
-            take(&mut story, &mut under_way, &endpoints);
+            in_flight.push(scenario.plan());
+            apply_oldest(&mut scenario, &mut in_flight, &endpoints);
             if let Some(end) = ends.get(round) {
-                let vm = story.cell.fleet.container(vm_id(*end)).map(|vm| (vm.epoch, vm.last_host));
+                let vm = scenario.cell.fleet.container(vm_id(*end)).map(|vm| (vm.epoch, vm.last_host));
                 if let (Some((epoch, Some(host))), "starting" | "running") =
-                    (vm, story.cell.state_name(*end))
+                    (vm, scenario.cell.state_name(*end))
                 {
-                    story.cell.exited(*end, host.as_bytes()[0], epoch, 0);
+                    scenario.cell.exited(*end, host.as_bytes()[0], epoch, 0);
                 }
             }
         }
         // The container VMs that still wait do not fit: a fresh planner also refuses them.
         let nowhere = |item: &PlaceItem| matches!(item.decision, Decision::Nowhere(_));
-        let left = plan(&story.cell);
-        prop_assert!(left.iter().all(nowhere), "{}", shown(&left));
+        let left = plan(&scenario.cell);
+        prop_assert!(left.iter().all(nowhere), "{}", render(&left));
     }
 }
 
 /// Applies and settles the oldest plan, and starts the container VMs that got a datastore.
-fn take(story: &mut Story, under_way: &mut Vec<Plan>, endpoints: &[EndpointId]) {
-    let plan = under_way.remove(0);
+fn apply_oldest(scenario: &mut Scenario, in_flight: &mut Vec<Plan>, endpoints: &[EndpointId]) {
+    let plan = in_flight.remove(0);
     if plan.items.is_empty() {
         return;
     }
-    let answers = story.apply(&plan);
-    assert!(answers.iter().all(Result::is_ok), "{answers:?} of {}", shown(&plan.items));
-    story.settle(&plan, &answers);
+    let results = scenario.apply(&plan);
+    assert!(results.iter().all(Result::is_ok), "{results:?} of {}", render(&plan.items));
+    scenario.settle(&plan, &results);
     for item in &plan.items {
         if matches!(item.decision, Decision::Datastore(_)) {
             let n = item.container.as_bytes()[0];
             let start = CommandBody::StartContainer { id: item.container };
             let endpoint = endpoints[usize::from(n) - 1];
-            story.cell.apply_command(command(endpoint, start)).unwrap();
+            scenario.cell.apply_command(command(endpoint, start)).unwrap();
         }
     }
 }

@@ -101,31 +101,31 @@ struct ExchangeQueue {
 
 impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
     fn plan(mut self, exchanges: bool) -> Plan {
-        let (mut emptied, mut kept, mut failures) = (Vec::new(), 0, 0);
+        let (mut emptied, mut committed_moves, mut failures) = (Vec::new(), 0, 0);
         let (mut queue, mut consumed) = (ExchangeQueue::default(), 0);
         for host in self.candidates() {
-            if failures >= self.settings.tries || self.is_spent() {
+            if failures >= self.settings.tries || self.is_budget_spent() {
                 break;
             }
-            let whole = self.worth(self.hosts[host].limit);
+            let host_worth = self.worth(self.hosts[host].limit);
             if exchanges {
                 // Exchanges need free capacity too, so they must recover it before emptying hosts
                 // consumes it.
-                self.exchange(&mut queue, consumed + whole * 3 / 2);
+                self.exchange(&mut queue, consumed + host_worth * 3 / 2);
             }
             // Skip a host that has received VMs, because no VM may move twice.
             if self.arrivals[host] > 0 {
                 continue;
             }
             if self.empty(host) {
-                (failures, kept) = (0, self.journal.len());
+                (failures, committed_moves) = (0, self.journal.len());
                 emptied.push(host);
             } else {
                 failures += 1;
             }
-            consumed += whole;
+            consumed += host_worth;
         }
-        self.journal.truncate(kept);
+        self.journal.truncate(committed_moves);
         Plan { moves: self.journal, emptied }
     }
 
@@ -149,16 +149,16 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
 
     /// Moves all VMs off `host` and returns true, or changes nothing and returns false.
     fn empty(&mut self, host: usize) -> bool {
-        let (start, was_open) = (self.journal.len(), self.rooms.is_open(host));
-        self.rooms.close(host);
-        self.looks = self.settings.looks;
+        let (start, was_open) = (self.journal.len(), self.free_capacity.is_open(host));
+        self.free_capacity.close(host);
+        self.attempts_left = self.settings.looks;
         let mut vms = self.on[host].clone();
-        vms.sort_by_key(|&vm| (Reverse(self.bulk(self.vms[vm].charge, host)), vm));
+        vms.sort_by_key(|&vm| (Reverse(self.dominant_share(self.vms[vm].charge, host)), vm));
         let is_empty = vms.into_iter().all(|vm| self.relocate(vm, self.settings.chain));
         if !is_empty {
             self.undo(start);
             if was_open {
-                self.rooms.open(host);
+                self.free_capacity.open(host);
             }
         }
         is_empty
@@ -170,7 +170,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         while self.gained < wanted {
             let filled_at = Some(self.journal.len());
             if queue.vms.is_empty() && queue.filled_at != filled_at {
-                *queue = ExchangeQueue { vms: self.stranding(), filled_at };
+                *queue = ExchangeQueue { vms: self.stranding_vms(), filled_at };
             }
             let Some(vm) = queue.vms.pop() else { return };
             let host = self.vms[vm].host;
@@ -178,10 +178,10 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
                 continue;
             }
             let (start, gained) = (self.journal.len(), self.gained);
-            self.rooms.close(host);
-            self.looks = self.settings.looks;
+            self.free_capacity.close(host);
+            self.attempts_left = self.settings.looks;
             self.relocate(vm, self.settings.chain);
-            self.rooms.open(host);
+            self.free_capacity.open(host);
             if self.gained - gained <= MOVE_COST * (self.journal.len() - start) as i64 {
                 self.undo(start);
             }
@@ -189,12 +189,12 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
     }
 
     /// Returns the VMs that strand capacity, one per shape and host, with the worst last.
-    fn stranding(&mut self) -> Vec<usize> {
+    fn stranding_vms(&mut self) -> Vec<usize> {
         if !self.spend(self.vms.len()) {
             return Vec::new();
         }
         let mut found = Vec::new();
-        for host in (0..self.hosts.len()).filter(|&host| self.rooms.is_open(host)) {
+        for host in (0..self.hosts.len()).filter(|&host| self.free_capacity.is_open(host)) {
             let mut vms: Vec<usize> = self.movable_on(host).collect();
             vms.dedup_by_key(|vm| key(self.vms[*vm].charge));
             found.extend(vms.into_iter().map(|vm| (Reverse(self.stranded_by(vm)), vm)));
@@ -211,7 +211,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         if self.on[host].len() + self.arrivals[host] < 2 {
             return 0;
         }
-        let free = self.rooms.free(host);
+        let free = self.free_capacity.free(host);
         self.worth(free + charge) - self.worth(free) - self.price(charge)
     }
 }

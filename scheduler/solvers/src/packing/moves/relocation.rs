@@ -30,7 +30,7 @@ pub struct Packer<'a, A> {
     guide: &'a Guide,
     allowed: A,
     /// Free capacity of the hosts. A host is closed while VMs are being moved off it.
-    pub rooms: FreeCapacityIndex,
+    pub free_capacity: FreeCapacityIndex,
     /// The host of each VM.
     pub at: Vec<usize>,
     /// The VMs on each host that have not moved, sorted by charge.
@@ -41,7 +41,7 @@ pub struct Packer<'a, A> {
     /// Total increase so far in the worth of all hosts' free capacity.
     pub gained: i64,
     /// Number of displacements that the current emptying or exchange may still try.
-    pub looks: u32,
+    pub attempts_left: u32,
     budget: Budget,
     work: usize,
     /// The host at which the next search for displacements starts.
@@ -77,7 +77,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
             }
         }
         on.iter_mut().for_each(|on| on.sort_by_key(|&vm| key(vms[vm].charge)));
-        let rooms = FreeCapacityIndex::new(hosts.iter().zip(used).map(|(row, used)| {
+        let free_capacity = FreeCapacityIndex::new(hosts.iter().zip(used).map(|(row, used)| {
             let is_over = excess(used, row.limit) != Resources::default();
             // Empty hosts stay closed, since the goal is to reduce the number of hosts in use.
             (excess(row.limit, used), row.may_receive && !is_over && used != Resources::default())
@@ -88,13 +88,13 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
             settings,
             guide,
             allowed,
-            rooms,
+            free_capacity,
             at: vms.iter().map(|row| row.host).collect(),
             on,
             arrivals: vec![0; hosts.len()],
             journal: Vec::new(),
             gained: 0,
-            looks: 0,
+            attempts_left: 0,
             budget,
             work: WORK_MAX,
             cursor: 0,
@@ -104,11 +104,12 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
     /// Moves `vm` off its host, which must be closed. Displacements nest up to `depth` levels. On
     /// failure, returns false and changes nothing.
     pub fn relocate(&mut self, vm: usize, depth: u32) -> bool {
-        if self.is_spent() {
+        if self.is_budget_spent() {
             return false;
         }
         let charge = self.vms[vm].charge;
-        let direct = self.rooms.best(self.guide, charge, |to| (self.allowed)(vm, to, &self.at));
+        let direct =
+            self.free_capacity.best(self.guide, charge, |to| (self.allowed)(vm, to, &self.at));
         let direct_cost = direct.map_or(i64::MAX, |to| self.cost_at(to, charge));
         if depth > 0 && direct_cost > self.price(charge) + 2 * MOVE_COST {
             for displacement in self.displacements(vm, depth, direct_cost) {
@@ -117,18 +118,18 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
                 }
             }
         }
-        direct.is_some_and(|to| self.make(vm, to))
+        direct.is_some_and(|to| self.apply_move(vm, to))
     }
 
     fn displace(&mut self, vm: usize, displacement: &Displacement, depth: u32) -> bool {
-        let Some(looks) = self.looks.checked_sub(1) else { return false };
-        self.looks = looks;
+        let Some(attempts_left) = self.attempts_left.checked_sub(1) else { return false };
+        self.attempts_left = attempts_left;
         let (start, to) = (self.journal.len(), displacement.host);
-        self.rooms.close(to);
+        self.free_capacity.close(to);
         let has_room = displacement.vms.iter().all(|&other| self.relocate(other, depth - 1));
-        self.rooms.open(to);
+        self.free_capacity.open(to);
         // The displaced VMs may have changed what the rules allow.
-        let moved = has_room && (self.allowed)(vm, to, &self.at) && self.make(vm, to);
+        let moved = has_room && (self.allowed)(vm, to, &self.at) && self.apply_move(vm, to);
         if !moved {
             self.undo(start);
         }
@@ -142,12 +143,12 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         for _ in 0..self.hosts.len().min(self.settings.neighbours as usize) {
             self.cursor = (self.cursor + 1) % self.hosts.len();
             let (host, known) = (self.cursor, targets.len());
-            if self.work > 0 && self.rooms.is_open(host) {
+            if self.work > 0 && self.free_capacity.is_open(host) {
                 found.extend(self.displacement(host, self.vms[vm].charge, depth, &mut targets));
             }
-            if !self
-                .spend(1 + self.on[host].len() + (targets.len() - known) * self.rooms.distinct())
-            {
+            if !self.spend(
+                1 + self.on[host].len() + (targets.len() - known) * self.free_capacity.distinct(),
+            ) {
                 break;
             }
         }
@@ -166,48 +167,48 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         depth: u32,
         targets: &mut DirectTargets,
     ) -> Option<Displacement> {
-        let mut offers: Vec<(Resources, i64, &[usize])> = Vec::new();
+        let mut candidates: Vec<(Resources, i64, &[usize])> = Vec::new();
         let movable: Vec<usize> = self.movable_on(host).collect();
-        for alike in movable.chunk_by(|&a, &b| self.vms[a].charge == self.vms[b].charge) {
-            let other = self.vms[alike[0]].charge;
+        for same_shape in movable.chunk_by(|&a, &b| self.vms[a].charge == self.vms[b].charge) {
+            let other = self.vms[same_shape[0]].charge;
             // Skip a VM that is at least as large in both dimensions: it is at least as hard to
             // place.
             if excess(charge, other) == Resources::default() {
                 continue;
             }
             let best = targets.entry(key(other)).or_insert_with(|| {
-                let first = self.rooms.best(self.guide, other, |_| true);
-                [first, self.rooms.best(self.guide, other, |to| Some(to) != first)]
+                let first = self.free_capacity.best(self.guide, other, |_| true);
+                [first, self.free_capacity.best(self.guide, other, |to| Some(to) != first)]
             });
             let direct =
                 best.iter().flatten().find(|to| **to != host).map(|to| self.cost_at(*to, other));
             let chained = (depth > 1).then(|| self.price(other) + CHAIN_COST);
-            offers.extend(direct.or(chained).map(|cost| (other, cost, alike)));
+            candidates.extend(direct.or(chained).map(|cost| (other, cost, same_shape)));
         }
-        let (mut free, mut vms) = (self.rooms.free(host), Vec::new());
+        let (mut free, mut vms) = (self.free_capacity.free(host), Vec::new());
         let mut cost = self.worth(free) + MOVE_COST;
         while excess(charge, free) != Resources::default() {
-            let lack = excess(charge, free);
-            let left = offers.iter_mut().filter(|offer| !offer.2.is_empty());
-            let (other, its_cost, alike) = left.max_by_key(|(other, cost, _)| {
-                let covered = share(other.cpu.min(lack.cpu).0, lack.cpu.0)
-                    + share(other.memory.min(lack.memory).0, lack.memory.0);
+            let shortfall = excess(charge, free);
+            let left = candidates.iter_mut().filter(|offer| !offer.2.is_empty());
+            let (other, other_cost, same_shape) = left.max_by_key(|(other, cost, _)| {
+                let covered = share(other.cpu.min(shortfall.cpu).0, shortfall.cpu.0)
+                    + share(other.memory.min(shortfall.memory).0, shortfall.memory.0);
                 (covered << 20) / cost.unsigned_abs().max(1)
             })?;
             if vms.len() == DISPLACED_MAX {
                 return None;
             }
-            vms.push(*alike.split_off_first()?);
-            (free, cost) = (free + *other, cost + *its_cost);
+            vms.push(*same_shape.split_off_first()?);
+            (free, cost) = (free + *other, cost + *other_cost);
         }
         cost -= self.worth(free - charge);
         (!vms.is_empty()).then_some(Displacement { cost, host, vms })
     }
 
     /// Applies a move that is known to fit. Returns false if it would exceed the budget.
-    fn make(&mut self, vm: usize, to: usize) -> bool {
+    fn apply_move(&mut self, vm: usize, to: usize) -> bool {
         let VmRow { host: from, memory, .. } = self.vms[vm];
-        if self.is_spent() || memory > self.budget.memory {
+        if self.is_budget_spent() || memory > self.budget.memory {
             return false;
         }
         self.budget = Budget { moves: self.budget.moves - 1, memory: self.budget.memory - memory };
@@ -231,10 +232,11 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
     }
 
     fn transfer(&mut self, vm: usize, from: usize, to: usize) {
-        let worth = |it: &Self| it.worth(it.rooms.free(from)) + it.worth(it.rooms.free(to));
+        let worth =
+            |it: &Self| it.worth(it.free_capacity.free(from)) + it.worth(it.free_capacity.free(to));
         self.gained -= worth(self);
-        self.rooms.give(from, self.vms[vm].charge);
-        self.rooms.take(to, self.vms[vm].charge);
+        self.free_capacity.give(from, self.vms[vm].charge);
+        self.free_capacity.take(to, self.vms[vm].charge);
         self.gained += worth(self);
         self.at[vm] = to;
     }
@@ -245,7 +247,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         self.work > 0
     }
 
-    pub fn is_spent(&self) -> bool {
+    pub fn is_budget_spent(&self) -> bool {
         self.budget.moves == 0
     }
 
@@ -255,7 +257,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
     }
 
     /// The dominant share of `charge` on `host`, in millionths.
-    pub fn bulk(&self, charge: Resources, host: usize) -> u64 {
+    pub fn dominant_share(&self, charge: Resources, host: usize) -> u64 {
         let limit = self.hosts[host].limit;
         share(charge.cpu.0, limit.cpu.0).max(share(charge.memory.0, limit.memory.0))
     }
@@ -269,7 +271,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
     }
 
     fn cost_at(&self, host: usize, charge: Resources) -> i64 {
-        let free = self.rooms.free(host);
+        let free = self.free_capacity.free(host);
         self.worth(free) - self.worth(free - charge) + MOVE_COST
     }
 }

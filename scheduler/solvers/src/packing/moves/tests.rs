@@ -22,7 +22,7 @@ fn vm(host: usize, cpu: u64, memory: u64) -> VmRow {
     VmRow { host, charge: shape(cpu, memory), memory: Bytes(memory), movable: true }
 }
 
-const PLENTY: Budget = Budget { moves: 1_000, memory: Bytes(u64::MAX) };
+const LARGE_BUDGET: Budget = Budget { moves: 1_000, memory: Bytes(u64::MAX) };
 
 fn plan(hosts: &[HostRow], vms: &[VmRow], budget: Budget) -> Plan {
     let guide = Guide::best_fit();
@@ -30,28 +30,28 @@ fn plan(hosts: &[HostRow], vms: &[VmRow], budget: Budget) -> Plan {
 }
 
 #[test]
-fn the_host_that_is_cheapest_to_empty_is_emptied() {
+fn cheapest_host_is_emptied() {
     let hosts = [host(10, 10); 3];
     let vms = [vm(0, 5, 5), vm(1, 2, 2), vm(2, 8, 8)];
-    let plan = plan(&hosts, &vms, PLENTY);
+    let plan = plan(&hosts, &vms, LARGE_BUDGET);
     assert_eq!(plan.moves, [Move { vm: 1, from: 1, to: 2, memory: Bytes(2) }]);
     assert_eq!(plan.emptied, [1]);
 }
 
 #[test]
-fn a_smaller_one_makes_room_and_moves_first() {
+fn displaced_vm_moves_before_its_replacement() {
     // The VM of size 5 fits nowhere until the VM of size 2 has moved from the second host to the
     // third.
     let hosts = [host(10, 10); 3];
     let vms = [vm(0, 5, 5), vm(1, 4, 4), vm(1, 2, 2), vm(2, 8, 8)];
-    let plan = plan(&hosts, &vms, PLENTY);
+    let plan = plan(&hosts, &vms, LARGE_BUDGET);
     let order: Vec<_> = plan.moves.iter().map(|made| (made.vm, made.to)).collect();
     assert_eq!(order, [(2, 2), (0, 1)]);
     assert_eq!(plan.emptied, [0]);
 }
 
 #[test]
-fn half_a_host_is_not_emptied() {
+fn host_is_never_partially_emptied() {
     let hosts = [host(10, 10); 2];
     let vms = [vm(0, 3, 3), vm(0, 3, 3), vm(1, 6, 6)];
     assert_eq!(plan(&hosts, &vms, Budget { moves: 1, memory: Bytes(100) }), Plan::default());
@@ -59,10 +59,10 @@ fn half_a_host_is_not_emptied() {
 }
 
 #[test]
-fn what_cannot_move_keeps_its_host() {
+fn host_with_unmovable_vm_is_not_emptied() {
     let hosts = [host(10, 10); 2];
     let vms = [VmRow { movable: false, ..vm(0, 1, 1) }, vm(1, 5, 5)];
-    let plan = plan(&hosts, &vms, PLENTY);
+    let plan = plan(&hosts, &vms, LARGE_BUDGET);
     assert_eq!(plan.emptied, [1]);
 }
 
@@ -71,12 +71,13 @@ fn one_vm_displaces_several() {
     let hosts = [host(10, 10); 4];
     let fixed = |host, size| VmRow { movable: false, ..vm(host, size, size) };
     let vms = [vm(0, 4, 4), vm(1, 2, 2), vm(1, 2, 2), fixed(1, 6), fixed(2, 8), fixed(3, 8)];
-    let order: Vec<_> = plan(&hosts, &vms, PLENTY).moves.iter().map(|it| (it.vm, it.to)).collect();
+    let order: Vec<_> =
+        plan(&hosts, &vms, LARGE_BUDGET).moves.iter().map(|it| (it.vm, it.to)).collect();
     assert_eq!(order, [(1, 2), (2, 3), (0, 1)]);
 }
 
 #[test]
-fn exchanges_mix_hosts_that_lack_memory_with_hosts_that_lack_cpu() {
+fn exchanges_combine_memory_bound_and_cpu_bound_hosts() {
     // One heavy and six lean VMs fill a host exactly. Only the last host has usable capacity.
     let (hosts, heavy, lean) = ([host(32, 96); 51], (8, 48), (4, 8));
     let fill = |at| match at {
@@ -87,7 +88,7 @@ fn exchanges_mix_hosts_that_lack_memory_with_hosts_that_lack_cpu() {
     let vms: Vec<VmRow> = (0..hosts.len()).flat_map(fill).collect();
     let mix: Vec<_> = vms.iter().map(|vm| (vm.charge, 1)).collect();
     let guide = Guide::learn(&[(hosts[0].limit, 51)], &mix);
-    let plan = plan_moves(&hosts, &vms, PLENTY, &guide, &Settings::default(), |_, _, _| true);
+    let plan = plan_moves(&hosts, &vms, LARGE_BUDGET, &guide, &Settings::default(), |_, _, _| true);
     assert_eq!(hosts.len() - plan.emptied.len(), 41);
     assert!(plan.moves.len() <= 100, "{}", plan.moves.len());
 }
@@ -99,7 +100,7 @@ fn fleet() -> impl Strategy<Value = (Vec<HostRow>, Vec<VmRow>, Vec<bool>)> {
     );
     let vms = prop::collection::vec((any::<usize>(), 0_u64..6, 0_u64..6, 0_u8..10), 0..30);
     (hosts, vms, prop::collection::vec(prop::bool::weighted(0.8), 240)).prop_map(
-        |(hosts, wishes, rules)| {
+        |(hosts, vm_specs, rules)| {
             let hosts: Vec<HostRow> = hosts
                 .into_iter()
                 .map(|(cpu, memory, held, give, receive)| HostRow {
@@ -111,7 +112,7 @@ fn fleet() -> impl Strategy<Value = (Vec<HostRow>, Vec<VmRow>, Vec<bool>)> {
                 .collect();
             let mut free: Vec<Resources> = hosts.iter().map(|h| h.limit - h.held).collect();
             let mut vms = Vec::new();
-            for (at, cpu, memory, movable) in wishes {
+            for (at, cpu, memory, movable) in vm_specs {
                 let at = at % hosts.len();
                 if cpu <= free[at].cpu.0 && memory <= free[at].memory.0 {
                     free[at] = free[at] - shape(cpu, memory);
@@ -125,15 +126,15 @@ fn fleet() -> impl Strategy<Value = (Vec<HostRow>, Vec<VmRow>, Vec<bool>)> {
 
 proptest! {
     #[test]
-    fn every_move_fits_and_is_allowed_when_it_is_made(
+    fn every_move_fits_and_is_allowed_in_plan_order(
         (hosts, vms, rules) in fleet(), moves in 0_u32..12, memory in 0_u64..60
     ) {
         // In addition to the fixed rules, every fifth container VM is in one anti-affinity group.
         let allowed = |vm: usize, host: usize, at: &[usize]| {
             let lone = |vm: usize| vm.is_multiple_of(5);
         let apart = |other: usize| lone(vm) && lone(other) && other != vm;
-            let meets = (0..at.len()).any(|other| apart(other) && at[other] == host);
-            rules[vm * 8 + host] && !meets
+            let conflicts = (0..at.len()).any(|other| apart(other) && at[other] == host);
+            rules[vm * 8 + host] && !conflicts
         };
         let budget = Budget { moves, memory: Bytes(memory) };
         let mix: Vec<_> = vms.iter().map(|vm| (vm.charge, 1)).collect();

@@ -18,18 +18,18 @@ const WINDOW_MS: Millis = 60_000;
 /// follows.
 pub type Memory = Option<Millis>;
 
-pub fn check(step: &Step<'_>, released: &mut Memory, around: &OutageContext) -> Option<String> {
-    around.layout.cluster_ids().find_map(|cluster| check_cluster(step, cluster, released, around))
+pub fn check(step: &Step<'_>, released: &mut Memory, context: &OutageContext) -> Option<String> {
+    context.layout.cluster_ids().find_map(|cluster| check_cluster(step, cluster, released, context))
 }
 
 fn check_cluster(
     step: &Step<'_>,
     cluster: ClusterId,
     released: &mut Memory,
-    around: &OutageContext,
+    context: &OutageContext,
 ) -> Option<String> {
     let Step { before, after, command, .. } = *step;
-    let now = around.now;
+    let now = context.now;
     let too_many = |from: Millis| {
         let lost = after.hosts_of(cluster).filter(|host| match host.state {
             HostState::Silent { since } => !host.maintenance && since.0 >= from,
@@ -63,7 +63,7 @@ fn check_cluster(
         return Some(format!("moves for {} began against the brake", reason.cause.name()));
     }
     let is_recent = |then: Option<Millis>| then.is_some_and(|then| now <= then + WINDOW_MS);
-    let incidents = after.silences().chain(after.cuts());
+    let incidents = after.silences().chain(after.datastore_losses());
     incidents.filter(|incident| incident.cluster == cluster).find_map(|incident| {
         let had = before.incident(incident.number).map_or(0, |earlier| earlier.casualties.len());
         if incident.casualties.len() == had || incident.off == Some(Proof::Operator) {
@@ -74,7 +74,7 @@ fn check_cluster(
             return Some(format!("{name} was fenced against the brake"));
         }
         let has_cause =
-            is_recent(around.troubled.get(&incident.host).copied()) || is_recent(*released);
+            is_recent(context.last_fault_at.get(&incident.host).copied()) || is_recent(*released);
         (!has_cause).then(|| format!("{name} was fenced although it had no fault"))
     })
 }

@@ -7,7 +7,7 @@
 use super::super::layout::{FIRST_LOCAL, position};
 use super::super::world::OutageContext;
 use super::Step;
-use super::rules::{chosen, source_of};
+use super::rules::{chosen_host, source_of};
 use berth_model::mobility::Cause;
 use berth_model::rejection::QuotaKind;
 use berth_model::{
@@ -17,38 +17,40 @@ use berth_scheduler::Fleet;
 
 pub fn check(step: &Step<'_>) -> Option<String> {
     step.after.containers().find_map(|vm| {
-        let wrong = against_pin(step, vm).or_else(|| against_policy(step, vm))?;
-        Some(format!("{} {wrong}", vm.name))
+        let violation = pin_violation(step, vm).or_else(|| policy_violation(step, vm))?;
+        Some(format!("{} {violation}", vm.name))
     })
 }
 
 /// Counts the situations that only a cell with several clusters reaches.
-pub fn note(step: &Step<'_>, around: &mut OutageContext) {
+pub fn count_situations(step: &Step<'_>, context: &mut OutageContext) {
     let Step { before, after, .. } = *step;
-    if let Err(Rejection::QuotaExceeded { what, .. }) = step.answer {
-        let is_image = [QuotaKind::Images, QuotaKind::ImageBytes].contains(what);
-        let other = if *what == QuotaKind::Networks { "network-quota" } else { "resource-quota" };
-        around.note(if is_image { "image-quota" } else { other }, String::new);
+    if let Err(Rejection::QuotaExceeded { what: situation, .. }) = step.answer {
+        let is_image = [QuotaKind::Images, QuotaKind::ImageBytes].contains(situation);
+        let other =
+            if *situation == QuotaKind::Networks { "network-quota" } else { "resource-quota" };
+        context.record(if is_image { "image-quota" } else { other }, String::new);
     }
     if matches!(step.command.body, CommandBody::Relocate(_))
         && matches!(step.answer, Ok(Change::ContainerChanged { .. }))
     {
-        around.note("relocated", String::new);
+        context.record("relocated", String::new);
     }
     for one in after.migrations_ended_after(before.ended_migration_count()) {
         let has_moved = one.outcome().is_some_and(|outcome| outcome.why().is_none());
         if has_moved && cluster_of(after, one.from) != cluster_of(after, one.to) {
             let is_drain = one.reason.cause == Cause::Drain;
-            let what = if is_drain { "cross-cluster-drain" } else { "cross-cluster-migration" };
-            around.note(what, || one.name.clone());
+            let situation =
+                if is_drain { "cross-cluster-drain" } else { "cross-cluster-migration" };
+            context.record(situation, || one.name.clone());
         }
     }
     for vm in after.containers() {
         if waits_for_quota(vm) && !before.container(vm.id).is_some_and(waits_for_quota) {
-            around.note("resource-quota", || vm.name.clone());
+            context.record("resource-quota", || vm.name.clone());
         }
-        let Some(host) = chosen(step, vm) else { continue };
-        let home = lost_in(before, vm).and_then(|id| before.cluster(id));
+        let Some(host) = chosen_host(step, vm) else { continue };
+        let home = failed_cluster(before, vm).and_then(|id| before.cluster(id));
         let policy = after.endpoint(vm.endpoint()).map(|it| &it.policy);
         let situations = [
             ("pinned", vm.spec.demand.cluster.is_some()),
@@ -57,8 +59,8 @@ pub fn note(step: &Step<'_>, around: &mut OutageContext) {
             ("failover-limit", home.is_some_and(|home| home.failover_clusters.is_some())),
             ("cross-cluster-failover", home.is_some_and(|it| it.id != cluster_of(after, host))),
         ];
-        for (what, _) in situations.into_iter().filter(|(_, is_so)| *is_so) {
-            around.note(what, || vm.name.clone());
+        for (situation, _) in situations.into_iter().filter(|(_, applies)| *applies) {
+            context.record(situation, || vm.name.clone());
         }
     }
 }
@@ -68,7 +70,7 @@ fn waits_for_quota(vm: &ContainerVm) -> bool {
     why.refused.contains_key(&Filter::Quota)
 }
 
-fn against_pin(step: &Step<'_>, vm: &ContainerVm) -> Option<&'static str> {
+fn pin_violation(step: &Step<'_>, vm: &ContainerVm) -> Option<&'static str> {
     let pin = vm.spec.demand.cluster;
     let here = vm.state.charged().map(|(host, _)| cluster_of(step.after, host));
     if pin.zip(here).is_some_and(|(pin, here)| pin != here) {
@@ -80,8 +82,8 @@ fn against_pin(step: &Step<'_>, vm: &ContainerVm) -> Option<&'static str> {
     (old != pin && !has_migrated).then_some("changed its pin without a migration")
 }
 
-fn against_policy(step: &Step<'_>, vm: &ContainerVm) -> Option<&'static str> {
-    let (fleet, to) = (step.before, cluster_of(step.after, chosen(step, vm)?));
+fn policy_violation(step: &Step<'_>, vm: &ContainerVm) -> Option<&'static str> {
+    let (fleet, to) = (step.before, cluster_of(step.after, chosen_host(step, vm)?));
     let allowed = &fleet.endpoint(vm.endpoint())?.policy.clusters;
     let stays = source_of(step, vm).is_some_and(|from| cluster_of(fleet, from) == to);
     if !allowed.is_empty() && !allowed.contains(&to) && !stays {
@@ -92,13 +94,13 @@ fn against_policy(step: &Step<'_>, vm: &ContainerVm) -> Option<&'static str> {
         return (cluster_of(fleet, migration.from) != to && !may_leave)
             .then_some("migrates to another cluster without an operator or a drain");
     }
-    let home = fleet.cluster(lost_in(fleet, vm)?)?;
+    let home = fleet.cluster(failed_cluster(fleet, vm)?)?;
     let is_allowed = home.id == to || home.failover_clusters.as_ref()?.contains(&to);
     (!is_allowed).then_some("failed over to a cluster that the policy excludes")
 }
 
 /// Returns the cluster of the failed host, if the container VM is failing over.
-fn lost_in(fleet: &Fleet, vm: &ContainerVm) -> Option<ClusterId> {
+fn failed_cluster(fleet: &Fleet, vm: &ContainerVm) -> Option<ClusterId> {
     fleet.casualty(vm.id).map(|(incident, _)| cluster_of(fleet, incident.host))
 }
 

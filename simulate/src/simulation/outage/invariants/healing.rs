@@ -23,13 +23,13 @@ use std::collections::BTreeSet;
 /// The container VMs that should run.
 pub type Memory = BTreeSet<ContainerId>;
 
-pub fn note(step: &Step<'_>, owed: &mut Memory, around: &OutageContext) {
+pub fn track_expected_runs(step: &Step<'_>, must_run: &mut Memory, context: &OutageContext) {
     if let CommandBody::StopContainer { id, .. }
     | CommandBody::StartContainer { id }
     | CommandBody::RestartContainer { id, .. }
     | CommandBody::RemoveContainer { id, .. } = &step.command.body
     {
-        owed.remove(id);
+        must_run.remove(id);
     }
     for (id, _) in step.after.containers_changed(step.before) {
         // A VM that shares its volume is not required to run, because another VM may take the
@@ -48,17 +48,17 @@ pub fn note(step: &Step<'_>, owed: &mut Memory, around: &OutageContext) {
         let has_run = was_starting.is_some_and(|vm| matches!(vm.state, VmState::Starting { .. }))
             && matches!(vm.state, VmState::Exited { started_at: Some(_), .. });
         if is_lost || is_always && runs {
-            owed.insert(id);
+            must_run.insert(id);
         } else if !is_always && (is_up_or_stopped || has_run) {
-            owed.remove(&id);
+            must_run.remove(&id);
         }
     }
-    owed.extend(lost_in_reboot(step, around));
+    must_run.extend(lost_in_reboot(step, context));
 }
 
 /// Returns the VMs that should restart because this report ends a run that was executing when its
 /// host lost power.
-fn lost_in_reboot(step: &Step<'_>, around: &OutageContext) -> Vec<ContainerId> {
+fn lost_in_reboot(step: &Step<'_>, context: &OutageContext) -> Vec<ContainerId> {
     let CommandBody::Observe { host, facts } = &step.command.body else { return Vec::new() };
     let lost = facts.iter().filter_map(|fact| {
         let (Fact::VmExited { container, epoch, .. }
@@ -67,7 +67,7 @@ fn lost_in_reboot(step: &Step<'_>, around: &OutageContext) -> Vec<ContainerId> {
             return None;
         };
         let run = RunId { container: *container, epoch: *epoch };
-        let is_lost = around.lost_power.contains(&(*host, run));
+        let is_lost = context.lost_power.contains(&(*host, run));
         step.before.container(*container).filter(|vm| vm.epoch == *epoch && is_lost)
     });
     let should_run = |vm: &&ContainerVm| {
@@ -81,7 +81,7 @@ fn lost_in_reboot(step: &Step<'_>, around: &OutageContext) -> Vec<ContainerId> {
 
 /// Returns the reason why the cell has not healed yet, or `None` if it has.
 pub fn unhealed_reason(world: &OutageWorld) -> Option<String> {
-    let (fleet, now) = (world.truth.fleet.as_ref(), Timestamp(world.around.now));
+    let (fleet, now) = (world.committed.fleet.as_ref(), Timestamp(world.context.now));
     if let Some(incident) = fleet.silences().next() {
         return Some(format!("{} is unresponsive", incident.host_name));
     }
@@ -92,17 +92,20 @@ pub fn unhealed_reason(world: &OutageWorld) -> Option<String> {
         return Some(format!("migration {} of {} is open", migration.number, migration.name));
     }
     if let Some(vm) =
-        fleet.containers().find(|vm| is_unsettled(fleet, vm, &world.truth.memory.healing))
+        fleet.containers().find(|vm| is_unsettled(fleet, vm, &world.committed.memory.healing))
     {
         return Some(format!("{} is still {:?}", vm.name, vm.state));
     }
     let placed = fleet.containers().filter_map(|vm| Some((vm.id, vm.epoch, vm.state.charged()?.0)));
     let mut placed: BTreeSet<_> = placed.collect();
-    for body in world.hosts.iter().map(|host| &host.body) {
-        for run in body.runs.values() {
-            let is_placed = placed.remove(&(run.id.container, run.id.epoch, body.id));
+    for hardware in world.hosts.iter().map(|host| &host.hardware) {
+        for run in hardware.runs.values() {
+            let is_placed = placed.remove(&(run.id.container, run.id.epoch, hardware.id));
             if !is_placed || run.machine != Machine::Running || run.is_frozen {
-                return Some(format!("{} is {:?} on {}", run.name, run.machine, body.facts.name));
+                return Some(format!(
+                    "{} is {:?} on {}",
+                    run.name, run.machine, hardware.facts.name
+                ));
             }
         }
     }
@@ -111,7 +114,7 @@ pub fn unhealed_reason(world: &OutageWorld) -> Option<String> {
     }
     for (host, _) in fleet.drains() {
         let left = drain_status(fleet, host, now)?.left;
-        if let Some((id, leaving)) = left.iter().find(|(_, leaving)| !says_why(leaving)) {
+        if let Some((id, leaving)) = left.iter().find(|(_, leaving)| !needs_operator(leaving)) {
             return Some(format!("{} is on a drained host: {leaving:?}", id.short()));
         }
     }
@@ -121,16 +124,18 @@ pub fn unhealed_reason(world: &OutageWorld) -> Option<String> {
     repair.map(|repair| repair.reason.text)
 }
 
-fn is_unsettled(fleet: &Fleet, vm: &ContainerVm, owed: &Memory) -> bool {
-    let has_it = |other: &ContainerVm| is_shared(other) && other.state.holds_volumes();
+fn is_unsettled(fleet: &Fleet, vm: &ContainerVm, must_run: &Memory) -> bool {
+    let holds_shared_volume = |other: &ContainerVm| is_shared(other) && other.state.holds_volumes();
     match &vm.state {
         VmState::Pending { refused } | VmState::Waiting { refused, .. } => {
             refused.is_none() || has_place(fleet, vm)
         }
         VmState::Created => false,
         // The restart policy keeps retrying while another VM has the shared volume attached.
-        VmState::Exited { .. } if is_shared(vm) && fleet.containers().any(has_it) => false,
-        VmState::Exited { .. } => vm.restarts.due.is_some() || owed.contains(&vm.id),
+        VmState::Exited { .. } if is_shared(vm) && fleet.containers().any(holds_shared_volume) => {
+            false
+        }
+        VmState::Exited { .. } => vm.restarts.due.is_some() || must_run.contains(&vm.id),
         VmState::Starting { .. } | VmState::Removing { .. } => true,
         VmState::Running { stop, .. } => stop.is_some() || fleet.is_recovering(vm.id),
     }
@@ -142,7 +147,7 @@ fn is_shared(vm: &ContainerVm) -> bool {
 
 /// Returns whether a drain is blocked for a reason that only an operator can resolve. Transient
 /// reasons do not count.
-fn says_why(leaving: &Leaving) -> bool {
+fn needs_operator(leaving: &Leaving) -> bool {
     let Leaving::Held(Rejection::Immovable { why, .. }) = leaving else { return false };
     matches!(
         **why,

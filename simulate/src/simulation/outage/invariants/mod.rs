@@ -32,7 +32,7 @@ const RECOUNT_EVERY: u64 = 16;
 /// State that the invariants keep between steps.
 #[derive(Default)]
 pub struct Memory {
-    alone: single_instance::Memory,
+    single_instance: single_instance::Memory,
     proof: proof::Memory,
     brake: brake::Memory,
     healing: healing::Memory,
@@ -42,18 +42,18 @@ pub struct Memory {
 pub fn after_command(
     step: &Step<'_>,
     memory: &mut Memory,
-    around: &mut OutageContext,
+    context: &mut OutageContext,
 ) -> Option<String> {
-    healing::note(step, &mut memory.healing, around);
-    if around.layout.is_multi_cluster() {
-        clusters::note(step, around);
+    healing::track_expected_runs(step, &mut memory.healing, context);
+    if context.layout.is_multi_cluster() {
+        clusters::count_situations(step, context);
     }
     let recount = || step.after.check_invariants().err();
     single_instance::check_epochs(step)
-        .or_else(|| proof::check_records(step, &memory.proof, around))
+        .or_else(|| proof::check_records(step, &memory.proof, context))
         .or_else(|| rules::check(step))
         .or_else(|| clusters::check(step))
-        .or_else(|| brake::check(step, &mut memory.brake, around))
+        .or_else(|| brake::check(step, &mut memory.brake, context))
         .or_else(|| capacity::check(step))
         .or_else(|| quotas::check(step))
         .or_else(|| volumes::check(step))
@@ -62,10 +62,10 @@ pub fn after_command(
 
 pub fn after_tick(
     hosts: &[Host],
-    truth: &mut CommittedState,
-    around: &mut OutageContext,
+    committed: &mut CommittedState,
+    context: &mut OutageContext,
 ) -> Option<String> {
-    let CommittedState { fleet, memory } = truth;
-    single_instance::check(hosts, &mut memory.alone)
-        .or_else(|| proof::check(hosts, fleet, &mut memory.proof, around))
+    let CommittedState { fleet, memory } = committed;
+    single_instance::check(hosts, &mut memory.single_instance)
+        .or_else(|| proof::check(hosts, fleet, &mut memory.proof, context))
 }

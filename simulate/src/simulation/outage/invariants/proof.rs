@@ -7,7 +7,7 @@
 //! observed its exit, the incident must record when the overlap ended.
 
 use super::super::TICK_MS;
-use super::super::host::{Host, Reach};
+use super::super::host::{Host, IoResult};
 use super::super::run::{Actor, Run};
 use super::super::world::OutageContext;
 use super::Step;
@@ -32,20 +32,20 @@ pub struct Stray {
     contact: Millis,
     has_overlapped: bool,
     /// The last time at which the run executed under the supervision of a node.
-    watched: Millis,
+    supervised_until: Millis,
 }
 
 pub fn check(
     hosts: &[Host],
     fleet: &Fleet,
     strays: &mut Memory,
-    around: &mut OutageContext,
+    context: &mut OutageContext,
 ) -> Option<String> {
     for host in hosts {
-        for run in host.body.executing() {
-            let (id, here) = (run.id, host.body.id);
+        for run in host.hardware.executing() {
+            let (id, here) = (run.id, host.hardware.id);
             let vm = fleet.container(id.container).filter(|vm| vm.epoch == id.epoch);
-            let wrong = match vm.and_then(|vm| vm.state.charged()) {
+            let violation = match vm.and_then(|vm| vm.state.charged()) {
                 Some((placed, _)) if placed == here => continue,
                 Some(_) if fleet.migration_of(id.container).is_some_and(|one| one.to == here) => {
                     continue;
@@ -55,12 +55,12 @@ pub fn check(
                 None if casualty(fleet, id).is_none() => {
                     Some("no incident says that it was given up")
                 }
-                None => strays.entry(id).or_default().follow(run, host, hosts, around),
+                None => strays.entry(id).or_default().update(run, host, hosts, context),
             };
-            if let Some(wrong) = wrong {
+            if let Some(violation) = violation {
                 return Some(format!(
-                    "{} executes on {}, and {wrong}",
-                    run.name, host.body.facts.name
+                    "{} executes on {}, and {violation}",
+                    run.name, host.hardware.facts.name
                 ));
             }
         }
@@ -71,7 +71,7 @@ pub fn check(
 pub fn check_records(
     step: &Step<'_>,
     strays: &Memory,
-    around: &mut OutageContext,
+    context: &mut OutageContext,
 ) -> Option<String> {
     let CommandBody::Observe { facts, .. } = &step.command.body else { return None };
     for fact in facts {
@@ -81,8 +81,8 @@ pub fn check_records(
             continue;
         };
         if casualty.overlapped_until.is_some() {
-            around.note("overlap-recorded", || casualty.name.clone());
-        } else if stray.has_overlapped && finished_at.0 <= stray.watched + TICK_MS {
+            context.record("overlap-recorded", || casualty.name.clone());
+        } else if stray.has_overlapped && finished_at.0 <= stray.supervised_until + TICK_MS {
             return Some(format!("the overlap of {} {epoch} is not recorded", casualty.name));
         }
     }
@@ -90,31 +90,32 @@ pub fn check_records(
 }
 
 impl Stray {
-    fn follow(
+    fn update(
         &mut self,
         run: &Run,
         host: &Host,
         hosts: &[Host],
-        around: &mut OutageContext,
+        context: &mut OutageContext,
     ) -> Option<&'static str> {
-        let mut all = hosts.iter().flat_map(|host| host.body.executing());
+        let mut all = hosts.iter().flat_map(|host| host.hardware.executing());
         if !self.has_overlapped
             && all.any(|next| next.id.container == run.id.container && next.id.epoch > run.id.epoch)
         {
-            around.note("overlap", || run.name.clone());
+            context.record("overlap", || run.name.clone());
             self.has_overlapped = true;
         }
         let node = host.node.as_ref();
-        let settled = node.filter(|node| node.since + SETTLED_MS <= around.now);
+        let settled = node.filter(|node| node.since + SETTLED_MS <= context.now);
         if settled
             .and_then(|node| node.actors.get(&run.id.container))
-            .is_some_and(Actor::has_machine)
+            .is_some_and(Actor::controls_vm)
         {
             // If the keeper kills the run in the next tick, the node detects that one tick later.
-            self.watched = around.now + TICK_MS;
+            self.supervised_until = context.now + TICK_MS;
         }
-        let is_led = node.is_some_and(|node| node.assignment.is_some());
-        let is_in_contact = is_led && host.body.reach(&run.datastores) == Reach::Answers;
+        let has_assignment = node.is_some_and(|node| node.assignment.is_some());
+        let is_in_contact =
+            has_assignment && host.hardware.access(&run.datastores) == IoResult::Succeeds;
         self.contact = if is_in_contact { self.contact + TICK_MS } else { 0 };
         (self.contact > CONTACT_MS).then_some("its host has long been back")
     }

@@ -11,7 +11,7 @@ use berth_model::{ContainerVm, HostId, RuleKind, RuleSpec, Scope, Strength};
 pub fn check(step: &Step<'_>) -> Option<String> {
     // Only the first tenant has rules.
     let mut arrivals =
-        step.after.containers_of(ENDPOINT).filter_map(|vm| Some((vm, chosen(step, vm)?)));
+        step.after.containers_of(ENDPOINT).filter_map(|vm| Some((vm, chosen_host(step, vm)?)));
     arrivals.find_map(|(vm, host)| {
         let late = Some(fixture::late_rule())
             .filter(|late| step.before.rules().any(|rule| rule.id == late.id));
@@ -21,7 +21,7 @@ pub fn check(step: &Step<'_>) -> Option<String> {
             // VMs that move together are checked in order of their tolerated violations, so VMs
             // with a higher tolerance are ignored here.
             let is_later = |other: &ContainerVm| {
-                chosen(step, other).is_some() && tolerated(step, &rule.spec, other) > limit
+                chosen_host(step, other).is_some() && tolerated(step, &rule.spec, other) > limit
             };
             violations(step, &rule.spec, vm, host, &is_later) > limit
         })?;
@@ -30,7 +30,7 @@ pub fn check(step: &Step<'_>) -> Option<String> {
 }
 
 /// Returns the host that this command chose for `vm`, if any.
-pub fn chosen(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
+pub fn chosen_host(step: &Step<'_>, vm: &ContainerVm) -> Option<HostId> {
     let (host, _) = vm.state.charged()?;
     if step.before.container(vm.id).is_none_or(|before| before.epoch != vm.epoch) {
         // The target of a cold migration was chosen when the migration started.
@@ -59,7 +59,7 @@ fn places(step: &Step<'_>, vm: &ContainerVm) -> Vec<HostId> {
         vm.state.charged().map(|(host, _)| host),
         step.after.migration_of(vm.id).map(|one| one.to),
     ];
-    chosen(step, vm).map_or_else(|| ends.into_iter().flatten().collect(), |host| vec![host])
+    chosen_host(step, vm).map_or_else(|| ends.into_iter().flatten().collect(), |host| vec![host])
 }
 
 /// Counts the violations of `rule` if `vm` were on `host`. Covers only the kinds of rules that this

@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 pub type Memory = BTreeMap<ContainerId, Epoch>;
 
 pub fn check(hosts: &[Host], highest: &mut Memory) -> Option<String> {
-    let all =
-        hosts.iter().flat_map(|host| host.body.executing().map(|run| (run, &host.body.facts.name)));
+    let all = hosts
+        .iter()
+        .flat_map(|host| host.hardware.executing().map(|run| (run, &host.hardware.facts.name)));
     let all: Vec<_> = all.collect();
     for (position, (run, host)) in all.iter().enumerate() {
         let is_single = run.promise == Promise::ExactlyOne;
-        for (other, there) in &all[..position] {
+        for (other, other_host) in &all[..position] {
             let is_twice =
                 run.id.container == other.id.container && (is_single || run.id == other.id);
             let share =
@@ -25,7 +26,7 @@ pub fn check(hosts: &[Host], highest: &mut Memory) -> Option<String> {
             if is_twice || share {
                 let what = if is_twice { "execute at once" } else { "write one volume" };
                 return Some(format!(
-                    "{} on {host} and {} on {there} {what}",
+                    "{} on {host} and {} on {other_host} {what}",
                     run.name, other.name
                 ));
             }
@@ -38,8 +39,8 @@ pub fn check(hosts: &[Host], highest: &mut Memory) -> Option<String> {
 }
 
 pub fn check_epochs(step: &Step<'_>) -> Option<String> {
-    let has_fallen = |vm: &&berth_model::ContainerVm| {
+    let has_regressed = |vm: &&berth_model::ContainerVm| {
         step.before.container(vm.id).is_some_and(|before| before.epoch > vm.epoch)
     };
-    step.after.containers().find(has_fallen).map(|vm| format!("the epoch of {} fell", vm.name))
+    step.after.containers().find(has_regressed).map(|vm| format!("the epoch of {} fell", vm.name))
 }

@@ -90,7 +90,7 @@ fn check(before: &Fleet, after: &Fleet, expected: Option<&str>) {
 }
 
 #[test]
-fn a_start_outside_the_clusters_of_the_endpoint_is_found() {
+fn start_outside_endpoint_clusters_is_detected() {
     let (before, after) = start(Some(cluster_id(0)));
     let only = |number| {
         let clusters = [cluster_id(number)].into();
@@ -101,7 +101,7 @@ fn a_start_outside_the_clusters_of_the_endpoint_is_found() {
 }
 
 #[test]
-fn a_start_that_drops_or_changes_the_pin_is_found() {
+fn start_that_drops_or_changes_pin_is_detected() {
     let (before, after) = start(Some(cluster_id(0)));
     check(&before, &after, None);
     check(&before, &start(None).1, Some("changed its pin"));
@@ -109,7 +109,7 @@ fn a_start_that_drops_or_changes_the_pin_is_found() {
 }
 
 #[test]
-fn a_failover_to_an_excluded_cluster_is_found() {
+fn failover_to_excluded_cluster_is_detected() {
     let (_, fleet) = start(None);
     let vm = fleet.container(VM).unwrap();
     let (host, _) = vm.state.charged().unwrap();
@@ -127,7 +127,7 @@ fn a_failover_to_an_excluded_cluster_is_found() {
 }
 
 #[test]
-fn an_image_or_a_network_above_the_quota_is_found() {
+fn image_or_network_over_quota_is_detected() {
     let (before, none) = (cell(), EndpointPolicy::default);
     let network = first::network(NetworkId::from_bytes([1; 32]), 0);
     let grown = with_as(&with_image(&before), SECOND_TENANT, network);

@@ -184,7 +184,7 @@ impl<'a> Oracle<'a> {
     pub fn fits(&self, request: &Request<'a>, host: &Host) -> Verdict {
         let reaches = |id: &DatastoreId| host.facts.datastores.contains_key(id);
         Verdict::require(self.is_open(host), "the host's state")
-            .and(|| Verdict::require(is_requested(request, host), "its pins or labels"))
+            .and(|| Verdict::require(matches_pins_and_labels(request, host), "its pins or labels"))
             .and(|| self.capacity(request.demand, host))
             .and(|| Verdict::require(request.datastores.iter().all(reaches), "its disks"))
     }
@@ -196,8 +196,8 @@ impl<'a> Oracle<'a> {
         });
         assert!(policies.all(|it| it.disk_overcommit >= Permille(1000) && it.disk_reserve.0 == 0));
         let has_room = datastore.charged + request.demand.disk <= datastore.capacity;
-        let leftovers = self.fleet.hosts().flat_map(|host| self.fleet.leftovers_on(host.id));
-        let is_clear = !{ leftovers }.any(|left| left == (request.id, datastore.id));
+        let orphaned_disks = self.fleet.hosts().flat_map(|host| self.fleet.leftovers_on(host.id));
+        let is_clear = !{ orphaned_disks }.any(|left| left == (request.id, datastore.id));
         let is_pin = request.demand.datastore.is_none_or(|pinned| pinned == datastore.id);
         Verdict::require(has_room && is_clear && is_pin && !datastore.maintenance, "no disk space")
             .and(|| self.rules_for_disk(request, datastore))
@@ -205,7 +205,7 @@ impl<'a> Oracle<'a> {
 
     /// Returns the container VMs and reservations on the host whose priority is lower than the
     /// request's.
-    pub fn less_important(&self, request: &Request<'a>, host: HostId) -> Vec<Victim> {
+    pub fn lower_priority(&self, request: &Request<'a>, host: HostId) -> Vec<Victim> {
         let lower = self.on(host).filter(|it| it.demand.priority < request.demand.priority);
         lower.map(|occupant| occupant.id).collect()
     }
@@ -250,8 +250,8 @@ impl<'a> Oracle<'a> {
         let own = self.occupants.iter().filter(|it| it.endpoint == endpoint.id);
         let used = sum(own.filter(|it| it.counts_for_quota).map(|it| it.charge))
             + request.demand.charge(host.facts.vm_overhead);
-        let fits = endpoint.quota.cpu.is_none_or(|most| used.cpu <= most)
-            && endpoint.quota.memory.is_none_or(|most| used.memory <= most);
+        let fits = endpoint.quota.cpu.is_none_or(|limit| used.cpu <= limit)
+            && endpoint.quota.memory.is_none_or(|limit| used.memory <= limit);
         Verdict::require(fits, "its quota")
     }
 
@@ -286,7 +286,7 @@ fn is_available(host: &Host) -> bool {
     is_connected(host) && !host.maintenance
 }
 
-fn is_requested(request: &Request<'_>, host: &Host) -> bool {
+fn matches_pins_and_labels(request: &Request<'_>, host: &Host) -> bool {
     let has_label = |(name, value): (&String, &String)| host.facts.labels.get(name) == Some(value);
     request.demand.host.is_none_or(|pinned| pinned == host.id)
         && request.cluster.is_none_or(|pinned| pinned == host.cluster)
@@ -306,7 +306,7 @@ fn sum(parts: impl Iterator<Item = Resources>) -> Resources {
     parts.fold(Resources::default(), |sum, part| sum + part)
 }
 
-fn share(mut whole: Resources, parts: u64) -> Resources {
-    (whole.cpu.0, whole.memory.0) = (whole.cpu.0.div_ceil(parts), whole.memory.0.div_ceil(parts));
-    whole
+fn share(mut total: Resources, parts: u64) -> Resources {
+    (total.cpu.0, total.memory.0) = (total.cpu.0.div_ceil(parts), total.memory.0.div_ceil(parts));
+    total
 }

@@ -4,7 +4,7 @@
 //! violation before and after the move. The production code instead compares one VM's position on
 //! its source and its target.
 
-use super::{Oracle, Request, Verdict, is_requested};
+use super::{Oracle, Request, Verdict, matches_pins_and_labels};
 use berth_model::{
     ClusterId, Datastore, EndpointId, Host, HostId, Rule, RuleId, RuleKind, Scope, Strength,
     Victim, VmState,
@@ -45,7 +45,7 @@ struct Measure {
 impl<'a> Oracle<'a> {
     /// Returns the required rules that the request would violate on the host.
     pub fn broken_rules(&self, request: &Request<'a>, host: &'a Host) -> BTreeSet<RuleId> {
-        let broken = self.rules_of(request).filter(|rule| !self.keeps(rule, request, host));
+        let broken = self.rules_of(request).filter(|rule| !self.satisfies(rule, request, host));
         broken.map(|rule| rule.id).collect()
     }
 
@@ -71,11 +71,11 @@ impl<'a> Oracle<'a> {
             verdict.and(|| {
                 if is_no_worse(self) {
                     let is_lasting = removed.is_empty()
-                        || attracts(rule)
-                        || self.keeps(rule, one, to)
+                        || is_affinity(rule)
+                        || self.satisfies(rule, one, to)
                         || is_no_worse(&self.without(&removed));
                     if is_lasting { Verdict::Yes } else { Verdict::Either }
-                } else if self.keeps(rule, one, to) {
+                } else if self.satisfies(rule, one, to) {
                     Verdict::Either
                 } else {
                     Verdict::No("a rule")
@@ -108,7 +108,7 @@ impl<'a> Oracle<'a> {
     /// a move between these hosts would separate from it.
     pub fn partners(&self, request: &Request<'a>, from: &'a Host, to: &'a Host) -> Vec<Victim> {
         let binding = self.rules_of(request).filter(|rule| {
-            attracts(rule) && bucket(rule, from).is_some_and(|own| Some(own) != bucket(rule, to))
+            is_affinity(rule) && bucket(rule, from).is_some_and(|own| Some(own) != bucket(rule, to))
         });
         let members = binding.flat_map(|rule| {
             let is_here = move |it: &Member<'_>| it.bucket == bucket(rule, from);
@@ -119,9 +119,9 @@ impl<'a> Oracle<'a> {
 
     /// Returns whether a required `together` or `near` rule over hosts, fault domains or clusters
     /// applies to the request.
-    pub fn is_attracted(&self, request: &Request<'a>) -> bool {
+    pub fn has_affinity_rule(&self, request: &Request<'a>) -> bool {
         self.rules_of(request)
-            .any(|rule| attracts(rule) && rule.spec.kind.scope() != Some(&Scope::Datastore))
+            .any(|rule| is_affinity(rule) && rule.spec.kind.scope() != Some(&Scope::Datastore))
     }
 
     pub(super) fn has_required_rule(&self, endpoint: EndpointId, labels: &Labels) -> bool {
@@ -140,7 +140,7 @@ impl<'a> Oracle<'a> {
         others.map(|it| member(rule, it.id, it.labels, it.host)).collect()
     }
 
-    fn keeps(&self, rule: &Rule, request: &Request<'a>, host: &'a Host) -> bool {
+    fn satisfies(&self, rule: &Rule, request: &Request<'a>, host: &'a Host) -> bool {
         let own = member(rule, Victim::ContainerVm(request.id), request.labels, host);
         if !counts_on_hosts(rule) {
             return !own.is_subject || allows_host(rule, host);
@@ -160,7 +160,7 @@ impl<'a> Oracle<'a> {
             }
             RuleKind::AtMost { count, .. } => subjects < *count as usize,
             RuleKind::Spread { max_skew, .. } => {
-                subjects < self.fewest(rule, request, &others) + *max_skew as usize
+                subjects < self.min_bucket_size(rule, request, &others) + *max_skew as usize
             }
             RuleKind::Near { .. } => !lacks_peer(&own, &others),
             RuleKind::Hosts { .. } | RuleKind::Datastores { .. } => true,
@@ -172,7 +172,7 @@ impl<'a> Oracle<'a> {
         let own = member(rule, Victim::ContainerVm(request.id), request.labels, host);
         let mut measure = Measure::default();
         if !counts_on_hosts(rule) {
-            measure.amount = usize::from(!self.keeps(rule, request, host));
+            measure.amount = usize::from(!self.satisfies(rule, request, host));
             return measure;
         }
         let mut all = self.members(rule, request);
@@ -187,8 +187,8 @@ impl<'a> Oracle<'a> {
                 None => {}
             }
         }
-        let excess = |most: usize| {
-            let over = buckets.values().map(|members| members.len().saturating_sub(most));
+        let excess = |limit: usize| {
+            let over = buckets.values().map(|members| members.len().saturating_sub(limit));
             over.map(|over| over * (over + 1) / 2).sum()
         };
         let pairs = |members: &Vec<&Member<'_>>| {
@@ -202,7 +202,7 @@ impl<'a> Oracle<'a> {
             RuleKind::Apart { .. } | RuleKind::Away { .. } => buckets.values().map(pairs).sum(),
             RuleKind::AtMost { count, .. } => excess(*count as usize),
             RuleKind::Spread { max_skew, .. } => {
-                excess(self.fewest(rule, request, &all) + *max_skew as usize)
+                excess(self.min_bucket_size(rule, request, &all) + *max_skew as usize)
             }
             RuleKind::Near { .. } => {
                 let alone = all.iter().filter(|it| it.bucket.is_some() && lacks_peer(it, &all));
@@ -215,11 +215,11 @@ impl<'a> Oracle<'a> {
     }
 
     /// Returns the number of members in the emptiest bucket that is eligible for the request.
-    fn fewest(&self, rule: &Rule, request: &Request<'a>, members: &[Member<'a>]) -> usize {
+    fn min_bucket_size(&self, rule: &Rule, request: &Request<'a>, members: &[Member<'a>]) -> usize {
         let is_eligible = |host: &&Host| {
             let is_selected = |it: &&Rule| it.spec.selector.matches(request.labels);
             self.is_open(host)
-                && is_requested(request, host)
+                && matches_pins_and_labels(request, host)
                 && self.allows_cluster(request, host.cluster)
                 && self.rules_of(request).filter(is_selected).all(|it| allows_host(it, host))
                 && request.data.iter().all(|id| host.facts.datastores.contains_key(id))
@@ -248,7 +248,7 @@ impl<'a> Oracle<'a> {
     }
 }
 
-fn attracts(rule: &Rule) -> bool {
+fn is_affinity(rule: &Rule) -> bool {
     matches!(rule.spec.kind, RuleKind::Together { .. } | RuleKind::Near { .. })
 }
 

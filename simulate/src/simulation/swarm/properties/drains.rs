@@ -18,7 +18,7 @@ pub fn check<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Violation> {
             let Some(vm) = fleet.container(id) else { continue };
             cell.count("blockers of drains");
             let blocked = format!("progress: {} stays on {}", vm.name, host.facts.name);
-            if !is_true(fleet, &leaving) {
+            if !is_valid_blocker(fleet, &leaving) {
                 return Err(format!("{blocked} without a lasting reason: {leaving:?}"));
             }
             if let Some(to) = fleet.hosts().find(|to| can_leave(fleet, oracle, vm, host, to)) {
@@ -31,7 +31,7 @@ pub fn check<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Violation> {
 
 /// Returns whether the blocker is permanent, and whether any label or pin that it cites really
 /// exists.
-fn is_true(fleet: &Fleet, leaving: &Leaving) -> bool {
+fn is_valid_blocker(fleet: &Fleet, leaving: &Leaving) -> bool {
     let Leaving::Held(Rejection::Immovable { container, why }) = leaving else { return false };
     let Some(vm) = fleet.containers().find(|vm| vm.name == *container) else { return false };
     #[expect(clippy::wildcard_enum_match_arm, reason = "the other blockers depend on the target")]

@@ -21,7 +21,7 @@ pub fn migrate_by_name(cell: &mut Cell) -> Result<Vec<Move>, Violation> {
     let Some(to) = cell.pick(fleet.hosts().filter(|to| to.id != from.id)) else {
         return Ok(Vec::new());
     };
-    cell.meet(Occasion::Migration, vm.id);
+    cell.record_coverage(Occasion::Migration, vm.id);
     let oracle = Oracle::new(&fleet).without(&[Victim::ContainerVm(vm.id)]);
     let mut request = oracle.request(vm);
     request.cluster = request.cluster.filter(|_| to.cluster == from.cluster);
@@ -71,7 +71,7 @@ pub fn check_repairs<'a>(cell: &'a Cell, oracle: &Oracle<'a>) -> Result<(), Viol
         let Some(from) = running_on(fleet, vm) else { continue };
         let (others, request) = (oracle.without(&[Victim::ContainerVm(vm.id)]), oracle.request(vm));
         let broken = others.broken_rules(&request, from);
-        if broken.is_empty() || others.is_attracted(&request) {
+        if broken.is_empty() || others.has_affinity_rule(&request) {
             continue;
         }
         cell.count("repairs of rules");

@@ -124,7 +124,7 @@ fn can_preempt<'a>(
         && oracle.starts(request, host) == Verdict::No(CAPACITY)
         && oracle.broken_rules(request, host).is_empty()
         && oracle.quota(request, host) == Verdict::Yes
-        && oracle.less_important(request, host.id).into_iter().any(|victim| {
+        && oracle.lower_priority(request, host.id).into_iter().any(|victim| {
             !is_protected(&victim)
                 && oracle.without(&[victim]).starts(request, host) == Verdict::Yes
         })

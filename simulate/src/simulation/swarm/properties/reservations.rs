@@ -18,13 +18,13 @@ pub fn convert(cell: &mut Cell, held: &Reservation) -> Result<Option<ContainerId
     if has_own_label {
         spec.labels.insert("app".to_owned(), "db".to_owned());
     }
-    held.wish.pass_on(&mut spec.demand, &mut spec.labels);
+    held.wish.apply_defaults_to(&mut spec.demand, &mut spec.labels);
     let mut new = workload::container(cell, owner, spec)?;
     new.reservation = Some(held.id);
     let id = new.id;
     let is_new_level = cell.fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS;
     match cell.apply_as(owner, CommandBody::CreateContainer(Box::new(new)))? {
-        Err(why @ Rejection::OtherReservation(_)) if is_new_level && is_as_reserved(cell, held) => {
+        Err(why @ Rejection::OtherReservation(_)) if is_new_level && is_unchanged(cell, held) => {
             return Err(format!("reservation: {} cannot be used: {why}", held.id));
         }
         Err(_) => return Ok(None),
@@ -47,7 +47,7 @@ pub fn convert(cell: &mut Cell, held: &Reservation) -> Result<Option<ContainerId
 
 /// Returns whether the reservation still exists unchanged. It may have been preempted since the
 /// caller read it.
-fn is_as_reserved(cell: &Cell, held: &Reservation) -> bool {
+fn is_unchanged(cell: &Cell, held: &Reservation) -> bool {
     cell.fleet.reservation(held.id) == Some(held)
 }
 

@@ -15,17 +15,17 @@ pub fn check_step(cell: &Cell, step: &Step<'_>) -> Result<(), Violation> {
     let problem = match (&step.command.body, step.answer) {
         (CommandBody::Place { items, .. }, Ok(Change::Placed { items: answers })) => {
             let accepted = items.iter().zip(answers).filter(|(_, answer)| answer.is_ok());
-            { accepted }.find_map(|(item, _)| wrong_start(cell, step, item))
+            { accepted }.find_map(|(item, _)| start_violation(cell, step, item))
         }
         (CommandBody::Migrate { moves, .. }, Ok(_)) if moves.len() == 1 => {
-            wrong_move(step, moves[0])
+            move_violation(step, moves[0])
         }
         _ => None,
     };
     problem.map_or(Ok(()), Err)
 }
 
-fn wrong_start(cell: &Cell, step: &Step<'_>, item: &PlaceItem) -> Option<Violation> {
+fn start_violation(cell: &Cell, step: &Step<'_>, item: &PlaceItem) -> Option<Violation> {
     let (Decision::Host { host, .. } | Decision::Bound { host, .. }) = item.decision else {
         return None;
     };
@@ -53,7 +53,7 @@ fn wrong_start(cell: &Cell, step: &Step<'_>, item: &PlaceItem) -> Option<Violati
     Some(format!("safety: {} starts on {} despite {reason}", vm.name, host.facts.name))
 }
 
-fn wrong_move(step: &Step<'_>, one: Move) -> Option<Violation> {
+fn move_violation(step: &Step<'_>, one: Move) -> Option<Violation> {
     let fleet = step.before;
     let (vm, to) = (fleet.container(one.container)?, fleet.host(one.to)?);
     let from = fleet.host(vm.state.charged()?.0)?;

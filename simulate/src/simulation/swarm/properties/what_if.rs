@@ -15,8 +15,8 @@ pub fn failure_domain(cell: &mut Cell) -> Vec<HostId> {
     let (fleet, dead) = (Arc::clone(&cell.fleet), cell.outages.dead_hosts.clone());
     let up = || fleet.hosts().filter(|host| !dead.contains(&host.id));
     let Some(first) = cell.pick(up()) else { return Vec::new() };
-    let draw = cell.rng.within(0..10);
-    let fails_too = |host: &&Host| match draw {
+    let choice = cell.rng.within(0..10);
+    let fails_too = |host: &&Host| match choice {
         0 => host.cluster == first.cluster,
         1 | 2 => host.facts.supply.domain == first.facts.supply.domain,
         _ => host.id == first.id,
@@ -26,7 +26,7 @@ pub fn failure_domain(cell: &mut Cell) -> Vec<HostId> {
 
 pub fn lose(cell: &mut Cell) -> Result<(), Violation> {
     let hosts = failure_domain(cell);
-    let predicted = ask(cell, &WhatIfQuery::LoseHosts { hosts: hosts.clone() })?;
+    let predicted = predict_moves(cell, &WhatIfQuery::LoseHosts { hosts: hosts.clone() })?;
     let migrations = cell.fleet.ended_migration_count();
     hosts.iter().for_each(|host| nodes::power_off(cell, *host));
     nodes::detect(cell)?;
@@ -45,9 +45,9 @@ pub fn drain(cell: &mut Cell) -> Result<(), Violation> {
     let fleet = Arc::clone(&cell.fleet);
     let busy = fleet.hosts().filter(|it| is_connected(it) && fleet.placed_on(it.id).count() > 0);
     let Some(host) = cell.pick(busy).map(|host| host.id) else { return Ok(()) };
-    let predicted = ask(cell, &WhatIfQuery::Drain { host })?;
+    let predicted = predict_moves(cell, &WhatIfQuery::Drain { host })?;
     cell.require(EndpointId::SYSTEM, CommandBody::DrainHost { host })?;
-    cell.meet_on(Occasion::Drain, host);
+    cell.record_coverage_on(Occasion::Drain, host);
     cell.settle()?;
     super::check_settled(cell)?;
     let is_other = |cause| cause != Cause::Drain;
@@ -67,10 +67,15 @@ pub fn follow_advice(cell: &mut Cell) -> Result<(), Violation> {
     let fleet = Arc::clone(&cell.fleet);
     let Some(cluster) = cell.pick(fleet.clusters().map(|it| it.id)) else { return Ok(()) };
     let advice = |cell: &Cell| advise(&cell.fleet, &Usage::default(), cluster, Timestamp(cell.now));
-    let Some(given) = advice(cell).filter(|it| !it.proposals.is_empty()) else { return Ok(()) };
+    let Some(initial_advice) = advice(cell).filter(|it| !it.proposals.is_empty()) else {
+        return Ok(());
+    };
     cell.is_mover_paused = true;
-    for proposal in &given.proposals {
-        proposal.moves.iter().for_each(|one| cell.meet(Occasion::Migration, one.container));
+    for proposal in &initial_advice.proposals {
+        proposal
+            .moves
+            .iter()
+            .for_each(|one| cell.record_coverage(Occasion::Migration, one.container));
         let rejected = |why| format!("prediction: apply rejects balancing advice: {why}");
         cell.apply(proposal.command())?.map_err(rejected)?;
         // The planner does not run, because a waiting VM could take the capacity that was freed.
@@ -78,13 +83,15 @@ pub fn follow_advice(cell: &mut Cell) -> Result<(), Violation> {
     }
     cell.count("balancing advice");
     let reached = advice(cell).map(|it| it.before);
-    match reached == Some(given.after) {
+    match reached == Some(initial_advice.after) {
         true => Ok(()),
-        false => Err(format!("prediction: the advice promised {:?}: {reached:?}", given.after)),
+        false => {
+            Err(format!("prediction: the advice promised {:?}: {reached:?}", initial_advice.after))
+        }
     }
 }
 
-fn ask(cell: &Cell, query: &WhatIfQuery) -> Result<Moves, Violation> {
+fn predict_moves(cell: &Cell, query: &WhatIfQuery) -> Result<Moves, Violation> {
     match whatif::answer(&cell.fleet, query) {
         WhatIfResult::Moves(moves) => Ok(moves),
         WhatIfResult::Capacity(_) => Err(format!("{query:?} has the wrong kind of result")),

@@ -7,12 +7,12 @@ use berth_model::command::{Decision, NewNetwork, NewVolume};
 use berth_model::network::DEFAULT_NETWORK;
 use berth_model::report::Fact;
 
-const AGAIN: Incarnation = Incarnation(1_700_000_000);
+const NEW_INCARNATION: Incarnation = Incarnation(1_700_000_000);
 
 /// Backs the cell up and restores it as a new incarnation.
 fn restored(mut cell: Cell) -> Cell {
     let mut fleet = Fleet::decode(&cell.fleet.encode()).unwrap();
-    fleet.begin_anew(fleet.index() + 1, AGAIN);
+    fleet.start_new_incarnation(fleet.index() + 1, NEW_INCARNATION);
     cell.index = fleet.index();
     // A replica starts from a snapshot, so encode and decode the restored state.
     cell.fleet = Fleet::decode(&fleet.encode()).unwrap();
@@ -40,7 +40,7 @@ fn awaited(cell: &Cell) -> Vec<HostId> {
 }
 
 #[test]
-fn nothing_is_touched_until_each_host_has_answered_or_was_given_up() {
+fn changes_are_rejected_until_all_hosts_answer_or_are_given_up() {
     let mut cell = Cell::shared(3);
     cell.run(1, 1);
     cell.create(2, 100, demand());
@@ -67,7 +67,7 @@ fn nothing_is_touched_until_each_host_has_answered_or_was_given_up() {
 
 /// All replicas lost their disks and created a new cell with the same id.
 #[test]
-fn a_cell_that_is_founded_anew_takes_back_what_its_hosts_run() {
+fn recreated_cell_adopts_running_vms() {
     let mut cell = Cell::empty();
     assert_eq!(cell.apply(found_cell()), Ok(Change::Bootstrapped));
     let incarnation = cell.fleet.incarnation();
@@ -89,7 +89,7 @@ fn a_cell_that_is_founded_anew_takes_back_what_its_hosts_run() {
 
 /// The new host may be running a VM that the backup records on another host.
 #[test]
-fn a_host_that_joined_after_the_backup_is_awaited_too() {
+fn host_that_joined_after_backup_is_awaited() {
     let mut cell = Cell::shared(1);
     cell.raise_level(FeatureLevel::NEWEST);
     cell.run(1, 1);
@@ -105,7 +105,7 @@ fn a_host_that_joined_after_the_backup_is_awaited_too() {
 }
 
 #[test]
-fn a_host_that_is_removed_is_not_waited_for() {
+fn removed_host_is_not_awaited() {
     let mut cell = restored(Cell::shared(1));
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
     cell.apply(CommandBody::RemoveHost { host: host_id(1) }).unwrap();
@@ -113,7 +113,7 @@ fn a_host_that_is_removed_is_not_waited_for() {
 }
 
 #[test]
-fn what_was_started_or_moved_after_the_backup_is_followed_to_where_it_runs() {
+fn vms_started_or_moved_after_backup_are_adopted_on_their_host() {
     let mut cell = Cell::shared(2);
     cell.run(1, 1);
     cell.create(2, 100, demand());
@@ -131,40 +131,43 @@ fn what_was_started_or_moved_after_the_backup_is_followed_to_where_it_runs() {
 }
 
 #[test]
-fn a_host_cannot_claim_what_runs_elsewhere_under_an_epoch_that_nobody_gave() {
+fn claim_with_unassigned_epoch_is_ignored() {
     let mut cell = Cell::shared(2);
     let epoch = cell.run(1, 1);
     assert_eq!(cell.observe(2, found(1, epoch.0 + 1, ENDPOINT)), Change::Nothing);
     let mut cell = restored(cell);
-    assert_eq!(cell.observe(2, found(1, AGAIN.first_epoch().0, ENDPOINT)), Change::Nothing);
+    assert_eq!(
+        cell.observe(2, found(1, NEW_INCARNATION.first_epoch().0, ENDPOINT)),
+        Change::Nothing
+    );
     let vm = cell.fleet.container(vm_id(1)).unwrap();
     assert!(matches!(vm.state, VmState::Running { host, .. } if host == host_id(1)), "{vm:?}");
 }
 
 #[test]
-fn what_the_cell_forgot_comes_back_to_its_owner_or_is_an_orphan() {
+fn forgotten_vm_is_adopted_by_owner_or_as_orphan() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, demand());
     let mut cell = restored(cell);
-    let nobody = EndpointId::from_bytes([99; 16]);
+    let unknown_endpoint = EndpointId::from_bytes([99; 16]);
     cell.observe(1, found(7, 3, ENDPOINT));
-    cell.observe(1, found(8, 1, nobody));
+    cell.observe(1, found(8, 1, unknown_endpoint));
     // VM 9 was given the name of VM 1 after the backup was taken.
-    let Fact::VmFound(mut namesake) = found(9, 1, ENDPOINT) else { panic!("a run") };
-    namesake.run.name = cell.fleet.container(vm_id(1)).unwrap().name.clone();
-    cell.observe(1, Fact::VmFound(namesake));
+    let Fact::VmFound(mut same_name) = found(9, 1, ENDPOINT) else { panic!("a run") };
+    same_name.run.name = cell.fleet.container(vm_id(1)).unwrap().name.clone();
+    cell.observe(1, Fact::VmFound(same_name));
     let vm = |n| cell.fleet.container(vm_id(n)).unwrap();
     assert_eq!((vm(7).endpoint(), vm(7).name.as_str()), (ENDPOINT, "c7"));
     assert_eq!(vm(8).endpoint(), EndpointId::SYSTEM);
-    assert_eq!(vm(8).labels().get(ORPHAN_OF), Some(&nobody.to_string()));
+    assert_eq!(vm(8).labels().get(ORPHAN_OF), Some(&unknown_endpoint.to_string()));
     assert_eq!(vm(9).name, format!("found-{}", vm_id(9)));
     cell.fleet.check_invariants().unwrap();
-    let wanted = crate::assignment::assignment_for(&cell.fleet, host_id(1));
-    assert_eq!(wanted.vms.len(), 3, "all of them go on running");
+    let assignment = crate::assignment::assignment_for(&cell.fleet, host_id(1));
+    assert_eq!(assignment.vms.len(), 3, "all of them go on running");
 }
 
 /// Builds the `VmFound` report that host 1 sends for container VM 7.
-fn seven(cell: &Cell, epoch: Epoch) -> Fact {
+fn report_vm_7(cell: &Cell, epoch: Epoch) -> Fact {
     let vm = cell.fleet.container(vm_id(7)).unwrap();
     let run = crate::assignment::run_order(&cell.fleet, host_id(1), vm).unwrap();
     let (container, datastore, started_at) = (vm_id(7), store_id(100), Some(Timestamp(5)));
@@ -172,7 +175,7 @@ fn seven(cell: &Cell, epoch: Epoch) -> Fact {
 }
 
 #[test]
-fn a_volume_whose_removal_was_taken_back_after_the_backup_is_kept() {
+fn volume_is_kept_if_removal_was_undone_after_backup() {
     let mut cell = Cell::with_volumes(1);
     cell.create_volume(new_volume(7, 100)).unwrap();
     cell.create_spec(6, 100, mounting(&[(7, true)]));
@@ -190,7 +193,7 @@ fn a_volume_whose_removal_was_taken_back_after_the_backup_is_kept() {
     cell.create_volume(adopted).unwrap();
     cell.create_spec(7, 100, mounting(&[(7, true)]));
     let epoch = cell.run(7, 1);
-    let found = seven(&cell, epoch);
+    let found = report_vm_7(&cell, epoch);
 
     let mut cell = restored(backup);
     assert_eq!(cell.fleet.volume(volume_id(7)).unwrap().state, VolumeState::Removing);
@@ -200,16 +203,16 @@ fn a_volume_whose_removal_was_taken_back_after_the_backup_is_kept() {
 
 /// Both the volume and the container were created after the backup.
 #[test]
-fn volumes_of_a_run_that_was_forgotten_come_back_with_it() {
+fn forgotten_vm_is_adopted_with_its_volumes() {
     let mut cell = Cell::with_volumes(1);
     let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
     let mut backup = Cell { fleet, index, time, log: Vec::new() };
-    let namesake = NewVolume { name: "data-7".to_owned(), ..new_volume(8, 100) };
-    backup.create_volume(namesake).unwrap();
+    let same_name = NewVolume { name: "data-7".to_owned(), ..new_volume(8, 100) };
+    backup.create_volume(same_name).unwrap();
     cell.create_volume(new_volume(7, 100)).unwrap();
     cell.create_spec(7, 100, mounting(&[(7, true)]));
     let epoch = cell.run(7, 1);
-    let found = seven(&cell, epoch);
+    let found = report_vm_7(&cell, epoch);
 
     let mut cell = restored(backup);
     cell.observe(1, found);
@@ -224,7 +227,7 @@ fn volumes_of_a_run_that_was_forgotten_come_back_with_it() {
     cell.apply(CommandBody::RemoveContainer { id: vm_id(7), force: true }).unwrap();
     cell.exited(7, 1, epoch, 137);
     cell.apply(CommandBody::RemoveVolume { id: volume_id(7), keep: false }).unwrap();
-    assert_eq!(cell.fleet.volume(volume_id(7)).unwrap().epoch, AGAIN.first_epoch());
+    assert_eq!(cell.fleet.volume(volume_id(7)).unwrap().epoch, NEW_INCARNATION.first_epoch());
     // A volume that the backup records as never used may have been used since.
     cell.apply(CommandBody::RemoveVolume { id: volume_id(8), keep: false }).unwrap();
     assert_eq!(cell.fleet.volume(volume_id(8)).unwrap().state, VolumeState::Removing);
@@ -232,7 +235,7 @@ fn volumes_of_a_run_that_was_forgotten_come_back_with_it() {
 
 /// If two VMs have the same address or port, the VM in the backup keeps it.
 #[test]
-fn networks_of_a_run_that_was_forgotten_come_back_with_it() {
+fn forgotten_vm_is_adopted_with_its_networks() {
     let mut cell = Cell::with_networks(1);
     let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
     let mut backup = Cell { fleet, index, time, log: Vec::new() };
@@ -241,20 +244,24 @@ fn networks_of_a_run_that_was_forgotten_come_back_with_it() {
     cell.create_network(new_network(3)).unwrap();
     cell.create_spec(7, 100, attached(vec![nic(1), nic(3)], vec![port(80, 81)]));
     let epoch = cell.run(7, 1);
-    let found = seven(&cell, epoch);
+    let found = report_vm_7(&cell, epoch);
 
     let mut cell = restored(backup);
     cell.observe(1, found);
     assert_eq!(cell.fleet.network(network_id(3)).unwrap().name, "net-3");
-    let kept = cell.attachments(7);
-    let addresses: Vec<String> = kept.nics.iter().map(|nic| nic.address.to_string()).collect();
-    assert_eq!((addresses, kept.ports[0].taken), (vec!["10.1.0.3".into(), "10.3.0.2".into()], 81));
+    let attachments = cell.attachments(7);
+    let addresses: Vec<String> =
+        attachments.nics.iter().map(|nic| nic.address.to_string()).collect();
+    assert_eq!(
+        (addresses, attachments.ports[0].taken),
+        (vec!["10.1.0.3".into(), "10.3.0.2".into()], 81)
+    );
 }
 
 /// Otherwise the system endpoint's container VMs would use the orphan's network as their default
 /// network.
 #[test]
-fn the_default_network_of_an_orphan_is_not_that_of_the_system() {
+fn orphan_default_network_does_not_become_system_default() {
     let mut cell = Cell::with_networks(1);
     let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
     let backup = Cell { fleet, index, time, log: Vec::new() };
@@ -262,7 +269,7 @@ fn the_default_network_of_an_orphan_is_not_that_of_the_system() {
     cell.create_network(NewNetwork { name, ..new_network(3) }).unwrap();
     cell.create_spec(7, 100, attached(vec![nic(3)], Vec::new()));
     let epoch = cell.run(7, 1);
-    let Fact::VmFound(mut orphan) = seven(&cell, epoch) else { panic!("a run") };
+    let Fact::VmFound(mut orphan) = report_vm_7(&cell, epoch) else { panic!("a run") };
     orphan.run.endpoint = EndpointId::from_bytes([99; 16]);
 
     let mut cell = restored(backup);
@@ -274,7 +281,7 @@ fn the_default_network_of_an_orphan_is_not_that_of_the_system() {
 
 /// The backup records the run, but not the network that it joined later.
 #[test]
-fn what_runs_stays_on_networks_that_it_came_to_after_the_backup() {
+fn running_vm_keeps_networks_joined_after_backup() {
     let mut cell = Cell::with_networks(1);
     cell.create_spec(7, 100, attached(vec![nic(1)], Vec::new()));
     let epoch = cell.run(7, 1);
@@ -282,14 +289,14 @@ fn what_runs_stays_on_networks_that_it_came_to_after_the_backup() {
     let backup = Cell { fleet, index, time, log: Vec::new() };
     let nic = Box::new(nic(2));
     cell.apply(CommandBody::ConnectContainer { id: vm_id(7), nic }).unwrap();
-    let found = seven(&cell, epoch);
+    let found = report_vm_7(&cell, epoch);
     let mut cell = restored(backup);
     cell.observe(1, found);
     assert_eq!(cell.attachments(7).nics.len(), 2);
 }
 
 #[test]
-fn epochs_go_on_above_those_that_were_forgotten() {
+fn new_epochs_are_above_earlier_incarnations() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     cell.exited(1, 1, epoch, 0);
@@ -299,13 +306,13 @@ fn epochs_go_on_above_those_that_were_forgotten() {
     let host = host_id(1);
     let next = Decision::Host { host, epoch: epoch.next() };
     assert!(matches!(cell.place(1, next), Err(Rejection::StaleEpoch { .. })));
-    let first = AGAIN.first_epoch();
+    let first = NEW_INCARNATION.first_epoch();
     cell.place(1, Decision::Host { host, epoch: first }).unwrap();
     assert_eq!(cell.fleet.container(vm_id(1)).unwrap().epoch, first);
 }
 
 #[test]
-fn a_run_of_an_earlier_incarnation_is_never_started_a_second_time() {
+fn run_from_earlier_incarnation_is_never_started_twice() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);
     let ran = |cell: &Cell| {

@@ -22,11 +22,11 @@ impl Fleet {
     }
 
     pub fn braked_since(&self, cluster: ClusterId) -> Option<Timestamp> {
-        self.availability.kept.brakes.get(&cluster).copied()
+        self.availability.stored.brakes.get(&cluster).copied()
     }
 
     pub fn brakes(&self) -> usize {
-        self.availability.kept.brakes.len()
+        self.availability.stored.brakes.len()
     }
 
     pub(in crate::fleet) fn release_brake(
@@ -75,7 +75,7 @@ impl Fleet {
             }
             *in_clusters.entry(incident.cluster).or_default() += 1;
         }
-        let braked: Vec<ClusterId> = self.availability.kept.brakes.keys().copied().collect();
+        let braked: Vec<ClusterId> = self.availability.stored.brakes.keys().copied().collect();
         for cluster in braked {
             if !self.is_too_many_for(cluster, in_clusters.get(&cluster).copied().unwrap_or(0)) {
                 self.set_brake(at, cluster, false);
@@ -110,10 +110,10 @@ impl Fleet {
         }
         let availability = &mut self.availability;
         let since = on.then_some(at.time);
-        put(&mut availability.kept.brakes, &mut availability.derived.hash, cluster, since);
+        put(&mut availability.stored.brakes, &mut availability.derived.hash, cluster, since);
         availability.changed = at.index;
-        let what = if on { FleetEventKind::BrakeEngaged } else { FleetEventKind::BrakeReleased };
-        self.emit_cell_event(at, Subject::Cluster(cluster), what);
+        let kind = if on { FleetEventKind::BrakeEngaged } else { FleetEventKind::BrakeReleased };
+        self.emit_cell_event(at, Subject::Cluster(cluster), kind);
         true
     }
 }

@@ -28,12 +28,16 @@ mod tests;
 
 impl Fleet {
     /// Returns the incident of a connected host that has lost a datastore needed by its runs.
-    pub fn cut_of(&self, host: HostId) -> Option<&Incident> {
-        self.incident(*self.availability.derived.cut.get(&host)?)
+    pub fn datastore_loss_of(&self, host: HostId) -> Option<&Incident> {
+        self.incident(*self.availability.derived.datastore_losses.get(&host)?)
     }
 
-    pub fn cuts(&self) -> impl Iterator<Item = &Incident> {
-        self.availability.derived.cut.values().filter_map(|number| self.incident(*number))
+    pub fn datastore_losses(&self) -> impl Iterator<Item = &Incident> {
+        self.availability
+            .derived
+            .datastore_losses
+            .values()
+            .filter_map(|number| self.incident(*number))
     }
 
     /// Returns the datastores that are configured on `host` but unreachable from it. A datastore
@@ -42,8 +46,8 @@ impl Fleet {
     pub fn lost_by(&self, host: HostId) -> Vec<DatastoreId> {
         let Some(facts) = self.host(host).map(|host| &host.facts) else { return Vec::new() };
         let named = |(name, _): (&str, _)| self.names.datastores.get(name).copied();
-        let troubled = facts.datastore_troubles().filter_map(named);
-        troubled.filter(|id| !facts.datastores.contains_key(id)).collect()
+        let failing = facts.datastore_faults().filter_map(named);
+        failing.filter(|id| !facts.datastores.contains_key(id)).collect()
     }
 
     /// Returns the datastores that hold disks of `vm` and that `host` has lost.
@@ -55,13 +59,13 @@ impl Fleet {
 
     /// Opens or updates a datastore loss incident after a connected host has reported its
     /// datastores.
-    pub(in crate::fleet) fn note_cut(&mut self, at: ApplyContext, host: HostId) {
+    pub(in crate::fleet) fn record_datastore_loss(&mut self, at: ApplyContext, host: HostId) {
         if !self.host(host).is_some_and(|host| host.facts.labels.contains_key(FENCES_LABEL)) {
             return;
         }
-        let missed: Vec<DatastoreId> = self.missed_on(host).collect();
-        if !missed.is_empty()
-            && self.cut_of(host).is_none()
+        let lost_in_use: Vec<DatastoreId> = self.lost_datastores_in_use(host).collect();
+        if !lost_in_use.is_empty()
+            && self.datastore_loss_of(host).is_none()
             && self.begin_incident(at, host, Finding::DatastoreLost, Vec::new()).is_some()
         {
             self.emit_cell_event(
@@ -70,12 +74,12 @@ impl Fleet {
                 FleetEventKind::HostFound(Finding::DatastoreLost),
             );
         }
-        let Some(incident) = self.cut_of(host) else { return };
-        let is_news = |lost: &Milestone| incident.timeline.iter().all(|(_, what)| what != lost);
-        let news: Vec<Milestone> =
-            missed.into_iter().map(Milestone::DatastoreLost).filter(is_news).collect();
+        let Some(incident) = self.datastore_loss_of(host) else { return };
+        let is_new = |lost: &Milestone| incident.timeline.iter().all(|(_, what)| what != lost);
+        let new_milestones: Vec<Milestone> =
+            lost_in_use.into_iter().map(Milestone::DatastoreLost).filter(is_new).collect();
         let number = incident.number;
-        for lost in news {
+        for lost in new_milestones {
             self.change_incident(at, number, |incident| note(incident, at.time, lost));
         }
     }
@@ -83,26 +87,45 @@ impl Fleet {
     /// Ends the incidents whose datastore is reachable again or is not needed by any run. Called
     /// after each command.
     pub(super) fn clear_datastore_losses(&mut self, at: ApplyContext) {
-        let hosts = self.availability.derived.cut.keys().copied();
+        let hosts = self.availability.derived.datastore_losses.keys().copied();
         let clear: Vec<HostId> =
-            hosts.filter(|host| self.missed_on(*host).next().is_none()).collect();
+            hosts.filter(|host| self.lost_datastores_in_use(*host).next().is_none()).collect();
         clear.into_iter().for_each(|host| self.end_datastore_loss(at, host, Milestone::Cleared));
     }
 
     /// Ends a host's datastore loss incident. Runs that are already fenced must still stop.
-    pub(super) fn end_datastore_loss(&mut self, at: ApplyContext, host: HostId, how: Milestone) {
-        let Some(number) = self.cut_of(host).map(|incident| incident.number) else { return };
+    pub(super) fn end_datastore_loss(
+        &mut self,
+        at: ApplyContext,
+        host: HostId,
+        milestone: Milestone,
+    ) {
+        let Some(number) = self.datastore_loss_of(host).map(|incident| incident.number) else {
+            return;
+        };
         self.change_incident(at, number, |incident| {
             incident.ended = Some(at.time);
-            note(incident, at.time, how);
+            note(incident, at.time, milestone);
         });
     }
 
     /// Returns the datastores that `host` has lost and that hold a disk of one of its runs.
-    fn missed_on(&self, host: HostId) -> impl Iterator<Item = DatastoreId> {
-        let is_missed = move |id: &DatastoreId| {
+    fn lost_datastores_in_use(&self, host: HostId) -> impl Iterator<Item = DatastoreId> {
+        let is_in_use = move |id: &DatastoreId| {
             self.placed_on(host).any(|vm| datastores_of_vm(vm).contains(id))
         };
-        self.lost_by(host).into_iter().filter(is_missed)
+        self.lost_by(host).into_iter().filter(is_in_use)
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Fleet {
+    pub fn cuts(&self) -> impl Iterator<Item = &Incident> {
+        self.datastore_losses()
+    }
+
+    pub fn cut_of(&self, host: HostId) -> Option<&Incident> {
+        self.datastore_loss_of(host)
     }
 }

@@ -9,7 +9,7 @@ use berth_model::{ContainerSpec, FeatureLevel, Rejection};
 impl Fleet {
     /// Restricts a container whose `berth.ha.after` delays are not in seconds to upgraded hosts. An
     /// older keeper would ignore all of its `berth.ha` labels.
-    pub(in crate::fleet) fn ask_for_delay_units(
+    pub(in crate::fleet) fn require_delay_unit_support(
         &self,
         spec: &mut ContainerSpec,
     ) -> Result<(), Rejection> {
@@ -38,13 +38,13 @@ mod tests {
     use crate::fleet::testing::*;
 
     #[test]
-    fn a_delay_in_minutes_needs_upgraded_schedulers_and_hosts() {
+    fn delay_in_minutes_needs_upgraded_schedulers_and_hosts() {
         let mut cell = Cell::guarded(1);
         cell.run(1, 1);
         let check = |cell: &Cell, after: &str| {
             let mut spec = ContainerSpec::clone(&cell.fleet.container(vm_id(1)).unwrap().spec);
             spec.labels.insert("berth.ha.after".to_owned(), after.to_owned());
-            cell.fleet.ask_for_delay_units(&mut spec).ok()?;
+            cell.fleet.require_delay_unit_support(&mut spec).ok()?;
             Some(spec.demand.host_labels.contains_key(DEVICES_LABEL))
         };
         assert_eq!([check(&cell, "a,b:healthy,c:60s"), check(&cell, "c:1m")], [Some(false), None]);

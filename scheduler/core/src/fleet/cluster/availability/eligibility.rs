@@ -22,24 +22,25 @@ impl Fleet {
     /// Returns the grace period in seconds that the run gets if it is fenced, or the reason why it
     /// cannot be fenced. Ignores whether the cluster is armed or braked.
     pub fn rescue(&self, incident: &Incident, vm: &ContainerVm) -> Result<u32, FailoverBlocker> {
-        let care = HaPolicy::of(&vm.spec);
-        let ends = self.may_end(incident, vm, &care);
+        let ha_policy = HaPolicy::of(&vm.spec);
+        let ends = self.fence_grace_period(incident, vm, &ha_policy);
         // Check for a restart target before returning `NoProof`. `NoProof` triggers the fence
         // command, which is pointless for a VM that cannot restart anywhere.
-        let may_yet =
+        let may_be_fenced =
             matches!(ends, Ok(_) | Err(FailoverBlocker::NoProof | FailoverBlocker::LeaseLasts));
-        if may_yet && wants_to_run(vm) {
-            if !care.fails_over {
+        if may_be_fenced && wants_to_run(vm) {
+            if !ha_policy.fails_over {
                 return Err(FailoverBlocker::Off);
             }
-            self.next_datastore(vm, &care, incident.host)?;
+            self.next_datastore(vm, &ha_policy, incident.host)?;
         }
         let grace_seconds = ends?;
         if let Some(migration) = self.migration_of(vm.id) {
             // A migrating VM may be running on either host, so both must be lost, with the
             // certainty that its HA guarantee requires.
             let ends = [migration.from, migration.to].map(|host| self.incident_of(host));
-            let is_sure = |end: &Incident| end.off.is_some() || care.promise == Promise::AtLeastOne;
+            let is_sure =
+                |end: &Incident| end.off.is_some() || ha_policy.promise == Promise::AtLeastOne;
             if !ends.into_iter().all(|end| end.is_some_and(is_sure)) {
                 return Err(FailoverBlocker::Moving);
             }
@@ -47,24 +48,24 @@ impl Fleet {
         Ok(grace_seconds)
     }
 
-    fn may_end(
+    fn fence_grace_period(
         &self,
         incident: &Incident,
         vm: &ContainerVm,
-        care: &HaPolicy,
+        ha_policy: &HaPolicy,
     ) -> Result<u32, FailoverBlocker> {
         let has_ended = |datastore: &DatastoreId| {
             let mut evidence = incident.evidence.iter();
             evidence.any(|seen| seen.datastore == *datastore && seen.lease == LeaseStatus::Ended)
         };
-        let needs_proof = care.promise == Promise::ExactlyOne && incident.off.is_none();
+        let needs_proof = ha_policy.promise == Promise::ExactlyOne && incident.off.is_none();
         match incident.finding {
             Finding::Suspect | Finding::AgentDown | Finding::Partitioned => {
                 Err(FailoverBlocker::HostLives)
             }
             Finding::Isolated => {
-                let usual = self.availability_policy(incident.cluster).isolation;
-                match care.isolation.unwrap_or(usual) {
+                let cluster_default = self.availability_policy(incident.cluster).isolation;
+                match ha_policy.isolation.unwrap_or(cluster_default) {
                     IsolationResponse::Leave => Err(FailoverBlocker::Leave),
                     IsolationResponse::PowerOff => Ok(0),
                     IsolationResponse::ShutDown => {
@@ -92,7 +93,7 @@ impl Fleet {
     pub(crate) fn next_datastore(
         &self,
         vm: &ContainerVm,
-        care: &HaPolicy,
+        ha_policy: &HaPolicy,
         lost: HostId,
     ) -> Result<DatastoreId, FailoverBlocker> {
         let demand = &vm.spec.demand;
@@ -110,17 +111,17 @@ impl Fleet {
             return Err(FailoverBlocker::VolumeLost);
         }
         let image = self.image_datastores(vm);
-        if !image.is_none_or(|holding| holding.iter().any(is_reached)) {
+        if !image.is_none_or(|with_image| with_image.iter().any(is_reached)) {
             return Err(FailoverBlocker::ImageLost);
         }
         if let Some(own) = vm.datastore.filter(is_reached) {
             return Ok(own);
         }
-        if !care.delta_is_expendable || demand.datastore.is_some() {
+        if !ha_policy.delta_is_expendable || demand.datastore.is_some() {
             return Err(FailoverBlocker::DeltaLost);
         }
         let matched = self.with_failover_scope(self.matched(vm.endpoint(), vm.labels()), home);
-        let wish = AdmissionRequest::create(demand, image).by(vm.endpoint(), &matched);
+        let request = AdmissionRequest::create(demand, image).by(vm.endpoint(), &matched);
         let mut datastores: Vec<&Datastore> = self.datastores().collect();
         // Prefer shared datastores, which survive the next host failure.
         datastores.sort_by_key(|one| Reverse((one.hosts.len(), self.free_on_datastore(one))));
@@ -133,10 +134,14 @@ impl Fleet {
         let freed = (counts_disks && self.feature_level >= FeatureLevel::UNUSED_DELTAS)
             .then(|| self.without(&[Victim::ContainerVm(vm.id)]).without_delta(vm));
         let fleet = freed.as_ref().unwrap_or(self);
-        let will_do = |one: &&Datastore| {
-            is_reached(&one.id) && !has_leftover(one) && fleet.admit_delta(one, &wish).is_ok()
+        let is_suitable = |one: &&Datastore| {
+            is_reached(&one.id) && !has_leftover(one) && fleet.admit_delta(one, &request).is_ok()
         };
-        datastores.into_iter().find(will_do).map(|one| one.id).ok_or(FailoverBlocker::NoDatastore)
+        datastores
+            .into_iter()
+            .find(is_suitable)
+            .map(|one| one.id)
+            .ok_or(FailoverBlocker::NoDatastore)
     }
 
     /// Returns whether some connected host that satisfies `is_target` reaches `datastore` and all

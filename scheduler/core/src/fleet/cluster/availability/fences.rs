@@ -35,10 +35,10 @@ impl Fleet {
         incident: &'a Incident,
     ) -> impl Iterator<Item = (&'a ContainerVm, u32)> {
         let cluster = incident.cluster;
-        let may = incident.off == Some(Proof::Operator)
+        let is_allowed = incident.off == Some(Proof::Operator)
             || self.availability_policy(cluster).armed && !self.is_braked(cluster);
-        let may = may && self.roll_call.is_none();
-        let runs = may.then(|| self.placed_on(incident.host)).into_iter().flatten();
+        let is_allowed = is_allowed && self.roll_call.is_none();
+        let runs = is_allowed.then(|| self.placed_on(incident.host)).into_iter().flatten();
         runs.filter(|vm| !incident.casualties.contains_key(&vm.id))
             .filter_map(|vm| Some((vm, self.rescue(incident, vm).ok()?)))
     }
@@ -90,7 +90,7 @@ impl Fleet {
     /// Returns the orphaned delta disks that `host` must delete, with their datastores.
     pub fn leftovers_on(&self, host: HostId) -> impl Iterator<Item = (ContainerId, DatastoreId)> {
         let first = (host, ContainerId::from_bytes([0; 32]));
-        let from = self.availability.kept.leftovers.range(first..);
+        let from = self.availability.stored.leftovers.range(first..);
         from.take_while(move |((of, _), _)| *of == host)
             .map(|((_, id), datastore)| (*id, *datastore))
     }
@@ -98,23 +98,24 @@ impl Fleet {
     pub(in crate::fleet) fn fence_host(&mut self, at: ApplyContext, number: u64) -> Answer {
         let incident = self.active_incident(number)?;
         let (host, off) = (incident.host, incident.off);
-        let more = self.to_fence(incident).map(|(vm, grace)| (vm.id, fenced(vm, grace, at.time)));
-        let more: Vec<(ContainerId, AffectedVm)> = more.collect();
-        if more.is_empty() {
+        let newly_fenced =
+            self.to_fence(incident).map(|(vm, grace)| (vm.id, fenced(vm, grace, at.time)));
+        let newly_fenced: Vec<(ContainerId, AffectedVm)> = newly_fenced.collect();
+        if newly_fenced.is_empty() {
             return Ok(Change::Nothing);
         }
-        for (id, _) in &more {
+        for (id, _) in &newly_fenced {
             // If the VM is still recovering from an earlier incident, this incident takes it over.
             self.set_fate(at, *id, RecoveryState::Ended);
             self.cancel_migration_of(at, *id);
         }
-        self.availability.kept.fences_ordered += 1;
-        let count = self.availability.kept.fences_ordered;
+        self.availability.stored.fences_ordered += 1;
+        let count = self.availability.stored.fences_ordered;
         let fence = FenceNumber { incarnation: self.incarnation, count };
         self.change_incident(at, number, |incident| {
-            note(incident, at.time, Milestone::Fenced { runs: count_of(more.len()) });
+            note(incident, at.time, Milestone::Fenced { runs: count_of(newly_fenced.len()) });
             incident.fence = Some(fence);
-            incident.casualties.extend(more);
+            incident.casualties.extend(newly_fenced);
         });
         self.mark_host(host, at.index);
         self.emit_cell_event(at, Subject::Host(host), FleetEventKind::HostFenced);
@@ -171,8 +172,8 @@ impl Fleet {
     fn prove(&mut self, at: ApplyContext, number: u64, proof: Proof) -> bool {
         let Some(incident) = self.incident(number) else { return false };
         let (host, name) = (incident.host, incident.host_name.clone());
-        let is_cut = incident.finding == Finding::DatastoreLost;
-        let fate = if is_cut { "lost a datastore" } else { "was lost" };
+        let is_datastore_loss = incident.finding == Finding::DatastoreLost;
+        let cause = if is_datastore_loss { "lost a datastore" } else { "was lost" };
         let proved: Vec<ContainerId> = self.proved_by(incident, proof).map(|vm| vm.id).collect();
         if proved.is_empty() {
             return false;
@@ -180,7 +181,7 @@ impl Fleet {
         let milestone = Milestone::Proved { proof, runs: count_of(proved.len()) };
         self.change_incident(at, number, |incident| note(incident, at.time, milestone));
         for id in proved {
-            self.lose(at, host, id, proof, lost_exit(&name, fate, number));
+            self.end_lost_run(at, host, id, proof, lost_exit(&name, cause, number));
         }
         self.evict_removals(at, host);
         true
@@ -188,7 +189,7 @@ impl Fleet {
 
     /// Records that a fenced run has ended, and queues its container VM for a restart if it should
     /// still run.
-    pub(in crate::fleet) fn lose(
+    pub(in crate::fleet) fn end_lost_run(
         &mut self,
         at: ApplyContext,
         host: HostId,
@@ -198,7 +199,7 @@ impl Fleet {
     ) {
         self.abandon_migration_of(at, id);
         let Some(vm) = self.containers.get(&id).cloned() else { return };
-        let again = wants_to_run(&vm);
+        let restarts = wants_to_run(&vm);
         // A node reports a VM that a fence powered off as if it had received SIGKILL.
         let is_killed = exit.code == 128 + i32::from(SIGKILL) && exit.error.is_empty();
         let exit = match is_killed && self.feature_level >= FeatureLevel::FLUSH_EVENTS {
@@ -214,7 +215,7 @@ impl Fleet {
         if matches!(vm.state, VmState::Removing { .. }) {
             let exit = Some(exit);
             self.leave_host(at, id, VmState::Removing { host: Some(host), charge: None, exit });
-        } else if vm.spec.auto_remove && !again {
+        } else if vm.spec.auto_remove && !restarts {
             self.remove_exited(at, id, host, exit);
         } else {
             self.leave_host(at, id, VmState::Exited { exit, started_at, finished_at: at.time });
@@ -222,13 +223,13 @@ impl Fleet {
         // A host that reports the exit itself is connected again. It can reuse the delta disk
         // unless it has lost one of the VM's datastores.
         let is_back = proof == Proof::Reported && self.lost_datastores_of(host, &vm).is_empty();
-        let fresh_delta = again && !is_back && self.replace_delta(at, host, &vm);
-        if again {
+        let fresh_delta = restarts && !is_back && self.replace_delta(at, host, &vm);
+        if restarts {
             let due = Timestamp(at.time.0.saturating_add(RESTART_WAIT_MS));
             self.change_container(at, id, |vm| vm.restarts.due = Some(due));
         }
         self.change_affected_vm(at, id, |casualty| {
-            casualty.fate = if again { RecoveryState::Queued } else { RecoveryState::Ended };
+            casualty.fate = if restarts { RecoveryState::Queued } else { RecoveryState::Ended };
             casualty.since = at.time;
             casualty.proof = Some((proof, at.time));
             casualty.fresh_delta = fresh_delta;
@@ -256,7 +257,7 @@ impl Fleet {
     }
 
     pub(in crate::fleet) fn has_leftover(&self, host: HostId, id: ContainerId) -> bool {
-        self.availability.kept.leftovers.contains_key(&(host, id))
+        self.availability.stored.leftovers.contains_key(&(host, id))
     }
 
     /// Returns whether any host must still delete an orphaned delta disk of the VM on `store`. A
@@ -271,13 +272,13 @@ impl Fleet {
         &self,
         id: ContainerId,
     ) -> impl Iterator<Item = DatastoreId> {
-        let all = self.availability.kept.leftovers.iter();
+        let all = self.availability.stored.leftovers.iter();
         all.filter(move |((_, of), _)| *of == id).map(|(_, datastore)| *datastore)
     }
 
     /// Whether the delta disks that await deletion may differ from those of `older`.
     pub(crate) fn has_other_leftovers(&self, older: &Fleet) -> bool {
-        !self.availability.kept.leftovers.ptr_eq(&older.availability.kept.leftovers)
+        !self.availability.stored.leftovers.ptr_eq(&older.availability.stored.leftovers)
     }
 
     /// Processes a host's report that it has discarded a VM's files. Returns whether they were an
@@ -290,11 +291,11 @@ impl Fleet {
     ) -> bool {
         let was_ordered =
             self.container(id).is_none_or(|vm| assigned_host(&vm.state) != Some(host));
-        let was = was_ordered && self.has_leftover(host, id);
-        if was {
+        let was_leftover = was_ordered && self.has_leftover(host, id);
+        if was_leftover {
             self.put_leftover(at, host, id, None);
         }
-        was
+        was_leftover
     }
 
     /// Drops the orphaned disk records of a host that was removed.
@@ -311,7 +312,7 @@ impl Fleet {
         on: Option<DatastoreId>,
     ) {
         let availability = &mut self.availability;
-        put(&mut availability.kept.leftovers, &mut availability.derived.hash, (host, id), on);
+        put(&mut availability.stored.leftovers, &mut availability.derived.hash, (host, id), on);
         self.mark_host(host, at.index);
     }
 
@@ -326,16 +327,18 @@ impl Fleet {
         finished_at: Timestamp,
     ) -> bool {
         // A run that was declared lost during a migration may have reached the target host.
-        let was_awaited = || {
+        let was_migration_target = || {
             self.ended_migrations()
                 .any(|one| (one.container, one.epoch, one.to) == (id, epoch, host))
         };
         let overlaps = |incident: &&Incident| {
-            let casualty =
-                incident.casualties.get(&id).filter(|_| incident.host == host || was_awaited());
+            let casualty = incident
+                .casualties
+                .get(&id)
+                .filter(|_| incident.host == host || was_migration_target());
             casualty.is_some_and(|one| {
-                let given_up = one.proof.is_some_and(|(_, when)| when < finished_at);
-                one.epoch == epoch && given_up && one.overlapped_until.is_none()
+                let outlived_proof = one.proof.is_some_and(|(_, when)| when < finished_at);
+                one.epoch == epoch && outlived_proof && one.overlapped_until.is_none()
             })
         };
         // An exactly-one VM never overlaps: a surviving old run was either frozen or locked the new
@@ -375,8 +378,8 @@ pub(super) fn fenced(vm: &ContainerVm, grace_seconds: u32, time: Timestamp) -> A
     }
 }
 
-pub(super) fn lost_exit(host: &str, fate: &str, incident: u64) -> Exit {
-    let error = format!("its host {host} {fate}; see `berth incident show {incident}`");
+pub(super) fn lost_exit(host: &str, cause: &str, incident: u64) -> Exit {
+    let error = format!("its host {host} {cause}; see `berth incident show {incident}`");
     Exit { code: UNKNOWN_EXIT_CODE, oom_killed: false, error }
 }
 

@@ -81,11 +81,12 @@ impl Fleet {
         finding: Finding,
         timeline: Vec<(Timestamp, Milestone)>,
     ) -> Option<Incident> {
-        let known = self.host(host).filter(|_| self.feature_level >= FeatureLevel::AVAILABILITY)?;
-        let (host_name, cluster) = (known.facts.name.clone(), known.cluster);
-        self.availability.kept.incidents_opened += 1;
+        let record =
+            self.host(host).filter(|_| self.feature_level >= FeatureLevel::AVAILABILITY)?;
+        let (host_name, cluster) = (record.facts.name.clone(), record.cluster);
+        self.availability.stored.incidents_opened += 1;
         Some(Incident {
-            number: self.availability.kept.incidents_opened,
+            number: self.availability.stored.incidents_opened,
             host,
             host_name,
             cluster,
@@ -111,7 +112,12 @@ impl Fleet {
 
     /// Ends the incident of an unresponsive host that has returned or was removed. Runs that are
     /// already fenced must still stop.
-    pub(in crate::fleet) fn end_silence(&mut self, at: ApplyContext, host: HostId, how: Milestone) {
+    pub(in crate::fleet) fn end_silence(
+        &mut self,
+        at: ApplyContext,
+        host: HostId,
+        milestone: Milestone,
+    ) {
         let Some(number) = self.incident_of(host).map(|incident| incident.number) else { return };
         let keeps_time = self.feature_level >= FeatureLevel::STATUS_DETAILS;
         self.change_incident(at, number, |incident| {
@@ -120,7 +126,7 @@ impl Fleet {
                 incident.finding = finding;
                 incident.found_at = if keeps_time { since } else { incident.found_at };
             }
-            note(incident, at.time, how);
+            note(incident, at.time, milestone);
         });
         self.consider_releasing(at);
     }
@@ -133,8 +139,8 @@ impl Fleet {
         mut evidence: Vec<Evidence>,
     ) -> Answer {
         let incident = self.active_incident(number)?;
-        let (host, is_news) = (incident.host, incident.finding != finding);
-        if is_news && [finding, incident.finding].contains(&Finding::DatastoreLost) {
+        let (host, is_new_finding) = (incident.host, incident.finding != finding);
+        if is_new_finding && [finding, incident.finding].contains(&Finding::DatastoreLost) {
             let rule = "must be datastore-lost for a connected host, and any other value for an \
                  unresponsive host";
             return Err(invalid("finding", finding.name(), rule));
@@ -146,13 +152,13 @@ impl Fleet {
             && ![worst, Finding::Dead].contains(&finding)
             && self.feature_level >= FeatureLevel::STATUS_DETAILS
         {
-            let kept = || incident.evidence.iter().filter(|seen| seen.supports(worst));
+            let worst_evidence = || incident.evidence.iter().filter(|seen| seen.supports(worst));
             evidence.retain(|seen| {
-                !seen.supports(worst) || kept().all(|it| it.datastore != seen.datastore)
+                !seen.supports(worst) || worst_evidence().all(|it| it.datastore != seen.datastore)
             });
-            evidence.extend(kept());
+            evidence.extend(worst_evidence());
         }
-        if incident.off.is_some() || !is_news && incident.evidence == evidence {
+        if incident.off.is_some() || !is_new_finding && incident.evidence == evidence {
             return Ok(Change::Nothing);
         }
         self.change_incident(at, number, |incident| incident.evidence = evidence);

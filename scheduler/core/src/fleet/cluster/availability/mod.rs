@@ -50,7 +50,7 @@ static DEFAULT_POLICY: AvailabilityPolicy = AvailabilityPolicy::DEFAULT;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::fleet) struct Availability {
-    kept: StoredAvailability,
+    stored: StoredAvailability,
     derived: AvailabilityIndexes,
     /// Log index of the last change to an incident, brake or policy.
     changed: u64,
@@ -76,7 +76,7 @@ struct AvailabilityIndexes {
     silent: OrdMap<HostId, u64>,
     silent_in: OrdMap<ClusterId, u32>,
     /// The incident number of each connected host that has lost a datastore.
-    cut: OrdMap<HostId, u64>,
+    datastore_losses: OrdMap<HostId, u64>,
     /// The incident number of each affected VM whose recovery is unfinished.
     open: OrdMap<ContainerId, u64>,
     closed: OrdSet<u64>,
@@ -85,32 +85,35 @@ struct AvailabilityIndexes {
 }
 
 impl Availability {
-    pub fn from_snapshot(kept: StoredAvailability) -> Availability {
+    pub fn from_snapshot(stored: StoredAvailability) -> Availability {
         let mut derived = AvailabilityIndexes::default();
-        kept.incidents.values().for_each(|incident| derived.add(incident));
-        kept.policies.iter().for_each(|entry| derived.hash.add(hash::kept(&entry)));
-        kept.brakes.iter().for_each(|entry| derived.hash.add(hash::kept(&entry)));
-        kept.leftovers.iter().for_each(|entry| derived.hash.add(hash::kept(&entry)));
-        Availability { kept, derived, changed: 0 }
+        stored.incidents.values().for_each(|incident| derived.add(incident));
+        stored.policies.iter().for_each(|entry| derived.hash.add(hash::auxiliary_entry(&entry)));
+        stored.brakes.iter().for_each(|entry| derived.hash.add(hash::auxiliary_entry(&entry)));
+        stored.leftovers.iter().for_each(|entry| derived.hash.add(hash::auxiliary_entry(&entry)));
+        Availability { stored, derived, changed: 0 }
     }
 
     pub fn for_snapshot(&self) -> StoredAvailability {
-        self.kept.clone()
+        self.stored.clone()
     }
 
     /// Returns 0 for a fleet that has no HA state, so that the fleet's hash matches the first
     /// release's.
     pub fn hash(&self) -> u64 {
         let mut sum = self.derived.hash;
-        if self.kept.incidents_opened > 0 {
-            sum.add(hash::kept(&(self.kept.incidents_opened, self.kept.fences_ordered)));
+        if self.stored.incidents_opened > 0 {
+            sum.add(hash::auxiliary_entry(&(
+                self.stored.incidents_opened,
+                self.stored.fences_ordered,
+            )));
         }
         sum.get()
     }
 
     /// Checks that the indexes equal those rebuilt from the stored state.
     pub fn check(&self) -> Result<(), String> {
-        let fresh = Availability::from_snapshot(self.kept.clone()).derived;
+        let fresh = Availability::from_snapshot(self.stored.clone()).derived;
         if fresh == self.derived {
             return Ok(());
         }
@@ -118,15 +121,15 @@ impl Availability {
     }
 
     fn put_incident(&mut self, index: u64, incident: Incident) {
-        if let Some(before) = self.kept.incidents.get(&incident.number) {
+        if let Some(before) = self.stored.incidents.get(&incident.number) {
             self.derived.take(before);
         }
         self.derived.add(&incident);
-        self.kept.incidents.insert(incident.number, Arc::new(incident));
+        self.stored.incidents.insert(incident.number, Arc::new(incident));
         self.changed = index;
         while self.derived.closed.len() > CLOSED_MAX
             && let Some(oldest) = self.derived.closed.remove_min()
-            && let Some(oldest) = self.kept.incidents.remove(&oldest)
+            && let Some(oldest) = self.stored.incidents.remove(&oldest)
         {
             self.derived.take(&oldest);
         }
@@ -135,9 +138,9 @@ impl Availability {
 
 impl AvailabilityIndexes {
     fn add(&mut self, incident: &Incident) {
-        self.hash.add(hash::kept(incident));
+        self.hash.add(hash::auxiliary_entry(incident));
         if incident.ended.is_none() && incident.finding == Finding::DatastoreLost {
-            self.cut.insert(incident.host, incident.number);
+            self.datastore_losses.insert(incident.host, incident.number);
         } else if incident.ended.is_none() {
             self.silent.insert(incident.host, incident.number);
             *self.silent_in.entry(incident.cluster).or_default() += 1;
@@ -151,9 +154,9 @@ impl AvailabilityIndexes {
     }
 
     fn take(&mut self, incident: &Incident) {
-        self.hash.take(hash::kept(incident));
+        self.hash.take(hash::auxiliary_entry(incident));
         if incident.ended.is_none() && incident.finding == Finding::DatastoreLost {
-            self.cut.remove(&incident.host);
+            self.datastore_losses.remove(&incident.host);
         } else if incident.ended.is_none() {
             self.silent.remove(&incident.host);
             let count = self.silent_in.remove(&incident.cluster).unwrap_or(0);
@@ -176,26 +179,26 @@ fn put<K: Ord + Clone + Serialize, V: Clone + Serialize>(
     value: Option<V>,
 ) {
     if let Some(before) = map.remove(&key) {
-        sum.take(hash::kept(&(&key, before)));
+        sum.take(hash::auxiliary_entry(&(&key, before)));
     }
     if let Some(value) = value {
-        sum.add(hash::kept(&(&key, &value)));
+        sum.add(hash::auxiliary_entry(&(&key, &value)));
         map.insert(key, value);
     }
 }
 
 impl Fleet {
     pub fn availability_policy(&self, cluster: ClusterId) -> &AvailabilityPolicy {
-        self.availability.kept.policies.get(&cluster).map_or(&DEFAULT_POLICY, AsRef::as_ref)
+        self.availability.stored.policies.get(&cluster).map_or(&DEFAULT_POLICY, AsRef::as_ref)
     }
 
     /// Returns all open incidents and the last 1,024 closed incidents, oldest first.
     pub fn incidents(&self) -> impl DoubleEndedIterator<Item = &Incident> {
-        self.availability.kept.incidents.values().map(AsRef::as_ref)
+        self.availability.stored.incidents.values().map(AsRef::as_ref)
     }
 
     pub fn incident(&self, number: u64) -> Option<&Incident> {
-        self.availability.kept.incidents.get(&number).map(AsRef::as_ref)
+        self.availability.stored.incidents.get(&number).map(AsRef::as_ref)
     }
 
     /// Returns the incident of a host that is currently unresponsive.
@@ -215,15 +218,15 @@ impl Fleet {
 
     /// Returns up to three connected hosts of the same cluster that follow `host` in id order.
     pub fn neighbours_of(&self, host: &berth_model::Host) -> Vec<&berth_model::Host> {
-        const LOOKS: usize = 64;
+        const CANDIDATES_MAX: usize = 64;
         const NEIGHBOURS: usize = 3;
-        let around = self.hosts.range(host.id..).chain(self.hosts.range(..host.id));
-        let others = around.skip(1).take(LOOKS).map(|(_, record)| &record.host);
-        let is_near = |other: &&berth_model::Host| {
+        let ring = self.hosts.range(host.id..).chain(self.hosts.range(..host.id));
+        let others = ring.skip(1).take(CANDIDATES_MAX).map(|(_, record)| &record.host);
+        let is_neighbour = |other: &&berth_model::Host| {
             other.cluster == host.cluster
                 && crate::fleet::container::removal::is_connected(&other.state)
         };
-        others.filter(is_near).take(NEIGHBOURS).collect()
+        others.filter(is_neighbour).take(NEIGHBOURS).collect()
     }
 
     pub(in crate::fleet) fn set_availability(
@@ -239,8 +242,8 @@ impl Fleet {
         if *self.availability_policy(cluster) == policy {
             return Ok(Change::Nothing);
         }
-        let Availability { kept, derived, changed } = &mut self.availability;
-        put(&mut kept.policies, &mut derived.hash, cluster, Some(Arc::new(policy)));
+        let Availability { stored, derived, changed } = &mut self.availability;
+        put(&mut stored.policies, &mut derived.hash, cluster, Some(Arc::new(policy)));
         *changed = at.index;
         // A conditional update of the cluster must see this change.
         let mut after = berth_model::Cluster::clone(&before);
@@ -257,8 +260,8 @@ impl Fleet {
 
     /// Deletes the HA policy and the brake of a removed cluster.
     pub(in crate::fleet) fn forget_availability(&mut self, cluster: ClusterId) {
-        let Availability { kept, derived, .. } = &mut self.availability;
-        put(&mut kept.policies, &mut derived.hash, cluster, None);
-        put(&mut kept.brakes, &mut derived.hash, cluster, None);
+        let Availability { stored, derived, .. } = &mut self.availability;
+        put(&mut stored.policies, &mut derived.hash, cluster, None);
+        put(&mut stored.brakes, &mut derived.hash, cluster, None);
     }
 }

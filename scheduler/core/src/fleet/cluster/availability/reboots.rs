@@ -53,9 +53,9 @@ impl Fleet {
             note(incident, at.time, Milestone::Proved { proof: Proof::Reported, runs });
         });
         let name = self.host(host).map_or("", |host| &host.facts.name);
-        let fate = if finding == Finding::Dead { "restarted" } else { "lost a datastore" };
-        let exit = lost_exit(name, fate, number);
-        self.lose(at, host, id, Proof::Reported, exit);
+        let cause = if finding == Finding::Dead { "restarted" } else { "lost a datastore" };
+        let exit = lost_exit(name, cause, number);
+        self.end_lost_run(at, host, id, Proof::Reported, exit);
         true
     }
 
@@ -68,10 +68,11 @@ impl Fleet {
         id: ContainerId,
         finding: Finding,
     ) -> Option<u64> {
-        let is_cut = finding == Finding::DatastoreLost;
-        let is_alike =
-            |one: &&Incident| one.host == host && (one.finding == Finding::DatastoreLost) == is_cut;
-        let latest = self.incidents().rev().filter(is_alike).find(|one| one.ended.is_some());
+        let is_datastore_loss = finding == Finding::DatastoreLost;
+        let is_same_kind = |one: &&Incident| {
+            one.host == host && (one.finding == Finding::DatastoreLost) == is_datastore_loss
+        };
+        let latest = self.incidents().rev().filter(is_same_kind).find(|one| one.ended.is_some());
         let same = latest.filter(|one| {
             let age = one.ended.map(|ended| at.time.0.saturating_sub(ended.0));
             age <= Some(SAME_OUTAGE_MS) && !one.casualties.contains_key(&id)
@@ -79,7 +80,7 @@ impl Fleet {
         if let Some(same) = same {
             return Some(same.number);
         }
-        let mut incident = match is_cut {
+        let mut incident = match is_datastore_loss {
             true => self.new_incident(at, host, finding, Vec::new())?,
             false => {
                 self.new_incident(at, host, Finding::Suspect, vec![(at.time, Milestone::Returned)])?
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn losses_join_the_incident_of_a_silence_only_if_it_has_just_ended() {
+    fn reported_loss_joins_incident_only_if_it_ended_recently() {
         for (later_ms, expected) in [(0, vec![1]), (2 * SAME_OUTAGE_MS, vec![0, 1])] {
             let mut cell = cell(2);
             cell.run(1, 1);
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_report_does_not_declare_a_silent_host_dead() {
+    fn late_report_does_not_declare_silent_host_dead() {
         let mut cell = cell(3);
         cell.run(1, 1);
         cell.silence(1);
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_keep_their_order_also_in_a_disarmed_cluster() {
+    fn restart_order_applies_in_disarmed_cluster() {
         let mut cell = cell(2);
         let policy = Box::new(AvailabilityPolicy { armed: false, ..AvailabilityPolicy::DEFAULT });
         cell.apply(CommandBody::SetAvailability { cluster: CLUSTER, policy }).unwrap();
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_rm_and_ha_off_are_not_restarted() {
+    fn stopping_auto_remove_and_ha_off_vms_are_not_restarted() {
         let mut cell = cell(2);
         cell.run_labelled(1, 1, 100, "berth.ha=off");
         cell.create_spec(2, 100, ContainerSpec { auto_remove: true, ..spec(demand()) });
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_dies_alone_or_in_a_cell_of_an_older_level_stays_down() {
+    fn no_restart_after_plain_exit_or_at_older_feature_level() {
         let mut cell = cell(2);
         let epoch = cell.run(1, 1);
         cell.exited(1, 1, epoch, 255);
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_its_node_cannot_find_again_is_lost_and_a_failed_first_start_is_not() {
+    fn failed_start_counts_as_loss_only_if_vm_was_running() {
         let mut cell = cell(2);
         cell.create(2, 100, demand());
         for (n, epoch) in [(1, cell.run(1, 1)), (2, cell.start(2, 1))] {
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_whose_disks_stayed_dead_restarts_with_an_incident_of_its_datastore() {
+    fn vm_with_lost_disk_restarts_under_datastore_loss_incident() {
         let mut cell = cell(1);
         let (container, epoch) = (vm_id(1), cell.run(1, 1));
         let (exit, finished_at) = (Exit::lost_disk(), Timestamp(cell.time));

@@ -63,7 +63,7 @@ impl Fleet {
                 self.set_fate(at, *id, fate);
             }
         }
-        for (id, due) in self.turns() {
+        for (id, due) in self.next_restarts() {
             self.change_container(at, id, |vm| vm.restarts.due = Some(due));
             self.set_fate(at, id, RecoveryState::Restarting { failures: 0 });
         }
@@ -88,8 +88,8 @@ impl Fleet {
             (casualty.fate, casualty.is_locked_out) =
                 (RecoveryState::Restarting { failures }, is_locked);
         });
-        let usual = (RETRY_MS * u64::from(failures)).min(RETRY_MS_MAX);
-        let pause = if is_locked { RETRY_LOCKED_MS } else { usual };
+        let backoff = (RETRY_MS * u64::from(failures)).min(RETRY_MS_MAX);
+        let pause = if is_locked { RETRY_LOCKED_MS } else { backoff };
         Some(Timestamp(at.time.0.saturating_add(pause)))
     }
 
@@ -125,7 +125,7 @@ impl Fleet {
     }
 
     /// Returns the queued VMs that may restart next, each with its start time.
-    fn turns(&self) -> Vec<(ContainerId, Timestamp)> {
+    fn next_restarts(&self) -> Vec<(ContainerId, Timestamp)> {
         let (mut starts, mut queued) = (RestartsInFlight::default(), Vec::new());
         for id in self.availability.derived.open.keys() {
             let Some(((incident, casualty), vm)) = self.casualty(*id).zip(self.container(*id))
@@ -146,7 +146,7 @@ impl Fleet {
             }
         }
         queued.sort_by_key(|(_, vm)| (Reverse(vm.spec.demand.priority), vm.meta.created, vm.id));
-        let mut turns = Vec::new();
+        let mut next_restarts = Vec::new();
         for (cluster, vm) in queued {
             if self.has_room(&starts, cluster, vm)
                 && let Some(due) = self.ready_at(vm)
@@ -154,10 +154,10 @@ impl Fleet {
                 if due <= self.time {
                     starts.count(cluster, vm);
                 }
-                turns.push((vm.id, due));
+                next_restarts.push((vm.id, due));
             }
         }
-        turns
+        next_restarts
     }
 
     fn is_starting(&self, vm: &ContainerVm) -> bool {
@@ -170,14 +170,14 @@ impl Fleet {
     fn has_room(&self, starts: &RestartsInFlight, cluster: ClusterId, vm: &ContainerVm) -> bool {
         let Some((count, highest)) = starts.in_clusters.get(&cluster) else { return true };
         let policy = self.availability_policy(cluster);
-        let most = policy.restarts_per_host.saturating_mul(self.restart_hosts(cluster));
+        let limit = policy.restarts_per_host.saturating_mul(self.restart_hosts(cluster));
         let is_free = |datastore: &DatastoreId| {
             starts
                 .on_datastores
                 .get(datastore)
                 .is_none_or(|busy| *busy < policy.restarts_per_datastore)
         };
-        *count < most
+        *count < limit
             && *highest <= vm.spec.demand.priority
             && datastores_of_vm(vm).iter().all(is_free)
     }
@@ -203,10 +203,12 @@ impl Fleet {
             return None;
         }
         let after = HaPolicy::of(&vm.spec).after;
-        after.iter().try_fold(self.time, |latest, one| Some(latest.max(self.ready(vm, one)?)))
+        after
+            .iter()
+            .try_fold(self.time, |latest, one| Some(latest.max(self.dependency_ready_at(vm, one)?)))
     }
 
-    fn ready(&self, vm: &ContainerVm, dependency: &Dependency) -> Option<Timestamp> {
+    fn dependency_ready_at(&self, vm: &ContainerVm, dependency: &Dependency) -> Option<Timestamp> {
         let other = self.container_named(vm.endpoint(), &dependency.name);
         let Some(other) = other.filter(|other| other.id != vm.id) else { return Some(self.time) };
         if self.is_recovering(other.id) {

@@ -16,7 +16,7 @@ fn set_policy(cell: &mut Cell, policy: AvailabilityPolicy) {
         .unwrap();
 }
 
-fn hindrance(cell: &Cell, incident: u64, n: u8) -> Option<FailoverBlocker> {
+fn blocker(cell: &Cell, incident: u64, n: u8) -> Option<FailoverBlocker> {
     let fleet = &cell.fleet;
     fleet.rescue(fleet.incident(incident).unwrap(), fleet.container(vm_id(n)).unwrap()).err()
 }
@@ -34,7 +34,7 @@ fn restart(cell: &mut Cell, n: u8, host: u8) -> Epoch {
     epoch
 }
 
-fn let_pass(cell: &mut Cell, ms: u64) {
+fn advance_time(cell: &mut Cell, ms: u64) {
     cell.time += ms;
     cell.apply(CommandBody::Release { ids: Vec::new() }).unwrap();
 }
@@ -44,7 +44,7 @@ fn want(cell: &Cell, host: u8, n: u8) -> Option<Want> {
 }
 
 #[test]
-fn what_a_dead_host_ran_is_started_elsewhere_and_the_incident_says_when() {
+fn dead_host_vm_restarts_elsewhere_and_incident_records_timeline() {
     let mut cell = Cell::guarded(3);
     cell.run(1, 1);
     let incident = cell.fence(1, Finding::Dead);
@@ -53,9 +53,9 @@ fn what_a_dead_host_ran_is_started_elsewhere_and_the_incident_says_when() {
     cell.confirm(incident, proof);
     assert_eq!((cell.state_name(1), cell.fate(1)), ("waiting", RESTARTING));
     assert_eq!(want(&cell, 1, 1), None);
-    let again = Fleet::decode(&cell.fleet.encode()).unwrap();
+    let decoded = Fleet::decode(&cell.fleet.encode()).unwrap();
     assert_eq!(
-        (again.state_hash(), again.is_recovering(vm_id(1))),
+        (decoded.state_hash(), decoded.is_recovering(vm_id(1))),
         (cell.fleet.state_hash(), true)
     );
     restart(&mut cell, 1, 2);
@@ -75,7 +75,7 @@ fn what_a_dead_host_ran_is_started_elsewhere_and_the_incident_says_when() {
 }
 
 #[test]
-fn an_exactly_one_waits_for_the_lease_where_its_disks_are() {
+fn exactly_one_vm_waits_for_lease_on_its_own_datastore() {
     let mut cell = Cell::guarded(3);
     cell.run_labelled(1, 1, 100, "berth.ha=exactly-one");
     cell.run(2, 1);
@@ -89,7 +89,7 @@ fn an_exactly_one_waits_for_the_lease_where_its_disks_are() {
 }
 
 #[test]
-fn what_may_run_or_has_nowhere_to_go_is_left_and_says_why() {
+fn failover_blocker_explains_why_vm_is_not_fenced() {
     let mut cell = Cell::guarded(3);
     cell.run_labelled(1, 1, 100, "berth.ha=off");
     cell.run_labelled(2, 1, 101, "berth.ha.delta=kept");
@@ -101,7 +101,7 @@ fn what_may_run_or_has_nowhere_to_go_is_left_and_says_why() {
     let check = |cell: &mut Cell, finding, n| {
         let incident = cell.silence(1);
         cell.apply(CommandBody::JudgeHost { incident, finding, evidence: Vec::new() }).unwrap();
-        hindrance(cell, incident, n)
+        blocker(cell, incident, n)
     };
     assert_eq!(check(&mut cell, Finding::AgentDown, 4), Some(FailoverBlocker::HostLives));
     assert_eq!(check(&mut cell, Finding::Partitioned, 4), Some(FailoverBlocker::HostLives));
@@ -115,7 +115,7 @@ fn what_may_run_or_has_nowhere_to_go_is_left_and_says_why() {
 }
 
 #[test]
-fn a_fenced_run_ends_also_if_its_host_returns_and_then_runs_again() {
+fn fenced_run_stops_and_restarts_even_if_host_returns() {
     let mut cell = Cell::guarded(3);
     let epoch = cell.run(1, 1);
     cell.fence(1, Finding::Isolated);
@@ -127,7 +127,7 @@ fn a_fenced_run_ends_also_if_its_host_returns_and_then_runs_again() {
 }
 
 #[test]
-fn what_was_to_end_has_ended_with_its_host() {
+fn vms_meant_to_stop_are_not_restarted_after_host_loss() {
     let mut cell = Cell::guarded(3);
     cell.run(1, 1);
     cell.run(2, 1);
@@ -142,7 +142,7 @@ fn what_was_to_end_has_ended_with_its_host() {
 }
 
 #[test]
-fn a_delta_that_was_lost_is_replaced_and_discarded_when_its_host_is_back() {
+fn lost_delta_is_replaced_and_discarded_when_host_returns() {
     let mut cell = Cell::guarded(3);
     let old = cell.run_labelled(1, 1, 101, "");
     let incident = cell.fence(1, Finding::Unheard);
@@ -161,7 +161,7 @@ fn a_delta_that_was_lost_is_replaced_and_discarded_when_its_host_is_back() {
 }
 
 #[test]
-fn a_restored_cell_does_not_move_a_delta_disk_that_may_have_been_used_since_the_backup() {
+fn restored_cell_does_not_relocate_possibly_used_delta_disk() {
     let mut cell = Cell::guarded(3);
     cell.raise_level(berth_model::FeatureLevel::UNUSED_DELTAS);
     // VM 1 is waiting with a replacement for its lost delta disk. VM 2 is waiting for its first
@@ -176,14 +176,14 @@ fn a_restored_cell_does_not_move_a_delta_disk_that_may_have_been_used_since_the_
     assert_eq!(movable(&cell.fleet), [true, true]);
 
     let incarnation = berth_model::Incarnation(u32::try_from(cell.time / 1000).unwrap() + 1);
-    cell.fleet.begin_anew(cell.index + 1, incarnation);
+    cell.fleet.start_new_incarnation(cell.index + 1, incarnation);
     assert_eq!([1, 2].map(|n| cell.state_name(n)), ["waiting"; 2]);
     assert!(cell.fleet.casualty(vm_id(1)).is_some_and(|(_, it)| it.fresh_delta));
     assert_eq!(movable(&cell.fleet), [false, false]);
 }
 
 #[test]
-fn higher_priorities_start_first_and_only_so_many_at_once() {
+fn restarts_follow_priority_and_concurrency_limit() {
     let mut cell = Cell::guarded(3);
     set_policy(&mut cell, AvailabilityPolicy { restarts_per_host: 1, ..Default::default() });
     for (n, priority) in [(1, 0), (2, 0), (3, 0), (4, 10)] {
@@ -202,7 +202,7 @@ fn higher_priorities_start_first_and_only_so_many_at_once() {
 }
 
 #[test]
-fn what_names_others_waits_until_they_are_ready_but_not_for_ever() {
+fn restart_waits_for_dependencies_until_timeout() {
     let mut cell = Cell::guarded(3);
     let health = Some(Box::new(HealthCheck {
         command: vec!["true".to_owned()],
@@ -226,14 +226,14 @@ fn what_names_others_waits_until_they_are_ready_but_not_for_ever() {
     assert_eq!(waiting(&cell), [0_u8; 0]);
     cell.observe(2, Fact::VmChecked { container: vm_id(1), epoch, health: Health::Healthy });
     assert_eq!(waiting(&cell), [2]);
-    let_pass(&mut cell, 30_000);
+    advance_time(&mut cell, 30_000);
     assert_eq!(waiting(&cell), [2, 3]);
-    let_pass(&mut cell, 600_000);
+    advance_time(&mut cell, 600_000);
     assert_eq!(waiting(&cell), [2, 3, 4, 5]);
 }
 
 #[test]
-fn a_restart_that_finds_its_disk_locked_is_tried_again() {
+fn failed_restart_is_retried() {
     let mut cell = Cell::guarded(3);
     cell.run(1, 1);
     cell.lose(1);
@@ -242,14 +242,14 @@ fn a_restart_that_finds_its_disk_locked_is_tried_again() {
         let finished_at = Timestamp(cell.time);
         cell.observe(2, Fact::VmStartFailed { container, epoch, exit: exit(128), finished_at });
         assert_eq!(cell.fate(1), Some(RecoveryState::Restarting { failures }));
-        let_pass(&mut cell, 5000);
+        advance_time(&mut cell, 5000);
     }
     restart(&mut cell, 1, 2);
     assert!(!cell.fleet.is_recovering(vm_id(1)));
 }
 
 #[test]
-fn two_of_three_hosts_at_once_move_nothing_until_an_operator_says_so() {
+fn losing_two_of_three_hosts_blocks_failover_until_brake_release() {
     let mut cell = Cell::guarded(3);
     cell.run(1, 1);
     cell.silence(2);
@@ -262,7 +262,7 @@ fn two_of_three_hosts_at_once_move_nothing_until_an_operator_says_so() {
 }
 
 #[test]
-fn the_brake_counts_a_minute_and_lets_go_when_hosts_return() {
+fn brake_counts_failures_within_a_minute_and_releases_on_return() {
     let check = |hosts, lost, apart_ms| {
         let mut cell = Cell::guarded(hosts);
         for host in 1..=lost {
@@ -285,7 +285,7 @@ fn the_brake_counts_a_minute_and_lets_go_when_hosts_return() {
 }
 
 #[test]
-fn a_cluster_that_is_disarmed_is_fenced_only_by_an_operator() {
+fn disarmed_cluster_is_fenced_only_by_operator() {
     let mut cell = Cell::guarded(3);
     set_policy(&mut cell, AvailabilityPolicy { armed: false, ..Default::default() });
     cell.run_labelled(1, 1, 100, "berth.ha=exactly-one");
@@ -299,7 +299,7 @@ fn a_cluster_that_is_disarmed_is_fenced_only_by_an_operator() {
 }
 
 #[test]
-fn a_label_that_means_nothing_is_refused_by_name() {
+fn invalid_ha_label_is_rejected_with_specific_error() {
     let mut cell = Cell::guarded(1);
     let mut check = |text| {
         let spec = ContainerSpec { labels: labels(text), ..spec(demand()) };
@@ -311,7 +311,7 @@ fn a_label_that_means_nothing_is_refused_by_name() {
 }
 
 #[test]
-fn one_that_asks_for_it_is_restarted_when_it_is_unhealthy() {
+fn unhealthy_vm_restarts_if_its_label_requests_it() {
     let mut cell = Cell::guarded(1);
     let epoch = cell.run_labelled(1, 1, 100, "berth.ha.unhealthy=restart");
     cell.observe(1, Fact::VmChecked { container: vm_id(1), epoch, health: Health::Unhealthy });
@@ -321,7 +321,7 @@ fn one_that_asks_for_it_is_restarted_when_it_is_unhealthy() {
 }
 
 #[test]
-fn a_leftover_never_ends_what_runs_on_its_host_again() {
+fn orphaned_disk_discard_never_stops_vm_that_returned_to_host() {
     let mut cell = Cell::guarded(3);
     cell.run_labelled(1, 1, 101, "");
     cell.lose(1);
@@ -335,7 +335,7 @@ fn a_leftover_never_ends_what_runs_on_its_host_again() {
 }
 
 #[test]
-fn hosts_that_are_off_for_maintenance_keep_no_brake_on() {
+fn hosts_in_maintenance_do_not_count_towards_brake() {
     let mut cell = Cell::guarded(20);
     for host in 1..=6 {
         cell.apply(CommandBody::SetMaintenance { host: host_id(host), maintenance: true }).unwrap();
@@ -351,7 +351,7 @@ fn hosts_that_are_off_for_maintenance_keep_no_brake_on() {
 }
 
 #[test]
-fn a_host_that_was_silent_before_an_upgrade_has_an_incident_afterwards() {
+fn host_silent_before_upgrade_gets_incident_afterwards() {
     let mut cell = Cell::shared(2);
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
     assert_eq!(cell.fleet.incidents().count(), 0);
@@ -360,7 +360,7 @@ fn a_host_that_was_silent_before_an_upgrade_has_an_incident_afterwards() {
 }
 
 #[test]
-fn the_overlap_of_one_that_was_given_up_on_its_way_is_told_by_its_target() {
+fn migration_target_reports_overlap_of_lost_run() {
     let mut cell = Cell::mobile(5);
     let old = cell.run_under(1, 1, "");
     cell.apply(migrate(&[(1, 2)], berth_model::mobility::Manner::Live)).unwrap();

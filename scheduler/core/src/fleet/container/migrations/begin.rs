@@ -28,9 +28,9 @@ use std::sync::Arc;
 
 /// An admitted move and the capacity that it needs.
 pub(super) struct AdmittedMove {
-    pub traveller: MigrationCandidate,
-    pub manner: Manner,
-    pub room: Reservation,
+    pub candidate: MigrationCandidate,
+    pub mode: Manner,
+    pub reservation: Reservation,
     pub copies: Copies,
 }
 
@@ -49,10 +49,10 @@ impl Fleet {
         moves: &[Move],
         reason: MigrationReason,
     ) -> Answer {
-        let passages = self.admit_moves(at, moves)?;
-        for AdmittedMove { traveller, room, .. } in &passages {
+        let admitted = self.admit_moves(at, moves)?;
+        for AdmittedMove { candidate, reservation, .. } in &admitted {
             let leaves =
-                self.host(room.place.host).is_some_and(|to| to.cluster != traveller.cluster);
+                self.host(reservation.place.host).is_some_and(|to| to.cluster != candidate.cluster);
             if leaves && !matches!(reason.cause, Cause::Operator | Cause::Drain) {
                 let rule = "only an operator or a drain moves a container VM to another cluster";
                 return Err(invalid("migration cause", reason.cause.name(), rule));
@@ -60,8 +60,8 @@ impl Fleet {
             match reason.cause {
                 Cause::Operator | Cause::Drain => {}
                 Cause::Balance | Cause::Rule | Cause::MoveBack => {
-                    if !self.moves_unasked(traveller.cluster) {
-                        return Err(immovable(&traveller.vm, MigrationBlocker::Disarmed));
+                    if !self.allows_automatic_moves(candidate.cluster) {
+                        return Err(immovable(&candidate.vm, MigrationBlocker::Disarmed));
                     }
                 }
                 Cause::Found => {
@@ -73,22 +73,22 @@ impl Fleet {
                 }
             }
         }
-        self.check_limits(&passages)?;
+        self.check_limits(&admitted)?;
         let text = reason.text.chars().take(MigrationReason::TEXT_MAX).collect();
         let reason = MigrationReason { text, ..reason };
-        let numbers = passages.into_iter().map(|one| self.open_migration(at, one, reason.clone()));
+        let numbers = admitted.into_iter().map(|one| self.open_migration(at, one, reason.clone()));
         Ok(Change::MigrationsBegun { numbers: numbers.collect() })
     }
 
     /// Returns whether automatic migrations, which no operator requested, are allowed in the
     /// cluster.
-    pub fn moves_unasked(&self, cluster: ClusterId) -> bool {
+    pub fn allows_automatic_moves(&self, cluster: ClusterId) -> bool {
         self.availability_policy(cluster).armed && !self.is_braked(cluster)
     }
 
     /// Rejects an operation on a migrating container VM. `what` completes the error message, for
     /// example "be paused".
-    pub(in crate::fleet) fn check_at_rest(
+    pub(in crate::fleet) fn check_not_migrating(
         &self,
         vm: &ContainerVm,
         what: &str,
@@ -100,9 +100,12 @@ impl Fleet {
     }
 
     /// Rejects a volume operation if any container VM that uses the volume is migrating.
-    pub(in crate::fleet) fn check_users_at_rest(&self, id: VolumeId) -> Result<(), Rejection> {
+    pub(in crate::fleet) fn check_volume_users_not_migrating(
+        &self,
+        id: VolumeId,
+    ) -> Result<(), Rejection> {
         let what = "have a volume resized or run a volume job";
-        self.direct_users(id).try_for_each(|vm| self.check_at_rest(vm, what))
+        self.direct_users(id).try_for_each(|vm| self.check_not_migrating(vm, what))
     }
 
     /// Validates the moves of one command, except for the concurrency limits.
@@ -119,43 +122,43 @@ impl Fleet {
             );
             return Err(invalid("number of moves", &moves.len().to_string(), &rule));
         }
-        let leaving = moves.iter().map(|one| self.leaving(at, *one));
-        let mut waiting: Vec<_> = leaving.collect::<Result<_, _>>()?;
+        let checked = moves.iter().map(|one| self.check_single_move(at, *one));
+        let mut waiting: Vec<_> = checked.collect::<Result<_, _>>()?;
         let has_one_target = moves.iter().all(|one| one.to == moves[0].to);
         MigrationCandidate::link(
             &mut Vec::from_iter(waiting.iter_mut().map(|it| &mut it.0)),
             has_one_target,
         );
-        let mut after = self.lifted(waiting.iter().map(|(traveller, ..)| traveller));
-        let mut passages = Vec::new();
-        while let Some((first, target, manner)) = waiting.first() {
+        let mut after = self.without_candidates(waiting.iter().map(|(candidate, ..)| candidate));
+        let mut admitted = Vec::new();
+        while let Some((first, target, mode)) = waiting.first() {
             // A VM with a `near` rule can be admitted only after its peer, so search for an
             // admissible move.
-            let is_taken = |(one, target, manner): &(MigrationCandidate, HostId, Manner)| {
-                after.room_for(at, one, (*target, *manner), passages.len()).is_ok()
+            let is_admissible = |(one, target, mode): &(MigrationCandidate, HostId, Manner)| {
+                after.build_target_reservation(at, one, (*target, *mode), admitted.len()).is_ok()
             };
-            let Some(position) = waiting.iter().position(is_taken) else {
-                after.room_for(at, first, (*target, *manner), passages.len())?;
+            let Some(position) = waiting.iter().position(is_admissible) else {
+                after.build_target_reservation(at, first, (*target, *mode), admitted.len())?;
                 break;
             };
-            let (traveller, target, manner) = waiting.remove(position);
-            let (room, copies) =
-                after.room_for(at, &traveller, (target, manner), passages.len())?;
-            after.hold(room.clone(), &traveller.matched, 0);
-            passages.push(AdmittedMove { traveller, manner, room, copies });
+            let (candidate, target, mode) = waiting.remove(position);
+            let (reservation, copies) =
+                after.build_target_reservation(at, &candidate, (target, mode), admitted.len())?;
+            after.hold(reservation.clone(), &candidate.matched, 0);
+            admitted.push(AdmittedMove { candidate, mode, reservation, copies });
         }
-        for AdmittedMove { traveller, .. } in &passages {
-            let mut rules = traveller.matched.required.iter();
-            if let Some(spoken) = rules.find(|one| self.leaves_behind(&after, one, traveller)) {
-                let rule = spoken.rule.name.clone();
-                return Err(immovable(&traveller.vm, MigrationBlocker::LeavesBehind { rule }));
+        for AdmittedMove { candidate, .. } in &admitted {
+            let mut rules = candidate.matched.required.iter();
+            if let Some(rule_match) = rules.find(|one| self.leaves_behind(&after, one, candidate)) {
+                let rule = rule_match.rule.name.clone();
+                return Err(immovable(&candidate.vm, MigrationBlocker::LeavesBehind { rule }));
             }
         }
-        Ok(passages)
+        Ok(admitted)
     }
 
     /// Runs the checks that apply to a single move, independently of the other moves.
-    fn leaving(
+    fn check_single_move(
         &self,
         at: ApplyContext,
         one: Move,
@@ -164,38 +167,37 @@ impl Fleet {
         let target = self.host(one.to).ok_or(Rejection::NoSuchHost)?;
         let refuse = |why| immovable(vm, why);
         self.may_leave(vm).map_err(refuse)?;
-        let mut traveller =
+        let mut candidate =
             self.migration_candidate(vm.id).ok_or_else(|| refuse(MigrationBlocker::NotRunning))?;
-        if traveller.from == one.to {
+        if candidate.from == one.to {
             return Err(refuse(MigrationBlocker::AlreadyThere { host: target.facts.name.clone() }));
         }
-        if target.cluster != traveller.cluster && self.feature_level >= FeatureLevel::TENANTS {
+        if target.cluster != candidate.cluster && self.feature_level >= FeatureLevel::TENANTS {
             self.check_target_cluster(vm, target.cluster).map_err(refuse)?;
             // The VM is pinned to the target's cluster on arrival.
-            traveller.demand.cluster = None;
+            candidate.demand.cluster = None;
         }
         if one.manner == Manner::Live {
-            self.is_undisturbed(vm).map_err(refuse)?;
-            self.are_alike(traveller.from, target).map_err(refuse)?;
+            self.check_live_migratable(vm).map_err(refuse)?;
+            self.check_migration_compatible(candidate.from, target).map_err(refuse)?;
         }
-        Ok((traveller, one.to, one.manner))
+        Ok((candidate, one.to, one.manner))
     }
 
     /// Builds the target reservation for a candidate. `self` must be a copy of the fleet that does
     /// not count the candidate at its source. `others` is the number of moves already admitted in
     /// this command.
-    pub(super) fn room_for(
+    pub(super) fn build_target_reservation(
         &self,
         at: ApplyContext,
         one: &MigrationCandidate,
-        (target, manner): (HostId, Manner),
+        (target, mode): (HostId, Manner),
         others: usize,
     ) -> Result<(Reservation, Copies), Rejection> {
         let host = self.host(target).ok_or(Rejection::NoSuchHost)?;
-        let stowage =
-            self.disk_targets(host, one, manner).map_err(|why| immovable(&one.vm, why))?;
-        let DiskTargets { copies, disk, disks } = stowage;
-        let id = ReservationId::of_migration(self.migrations.begun + 1 + others as u64);
+        let targets = self.disk_targets(host, one, mode).map_err(|why| immovable(&one.vm, why))?;
+        let DiskTargets { copies, disk, disks } = targets;
+        let id = ReservationId::of_migration(self.migrations.started_count + 1 + others as u64);
         if self.reservation(id).is_some() {
             return Err(Rejection::OtherReservation(id));
         }
@@ -211,18 +213,19 @@ impl Fleet {
             ..one.demand.clone()
         };
         let numa = self.choose_numa(host, &demand).unwrap_or(NumaNodes::NONE);
-        let mark = BTreeMap::from([(Reservation::MIGRATION_OF.to_owned(), one.vm.id.to_string())]);
+        let labels =
+            BTreeMap::from([(Reservation::MIGRATION_OF.to_owned(), one.vm.id.to_string())]);
         let disks = copies.volumes.iter().map(|(_, datastore)| *datastore).collect();
-        let room = Reservation {
+        let reservation = Reservation {
             id,
             charge: demand.charge(host.facts.vm_overhead),
             wish: Arc::new(PlacementSpec { demand, labels: one.vm.labels().clone() }),
             gang: None,
             place: Placement { host: target, numa, delta: copies.delta, disks },
             expires_at: None,
-            meta: at.meta(one.vm.endpoint(), mark),
+            meta: at.meta(one.vm.endpoint(), labels),
         };
-        Ok((room, copies))
+        Ok((reservation, copies))
     }
 
     /// Checks that `host` admits the candidate, and chooses datastores for the disks that must be
@@ -231,16 +234,17 @@ impl Fleet {
         &self,
         host: &Host,
         one: &MigrationCandidate,
-        manner: Manner,
+        mode: Manner,
     ) -> Result<DiskTargets, MigrationBlocker> {
-        let luggage = if manner == Manner::Live { self.disk_transfer(host, one)? } else { None };
-        let Some(luggage) = luggage else {
-            let taken = self.takes(host, one, LoadBasis::Now).map(|()| DiskTargets::default());
-            return taken.map_err(|refusal| self.refused_by(host, &one.vm, refusal));
+        let transfer = if mode == Manner::Live { self.disk_transfer(host, one)? } else { None };
+        let Some(transfer) = transfer else {
+            let admitted =
+                self.admit_candidate(host, one, LoadBasis::Now).map(|()| DiskTargets::default());
+            return admitted.map_err(|refusal| self.refused_by(host, &one.vm, refusal));
         };
-        let taken = self.admits_with_copies(host, one, &luggage, LoadBasis::Now);
-        let stowed = taken.and_then(|()| self.place_copies(host, one, &luggage));
-        stowed
+        let admitted = self.admits_with_copies(host, one, &transfer, LoadBasis::Now);
+        let targets = admitted.and_then(|()| self.place_copies(host, one, &transfer));
+        targets
             .map_err(|refusal| MigrationBlocker::Refused { host: host.facts.name.clone(), refusal })
     }
 
@@ -250,9 +254,9 @@ impl Fleet {
         vm: &ContainerVm,
         refusal: PlacementRefusal,
     ) -> MigrationBlocker {
-        let beyond =
+        let unreachable =
             datastores_of_vm(vm).into_iter().find(|id| !host.facts.datastores.contains_key(id));
-        if let Some(datastore) = beyond.filter(|_| refusal.filter() == Filter::Datastores) {
+        if let Some(datastore) = unreachable.filter(|_| refusal.filter() == Filter::Datastores) {
             let why = "disks are copied only by a live migration between hosts with the label \
                  berth.mirrors; choose a host that can reach the datastore, or stop the container";
             return self.disk_stays(host, datastore, why.to_owned());
@@ -262,25 +266,31 @@ impl Fleet {
 
     /// Returns whether the VM's departure violates the rule for the VMs that stay. The filters
     /// check only the target host.
-    fn leaves_behind(&self, after: &Fleet, spoken: &RuleMatch, one: &MigrationCandidate) -> bool {
+    fn leaves_behind(
+        &self,
+        after: &Fleet,
+        rule_match: &RuleMatch,
+        one: &MigrationCandidate,
+    ) -> bool {
         let from = one.from;
-        let (Some(before), Some(now)) = (self.group_of(spoken), after.group_of(spoken)) else {
+        let (Some(before), Some(now)) = (self.group_of(rule_match), after.group_of(rule_match))
+        else {
             return false;
         };
-        match spoken.kind() {
+        match rule_match.kind() {
             RuleKind::Near { scope, .. } => {
                 let bucket = self.host(from).and_then(|host| self.bucket(host, scope));
                 let left = bucket.and_then(|bucket| now.tally(bucket));
-                spoken.peer && left.is_some_and(|left| left.peers == 0)
+                rule_match.peer && left.is_some_and(|left| left.peers == 0)
             }
             RuleKind::Spread { scope, max_skew } => self.level(scope).is_some_and(|level| {
                 let fewest = |group| match self.feature_level >= FeatureLevel::VIOLATED_RULES {
-                    true => self.least(spoken, group, &self.admission_request(one)),
+                    true => self.least(rule_match, group, &self.admission_request(one)),
                     false => least(group, level),
                 };
                 let [before, now] =
                     [before, now].map(|group| group.highest().saturating_sub(fewest(Some(group))));
-                let was_open = self.stand(from).is_some_and(|stand| stand.open);
+                let was_open = self.host_position(from).is_some_and(|stand| stand.open);
                 was_open && now > before.max(*max_skew)
             }),
             RuleKind::Together { .. }
@@ -294,7 +304,7 @@ impl Fleet {
 
     /// Returns whether the host and cluster limits allow another migration from `host`, regardless
     /// of the target.
-    pub(crate) fn has_turn(&self, host: &Host) -> bool {
+    pub(crate) fn may_start_migration_from(&self, host: &Host) -> bool {
         let limits = self.availability_policy(host.cluster).migration;
         let near = self.migrations().filter(|one| self.touches(one, host.cluster));
         let own = self.migrations().filter(|one| one.from == host.id || one.to == host.id);
@@ -309,7 +319,7 @@ impl Fleet {
 
     /// Returns the limits that a migration counts against. A migration between clusters counts
     /// against both clusters.
-    fn gates(
+    fn limits_of_migration(
         &self,
         vm: &ContainerVm,
         cluster: ClusterId,
@@ -324,38 +334,38 @@ impl Fleet {
         limits.chain(clusters.into_iter().map(MigrationLimit::Cluster)).collect()
     }
 
-    fn check_limits(&self, passages: &[AdmittedMove]) -> Result<(), Rejection> {
-        let mut passing: BTreeMap<MigrationLimit, u32> = BTreeMap::new();
+    fn check_limits(&self, admitted: &[AdmittedMove]) -> Result<(), Rejection> {
+        let mut in_use: BTreeMap<MigrationLimit, u32> = BTreeMap::new();
         for open in self.migrations() {
             let Some(vm) = self.container(open.container) else { continue };
-            for gate in self.gates(vm, open.cluster, [open.from, open.to]) {
-                *passing.entry(gate).or_default() += 1;
+            for limit in self.limits_of_migration(vm, open.cluster, [open.from, open.to]) {
+                *in_use.entry(limit).or_default() += 1;
             }
         }
-        let are_one = passages.len() > 1 && {
-            let first = passages[0].traveller.vm.id;
+        let is_one_group = admitted.len() > 1 && {
+            let first = admitted[0].candidate.vm.id;
             let mut companions = self.rack_move_members(first);
             if self.feature_level >= FeatureLevel::VIOLATED_RULES {
                 companions.extend(self.bound_to(first, None));
             }
-            passages.iter().all(|one| companions.contains(&one.traveller.vm.id))
+            admitted.iter().all(|one| companions.contains(&one.candidate.vm.id))
         };
-        let busy: BTreeSet<MigrationLimit> = passing.keys().copied().collect();
-        for AdmittedMove { traveller, room, .. } in passages {
-            let MigrationCandidate { vm, cluster, from, .. } = traveller;
+        let busy: BTreeSet<MigrationLimit> = in_use.keys().copied().collect();
+        for AdmittedMove { candidate, reservation, .. } in admitted {
+            let MigrationCandidate { vm, cluster, from, .. } = candidate;
             let limits = self.availability_policy(*cluster).migration;
-            for gate in self.gates(vm, *cluster, [*from, room.place.host]) {
-                let count = passing.entry(gate).or_default();
+            for limit in self.limits_of_migration(vm, *cluster, [*from, reservation.place.host]) {
+                let count = in_use.entry(limit).or_default();
                 *count += 1;
-                let most = match gate {
+                let most = match limit {
                     MigrationLimit::Host(_) => limits.per_host,
                     MigrationLimit::Datastore(_) => limits.per_datastore,
                     MigrationLimit::Cluster(_) => limits.per_cluster,
                 };
-                if *count > most && (busy.contains(&gate) || !are_one) {
+                if *count > most && (busy.contains(&limit) || !is_one_group) {
                     return Err(immovable(
                         vm,
-                        MigrationBlocker::Limit { what: self.name_of(gate), most },
+                        MigrationBlocker::Limit { what: self.describe_limit(limit), most },
                     ));
                 }
             }
@@ -363,8 +373,8 @@ impl Fleet {
         Ok(())
     }
 
-    fn name_of(&self, gate: MigrationLimit) -> String {
-        let (kind, name) = match gate {
+    fn describe_limit(&self, limit: MigrationLimit) -> String {
+        let (kind, name) = match limit {
             MigrationLimit::Host(id) => ("host", self.host(id).map(|host| &host.facts.name)),
             MigrationLimit::Datastore(id) => {
                 ("datastore", self.datastore(id).map(|store| &store.name))
@@ -379,24 +389,23 @@ impl Fleet {
     fn open_migration(
         &mut self,
         at: ApplyContext,
-        passage: AdmittedMove,
+        admitted: AdmittedMove,
         reason: MigrationReason,
     ) -> MigrationNumber {
         let AdmittedMove {
-            traveller: MigrationCandidate { vm, from, matched, .. },
-            manner,
-            room,
+            candidate: MigrationCandidate { vm, from, matched, .. },
+            mode,
+            reservation,
             copies,
-        } = passage;
-        let to = room.place.host;
-        let migration =
-            Migration { copies, ..self.new_record(at, &vm, [from, to], manner, reason) };
-        let (number, wish) = (migration.number, hash::placement_spec(&room.wish));
-        self.hold(room, &matched, wish);
+        } = admitted;
+        let to = reservation.place.host;
+        let migration = Migration { copies, ..self.new_record(at, &vm, [from, to], mode, reason) };
+        let (number, spec_hash) = (migration.number, hash::placement_spec(&reservation.wish));
+        self.hold(reservation, &matched, spec_hash);
         // Cannot fail, because no placement is newer than this index. Recording it rejects
         // concurrent plans that have not seen the reservation.
         let _ = self.record_placement(Planned { at: at.index, by: 0 }, to);
-        if manner == Manner::Cold {
+        if mode == Manner::Cold {
             self.order_stop(at, vm.id, true);
         }
         self.migrations.put_open(vm.id, Some(Arc::new(migration)));
@@ -412,14 +421,17 @@ impl Fleet {
         at: ApplyContext,
         vm: &ContainerVm,
         [from, to]: [HostId; 2],
-        manner: Manner,
+        mode: Manner,
         reason: MigrationReason,
     ) -> Migration {
-        self.migrations.begun += 1;
-        let target = self.host(to).expect("the target admitted it, or told of it");
+        self.migrations.started_count += 1;
+        let target = self.host(to).expect("the target host admitted the move or reported the VM");
         let limits = self.availability_policy(target.cluster).migration;
         Migration {
-            number: MigrationNumber { incarnation: self.incarnation, count: self.migrations.begun },
+            number: MigrationNumber {
+                incarnation: self.incarnation,
+                count: self.migrations.started_count,
+            },
             container: vm.id,
             name: vm.name.clone(),
             endpoint: vm.endpoint(),
@@ -427,7 +439,7 @@ impl Fleet {
             cluster: target.cluster,
             from,
             to,
-            manner,
+            manner: mode,
             reason,
             since: at.time,
             address: target.facts.stream_address.clone(),
@@ -452,5 +464,13 @@ impl Fleet {
                 }
             }
         });
+    }
+}
+
+// Released names.
+#[doc(hidden)]
+impl Fleet {
+    pub fn moves_unasked(&self, cluster: ClusterId) -> bool {
+        self.allows_automatic_moves(cluster)
     }
 }

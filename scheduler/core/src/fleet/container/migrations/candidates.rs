@@ -73,8 +73,8 @@ impl Fleet {
         let (from, charge) = vm.state.charged()?;
         let host = self.host(from)?;
         let mut demand = vm.spec.demand.clone();
-        let machine = charge.memory.saturating_sub(host.facts.vm_overhead);
-        demand.machine_memory = Some(machine.max(demand.memory_class()));
+        let vm_memory = charge.memory.saturating_sub(host.facts.vm_overhead);
+        demand.machine_memory = Some(vm_memory.max(demand.memory_class()));
         let matched = self.matched(vm.endpoint(), vm.labels());
         let delta = vm.datastore?;
         Some(MigrationCandidate {
@@ -117,7 +117,7 @@ impl Fleet {
 
     /// Checks that the VM is not paused and has no volume job in progress. Both block a live
     /// migration.
-    pub(crate) fn is_undisturbed(&self, vm: &ContainerVm) -> Result<(), MigrationBlocker> {
+    pub(crate) fn check_live_migratable(&self, vm: &ContainerVm) -> Result<(), MigrationBlocker> {
         if vm.is_paused() {
             return Err(MigrationBlocker::Paused);
         }
@@ -129,7 +129,11 @@ impl Fleet {
     }
 
     /// Checks that `target` is compatible with `source` for live migration.
-    pub(crate) fn are_alike(&self, source: HostId, target: &Host) -> Result<(), MigrationBlocker> {
+    pub(crate) fn check_migration_compatible(
+        &self,
+        source: HostId,
+        target: &Host,
+    ) -> Result<(), MigrationBlocker> {
         let labels = |name: &str| {
             let own = self.host(source).and_then(|host| host.facts.labels.get(name));
             own.zip(target.facts.labels.get(name))
@@ -137,11 +141,11 @@ impl Fleet {
         let vendors_differ = self.feature_level >= FeatureLevel::CPU_LEVELS
             && labels(CPU_VENDOR_LABEL).is_some_and(|(own, other)| own != other);
         // Older nodes do not send the QEMU machine type to the target.
-        let tell_types =
+        let sends_machine_type =
             self.feature_level >= FeatureLevel::CPU_LEVELS && labels(DEVICES_LABEL).is_some();
         let fits = |(own, other): (&String, &String)| {
             own == other
-                || tell_types && is_upgrade(own, other)
+                || sends_machine_type && is_upgrade(own, other)
                 || self.feature_level >= FeatureLevel::CPU_FLAGS && is_rhel_upgrade(own, other)
         };
         if labels(MIGRATES_LABEL).is_some_and(fits) && !vendors_differ {
@@ -151,21 +155,21 @@ impl Fleet {
     }
 
     /// Removes a candidate from the rule counts and its cluster's load, or adds it back.
-    pub(super) fn lift(&mut self, traveller: &MigrationCandidate, way: Way) {
-        self.count_on_host(&traveller.matched, traveller.from, way);
-        if self.host(traveller.from).is_some_and(is_available) {
-            self.load(traveller.cluster, traveller.charge, way);
+    pub(super) fn count_at_source(&mut self, candidate: &MigrationCandidate, way: Way) {
+        self.count_on_host(&candidate.matched, candidate.from, way);
+        if self.host(candidate.from).is_some_and(is_available) {
+            self.load(candidate.cluster, candidate.charge, way);
         }
     }
 
     /// Returns a copy of the fleet that does not count the candidates at their source, for use with
     /// [`Self::admit_candidate`] and [`Self::check_stable_target`].
-    pub(crate) fn lifted<'a>(
+    pub(crate) fn without_candidates<'a>(
         &self,
-        travellers: impl IntoIterator<Item = &'a MigrationCandidate>,
+        candidates: impl IntoIterator<Item = &'a MigrationCandidate>,
     ) -> Fleet {
         let mut fleet = self.clone();
-        travellers.into_iter().for_each(|traveller| fleet.lift(traveller, Way::Out));
+        candidates.into_iter().for_each(|candidate| fleet.count_at_source(candidate, Way::Out));
         fleet
     }
 
@@ -173,11 +177,11 @@ impl Fleet {
     /// VM's disks.
     pub(crate) fn unreached_disk(&self, host: &Host, vm: &ContainerVm) -> Option<MigrationBlocker> {
         let mut datastores = datastores_of_vm(vm).into_iter();
-        let beyond = datastores.find(|id| !host.facts.datastores.contains_key(id))?;
+        let unreachable = datastores.find(|id| !host.facts.datastores.contains_key(id))?;
         let why = "disks are copied only by a live migration, which needs a compatible CPU model in \
 both clusters; share a datastore between them, or recreate the container there and restore its \
                    volumes from backups";
-        Some(self.disk_stays(host, beyond, why.to_owned()))
+        Some(self.disk_stays(host, unreachable, why.to_owned()))
     }
 
     /// Whether the host is in another cluster while the feature level forbids cross-cluster
@@ -213,7 +217,7 @@ both clusters; share a datastore between them, or recreate the container there a
     }
 
     /// Runs the placement filters for a candidate. The candidate must not be counted at its source.
-    pub(crate) fn takes(
+    pub(crate) fn admit_candidate(
         &self,
         host: &Host,
         one: &MigrationCandidate,
@@ -240,9 +244,13 @@ both clusters; share a datastore between them, or recreate the container there a
             let tolerated = source.map_or(0, |source| self.behind_majority(source, rule));
             self.behind_majority(host, rule) > tolerated
         };
-        one.matched.required.iter().find(is_worse).map_or(Ok(()), |spoken| {
-            let (rule, name) = (spoken.rule.id, spoken.rule.name.clone());
-            Err(PlacementRefusal::RuleBroken { rule, name, kind: spoken.kind().name().to_owned() })
+        one.matched.required.iter().find(is_worse).map_or(Ok(()), |violated| {
+            let (rule, name) = (violated.rule.id, violated.rule.name.clone());
+            Err(PlacementRefusal::RuleBroken {
+                rule,
+                name,
+                kind: violated.kind().name().to_owned(),
+            })
         })
     }
 
@@ -283,8 +291,9 @@ both clusters; share a datastore between them, or recreate the container there a
         &'a self,
         one: &'a MigrationCandidate,
     ) -> AdmissionRequest<'a> {
-        let wish = AdmissionRequest::start(&one.demand, self.image_datastores(&one.vm), one.delta);
+        let request =
+            AdmissionRequest::start(&one.demand, self.image_datastores(&one.vm), one.delta);
         let (origin, anchor) = (self.origin_of(one), self.anchor_of(&one.vm));
-        AdmissionRequest { origin, anchor, ..wish.by(EndpointId::SYSTEM, &one.matched) }
+        AdmissionRequest { origin, anchor, ..request.by(EndpointId::SYSTEM, &one.matched) }
     }
 }

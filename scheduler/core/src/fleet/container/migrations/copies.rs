@@ -47,13 +47,13 @@ impl Fleet {
         one: &MigrationCandidate,
     ) -> Result<Option<DiskTransfer>, MigrationBlocker> {
         let mirrors = |host: &Host| host.facts.labels.contains_key(MIRRORS_LABEL);
-        let is_beyond = |id: &DatastoreId| !host.facts.datastores.contains_key(id);
+        let is_unreachable = |id: &DatastoreId| !host.facts.datastores.contains_key(id);
         let is_possible = mirrors(host) && self.host(one.from).is_some_and(mirrors);
-        if !is_possible || !datastores_of_vm(&one.vm).iter().any(is_beyond) {
+        if !is_possible || !datastores_of_vm(&one.vm).iter().any(is_unreachable) {
             return Ok(None);
         }
         let stays = |id, why: String| self.disk_stays(host, id, why);
-        let (mut demand, delta) = (one.demand.clone(), is_beyond(&one.delta));
+        let (mut demand, delta) = (one.demand.clone(), is_unreachable(&one.delta));
         if delta && demand.datastore.is_some() {
             let why = "the container is pinned to that datastore; recreate it without the pin, or \
                        stop it";
@@ -71,7 +71,7 @@ impl Fleet {
         for (position, (disk, (volume, home, writes))) in
             demand.disks.iter_mut().zip(mounted).enumerate()
         {
-            if !is_beyond(&home) {
+            if !is_unreachable(&home) {
                 continue;
             }
             if let Some(why) = self.copy_obstacle(volume, writes) {
@@ -97,13 +97,13 @@ impl Fleet {
         &self,
         host: &Host,
         one: &MigrationCandidate,
-        luggage: &DiskTransfer,
+        transfer: &DiskTransfer,
         load: LoadBasis,
     ) -> Result<(), PlacementRefusal> {
         if self.is_out_of_reach(host, one) {
             return Err(PlacementRefusal::OtherCluster);
         }
-        self.admit(host, &AdmissionRequest { load, ..self.request_with_copies(one, luggage) })
+        self.admit(host, &AdmissionRequest { load, ..self.request_with_copies(one, transfer) })
     }
 
     /// Chooses datastores for the disk copies. The host must already have admitted the candidate.
@@ -111,21 +111,21 @@ impl Fleet {
         &self,
         host: &Host,
         one: &MigrationCandidate,
-        luggage: &DiskTransfer,
+        transfer: &DiskTransfer,
     ) -> Result<DiskTargets, PlacementRefusal> {
-        let (delta, places) = self.choose_disks(host, &self.request_with_copies(one, luggage))?;
-        let volumes = luggage.volumes.iter().map(|(position, id)| (*id, places[*position]));
-        let disks = luggage.volumes.iter().map(|(at, _)| luggage.demand.disks[*at].clone());
+        let (delta, places) = self.choose_disks(host, &self.request_with_copies(one, transfer))?;
+        let volumes = transfer.volumes.iter().map(|(position, id)| (*id, places[*position]));
+        let disks = transfer.volumes.iter().map(|(at, _)| transfer.demand.disks[*at].clone());
         let image = self.image_for(host, one, delta.unwrap_or(one.delta));
         Ok(DiskTargets {
             copies: Copies { delta, volumes: volumes.collect(), image },
-            disk: delta.map_or(Bytes::ZERO, |_| luggage.demand.disk),
+            disk: delta.map_or(Bytes::ZERO, |_| transfer.demand.disk),
             disks: disks.collect(),
         })
     }
 
     /// Switches the container VM to the copied disks, and schedules the originals for deletion.
-    pub(super) fn take_copies(&mut self, at: ApplyContext, id: ContainerId, copies: &Copies) {
+    pub(super) fn switch_to_copies(&mut self, at: ApplyContext, id: ContainerId, copies: &Copies) {
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         if let (Some(new), Some(old), Some((source, _))) =
             (copies.delta, vm.datastore, vm.state.charged())
@@ -139,12 +139,12 @@ impl Fleet {
                 if let VolumePlace::Disk { datastore, folder: _ } = &mut volume.place {
                     *datastore = *new;
                 }
-                clear(at, volume, old, JobState::Done { note: String::new() });
+                start_cleanup_job(at, volume, old, JobState::Done { note: String::new() });
             });
-            self.follow_volume(at, *id);
+            self.update_users_after_move(at, *id);
         }
         if let Some(image) = &copies.image {
-            self.image_came(at, image.endpoint, image.image, image.to);
+            self.record_image_copy(at, image.endpoint, image.image, image.to);
         }
     }
 
@@ -157,7 +157,7 @@ impl Fleet {
         for (id, copy) in &copies.volumes {
             let why = format!("migration {} did not move it", migration.number.count);
             self.change_volume(at, *id, |volume| {
-                clear(at, volume, *copy, JobState::Failed { why })
+                start_cleanup_job(at, volume, *copy, JobState::Failed { why })
             });
         }
     }
@@ -166,14 +166,14 @@ impl Fleet {
     fn request_with_copies<'a>(
         &self,
         one: &'a MigrationCandidate,
-        luggage: &'a DiskTransfer,
+        transfer: &'a DiskTransfer,
     ) -> AdmissionRequest<'a> {
-        let wish = AdmissionRequest::start(&luggage.demand, None, one.delta);
-        let delta = if luggage.delta { Delta::Anywhere } else { wish.delta };
+        let request = AdmissionRequest::start(&transfer.demand, None, one.delta);
+        let delta = if transfer.delta { Delta::Anywhere } else { request.delta };
         AdmissionRequest {
             delta,
             origin: self.origin_of(one),
-            ..wish.by(EndpointId::SYSTEM, &one.matched)
+            ..request.by(EndpointId::SYSTEM, &one.matched)
         }
     }
 
@@ -209,14 +209,14 @@ impl Fleet {
         to: DatastoreId,
     ) -> Option<ImageTransferOrder> {
         let image = self.image(one.vm.endpoint(), one.vm.spec.image)?;
-        let held = |host: &Host| {
+        let datastore_with_image = |host: &Host| {
             image.datastores.iter().find(|id| host.facts.datastores.contains_key(*id)).copied()
         };
-        let source = self.host(one.from).filter(|_| held(host).is_none())?;
+        let source = self.host(one.from).filter(|_| datastore_with_image(host).is_none())?;
         Some(ImageTransferOrder {
             image: image.id,
             endpoint: image.meta.endpoint,
-            from: held(source)?,
+            from: datastore_with_image(source)?,
             to,
             host: source.id,
             address: source.facts.stream_address.clone(),
@@ -226,7 +226,7 @@ impl Fleet {
 
 /// Starts a job that deletes the volume's copy on `datastore`, like the cleanup after a volume move
 /// with the result `end`.
-fn clear(at: ApplyContext, volume: &mut Volume, datastore: DatastoreId, end: JobState) {
+fn start_cleanup_job(at: ApplyContext, volume: &mut Volume, datastore: DatastoreId, end: JobState) {
     let last = volume.job.as_ref().map_or(0, |job| job.since.0);
     let since = Timestamp(at.time.0.max(last.saturating_add(1)));
     let (work, state) = (VolumeWork::Clear { datastore, end }, JobState::Going { permille: 0 });

@@ -62,12 +62,13 @@ impl Fleet {
         self.set_maintenance(at, host, true)?;
         self.migrations.put_drain(host, Some(Drain { since: at.time, shutdown }));
         self.emit_cell_event(at, Subject::Host(host), FleetEventKind::DrainBegan);
-        let coming: Vec<ContainerId> = self.migrations_to(host).map(|one| one.container).collect();
-        for id in coming {
-            self.give_up(at, id, "its target is being emptied");
+        let incoming: Vec<ContainerId> =
+            self.migrations_to(host).map(|one| one.container).collect();
+        for id in incoming {
+            self.mark_migration_cancelled(at, id, "its target is being emptied");
         }
         let here: Vec<ContainerId> = self.placed_on(host).map(|vm| vm.id).collect();
-        here.into_iter().for_each(|id| self.meet_shutdown(at, id));
+        here.into_iter().for_each(|id| self.apply_shutdown_policy(at, id));
         self.wake_frozen(Some(host));
         Ok(Change::HostChanged { host })
     }
@@ -77,7 +78,7 @@ impl Fleet {
     }
 
     /// Stops the VM if its host is shutting down with a policy other than `Migrate`.
-    pub(super) fn meet_shutdown(&mut self, at: ApplyContext, id: ContainerId) {
+    pub(super) fn apply_shutdown_policy(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(vm) = self.container(id) else { return };
         let (VmState::Starting { host, stop: None, .. }
         | VmState::Running { host, stop: None, .. }) = vm.state
@@ -158,7 +159,7 @@ impl Fleet {
     }
 
     /// Drops a VM's frozen state and home host once they are obsolete.
-    pub(super) fn follow_returning(&mut self, id: ContainerId) {
+    pub(super) fn prune_return_state(&mut self, id: ContainerId) {
         let (frozen, home) = (self.migrations.frozen.get(&id), self.migrations.homes.get(&id));
         if frozen.is_none() && home.is_none() {
             return;

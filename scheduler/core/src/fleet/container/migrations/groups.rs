@@ -9,17 +9,17 @@ impl Fleet {
     /// Returns the VM and all VMs of its cluster that required rules keep on the same host,
     /// directly or transitively.
     pub fn companions(&self, id: ContainerId) -> BTreeSet<ContainerId> {
-        self.kept_with(id, Self::hosts_of_affinity_group)
+        self.affinity_closure(id, Self::hosts_of_affinity_group)
     }
 
     /// Like [`Self::companions`], but also includes the VMs that required rules keep in the same
     /// fault domain.
     pub(crate) fn rack_move_members(&self, id: ContainerId) -> BTreeSet<ContainerId> {
-        self.kept_with(id, |fleet, spoken, from| {
-            let RuleKind::Together { scope: scope @ Scope::Domain(_) } = spoken.kind() else {
-                return fleet.hosts_of_affinity_group(spoken, from);
+        self.affinity_closure(id, |fleet, rule, from| {
+            let RuleKind::Together { scope: scope @ Scope::Domain(_) } = rule.kind() else {
+                return fleet.hosts_of_affinity_group(rule, from);
             };
-            let Some((group, from)) = fleet.group_of(spoken).zip(fleet.host(from)) else {
+            let Some((group, from)) = fleet.group_of(rule).zip(fleet.host(from)) else {
                 return Vec::new();
             };
             let has_any = |host: &&Host| {
@@ -33,7 +33,7 @@ impl Fleet {
     /// `near`, directly or transitively. With a `target`, only the buckets that a move to that host
     /// would leave are considered.
     pub(crate) fn bound_to(&self, id: ContainerId, target: Option<&Host>) -> BTreeSet<ContainerId> {
-        self.kept_with(id, |fleet, rule, from| {
+        self.affinity_closure(id, |fleet, rule, from| {
             let scope = rule.scope().filter(|_| rule.attracts());
             let Some((scope, from)) = scope.zip(fleet.host(from)) else { return Vec::new() };
             let bucket = fleet.bucket(from, scope);
@@ -48,7 +48,7 @@ impl Fleet {
         })
     }
 
-    fn kept_with(
+    fn affinity_closure(
         &self,
         id: ContainerId,
         hosts_of: impl Fn(&Fleet, &RuleMatch, HostId) -> Vec<HostId>,
@@ -57,14 +57,14 @@ impl Fleet {
         if self.groups.is_empty() {
             return found;
         }
-        let (mut next, mut asked) = (vec![id], BTreeSet::new());
+        let (mut next, mut visited) = (vec![id], BTreeSet::new());
         while let Some(id) = next.pop() {
             let Some(vm) = self.container(id) else { continue };
             let Some((from, _)) = vm.state.charged() else { continue };
-            for spoken in &self.matched(vm.endpoint(), vm.labels()).required {
-                let key = spoken.key();
-                let hosts = hosts_of(self, spoken, from).into_iter();
-                let hosts = hosts.filter(|host| asked.insert((key.clone(), *host)));
+            for rule in &self.matched(vm.endpoint(), vm.labels()).required {
+                let key = rule.key();
+                let hosts = hosts_of(self, rule, from).into_iter();
+                let hosts = hosts.filter(|host| visited.insert((key.clone(), *host)));
                 for other in hosts.flat_map(|host| self.placed_on(host)) {
                     let theirs = self.matched(other.endpoint(), other.labels());
                     if theirs.required.iter().any(|one| one.key() == key) && found.insert(other.id)
@@ -78,14 +78,14 @@ impl Fleet {
     }
 
     /// Returns the hosts of the VMs that the rule requires on the same host as a VM on `from`.
-    fn hosts_of_affinity_group(&self, spoken: &RuleMatch, from: HostId) -> Vec<HostId> {
-        let Some(group) = self.group_of(spoken) else { return Vec::new() };
+    fn hosts_of_affinity_group(&self, rule: &RuleMatch, from: HostId) -> Vec<HostId> {
+        let Some(group) = self.group_of(rule) else { return Vec::new() };
         let cluster_of = |id| self.host(id).map(|host| host.cluster);
-        if matches!(spoken.kind(), RuleKind::Together { scope: Scope::Host }) {
+        if matches!(rule.kind(), RuleKind::Together { scope: Scope::Host }) {
             let hosts = group.buckets().map(|(bucket, _)| HostId::from_bytes(bucket.0));
             return hosts.filter(|host| cluster_of(*host) == cluster_of(from)).collect();
         }
-        let is_near = matches!(spoken.kind(), RuleKind::Near { scope: Scope::Host, .. });
+        let is_near = matches!(rule.kind(), RuleKind::Near { scope: Scope::Host, .. });
         let here = group.tally(Bucket::host(from));
         let are_both = here.is_some_and(|tally| tally.subjects > 0 && tally.peers > 0);
         if is_near && are_both { vec![from] } else { Vec::new() }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 impl Fleet {
     /// Applies the effect of a `Migrate` command.
-    pub(crate) fn project_begun(
+    pub(crate) fn project_migrations(
         &mut self,
         moves: &[Move],
         why: MigrationReason,
@@ -23,11 +23,11 @@ impl Fleet {
     pub(crate) fn settled(&self) -> Fleet {
         let (mut fleet, at) = (self.clone(), self.at_present());
         for open in self.migrations() {
-            if let Some((_, Some(room))) = fleet.take_open(at, open.container)
+            if let Some((_, Some(reservation))) = fleet.take_open(at, open.container)
                 && open.cancelled.is_none()
             {
-                fleet.take_copies(at, open.container, &open.copies);
-                fleet.put_on(at, open.container, &room);
+                fleet.switch_to_copies(at, open.container, &open.copies);
+                fleet.move_run_to(at, open.container, &reservation);
             }
         }
         fleet
@@ -37,11 +37,11 @@ impl Fleet {
     /// migration limits.
     pub(crate) fn after_moves(&self, moves: &[Move]) -> Result<Fleet, Rejection> {
         let at = self.at_present();
-        let passages = self.admit_moves(at, moves)?;
+        let admitted_moves = self.admit_moves(at, moves)?;
         let mut fleet = self.clone();
-        for passage in passages {
-            fleet.take_copies(at, passage.traveller.vm.id, &passage.copies);
-            fleet.put_on(at, passage.traveller.vm.id, &passage.room);
+        for admitted in admitted_moves {
+            fleet.switch_to_copies(at, admitted.candidate.vm.id, &admitted.copies);
+            fleet.move_run_to(at, admitted.candidate.vm.id, &admitted.reservation);
         }
         Ok(fleet)
     }
@@ -52,11 +52,11 @@ impl Fleet {
     pub(crate) fn project_capacity(
         &mut self,
         one: &MigrationCandidate,
-        way: (HostId, Manner),
+        target: (HostId, Manner),
         others: usize,
     ) -> bool {
-        let room = self.room_for(self.at_present(), one, way, others);
-        room.map(|(room, _)| self.hold(room, &one.matched, 0)).is_ok()
+        let reservation = self.build_target_reservation(self.at_present(), one, target, others);
+        reservation.map(|(reservation, _)| self.hold(reservation, &one.matched, 0)).is_ok()
     }
 
     /// Returns the required rules that a container VM violates on its current host. Leaves the
@@ -64,10 +64,10 @@ impl Fleet {
     pub(crate) fn violated_by(&mut self, id: ContainerId) -> Vec<Arc<Rule>> {
         let candidate = self.migration_candidate(id).filter(|it| !it.matched.required.is_empty());
         let Some(one) = candidate else { return Vec::new() };
-        self.lift(&one, Way::Out);
+        self.count_at_source(&one, Way::Out);
         let rules = self.host(one.from).into_iter().flat_map(|host| self.violated_on(host, &one));
         let rules = rules.map(|matched| Arc::clone(&matched.rule)).collect();
-        self.lift(&one, Way::In);
+        self.count_at_source(&one, Way::In);
         rules
     }
 

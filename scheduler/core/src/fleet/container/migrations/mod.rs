@@ -20,7 +20,7 @@ mod copies;
 mod drains;
 mod groups;
 mod lookahead;
-mod settle;
+mod outcomes;
 
 pub(crate) use candidates::{MigrationCandidate, immovable};
 
@@ -39,7 +39,7 @@ const ENDED_MAX: usize = 1024;
 #[derive(Clone, Debug, Default)]
 pub(in crate::fleet) struct Migrations {
     /// Total number of migrations ever started.
-    begun: u64,
+    started_count: u64,
     open: OrdMap<ContainerId, Arc<Migration>>,
     /// The most recently ended migrations, oldest first.
     ended: Vector<Arc<Migration>>,
@@ -94,7 +94,7 @@ impl Fleet {
 
     /// Returns the total number of migrations that have ever ended.
     pub fn ended_migration_count(&self) -> u64 {
-        self.migrations.begun.saturating_sub(self.migrations.open.len() as u64)
+        self.migrations.started_count.saturating_sub(self.migrations.open.len() as u64)
     }
 
     /// Returns the retained migrations that ended after [`Self::ended_migration_count`] was
@@ -145,8 +145,8 @@ impl Fleet {
                 return Err(format!("{migration:?} has {source:?} and {target:?} as its ends"));
             }
         }
-        let rooms = self.reservations().filter(|held| held.is_for_migration()).count();
-        if rooms != self.migrations.open.len() {
+        let reservation_count = self.reservations().filter(|held| held.is_for_migration()).count();
+        if reservation_count != self.migrations.open.len() {
             return Err("room is held for a migration that is not open".to_owned());
         }
         for (id, _) in self.drains() {
@@ -171,12 +171,12 @@ impl Migrations {
     /// Returns the migrations' part of the state hash; zero if the cell never had a migration or a
     /// drain.
     pub fn hash(&self) -> u64 {
-        self.hash.get().wrapping_add(self.begun)
+        self.hash.get().wrapping_add(self.started_count)
     }
 
     pub fn stored(&self) -> StoredMigrations {
         StoredMigrations {
-            begun: self.begun,
+            begun: self.started_count,
             open: self.open.values().cloned().collect(),
             ended: self.ended.iter().cloned().collect(),
             drains: self.drains.clone().into_iter().collect(),
@@ -201,27 +201,27 @@ impl Migrations {
         put(&mut self.homes, &mut self.hash, id, new);
     }
 
-    fn remember(&mut self, migration: Arc<Migration>) {
-        self.hash.add(hash::kept(&migration));
+    fn push_ended(&mut self, migration: Arc<Migration>) {
+        self.hash.add(hash::auxiliary_entry(&migration));
         self.ended.push_back(migration);
         if self.ended.len() > ENDED_MAX
             && let Some(oldest) = self.ended.pop_front()
         {
-            self.hash.take(hash::kept(&oldest));
+            self.hash.take(hash::auxiliary_entry(&oldest));
         }
     }
 }
 
 impl From<StoredMigrations> for Migrations {
     fn from(stored: StoredMigrations) -> Self {
-        let mut all = Migrations { begun: stored.begun, ..Migrations::default() };
+        let mut all = Migrations { started_count: stored.begun, ..Migrations::default() };
         for migration in stored.open {
             all.put_open(migration.container, Some(migration));
         }
         for (host, drain) in stored.drains {
             all.put_drain(host, Some(drain));
         }
-        stored.ended.into_iter().for_each(|migration| all.remember(migration));
+        stored.ended.into_iter().for_each(|migration| all.push_ended(migration));
         stored.frozen.into_iter().for_each(|(id, run)| all.put_frozen(id, Some(run)));
         stored.homes.into_iter().for_each(|(id, host)| all.put_home(id, Some(host)));
         all
@@ -238,11 +238,11 @@ fn put<K: Ord + Copy + Serialize, V: Clone + Serialize>(
 ) -> Option<V> {
     let before = match new {
         Some(new) => {
-            sum.add(hash::kept(&(key, &new)));
+            sum.add(hash::auxiliary_entry(&(key, &new)));
             map.insert(key, new)
         }
         None if map.contains_key(&key) => map.remove(&key),
         None => None,
     };
-    before.inspect(|before| sum.take(hash::kept(&(key, before))))
+    before.inspect(|before| sum.take(hash::auxiliary_entry(&(key, before))))
 }

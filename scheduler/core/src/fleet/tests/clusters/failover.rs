@@ -20,7 +20,7 @@ fn after_loss_of_main(cell: &Cell) -> Vec<Option<u8>> {
 }
 
 #[test]
-fn a_container_fails_over_within_its_cluster_even_if_another_is_emptier() {
+fn failover_prefers_own_cluster_over_emptier_cluster() {
     let mut cell = cell_of(&[1, 2, 3], Storage::Shared);
     for (n, host) in [(1, 1), (2, 1), (3, 2), (4, 2), (5, 2)] {
         cell.run(n, host);
@@ -31,7 +31,7 @@ fn a_container_fails_over_within_its_cluster_even_if_another_is_emptier() {
 }
 
 #[test]
-fn failover_follows_the_clusters_policy_and_waits_for_the_fence() {
+fn failover_follows_cluster_policy_and_waits_for_fence() {
     let cases = [(None, Some(3)), (Some(&[THIRD_CLUSTER][..]), Some(5)), (Some(&[][..]), None)];
     for (clusters, expected) in cases {
         let mut cell = cell_of(&[1, 2, 3, 5], Storage::Shared);
@@ -60,7 +60,7 @@ fn failover_follows_the_clusters_policy_and_waits_for_the_fence() {
 }
 
 #[test]
-fn failover_respects_pins_and_the_endpoints_clusters() {
+fn failover_respects_pins_and_endpoints_clusters() {
     let mut cell = cell_of(&[1, 2, 3, 5], Storage::Shared);
     allow(&mut cell, &[CLUSTER, THIRD_CLUSTER]);
     set_maintenance(&mut cell, 2, true);
@@ -75,7 +75,7 @@ fn failover_respects_pins_and_the_endpoints_clusters() {
 }
 
 #[test]
-fn the_containers_of_a_lost_cluster_restart_concurrently() {
+fn containers_of_lost_cluster_restart_concurrently() {
     let mut cell = cell_of(&[1, 3], Storage::Shared);
     cell.run(1, 1);
     cell.run(2, 1);
@@ -101,7 +101,7 @@ fn failover_clusters_must_exist_and_cannot_be_removed() {
 }
 
 #[test]
-fn what_if_a_cluster_is_lost_follows_its_failover_policy() {
+fn what_if_cluster_loss_follows_failover_policy() {
     let mut cell = cell_of(&[1, 2, 3, 5], Storage::Shared);
     cell.create(3, 100, pinned(CLUSTER));
     for (n, host) in [(1, 1), (2, 2), (3, 1)] {
@@ -115,7 +115,7 @@ fn what_if_a_cluster_is_lost_follows_its_failover_policy() {
 }
 
 #[test]
-fn what_if_a_cluster_is_lost_with_its_datastore_restarts_only_expendable_containers() {
+fn what_if_cluster_and_datastore_loss_restarts_only_expendable_containers() {
     let mut cell = cell_of(&[1, 2, 3], Storage::PerCluster);
     cell.run_labelled(1, 1, 101, "berth.ha.delta=expendable");
     cell.run_labelled(2, 2, 101, "berth.ha.delta=kept");

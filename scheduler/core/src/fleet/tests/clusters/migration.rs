@@ -18,9 +18,9 @@ fn begin(cell: &mut Cell, to: ClusterId, cold: bool) -> Result<(u8, Manner), Rej
 /// Completes all open migrations, as the nodes would.
 fn complete(cell: &mut Cell) {
     let open: Vec<Migration> = cell.fleet.migrations().cloned().collect();
-    for Migration { container, from, to, epoch, manner, .. } in open {
+    for Migration { container, from, to, epoch, manner: mode, .. } in open {
         let (n, from, to) = (container.as_bytes()[0], from.as_bytes()[0], to.as_bytes()[0]);
-        match manner {
+        match mode {
             Live => cell.moved(n, to),
             Cold => {
                 cell.exited(n, from, epoch, 143);
@@ -61,7 +61,7 @@ fn drain(to: Option<ClusterId>, move_pinned: bool) -> CommandBody {
 }
 
 #[test]
-fn a_live_migration_copies_the_disks_to_the_other_cluster() {
+fn live_migration_copies_disks_to_target_cluster() {
     let mut cell = cell_of(&[1, 2, 3], Storage::PerCluster);
     cell.create_volume(new_volume(1, 101)).unwrap();
     cell.create_spec(1, 101, ContainerSpec { demand: pinned(CLUSTER), ..mounting(&[(1, true)]) });
@@ -77,13 +77,12 @@ fn a_live_migration_copies_the_disks_to_the_other_cluster() {
 }
 
 #[test]
-fn a_migration_on_a_shared_datastore_changes_only_an_existing_pin() {
-    for (manner, pin) in [(Live, None), (Cold, None), (Live, Some(CLUSTER)), (Cold, Some(CLUSTER))]
-    {
+fn cross_cluster_migration_updates_existing_pin_but_adds_none() {
+    for (mode, pin) in [(Live, None), (Cold, None), (Live, Some(CLUSTER)), (Cold, Some(CLUSTER))] {
         let mut cell = cell_of(&[1, 3, 5], Storage::Shared);
         cell.create(1, 100, Demand { cluster: pin, ..demand() });
         cell.run(1, 1);
-        assert_eq!(begin(&mut cell, THIRD_CLUSTER, manner == Cold), Ok((5, manner)));
+        assert_eq!(begin(&mut cell, THIRD_CLUSTER, mode == Cold), Ok((5, mode)));
         complete(&mut cell);
         assert_eq!((cell.host_of(1), cell.state_name(1)), (Some(5), "running"));
         assert_eq!(
@@ -95,7 +94,7 @@ fn a_migration_on_a_shared_datastore_changes_only_an_existing_pin() {
 }
 
 #[test]
-fn a_failed_migration_keeps_the_old_pin() {
+fn failed_migration_keeps_old_cluster_pin() {
     let mut cell = cell_of(&[1, 3], Storage::Shared);
     cell.create(1, 100, pinned(CLUSTER));
     cell.run(1, 1);
@@ -105,7 +104,7 @@ fn a_failed_migration_keeps_the_old_pin() {
 }
 
 #[test]
-fn a_live_migration_needs_a_cpu_model_with_all_features_of_the_old_one() {
+fn live_migration_requires_superset_cpu_model() {
     let mut cell = cell_of(&[1, 3, 5], Storage::Shared);
     set_cpu_model(&mut cell, CLUSTER, "x86-64-v3");
     set_cpu_model(&mut cell, THIRD_CLUSTER, "x86-64-v4");
@@ -119,7 +118,7 @@ fn a_live_migration_needs_a_cpu_model_with_all_features_of_the_old_one() {
 }
 
 #[test]
-fn a_migration_to_an_unsuitable_cluster_is_refused_with_the_reason() {
+fn migration_to_unsuitable_cluster_is_refused_with_reason() {
     let mut cell = cell_of(&[1, 3, 5], Storage::PerCluster);
     allow(&mut cell, &[CLUSTER, OTHER_CLUSTER]);
     cell.create(1, 101, demand());
@@ -139,7 +138,7 @@ fn a_migration_to_an_unsuitable_cluster_is_refused_with_the_reason() {
 }
 
 #[test]
-fn nothing_leaves_its_cluster_unless_an_operator_asks_for_that() {
+fn cross_cluster_migration_requires_operator_request() {
     let mut cell = cell_of(&[1, 3], Storage::Shared);
     cell.run(1, 1);
     for cause in [Cause::Balance, Cause::Rule, Cause::MoveBack] {
@@ -155,21 +154,21 @@ fn nothing_leaves_its_cluster_unless_an_operator_asks_for_that() {
 }
 
 #[test]
-fn below_level_5_no_migration_leaves_its_cluster() {
+fn cross_cluster_migration_is_refused_below_level_5() {
     let mut cell = Cell::new();
     cell.raise_level(FeatureLevel(4));
     [1, 3].into_iter().for_each(|n| cell.host(n, host_facts(n, Storage::Shared)));
     cell.run(1, 1);
     let (host, refusal) = ("host-3".to_owned(), PlacementRefusal::OtherCluster);
     let refused = MigrationBlocker::Refused { host, refusal };
-    for manner in [Live, Cold] {
-        assert_eq!(blocker(cell.apply_as_system(migrate(&[(1, 3)], manner))), refused);
+    for mode in [Live, Cold] {
+        assert_eq!(blocker(cell.apply_as_system(migrate(&[(1, 3)], mode))), refused);
     }
     assert!(matches!(begin(&mut cell, OTHER_CLUSTER, false), Err(Rejection::LevelTooLow { .. })));
 }
 
 #[test]
-fn a_migration_counts_against_the_limit_of_the_cluster_that_it_leaves() {
+fn migration_counts_against_source_cluster_limit() {
     let mut cell = cell_of(&[1, 2, 3, 5], Storage::Shared);
     cell.change_availability(|policy| policy.migration.per_cluster = 1);
     cell.run(1, 1);
@@ -180,7 +179,7 @@ fn a_migration_counts_against_the_limit_of_the_cluster_that_it_leaves() {
 }
 
 #[test]
-fn a_drain_empties_the_cluster_into_the_named_or_an_allowed_one() {
+fn cluster_drain_moves_vms_to_named_or_allowed_cluster() {
     for (to, allowed) in [(Some(THIRD_CLUSTER), &[][..]), (None, &[CLUSTER, THIRD_CLUSTER][..])] {
         let mut cell = cell_of(&[1, 2, 3, 5], Storage::PerCluster);
         allow(&mut cell, allowed);
@@ -200,7 +199,7 @@ fn a_drain_empties_the_cluster_into_the_named_or_an_allowed_one() {
 }
 
 #[test]
-fn a_drain_moves_pinned_containers_only_if_told_to() {
+fn cluster_drain_moves_pinned_containers_only_with_move_pinned() {
     let mut cell = cell_of(&[1, 3], Storage::Shared);
     cell.create(1, 100, pinned(CLUSTER));
     cell.run(1, 1);
@@ -217,18 +216,18 @@ fn a_drain_moves_pinned_containers_only_if_told_to() {
 }
 
 #[test]
-fn a_drain_restarts_a_container_that_cannot_migrate_live() {
+fn cluster_drain_falls_back_to_cold_migration() {
     let mut cell = cell_of(&[1, 3], Storage::Shared);
     set_cpu_model(&mut cell, CLUSTER, "x86-64-v3");
     cell.run(1, 1);
     cell.apply_as_system(drain(None, false)).unwrap();
     run_mover(&mut cell);
-    let manners: Vec<Manner> = cell.fleet.ended_migrations().map(|it| it.manner).collect();
-    assert_eq!((cell.host_of(1), manners), (Some(3), vec![Cold]));
+    let modes: Vec<Manner> = cell.fleet.ended_migrations().map(|it| it.manner).collect();
+    assert_eq!((cell.host_of(1), modes), (Some(3), vec![Cold]));
 }
 
 #[test]
-fn an_undrain_leaves_only_earlier_maintenance_in_place() {
+fn undrain_keeps_only_preexisting_maintenance() {
     let mut cell = cell_of(&[1, 2, 3], Storage::Shared);
     let maintenance = |cell: &Cell| cell.fleet.hosts().map(|it| it.maintenance).collect::<Vec<_>>();
     let undrain = || CommandBody::UndrainCluster { cluster: CLUSTER };
@@ -247,7 +246,7 @@ fn an_undrain_leaves_only_earlier_maintenance_in_place() {
 }
 
 #[test]
-fn a_drain_needs_clusters_that_exist_and_differ() {
+fn cluster_drain_requires_existing_and_distinct_clusters() {
     let mut cell = cell_of(&[1], Storage::Shared);
     let unknown = ClusterId::from_bytes([9; 16]);
     for (body, text) in [

@@ -44,9 +44,9 @@ impl Switches {
                 assert!(is_silent || concerned.contains(&host_id(n)), "host {n} misses {update:?}");
                 directory.update(update);
             }
-            let mut whole = Directory::default();
-            whole.update(directory_for(fleet, host_id(n), &mut None).unwrap());
-            assert_eq!(*directory, whole, "host {n}");
+            let mut rebuilt = Directory::default();
+            rebuilt.update(directory_for(fleet, host_id(n), &mut None).unwrap());
+            assert_eq!(*directory, rebuilt, "host {n}");
         }
         let mut served = Vec::new();
         for (n, directory) in &self.directories {
@@ -72,7 +72,7 @@ impl Switches {
 }
 
 #[test]
-fn a_port_is_served_by_the_clusters_of_its_endpoint_and_no_others() {
+fn port_is_served_only_by_endpoints_clusters() {
     let mut switches = Switches::new(&[CLUSTER, OTHER_CLUSTER]);
     assert_eq!(switches.update(), [(1, 1), (2, 1), (3, 1)]);
     assert_eq!([3, 5].map(|n| switches.peers(n)), [vec![1, 2, 3], vec![5]]);
@@ -103,7 +103,7 @@ fn vxlan_is_used_only_within_a_cluster() {
 }
 
 #[test]
-fn the_same_hosts_serve_a_port_after_a_failover_to_another_cluster() {
+fn same_hosts_serve_port_after_cross_cluster_failover() {
     let mut switches = Switches::new(&[CLUSTER, OTHER_CLUSTER]);
     switches.update();
     set_maintenance(&mut switches.cell, 2, true);
@@ -115,7 +115,7 @@ fn the_same_hosts_serve_a_port_after_a_failover_to_another_cluster() {
 }
 
 #[test]
-fn the_same_hosts_serve_a_port_during_and_after_a_migration_to_another_cluster() {
+fn same_hosts_serve_port_throughout_cross_cluster_migration() {
     let mut switches = Switches::new(&[CLUSTER, OTHER_CLUSTER]);
     switches.cell.apply_as_system(migrate(&[(1, 3)], Manner::Live)).unwrap();
     assert_eq!(switches.update(), [(1, 1), (2, 1), (3, 1)]);

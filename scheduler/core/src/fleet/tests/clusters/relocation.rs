@@ -40,7 +40,7 @@ fn charged_gib(cell: &Cell) -> [u64; 2] {
 }
 
 #[test]
-fn a_container_stays_in_a_cluster_that_has_room() {
+fn container_stays_in_cluster_with_free_capacity() {
     let mut cell = cell_of(&[1, 3], Storage::PerCluster);
     cell.create(9, 101, demand());
     cell.run(9, 1);
@@ -49,7 +49,7 @@ fn a_container_stays_in_a_cluster_that_has_room() {
 }
 
 #[test]
-fn a_container_leaves_a_full_cluster_with_its_unused_volumes() {
+fn container_leaves_full_cluster_with_unused_volumes() {
     let mut cell = main_is_full();
     cell.create_volume(new_volume(1, 101)).unwrap();
     cell.create_spec(1, 101, mounting(&[(1, true)]));
@@ -62,7 +62,7 @@ fn a_container_leaves_a_full_cluster_with_its_unused_volumes() {
 }
 
 #[test]
-fn a_container_that_already_waits_is_relocated_too() {
+fn waiting_container_can_be_relocated() {
     let mut cell = main_is_full();
     cell.create(1, 101, demand());
     cell.apply(start(1)).unwrap();
@@ -75,7 +75,7 @@ fn a_container_that_already_waits_is_relocated_too() {
 }
 
 #[test]
-fn a_relocated_volume_uses_the_default_store_of_its_new_cluster() {
+fn relocated_volume_uses_default_store_of_new_cluster() {
     let mut cell = main_is_full();
     for (cluster, datastore) in [("main", 101), ("side", 102)] {
         let place = StorePlace::Datastore { datastore: store_id(datastore), folder: "main".into() };
@@ -90,7 +90,7 @@ fn a_relocated_volume_uses_the_default_store_of_its_new_cluster() {
 }
 
 #[test]
-fn a_relocation_needs_no_spare_quota() {
+fn relocation_needs_no_spare_quota() {
     let mut cell = main_is_full();
     cell.create_volume(new_volume(1, 101)).unwrap();
     cell.create_spec(1, 101, mounting(&[(1, true)]));
@@ -103,7 +103,7 @@ fn a_relocation_needs_no_spare_quota() {
 }
 
 #[test]
-fn pins_and_the_endpoints_clusters_prevent_a_relocation() {
+fn pins_and_endpoint_clusters_prevent_relocation() {
     let mut cell = main_is_full();
     cell.create(1, 101, pinned(CLUSTER));
     cell.create(2, 101, Demand { datastore: Some(store_id(101)), ..demand() });
@@ -142,7 +142,7 @@ fn disks_that_may_hold_data_are_not_relocated() {
 }
 
 #[test]
-fn a_rejected_relocation_changes_nothing() {
+fn rejected_relocation_changes_nothing() {
     let mut cell = cell_of(&[1, 3], Storage::PerCluster);
     cell.create_volume(new_volume(1, 101)).unwrap();
     cell.create_volume(NewVolume { size: Bytes::gib(85), ..new_volume(2, 102) }).unwrap();
@@ -165,7 +165,7 @@ fn a_rejected_relocation_changes_nothing() {
 }
 
 #[test]
-fn unused_volumes_in_different_clusters_are_brought_together_for_a_new_container() {
+fn unused_volume_is_relocated_to_cluster_of_containers_other_volume() {
     let mut cell = cell_of(&[1, 3], Storage::PerCluster);
     cell.create_volume(new_volume(1, 101)).unwrap();
     cell.create_volume(new_volume(2, 102)).unwrap();
@@ -186,7 +186,7 @@ fn unused_volumes_in_different_clusters_are_brought_together_for_a_new_container
 }
 
 #[test]
-fn a_spread_rule_distributes_containers_that_were_created_in_one_cluster() {
+fn spread_rule_relocates_containers_across_clusters() {
     for strength in [Strength::Required, Strength::Preferred { weight: 10 }] {
         let mut cell = cell_of(&[1, 3, 5], Storage::PerCluster);
         let mut spread =
@@ -205,7 +205,7 @@ fn a_spread_rule_distributes_containers_that_were_created_in_one_cluster() {
 }
 
 #[test]
-fn a_container_that_is_bound_to_its_host_is_not_relocated() {
+fn host_pinned_container_is_not_relocated() {
     let mut cell = main_is_full();
     cell.create(1, 101, Demand { host: Some(crate::fleet::testing::host_id(1)), ..demand() });
     assert!(!cell.fleet.is_relocatable(cell.fleet.container(vm_id(1)).unwrap()));
@@ -213,7 +213,7 @@ fn a_container_that_is_bound_to_its_host_is_not_relocated() {
 }
 
 #[test]
-fn a_volume_stays_with_a_pinned_container_that_mounts_it() {
+fn volume_mounted_by_pinned_container_is_not_relocated() {
     let mut cell = main_is_full();
     cell.create_volume(new_volume(1, 101)).unwrap();
     let mut pinned = mounting(&[(1, true)]);
@@ -225,7 +225,7 @@ fn a_volume_stays_with_a_pinned_container_that_mounts_it() {
 }
 
 #[test]
-fn a_store_uses_any_datastore_only_once_every_replica_agrees() {
+fn any_class_volume_store_requires_tenants_feature_level() {
     use berth_model::FeatureLevel;
     for (level, is_accepted) in [(FeatureLevel(4), false), (FeatureLevel::TENANTS, true)] {
         let mut cell = cell_of(&[1, 3], Storage::PerCluster);

@@ -4,7 +4,7 @@ use super::*;
 use berth_model::monitoring::ListenAddress;
 
 #[test]
-fn the_command_and_the_snapshot_of_feature_level_6() {
+fn level_6_command_and_snapshot_encodings_are_stable() {
     let address = ListenAddress { address: "192.0.2.1:7101".parse().unwrap(), tls: true };
     let body = CommandBody::AdvertiseApi { replica: 1, address };
     let command = command(EndpointId::SYSTEM, body.clone());

@@ -30,7 +30,7 @@ fn drain() -> CommandBody {
 }
 
 #[test]
-fn commands_of_feature_level_5() {
+fn level_5_command_encoding_is_stable() {
     let container = Some((vm_id(5), store_id(102)));
     let volumes = vec![(volume_id(6), "default.side".to_owned(), store_id(103))];
     let bodies = [
@@ -58,7 +58,7 @@ fn commands_of_feature_level_5() {
 
 /// Every field that snapshot version 6 adds has a non-default value in this test.
 #[test]
-fn snapshot_version_6() {
+fn snapshot_encoding_version_6_is_stable() {
     let mut cell = Cell::new();
     cell.raise_level(FeatureLevel::TENANTS);
     for (n, cluster) in [(1, "main"), (2, "side")] {
@@ -86,10 +86,10 @@ fn snapshot_version_6() {
     let docker_event = fleet.docker_events_of(ENDPOINT).next().cloned().unwrap();
     let docker_event = |index| Arc::new(DockerEvent { index, ..docker_event.clone() });
     fleet.events.reserve.skip(&Event { index: 1, ..event.clone() });
-    fleet.happenings.reserve.skip(&docker_event(2));
+    fleet.docker_events.reserve.skip(&docker_event(2));
     for index in (3..).take(RESERVE_MAX + 1) {
         fleet.events.reserve.keep(ENDPOINT, Event { index, ..event.clone() });
-        fleet.happenings.reserve.keep(ENDPOINT, docker_event(index));
+        fleet.docker_events.reserve.keep(ENDPOINT, docker_event(index));
     }
     assert_eq!(fleet.container(vm_id(1)).unwrap().relocated_from, Some(CLUSTER));
 
@@ -104,6 +104,6 @@ fn snapshot_version_6() {
     assert_eq!(decoded.cluster(CLUSTER), fleet.cluster(CLUSTER));
     assert_eq!(decoded.container(vm_id(1)), fleet.container(vm_id(1)));
     assert_eq!(decoded.events.reserve, fleet.events.reserve);
-    assert_eq!(decoded.happenings.reserve, fleet.happenings.reserve);
+    assert_eq!(decoded.docker_events.reserve, fleet.docker_events.reserve);
     assert_eq!((decoded.encode(), decoded.state_hash()), (bytes, hash));
 }

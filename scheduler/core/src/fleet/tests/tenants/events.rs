@@ -67,7 +67,7 @@ fn check_flood<T: PartialEq + std::fmt::Debug>(
     let purge = CommandBody::PurgeEndpoint { id: OTHER_ENDPOINT, remove_volumes: false };
     cell.apply_as_system(purge).unwrap();
     assert_eq!(cell.fleet.events.reserve.of(OTHER_ENDPOINT).count(), 0);
-    assert_eq!(cell.fleet.happenings.reserve.of(OTHER_ENDPOINT).count(), 0);
+    assert_eq!(cell.fleet.docker_events.reserve.of(OTHER_ENDPOINT).count(), 0);
 
     // Below feature level 5 there are no per-endpoint event reserves. The gap is still reported
     // after the level rises.
@@ -79,11 +79,11 @@ fn check_flood<T: PartialEq + std::fmt::Debug>(
 }
 
 #[test]
-fn a_flood_of_docker_events_flushes_only_its_own_endpoint() {
+fn docker_event_flood_evicts_only_own_endpoint_events() {
     check_flood(DOCKER_EVENTS_MAX, flood_docker_events, docker_events);
 }
 
 #[test]
-fn a_flood_of_fleet_events_flushes_only_its_own_endpoint() {
+fn fleet_event_flood_evicts_only_own_endpoint_events() {
     check_flood(EVENTS_MAX, flood_fleet_events, fleet_events);
 }

@@ -30,7 +30,7 @@ fn populated() -> Cell {
 }
 
 #[test]
-fn only_an_operator_deletes_an_endpoint_by_force() {
+fn only_operator_can_force_delete_endpoint() {
     let mut cell = populated();
     let body = |id| CommandBody::PurgeEndpoint { id, remove_volumes: true };
     assert_eq!(cell.apply(body(ENDPOINT)), Err(Rejection::NoSuchEndpoint));
@@ -39,7 +39,7 @@ fn only_an_operator_deletes_an_endpoint_by_force() {
 }
 
 #[test]
-fn the_first_step_revokes_the_tokens_and_blocks_new_objects() {
+fn first_purge_step_revokes_tokens_and_blocks_new_objects() {
     let mut cell = populated();
     assert_eq!(purge(&mut cell, false), CONTINUES);
     reload(&mut cell);
@@ -62,7 +62,7 @@ fn the_first_step_revokes_the_tokens_and_blocks_new_objects() {
 }
 
 #[test]
-fn the_disks_of_volumes_are_kept_by_default() {
+fn purge_keeps_volume_disks_by_default() {
     let mut cell = populated();
     for _ in 0..2 {
         assert_eq!(purge(&mut cell, false), CONTINUES, "the node has not removed the container");
@@ -79,7 +79,7 @@ fn the_disks_of_volumes_are_kept_by_default() {
 }
 
 #[test]
-fn a_deletion_with_volumes_waits_until_their_disks_are_deleted() {
+fn purge_with_volumes_waits_for_disk_deletion() {
     let mut cell = populated();
     assert_eq!(purge(&mut cell, true), CONTINUES);
     cell.discarded(1, 1);
@@ -91,7 +91,7 @@ fn a_deletion_with_volumes_waits_until_their_disks_are_deleted() {
 }
 
 #[test]
-fn a_large_endpoint_is_deleted_in_steps_that_resume_from_a_snapshot() {
+fn large_endpoint_purge_runs_in_steps_and_resumes_from_snapshot() {
     let mut cell = two_tenants(FeatureLevel::TENANTS);
     for n in 0..300_u16 {
         let mut id = [7; 32];

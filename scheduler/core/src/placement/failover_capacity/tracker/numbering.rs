@@ -25,20 +25,20 @@ impl ClusterTracker {
         let demand = newcomer.room();
         let priority = newcomer.demand.priority;
         let hash = newcomer.seed;
-        if matches!(self.kept, AdmissionModel::Slots(_)) {
+        if matches!(self.model, AdmissionModel::Slots(_)) {
             return Vm { demand, priority, hash, class: ANY_HOST, groups: Box::new([]) };
         }
         let matched = fleet.matched(newcomer.endpoint, newcomer.labels);
         let mut groups = Vec::new();
         let mut rules = Vec::new();
-        for spoken in matched.required.iter().filter(|spoken| spoken.subject) {
-            match spoken.kind() {
-                RuleKind::Hosts { .. } => rules.push(spoken.rule.id),
+        for rule_match in matched.required.iter().filter(|rule_match| rule_match.subject) {
+            match rule_match.kind() {
+                RuleKind::Hosts { .. } => rules.push(rule_match.rule.id),
                 RuleKind::Apart { scope, unless_same: None } => {
-                    groups.extend(self.group(fleet, spoken.key(), scope, 1));
+                    groups.extend(self.group(fleet, rule_match.key(), scope, 1));
                 }
                 RuleKind::AtMost { scope, count } => {
-                    groups.extend(self.group(fleet, spoken.key(), scope, *count));
+                    groups.extend(self.group(fleet, rule_match.key(), scope, *count));
                 }
                 RuleKind::Apart { unless_same: Some(_), .. }
                 | RuleKind::Together { .. }
@@ -68,7 +68,7 @@ impl ClusterTracker {
         let number = u32::try_from(self.classes.len()).expect("fewer classes than 2^32");
         let allowed: Vec<bool> = self.hosts.iter().map(|id| allows(fleet, *id, &class)).collect();
         let allowed = |slot: Slot| allowed.get(slot as usize).copied().unwrap_or(false);
-        match &mut self.kept {
+        match &mut self.model {
             AdmissionModel::Failures(failover) => failover.set_class(number, allowed),
             AdmissionModel::Dedicated(dedicated) => dedicated.failover().set_class(number, allowed),
             AdmissionModel::Slots(_) => {}
@@ -89,7 +89,7 @@ impl ClusterTracker {
             None => self.scope(fleet, scope),
         };
         let number = u32::try_from(self.groups.len()).expect("fewer groups than 2^32");
-        match &mut self.kept {
+        match &mut self.model {
             AdmissionModel::Failures(failover) => failover.set_group(number, scope_number, limit),
             AdmissionModel::Dedicated(dedicated) => {
                 dedicated.failover().set_group(number, scope_number, limit);
@@ -110,7 +110,7 @@ impl ClusterTracker {
         };
         let buckets: Vec<Option<u32>> = self.hosts.iter().map(bucket_of).collect();
         let bucket = |slot: Slot| buckets.get(slot as usize).copied().flatten();
-        match &mut self.kept {
+        match &mut self.model {
             AdmissionModel::Failures(failover) => failover.set_scope(number, bucket),
             AdmissionModel::Dedicated(dedicated) => dedicated.failover().set_scope(number, bucket),
             AdmissionModel::Slots(_) => {}
@@ -125,7 +125,7 @@ fn allows(fleet: &Fleet, id: HostId, class: &RestartClass) -> bool {
     let Some(host) = fleet.host(id) else { return false };
     let facts = &host.facts;
     let cluster = fleet.cluster(host.cluster).map_or("", |cluster| cluster.name.as_str());
-    let kept = |id: &RuleId| match fleet.rule(*id).map(|rule| &rule.spec.kind) {
+    let is_satisfied = |id: &RuleId| match fleet.rule(*id).map(|rule| &rule.spec.kind) {
         Some(RuleKind::Hosts { within, not }) => host_matches(within, host, cluster) != *not,
         Some(
             RuleKind::Together { .. }
@@ -141,5 +141,5 @@ fn allows(fleet: &Fleet, id: HostId, class: &RestartClass) -> bool {
     class.stores.iter().all(|store| facts.datastores.contains_key(store))
         && class.networks.iter().all(|network| facts.supply.networks.contains(network))
         && class.host_labels.iter().all(|(name, value)| facts.labels.get(name) == Some(value))
-        && class.rules.iter().all(kept)
+        && class.rules.iter().all(is_satisfied)
 }

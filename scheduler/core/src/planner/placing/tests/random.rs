@@ -41,39 +41,39 @@ fn check_capacity(fleet: &Fleet) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
     #[test]
-    fn three_desks_on_one_log_never_oversell_and_answer_everyone(
+    fn three_workers_never_oversubscribe_and_answer_every_request(
         steps in prop::collection::vec(step(), 1..60),
     ) {
         let mut world = World::new(3, 3);
-        let (mut asked, mut number) = (Vec::new(), 0_u8);
+        let (mut requests, mut number) = (Vec::new(), 0_u8);
         let (mut released, mut lost) = (false, false);
         for step in steps {
             world.ms += 10;
             match step {
-                Step::Ask((desk, items, quarters, gang, dry, wait)) => {
+                Step::Ask((worker, items, quarters, gang, dry, wait)) => {
                     let demand = Demand { cpu: MilliCpus(250 * quarters), ..small() };
                     if usize::from(world.last_id) + items > 250 {
                         continue;
                     }
                     number += 1;
-                    let mut wanted = world.wanted(items, demand);
-                    wanted.gang = gang.then(|| GangId::from_bytes([number; 16]));
+                    let mut request = world.new_request(items, demand);
+                    request.gang = gang.then(|| GangId::from_bytes([number; 16]));
                     if dry {
-                        wanted.mode = PlaceMode::Decide;
+                        request.mode = PlaceMode::Decide;
                     }
-                    asked.push(wanted.clone());
+                    requests.push(request.clone());
                     if wait {
-                        world.wait(desk, "any", wanted, 300);
+                        world.wait(worker, "any", request, 300);
                     } else {
-                        world.submit(desk, "any", wanted);
+                        world.submit(worker, "any", request);
                     }
                 }
-                Step::Turn(desk) => world.turn(desk),
+                Step::Turn(worker) => world.turn(worker),
                 Step::Deliver(position) if position < world.log.len() => world.deliver(position),
                 Step::Lose(position) if position < world.log.len() => {
-                    let (desk, proposal) = world.log.remove(position);
+                    let (worker, proposal) = world.log.remove(position);
                     let (fleet, now) = (Arc::new(world.cell.fleet.clone()), world.now());
-                    world.desks[desk].settle(proposal.number, ReserveOutcome::Unknown, &fleet, now);
+                    world.workers[worker].settle(proposal.number, ReserveOutcome::Unknown, &fleet, now);
                     lost = true;
                 }
                 Step::Release(position) => {
@@ -91,18 +91,18 @@ proptest! {
         world.ms += 1000;
         world.run();
         check_capacity(&world.cell.fleet);
-        prop_assert_eq!(world.answers.len(), asked.len());
-        for wanted in asked.iter().filter(|wanted| wanted.gang.is_some()) {
+        prop_assert_eq!(world.answers.len(), requests.len());
+        for request in requests.iter().filter(|request| request.gang.is_some()) {
             let held = |item: &&PlaceItemRequest| world.cell.fleet.reservation(item.id).is_some();
-            let held = wanted.items.iter().filter(held).count();
-            let dry = wanted.mode == PlaceMode::Decide;
-            prop_assert!(held == 0 || released || (!dry && held == wanted.items.len()));
+            let held = request.items.iter().filter(held).count();
+            let dry = request.mode == PlaceMode::Decide;
+            prop_assert!(held == 0 || released || (!dry && held == request.items.len()));
         }
         for (_, answer) in &world.answers {
             let answer = match answer {
                 Ok(answer) => answer,
                 Err(PlaceFailure::Unknown) if lost => continue,
-                Err(trouble) => return Err(TestCaseError::fail(format!("{trouble:?}"))),
+                Err(failure) => return Err(TestCaseError::fail(format!("{failure:?}"))),
             };
             let placed = answer.items.iter().filter(|item| item.is_ok()).count();
             prop_assert!(answer.blocker.is_none() || placed == 0);

@@ -3,16 +3,16 @@
 use super::*;
 
 #[test]
-fn one_that_waits_is_held_when_room_appears() {
+fn waiting_request_is_reserved_when_capacity_frees() {
     let mut world = World::new(1, 1);
-    let first = world.wanted(1, whole());
+    let first = world.new_request(1, full_host());
     world.submit(0, "first", first.clone());
     world.run();
-    let wanted = world.wanted(1, whole());
-    world.wait(0, "second", wanted, 5000);
+    let request = world.new_request(1, full_host());
+    world.wait(0, "second", request, 5000);
     world.run();
     assert!(!world.is_answered("second"));
-    assert!(world.desks[0].hopes_for_change());
+    assert!(world.workers[0].has_parked_attempts());
     let decided = world.counts().decided;
     // These changes cannot help, so they must not trigger a retry.
     world.cell.apply(new_image(&["other:latest"], 100)).unwrap();
@@ -25,15 +25,15 @@ fn one_that_waits_is_held_when_room_appears() {
 }
 
 #[test]
-fn one_that_waited_in_vain_is_told_why() {
+fn expired_wait_returns_explanation() {
     let mut world = World::new(1, 1);
-    let wanted = world.wanted(2, whole());
-    world.wait(0, "pair", wanted, 5000);
+    let request = world.new_request(2, full_host());
+    world.wait(0, "pair", request, 5000);
     world.run();
     world.ms += 4999;
     world.run();
     assert!(!world.is_answered("pair"));
-    assert_eq!(world.desks[0].next_turn(world.now()), Some(world.ms + 1));
+    assert_eq!(world.workers[0].next_turn(world.now()), Some(world.ms + 1));
     world.ms += 1;
     world.run();
     let answer = world.answer("pair").unwrap();
@@ -43,13 +43,13 @@ fn one_that_waited_in_vain_is_told_why() {
 }
 
 #[test]
-fn a_waiting_gang_is_held_when_all_of_it_has_room() {
+fn waiting_gang_is_reserved_when_all_items_fit() {
     let mut world = World::new(2, 1);
-    let first = world.wanted(1, whole());
+    let first = world.new_request(1, full_host());
     world.submit(0, "first", first.clone());
     world.run();
     let gang = Some(GangId::from_bytes([1; 16]));
-    let team = PlaceBatch { gang, ..world.wanted(2, whole()) };
+    let team = PlaceBatch { gang, ..world.new_request(2, full_host()) };
     world.wait(0, "team", team, 5000);
     world.run();
     assert_eq!(world.held(), 1);
@@ -59,12 +59,12 @@ fn a_waiting_gang_is_held_when_all_of_it_has_room() {
 }
 
 #[test]
-fn of_a_class_that_waits_as_many_are_held_as_there_is_room_for() {
+fn waiting_class_is_retried_until_capacity_runs_out() {
     let mut world = World::new(1, 1);
-    let first = world.wanted(1, whole());
+    let first = world.new_request(1, full_host());
     world.submit(0, "first", first.clone());
     world.run();
-    let many = world.wanted(9, small());
+    let many = world.new_request(9, small());
     world.wait(0, "many", many, 5000);
     world.run();
     world.counts();
@@ -76,14 +76,14 @@ fn of_a_class_that_waits_as_many_are_held_as_there_is_room_for() {
 }
 
 #[test]
-fn the_more_important_goes_first_and_endpoints_take_turns() {
+fn higher_priority_goes_first_and_endpoints_take_turns() {
     let mut world = World::new(1, 1);
-    let many = world.wanted(4, small());
+    let many = world.new_request(4, small());
     world.submit(0, "many", many);
-    let mut other = world.wanted(1, small());
+    let mut other = world.new_request(1, small());
     other.items[0].endpoint = OTHER_ENDPOINT;
     world.submit(0, "other", other);
-    let urgent = world.wanted(1, Demand { priority: 10, ..small() });
+    let urgent = world.new_request(1, Demand { priority: 10, ..small() });
     world.submit(0, "urgent", urgent);
     world.run();
     assert_eq!(world.hosts_of("urgent"), [1]);

@@ -1,0 +1,50 @@
+//! The results of guest operations on a fake node.
+
+use berth_model::Bytes;
+use berth_model::container::guest_operation::{
+    ChangeKind, FileChange, GuestOperation, PathInfo, ProcessInfo,
+};
+use berth_model::stream::{FromNode, OutputStream};
+use berth_wire::codec;
+
+/// Returns canned output for a guest operation: one process, one added file, or a directory for any
+/// path.
+pub fn canned_output(operation: &GuestOperation) -> Vec<FromNode> {
+    let data = match operation {
+        GuestOperation::Processes => codec::encode(&vec![ProcessInfo {
+            pid: 1,
+            parent: 0,
+            uid: 0,
+            user: "root".into(),
+            cpu_ns: 0,
+            age_ns: 1,
+            terminal: String::new(),
+            state: 'S',
+            nice: 0,
+            resident: Bytes::mib(1),
+            size: Bytes::mib(1),
+            name: "sleep".into(),
+            command: "sleep 9".into(),
+        }]),
+        GuestOperation::Changes => {
+            codec::encode(&vec![FileChange { path: "/new".into(), kind: ChangeKind::Added }])
+        }
+        GuestOperation::Look { path } => codec::encode(&PathInfo {
+            name: path.rsplit('/').next().unwrap_or_default().to_owned(),
+            size: 0,
+            mode: 0o040755,
+            modified: (0, 0),
+            link_target: String::new(),
+        }),
+        GuestOperation::Pack { .. }
+        | GuestOperation::Unpack { .. }
+        | GuestOperation::Export
+        | GuestOperation::Files(_)
+        | GuestOperation::Connect { .. }
+        | GuestOperation::UnpackOffline { .. }
+        | GuestOperation::PackChanges => {
+            return Vec::new();
+        }
+    };
+    vec![FromNode::Output { stream: OutputStream::Stdout, time_ns: 0, data }]
+}

@@ -1,0 +1,143 @@
+//! `berth capacity` and `berth what-if`: read-only queries about free capacity and host loss.
+
+use super::demand::{DemandArguments, parse_label};
+use crate::verbs::connection::Connection;
+use crate::verbs::output::{self, Format};
+use crate::verbs::rejection::with_host_reasons;
+use anyhow::Result;
+use berth_client::view::{CapacityRequest, CapacityView, PlacementItem, WhatIfOptions, WhatIfView};
+
+/// Count how many more container VMs of a given size fit.
+///
+/// Shows the count for each cluster, and the count after the worst single host failure.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "Examples:\n  \
+    berth capacity --cpus 2 --memory 4g\n  \
+    berth capacity --memory 512m --cluster default")]
+pub struct CapacityArguments {
+    #[command(flatten)]
+    demand: DemandArguments,
+    /// Label for placement rules to match, as name=value (repeatable).
+    #[arg(long, short, value_parser = parse_label)]
+    label: Vec<(String, String)>,
+    /// Endpoint that would own the container VMs [default: system].
+    #[arg(long)]
+    endpoint: Option<String>,
+    /// Stop counting at this number.
+    #[arg(long)]
+    most: Option<u64>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// Simulate a failure or drain without changing anything.
+#[derive(Clone, Debug, clap::Subcommand)]
+#[command(after_help = "Examples:\n  \
+    berth what-if lose h1 h2\n  \
+    berth what-if lose-cluster east\n  \
+    berth what-if drain h1")]
+pub enum WhatIf {
+    /// Show where container VMs would go if these hosts failed together.
+    Lose {
+        /// Hosts that fail.
+        #[arg(required = true)]
+        hosts: Vec<String>,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Show where container VMs would go if all hosts of a cluster failed.
+    ///
+    /// A real loss of several hosts at once engages the brake. These failovers then wait for `berth ha
+    /// release-brake`.
+    LoseCluster {
+        /// Cluster that fails.
+        cluster: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Show where container VMs would go if this host were drained.
+    Drain {
+        /// Host to drain.
+        host: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+}
+
+pub async fn capacity(arguments: CapacityArguments) -> Result<()> {
+    let request = CapacityRequest {
+        request: PlacementItem {
+            demand: arguments.demand.request(),
+            labels: arguments.label.into_iter().collect(),
+            ..PlacementItem::default()
+        },
+        endpoint: arguments.endpoint,
+        most: arguments.most,
+    };
+    let response = with_host_reasons(arguments.connection.client()?.capacity(&request).await)?;
+    show_capacity(&response, arguments.connection.output)
+}
+
+fn show_capacity(response: &CapacityView, format: Format) -> Result<()> {
+    if format != Format::Table {
+        return output::structured(format, response);
+    }
+    let row = |name: &str, now: u64| vec![name.to_owned(), now.to_string()];
+    let mut rows: Vec<Vec<String>> =
+        response.clusters.iter().map(|one| row(&one.cluster, one.now)).collect();
+    rows.push(row("(all)", response.now));
+    output::table(&["cluster", "fit now"], rows)?;
+    let Some(loss) = &response.after_loss else { return Ok(()) };
+    let tried = match loss.exact {
+        true => format!("all {} hosts tried", loss.tried),
+        false => format!("the {} largest hosts tried", loss.tried),
+    };
+    output::line(&format!(
+        "after the worst single host failure ({}): {} fit, and {} of its own cannot be placed \
+         ({tried})",
+        loss.host, loss.fit, loss.homeless
+    ))
+}
+
+pub async fn what_if(question: WhatIf) -> Result<()> {
+    let mut request = WhatIfOptions::default();
+    let connection = match question {
+        WhatIf::Lose { hosts, connection } => {
+            request.lose = Some(hosts);
+            connection
+        }
+        WhatIf::LoseCluster { cluster, connection } => {
+            request.lose_cluster = Some(cluster);
+            connection
+        }
+        WhatIf::Drain { host, connection } => {
+            request.drain = Some(host);
+            connection
+        }
+    };
+    let response = with_host_reasons(connection.client()?.what_if_with(&request).await)?;
+    show_moves(&response, connection.output)
+}
+
+fn show_moves(response: &WhatIfView, format: Format) -> Result<()> {
+    if format != Format::Table {
+        return output::structured(format, response);
+    }
+    let rows: Vec<Vec<String>> = response
+        .moves
+        .iter()
+        .map(|one| {
+            let refused = one.explanation.as_ref().map_or("", |why| why.summary.as_str());
+            let to = one.to.as_ref().map_or(refused, |place| place.host.as_str());
+            let name = one.name.clone().unwrap_or_else(|| one.id.chars().take(24).collect());
+            vec![one.kind.clone(), name, one.from.clone(), to.to_owned()]
+        })
+        .collect();
+    output::table(&["kind", "name", "from", "to"], rows)?;
+    for cluster in &response.suspended {
+        output::line(&format!(
+            "cluster {cluster} would be braked or is disarmed: its restarts would wait for an operator"
+        ))?;
+    }
+    output::line(&format!("{} can be placed, {} cannot", response.placed, response.refused))
+}

@@ -1,0 +1,206 @@
+//! Simulates a change on a copy of the fleet, with the production planner and mover, and with nodes
+//! that carry out every order immediately.
+//!
+//! Does not: start migrations other than for drains, or model failed starts.
+
+use crate::fleet::{FileServerStep, Fleet};
+use crate::mobility::Mover;
+use crate::placement::PlacementIndex;
+use crate::planner::{PlanOutcome, Planner};
+use berth_model::change::Answer;
+use berth_model::command::{Decision, Planned, Principal};
+use berth_model::migration::MigrationCost;
+use berth_model::mobility::Manner;
+use berth_model::{
+    Change, Command, CommandBody, ContainerId, ContainerVm, EndpointId, Exit, Fact, Health, HostId,
+    HostState, RequestId, Timestamp, Victim, VmState,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+const STEP_MS: u64 = 1000;
+/// Time skipped when a drain stalls. Exceeds the mover's longest back-off, and its wait for a
+/// system VM that is in use.
+const PAUSE_MS: u64 = 3_600_000;
+/// Guards against endless loops. Real failovers and drains take a few steps per wave of restarts or
+/// moves.
+const STEPS_MAX: u32 = 10_000;
+
+pub(super) struct Simulation {
+    pub fleet: Arc<Fleet>,
+    /// The victims that each container VM has preempted.
+    pub victims: BTreeMap<ContainerId, Vec<Victim>>,
+    planner: Planner,
+    /// The simulated cell's time. It advances only to reach delayed restarts, so that reservations
+    /// do not expire.
+    time: Timestamp,
+    /// The container VMs whose nodes may have something to report.
+    changed: BTreeSet<ContainerId>,
+}
+
+impl Simulation {
+    pub fn of(fleet: Arc<Fleet>) -> Simulation {
+        let migrating = fleet.migrations().map(|migration| migration.container);
+        let changed = migrating.chain(fleet.recovering().map(|vm| vm.id)).collect();
+        let (time, planner) = (fleet.time(), Planner::default());
+        Simulation { fleet, victims: BTreeMap::new(), planner, time, changed }
+    }
+
+    pub fn apply(&mut self, endpoint: EndpointId, body: CommandBody) -> Answer {
+        let command =
+            Command::new(Principal::Local, endpoint, RequestId::from_bytes([0; 16]), body);
+        let before = Arc::clone(&self.fleet);
+        let answer = Arc::make_mut(&mut self.fleet).apply(before.index() + 1, self.time, command);
+        self.changed.extend(self.fleet.containers_changed(&before).map(|(id, _)| id));
+        answer
+    }
+
+    /// Applies an operator's command. A rejected command changes nothing, as in the real cell.
+    pub fn command(&mut self, body: CommandBody) {
+        let _ = self.apply(EndpointId::SYSTEM, body);
+    }
+
+    /// Runs the planner once. Returns whether it had any work.
+    pub fn plan(&mut self) -> bool {
+        if self.fleet.unplaced_count() == 0 || self.fleet.roll_call().is_some() {
+            return false;
+        }
+        let plan = self.planner.plan(&self.fleet, 0);
+        if plan.items.is_empty() {
+            return plan.more;
+        }
+        for item in &plan.items {
+            if let Decision::Displace { victims, .. } = &item.decision {
+                self.victims.entry(item.container).or_default().extend(victims);
+            }
+        }
+        let place = CommandBody::Place {
+            planned: Planned { at: plan.planned_at, by: 0 },
+            items: plan.items,
+        };
+        let Ok(Change::Placed { items }) = self.apply(EndpointId::SYSTEM, place) else {
+            return false;
+        };
+        self.planner.settle(plan.number, &PlanOutcome::Applied(&items), &self.fleet, 0);
+        true
+    }
+
+    /// Runs the nodes and the planner until `is_done` returns true or there is no more progress.
+    pub fn run_until(&mut self, is_done: impl Fn(&Fleet) -> bool) {
+        for _ in 0..STEPS_MAX {
+            if is_done(&self.fleet) {
+                return;
+            }
+            let is_busy =
+                self.fence() | self.report() | self.reconcile_file_servers(false) | self.plan();
+            if !(is_busy || self.await_restart() || self.reconcile_file_servers(true)) {
+                return;
+            }
+        }
+    }
+
+    /// Runs the nodes, the planner and the mover until `host` is empty or there is no more
+    /// progress.
+    pub fn drain(&mut self, host: HostId) {
+        self.command(CommandBody::DrainHost { host });
+        self.changed.extend(self.fleet.placed_on(host).map(|vm| vm.id));
+        let (mut mover, mut now, mut has_paused) = (Mover::default(), self.time, false);
+        for _ in 0..STEPS_MAX {
+            now.0 += STEP_MS;
+            let mut is_busy = self.report() | self.reconcile_file_servers(has_paused) | self.plan();
+            for proposal in mover.plan_drains(&self.fleet, now) {
+                self.changed.extend(proposal.moves.iter().map(|one| one.container));
+                is_busy |= self.apply(EndpointId::SYSTEM, proposal.command()).is_ok();
+            }
+            if !is_busy && (has_paused || self.fleet.placed_on(host).next().is_none()) {
+                return;
+            }
+            has_paused = !is_busy;
+            now.0 += if has_paused { PAUSE_MS } else { 0 };
+        }
+    }
+
+    pub fn into_index(self) -> PlacementIndex {
+        self.planner.into_index(&self.fleet)
+    }
+
+    /// Skips to the next restart of a lost container VM, which may wait for its dependencies.
+    fn await_restart(&mut self) -> bool {
+        let due = self.fleet.recovering().filter_map(|vm| vm.restarts.due).min();
+        let Some(due) = due.filter(|due| *due > self.time) else { return false };
+        self.time = due;
+        self.command(CommandBody::Release { ids: Vec::new() });
+        true
+    }
+
+    /// Fences the container VMs on dead hosts that have become eligible for failover, for example
+    /// because a rule's peer failed over. Returns whether any were fenced.
+    fn fence(&mut self) -> bool {
+        let before = Arc::clone(&self.fleet);
+        let due =
+            before.silences().filter(|it| it.off.is_some() && before.to_fence(it).next().is_some());
+        let fenced = due.map(|it| {
+            self.apply(EndpointId::SYSTEM, CommandBody::FenceHost { incident: it.number })
+        });
+        fenced.filter(Result::is_ok).count() > 0
+    }
+
+    /// Acts as the leader's controller, which stops unused file servers only after a delay. Returns
+    /// whether anything changed.
+    fn reconcile_file_servers(&mut self, stops_unused: bool) -> bool {
+        let before = Arc::clone(&self.fleet);
+        for volume in before.shared_volumes() {
+            let step = before.file_server_step(volume, self.time);
+            if step.is_some_and(|step| stops_unused || step != FileServerStep::Stop) {
+                self.command(CommandBody::ReconcileFileServer { volume });
+            }
+        }
+        self.fleet.containers_changed(&before).next().is_some()
+    }
+
+    /// Simulates the nodes' reports. Returns whether any node reported something.
+    fn report(&mut self) -> bool {
+        let mut reports: BTreeMap<HostId, Vec<Fact>> = BTreeMap::new();
+        let changed = std::mem::take(&mut self.changed);
+        for vm in changed.iter().filter_map(|id| self.fleet.container(*id)) {
+            let host = vm.state.charged().and_then(|(host, _)| self.fleet.host(host));
+            let host = host.filter(|host| matches!(host.state, HostState::Connected { .. }));
+            if let Some((host, fact)) = host.zip(self.next_fact(vm)) {
+                reports.entry(host.id).or_default().push(fact);
+            }
+        }
+        let has_any = !reports.is_empty();
+        reports
+            .into_iter()
+            .for_each(|(host, facts)| self.command(CommandBody::Observe { host, facts }));
+        has_any
+    }
+
+    fn next_fact(&self, vm: &ContainerVm) -> Option<Fact> {
+        let (container, epoch) = (vm.id, vm.epoch);
+        if let Some(open) =
+            self.fleet.migration_of(container).filter(|it| it.manner == Manner::Live)
+        {
+            let number = open.number;
+            Some(match open.cancelled.clone() {
+                Some(reason) => Fact::VmStayed { container, number, reason },
+                None => Fact::VmMoved { container, number, cost: MigrationCost::default() },
+            })
+        } else if vm.state.is_stopping() {
+            let exit = Exit { code: 0, oom_killed: false, error: String::new() };
+            Some(Fact::VmExited { container, epoch, exit, finished_at: self.time })
+        } else if matches!(vm.state, VmState::Starting { .. }) {
+            Some(Fact::VmStarted { container, epoch, started_at: self.time })
+        } else {
+            let check = Fact::VmChecked { container, epoch, health: Health::Healthy };
+            (vm.health == Some(Health::Starting)).then_some(check)
+        }
+    }
+}
+
+/// The placement of a container VM that is on a host.
+pub(super) fn placement_of(vm: &ContainerVm) -> Option<berth_model::Placement> {
+    let (host, _) = vm.state.charged()?;
+    let disks = vm.spec.demand.disks.iter().filter_map(|disk| disk.datastore).collect();
+    Some(berth_model::Placement { host, numa: vm.numa, delta: vm.datastore, disks })
+}
