@@ -18,8 +18,17 @@ const DATA: &str = "/var/lib/docker";
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
 const READY_POLL: Duration = Duration::from_millis(500);
 
+/// Shell script that runs Docker Engine in the pod.
+///
+/// The script starts containerd itself, because dockerd would allow it only 15 seconds to start,
+/// too little on a busy host under TCG. containerd's root is the one that dockerd would choose, so
+/// its data is on the pod's volume.
 const START: &str = "tls=/var/lib/docker/tls
+printf '%s\\n' 'version = 2' 'disabled_plugins = [\"io.containerd.grpc.v1.cri\"]' \
+    >/run/containerd.toml
+containerd --config=/run/containerd.toml --root=/var/lib/docker/containerd/daemon &
 exec dockerd --host=unix:///var/run/docker.sock --host=tcp://0.0.0.0:2376 --mtu=$mtu --tlsverify \
+    --containerd=/run/containerd/containerd.sock \
     --tlscacert=$tls/ca.pem --tlscert=$tls/cert.pem --tlskey=$tls/key.pem";
 
 /// Create and remove pods: Docker hosts that each run in one container VM.
