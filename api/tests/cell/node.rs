@@ -70,7 +70,7 @@ pub struct FakeState {
     pub protocol: AtomicU16,
     /// If set, external DHCP servers grant no leases.
     pub no_leases: AtomicBool,
-    /// If set, every stream reports a migration to this host. See [`super::restless`].
+    /// If set, every stream reports a migration to this host. See [`super::migrating`].
     pub moves_to: Mutex<Option<HostId>>,
     /// Tasks of the open streams. `cut_streams` aborts them.
     streams: Mutex<Vec<AbortHandle>>,

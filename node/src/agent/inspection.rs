@@ -10,7 +10,7 @@
 //! A container VM never starts on this host during an inspection, and no inspection starts while it
 //! runs. Across hosts, the disk's image lock enforces this. The other host writes a claim beside
 //! the disk, and the inspection ends as it would for a local start. An unused VM stops after
-//! [`IDLE`].
+//! [`IDLE_TIMEOUT`].
 //!
 //! Inspections are not reported to the cell.
 

@@ -167,7 +167,7 @@ pub fn remove(
     Ok(trash_path)
 }
 
-/// Deletes a directory that [`Datastore::throw_away`] moved to the trash.
+/// Deletes a directory that [`Datastore::move_to_trash`] moved to the trash.
 pub fn delete(trash_path: Option<PathBuf>) -> io::Result<()> {
     match trash_path.map(fs::remove_dir_all) {
         // A starting node empties the trash, so the directory may already be gone.

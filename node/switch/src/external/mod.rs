@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! datapath ──► Uplinks::send ──► one tap per network ── the external network's bridge
-//!          ◄── take_from_uplink ◄──┘
+//!          ◄─ receive_from_uplink ◄┘
 //! ```
 //!
 //! An unreachable network is retried and does not block the others.

@@ -129,7 +129,7 @@ impl NicPolicy {
 }
 
 /// The slot of the NIC that publishes ports at its own address. This is the egress NIC, as defined
-/// by [`berth_model::Attachments::way_out`], if it is on an external network.
+/// by [`berth_model::Attachments::default_route_nic`], if it is on an external network.
 fn publishing_slot(networks: &[(&Nic, Option<&Network>)]) -> Option<u8> {
     let outward = networks.iter().filter_map(|(nic, network)| {
         let network = network.filter(|network| !network.internal)?;

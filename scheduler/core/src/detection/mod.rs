@@ -68,7 +68,7 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// `switchable` are the names of hosts that have a fence command.
+    /// `fence_command_hosts` are the names of hosts that have a fence command.
     pub fn new(fence_command_hosts: BTreeSet<String>) -> Detector {
         Detector { fence_command_hosts, ..Detector::default() }
     }

@@ -1,5 +1,5 @@
-//! Applies moves to copies of a fleet, for the migration planner. As in `foresee`, such a copy is
-//! only queried.
+//! Applies moves to copies of a fleet, for the migration planner. As in `project_tickets`, such a
+//! copy is only queried.
 
 use super::candidates::MigrationCandidate;
 use crate::fleet::rules::Way;
