@@ -86,7 +86,7 @@ async fn run_client(address: String, request: Vec<u8>, end: Instant) -> Vec<Dura
 async fn read(stream: &mut TcpStream, answer: &mut Vec<u8>) {
     loop {
         let bytes_read = stream.read_buf(answer).await.unwrap();
-        assert!(bytes_read > 0, "the answer was cut off");
+        assert!(bytes_read > 0, "the response was truncated");
         let Some(head) = answer.windows(4).position(|four| four == b"\r\n\r\n") else { continue };
         let text = String::from_utf8_lossy(&answer[..head]).to_lowercase();
         let length = text.lines().find_map(|line| line.strip_prefix("content-length: "));

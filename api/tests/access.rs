@@ -111,7 +111,8 @@ fn deleting_token_ends_its_docker_streams() {
             let ended = tokio::time::timeout(std::time::Duration::from_secs(30), stream.body());
             // The log stream is aborted because the logs are incomplete. The other streams end
             // cleanly.
-            let _ = ended.await.unwrap_or_else(|_| panic!("{} goes on", stream.head));
+            let _ =
+                ended.await.unwrap_or_else(|_| panic!("the stream did not end: {}", stream.head));
         }
     });
 }

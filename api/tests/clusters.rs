@@ -150,7 +150,10 @@ fn unknown_and_forbidden_clusters_get_identical_errors() {
         }
         red.run("first", with_memory(2500)).await;
         red.create("second", with_memory(2500)).await.expect(201);
-        assert!(red.start("second").await.status >= 400, "it spills into a foreign cluster");
+        assert!(
+            red.start("second").await.status >= 400,
+            "the container must not spill over into a forbidden cluster"
+        );
         let choice = red.get("/container-vms/second/clusters").await;
         assert_eq!(choice["clusters"].as_array().unwrap().len(), 1, "{choice}");
     });
@@ -217,7 +220,10 @@ fn only_never_started_container_spills_over_from_full_cluster() {
             "{full}"
         );
         assert_eq!(*free, json!({"name": "west", "fits": true}));
-        assert!(red.start("stopped").await.status >= 400, "its disk is in main");
+        assert!(
+            red.start("stopped").await.status >= 400,
+            "the stopped container's disk is in cluster main"
+        );
 
         red.start("late").await.expect(204);
         assert_eq!(cluster_of(&red, "late").await, "west");

@@ -36,7 +36,11 @@ fn docker_clients_can_join_but_not_remove_container_network() {
             (&external["trust"], &external["hosts"]),
             (&json!("published"), &json!(["host-1"]))
         );
-        assert_eq!(put(&cell, "lan", range).await.status, 200, "it is there, and the same");
+        assert_eq!(
+            put(&cell, "lan", range).await.status,
+            200,
+            "repeating an identical PUT succeeds"
+        );
 
         let inspected = cell.get("/networks/lan").await.json();
         assert_eq!(
@@ -96,7 +100,7 @@ fn conflicting_container_network_definitions_are_refused() {
         let taken = put(&cell, "own", json!({"subnet": "10.8.0.0/24"})).await;
         assert_eq!(refused(&taken), (409, json!("name-taken")));
         let own = http::delete(cell.api, &format!("{NETWORKS}/own")).await;
-        assert_eq!(refused(&own), (404, json!("not-found")), "it is its tenant's");
+        assert_eq!(refused(&own), (404, json!("not-found")), "the network belongs to a tenant");
     });
 }
 

@@ -104,7 +104,7 @@ fn past_events_are_replayed_in_order() {
         wait.body().await.unwrap();
         // With an `until` time in the past, the response ends after the last matching event.
         let events = cell.get("/events?since=1&until=99999999999.9").await;
-        assert_eq!(events.status, 400, "a time beyond the wire's is refused: {events:?}");
+        assert_eq!(events.status, 400, "an out-of-range timestamp must be refused: {events:?}");
         let until = cell.scheduler.watch().borrow().time().0 / 1000 + 1;
         let events = cell.get(&format!("/events?since=1&until={until}")).await.text();
         let lines: Vec<Value> =

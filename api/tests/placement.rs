@@ -252,7 +252,7 @@ fn clusters_and_endpoints_can_be_created_and_listed() {
         for (body, cold) in [("{}", true), (r#"{"cold_boot":false}"#, false)] {
             let json = [("content-type", "application/json")];
             let put = http::request(cell.api, "PUT", "/v1/endpoints/team", &json, body).await;
-            assert_eq!(put.json()["cold_boot"], cold, "what is not said stays");
+            assert_eq!(put.json()["cold_boot"], cold, "an omitted field keeps its value");
         }
         for (path, count) in
             [("/v1/clusters", 2), ("/v1/endpoints", 2), ("/v1/datastores", 1), ("/v1/hosts", 1)]

@@ -91,7 +91,10 @@ fn docker_event_stream_is_aborted_when_replica_loses_quorum() {
         let mut events = http::OpenResponse::send(docker, "GET", "/v1.50/events", &[], "").await;
         assert_eq!(events.status, 200);
         pair.second.shutdown().await;
-        assert!(events.body().await.is_err(), "it is cut, and does not end as if all were told");
+        assert!(
+            events.body().await.is_err(),
+            "the event stream must be aborted, not ended cleanly"
+        );
         pair.stop().await;
     };
     run_with_timeout(test);

@@ -70,7 +70,7 @@ fn is_remote_plaintext(server: &str) -> bool {
     !(host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()))
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Client {
     pub fn showing(self, token: &Credential) -> Result<Self, ClientError> {

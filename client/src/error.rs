@@ -146,7 +146,7 @@ const CERTIFICATE_ALERTS: [AlertDescription; 6] = [
     AlertDescription::AccessDenied,
 ];
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl ClientError {
     pub fn is_of_the_server(&self) -> bool {

@@ -200,7 +200,7 @@ mod tests {
         };
         assert!(is_exhausted(&stat(49_152), 32 << 20));
         assert!(!is_exhausted(&stat(8 << 20), 32 << 20));
-        assert!(!is_exhausted("", 0), "without a limit");
+        assert!(!is_exhausted("", 0), "memory is never exhausted without a limit");
     }
 
     #[test]

@@ -316,7 +316,7 @@ mod tests {
         renewal.rebind_at = u64::MAX;
         let mut now = 0;
         while let Some(due) = renewal.due() {
-            assert!(due > now, "it does not turn in circles");
+            assert!(due > now, "the next renewal time must advance");
             now = due;
             let outcome = renewal.advance(now).unwrap();
             assert_eq!(outcome == RenewalOutcome::Lost, now >= 60 * SECOND, "{now}");
@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(
             (unknown.due(), unknown.rebind_at),
             (Some(5), 5),
-            "it asks at once, and anybody"
+            "an unknown lease is renewed immediately, by broadcast"
         );
         assert!(Renewal::new(&nic(of(u32::MAX, server)), "lo", 0).is_none());
     }

@@ -102,7 +102,7 @@ impl CloneMetrics {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl CloneMetrics {
     pub fn began_cold(&self, reason: &str) {

@@ -23,6 +23,7 @@ pub struct FencingMetrics {
     pub watched: IntGauge,
     pub fences_written: IntCounter,
     pub witness_failures: IntCounter,
+    /// Resource usage reports sent to the leader.
     pub usage_told: IntCounter,
     pub locks_tested: IntCounter,
 }
@@ -117,7 +118,7 @@ impl FencingMetrics {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl FencingMetrics {
     pub fn standing_is(&self, standing: &str) {

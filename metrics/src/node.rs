@@ -77,6 +77,7 @@ pub struct NodeMetrics {
     pub reports_pending: IntGauge,
     pub facts_reported: IntCounter,
     pub assignment_generation: IntGauge,
+    /// Assignment updates that the node applied.
     pub assignments_obeyed: IntCounter,
     assignments_refused: IntCounterVec,
     steps: IntCounterVec,

@@ -34,6 +34,7 @@ pub struct RaftMetrics {
     pub write_entries: Histogram,
     pub entry_commands: Histogram,
     pub log_bytes: IntGauge,
+    /// Snapshots that this replica created.
     pub snapshots_made: IntCounter,
     pub snapshots_sent: IntCounter,
     pub snapshots_received: IntCounter,

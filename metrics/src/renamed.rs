@@ -88,7 +88,7 @@ mod tests {
             r#"berth_node_switch_frames_total{way="cable"} 0"#,
             r#"berth_node_switch_forwarded_frames_total{destination="vm"} 0"#,
         ] {
-            assert!(text.lines().any(|found| found == line), "{line} is missing in {text}");
+            assert!(text.lines().any(|found| found == line), "{line} is missing from {text}");
         }
         assert!(!text.contains(r#"operation="errand""#), "{text}");
     }

@@ -38,6 +38,7 @@ pub struct SchedulerMetrics {
     pub registrations_redirected: IntCounter,
     pub handshakes_failed: IntCounter,
     pub assignments: IntCounter,
+    /// Assignments sent in full instead of as a difference.
     pub assignments_whole: IntCounter,
     pub reports: IntCounter,
     pub hosts_silenced: IntCounter,

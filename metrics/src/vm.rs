@@ -385,7 +385,7 @@ impl PerVmMetrics {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl VmMetrics {
     pub fn began(&self, outcome: &str) {

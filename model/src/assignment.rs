@@ -21,6 +21,7 @@ pub struct VmOrder {
     pub epoch: Epoch,
     /// The datastore that holds the container VM's directory.
     pub datastore: DatastoreId,
+    /// The desired state of the VM.
     pub want: Want,
 }
 

@@ -78,6 +78,7 @@ pub enum Change {
     Extended {
         reservation: ReservationId,
     },
+    /// A replica's advertised information or API address changed.
     ReplicaSpoken {
         replica: u64,
     },
@@ -124,6 +125,7 @@ pub enum Change {
     NetworkRemoved {
         network: NetworkId,
     },
+    /// Migrations were started.
     MigrationsBegun {
         numbers: Vec<MigrationNumber>,
     },

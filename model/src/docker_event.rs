@@ -17,6 +17,7 @@ pub struct DockerEvent {
     pub index: u64,
     pub at: Timestamp,
     pub endpoint: EndpointId,
+    /// The event's subject and action.
     pub told: DockerEventBody,
 }
 
@@ -24,6 +25,7 @@ pub struct DockerEvent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerEventBody {
     pub subject: DockerEventSubject,
+    /// The action that the event reports.
     pub deed: DockerAction,
 }
 

@@ -69,6 +69,7 @@ pub enum FleetEventKind {
     /// A reservation expired.
     Expired,
     HostConnected,
+    /// A host became unresponsive.
     HostSilent,
     MaintenanceBegan,
     MaintenanceEnded,

@@ -43,6 +43,7 @@ pub enum Handover {
     /// The final cost. It includes the downtime, measured by the source's clock until `WentOn`
     /// arrived.
     Cost(MigrationCost),
+    /// The sender aborts the migration for the given reason.
     GivenUp(String),
     /// One exec of the run. The source sends one such message per exec, just before `Whole`.
     Exec(Box<MovedExec>),
@@ -61,6 +62,7 @@ pub enum Handover {
     },
     /// Asks the target to make the files received so far durable. Answered with `Kept`.
     Keep,
+    /// Response to `Keep`: the files received so far are durable.
     Kept,
     /// Data that the hypervisors exchange to copy the disk at `position`. Sent in both directions
     /// after `Ready`. Empty `bytes` means end of stream.
@@ -73,6 +75,7 @@ pub enum Handover {
     /// `Whole` if the delta disk is copied. The source answers with `Yours` once it has handed over
     /// the run.
     HasAll,
+    /// Response to `HasAll`: the target owns the run.
     Yours,
     /// The VM's machine model. Sent before `Offer`, to a node whose Hello has [`MACHINE_MODEL`].
     Model(Box<MachineModel>),

@@ -17,6 +17,7 @@ pub use crate::compat::in_mobility::*;
 pub struct Move {
     pub container: ContainerId,
     pub to: HostId,
+    /// Whether the migration is live or cold.
     pub manner: Manner,
 }
 
@@ -65,6 +66,7 @@ pub struct Migration {
     pub cluster: ClusterId,
     pub from: HostId,
     pub to: HostId,
+    /// Whether the migration is live or cold.
     pub manner: Manner,
     pub reason: MigrationReason,
     pub since: Timestamp,

@@ -326,7 +326,7 @@ impl fmt::Display for PublishedPort {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Attachments {
     pub fn way_out(&self) -> Option<&Nic> {

@@ -129,7 +129,11 @@ mod tests {
         let restored = Timestamp(1_700_000_000_999);
         let first = Incarnation(0).next(restored);
         assert_eq!(first, Incarnation(1_700_000_000));
-        assert_eq!(first.next(restored), Incarnation(1_700_000_001), "a clock that stands still");
+        assert_eq!(
+            first.next(restored),
+            Incarnation(1_700_000_001),
+            "the incarnation increases even if the clock does not"
+        );
         assert_eq!(Incarnation(0).epoch_after(Epoch(7)), Epoch(8));
         assert_eq!(first.epoch_after(Epoch(7)), Epoch(1_700_000_000_000));
         assert_eq!(first.epoch_after(Epoch(1_700_000_000_000)), Epoch(1_700_000_000_001));

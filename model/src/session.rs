@@ -31,26 +31,18 @@ pub const MESSAGE_MAX: usize = 32 << 20;
 pub enum FromNode {
     /// The first message. The host ID comes from the node's certificate. `held` is the generation
     /// of the node's current assignment.
-    Register {
-        facts: Box<HostFacts>,
-        held: Option<Generation>,
-    },
+    Register { facts: Box<HostFacts>, held: Option<Generation> },
     /// Sent every second. If heartbeats stop for the timeout, the leader marks the host as
     /// unresponsive.
-    Heartbeat {
-        sequence: u64,
-    },
+    Heartbeat { sequence: u64 },
     /// The host's facts have changed.
     Facts(Box<HostFacts>),
     /// Resent in each new session until it is acknowledged.
     Report(Report),
-    Obeyed {
-        generation: Generation,
-    },
+    /// Acknowledges the assignment with this generation.
+    Obeyed { generation: Generation },
     /// An assignment update did not apply, so the node requests the full assignment.
-    WholeWanted {
-        reason: String,
-    },
+    WholeWanted { reason: String },
     /// The node's observations of the leases that it watches. Sent only to a leader that has sent a
     /// `Watch`.
     Sightings(Vec<LeaseObservation>),
@@ -121,7 +113,7 @@ impl Schedulers {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Schedulers {
     pub fn says_no_more_than(&self, sent: &Schedulers) -> bool {

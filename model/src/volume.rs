@@ -53,6 +53,7 @@ pub struct Volume {
     pub name: String,
     /// Label of the store in which the volume was created.
     pub store: String,
+    /// The volume's storage location.
     pub place: VolumePlace,
     /// Disk size. Zero for an NFS directory.
     pub size: Bytes,
@@ -140,6 +141,7 @@ pub struct VolumeJob {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobState {
+    /// The job is running, with its progress in thousandths.
     Going {
         permille: u16,
     },
@@ -328,6 +330,7 @@ pub struct NfsExport {
 /// A labelled location for an endpoint's new volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeStore {
+    /// The location in which the store creates volumes.
     pub place: StorePlace,
     /// Default volume size, used when the client specifies none.
     pub capacity: Bytes,
@@ -490,7 +493,7 @@ pub fn default_store_of(cluster: &str) -> String {
     format!("{DEFAULT_STORE}.{cluster}")
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl JobState {
     pub const fn goes_on(&self) -> bool {

@@ -38,6 +38,7 @@ pub enum LocalVm {
 /// The stop order already sent to a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopSent {
+    /// No stop order has been sent.
     NotAsked,
     /// The run was adopted from a previous node process, so it may or may not be frozen.
     Adopted,

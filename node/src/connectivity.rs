@@ -174,7 +174,11 @@ mod tests {
         assert!(Command::new("sh").args(["-ec", own]).status().unwrap().success());
 
         let (own, refuses, silent) = ("192.0.2.1:9", "192.0.2.2:9", "198.51.100.1:9");
-        assert_eq!(probe(&contact(&[own])).await, HostConnectivity::Partitioned, "nobody to ask");
+        assert_eq!(
+            probe(&contact(&[own])).await,
+            HostConnectivity::Partitioned,
+            "there is no other host to probe"
+        );
         assert_eq!(probe(&contact(&[own, silent])).await, HostConnectivity::Isolated);
         assert_eq!(probe(&contact(&[silent, refuses])).await, HostConnectivity::Partitioned);
         other.wait().unwrap();

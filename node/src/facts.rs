@@ -302,7 +302,7 @@ mod tests {
         let of = |cpu, memory| Resources { cpu: MilliCpus(cpu), memory: Bytes::mib(memory) };
         assert_eq!(shares[0], NumaNode { id: 0, capacity: of(1000, 1536) });
         assert_eq!(shares[1], NumaNode { id: 1, capacity: of(3000, 1536) });
-        assert_eq!(shares.len(), 2, "memory without processors binds nothing");
+        assert_eq!(shares.len(), 2, "a NUMA node without CPUs is omitted");
     }
 
     #[test]

@@ -264,7 +264,7 @@ fn socket_ids(run_directory: &Path) -> BTreeSet<String> {
     runs.filter_map(|run| nic_socket::socket_id_in(&run.path())).collect()
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Networks {
     pub fn close_off(&self, closed: &BlockedDestinations) {

@@ -39,6 +39,7 @@ pub struct Stage {
     pub changes: watch::Receiver<u64>,
     pub datastores: watch::Sender<Arc<Reached>>,
     pub metrics: NodeMetrics,
+    /// Migration channels that wait for the stream thread to connect them.
     pub passages: MigrationChannels,
     facts: mpsc::UnboundedReceiver<Fact>,
     orders: Mailbox<AgentOrders>,

@@ -142,7 +142,7 @@ impl Disk {
 fn read_log(path: &Path) -> Vec<Vec<Write>> {
     let log = fs::read(path).unwrap();
     let number = |at: usize| u64::from_le_bytes(log[at..at + 8].try_into().unwrap());
-    assert_eq!(number(0), 0x006a_7366_7773_6872, "its magic number");
+    assert_eq!(number(0), 0x006a_7366_7773_6872, "wrong magic number in the write log");
     let (mut at, mut flushed) = (SECTOR, vec![Vec::new()]);
     for _ in 0..number(16) {
         let (offset, length) = (number(at) * SECTOR as u64, number(at + 8) as usize * SECTOR);
@@ -195,7 +195,7 @@ async fn check_snapshot(disk: &Disk, flag: &str, before: &[&str], after: &[&str]
     let content = disk.content(&disk.before());
     let path = disk.disk.path();
     disk.for_each_crash_state(&flushed, async |state| {
-        assert!(disk.content(&path) == content, "{state}: the guest has lost something");
+        assert!(disk.content(&path) == content, "{state}: guest data was lost");
         check_disk(&path, state);
         run("qemu-io", &["-c", "write -P 9 4M 1M", text(&path)]);
         let open = disk.hypervisor.open(&disk.disk).await.unwrap();
@@ -246,13 +246,10 @@ async fn power_loss_keeps_flushed_data_and_valid_bitmap_covers_all_changes() {
         if now == after && state.starts_with(FLUSHED_STATE) {
             complete_flushes += 1;
         }
-        assert!(
-            complete_flushes == 0 || now == after,
-            "{state}: something that was flushed is lost"
-        );
+        assert!(complete_flushes == 0 || now == after, "{state}: flushed data was lost");
         let mut blocks = before.chunks(BLOCK).zip(after.chunks(BLOCK)).zip(now.chunks(BLOCK));
         let is_old_or_new = blocks.all(|((before, after), now)| now == before || now == after);
-        assert!(is_old_or_new, "{state}: something is there that nobody wrote");
+        assert!(is_old_or_new, "{state}: a block has neither its old nor its new content");
         check_disk(&path, state);
         let pieces = before.chunks(PIECE as usize).zip(now.chunks(PIECE as usize));
         let changed = (0..).zip(pieces).filter(|(_, (before, now))| before != now);
@@ -264,13 +261,13 @@ async fn power_loss_keeps_flushed_data_and_valid_bitmap_covers_all_changes() {
                 export.changed().await.unwrap().into_iter().flatten().collect();
             assert!(
                 changed.is_subset(&reported),
-                "{state}: {changed:?}, but it tells {reported:?}"
+                "{state}: {changed:?} changed, but the bitmap reports {reported:?}"
             );
         }
         open.close().await;
     })
     .await;
-    assert!(complete_flushes > 1, "marks are stored behind the last flush of what was written");
+    assert!(complete_flushes > 1, "the bitmap is stored after the last data flush");
 }
 
 #[test]

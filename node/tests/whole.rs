@@ -87,7 +87,7 @@ impl Cell {
         link.hello(&hello(session::PROTOCOL_MAX)).await.unwrap();
         let first = link.receive().await.unwrap().unwrap();
         let FromNode::Register { facts, .. } = first else {
-            panic!("the first message registers: {first:?}");
+            panic!("the first message must be Register: {first:?}");
         };
         let cell = CellId::from_bytes([9; 16]);
         let incarnation = Incarnation(0);
@@ -164,7 +164,7 @@ async fn facts_until_end(link: &mut Link) -> Vec<Fact> {
     let mut facts = Vec::new();
     loop {
         let Some(message) = link.receive::<FromNode>().await.unwrap() else {
-            panic!("the node keeps its session");
+            panic!("the node closed its session");
         };
         let FromNode::Report(report) = message else { continue };
         link.send(&FromScheduler::ReportKept { last: report.last }).await.unwrap();

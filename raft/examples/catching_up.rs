@@ -123,7 +123,7 @@ async fn measure(directory: &Path) -> Result<(), Box<dyn Error>> {
     let now = handle.status().borrow().applied;
     restarted.status().wait_for(|status| status.applied >= now).await?;
     load.print_rate("until it had what came meanwhile", accepted, started_at);
-    assert_eq!(handle.status().borrow().role, Role::Leader, "another leads now");
+    assert_eq!(handle.status().borrow().role, Role::Leader, "the leader changed");
     load.end().await?;
     replicas.insert(lagging, (restarted, metrics.clone()));
     for (handle, _) in replicas.into_values() {

@@ -172,7 +172,7 @@ impl ReplicaHandle {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl GroupError {
     pub fn passes(&self) -> bool {

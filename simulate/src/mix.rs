@@ -156,7 +156,7 @@ fn equal_hosts(mix: &Mix, hosts: u32, vms: u32, fill: Permille) -> Resources {
     Resources { cpu, memory }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Mix {
     pub fn wish(&self, number: u64) -> Arc<PlacementSpec> {

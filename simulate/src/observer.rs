@@ -5,6 +5,7 @@ use berth_model::{PlacementSpec, ReservationId};
 
 /// Receives a call, in order, when each placement is reserved and when it ends.
 pub trait PlacementObserver {
+    /// Called when a placement is reserved.
     fn held(&mut self, spec: &PlacementSpec, held: &HeldPlacement);
     fn ended(&mut self, id: ReservationId);
 }

@@ -115,7 +115,7 @@ impl Cell {
         const SPARES_METRIC: &str = "berth_node_made_ahead_seconds_count{what=\"spare\"}";
         let targets = Targets::of(self);
         for node in &targets.nodes {
-            wait::until(Duration::from_secs(180), "a node has tried its templates", || {
+            wait::until(Duration::from_secs(180), "the node has prepared its spare VMs", || {
                 let metrics = targets.fetch(node)?;
                 let spares = metrics.lines().find_map(|line| line.strip_prefix(SPARES_METRIC));
                 let spares = spares.and_then(|spares| spares.trim().parse::<usize>().ok());
@@ -193,7 +193,7 @@ impl Cell {
 
     /// Waits for a leader and returns its replica number.
     pub fn leader(&self) -> u16 {
-        wait::until(Duration::from_secs(30), "one replica leads", || {
+        wait::until(Duration::from_secs(30), "one replica is the leader", || {
             for replica in 1..=3 {
                 let metrics = fetch(&format!("{}/metrics", self.api(replica)))?;
                 if metrics.lines().any(|line| line == "berth_raft_role{role=\"leader\"} 1") {
@@ -208,14 +208,14 @@ impl Cell {
     pub fn kill_scheduler(&self, replica: u16) {
         let pid = self.pids("scheduler", Some(replica))[0];
         kill(pid);
-        wait::until(Duration::from_secs(10), "the killed scheduler is gone", || {
+        wait::until(Duration::from_secs(10), "the killed scheduler has exited", || {
             if alive(pid) { Err(format!("pid {pid} is there")) } else { Ok(()) }
         });
     }
 
     /// Waits until the given replica is running again and knows the leader.
     pub fn await_scheduler(&self, replica: u16) {
-        wait::until(Duration::from_secs(60), "the scheduler is back and ready", || {
+        wait::until(Duration::from_secs(60), "the restarted scheduler is ready", || {
             fetch(&format!("{}/readyz", self.api(replica))).map(|_| ())
         });
     }
@@ -232,7 +232,7 @@ impl Cell {
         for kind in kinds {
             for pid in self.pids(kind, None) {
                 kill(pid);
-                wait::until(Duration::from_secs(10), "a killed process is gone", || {
+                wait::until(Duration::from_secs(10), "the killed process has exited", || {
                     if alive(pid) { Err(format!("pid {pid} is there")) } else { Ok(()) }
                 });
             }

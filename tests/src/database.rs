@@ -26,7 +26,7 @@ pub fn run_database(docker: &Docker, name: &str, volume: &str) {
 /// idempotent.
 pub fn query(docker: &Docker, name: &str, sql: &str) -> String {
     let psql = ["exec", "-u", "postgres", name, PSQL, "-qAt", "-c", sql];
-    wait::until(Duration::from_secs(600), "the database answers", || {
+    wait::until(Duration::from_secs(600), "the database responds", || {
         let outcome = docker.run(&psql);
         if outcome.code == Some(0) {
             Ok(outcome.stdout.trim().to_owned())
@@ -65,7 +65,7 @@ pub fn await_transactions(docker: &Docker, name: &str, count: u64) {
 /// # Panics
 /// If a pgbench transaction was only partly applied.
 pub fn check_transactions(docker: &Docker, name: &str) {
-    assert_eq!(query(docker, name, ATOMICITY_QUERY), "t", "a transaction is there in part");
+    assert_eq!(query(docker, name, ATOMICITY_QUERY), "t", "a transaction was applied partially");
 }
 
 /// # Panics

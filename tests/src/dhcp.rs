@@ -27,7 +27,10 @@ impl DhcpServer {
             .args(["-c", unpack])
             .args([Cell::image_archive("busybox"), path("busybox")])
             .status();
-        assert!(unpacked.is_ok_and(|status| status.success()), "no program in the image busybox");
+        assert!(
+            unpacked.is_ok_and(|status| status.success()),
+            "could not extract the program from the busybox image"
+        );
         let config = format!(
             "interface eth0\nstart {network}.200\nend {network}.210\nlease_file leases\n\
              pidfile pid\noption subnet 255.255.255.0\noption router {network}.1\n\
@@ -55,7 +58,7 @@ impl DhcpServer {
     }
 
     fn await_log(&self, pattern: &str, times: usize) {
-        wait::until(Duration::from_secs(120), &format!("the server says `{pattern}`"), || {
+        wait::until(Duration::from_secs(120), &format!("the DHCP server logs `{pattern}`"), || {
             let log = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
             if log.matches(pattern).count() >= times { Ok(()) } else { Err(log) }
         });

@@ -25,7 +25,10 @@ impl Host {
     /// If the hosts do not have their own network namespaces.
     pub fn all(cell: &Cell) -> Vec<Host> {
         let description = cell.description();
-        assert_eq!(description["isolation"], "namespaces", "hosts are on the machine's loopback");
+        assert_eq!(
+            description["isolation"], "namespaces",
+            "the hosts need their own network namespaces"
+        );
         let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
         let hosts = description["hosts"].as_array().expect("a list of hosts").iter();
         let hosts = hosts.map(|host| Host {

@@ -9,7 +9,7 @@ use crate::wait;
 /// Waits until no datastore holds any container VM, volume, spool or trash files. A removal frees
 /// the name immediately, but deletes the directory a little later.
 pub fn await_none(cell: &Cell) {
-    wait::until(Duration::from_secs(60), "nothing is left on the datastores", || {
+    wait::until(Duration::from_secs(60), "no leftover files remain on the datastores", || {
         let left = list(cell);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });

@@ -341,7 +341,7 @@ impl Client {
         let mut query = ListQuery { limit: Some(1000), ..ListQuery::default() };
         loop {
             // A scheduler that knows its leader may still be catching up.
-            let page = wait::until(READY_TIMEOUT, "a healthy scheduler answers", || {
+            let page = wait::until(READY_TIMEOUT, "a healthy scheduler responds", || {
                 let page_query = query.clone();
                 let answer =
                     self.caller.request(|api| async move { api.endpoints(&page_query).await });

@@ -65,7 +65,7 @@ impl NfsServer {
             .expect("`ip` is on PATH");
         let url = format!("nfs://{address}/files");
         let server = NfsServer { url, directory, process, _machine: machine };
-        wait::until(Duration::from_secs(60), "the NFS server serves", || {
+        wait::until(Duration::from_secs(60), "the NFS server is ready", || {
             let log = ["log", "errors"].map(|name| server.read(name)).concat();
             if log.contains("NFS SERVER INITIALIZED") { Ok(()) } else { Err(log) }
         });

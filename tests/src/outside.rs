@@ -31,7 +31,10 @@ impl Outside {
     /// If the hosts of `cell` do not have their own network namespaces.
     pub fn create(cell: &Cell) -> Outside {
         let description = cell.description();
-        assert_eq!(description["isolation"], "namespaces", "hosts are on the machine's loopback");
+        assert_eq!(
+            description["isolation"], "namespaces",
+            "the hosts need their own network namespaces"
+        );
         let name = description["name"].as_str().expect("the cell's name");
         let host = description["hosts"][0]["address"].as_str().expect("the address of a host");
         let [first, second, third, _] = host.parse::<Ipv4Addr>().expect("an address").octets();
@@ -138,7 +141,7 @@ pub fn protected_addresses(cell: &Cell) -> Vec<String> {
     // Expect two listeners per host, and at least one of a scheduler.
     assert!(
         listeners.len() > 2 * hosts.len(),
-        "nodes and schedulers listen beyond loopback: {listeners:?}"
+        "nodes and schedulers must listen on non-loopback addresses: {listeners:?}"
     );
     for host in hosts {
         listeners.push(format!("{}:22", text(&host["address"])));

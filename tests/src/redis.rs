@@ -70,11 +70,11 @@ impl Counter {
     /// On timeout, or if an acknowledged increment was lost.
     pub fn await_more(&self) {
         let before = self.tally().answers;
-        let tally = wait::until(Duration::from_secs(120), "redis answers", || {
+        let tally = wait::until(Duration::from_secs(120), "redis responds", || {
             let tally = self.tally();
             if tally.answers >= before + 5 { Ok(tally) } else { Err(format!("{tally:?}")) }
         });
-        assert!(tally.regressions.is_empty(), "what a client was told is lost: {tally:?}");
+        assert!(tally.regressions.is_empty(), "acknowledged writes were lost: {tally:?}");
     }
 }
 

@@ -142,7 +142,11 @@ impl Schedulers {
     /// schedulers.
     pub fn await_failure(&mut self, at: usize) -> String {
         let status = self.replicas[at].await_exit();
-        assert!(!status.success(), "scheduler {} ended as if it were told to", at + 1);
+        assert!(
+            !status.success(),
+            "scheduler {} exited successfully, but a failure was expected",
+            at + 1
+        );
         self.log_tails()
     }
 

@@ -23,7 +23,7 @@ pub fn ask(port: u16, script: &str) -> String {
 
 /// Like `ask`, but uses `connect` to reach the container.
 pub fn ask_over(connect: impl Fn() -> io::Result<TcpStream>, script: &str) -> String {
-    wait::until(TIMEOUT, &format!("a container answers `{script}`"), || {
+    wait::until(TIMEOUT, &format!("the container responds to `{script}`"), || {
         match connect().and_then(|stream| run_script(stream, script)) {
             Ok(output) if !output.is_empty() => Ok(output.trim().to_owned()),
             failure => Err(format!("{failure:?}")),

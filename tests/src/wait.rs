@@ -27,7 +27,7 @@ pub fn until<T>(
         match condition() {
             Ok(value) => return value,
             Err(reason) if now() >= started + limit => {
-                panic!("{what}: not after {} s; at the end: {reason}", limit.as_secs_f64());
+                panic!("{what}: timed out after {} s; last result: {reason}", limit.as_secs_f64());
             }
             Err(_) => sleep_for(poll_interval(poll_started.elapsed(), started.elapsed())),
         }

@@ -20,11 +20,11 @@ fn remote_access_needs_credentials_and_revoked_credentials_are_refused() {
     let exposed = ["--set", "api.listen=0.0.0.0:18401", "--set", "api.tls=false"];
     let outcome = berth(&[&["scheduler", "--config", text(&config)], &exposed[..]].concat());
     refused(&outcome, "loopback only");
-    assert!(!cell.path("data-1").exists(), "it made its data directory");
+    assert!(!cell.path("data-1").exists(), "the refused scheduler created its data directory");
     cell.start();
 
     claim("a client certificate issued by the CA can create the first token");
-    let viewer_token = wait::until(Duration::from_secs(60), "the first token", || {
+    let viewer_token = wait::until(Duration::from_secs(60), "the first token is created", || {
         let created = cell.admin(1, &["token", "create", "eyes", "--role", "viewer"]);
         if created.code == Some(0) {
             Ok(created.stdout.trim().to_owned())
@@ -39,7 +39,7 @@ fn remote_access_needs_credentials_and_revoked_credentials_are_refused() {
         .expect("a file for the token");
 
     for replica in REPLICAS {
-        claim(&format!("replica {replica} lets a viewer look and nothing else"));
+        claim(&format!("replica {replica} gives a viewer read-only access"));
         cell.viewer(replica, &file, &["get", "clusters"]).expect_success("get clusters");
         refused(&cell.viewer(replica, &file, &["cluster", "create", "x"]), "an admin of the cell");
         refused(&cell.ask(replica, &["get", "clusters"]), "authentication required");
@@ -95,8 +95,8 @@ fn remote_access_needs_credentials_and_revoked_credentials_are_refused() {
         for replica in REPLICAS {
             let log = fs::read(cell.log(replica)).expect("a log");
             let log = String::from_utf8_lossy(&log);
-            assert!(log.contains("TRACE"), "replica {replica} does not log all it can");
-            assert!(!log.contains(digits), "the log of replica {replica} holds a secret");
+            assert!(log.contains("TRACE"), "replica {replica} does not log at TRACE level");
+            assert!(!log.contains(digits), "the log of replica {replica} contains a secret");
         }
     }
 }

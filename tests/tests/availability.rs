@@ -144,10 +144,13 @@ impl Scenario {
         let time = |key: &str| casualty[key].as_u64().expect("a time");
         let (decided, fenced) = (time("decided_at_ms"), time("fenced_at_ms"));
         assert_eq!(self.writes.within(decided - 1000..=fenced), [0; 0], "{casualty}");
-        assert!(!self.writes.within(fenced..=u64::MAX).is_empty(), "the next run is not seen");
+        assert!(
+            !self.writes.within(fenced..=u64::MAX).is_empty(),
+            "no writes from the next run were observed"
+        );
         let log = host.process(&self.cell, "node")["log"].as_str().map(PathBuf::from);
         let expected_text = format!("epoch={} verdict=", casualty["epoch"]);
-        wait::until(TIMEOUT, "the node tells of the end without its datastore", || {
+        wait::until(TIMEOUT, "the node logs the run's exit despite the lost datastore", || {
             let log_text = std::fs::read_to_string(log.as_ref().expect("a path"));
             log_text
                 .is_ok_and(|log_text| log_text.contains(&expected_text))
@@ -322,13 +325,13 @@ impl Scenario {
         self.await_answer(&["incident", "list", "--open"], "no incident is open", |open| {
             open[0].is_null()
         });
-        wait::until(TIMEOUT, "one hypervisor is left", || match self.cell.hypervisors() {
+        wait::until(TIMEOUT, "exactly one hypervisor remains", || match self.cell.hypervisors() {
             all if all.len() == 1 => Ok(()),
             all => Err(format!("{all:?}")),
         });
         self.client.await_more();
         let overlaps = self.overlaps.lock().expect("the watcher thread does not panic");
-        assert!(overlaps.is_empty(), "these runs went on beside later ones: {overlaps:?}");
+        assert!(overlaps.is_empty(), "these runs overlapped with later runs: {overlaps:?}");
     }
 }
 
@@ -336,7 +339,7 @@ impl Scenario {
 /// that to `log.<epoch>` in `directory`, even without a node. Two runs overlap if an older log
 /// gains a tick after a newer log has a tick.
 fn watch_runs(directory: PathBuf) -> Arc<Mutex<Vec<u64>>> {
-    wait::until(TIMEOUT, "the first run is heard", || {
+    wait::until(TIMEOUT, "the first run writes output", || {
         let has_ticks = logs(&directory).values().any(|log| ticks(log) > 0);
         has_ticks.then_some(()).ok_or_else(|| format!("{:?}", files_below(&directory)))
     });

@@ -71,7 +71,8 @@ fn history_is_linearizable_under_scheduler_faults() {
         if number >= FAULTS.len() && started.elapsed() >= duration() {
             break;
         }
-        let leader = wait::until(READY_TIMEOUT, "all agree on a leader", || caller.leader());
+        let leader =
+            wait::until(READY_TIMEOUT, "all replicas agree on a leader", || caller.leader());
         let victims = match victim {
             Victim::Leader => vec![leader],
             Victim::Follower => vec![(leader + 1) % REPLICAS],
@@ -97,7 +98,9 @@ fn history_is_linearizable_under_scheduler_faults() {
             gaps.push(gap);
         }
     }
-    wait::until(READY_TIMEOUT, "all agree on a leader in the end", || caller.leader());
+    wait::until(READY_TIMEOUT, "all replicas agree on a leader after the last fault", || {
+        caller.leader()
+    });
     let accepted = load.accepted();
     let history = load.stop(&schedulers);
     if let Err(fault) = history.check() {

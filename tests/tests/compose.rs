@@ -72,7 +72,7 @@ fn compose_services_start_and_resolve_each_other() {
             let all_arguments = [&program[1..], &["-f", file, "-p", "shop"], arguments].concat();
             finish(docker.client(program[0]).args(all_arguments))
         };
-        claim(&format!("{} brings up what depends on each other", program.join(" ")));
+        claim(&format!("{} starts services that depend on each other", program.join(" ")));
         compose(&["up", "-d"]);
         check_service_discovery(1);
         assert!(compose(&["logs", "cache"]).contains("Ready to accept connections"));
@@ -114,7 +114,7 @@ fn check_service_discovery(webs: usize) {
     let answer = shell::ask(PORT, hello);
     assert!(["S", "N"].contains(&answer.as_str()), "{answer}");
     // Other hosts learn about a container shortly after it starts.
-    wait::until(Duration::from_secs(60), "the name has all its addresses", || {
+    wait::until(Duration::from_secs(60), "the service name resolves to all its addresses", || {
         let found = shell::ask(PORT, "nslookup -type=a web");
         let count = found.lines().filter(|line| line.starts_with("Address: ")).count();
         assert!(count <= webs, "{found}");

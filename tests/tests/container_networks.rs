@@ -113,7 +113,7 @@ fn run(docker: &Docker, name: &str, host: &str, network: &str, port: u16) {
 /// starts.
 fn address(docker: &Docker, name: &str) -> Ipv4Addr {
     let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
-    wait::until(Duration::from_secs(30), "it has an address", || {
+    wait::until(Duration::from_secs(30), "the container has an address", || {
         let address = docker.ok(&["inspect", "-f", format, name]);
         let found = address.parse().ok().filter(|found: &Ipv4Addr| !found.is_unspecified());
         found.ok_or_else(|| format!("{name}: `{address}`"))

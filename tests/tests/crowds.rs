@@ -64,10 +64,18 @@ fn many_containers_run_and_are_removed_without_leaks() {
     // Allow some slack: spare VMs hold about 50 descriptors in total, and extra spares are kept for
     // a minute after a burst. A leak of one descriptor per container would exceed the slack.
     let slack = (at_once + in_a_row + created) * 3 / 4;
-    wait::until(Duration::from_secs(120), "its files are closed", || {
-        let now = open_files(&cell);
-        if now <= before + slack { Ok(()) } else { Err(format!("{now} are open, {before} were")) }
-    });
+    wait::until(
+        Duration::from_secs(120),
+        "the cell has closed the containers' file descriptors",
+        || {
+            let now = open_files(&cell);
+            if now <= before + slack {
+                Ok(())
+            } else {
+                Err(format!("{now} are open, {before} were"))
+            }
+        },
+    );
 }
 
 /// A `docker run` command whose output and exit code are derived from `number`.

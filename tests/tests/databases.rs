@@ -40,7 +40,7 @@ fn work_until(cell: &Cell, docker: &Docker, end: impl FnOnce()) -> BTreeSet<u64>
     client.stdin(Stdio::null()).stdout(file).stderr(Stdio::piped());
     let client = client.spawn().expect("the `docker` client is on PATH");
     database::await_transactions(docker, "db", committed + 20);
-    wait::until(Duration::from_secs(120), "commits are told", || {
+    wait::until(Duration::from_secs(120), "commits are acknowledged", || {
         let count = acknowledged().len();
         if count > 20 { Ok(()) } else { Err(format!("{count} commits")) }
     });
@@ -56,7 +56,7 @@ fn check(docker: &Docker, acknowledged: &BTreeSet<u64>) {
     let lost: Vec<&u64> = acknowledged.difference(&found).collect();
     assert!(
         lost.is_empty(),
-        "of {} commits that were told these are lost: {lost:?}",
+        "of {} acknowledged commits, these were lost: {lost:?}",
         acknowledged.len()
     );
     database::check_transactions(docker, "db");

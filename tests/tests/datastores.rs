@@ -27,7 +27,7 @@ fn link_datastore(state: &Path, at: Option<&Path>) {
 }
 
 fn await_alarm(cell: &Cell, wanted: Option<&str>) {
-    wait::until(Duration::from_secs(60), "the alarm is what it should be", || {
+    wait::until(Duration::from_secs(60), "the datastore's alarm has the expected value", || {
         let datastore = command_line::json(cell, 1, &["get", "datastore", SHARED]);
         let alarm = datastore["alarm"].as_str();
         if alarm == wanted { Ok(()) } else { Err(format!("{alarm:?}")) }

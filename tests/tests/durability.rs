@@ -147,7 +147,7 @@ fn unsynced_writes_survive_every_kind_of_stop_on_all_storage() {
 
     claim("no VM's memory is marked as mergeable for KSM");
     let vms = &site.cell.hypervisors() | &site.cell.spare_hypervisors();
-    assert!(vms.len() >= 3, "the writer and two file servers: {vms:?}");
+    assert!(vms.len() >= 3, "expected the writer and two file servers: {vms:?}");
     for pid in vms {
         let maps = fs::read_to_string(format!("/proc/{pid}/smaps")).unwrap_or_default();
         let mut flags = maps.lines().filter_map(|line| line.strip_prefix("VmFlags:"));
@@ -237,7 +237,7 @@ impl Site {
             docker.ok(&[&create[..], &[WRITER, &repeats], &STORAGE].concat());
         }
         docker.ok(&["start", "writer"]);
-        wait::until(TIMEOUT, "the writer has written", || {
+        wait::until(TIMEOUT, "the writer reports its writes", || {
             let log = docker.run(&["logs", "--tail", "1", "writer"]);
             let report: Value =
                 serde_json::from_str(&log.stdout).map_err(|_| format!("{log:?}"))?;

@@ -46,7 +46,7 @@ fn full_disk_is_reported_and_stalled_vms_resume_without_loss() {
     assert_eq!(docker.ok(&["images", "--format", "{{.Repository}}"]), "busybox");
 
     claim("a new container is refused once the nodes report the datastores as full");
-    wait::until(Duration::from_secs(60), "the full datastores are known", || {
+    wait::until(Duration::from_secs(60), "the datastores are reported as full", || {
         let text = fetch(&format!("{}/v1/datastores", cell.api(1)))?;
         let answer: Value = serde_json::from_str(&text).map_err(|e| e.to_string())?;
         let items = answer["items"].as_array().ok_or_else(|| text.clone())?;
@@ -63,7 +63,7 @@ fn full_disk_is_reported_and_stalled_vms_resume_without_loss() {
     let targets = Targets::of(&cell);
     docker.ok(&["kill", "-s", "USR1", "writer"]);
     docker.ok(&["kill", "-s", "USR1", "talker"]);
-    wait::until(Duration::from_secs(60), "a container VM halts", || {
+    wait::until(Duration::from_secs(60), "a container VM stalls", || {
         let stalls = targets.sum_over_nodes("berth_node_vm_stalls_total")?;
         if stalls > 0.0 { Ok(()) } else { Err(format!("{stalls} stalls")) }
     });
@@ -93,7 +93,7 @@ fn start_on_signal(docker: &Docker, name: &str, then: &str) {
         "go=; trap go=1 USR1; echo ready; while [ -z \"$go\" ]; do sleep 0.1; done; {then}"
     );
     docker.ok(&["run", "-d", "--name", name, "-m", "64m", "busybox", "sh", "-c", &script]);
-    wait::until(Duration::from_secs(30), "the container listens for the signal", || {
+    wait::until(Duration::from_secs(30), "the container has installed its signal handler", || {
         let logs = docker.ok(&["logs", name]);
         if logs == "ready" { Ok(()) } else { Err(logs) }
     });

@@ -120,7 +120,7 @@ fn check_quick_host_reboot(cell: &Cell, docker: &Docker) {
     host.signal(cell, Signal::STOP);
     cell.kill_hypervisors();
     host.signal(cell, Signal::KILL);
-    wait::until(Duration::from_secs(120), "it runs again", || {
+    wait::until(Duration::from_secs(120), "the container is running again", || {
         let now = state();
         if now != before && now.starts_with("running") { Ok(()) } else { Err(now) }
     });

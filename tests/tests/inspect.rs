@@ -57,7 +57,7 @@ fn cli_shows_failover_and_support_bundle_omits_secrets() {
         let is_expected = last.contains(&"running") && last.contains(&&*host) == on_first_host;
         if is_expected { Ok(()) } else { Err(text) }
     };
-    wait::until(TIMEOUT, "the watch has begun", || runs(true));
+    wait::until(TIMEOUT, "the watch shows its first output", || runs(true));
     berth(&format!("host kill {host} --state {}", state.display()));
     wait::until(TIMEOUT, "the watch shows another host", || runs(false));
     watch.kill().and_then(|()| watch.wait()).expect("the watch ends");

@@ -82,10 +82,14 @@ fn run_scenario(name: &str, port_base: u16, driver: &str) {
     docker.ok(&["network", "prune", "-f"]);
     assert_eq!(custom_network_count(&docker), 0);
     // The filter keeps UDP flow entries for a minute.
-    wait::until(Duration::from_secs(120), "the hosts' kernels have nothing of them", || {
-        let left = kernel_state(&cell);
-        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
-    });
+    wait::until(
+        Duration::from_secs(120),
+        "the hosts' kernels have no state for the removed networks",
+        || {
+            let left = kernel_state(&cell);
+            if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+        },
+    );
     leftovers::await_none(&cell);
 }
 

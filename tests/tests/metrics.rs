@@ -168,7 +168,7 @@ fn each_rule_has_test_case_and_each_alert_has_runbook_entry() {
     assert_eq!(names("runbook: docs/runbook.md#"), links.collect::<Vec<_>>());
     let alerts = entries.iter().map(|name| format!("alertname: {name}\n"));
     for case in alerts.chain(names("- record: ").iter().map(|name| format!("expr: {name}\n"))) {
-        assert!(cases.contains(&case), "no case has {case}");
+        assert!(cases.contains(&case), "no test case covers {case}");
     }
 }
 

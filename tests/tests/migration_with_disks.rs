@@ -88,7 +88,7 @@ fn migration_moves_local_disks_and_leaves_no_files_behind() {
     claim("the VM migrates while an exec and a docker cp out of it continue");
     let download = Download::start(&docker, "counter");
     scenario.ask(&["ha", "set", "default", "--migration-bandwidth", "unlimited"]);
-    wait::until(TIMEOUT, "the target is known to have room again", || {
+    wait::until(TIMEOUT, "the target is reported to have free space again", || {
         let outcome = command_line::run(&scenario.cell, 1, &["migrate", "counter", "--no-wait"]);
         if outcome.code == Some(0) { Ok(()) } else { Err(format!("{outcome:?}")) }
     });
@@ -130,7 +130,7 @@ impl Scenario {
     fn start_on_local_datastore(&self) -> usize {
         let shared = self.cell.datastore("shared");
         fs::rename(&shared, shared.with_extension("away")).expect("a datastore is a folder");
-        wait::until(TIMEOUT, "no host reaches the datastore that was shared", || {
+        wait::until(TIMEOUT, "no host reaches the formerly shared datastore", || {
             let view = self.ask(&["get", "datastore", "shared"]);
             if view["hosts"][0].is_null() { Ok(()) } else { Err(view.to_string()) }
         });
@@ -206,14 +206,15 @@ impl Scenario {
 
     /// Starts a migration and waits until disks are being copied. Returns the migration's number.
     fn start_slow_migration(&self, to: &str) -> u64 {
-        let response: Value = wait::until(TIMEOUT, "an earlier copy is known to be gone", || {
-            let migrate = ["migrate", "counter", "--to", to, "--no-wait", "-o", "json"];
-            let outcome = command_line::run(&self.cell, 1, &migrate);
-            if outcome.stderr.contains("is still being deleted") {
-                return Err(outcome.stderr);
-            }
-            Ok(serde_json::from_str(&outcome.expect_success("berth migrate")).expect("JSON"))
-        });
+        let response: Value =
+            wait::until(TIMEOUT, "the earlier copy is reported as deleted", || {
+                let migrate = ["migrate", "counter", "--to", to, "--no-wait", "-o", "json"];
+                let outcome = command_line::run(&self.cell, 1, &migrate);
+                if outcome.stderr.contains("is still being deleted") {
+                    return Err(outcome.stderr);
+                }
+                Ok(serde_json::from_str(&outcome.expect_success("berth migrate")).expect("JSON"))
+            });
         let number = response[0]["number"].as_u64().expect("a number");
         let view = self.await_migration(number, "it has copied some of its disks", |one| {
             let (left, total) = (one["left_bytes"].as_u64(), one["total_bytes"].as_u64());
@@ -241,11 +242,11 @@ impl Scenario {
         assert_eq!(host_of(&self.cell, "counter"), host);
         let log_length = || self.cell.docker(1).run(&["logs", "counter"]).stdout.len();
         let before = log_length();
-        wait::until(TIMEOUT, "it counts on", || {
+        wait::until(TIMEOUT, "the container keeps counting", || {
             if log_length() > before { Ok(()) } else { Err(format!("{before} bytes")) }
         });
         let other = self.local(HOSTS[usize::from(host == HOSTS[0])]);
-        wait::until(TIMEOUT, "nothing of it is on the other host", || {
+        wait::until(TIMEOUT, "the other host has none of the container's files", || {
             let left = ["containers", "volumes"].map(|folder| files_below(&other.join(folder)));
             let left: BTreeSet<PathBuf> = left.into_iter().flatten().collect();
             let (volume, hypervisors) =

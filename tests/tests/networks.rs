@@ -146,7 +146,7 @@ impl Scenario {
         let run = ["run", "-d", "--name", name, "--hostname", name, "-l", &select, "-m", "64m"];
         self.docker.ok(&[&run[..], options, &["busybox"], &shell::COMMAND].concat());
         let ask = ask_all(LONG_TIMEOUT);
-        wait::until(Duration::from_secs(60), "its shell listens", || {
+        wait::until(Duration::from_secs(60), "the container's shell server is listening", || {
             let answer = self.docker.run(&["exec", name, "sh", "-c", &ask, "sh", "127.0.0.1"]);
             if answer.stdout.trim() == name { Ok(()) } else { Err(format!("{answer:?}")) }
         });
@@ -164,14 +164,18 @@ impl Scenario {
     fn check_kernel_forwarding(&self, expect_kernel: bool) {
         claim("networks are forwarded in the kernel only with the kernel driver");
         let targets = Targets::of(&self.cell);
-        wait::until(Duration::from_secs(30), "nodes tell how many", || {
-            let carried = targets.sum_over_nodes("berth_node_switch_kernel_networks")?;
-            if (carried > 0.0) == expect_kernel {
-                Ok(())
-            } else {
-                Err(format!("{carried} networks"))
-            }
-        });
+        wait::until(
+            Duration::from_secs(30),
+            "the nodes report the expected number of kernel networks",
+            || {
+                let carried = targets.sum_over_nodes("berth_node_switch_kernel_networks")?;
+                if (carried > 0.0) == expect_kernel {
+                    Ok(())
+                } else {
+                    Err(format!("{carried} networks"))
+                }
+            },
+        );
     }
 
     fn check_large_transfers(&self) {
@@ -205,7 +209,7 @@ impl Scenario {
         let names = GUESTS.map(|(name, ..)| name.to_owned());
         let addresses = GUESTS.map(|(name, ..)| self.address(name));
         for (kind, peers) in [("names", names), ("addresses", addresses)] {
-            claim(&format!("by {kind} guests reach their own network, and the outside"));
+            claim(&format!("guests reach their own network and external hosts by {kind}"));
             assert_eq!(self.ask_each_other(&peers, LONG_TIMEOUT), Ok(()));
         }
     }
@@ -324,7 +328,7 @@ impl Scenario {
             let outcome = self.docker.run(&["exec", "--privileged", "thief", "sh", "-c", &script]);
             assert!(outcome.stdout.contains(" 0 packets received"), "{reason}: {outcome:?}");
             // The drop counter proves that the frames were sent.
-            wait::until(Duration::from_secs(30), "it is counted", || {
+            wait::until(Duration::from_secs(30), "the dropped frame is counted", || {
                 let now = dropped()?;
                 if now > before { Ok(()) } else { Err(format!("{metric} is {now}")) }
             });
@@ -348,7 +352,7 @@ impl Scenario {
         command_line::ok(&self.cell, 1, &["ha", "disarm", "default"]);
         let link = format!("{name}-v2");
         ip(&["link", "set", &link, "down"]);
-        wait::until(Duration::from_secs(30), "nothing comes through", || {
+        wait::until(Duration::from_secs(30), "traffic to the remote container is blocked", || {
             let answer = self.exec("near", "echo hostname | nc -w 3 far 7 2>/dev/null || true");
             if answer.is_empty() { Ok(()) } else { Err(answer) }
         });
@@ -364,7 +368,7 @@ impl Scenario {
         self.await_more();
 
         claim("the received data matches the sent data");
-        wait::until(Duration::from_secs(60), "its host is spoken with again", || {
+        wait::until(Duration::from_secs(60), "the container's host is reachable again", || {
             let stop = self.docker.run(&["exec", "far", "touch", "/stop"]);
             if stop.code == Some(0) { Ok(()) } else { Err(format!("{stop:?}")) }
         });
@@ -380,10 +384,10 @@ impl Scenario {
     fn await_more(&self) {
         let received = || -> u64 {
             let bytes = self.exec("one", "awk '$1 == \"eth0:\" {print $2}' /proc/net/dev");
-            bytes.parse().unwrap_or_else(|_| panic!("no number of bytes: {bytes}"))
+            bytes.parse().unwrap_or_else(|_| panic!("not a byte count: {bytes}"))
         };
         let before = received();
-        wait::until(Duration::from_secs(90), "more data comes", || {
+        wait::until(Duration::from_secs(90), "more data arrives", || {
             let now = received();
             if now > before + (1 << 20) { Ok(()) } else { Err(format!("{before} -> {now} bytes")) }
         });
@@ -411,13 +415,13 @@ impl Scenario {
         socket.set_read_timeout(Some(Duration::from_millis(500))).expect("a read timeout");
         // A TFTP data packet for block 1. It is short, so it is also the last block.
         let block = b"\x00\x03\x00\x01a datagram";
-        let answer = wait::until(Duration::from_secs(60), "the block is answered", || {
+        let answer = wait::until(Duration::from_secs(60), "the data block is acknowledged", || {
             let mut buffer = [0; 512];
             let sent = socket.send_to(block, (Ipv4Addr::LOCALHOST, self.moving));
             let length = sent.and_then(|_| socket.recv(&mut buffer));
             length.map(|length| buffer[..length].to_vec()).map_err(|error| error.to_string())
         });
-        assert_eq!(answer, [0_u8, 4, 0, 1], "it says that it has the first block");
+        assert_eq!(answer, [0_u8, 4, 0, 1], "expected an acknowledgement of block 1");
         assert_eq!(self.exec("mover", "cat /heard"), "a datagram");
     }
 
@@ -441,7 +445,7 @@ impl Scenario {
     fn check_isolation_after_faults(&self) {
         claim("after all faults, guests still reach only their own network");
         let addresses = GUESTS.map(|(name, ..)| self.address(name));
-        wait::until(Duration::from_secs(90), "each reaches its own", || {
+        wait::until(Duration::from_secs(90), "each guest reaches its own network", || {
             self.ask_each_other(&addresses, SHORT_TIMEOUT)
         });
     }

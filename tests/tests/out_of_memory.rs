@@ -23,10 +23,15 @@ fn container_over_memory_limit_is_oom_killed_without_hanging() {
     }
     for name in &names {
         let state = ["inspect", "-f", "{{.State.Status}} {{.State.OOMKilled}}", name];
-        let ended = wait::until(Duration::from_secs(240), "a starved container ends", || {
-            let status = docker.ok(&state);
-            if status.starts_with("exited") { Ok(status) } else { Err(format!("{name}: {status}")) }
-        });
+        let ended =
+            wait::until(Duration::from_secs(240), "the out-of-memory container exits", || {
+                let status = docker.ok(&state);
+                if status.starts_with("exited") {
+                    Ok(status)
+                } else {
+                    Err(format!("{name}: {status}"))
+                }
+            });
         assert_eq!(ended, "exited true", "{name}");
     }
 }

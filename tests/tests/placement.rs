@@ -40,7 +40,7 @@ fn rules(cell: &Cell, docker: &Docker) {
         let run = ["run", "-d", "--name", name, "-l", "app=web", "-m", "64m", "busybox"];
         docker.ok(&[&run[..], &["sleep", "3600"]].concat());
     }
-    assert_eq!(hosts_of(cell, "web-").len(), 3, "each on a host of its own");
+    assert_eq!(hosts_of(cell, "web-").len(), 3, "each container is on a different host");
     let run = ["run", "-d", "--name", "web-4", "-l", "app=web", "-m", "64m", "busybox", "true"];
     let outcome = docker.run(&run);
     refused(&outcome, &["0 of 3 hosts fit", "rules", "web-apart"]);
@@ -166,7 +166,7 @@ fn preemption(cell: &Cell) {
     let victim = text(&reserved["items"][0]["victims"][0]["id"]);
     let after = command_line::json(cell, 2, &["get", "placements"]);
     let count = |list: &Value| list.as_array().map(Vec::len);
-    assert_eq!(count(&before), count(&after), "one came, one went");
+    assert_eq!(count(&before), count(&after), "the new reservation replaced one victim");
     let ids = |list: &Value| -> BTreeSet<String> {
         list.as_array().expect("a list").iter().map(|one| text(&one["id"])).collect()
     };
@@ -186,7 +186,10 @@ fn failover_capacity(cell: &Cell) {
     assert!(lost["placed"].as_u64().is_some_and(|placed| placed > 0), "{lost}");
     command_line::ok(cell, 1, &["policy", "set", "default", "--tolerate", "0"]);
     let capacity = command_line::json(cell, 1, &["capacity", "--cpus", "1", "-m", "64m"]);
-    assert!(capacity["now"].as_u64() > Some(0), "nothing was kept: {capacity} after {fit}");
+    assert!(
+        capacity["now"].as_u64() > Some(0),
+        "failover capacity was not released: {capacity} after {fit}"
+    );
     release_all(cell);
 }
 
@@ -213,9 +216,13 @@ fn events(cell: &Cell) {
         serde_json::from_str(oldest.lines().next().expect("an event")).expect("a line of JSON");
     let first_five = stream(cell, 1, &text(&oldest["revision"]), 5);
     let ids: Vec<&str> = first_five.iter().map(|(id, _)| id.as_str()).collect();
-    assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len(), "a revision came twice");
+    assert_eq!(
+        ids.iter().collect::<BTreeSet<_>>().len(),
+        ids.len(),
+        "a revision was delivered twice"
+    );
     let rest = stream(cell, 3, ids[1], 3);
-    assert_eq!(rest[..], first_five[2..5], "after the second");
+    assert_eq!(rest[..], first_five[2..5], "the stream resumes after the second event");
     let events = command_line::ok(cell, 2, &["events"]);
     for word in ["rule", "placement", "container-vm", "maintenance-began", "expired"] {
         assert!(events.contains(word), "`{word}` is not in {events}");
@@ -241,7 +248,7 @@ fn stream(cell: &Cell, replica: u16, after: &str, count: usize) -> Vec<(String, 
             messages.push((id, data));
         }
     }
-    assert!(messages.len() >= count, "{count} messages are wanted: {text}");
+    assert!(messages.len() >= count, "expected {count} messages: {text}");
     messages.truncate(count);
     messages
 }
@@ -259,7 +266,7 @@ fn hosts_of(cell: &Cell, prefix: &str) -> BTreeSet<String> {
 }
 
 fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_else(|| panic!("not a text: {value}")).to_owned()
+    value.as_str().unwrap_or_else(|| panic!("not a string: {value}")).to_owned()
 }
 
 fn refused(outcome: &Outcome, words: &[&str]) {

@@ -58,7 +58,7 @@ impl Server {
             .spawn()
             .unwrap_or_else(|error| panic!("{}: {error}", program.display()));
         let server = Server { child, address, directory };
-        wait::until(Duration::from_secs(60), "the example serves", || {
+        wait::until(Duration::from_secs(60), "the example server is ready", || {
             let output = std::fs::read_to_string(&output).map_err(|error| error.to_string())?;
             if output.ends_with('\n') { Ok(()) } else { Err(output) }
         });

@@ -61,7 +61,7 @@ fn killing_leader_neither_loses_nor_duplicates_acknowledged_containers() {
         cell.await_scheduler(leader);
     }
     let runs = acknowledged.iter().filter(|(name, _)| name.starts_with("run-")).count();
-    assert!(runs >= rounds(), "hardly any `docker run -d` came through: {acknowledged:?}");
+    assert!(runs >= rounds(), "too few `docker run -d` calls succeeded: {acknowledged:?}");
     let run = cell.docker(2).ok(&["run", "-d", "--name", "runs", "busybox", "sleep", "3600"]);
     acknowledged.insert(("runs".to_owned(), run));
 
@@ -74,9 +74,12 @@ fn killing_leader_neither_loses_nor_duplicates_acknowledged_containers() {
             assert!(seen.insert((name.to_owned(), id.to_owned())), "{line} twice");
         }
         let names: BTreeSet<&String> = seen.iter().map(|(name, _)| name).collect();
-        assert_eq!(names.len(), seen.len(), "a name twice: {seen:?}");
+        assert_eq!(names.len(), seen.len(), "duplicate container name: {seen:?}");
         for container in &acknowledged {
-            assert!(seen.contains(container), "{container:?} was acknowledged; {listed}");
+            assert!(
+                seen.contains(container),
+                "{container:?} was acknowledged but is missing: {listed}"
+            );
         }
     }
     gaps.sort();
@@ -103,26 +106,31 @@ fn container_vms_survive_kill_of_all_berth_processes() {
 
     cell.kill_up();
     cell.kill_all_processes();
-    assert_eq!(cell.hypervisors(), before, "the hypervisors run on");
+    assert_eq!(cell.hypervisors(), before, "the hypervisors keep running");
     let lines = |text: &str| text.lines().count();
     let written = cell.output_bytes();
-    wait::until(Duration::from_secs(30), "container VMs write on with nobody there", || {
-        let now = cell.output_bytes();
-        if now > written + 300 { Ok(()) } else { Err(format!("{written} -> {now} bytes")) }
-    });
+    wait::until(
+        Duration::from_secs(30),
+        "container VMs keep writing output while berth is down",
+        || {
+            let now = cell.output_bytes();
+            if now > written + 300 { Ok(()) } else { Err(format!("{written} -> {now} bytes")) }
+        },
+    );
 
     cell.start();
-    assert_eq!(cell.hypervisors(), before, "re-adopted, not started again");
+    assert_eq!(cell.hypervisors(), before, "the VMs must be adopted, not restarted");
     let docker = cell.docker(3);
     for name in ["one", "two", "three"] {
-        wait::until(Duration::from_secs(60), "the node has it again", || {
+        wait::until(Duration::from_secs(60), "the node has adopted the container", || {
             let status = docker.run(&["inspect", "-f", "{{.State.Status}}", name]);
             if status.stdout.trim() == "running" { Ok(()) } else { Err(format!("{status:?}")) }
         });
-        let logs = wait::until(Duration::from_secs(60), "more than twenty lines are there", || {
-            let logs = docker.ok(&["logs", name]);
-            if lines(&logs) > 20 { Ok(logs) } else { Err(logs) }
-        });
+        let logs =
+            wait::until(Duration::from_secs(60), "the log has more than twenty lines", || {
+                let logs = docker.ok(&["logs", name]);
+                if lines(&logs) > 20 { Ok(logs) } else { Err(logs) }
+            });
         for (number, line) in logs.lines().enumerate() {
             assert_eq!(line, format!("line {number}"), "{name} lost output");
         }

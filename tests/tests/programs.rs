@@ -48,7 +48,7 @@ fn redis_nginx_and_postgres_pass_their_benchmarks() {
     let stdout = run(&cell, "redis", script);
     require(&stdout, &["SET: ", "GET: "]);
     assert_eq!(stdout.matches("requests per second").count(), 2, "{stdout}");
-    assert!(stdout.ends_with("\n1\n"), "all was written to one key: {stdout}");
+    assert!(stdout.ends_with("\n1\n"), "the benchmark must write exactly one key: {stdout}");
 
     claim("ab reaches nginx through a port redirect, with both iptables backends working");
     let script =

@@ -157,7 +157,7 @@ impl Projects {
     fn check_shared_workers(&self) {
         claim("two workers exchange jobs through a shared volume");
         self.ok("shared-workers", "compose up -d --pull never");
-        wait::until(TIMEOUT, "the consumer takes jobs", || {
+        wait::until(TIMEOUT, "the consumer processes jobs", || {
             let log = self.docker.ok(&["logs", "shared-workers-consumer-1"]);
             if log.contains("job 1\n") && log.contains("job 2") { Ok(()) } else { Err(log) }
         });
@@ -215,7 +215,7 @@ impl Projects {
         let large = std::fs::File::create(self.path("large")).expect("a file");
         large.set_len(48 << 20).expect("a sparse file");
         self.ok("", "files push large data");
-        wait::until(TIMEOUT, "the idle file server is gone", || {
+        wait::until(TIMEOUT, "the idle file server is removed", || {
             let vms = command_line::ok(&self.cell, 1, &["get", "container-vms"]);
             if vms.contains("file-server") { Err(vms) } else { Ok(()) }
         });

@@ -291,7 +291,11 @@ impl Walk {
     }
 
     fn remove(&mut self) {
-        assert_ne!(self.berth("files rm --force data").code, Some(0), "it is mounted");
+        assert_ne!(
+            self.berth("files rm --force data").code,
+            Some(0),
+            "mounted files must not be removable"
+        );
         self.berth("compose down -t 0").expect_success("compose down");
         let Model { remote, base, .. } = &self.model;
         let has_only_copy = remote.iter().any(|(name, version)| base.get(name) != Some(version));

@@ -65,17 +65,21 @@ fn invalid_requests_get_clear_errors_and_leave_nothing_behind() {
     let outcome = up(elsewhere.path(), "rf3", 17580, text(elsewhere.path()));
     refused(&outcome, &["vmlinuz", "berth assets"]);
 
-    assert!(!elsewhere.path().join("state").exists(), "a state directory is left");
+    assert!(!elsewhere.path().join("state").exists(), "a state directory was left behind");
 
     claim("no container, hypervisor, file or template is left");
     assert_no_containers(&docker);
-    berth_tests::wait::until(std::time::Duration::from_secs(30), "hypervisors are gone", || {
-        let left = cell.hypervisors();
-        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
-    });
+    berth_tests::wait::until(
+        std::time::Duration::from_secs(30),
+        "all hypervisors have exited",
+        || {
+            let left = cell.hypervisors();
+            if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+        },
+    );
     leftovers::await_none(&cell);
     let templates = files_below(&cell.state.path().join("templates"));
-    assert!(templates.is_empty(), "templates, though no spares are wanted: {templates:?}");
+    assert!(templates.is_empty(), "templates exist although spares are disabled: {templates:?}");
 }
 
 fn check_unsupported_options(docker: &Docker) {

@@ -79,7 +79,7 @@ fn cell_backup_of_each_release_can_be_restored() {
         assert_eq!(listed, format!("stopped:exited{later}"));
         let endpoints = berth(&cell, "get endpoints").to_string();
         assert!(!endpoints.contains("after-backup"), "{endpoints}");
-        wait::until(Duration::from_secs(30), "the restored cell takes writes", || {
+        wait::until(Duration::from_secs(30), "the restored cell accepts writes", || {
             let outcome = cell.docker(1).run(&words("create --pull never append:1"));
             if outcome.code == Some(0) { Ok(()) } else { Err(outcome.stderr) }
         });

@@ -144,18 +144,19 @@ fn restored_cell_adopts_running_vms_and_changes_nothing_during_roll_call() {
     command_line::ok(&cell, 1, &restore);
     scheduler.start(&cell, &data);
 
-    let host = wait::until(Duration::from_secs(60), "one host alone is awaited", || {
-        let view = cell_view(&cell)?;
-        let call = &view["roll_call"];
-        let only = call["awaited"] == 1;
-        let host = call["hosts"][0].as_str().map(str::to_owned);
-        host.filter(|_| only).ok_or_else(|| view.to_string())
-    });
+    let host =
+        wait::until(Duration::from_secs(60), "the roll call waits for only one host", || {
+            let view = cell_view(&cell)?;
+            let call = &view["roll_call"];
+            let only = call["awaited"] == 1;
+            let host = call["hosts"][0].as_str().map(str::to_owned);
+            host.filter(|_| only).ok_or_else(|| view.to_string())
+        });
     let refused = docker.run(&["rm", "-f", "one"]);
     assert!(refused.code != Some(0) && refused.stderr.contains("restored"), "{refused:?}");
-    assert_eq!(cell.hypervisors(), running, "nothing is touched");
+    assert_eq!(cell.hypervisors(), running, "the running VMs are unaffected");
     command_line::ok(&cell, 1, &["host", "give-up", &host]);
-    wait::until(Duration::from_secs(10), "the cell goes on", || {
+    wait::until(Duration::from_secs(10), "the roll call ends", || {
         let view = cell_view(&cell)?;
         if view["roll_call"].is_null() { Ok(()) } else { Err(view.to_string()) }
     });
@@ -163,17 +164,17 @@ fn restored_cell_adopts_running_vms_and_changes_nothing_during_roll_call() {
     // The node that was given up returns. It must report its VMs before it receives an assignment.
     signal(absent, "-CONT");
     let names: BTreeSet<&str> = ["one", "two", "three", "later"].into();
-    wait::until(Duration::from_secs(60), "all four are known as running", || {
+    wait::until(Duration::from_secs(60), "all four containers are listed as running", || {
         let listed = docker.run(&["ps", "--format", "{{.Names}}"]).stdout;
         let listed: BTreeSet<&str> = listed.lines().collect();
         if listed == names { Ok(()) } else { Err(format!("{listed:?}")) }
     });
-    assert_eq!(cell.hypervisors(), running, "taken back, not started again");
+    assert_eq!(cell.hypervisors(), running, "the VMs must be adopted, not restarted");
     assert_eq!(status_of(&cell, &format!("/v1/events?after={revision}")), "410");
 
     docker.ok(&["run", "--rm", "-m", "64m", "busybox", "true"]);
     docker.ok(&["rm", "-f", "later"]);
-    wait::until(Duration::from_secs(60), "what is removed ends", || {
+    wait::until(Duration::from_secs(60), "the removed container's VM exits", || {
         let left = cell.hypervisors();
         if left.len() == 3 && left.is_subset(&running) { Ok(()) } else { Err(format!("{left:?}")) }
     });

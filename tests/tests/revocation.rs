@@ -29,7 +29,7 @@ fn revoked_key_is_refused_by_every_listener_and_holder_can_rejoin() {
         (cell.streams(1), Role::Node, &scheduler),
     ];
     for (address, role, files) in listeners {
-        assert!(is_accepted(&cell, address, role, files), "{address} is closed to who may come in");
+        assert!(is_accepted(&cell, address, role, files), "{address} refuses a valid certificate");
     }
 
     claim("a host becomes silent when its key is revoked");
@@ -54,13 +54,13 @@ fn revoked_key_is_refused_by_every_listener_and_holder_can_rejoin() {
     refused(&cell.admin(1, &revoke), "restart the replica with it");
     cell.stop("scheduler", "3");
     cell.start_scheduler(3);
-    wait::until(WAIT_TIMEOUT, "its old key is revoked", || {
+    wait::until(WAIT_TIMEOUT, "the scheduler's old key is revoked", || {
         let revoked = cell.admin(1, &revoke);
         if revoked.code == Some(0) { Ok(()) } else { Err(revoked.stderr) }
     });
     await_refusal(&cell, listeners[1]);
     await_refusal(&cell, listeners[2]);
-    wait::until(WAIT_TIMEOUT, "all three run on", || {
+    wait::until(WAIT_TIMEOUT, "all three replicas are running", || {
         let listed = cell.admin(3, &["replica", "list"]);
         let running = listed.stdout.lines().filter(|line| line.contains(" yes ")).count();
         if running == 3 { Ok(()) } else { Err(format!("{listed:?}")) }

@@ -37,7 +37,7 @@ fn connected_host(caller: &Caller) -> Result<HostView, String> {
 /// Waits until all replicas agree on a leader and more writes are accepted. Returns the leader's
 /// index.
 fn settle(load: &Load, caller: &mut Caller) -> usize {
-    let leader = wait::until(READY_TIMEOUT, "all agree on a leader", || caller.leader());
+    let leader = wait::until(READY_TIMEOUT, "all replicas agree on a leader", || caller.leader());
     let goal = load.accepted() + WRITES_PER_STEP;
     wait::until(READY_TIMEOUT, "more writes are accepted", || match load.accepted() {
         accepted if accepted >= goal => Ok(()),
@@ -57,12 +57,14 @@ fn rolling_upgrade_under_load_loses_no_acknowledged_write() {
     let load = Load::start(&schedulers, CLIENTS);
     let mut caller = Caller::new(schedulers.namespace_handles(), 0);
     let leader = settle(&load, &mut caller);
-    let host = wait::until(READY_TIMEOUT, "the host is there", || connected_host(&caller));
-    let level = wait::until(READY_TIMEOUT, "the cell answers", || cell(&caller)).feature_level;
+    let host = wait::until(READY_TIMEOUT, "the host is connected", || connected_host(&caller));
+    let level = wait::until(READY_TIMEOUT, "the cell responds", || cell(&caller)).feature_level;
 
     let before = load.now();
     schedulers.kill(leader);
-    wait::until(READY_TIMEOUT, "the others go on", || load.accepted_after(before));
+    wait::until(READY_TIMEOUT, "the remaining replicas accept writes", || {
+        load.accepted_after(before)
+    });
     let failover_pause = load.longest_pause(before);
     schedulers.restart_with(&old, leader);
 
@@ -71,8 +73,8 @@ fn rolling_upgrade_under_load_loses_no_acknowledged_write() {
     let started = load.now();
     for step in 1..=REPLICAS {
         let at = (leader + step) % REPLICAS;
-        let found = wait::until(READY_TIMEOUT, "the cell answers", || cell(&caller)).feature_level;
-        assert_eq!(found, level, "one of the old release is left");
+        let found = wait::until(READY_TIMEOUT, "the cell responds", || cell(&caller)).feature_level;
+        assert_eq!(found, level, "the level must not rise while a replica runs the old release");
         schedulers.stop(at);
         schedulers.restart_with(&new, at);
         settle(&load, &mut caller);
@@ -81,11 +83,13 @@ fn rolling_upgrade_under_load_loses_no_acknowledged_write() {
     eprintln!("longest pause: {longest:?}; after a leader's death: {failover_pause:?}");
     assert!(
         longest <= failover_pause.max(PAUSE_TOLERATED),
-        "{longest:?}, and {failover_pause:?} when a leader died"
+        "longest pause {longest:?}; pause after a leader failure {failover_pause:?}"
     );
 
     let newest = FeatureLevel::NEWEST.0;
-    wait::until(READY_TIMEOUT, "the feature level is the new release's", || match cell(&caller)? {
+    wait::until(READY_TIMEOUT, "the cell reaches the new release's feature level", || match cell(
+        &caller,
+    )? {
         cell if cell.feature_level == newest => Ok(()),
         cell => Err(format!("{} of {newest}", cell.feature_level)),
     });
@@ -103,11 +107,11 @@ fn rolling_upgrade_under_load_loses_no_acknowledged_write() {
         settle(&load, &mut caller);
     }
 
-    let after = wait::until(READY_TIMEOUT, "the old node follows", || connected_host(&caller));
-    assert_eq!(after.state_since_ms, host.state_since_ms, "the host was never called silent");
+    let after = wait::until(READY_TIMEOUT, "the old node is connected", || connected_host(&caller));
+    assert_eq!(after.state_since_ms, host.state_since_ms, "the host was never marked unresponsive");
     schedulers.start_node(&new);
     let namespace = &schedulers.namespace_handles()[0];
-    wait::until(READY_TIMEOUT, "the new node follows", || {
+    wait::until(READY_TIMEOUT, "the new node is registered", || {
         let metrics = namespace.within(|| fetch(NODE_METRICS))?;
         let registered = metrics.contains("berth_node_session_state{state=\"registered\"} 1");
         registered.then_some(()).ok_or(metrics)

@@ -84,7 +84,7 @@ impl Machine {
         let Ok(pid) = fs::read_to_string(&file) else { return };
         let pid = pid.trim().parse().ok().and_then(Pid::from_raw).expect("a pid");
         let _ended_by_itself = kill_process(pid, Signal::KILL);
-        wait::until(TIMEOUT, "the service ends", || {
+        wait::until(TIMEOUT, "the service exits", || {
             let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero()));
             if line.unwrap_or_default().is_empty() { Ok(()) } else { Err(unit.to_owned()) }
         });
@@ -201,7 +201,7 @@ fn certificates_auto_renew_and_host_shutdown_enters_maintenance() {
         machine.berth(&["shutdown-hook", "--config", text(&config)]).expect_success("the hook");
         machine.json(&["get", "host", "h1"])["maintenance"] == true
     };
-    assert!(!is_in_maintenance(), "only the unit was stopped");
+    assert!(!is_in_maintenance(), "stopping only the unit must not start maintenance");
     fs::write(machine.path("state"), "stopping").expect("a file");
     assert!(is_in_maintenance());
     let status = machine.json(&["host", "status", "h1"]);

@@ -160,7 +160,7 @@ fn writes(docker: &Docker) -> usize {
 fn await_write(docker: &Docker) {
     let before = writes(docker);
     // One write may have been synced but not printed yet.
-    wait::until(TIMEOUT, "the writer goes on", || {
+    wait::until(TIMEOUT, "the writer resumes writing", || {
         if writes(docker) > before + 1 { Ok(()) } else { Err(format!("{before} writes")) }
     });
 }

@@ -67,7 +67,7 @@ fn check_stdio_and_exit_codes(docker: &Docker) {
     let input: Vec<u8> = (0..20_000).flat_map(|i| format!("line {i}\n").into_bytes()).collect();
     let outcome = docker.run_with_input(&["run", "--rm", "-i", "busybox", "cat"], Some(&input));
     assert_eq!(outcome.code, Some(0), "{}", outcome.stderr);
-    assert_eq!(outcome.stdout.as_bytes(), input, "cat gives back what it got");
+    assert_eq!(outcome.stdout.as_bytes(), input, "cat must echo its input unchanged");
 
     claim("a missing program gives exit code 127 and leaves no container");
     let outcome = docker.run(&["run", "--rm", "busybox", "no-such-program"]);
@@ -203,7 +203,7 @@ fn check_detached_lifecycle(docker: &Docker) {
     assert_eq!(docker.ok(&["wait", "life"]), "3");
     docker.ok(&["start", "life"]);
     assert_eq!(docker.ok(&["inspect", "-f", "{{.State.Status}}", "life"]), "running");
-    wait::until(Duration::from_secs(30), "the second run has begun to write", || {
+    wait::until(Duration::from_secs(30), "the second run has written output", || {
         let logs = docker.ok(&["logs", "life"]);
         if logs == "up\nbye\nup" { Ok(()) } else { Err(logs) }
     });
@@ -236,7 +236,7 @@ fn check_spread_over_hosts(cell: &Cell) {
     };
     let want: BTreeSet<String> = started.iter().cloned().collect();
     for replica in 1..=3 {
-        assert_eq!(list(replica), want, "as replica {replica} lists it");
+        assert_eq!(list(replica), want, "container list of replica {replica}");
     }
     let mut remove = vec!["rm", "-f"];
     remove.extend(started.iter().map(String::as_str));

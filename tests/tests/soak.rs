@@ -58,22 +58,26 @@ fn soak_test_leaks_no_memory_files_or_processes() {
 
     claim("no container, process, file or memory is leaked");
     leftovers::await_none(&cell);
-    wait::until(Duration::from_secs(60), "only spare machines run", || {
+    wait::until(Duration::from_secs(60), "only spare VMs are running", || {
         let started = children(&cell);
         let spares = cell.spare_hypervisors();
         let left: Vec<&u32> = started.difference(&spares).collect();
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
-    assert_eq!(own_processes(&cell), processes, "none had to be started again");
+    assert_eq!(own_processes(&cell), processes, "no berth process was restarted");
     let first = &samples[0];
-    let last = wait::until(Duration::from_secs(120), "the cell is as small as it was", || {
-        let now = Usage::sample(&cell);
-        if now.has_outgrown(first) {
-            Err(format!("{now} {:?}; at first {first} {:?}", now.memory, first.memory))
-        } else {
-            Ok(now)
-        }
-    });
+    let last = wait::until(
+        Duration::from_secs(120),
+        "resource usage returns to its initial level",
+        || {
+            let now = Usage::sample(&cell);
+            if now.has_outgrown(first) {
+                Err(format!("{now} {:?}; at first {first} {:?}", now.memory, first.memory))
+            } else {
+                Ok(now)
+            }
+        },
+    );
     eprintln!("{round} rounds, idle: {last}");
 }
 
@@ -128,7 +132,7 @@ fn kill_attached_clients(docker: &Docker, other: &Docker) {
     let mut run = spawn(docker.command(&run));
     await_logs(other, "left", "up\n");
     let mut exec = spawn(other.command(&["exec", "left", "sleep", "999"]));
-    wait::until(Duration::from_secs(30), "its process runs", || {
+    wait::until(Duration::from_secs(30), "the exec's process is running", || {
         let top = docker.ok(&["top", "left", "-o", "args"]);
         if top.contains("sleep 999") { Ok(()) } else { Err(top) }
     });
@@ -165,7 +169,7 @@ fn assert_script_result(client: Child, number: usize) {
 }
 
 fn await_logs(docker: &Docker, container: &str, expected: &str) {
-    wait::until(Duration::from_secs(60), "it has begun to write", || {
+    wait::until(Duration::from_secs(60), "the container has written the expected output", || {
         let logs = docker.run(&["logs", container]);
         if logs.stdout == expected { Ok(()) } else { Err(format!("{logs:?}")) }
     });
@@ -253,5 +257,5 @@ fn private_kib(pid: u32) -> u64 {
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
     let line = text.lines().find_map(|line| line.strip_prefix("Private_Dirty:"));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
-    kib.unwrap_or_else(|| panic!("{path} does not say it: {text}"))
+    kib.unwrap_or_else(|| panic!("{path} lacks the expected field: {text}"))
 }

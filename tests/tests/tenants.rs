@@ -61,7 +61,7 @@ fn tenants_are_isolated_and_database_migrates_between_clusters() {
         tenant.compose(&cell, &["up", "-d"]);
     }
     for tenant in [&red, &blue] {
-        wait::until(TIMEOUT, "the database answers", || {
+        wait::until(TIMEOUT, "the database responds", || {
             match tenant.redis(&["set", "owner", tenant.name]) {
                 answer if answer == "OK" => Ok(()),
                 answer => Err(answer),

@@ -177,7 +177,7 @@ fn pure_zones_use_no_forbidden_apis() {
     let mut violations = Vec::new();
     for zone in PURE_ZONES {
         let files = zone_files(zone);
-        assert!(!files.is_empty(), "pure zone {zone} has no files: mend the list");
+        assert!(!files.is_empty(), "pure zone {zone} has no files: fix the list");
         for file in files {
             if file.file_name().is_some_and(|name| name == "tests.rs") {
                 continue;

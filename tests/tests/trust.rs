@@ -105,7 +105,7 @@ fn levels(name: &str, port_base: u16, driver: &str) {
     );
     let external_perl = || outside.command("perl");
     let reached = BTreeSet::from(probes(REMOTE_ADDRESS, OTHER));
-    wait::until(Duration::from_secs(30), "the outside answers itself", || {
+    wait::until(Duration::from_secs(30), "the external server responds to its own probes", || {
         let found = responding_probes(external_perl(), &probes(REMOTE_ADDRESS, OTHER));
         if found == reached { Ok(()) } else { Err(format!("{found:?}")) }
     });
@@ -140,31 +140,36 @@ fn levels(name: &str, port_base: u16, driver: &str) {
         ];
         // Retry until all allowed connections succeed. A forbidden connection fails the test in any
         // round.
-        wait::until(Duration::from_secs(90), &format!("{driver}, {level}: all that may"), || {
-            // Probe concurrently, because a blocked probe retries for many seconds.
-            let clients = ["target", "near", "far", "outside"].map(|source| {
-                let within = || docker.command(&["exec", source, "perl"]);
-                let perl = if source == "outside" { external_perl() } else { within() };
-                let own = rows.iter().filter(|row| row.0 == source);
-                let all: Vec<String> = own.flat_map(|row| probes(row.1, row.2)).collect();
-                (source, spawn_probes(perl, &all))
-            });
-            let reached =
-                BTreeMap::from(clients.map(|(source, client)| (source, collect_responses(client))));
-            let mut missing = Vec::new();
-            for (source, destination, port, passes) in rows {
-                let all = BTreeSet::from(probes(destination, port));
-                let found = &reached[source] & &all;
-                assert!(
-                    passes || found.is_empty(),
-                    "{driver}, {level}: {source} reaches {found:?}"
+        wait::until(
+            Duration::from_secs(90),
+            &format!("{driver}, {level}: all allowed connections succeed"),
+            || {
+                // Probe concurrently, because a blocked probe retries for many seconds.
+                let clients = ["target", "near", "far", "outside"].map(|source| {
+                    let within = || docker.command(&["exec", source, "perl"]);
+                    let perl = if source == "outside" { external_perl() } else { within() };
+                    let own = rows.iter().filter(|row| row.0 == source);
+                    let all: Vec<String> = own.flat_map(|row| probes(row.1, row.2)).collect();
+                    (source, spawn_probes(perl, &all))
+                });
+                let reached = BTreeMap::from(
+                    clients.map(|(source, client)| (source, collect_responses(client))),
                 );
-                if passes && found != all {
-                    missing.push(format!("{source} asks {all:?} and reaches {found:?}"));
+                let mut missing = Vec::new();
+                for (source, destination, port, passes) in rows {
+                    let all = BTreeSet::from(probes(destination, port));
+                    let found = &reached[source] & &all;
+                    assert!(
+                        passes || found.is_empty(),
+                        "{driver}, {level}: {source} reaches {found:?}"
+                    );
+                    if passes && found != all {
+                        missing.push(format!("{source} asks {all:?} and reaches {found:?}"));
+                    }
                 }
-            }
-            if missing.is_empty() { Ok(()) } else { Err(missing.join("; ")) }
-        });
+                if missing.is_empty() { Ok(()) } else { Err(missing.join("; ")) }
+            },
+        );
     }
     remove_containers(&cell, &docker);
     for (level, _) in LEVELS {
@@ -224,7 +229,7 @@ impl Network {
         for (name, child) in starting {
             finish(child, "docker run").expect_success(name);
             let own = probes("127.0.0.1", OTHER);
-            wait::until(Duration::from_secs(60), "it listens", || {
+            wait::until(Duration::from_secs(60), "the container is listening", || {
                 let found = responding_probes(docker.command(&["exec", name, "perl"]), &own);
                 if found.len() == own.len() { Ok(()) } else { Err(format!("{name}: {found:?}")) }
             });
@@ -290,11 +295,11 @@ fn no_container_reaches_hosts_or_schedulers() {
     // Restart the nodes, because they read their host's addresses at startup.
     cell.kill_processes(&["node"]);
     for container in ["docked", "placed"] {
-        wait::until(Duration::from_secs(60), "its host is spoken with again", || {
+        wait::until(Duration::from_secs(60), "the container's host is reachable again", || {
             let outcome = docker.run(&["exec", container, "true"]);
             if outcome.code == Some(0) { Ok(()) } else { Err(format!("{outcome:?}")) }
         });
-        wait::until(Duration::from_secs(90), "all of the cell is closed", || {
+        wait::until(Duration::from_secs(90), "all of the cell's addresses are unreachable", || {
             let reachable = reachable_addresses(&docker, container, &addresses);
             if reachable == [open.as_str()] { Ok(()) } else { Err(format!("{reachable:?}")) }
         });

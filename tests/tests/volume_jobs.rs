@@ -68,7 +68,7 @@ fn newest_backup(cell: &Cell, name: &str) -> String {
 fn chunk_times(cell: &Cell) -> BTreeMap<PathBuf, SystemTime> {
     let mut files = files_below(&cell.state.path().join(STORE));
     files.retain(|file| file.parent().is_some_and(|folder| folder.ends_with("chunks")));
-    assert!(!files.is_empty(), "no pieces in the store");
+    assert!(!files.is_empty(), "no chunks in the backup store");
     let written = |file: &PathBuf| file.metadata().and_then(|file| file.modified());
     files
         .into_iter()
@@ -112,7 +112,7 @@ fn database_under_load_is_backed_up_and_restored() {
     job(&cell, &["restore", "copy", "--from", STORE, &first]);
     run_database(&docker, "other", "copy");
     let found = transactions(&docker, "other");
-    assert!(found >= committed, "{found} transactions, and {committed} were committed");
+    assert!(found >= committed, "found {found} transactions, but {committed} were committed");
     database::check_transactions(&docker, "other");
     database::check_files(&docker, "other");
     docker.ok(&["rm", "-f", "other"]);
@@ -164,7 +164,7 @@ fn volume_moves_and_drains_lose_no_data() {
 /// Waits until run number `runs` of the counter container has made progress. Returns the line count
 /// that the run found at its start, and the current count.
 fn await_counter(docker: &Docker, runs: usize) -> (u64, u64) {
-    wait::until(Duration::from_secs(60), "it counts on", || {
+    wait::until(Duration::from_secs(60), "the container keeps counting", || {
         let log = docker.ok(&["logs", "busy"]);
         let found: Vec<&str> = log.split("found ").skip(1).collect();
         let newest: Option<Vec<u64>> = found
@@ -187,7 +187,7 @@ fn check_after_a_power_cut(cell: &Cell, docker: &Docker) -> u64 {
     let synced: u64 = log.lines().last().and_then(|n| n.parse().ok()).expect("a number");
     docker.ok(&["start", "busy"]);
     let (found, _) = await_counter(docker, 2);
-    assert!(found >= synced, "{found} are found, and {synced} were synced");
+    assert!(found >= synced, "found {found} entries, but {synced} were synced");
     found
 }
 
@@ -204,7 +204,7 @@ fn check_move_in_use(cell: &Cell, docker: &Docker) {
     docker.ok(&["kill", "busy"]);
     docker.ok(&["wait", "busy"]);
     job(cell, &["move", "data", "--to", "shared", "--detach"]);
-    wait::until(Duration::from_secs(60), "it starts", || {
+    wait::until(Duration::from_secs(60), "the container starts", || {
         let start = docker.run(&["start", "busy"]);
         match start.code {
             Some(0) => Ok(()),
@@ -216,7 +216,7 @@ fn check_move_in_use(cell: &Cell, docker: &Docker) {
     await_job(cell, "data");
     assert_eq!(volume(cell, "data")["datastore"], "shared");
     let (again, _) = await_counter(docker, 3);
-    assert!(again >= found, "{again} are found, and there were {found}");
+    assert!(again >= found, "found {again} entries, but there were {found} before");
     docker.ok(&["rm", "-f", "busy"]);
 }
 
@@ -233,7 +233,7 @@ fn check_cancelled_move(cell: &Cell, docker: &Docker) {
     let copies = || files_below(&cell.datastore(&local).join("volumes"));
     assert!(copies().is_empty(), "{:?}", copies());
     job(cell, &["move", "large", "--to", &local, "--detach"]);
-    wait::until(Duration::from_secs(60), "it is being copied", || {
+    wait::until(Duration::from_secs(60), "the volume copy has started", || {
         let copies = copies();
         let has_started = copies.iter().any(|file| file.ends_with("volume.qcow2"));
         if has_started { Ok(()) } else { Err(format!("{copies:?}")) }
@@ -243,7 +243,7 @@ fn check_cancelled_move(cell: &Cell, docker: &Docker) {
         let volume = volume(cell, "large");
         match volume["job"]["state"].as_str() {
             Some("failed") => Ok(()),
-            Some("done") => panic!("it was not cancelled in time: {volume}"),
+            Some("done") => panic!("the move was not cancelled in time: {volume}"),
             _ => Err(volume.to_string()),
         }
     });
@@ -301,11 +301,15 @@ fn check_snapshot_schedule(cell: &Cell, docker: &Docker) {
     let how = ["--select", "app=db", "--every", "5m", "--keep", "2"];
     command_line::ok(cell, 1, &[&set[..], &how].concat());
     let mut seen = BTreeSet::new();
-    wait::until(Duration::from_secs(400 * wanted), "the schedule was kept", || {
-        let now = snapshots(cell, "watched");
-        assert!(now.len() <= 2 && now.iter().all(|name| name.starts_with("often-")), "{now:?}");
-        seen.extend(now);
-        if seen.len() as u64 == wanted { Ok(()) } else { Err(format!("{seen:?}")) }
-    });
-    assert_eq!(snapshots(cell, "rests"), ["one"], "it was not selected");
+    wait::until(
+        Duration::from_secs(400 * wanted),
+        "the schedule has created the expected snapshots",
+        || {
+            let now = snapshots(cell, "watched");
+            assert!(now.len() <= 2 && now.iter().all(|name| name.starts_with("often-")), "{now:?}");
+            seen.extend(now);
+            if seen.len() as u64 == wanted { Ok(()) } else { Err(format!("{seen:?}")) }
+        },
+    );
+    assert_eq!(snapshots(cell, "rests"), ["one"], "the schedule does not select this volume");
 }

@@ -93,7 +93,7 @@ fn check_create_and_remove(docker: &Docker) {
     assert_eq!(docker.ok(&["volume", "ls", "-q"]), "mail");
 
     claim("docker volume inspect reports the disk usage");
-    wait::until(Duration::from_secs(30), "a host tells it", || {
+    wait::until(Duration::from_secs(30), "a host reports the volume's disk usage", || {
         let usage = docker.run(&["volume", "inspect", "-f", "{{.UsageData.Size}}", "mail"]);
         let has_usage = usage.stdout.trim().parse::<u64>().is_ok_and(|bytes| bytes > 0);
         if has_usage { Ok(()) } else { Err(format!("{usage:?}")) }
@@ -122,7 +122,11 @@ fn check_locking(docker: &Docker) {
     for mount in ["papers:/papers", "papers:/papers:ro"] {
         let refused = run("late", mount);
         assert!(refused.stderr.contains("is held by container writer"), "{refused:?}");
-        assert_eq!(refused.code, Some(125), "Docker's for a container that cannot be run");
+        assert_eq!(
+            refused.code,
+            Some(125),
+            "expected Docker's exit code for a container that cannot be run"
+        );
         docker.ok(&["rm", "late"]);
     }
     docker.ok(&["rm", "-f", "writer"]);
@@ -139,12 +143,16 @@ fn check_writer_race(cell: &Cell, docker: &Docker) {
     let script = "hostname >> /data/log; exec sleep 1000";
     create_apart(cell, docker, &["sh", "-c", script]);
     race(cell, by_length(3, 20), |winner, round| {
-        wait::until(Duration::from_secs(30), "it has written", || {
-            let log = docker.run(&["exec", winner, "cat", "/data/log"]);
-            let written =
-                log.stdout.lines().count() == round && log.stdout.ends_with(&format!("{winner}\n"));
-            if written { Ok(()) } else { Err(format!("round {round}: {log:?}")) }
-        });
+        wait::until(
+            Duration::from_secs(30),
+            "the winning container has written to the volume",
+            || {
+                let log = docker.run(&["exec", winner, "cat", "/data/log"]);
+                let written = log.stdout.lines().count() == round
+                    && log.stdout.ends_with(&format!("{winner}\n"));
+                if written { Ok(()) } else { Err(format!("round {round}: {log:?}")) }
+            },
+        );
     });
     for name in NAMES {
         docker.ok(&["rm", name]);
@@ -161,17 +169,18 @@ fn check_power_cuts(cell: &Cell, docker: &Docker) {
     let mut synced = 0;
     for starts in 1.. {
         let log = || docker.ok(&["logs", "busy"]);
-        let found: u64 = wait::until(Duration::from_secs(60), "it goes on", || {
-            let log = log();
-            let runs: Vec<&str> = log.split("found ").skip(1).collect();
-            match runs.last().filter(|last| runs.len() == starts && last.lines().count() > 10) {
-                Some(last) => {
-                    Ok(last.lines().next().and_then(|n| n.parse().ok()).expect("a number"))
+        let found: u64 =
+            wait::until(Duration::from_secs(60), "the container resumes counting", || {
+                let log = log();
+                let runs: Vec<&str> = log.split("found ").skip(1).collect();
+                match runs.last().filter(|last| runs.len() == starts && last.lines().count() > 10) {
+                    Some(last) => {
+                        Ok(last.lines().next().and_then(|n| n.parse().ok()).expect("a number"))
+                    }
+                    None => Err(format!("{} runs, {:?} lately", runs.len(), log.lines().last())),
                 }
-                None => Err(format!("{} runs, {:?} lately", runs.len(), log.lines().last())),
-            }
-        });
-        assert!(found >= synced, "start {starts} finds {found}, and {synced} were synced");
+            });
+        assert!(found >= synced, "start {starts} found {found} entries, but {synced} were synced");
         if starts > by_length(2, 50) {
             break;
         }
@@ -196,7 +205,7 @@ fn check_online_resize(cell: &Cell, docker: &Docker) {
     assert!((40..=64).contains(&mib()), "{} MiB", mib());
     command_line::ok(cell, 2, &["volume", "resize", "small", "256MiB"]);
     let await_more_than = |least: u64| {
-        wait::until(Duration::from_secs(60), "it is larger", || {
+        wait::until(Duration::from_secs(60), "the volume has grown", || {
             let now = mib();
             if now > least { Ok(()) } else { Err(format!("{now} MiB")) }
         });

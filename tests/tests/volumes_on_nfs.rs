@@ -71,7 +71,7 @@ fn containers_share_nfs_volume_and_survive_server_hang() {
         ["events", "--since", "1", "--until", "0s", "--filter", filter, "--format", format];
     let error = docker.ok(&["inspect", "-f", "{{.State.Error}}", "one"]);
     assert!(error.contains("120 s") && error.contains("writes may be lost"), "{error}");
-    wait::until(Duration::from_secs(30), "the event is in the past", || {
+    wait::until(Duration::from_secs(30), "the event is listed among past events", || {
         Some(docker.ok(&events)).filter(|names| names != "one").map_or(Ok(()), Err)
     });
     assert!(command_line::ok(&cell, 1, &["events"]).contains("writes-may-be-lost"));
@@ -89,7 +89,7 @@ fn await_new_data(docker: &Docker, reader: &str, writer: &str) {
     let file = format!("/shared/{writer}");
     let read = || docker.run(&["exec", reader, "cat", &file]);
     let before = read().stdout;
-    wait::until(Duration::from_secs(120), "the other's news arrive", || {
+    wait::until(Duration::from_secs(120), "the reader sees new data from the writer", || {
         let now = read();
         let has_new_data = !now.stdout.is_empty() && now.stdout != before;
         if has_new_data { Ok(()) } else { Err(format!("{now:?}")) }

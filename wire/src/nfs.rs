@@ -39,7 +39,7 @@ fn ping_address(address: SocketAddr, timeout: Duration) -> io::Result<()> {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 pub use self::ping as ask;
 

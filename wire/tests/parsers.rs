@@ -202,7 +202,7 @@ mod certificates {
         fuzz.run(|input| -> Result<(), IdentityError> {
             let text = String::from_utf8_lossy(input);
             let found: Identity = text.parse()?;
-            assert_eq!(found.to_string(), text, "one peer in two spellings");
+            assert_eq!(found.to_string(), text, "an identity must have only one text form");
             Ok(())
         });
     }

@@ -78,7 +78,7 @@ impl Check<'_> {
                 "boolean" => value.is_boolean(),
                 "array" => value.is_array(),
                 "object" => value.is_object(),
-                other => panic!("the document has a type {other}"),
+                other => panic!("unsupported schema type {other} in the API document"),
             },
             "enum" => rule.as_array().unwrap().contains(value),
             "minimum" => value.as_f64() >= rule.as_f64(),
@@ -90,7 +90,7 @@ impl Check<'_> {
                 value.as_str().unwrap_or_default().len() as u64 <= rule.as_u64().unwrap()
             }
             "pattern" => {
-                assert_eq!(rule, "^[0-9a-fA-F]{64}$", "the document has a new pattern");
+                assert_eq!(rule, "^[0-9a-fA-F]{64}$", "unsupported pattern in the API document");
                 value.as_str().unwrap_or_default().bytes().all(|byte| byte.is_ascii_hexdigit())
             }
             "minItems" => length() >= rule.as_u64().unwrap(),
@@ -128,7 +128,7 @@ impl Check<'_> {
                 }
                 true
             }
-            other => panic!("the document has a rule {other}"),
+            other => panic!("unsupported schema keyword {other} in the API document"),
         }
     }
 }

@@ -66,7 +66,7 @@ pub fn check_wrong_values_are_tried(document: &Value) {
         let takes_values = parameters(document, operation)
             .any(|it| it["in"] == "body" || it["in"] == "query" && it["type"] != "boolean");
         let tried = INVALID_CALLS.iter().any(|(tried, ..)| tried == operation);
-        assert!(tried || !takes_values, "{operation} never had a wrong value");
+        assert!(tried || !takes_values, "{operation} is never called with an invalid value");
     }
 }
 
@@ -80,15 +80,21 @@ fn compare(operation: &str, rows: &[Field], documented: &BTreeSet<String>) {
     let rows: BTreeSet<String> = rows.iter().map(|row| row.0.to_owned()).collect();
     let missing: Vec<_> = documented.difference(&rows).collect();
     let undocumented: Vec<_> = rows.difference(documented).collect();
-    assert!(missing.is_empty(), "{operation}: without a row: {missing:?}");
-    assert!(undocumented.is_empty(), "{operation}: not in the document: {undocumented:?}");
+    assert!(missing.is_empty(), "{operation}: missing from the test table: {missing:?}");
+    assert!(
+        undocumented.is_empty(),
+        "{operation}: missing from the API document: {undocumented:?}"
+    );
 }
 
 /// Collects every field path below `schema`, in the notation of [`Field`].
 fn walk(document: &Value, schema: &Value, path: &str, seen: &[&str], found: &mut BTreeSet<String>) {
     if let Some(reference) = schema["$ref"].as_str() {
         let name = reference.rsplit('/').next().expect("a reference has a last part");
-        assert!(!seen.contains(&name), "{name} contains itself: the walk would not end");
+        assert!(
+            !seen.contains(&name),
+            "schema {name} is recursive, so the traversal would not terminate"
+        );
         let seen: Vec<&str> = seen.iter().copied().chain([name]).collect();
         return walk(document, &document["definitions"][name], path, &seen, found);
     }

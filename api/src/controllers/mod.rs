@@ -121,6 +121,6 @@ pub fn is_in_service(host: &Host) -> bool {
     matches!(host.state, HostState::Connected { .. }) && !host.maintenance
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 pub use self::can_serve_volumes as is_there;

@@ -206,7 +206,7 @@ fn facts(n: u8) -> HostFacts {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Cell {
     pub fn tell(&mut self, state: JobState) {

@@ -118,7 +118,7 @@ mod tests {
         let mut lost = std::pin::pin!(peer.lost());
         socket.write_all(b"x").await.unwrap();
         tokio::select! {
-            () = &mut lost => panic!("it hears yet"),
+            () = &mut lost => panic!("a half-closed client was reported as lost"),
             received = client.read_u8() => assert_eq!(received.unwrap(), b'x'),
         }
         client.set_zero_linger().unwrap();

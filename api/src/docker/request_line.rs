@@ -212,7 +212,7 @@ mod tests {
             answered.notify(*length);
         }
         drop(client);
-        assert_eq!(lenient.read(&mut [0; 9]).await.unwrap(), 0, "all was read");
+        assert_eq!(lenient.read(&mut [0; 9]).await.unwrap(), 0, "all input was consumed");
     }
 
     #[tokio::test]

@@ -102,7 +102,7 @@ impl Filters {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Filters {
     pub fn truth(&self, name: &str) -> Result<Option<bool>, Invalid> {

@@ -105,7 +105,7 @@ mod tests {
         let (sender, mut receiver) = mpsc::channel(CHANNEL_CAPACITY);
         assert!(!feed(chunks(), &sender, Duration::from_millis(5)).await);
         receiver.close();
-        assert!(!feed(chunks(), &sender, SEND_TIMEOUT).await, "it is gone");
+        assert!(!feed(chunks(), &sender, SEND_TIMEOUT).await, "the client has disconnected");
         let (sender, mut receiver) = mpsc::channel::<io::Result<Bytes>>(CHANNEL_CAPACITY);
         let receiving = async {
             let mut received = Vec::new();

@@ -43,6 +43,7 @@ pub enum ProblemKind {
     UnknownToken,
     StartFailed,
     NotSupported,
+    /// The requested revision or page token has expired (HTTP 410).
     Gone,
     ConditionFailed,
     TooLarge,
@@ -348,7 +349,7 @@ impl From<Invalid> for Problem {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl ProblemKind {
     pub fn passes(self) -> bool {

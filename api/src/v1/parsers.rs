@@ -99,7 +99,7 @@ fn bodies() {
         let id = route.operation.id;
         let reader = readers.get(id).unwrap_or_else(|| panic!("{id} has no row in READERS"));
         if let Err(error) = reader(&plain) {
-            panic!("the schema of {id} takes what its type does not: {error}");
+            panic!("the schema of {id} accepts a value that its type rejects: {error}");
         }
         Ok(())
     });

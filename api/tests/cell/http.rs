@@ -114,7 +114,10 @@ impl OpenResponse {
         let mut head = String::new();
         loop {
             let mut line = String::new();
-            assert!(stream.read_line(&mut line).await.unwrap() > 0, "a whole head, not {head:?}");
+            assert!(
+                stream.read_line(&mut line).await.unwrap() > 0,
+                "incomplete response head: {head:?}"
+            );
             if line == "\r\n" {
                 break;
             }

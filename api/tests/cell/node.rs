@@ -404,7 +404,7 @@ async fn serve(
             let _ = sender.send(&FromNode::End).await;
         }
         StreamRequest::LogsFrom { .. } | StreamRequest::HandOver { .. } => {
-            panic!("no stream of a played node follows its run")
+            panic!("the fake node does not support streams that follow a migration")
         }
         StreamRequest::Signal { container, epoch, signal } => {
             sender.send(&FromNode::Accepted).await.unwrap();

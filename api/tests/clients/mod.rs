@@ -45,7 +45,11 @@ fn docker_cli_lists_inspects_and_runs_images() {
         assert_eq!(outcome(&cli.step("run").await), ("output of uname\n".to_owned(), json!(0)));
         assert_eq!(outcome(&cli.step("run --platform").await), (String::new(), json!(1)));
         let listed = containers(&cli.step("ps").await);
-        assert_eq!(listed.keys().collect::<Vec<_>>(), ["/failed"], "--rm removed the other");
+        assert_eq!(
+            listed.keys().collect::<Vec<_>>(),
+            ["/failed"],
+            "--rm removed the successful container"
+        );
         let images = cli.step("images marks one in use").await.last(LIST_IMAGES).json();
         assert_eq!(images[0]["Containers"], 1);
         let usage = cli.step("system df").await.last("GET /system/df").json();

@@ -283,7 +283,7 @@ fn network_inspect_lists_containers_of_all_hosts() {
             hosts.extend(vm.state.charged().map(|(host, _)| host));
             ids.insert(id);
         }
-        assert_eq!(hosts.len(), 2, "they are spread");
+        assert_eq!(hosts.len(), 2, "the containers are spread over two hosts");
         let inspected = inspect(&cell, "/networks/web").await;
         let inspected = inspected["Containers"].as_object().unwrap().keys().cloned();
         assert_eq!(inspected.collect::<BTreeSet<_>>(), ids);
@@ -335,7 +335,7 @@ fn invalid_network_requests_use_docker_error_texts() {
         );
         let (status, _) =
             create(json!({"Name": "b", "IPAM": {"Config": [{"Subnet": "172.17.0.0/16"}]}})).await;
-        assert_eq!(status, 403, "that of bridge, which has no container yet");
+        assert_eq!(status, 403, "the subnet of the bridge network is reserved even while unused");
         assert_eq!(create(json!({"Name": "b", "Driver": "weave"})).await.0, 404);
         assert_eq!(create(json!({"Name": "b", "Driver": "macvlan"})).await.0, 400);
         let missing = http::delete(cell.docker, "/v1.50/networks/nope").await;

@@ -83,7 +83,11 @@ fn attach_and_logs_follow_run_across_migrations() {
 
         let logs = cell.get("/containers/cat1/logs?stdout=1&follow=1").await;
         assert_eq!(http::frames(&logs.body)[0].as_bytes(), crate::cell::migrating::LOG);
-        assert_eq!(logs.body.len(), 2 * 8 + crate::cell::migrating::LOG.len(), "a frame a line");
+        assert_eq!(
+            logs.body.len(),
+            2 * 8 + crate::cell::migrating::LOG.len(),
+            "expected one frame per line"
+        );
     });
 }
 
@@ -152,7 +156,7 @@ fn attach_ends_with_error_when_node_dies() {
         assert_eq!(out, "up\n");
         assert!(system.contains("interrupted"), "{system}");
         assert!(http::frames(&logs.chunk().await.unwrap().unwrap())[2].contains("interrupted"));
-        assert!(logs.body().await.is_err(), "the answer itself is cut off, too");
+        assert!(logs.body().await.is_err(), "the HTTP response must be aborted too");
     });
 }
 

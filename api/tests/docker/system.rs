@@ -72,7 +72,10 @@ fn events_report_container_lifecycle_and_abort_on_shutdown() {
         }
         assert_eq!(actions, ["create", "start", "kill", "die", "destroy"]);
         cell.stop_serving().await;
-        assert!(events.body().await.is_err(), "cut off, and not ended");
+        assert!(
+            events.body().await.is_err(),
+            "the event stream must be aborted, not ended cleanly"
+        );
     });
 }
 
@@ -133,7 +136,10 @@ fn non_loopback_listener_requires_tls_client_certificate() {
             Ok::<_, std::io::Error>(answer)
         };
         assert!(ping_as(Role::Client).await.unwrap().starts_with("HTTP/1.1 200 OK"));
-        assert!(ping_as(Role::Node).await.is_err(), "a node's certificate is no client's");
+        assert!(
+            ping_as(Role::Node).await.is_err(),
+            "a node certificate must not be accepted as a client certificate"
+        );
         let bare = http_without_tls(serving.address()).await;
         assert!(!bare.contains("200 OK"), "{bare}");
         serving.shutdown().await;

@@ -338,7 +338,7 @@ fn volume_allows_one_writer_or_many_readers() {
             let before = epoch();
             let written = write("two").await;
             assert_eq!(written.status, 200, "{written:?}");
-            assert!(epoch() > before, "each visit opens the disk anew");
+            assert!(epoch() > before, "each inspection opens the disk with a new epoch");
         }
         for name in ["reads", "also"] {
             assert_eq!(start(name).await.status, 204);

@@ -142,7 +142,7 @@ mod tests {
                 ports.metrics(member),
             ] {
                 assert!(taken.insert(port), "{port} twice");
-                assert!(ports.all().contains(&port), "{port} outside of the span");
+                assert!(ports.all().contains(&port), "port {port} is outside the range");
             }
         }
         assert!(taken.insert(ports.stream(1, true)));

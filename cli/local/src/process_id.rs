@@ -135,7 +135,7 @@ mod tests {
         assert!(!identity.wait(Some(Duration::ZERO)).unwrap());
         child.kill().unwrap();
         assert!(identity.wait(None).unwrap());
-        assert!(!identity.is_alive(), "it is a zombie now");
+        assert!(!identity.is_alive(), "a zombie process does not count as alive");
         child.wait().unwrap();
         assert!(!identity.is_alive());
         assert!(!identity.signal(rustix::process::Signal::TERM).unwrap());

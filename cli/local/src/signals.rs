@@ -10,6 +10,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignalRequest {
     TakeDown,
+    /// Exit and leave the shutdown of the cell to `berth down` (SIGUSR1).
     LetGo,
 }
 

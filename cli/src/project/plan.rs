@@ -195,7 +195,10 @@ mod tests {
         let (sent, removed, differences) = check(Request::default(), "b", 2);
         assert_eq!([sent, removed], ["/logs /p/edited /p/new", "/p/gone"]);
         assert_eq!(differences.foreign, ["/p/same"]);
-        assert!(check(Request::default(), "a", 2).0.contains("/p/same"), "chown is an edit");
+        assert!(
+            check(Request::default(), "a", 2).0.contains("/p/same"),
+            "a changed owner counts as an edit"
+        );
     }
 
     #[test]

@@ -27,6 +27,6 @@ pub fn print_progress(text: &str) {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 pub use self::print_progress as say;

@@ -137,9 +137,9 @@ mod tests {
         for signal in [15, 1, 15, 9] {
             deferred.add(signal);
         }
-        assert_eq!(deferred.take(0), [9], "nobody can help hearing that");
+        assert_eq!(deferred.take(0), [9], "SIGKILL needs no handler, so it is never deferred");
         assert_eq!(deferred.take(1 << 14), [15]);
-        assert!(deferred.deadline().is_some(), "one waits");
+        assert!(deferred.deadline().is_some(), "SIGHUP is still deferred");
         assert_eq!(deferred.take(u64::MAX), [1]);
         assert_eq!(deferred.deadline(), None);
     }

@@ -177,7 +177,11 @@ mod tests {
     #[test]
     fn frozen_volume_is_thawed_at_timeout() {
         let mut frozen = freezing(100);
-        assert_eq!(frozen.deadline(), None, "its child is waited for");
+        assert_eq!(
+            frozen.deadline(),
+            None,
+            "no deadline applies while the freeze process is running"
+        );
         assert_eq!(frozen.child_ended(8, FROZE, 50), None);
         assert_eq!(frozen.child_ended(7, FROZE, 50), Some((DATA, true)));
         assert_eq!((frozen.deadline(), frozen.pop_expired(99)), (Some(100), None));
@@ -189,7 +193,7 @@ mod tests {
     fn freeze_completing_after_timeout_is_thawed_immediately() {
         let mut frozen = freezing(100);
         frozen.expire_all();
-        assert_eq!(frozen.pop_expired(200), None, "it may not be frozen yet");
+        assert_eq!(frozen.pop_expired(200), None, "the freeze may not have completed yet");
         assert_eq!(frozen.child_ended(7, FROZE, 200), Some((DATA, false)));
         assert_eq!(frozen.pop_expired(200), Some(DATA));
     }

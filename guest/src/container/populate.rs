@@ -221,7 +221,7 @@ mod tests {
         let from_empty = fill(Some(&image.join("empty")), &volume);
         let mode = fs::metadata(&volume).unwrap().mode() & 0o7777;
         fs::remove_dir_all(&top).unwrap();
-        assert!(filled.is_err(), "there is nothing of that name");
+        assert!(filled.is_err(), "the source directory does not exist");
         from_empty.unwrap();
         assert_eq!(mode, 0o700);
     }

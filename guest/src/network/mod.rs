@@ -472,7 +472,7 @@ mod tests {
         assert_eq!(
             default_route_nic(&[GuestNic { lease, ..out }]),
             Some(out),
-            "the route stays, too"
+            "a lease change keeps the default route"
         );
     }
 

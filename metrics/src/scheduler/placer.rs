@@ -20,7 +20,9 @@ pub struct PlacerMetrics {
 /// (`told`), or refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlacementOutcomes {
+    /// Items that were reserved.
     pub held: u64,
+    /// Items that a dry run returned without reserving them.
     pub told: u64,
     pub refused: u64,
 }

@@ -28,6 +28,7 @@ const TRIES_MAX: u32 = 100;
 /// The HA policy of one container VM. `promise` is its HA guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaPolicy {
+    /// The HA guarantee: exactly-one or at-least-one.
     pub promise: Promise,
     /// Whether the VM fails over. An auto-removed container does not: it ends when its host fails.
     pub fails_over: bool,

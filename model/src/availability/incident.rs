@@ -19,6 +19,7 @@ pub struct Incident {
     pub cluster: ClusterId,
     /// When the host was declared unresponsive, or reported a lost datastore.
     pub began: Timestamp,
+    /// The diagnosis of the incident.
     pub finding: Finding,
     pub found_at: Timestamp,
     pub evidence: Vec<Evidence>,
@@ -26,6 +27,7 @@ pub struct Incident {
     pub off: Option<Proof>,
     /// The latest fence. It covers all runs in the state [`RecoveryState::Fenced`].
     pub fence: Option<FenceNumber>,
+    /// The VMs affected by the incident.
     pub casualties: BTreeMap<ContainerId, AffectedVm>,
     /// When the host reconnected or was removed. For a lost datastore, when no run on the host
     /// depended on that datastore any longer.
@@ -97,6 +99,7 @@ pub struct AffectedVm {
     pub epoch: Epoch,
     /// Grace period for a clean stop. 0 powers the VM off immediately.
     pub grace_seconds: u32,
+    /// The VM's recovery state.
     pub fate: RecoveryState,
     /// When the VM entered its current recovery state.
     pub since: Timestamp,

@@ -68,7 +68,7 @@ const fn hold_name(hold: bool) -> &'static str {
     if hold { "hold" } else { "broken" }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Locks {
     pub fn tell(self, labels: &mut BTreeMap<String, String>, datastore: &str) {

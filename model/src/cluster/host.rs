@@ -185,7 +185,7 @@ pub struct DatastoreFacts {
     pub labels: BTreeMap<String, String>,
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl HostFacts {
     pub fn datastore_troubles(&self) -> impl Iterator<Item = (&str, DatastoreFault)> {

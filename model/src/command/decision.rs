@@ -31,10 +31,12 @@ pub struct Reserve {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReserveItem {
     pub id: ReservationId,
+    /// Index of the item's placement spec in [`Reserve::wishes`].
     pub wish: u32,
     /// The owner of the reservation. A `SYSTEM` command may reserve for any endpoint, and other
     /// commands only for their own endpoint.
     pub endpoint: EndpointId,
+    /// The host and datastores to reserve.
     pub place: Placement,
     /// Lifetime of the reservation, from the leader's timestamp. `None` holds it until it is
     /// released.

@@ -85,6 +85,7 @@ pub struct NewVolume {
     pub id: VolumeId,
     pub name: String,
     pub store: String,
+    /// The volume's storage location.
     pub place: VolumePlace,
     pub size: Bytes,
     pub options: BTreeMap<String, String>,

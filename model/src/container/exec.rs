@@ -87,6 +87,7 @@ pub struct ExecSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecState {
     pub spec: ExecSpec,
+    /// The status of the exec.
     pub standing: ExecStatus,
 }
 

@@ -131,7 +131,7 @@ impl FromStr for Subnet6 {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Subnet6 {
     pub fn whose(&self, address: Ipv6Addr) -> Option<Ipv4Addr> {

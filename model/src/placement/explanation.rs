@@ -50,6 +50,7 @@ impl Filter {
 /// Why one host does not fit a placement request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PlacementRefusal {
+    /// The host is unresponsive.
     Silent,
     Maintenance,
     OtherCluster,

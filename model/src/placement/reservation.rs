@@ -16,8 +16,10 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
     pub id: ReservationId,
+    /// The placement spec that was requested.
     pub wish: Arc<PlacementSpec>,
     pub gang: Option<GangId>,
+    /// The reserved host and datastores.
     pub place: Placement,
     /// The CPU and memory allocated on the host.
     pub charge: Resources,

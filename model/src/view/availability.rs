@@ -1,6 +1,6 @@
 //! A cluster's availability policy: failover, migration limits and balancing.
 
-use super::endpoint::said;
+use super::endpoint::explicit_null;
 use super::{MetaView, bounds};
 use crate::availability::{
     AvailabilityPolicy, BalancingGoal, BalancingMode, IsolationResponse, ShutdownPolicy,
@@ -122,7 +122,7 @@ pub struct AvailabilityPatch {
     #[schemars(range(min = 1, max = 1024))]
     pub migrations_per_cluster: Option<u32>,
     /// Bandwidth limit of each migration, in bytes per second. Null removes the limit.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<u64>", range(min = bounds::BANDWIDTH_MIN, max = bounds::BANDWIDTH_MAX))]
     pub migration_bandwidth_bytes: Option<Option<u64>>,
     /// Timeout of a migration.

@@ -175,22 +175,22 @@ pub struct DockerSettings {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaPatch {
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<u64>", range(min = 0, max = bounds::CPU_SUM_MAX))]
     pub cpu_millis: Option<Option<u64>>,
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<u64>", range(min = 0, max = bounds::SUM_MAX))]
     pub memory_bytes: Option<Option<u64>>,
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<u64>", range(min = 0, max = bounds::SUM_MAX))]
     pub disk_bytes: Option<Option<u64>>,
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<u32>", range(min = 0, max = bounds::COUNT_MAX))]
     pub container_vms: Option<Option<u32>>,
 }
 
 /// Distinguishes an explicit null from an absent field.
-pub(super) fn said<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+pub(super) fn explicit_null<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(deserializer).map(Some)

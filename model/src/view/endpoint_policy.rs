@@ -1,7 +1,7 @@
 //! The policy of an endpoint, its Docker address, and its forced deletion.
 
 use super::bounds;
-use super::endpoint::said;
+use super::endpoint::explicit_null;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +38,7 @@ pub struct EndpointPolicyPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<String>", length(max = 1024), inner(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME)))]
     pub clusters: Option<Vec<String>>,
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<String>", length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub default_cluster: Option<Option<String>>,
     /// Host ports to reserve for it, such as `8000-8099`. It can then publish no others.
@@ -58,19 +58,19 @@ pub struct EndpointPolicyPatch {
     )]
     pub registries: Option<Vec<String>>,
     /// Name or id of the datastore that receives its new images.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<String>", length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub image_store: Option<Option<String>>,
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<u32>", range(min = 0, max = bounds::COUNT_MAX))]
     pub max_images: Option<Option<u32>>,
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<u64>", range(min = 0, max = bounds::SUM_MAX))]
     pub max_image_bytes: Option<Option<u64>>,
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<u32>", range(min = 0, max = bounds::COUNT_MAX))]
     pub max_networks: Option<Option<u32>>,
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<u32>", range(min = 1, max = bounds::COUNT_MAX))]
     pub requests_per_second: Option<Option<u32>>,
 }

@@ -50,7 +50,7 @@ where
     let error = codec::decode::<T>(&[250], 1).expect_err("no enum has a variant 250");
     let message = error.source().expect("a cause").to_string();
     let count = format!("0 <= i < {}", variants.len());
-    assert!(message.contains(&count), "a variant has no bytes here: {message}");
+    assert!(message.contains(&count), "a variant has no golden bytes: {message}");
 }
 
 fn process() -> ProcessSpec {

@@ -83,6 +83,6 @@ mod tests {
         JsonFormat(1).write(&path, &content, true).unwrap();
         assert_eq!(read(1).unwrap(), Some(content));
         assert!(read(2).is_err());
-        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "no draft is left");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "no temporary file remains");
     }
 }

@@ -61,7 +61,7 @@ pub fn url(server: &SyslogServer) -> String {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl SyslogOptions {
     pub fn wrong(&self) -> Option<&str> {

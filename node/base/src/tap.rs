@@ -103,7 +103,7 @@ impl Trunk {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 pub use self::any_exists as is_any_there;
 

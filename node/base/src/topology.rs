@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(topology.nodes[1].processors, [2, 3, 6, 7]);
         assert_eq!(topology.nodes[0].memory, Bytes::mib(4));
         let bound: Vec<bool> = topology.nodes.iter().map(Node::can_bind).collect();
-        assert_eq!(bound, [true, true, false], "memory alone runs nothing");
+        assert_eq!(bound, [true, true, false], "a NUMA node without CPUs cannot be bound");
     }
 
     #[test]

@@ -45,6 +45,7 @@ pub struct LeaseRecord {
     pub counter: u64,
     /// Duration of the lease from the time of the write, in milliseconds.
     pub lease_ms: Millis,
+    /// The host's own view of its connectivity.
     pub standing: HostConnectivity,
     /// The fences that the keeper has fully applied, so that none of their runs remains. Newest
     /// first.

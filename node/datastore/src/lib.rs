@@ -327,7 +327,7 @@ fn io_error(options: &DatastoreOptions, what: &'static str, source: io::Error) -
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Datastore {
     pub fn throw_away(&self, directory: &Path) -> io::Result<Option<PathBuf>> {

@@ -54,6 +54,7 @@ pub struct DatastoreCheck {
     pub took: Duration,
     /// Capacity and free space in bytes, if the datastore is in [`DatastoreSurvey::facts`].
     pub space: Option<(u64, u64)>,
+    /// The fault detected on the datastore, if any.
     pub trouble: Option<DatastoreFault>,
 }
 
@@ -358,7 +359,7 @@ mod tests {
         let hung_probe = hang(&mut registrar, SLOW);
         let mut next_fault = || {
             let survey = registrar.survey();
-            assert_eq!(survey.facts.len(), 1, "what lies there can start");
+            assert_eq!(survey.facts.len(), 1, "VMs on a slow datastore can still start");
             survey.looks[0].trouble
         };
         let slow = Some(DatastoreFault::Slow);
@@ -386,7 +387,7 @@ mod tests {
         let survey = registrar.survey();
         assert!(survey.facts.is_empty());
         assert_eq!(survey.looks[0].trouble, Some(DatastoreFault::Gone));
-        assert_eq!(reader.borrow().len(), 1, "what runs there is served");
+        assert_eq!(reader.borrow().len(), 1, "VMs that run on the datastore are still served");
         drop(hung_probe);
         registrar.survey();
         assert_eq!(registrar.survey().facts.len(), 1);

@@ -178,7 +178,7 @@ async fn sparse_file_holes_are_read_as_zeros_in_all_formats() {
             .output()
             .unwrap();
         assert!(packed.status.success(), "{packed:?}");
-        assert!(packed.stdout.len() < whole.len() / 2, "{format:?}: it has no holes");
+        assert!(packed.stdout.len() < whole.len() / 2, "{format:?}: the archive is not sparse");
         let store = store();
         let image = store.load(&docker(&[packed.stdout])).await.unwrap();
         assert!(store.cat(image.id, "holey") == whole, "{format:?}");

@@ -406,7 +406,7 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Loader {
     pub async fn turn_to_bring(&self, datastore: DatastoreId, image: ImageId) -> BuildGuard {

@@ -143,11 +143,11 @@ async fn up_to_date_image_costs_one_head_request() {
     let other =
         TenantImageView { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..there.view() };
     there.pull_to(other, &registry, "1").await.unwrap();
-    assert_eq!(gets(), 2, "another endpoint has to fetch it");
+    assert_eq!(gets(), 2, "another endpoint must fetch the manifest itself");
     for (status, expected) in [(405, 3), (200, 4)] {
         registry.script("HEAD ", 1, status, None);
         assert_eq!(there.pull(&registry, "1").await.unwrap().0, first);
-        assert_eq!(gets(), expected, "HEAD tells no digest");
+        assert_eq!(gets(), expected, "a HEAD response without a digest causes a GET");
     }
     collect(&there.datastore, &BTreeSet::new(), Duration::ZERO).unwrap();
     assert_eq!(there.pull(&registry, "1").await.unwrap().0, first);

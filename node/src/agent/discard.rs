@@ -167,7 +167,7 @@ mod tests {
         let trash_path = discard(&datastore, CONTAINER).unwrap().expect("the directory existed");
         assert_eq!(discard(&datastore, CONTAINER).unwrap(), None);
         assert_eq!(fs::read(output::log_path(&trash_path, Epoch(1))).unwrap(), b"said");
-        assert_eq!(fs::read_dir(trash_path).unwrap().count(), 1, "nothing else is left");
+        assert_eq!(fs::read_dir(trash_path).unwrap().count(), 1, "only the log remains");
     }
 
     #[test]

@@ -321,7 +321,7 @@ mod tests {
 
     /// Opens an inspection and waits until its VM is running.
     async fn enter(node: &Stage) -> InspectionGuard {
-        let Ok(guard) = visit(node).await else { panic!("nobody may enter") };
+        let Ok(guard) = visit(node).await else { panic!("the inspection was refused") };
         let is_up = |phase: &VmPhase| matches!(phase, VmPhase::Running { .. });
         drop(guard.machine.phase().wait_for(is_up).await.unwrap());
         guard
@@ -384,7 +384,9 @@ mod tests {
         order.numa = vec![0, 1];
         let cpu_model = order.cpu_model.clone();
         let visit = InspectVm { container: container(1), datastore: order.image_datastore, order };
-        let Ok(guard) = node.visits().ask(visit).await.unwrap() else { panic!("it is shut") };
+        let Ok(guard) = node.visits().ask(visit).await.unwrap() else {
+            panic!("the inspection was refused")
+        };
         let memory = memory_class(EndpointDefaults::default().memory);
         let usual = TemplateKind { vcpus: 1, memory, cpu_model, network: NetworkBackend::User };
         assert_eq!(TemplateKind::of(&guard.machine.settings().plan()), Ok(usual));

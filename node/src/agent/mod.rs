@@ -79,6 +79,7 @@ pub struct AgentContext {
     pub datastores: ReachedReader,
     pub hypervisor: Arc<dyn Hypervisor>,
     pub networks: Networks,
+    /// Migration channels that wait for the stream thread to connect them.
     pub passages: MigrationChannels,
     pub vm_metrics: VmMetrics,
     pub metrics: NodeMetrics,

@@ -132,7 +132,7 @@ async fn late_client_can_read_output_of_removed_container() {
     let early = node.locator().ask(Locate(container(1))).await.flatten();
     assert!(
         early.is_none_or(|located| located.directory != original_directory),
-        "nothing is there now"
+        "the original directory has been moved away"
     );
     check(&mut node, &["discarded 1"]).await;
     node.assign(false, &[]).await;
@@ -183,7 +183,7 @@ async fn run_lost_with_host_is_reported_as_exited() {
     let run = node.run("exit 3");
     node.assign(true, &[(container(1), 1, run)]).await;
     let Fact::VmExited { exit, finished_at, .. } = node.fact().await else {
-        panic!("it was started, as far as anybody knows");
+        panic!("expected VmExited, because the run may have started");
     };
     assert_eq!(exit.code, 255);
     assert!(finished_at > Timestamp(0));
@@ -216,7 +216,7 @@ async fn start_on_unreachable_datastore_fails_with_reason() {
     let run = node.run("exit 0");
     node.assign(true, &[(container(1), 1, run)]).await;
     let Fact::VmStartFailed { exit, .. } = node.fact().await else {
-        panic!("it cannot start");
+        panic!("expected VmStartFailed");
     };
     assert!(exit.error.contains("cannot reach datastore"), "{}", exit.error);
 }
@@ -244,7 +244,9 @@ async fn roll_call_reports_runs_and_leaves_them_running() {
     node.lose_session().await;
     node.call_roll().await;
     for (number, epoch) in [(1, 1), (2, 4)] {
-        let Fact::VmFound(found) = node.fact().await else { panic!("what runs is told first") };
+        let Fact::VmFound(found) = node.fact().await else {
+            panic!("running VMs must be reported first")
+        };
         assert_eq!((found.container, found.epoch), (container(number), Epoch(epoch)));
         assert_eq!(found.datastore, machine.datastore.id);
         assert!(found.started_at.is_some());

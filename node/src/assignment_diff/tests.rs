@@ -174,7 +174,7 @@ impl Host {
                 let first = self.world.ever_started.insert((container, epoch));
                 assert!(first, "{container} started twice under {epoch}");
                 let later = |(id, e): &(ContainerId, Epoch)| *id == container && *e > epoch;
-                assert!(!self.world.ever_started.iter().any(later), "epoch went back");
+                assert!(!self.world.ever_started.iter().any(later), "the epoch decreased");
                 self.world.alive.insert(container, epoch);
                 self.world.frozen.remove(&container);
                 self.local.insert(container, LocalVm::Run { epoch, ending: StopSent::NotAsked });
@@ -192,7 +192,7 @@ impl Host {
             }
             DiffStep::Kill { container } => self.record_stop(container, StopSent::Killed),
             DiffStep::Discard { container, .. } => {
-                assert!(!self.world.alive.contains_key(&container), "discarded while it runs");
+                assert!(!self.world.alive.contains_key(&container), "a running VM was discarded");
                 self.world.gone.insert(container);
                 self.local.insert(container, LocalVm::Discarded { told: true });
             }
@@ -211,9 +211,9 @@ impl Host {
 
     fn record_stop(&mut self, container: ContainerId, stop: StopSent) {
         let Some(LocalVm::Run { ending, .. }) = self.local.get_mut(&container) else {
-            panic!("told a run to end that does not run");
+            panic!("a stop was ordered for a VM that is not running");
         };
-        assert_ne!(*ending, stop, "said twice");
+        assert_ne!(*ending, stop, "the same stop order was sent twice");
         *ending = stop;
     }
 
@@ -254,7 +254,10 @@ impl Host {
                     assert!(here == Some(&order.epoch) || (here.is_none() && reported), "{id:?}");
                     let frozen = self.world.frozen.contains(id);
                     let wanted = matches!(order.want, Want::Pause(_));
-                    assert!(here.is_none() || frozen == wanted, "{id:?} is frozen: {frozen}");
+                    assert!(
+                        here.is_none() || frozen == wanted,
+                        "{id:?} has the wrong pause state: frozen is {frozen}"
+                    );
                 }
                 Want::Stop { .. } => assert!(here.is_none() && reported, "{id:?} still runs"),
                 Want::Discard => assert!(here.is_none() && self.world.gone.contains(id)),
@@ -262,7 +265,7 @@ impl Host {
             }
         }
         for id in self.world.alive.keys() {
-            assert!(self.assignment.vms.contains_key(id), "{id:?} runs unwanted");
+            assert!(self.assignment.vms.contains_key(id), "{id:?} is running but not assigned");
         }
     }
 }

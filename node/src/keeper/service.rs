@@ -36,6 +36,7 @@ pub enum FromKeeper {
 /// The node's periodic message to the keeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHeartbeat {
+    /// The host's own view of its connectivity.
     pub standing: HostConnectivity,
     /// Lease duration set by the cell. `None` if the cell has never sent it.
     pub lease_seconds: Option<u32>,
@@ -54,6 +55,7 @@ pub struct KeeperStatus {
     /// Counts since the keeper started: runs frozen, runs killed and fences applied.
     pub freezes: u64,
     pub kills: u64,
+    /// Number of fences applied since the keeper started.
     pub obeyed: u64,
 }
 

@@ -223,7 +223,11 @@ async fn run_is_frozen_before_lease_expires_and_killed_on_fence() {
     assert!((exactly_one.has_pending_sigstop() || exactly_one.is_frozen()) && !other.is_frozen());
     witness.watch(&host, Some(fence(1, 600)));
     let seen = witness.wait_for(|seen| seen.fence == Some(NUMBER)).await;
-    assert_eq!((seen.lease, seen.obeyed), (LeaseStatus::Ended, false), "what it saw is kept");
+    assert_eq!(
+        (seen.lease, seen.obeyed),
+        (LeaseStatus::Ended, false),
+        "the witness keeps its earlier lease observation"
+    );
 
     host.mount();
     witness.wait_for(|seen| seen.obeyed).await;
@@ -393,7 +397,7 @@ async fn admitted_run_counts_as_launching_and_fenced_run_is_not_admitted() {
 
     let third = host.settings(3, "at-least-one");
     host.fence(&fence(3, 0));
-    assert!(admit(&third).await.is_err(), "no keeper has to have seen it");
+    assert!(admit(&third).await.is_err(), "a fence applies even before a keeper has seen it");
 }
 
 #[test]

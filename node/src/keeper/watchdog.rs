@@ -234,7 +234,10 @@ mod tests {
             fs::write(file, format!("{value}\n")).unwrap();
         };
         let read = |attribute| attribute_in(sys.path(), Path::new("watchdog"), attribute);
-        assert!(weakness_in(sys.path(), IPMI).is_some(), "its parameters are unknown");
+        assert!(
+            weakness_in(sys.path(), IPMI).is_some(),
+            "a watchdog with unknown parameters is weak"
+        );
         for (action, pretimeout, is_strong) in
             [("reset", "0", true), ("none", "0", false), ("reset", "5", false)]
         {
@@ -253,7 +256,7 @@ mod tests {
         let check = |left: Millis, disarms: bool| {
             let file = tempfile::NamedTempFile::new().unwrap();
             let watchdog = Watchdog::open(file.path()).unwrap();
-            assert!(!watchdog.is_strong, "a file takes no timeout");
+            assert!(!watchdog.is_strong, "a regular file does not support a watchdog timeout");
             watchdog.reset_at(since_boot_ms() + left);
             if disarms {
                 watchdog.disarm();

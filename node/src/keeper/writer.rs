@@ -70,10 +70,10 @@ pub(super) fn start(
                 // the lease is soon reported as gone.
                 match writer.datastore {
                     None => {
-                        tracing::info!(datastore, trouble = failure, "waiting for the datastore")
+                        tracing::info!(datastore, error = failure, "waiting for the datastore")
                     }
                     Some(_) => {
-                        tracing::error!(datastore, trouble = failure, "cannot renew the lease")
+                        tracing::error!(datastore, error = failure, "cannot renew the lease")
                     }
                 }
             }

@@ -125,7 +125,7 @@ fn placement_options_are_bounded_and_errors_name_the_option() {
         ("`cgroup_parent`", |o| o.cgroup_parent = "a".into()),
     ] {
         let error = refused(change);
-        assert!(error.contains(text), "{error} does not name {text}");
+        assert!(error.contains(text), "{error} does not mention {text}");
     }
 }
 

@@ -80,7 +80,7 @@ impl Readers {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Readers {
     pub fn need_from(&self, length: u64, max_lag: u64) -> u64 {
@@ -109,8 +109,16 @@ mod tests {
         assert_eq!(readers.oldest_needed_offset(100, 10), 20);
         slow.advance_to(30);
         assert_eq!(readers.oldest_needed_offset(100, 10), 30);
-        assert_eq!(readers.oldest_needed_offset(100, 10), 95, "it stopped, and is too far behind");
-        assert_eq!(readers.oldest_needed_offset(100, 70), 30, "it stopped, but there is room");
+        assert_eq!(
+            readers.oldest_needed_offset(100, 10),
+            95,
+            "a stalled reader that is too far behind is ignored"
+        );
+        assert_eq!(
+            readers.oldest_needed_offset(100, 70),
+            30,
+            "a stalled reader within the size limit still counts"
+        );
         drop(fast);
         drop(slow);
         assert_eq!(readers.oldest_needed_offset(100, 70), 100);

@@ -316,7 +316,11 @@ async fn trimmed_output_is_skipped_by_logs_and_untracked_readers() {
     let extent = trim(&log, 100_000, 100_000, &readers).unwrap();
     // Trimming keeps complete records, each a little over 1,000 bytes.
     assert!((98_900..=100_000).contains(&(extent.length - extent.begins)), "{extent:?}");
-    assert_eq!(trim(&log, 100_000, 100_000, &readers).unwrap(), extent, "once is enough");
+    assert_eq!(
+        trim(&log, 100_000, 100_000, &readers).unwrap(),
+        extent,
+        "a second trim changes nothing"
+    );
     let kept = logs(directory.path(), |_| {}).await;
     assert!(kept.starts_with("line 9") && kept.ends_with(&line(1000)), "{}", &kept[..10]);
     assert_eq!(next(&mut slow).await, Some(kept.split_inclusive('\n').next().unwrap().to_owned()));

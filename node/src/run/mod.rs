@@ -84,14 +84,14 @@ pub async fn run_with(
     .await;
     let saved_schedulers = known_schedulers(&settings.state_directory);
     // Use the configured schedulers until the cell has sent its own list.
-    let told = saved_schedulers
+    let schedulers_on_disk = saved_schedulers
         .as_ref()
         .map_or(&settings.schedulers, |saved_schedulers| &saved_schedulers.addresses);
-    let schedulers = watch::Sender::new(told.keys().copied().collect());
+    let schedulers = watch::Sender::new(schedulers_on_disk.keys().copied().collect());
     // Set up networking before spare VMs are started and before any VM is adopted.
     let networks = open_networks(&settings).await;
     networks.block_destinations(&settings.closed);
-    networks.block_schedulers(told);
+    networks.block_schedulers(schedulers_on_disk);
     networks.reserve([settings.stream_listen.port(), address.port()].into());
     actix_rt::spawn(networks.clone().run(metrics.clone()));
     let confiner = confiner(&settings, &metrics).await?;
@@ -179,8 +179,8 @@ pub async fn run_with(
     );
     let reports = Mailbox::new(&session, metrics.mailbox("session"));
     Mailbox::new(&agent, metrics.mailbox("agent")).ask(SetReportSink(reports)).await;
-    let told = Mailbox::new(&session, metrics.mailbox("session"));
-    actix_rt::spawn(keep_gathering(collector, told, networks, safeguards));
+    let session_mailbox = Mailbox::new(&session, metrics.mailbox("session"));
+    actix_rt::spawn(keep_gathering(collector, session_mailbox, networks, safeguards));
     let observations = Mailbox::new(&session, metrics.mailbox("session"));
     let (runs, fencing) = (Mailbox::new(&agent, metrics.mailbox("agent")), metrics.fencing);
     actix_rt::spawn(usage::run(contact.subscribe(), runs, observations.clone(), fencing.clone()));

@@ -128,7 +128,7 @@ impl GenerationCheck {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl GenerationCheck {
     pub fn told(&mut self) {

@@ -87,7 +87,7 @@ impl Outbox {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Outbox {
     pub fn keep(&mut self, last: u64) -> usize {

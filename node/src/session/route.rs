@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(order(&mut route), [1, 2, 3]);
         route.answered(2);
         assert_eq!(order(&mut route), [3, 1, 2]);
-        assert_eq!(order(&mut route), [3, 1, 2], "nobody answered");
+        assert_eq!(order(&mut route), [3, 1, 2], "the order is unchanged when no replica responds");
     }
 
     #[test]
@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(leader_hint.iter().map(|(replica, _)| *replica).collect::<Vec<_>>(), [3]);
         route.answered(3);
         route.redirected(Some(77));
-        assert_eq!(answer(&mut route).0, 2, "an unknown one is not dialled");
+        assert_eq!(answer(&mut route).0, 2, "an unknown replica is not dialled");
     }
 
     #[test]
@@ -233,6 +233,10 @@ mod tests {
         route.next_attempt();
         route.redirected(Some(2));
         let leader_hint = route.next_attempt().replicas;
-        assert_eq!((leader_hint.len(), leader_hint[0].0), (1, 2), "in the end they are believed");
+        assert_eq!(
+            (leader_hint.len(), leader_hint[0].0),
+            (1, 2),
+            "a repeated redirect is eventually followed"
+        );
     }
 }

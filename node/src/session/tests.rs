@@ -139,7 +139,7 @@ impl Fixture {
         link.hello(&link::hello()).await.ok()?;
         let first = link.receive().await.ok()??;
         let FromNode::Register { facts, .. } = first else {
-            panic!("the first message registers: {first:?}");
+            panic!("the first message must be Register: {first:?}");
         };
         Some((link, *facts))
     }
@@ -297,14 +297,16 @@ async fn assignments_are_applied_and_acknowledged_unless_outdated() {
             AgentOrders::Obey { assignment, first } => {
                 assert_eq!((assignment.as_ref(), first), (expected, is_first));
             }
-            AgentOrders::SessionLost | AgentOrders::AnswerRoll => panic!("the session stands"),
+            AgentOrders::SessionLost | AgentOrders::AnswerRoll => {
+                panic!("the session must stay open, without a roll call")
+            }
         }
     }
     link.send(&update(Some(&first), &assignment(9, &[]))).await.unwrap();
     assert!(matches!(next(&mut link).await, FromNode::WholeWanted { .. }));
     link.send(&update(None, &assignment(7, &[]))).await.unwrap();
     let FromNode::WholeWanted { reason } = next(&mut link).await else {
-        panic!("a leader that is behind is asked again");
+        panic!("an outdated assignment must trigger WholeWanted");
     };
     assert!(reason.contains('8'), "{reason}");
     link.send(&update(None, &assignment(9, &[]))).await.unwrap();
@@ -460,14 +462,21 @@ async fn restored_cell_gets_roll_call_answer_before_assignments_apply() {
     assert!(node.reports.post(Report(vec![Fact::RollAnswered])));
     assert!(matches!(next(&mut link).await, FromNode::Report(_)));
     link.send(&FromScheduler::ReportKept { last: 1 }).await.unwrap();
-    assert!(matches!(next(&mut link).await, FromNode::WholeWanted { .. }), "it was too early");
+    assert!(
+        matches!(next(&mut link).await, FromNode::WholeWanted { .. }),
+        "the assignment arrived before the roll call was answered"
+    );
     link.send(&full_assignment).await.unwrap();
     assert_eq!(next(&mut link).await, FromNode::Obeyed { generation: Generation(3) });
     drop(link);
     // A stale leader from before the restore.
     let (mut link, _) = fixture.accept_node(1).await;
     link.send(&welcome(Incarnation(0))).await.unwrap();
-    assert_eq!(link.receive::<FromNode>().await.unwrap_or(None), None, "the node leaves");
+    assert_eq!(
+        link.receive::<FromNode>().await.unwrap_or(None),
+        None,
+        "the node must close the connection"
+    );
 }
 
 #[actix_rt::test]
@@ -493,7 +502,11 @@ async fn lease_watch_ends_with_session_but_terms_persist() {
     while !matches!(message, FromNode::Sightings(_) | FromNode::Usage(_)) {
         message = next(&mut link).await;
     }
-    assert_eq!(message, FromNode::Sightings(vec![]), "nothing is told before a watch");
+    assert_eq!(
+        message,
+        FromNode::Sightings(vec![]),
+        "no observations are sent before a watch is requested"
+    );
     drop(link);
     let after = wait_for_contact(|contact| !contact.has_leader).await;
     assert_eq!(

@@ -71,6 +71,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(300);
 pub struct StreamContext {
     pub tls: Tls,
     pub agent: Mailbox<Locate>,
+    /// Mailbox for requests to access the files of a stopped container VM.
     pub visits: Mailbox<InspectVm>,
     /// A counter that increases whenever the result of [`Locate`] may have changed.
     pub changes: watch::Receiver<u64>,
@@ -87,6 +88,7 @@ pub struct StreamContext {
     /// Path of `qemu-img`.
     pub image_tool: PathBuf,
     pub backups: BackupStores,
+    /// Migration channels that wait for the stream thread to connect them.
     pub passages: MigrationChannels,
 }
 

@@ -228,7 +228,7 @@ async fn refusal_names_missing_container_epoch_datastore_or_stdin() {
     host.started().await;
     let refused = |answer| {
         let Some(FromNode::Refused(refusal)) = answer else {
-            panic!("refused was expected: {answer:?}");
+            panic!("expected Refused: {answer:?}");
         };
         refusal
     };
@@ -321,7 +321,7 @@ async fn resize_stats_and_signal_requests_reach_container() {
     kill.accepted().await;
     assert_eq!(kill.next().await, Some(FromNode::End));
     let Fact::VmExited { exit, .. } = host.node.fact().await else {
-        panic!("a killed process exits");
+        panic!("expected VmExited after the kill");
     };
     assert_eq!(exit.code, 137);
 }
@@ -371,7 +371,7 @@ async fn truncated_archive_fails_with_error_message() {
     let host = Host::new().await;
     let (_, end) = load(&host, &berth_node_images::testing::sample_archive()[..3000]).await;
     let FromNode::Failed(reason) = end else {
-        panic!("half an archive is no image: {end:?}");
+        panic!("a truncated archive must fail: {end:?}");
     };
     assert!(reason.contains("archive"), "{reason}");
 }
@@ -385,7 +385,7 @@ async fn registry_search_returns_results_up_to_limit() {
     let order = SearchOrder { registry, term, limit: 1, credentials: Credentials::default() };
     let mut client = host.ask(StreamRequest::SearchRegistry(order)).await;
     client.accepted().await;
-    let Some(FromNode::Found(found)) = client.next().await else { panic!("something is found") };
+    let Some(FromNode::Found(found)) = client.next().await else { panic!("expected Found") };
     assert_eq!((found.len(), &found[0].name[..]), (1, "box"));
     assert_eq!(client.next().await, Some(FromNode::End));
     fake_registry.stop().await;

@@ -89,7 +89,7 @@ impl Drop for DiskClaim {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl InspectionMarker {
     pub fn beat(&mut self) -> bool {
@@ -110,7 +110,7 @@ mod tests {
         assert!(claim.renew());
         assert!(marker.refresh());
         assert!(claim.renew());
-        assert!(!claim.renew(), "it said nothing since");
+        assert!(!claim.renew(), "the inspection has not refreshed its marker since the last call");
         drop(marker);
         assert!(!claim.renew());
         drop(claim);

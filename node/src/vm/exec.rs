@@ -27,6 +27,7 @@ const MESSAGES: usize = 2 * (OUTPUT_WINDOW / output_cost(0)) as usize;
 pub struct Exec {
     pub handle: ExecHandle,
     pub stdin: ExecStdin,
+    /// The guest agent's messages about this exec.
     pub heard: ExecEvents,
 }
 
@@ -317,7 +318,7 @@ impl ExecSinks {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl ExecHandle {
     pub fn standing(&self) -> ExecStatus {
@@ -362,7 +363,7 @@ mod tests {
         let receiving = async {
             for number in 0..10 {
                 if number == STDIN_WINDOW as usize / STDIN_DATA_MAX {
-                    assert!(sent.try_recv().is_err(), "more is sent than there is credit for");
+                    assert!(sent.try_recv().is_err(), "more data was sent than the credit allows");
                     credit.send_replace(2 * STDIN_WINDOW);
                 }
                 let request = sent.recv().await;

@@ -393,7 +393,7 @@ impl VmHandle {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl VmHandle {
     pub async fn tell(&self, fact: Fact) {

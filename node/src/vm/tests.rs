@@ -163,7 +163,7 @@ impl Fixture {
         };
         tokio::time::timeout(TIMEOUT, removed).await.expect("the run directory is removed in time");
         assert_eq!(self.hypervisor.running(), 0);
-        assert!(self.facts.try_recv().is_err(), "one terminal fact");
+        assert!(self.facts.try_recv().is_err(), "expected only one terminal fact");
         assert!(handle.readers().has_ended());
     }
 
@@ -482,11 +482,11 @@ async fn processes_stay_frozen_until_last_reader_finishes_or_signal_arrives() {
         handle.halted(async { assert!(halted()) }).await.unwrap();
         // The round trip ensures that the agent has processed all earlier messages.
         handle.sample().await.unwrap();
-        assert!(halted(), "another still reads");
+        assert!(halted(), "another reader is still active");
         handle.signal(15).await.unwrap();
         handle.await_frozen(false).await.unwrap();
         tokio::time::sleep(Duration::from_secs(60)).await;
-        assert!(!halted(), "nobody halts them again");
+        assert!(!halted(), "the processes must not be frozen again");
     };
     handle.halted(read).await.unwrap();
     handle.halted(async { assert!(halted()) }).await.unwrap();

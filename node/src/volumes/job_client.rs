@@ -61,7 +61,7 @@ impl JobClient {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl JobClient {
     pub async fn while_there<T>(

@@ -84,7 +84,7 @@ mod tests {
         let first = take().unwrap();
         assert!(take().is_none());
         first.end();
-        assert_eq!(entries(), 2, "its file stays with the volume");
+        assert_eq!(entries(), 2, "the lock file remains while the volume exists");
         let second = take().unwrap();
         fs::remove_dir(&disk.directory).unwrap();
         second.end();

@@ -107,7 +107,7 @@ impl CopyDirectory {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 pub use self::mark_arrived as has_arrived;
 

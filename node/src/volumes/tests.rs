@@ -62,14 +62,16 @@ async fn volume_written_under_higher_epoch_is_neither_mounted_nor_deleted() {
     let mut node = machine.node().await;
     let run = run(&node, &machine.volume(1, 8));
     node.assign(true, &[(container(1), 1, run)]).await;
-    let Fact::VmStartFailed { exit, .. } = node.fact().await else { panic!("it runs") };
+    let Fact::VmStartFailed { exit, .. } = node.fact().await else {
+        panic!("expected VmStartFailed")
+    };
     assert!(exit.error.contains("volume volume-1: the disk was written"), "{}", exit.error);
 
     let id = later[0].volume.id;
     let remove = |epoch| remove(&machine.datastore, "main", id, Epoch(epoch));
     assert!(remove(8).is_err());
     assert!(remove(9).unwrap().unwrap().join(DESCRIPTION_FILE).is_file());
-    assert_eq!(remove(9).unwrap(), None, "once is enough");
+    assert_eq!(remove(9).unwrap(), None, "a second removal has no effect");
 }
 
 #[test]

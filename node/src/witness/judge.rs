@@ -30,7 +30,9 @@ pub struct LeaseReading {
     /// A counter that changes with each renewal.
     pub counter: u64,
     pub lease_ms: Millis,
+    /// The host's own view of its connectivity.
     pub standing: HostConnectivity,
+    /// The fences that the host's keeper has fully applied.
     pub obeyed: Vec<FenceNumber>,
 }
 

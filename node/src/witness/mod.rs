@@ -171,7 +171,7 @@ impl Witness {
         if let Some(failure) = &result.error {
             self.metrics.witness_failures.inc();
             if lease.last_error.as_ref() != Some(failure) {
-                tracing::error!(%host, %datastore, trouble = failure, "cannot act as witness");
+                tracing::error!(%host, %datastore, error = failure, "cannot act as witness");
             }
         }
         lease.judge.read(result.started_at, result.ended_at, lease.written, result.reading);

@@ -119,13 +119,13 @@ impl Datapath {
     /// Sets the drivers. The first driver that has a VM serves it. Call it only once.
     pub fn set_drivers(&self, drivers: Vec<Arc<dyn Driver>>) {
         let first = self.drivers.set(drivers);
-        assert!(first.is_ok(), "a switch gets its drivers together");
+        assert!(first.is_ok(), "a switch's drivers are set only once");
     }
 
     /// Sets the uplinks that receive frames for external networks. Call it only once.
     pub fn set_uplinks(&self, uplinks: &Arc<Uplinks>) {
         let first = self.uplinks.set(Arc::downgrade(uplinks));
-        assert!(first.is_ok(), "a switch gets its uplinks together");
+        assert!(first.is_ok(), "a switch's uplinks are set only once");
     }
 
     pub fn fabric(&self) -> Arc<Fabric> {

@@ -51,10 +51,12 @@ pub struct Configuration {
 pub struct NetworkStateChange {
     pub since: Generation,
     pub generation: Generation,
+    /// Changed NIC sockets by socket id, with `None` for a removed socket.
     pub cables: Vec<(String, Option<NicSocketSpec>)>,
     pub directory: DirectoryUpdate,
     /// This field and the following fields are small, so every change carries them in full.
     pub closed: BTreeSet<IpAddr>,
+    /// The node's `guest_egress` setting.
     pub way_out: bool,
     pub own_ports: BTreeSet<u16>,
     pub closed_subnets: BTreeSet<Subnet>,

@@ -150,14 +150,16 @@ async fn acknowledged_state_survives_restart_and_skipped_generations_are_refused
     let directory = tempfile::tempdir().unwrap();
     let states = [state_with_vms(&[]), state_with_vms(&[2]), state_with_vms(&[2, 3])];
     for (generation, pair) in (1..).zip(states.windows(2)) {
-        let [before, now] = pair else { panic!("there are two") };
+        let [before, now] = pair else { panic!("expected a pair of states") };
         let running = Running::start(directory.path());
         let mut link = connect(directory.path()).await;
         let first_response: FromSwitch = link.ask(&ToSwitch::Tell).await.unwrap();
         if *before == NetworkState::default() {
             assert_eq!(first_response, FromSwitch::Holds(Generation(0)));
         } else {
-            let FromSwitch::Told(part) = first_response else { panic!("it tells what it holds") };
+            let FromSwitch::Told(part) = first_response else {
+                panic!("the switch must report its stored state")
+            };
             let mut held = NetworkState::default();
             held.change(*part);
             assert_eq!(held, *before);
@@ -193,7 +195,7 @@ async fn client_sends_desired_state_and_reports_state_in_use() {
     let client = actix_rt::spawn(client);
     let running = Running::start(directory.path());
     with_timeout(status.wait_for(|seen| seen.uses.is_some())).await.unwrap();
-    assert_eq!(metrics.switch_generation.get(), 0, "nobody wanted anything");
+    assert_eq!(metrics.switch_generation.get(), 0, "no state has been requested yet");
     for (generation, numbers) in [(1, vec![2]), (2, vec![2, 3])] {
         let state = Arc::new(state_with_vms(&numbers));
         want.send_replace(Some(Arc::clone(&state)));
@@ -242,8 +244,8 @@ async fn client_polls_switch_until_lease_is_granted() {
         }
     };
     tokio::select! {
-        () = client => panic!("the node attends to its switch"),
-        () = switch => panic!("the node holds its link"),
+        () = client => panic!("the switch client exited"),
+        () = switch => panic!("the node closed its link to the switch"),
         leased = with_timeout(leased) => assert_eq!(leased, Ok((address(2), lease))),
     }
 }
@@ -277,7 +279,7 @@ async fn nic_socket_accepts_frames_only_from_its_own_vm() {
     one.send_to(4).await;
     assert_eq!(third.receive().await, one.frame_to(4));
     let FromSwitch::Kept { counts, .. } = link.ask(&ToSwitch::Count).await.unwrap() else {
-        panic!("it counts");
+        panic!("expected a response with counters");
     };
     assert_eq!((counts.frames["cable"], counts.dropped["unplugged"]), (1, 1));
     running.stop().await;
@@ -296,7 +298,7 @@ async fn stalled_vm_loses_only_its_own_frames() {
     one.send_to(4).await;
     assert_eq!(third.receive().await, one.frame_to(4));
     let FromSwitch::Kept { counts, .. } = link.ask(&ToSwitch::Count).await.unwrap() else {
-        panic!("it counts");
+        panic!("expected a response with counters");
     };
     assert!(counts.dropped["full"] > 0, "{counts:?}");
     running.stop().await;
@@ -345,7 +347,9 @@ async fn trust_levels_are_enforced_at_both_ends() {
     let counts = with_timeout(async {
         loop {
             let answer = link.ask(&ToSwitch::Count).await.unwrap();
-            let FromSwitch::Kept { counts, .. } = answer else { panic!("it counts") };
+            let FromSwitch::Kept { counts, .. } = answer else {
+                panic!("expected a response with counters")
+            };
             if counts.dropped["trust"] == 2 {
                 return counts;
             }

@@ -72,7 +72,7 @@ fn sparse_files_from_gnu_tar_are_read_in_all_formats() {
             .output()
             .unwrap();
         assert!(output.status.success(), "{output:?}");
-        assert!(output.stdout.len() < 1_000_000, "{format:?} has no holes");
+        assert!(output.stdout.len() < 1_000_000, "the {format:?} archive is not sparse");
         let all = read_all(&output.stdout).unwrap();
         assert_eq!(all[0].0.path, b"holes", "{format:?}");
         assert_eq!(all[0].0.size, 3_000_000, "{format:?}");
@@ -100,15 +100,15 @@ fn truncation_inside_entry_is_an_error() {
     let entries = read_all(&original).unwrap();
     for cut in 1..original.len() - 1024 {
         if let Ok(read) = read_all(&original[..cut]) {
-            assert!(read.len() < entries.len() && entries.starts_with(&read), "cut at {cut}");
+            assert!(read.len() < entries.len() && entries.starts_with(&read), "truncated at {cut}");
             let padding = &original[cut..cut.next_multiple_of(512)];
-            assert!(padding.iter().all(|byte| *byte == 0), "cut at {cut}");
+            assert!(padding.iter().all(|byte| *byte == 0), "truncated at {cut}");
         }
     }
     for (entry, data) in &entries {
         let header = entry.offset as usize - 512;
         for cut in header + 1..entry.offset as usize + data.len() {
-            assert!(read_all(&original[..cut]).is_err(), "cut at {cut}");
+            assert!(read_all(&original[..cut]).is_err(), "truncated at {cut}");
         }
     }
 }

@@ -62,7 +62,11 @@ fn checksum_of_signed_bytes_is_accepted() {
 fn name_prefix_depends_on_header_format() {
     let with = |fields: &[(usize, &[u8])]| path(&[member(b"name", b'0', fields, b"")]);
     assert_eq!(with(&[USTAR, (345, b"dir")]), "dir/name");
-    assert_eq!(with(&[(257, b"ustar\0"), (345, b"dir")]), "dir/name", "without a version");
+    assert_eq!(
+        with(&[(257, b"ustar\0"), (345, b"dir")]),
+        "dir/name",
+        "ustar magic without a version"
+    );
     assert_eq!(with(&[(345, b"junk")]), "name", "v7");
     assert_eq!(with(&[GNU, (345, b"14000000000\x0014000000000")]), "name", "GNU times");
     assert_eq!(with(&[GNU, (345, b"dir")]), "dir/name", "Go before 1.8");

@@ -74,7 +74,7 @@ async fn clones_have_own_boot_id_entropy_mac_and_clock() {
         let guest_time: u64 = output.pop().unwrap().parse().unwrap();
         assert!(
             (started..=now()).contains(&guest_time),
-            "its clock says {guest_time} between {started} and now"
+            "guest time {guest_time} is not between {started} and now"
         );
         assert_eq!(output.pop().unwrap(), "guest");
         outputs.push(output);
@@ -102,7 +102,11 @@ async fn clone_has_own_disk_and_survives_node_restart() {
     read_until(&mut reader, OutputStream::Stdout, "again\n").await;
     assert_eq!(host.ended(&handle).await.code, 4);
     let second = host.settings(2, &["cat", "/file"]);
-    assert_eq!(host.output_of(&second).await, ["here", "again", "kept"], "what both runs said");
+    assert_eq!(
+        host.output_of(&second).await,
+        ["here", "again", "kept"],
+        "expected the output of both runs"
+    );
     host.hypervisor.close().await;
 }
 
@@ -171,7 +175,10 @@ async fn second_template_kind_gets_clones_when_pool_is_full() {
         host.output_of(&settings).await;
         wait_for_spares(&host.hypervisor).await;
     }
-    assert!(host.has_metric_line("berth_node_vm_boots_total{boot=\"cold\"} 0"), "the first waited");
+    assert!(
+        host.has_metric_line("berth_node_vm_boots_total{boot=\"cold\"} 0"),
+        "the first VM must wait for its template instead of cold booting"
+    );
     assert_eq!(spares(host.root.path()).len(), 2);
     host.hypervisor.close().await;
 }
@@ -236,7 +243,7 @@ async fn spares_of_killed_node_are_stopped_on_restart() {
     let host = host().await;
     let left = spares(host.root.path());
     assert!(left.len() == 2 && left.iter().all(is_alive), "{left:?}");
-    assert!(left.iter().all(has_normal_priority), "they waited for no one to make way for");
+    assert!(left.iter().all(has_normal_priority), "idle spares must have normal priority");
     // Leak the hypervisor without closing or dropping it, as if the node had been killed.
     std::mem::forget(host.hypervisor.clone());
     let options = QemuOptions::new(from_environment("BERTH_ASSETS"), host.root.path().into());

@@ -195,7 +195,11 @@ async fn check_isolation(host: &mut Host, shared: &str, write_errno: i32) {
     let hijacked = Hijacked::attach(pid);
     let refused = Some(libc::EPERM);
     let (not_found, read) = (Some(libc::ENOENT), libc::O_RDONLY);
-    assert_eq!(hijacked.open(Path::new("/etc/resolv.conf"), read), Some(0), "calls work");
+    assert_eq!(
+        hijacked.open(Path::new("/etc/resolv.conf"), read),
+        Some(0),
+        "injected system calls work"
+    );
     for hidden in [
         "/etc/passwd".into(),
         "/proc/self/root".into(),
@@ -229,7 +233,7 @@ async fn check_isolation(host: &mut Host, shared: &str, write_errno: i32) {
     let anywhere = libc::AT_FDCWD as u64;
     assert_eq!(hijacked.call(libc::SYS_open_by_handle_at, [anywhere, number, 0, 0]), refused);
     hijacked.detach();
-    assert!(handles[0].sample().await.is_ok(), "it goes on as if nothing had been");
+    assert!(handles[0].sample().await.is_ok(), "the VM keeps working after the detach");
 
     // A hypervisor that executes a program or mounts a file system is killed.
     let calls = [libc::SYS_execve, libc::SYS_mount];

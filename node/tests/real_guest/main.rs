@@ -179,7 +179,7 @@ impl Host {
         let ended = phase.wait_for(|phase| *phase == vm::VmPhase::Ended);
         tokio::time::timeout(TIMEOUT, ended).await.expect("the VM ends in time").unwrap();
         let run_directory = &handle.settings().run_directory;
-        assert!(!run_directory.exists(), "a run directory is left");
+        assert!(!run_directory.exists(), "the run directory was not removed");
         exit
     }
 }
@@ -268,7 +268,7 @@ async fn read_until(reader: &mut Reader, stream: OutputStream, wanted: &str) {
         }
     };
     let wait = tokio::time::timeout(TIMEOUT, reading).await;
-    wait.unwrap_or_else(|_| panic!("`{wanted}` was not said on {stream:?}"));
+    wait.unwrap_or_else(|_| panic!("`{wanted}` did not appear on {stream:?}"));
 }
 
 async fn full_output(settings: &VmSettings) -> String {
@@ -319,7 +319,7 @@ async fn container_vm_serves_streams_and_survives_node_restart() {
 
     let output = full_output(&settings).await;
     let kernel = output.lines().find_map(|line| line.strip_prefix("kernel ")).unwrap();
-    assert_ne!(kernel, host_kernel(), "a guest has a kernel of its own");
+    assert_ne!(kernel, host_kernel(), "the guest must run its own kernel");
     assert!(output.ends_with("got before\ngot after\neof\nstopped\n"), "{output}");
     let metrics = berth_metrics::exposition::text(&host.registry).unwrap();
     assert!(metrics.contains("berth_node_vm_start_seconds_count{phase=\"total\"} 1"), "{metrics}");

@@ -156,7 +156,7 @@ async fn relay([source, target]: &mut [ChannelEnd; 2], stop_at: impl Fn(&Handove
     tokio::select! {
         () = one_way(&mut source.receiver, &target.sender) => {}
         () = one_way(&mut target.receiver, &source.sender) => {}
-        () = tokio::time::sleep(TIMEOUT) => panic!("the migration does not end"),
+        () = tokio::time::sleep(TIMEOUT) => panic!("the migration timed out"),
     }
 }
 

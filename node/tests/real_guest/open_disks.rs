@@ -130,7 +130,7 @@ async fn check_backups(host: &mut Host) {
         let mut export = writer.handle.with_frozen(volume, work).await.unwrap();
         writer.write_and_wait().await;
         let count = update(&mut copy, &mut *export).await;
-        assert_eq!(count == 16, base.is_none(), "{count} pieces are read for {name}");
+        assert_eq!(count == 16, base.is_none(), "{count} chunks were read for {name}");
         copies.push((name, copy.clone()));
         open.hide(&[]).await.unwrap();
         writer.write_and_wait().await;
@@ -150,7 +150,10 @@ async fn check_backups(host: &mut Host) {
     open.close().await;
     assert!(copy == content(&disk, None));
     for (name, copy) in copies {
-        assert!(copy == content(&disk, Some(name)), "backup {name} is not what the disk held");
+        assert!(
+            copy == content(&disk, Some(name)),
+            "backup {name} differs from the disk's content"
+        );
     }
 
     let open = host.hypervisor.open(&disk).await.unwrap();
@@ -262,7 +265,7 @@ async fn vm_keeps_running_after_mirror_is_completed_or_cancelled() {
         open.halt().await.unwrap();
         open.end_mirror(with_copy).await.unwrap();
         open.end_mirror(with_copy).await.unwrap();
-        assert!(open.halt().await.is_err(), "there is no copy any more");
+        assert!(open.halt().await.is_err(), "the mirror has already ended");
         writer.write_and_wait().await;
     }
     // The VM has released the old disk.

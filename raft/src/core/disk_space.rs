@@ -53,7 +53,7 @@ mod tests {
         assert!(!reports.is_short(&voters, now));
         reports.record_report(2, true, now);
         reports.record_report(4, true, now);
-        assert!(!reports.is_short(&voters, now), "a stranger's disk says nothing");
+        assert!(!reports.is_short(&voters, now), "a non-voter's disk report is ignored");
         reports.record_report(3, true, now);
         assert!(reports.is_short(&voters, now));
         assert!(!reports.is_short(&voters, now + 2 * REPORT_TTL));

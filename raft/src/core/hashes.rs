@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(
             compare_with_majority(&[(1, 8), (2, 7), (4, 7)], &[2]),
             HashComparison::Same,
-            "4 has no vote"
+            "replica 4 is not a voter"
         );
     }
 

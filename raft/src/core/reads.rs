@@ -235,7 +235,7 @@ mod tests {
             let due = asked.iter().find(|(at, _)| at + delay_ticks == *tick);
             due.is_some_and(|(_, context)| !reads.confirmed(context, 5, 9).is_empty())
         });
-        assert!(answered.is_some(), "no request was given the time");
+        assert!(answered.is_some(), "every read request timed out before its response");
         // The timeout has grown, so the first attempt now succeeds.
         reads.submit(read(2));
         let context = reads.start_request().unwrap();

@@ -247,7 +247,7 @@ fn old_entries_for_follower_are_read_in_background() {
     assert_eq!(to_send(&storage, 2, 5), None);
     assert_eq!(to_send(&storage, 2, 5), None);
     let fetch = storage.fetches.take().unwrap();
-    assert!(storage.fetches.take().is_none(), "it is read once");
+    assert!(storage.fetches.take().is_none(), "the entries are fetched only once");
     storage.fetches.put(fetch.read(&*log));
     assert_eq!(to_send(&storage, 2, 5), Some(vec![1; 3]));
     assert_eq!(to_send(&storage, 4, 5), Some(vec![1]));

@@ -53,7 +53,7 @@ fn version_one_encoding_is_stable() {
 fn added_replica_is_learner_until_caught_up() {
     let learning = changed(&initial_members(3), ADD);
     assert_eq!((ids(&learning.voters), ids(&learning.learners)), (vec![1, 2, 3], vec![4]));
-    assert_eq!(learning.next_step(|_| false), None, "it is behind");
+    assert_eq!(learning.next_step(|_| false), None, "a lagging learner is not promoted");
     let voting = learning.next_step(|id| id == 4).unwrap();
     assert_eq!((ids(&voting.voters), ids(&voting.learners)), (vec![1, 2, 3, 4], vec![]));
     assert_eq!(voting.next_step(|_| true), None);

@@ -270,6 +270,9 @@ mod tests {
         std::os::unix::fs::symlink("/dev/full", &full).unwrap();
         let (_, outcome) = transfer(&tls, &full, 9, &[frame(b"half"), frame(b" way")]).await;
         assert!(matches!(outcome, Err(PeerError::File(_))), "{outcome:?}");
-        assert!(full.symlink_metadata().is_err(), "what a full disk did not take is in the way");
+        assert!(
+            full.symlink_metadata().is_err(),
+            "the partial file must be removed when the disk is full"
+        );
     }
 }

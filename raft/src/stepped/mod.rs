@@ -424,7 +424,7 @@ impl<M: StateMachine> Stepped<M> {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl<M: StateMachine> Stepped<M> {
     pub fn letters(&mut self) -> Vec<(ReplicaId, SteppedPacket)> {

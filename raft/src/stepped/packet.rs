@@ -64,7 +64,7 @@ impl SteppedPacket {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl SteppedPacket {
     pub fn may_stray(&self) -> bool {

@@ -38,7 +38,7 @@ async fn sole_survivor_rebootstraps_with_all_stored_state() {
     assert_eq!(group.read(survivor).await, expected);
     group.crash(survivor).await;
     group.start(survivor).await;
-    assert_eq!(group.read(survivor).await, expected, "and it lasts");
+    assert_eq!(group.read(survivor).await, expected, "the recovered state survives a restart");
 }
 
 #[tokio::test]
@@ -63,7 +63,7 @@ async fn bootstrap_from_state_requires_empty_directory() {
     assert_eq!(
         readded,
         Err(MembershipRefusal::Reused { used: 2, free: 3 }.into()),
-        "its disk may be the old one"
+        "a used ID is refused, because the replica may have its old disk"
     );
 }
 

@@ -45,13 +45,16 @@ async fn lagging_follower_catches_up_under_steady_load() {
         let leader_applied = group.handle(leader).status().borrow().applied;
         group.wait(lagging, |status| status.applied >= leader_applied).await;
     }
-    assert!(group.probes[&lagging].restored.load(Ordering::SeqCst), "it came by snapshot");
+    assert!(
+        group.probes[&lagging].restored.load(Ordering::SeqCst),
+        "the follower must catch up from a snapshot"
+    );
     let applied_meanwhile = group.handle(leader).status().borrow().applied - before;
     stop.store(true, Ordering::SeqCst);
     let mut accepted = 500;
     while let Some(one) = load.join_next().await {
         accepted += one.unwrap();
     }
-    assert!(applied_meanwhile > 0, "the leader stood still meanwhile");
+    assert!(applied_meanwhile > 0, "the leader applied nothing during the catch-up");
     assert_eq!(group.read(lagging).await.len(), accepted);
 }

@@ -54,7 +54,7 @@ async fn acknowledged_commands_survive_crash_of_all_replicas() {
     let first = group.read(1).await;
     let distinct: BTreeSet<String> = first.iter().cloned().collect();
     assert_eq!(distinct.len(), first.len(), "a command was applied twice");
-    assert!(acknowledged.is_subset(&distinct), "an acknowledged command is gone");
+    assert!(acknowledged.is_subset(&distinct), "an acknowledged command was lost");
     assert_eq!(first, group.read(2).await);
     assert_eq!(first, group.read(3).await);
 }
@@ -75,15 +75,21 @@ async fn lagging_follower_receives_snapshot_and_restarts_from_snapshot() {
     }
     let snapshots = group.directory.path().join(format!("replica-{leader}/snapshots"));
     let snapshot_count = || std::fs::read_dir(&snapshots).unwrap().count();
-    assert!(snapshot_count() >= 1, "the leader made a snapshot");
+    assert!(snapshot_count() >= 1, "the leader must have taken a snapshot");
     group.start(lagging).await;
     let all = group.read(lagging).await;
     assert_eq!(all.len(), 151);
-    assert!(group.probes[&lagging].restored.load(Ordering::SeqCst), "it came by snapshot");
+    assert!(
+        group.probes[&lagging].restored.load(Ordering::SeqCst),
+        "the follower must catch up from a snapshot"
+    );
     group.propose(lagging, "after").await;
     group.crash(lagging).await;
     group.start(lagging).await;
-    assert!(group.probes[&lagging].restored.load(Ordering::SeqCst), "it starts from it too");
+    assert!(
+        group.probes[&lagging].restored.load(Ordering::SeqCst),
+        "the follower must restore the snapshot after a restart too"
+    );
     assert_eq!(group.read(lagging).await.len(), 152);
     assert!(snapshot_count() <= 2, "older snapshots are removed");
 }

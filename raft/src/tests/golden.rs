@@ -43,7 +43,7 @@ fn check<T: Serialize + DeserializeOwned + Debug>(variants: &[T], expected: &Exp
     let refused = codec::decode::<T>(&[250], 1).unwrap_err();
     let error_text = refused.source().unwrap().to_string();
     let count = format!("0 <= i < {}", variants.len());
-    assert!(error_text.contains(&count), "a variant has no bytes here: {error_text}");
+    assert!(error_text.contains(&count), "a variant has no golden bytes: {error_text}");
 }
 
 fn blob() -> Blob {

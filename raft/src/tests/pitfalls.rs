@@ -120,7 +120,7 @@ fn leader_without_followers_limits_uncommitted_bytes() {
         accepted += 1;
         assert!(accepted <= 65, "{accepted} MiB are uncommitted");
     }
-    assert!(accepted >= 63, "refused after {accepted} MiB already");
+    assert!(accepted >= 63, "refused after only {accepted} MiB");
 }
 
 /// A lease-based read would be stale here, because a paused loop counts no ticks.
@@ -245,7 +245,7 @@ async fn interrupted_snapshot_transfer_is_retried() {
     };
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !is_transfer_started() {
-        assert!(Instant::now() < deadline, "no snapshot comes");
+        assert!(Instant::now() < deadline, "the snapshot transfer did not start");
         tokio::task::yield_now().await;
     }
     group.crash(lagging).await;

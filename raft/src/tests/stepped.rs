@@ -98,7 +98,7 @@ impl SteppedGroup {
             }
             self.turn();
         }
-        panic!("it does not come to pass");
+        panic!("the condition was never met");
     }
 
     /// Runs one turn on each replica, then performs its writes and delivers its packets, subject to

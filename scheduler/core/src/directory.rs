@@ -370,12 +370,16 @@ mod tests {
         cell.run(1, 1);
         assert_eq!(concerned(&cell), 1);
         cell.apply(CommandBody::StartContainer { id: vm_id(2) }).unwrap();
-        assert_eq!(concerned(&cell), 3, "a new port may give the cluster other peers");
+        assert_eq!(concerned(&cell), 3, "a new port may change the peers of the cluster's hosts");
         let host =
             berth_model::command::Decision::Host { host: host_id(2), epoch: berth_model::Epoch(1) };
         cell.place(2, host).unwrap();
         assert_eq!(concerned(&cell), 3);
         cell.host(4, switched(4, facts(4, "main", &[100])));
-        assert_eq!(concerned(&cell), 5, "guests reach it at none of its addresses");
+        assert_eq!(
+            concerned(&cell),
+            5,
+            "all hosts must block guest access to the new host's addresses"
+        );
     }
 }

@@ -63,7 +63,7 @@ impl Liveness {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Liveness {
     pub fn heard(&mut self, host: HostId) {

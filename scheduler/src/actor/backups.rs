@@ -231,7 +231,7 @@ mod tests {
             let file = File::open(options.directory.join(backup.name)).unwrap();
             assert_eq!(backup::read(file).unwrap().fleet.state_hash(), fleet.state_hash());
         }
-        assert_eq!(fs::read_dir(&options.directory).unwrap().count(), 2, "nothing else is left");
+        assert_eq!(fs::read_dir(&options.directory).unwrap().count(), 2, "no other files remain");
 
         // A backup from a replica whose clock is two days ahead must not delay new backups.
         let ahead = schedule::name(cell, Timestamp(1_700_006_400_000 + 48 * HOUR), 6);

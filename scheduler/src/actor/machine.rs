@@ -60,6 +60,7 @@ pub struct PublishedState {
     /// The applied index. Every log entry up to this index is included in the published fleet or
     /// had no effect.
     pub applied: watch::Receiver<u64>,
+    /// This replica's leadership state.
     pub reign: watch::Receiver<Leadership>,
     /// The cell's certificate revocations, which rarely change.
     pub revoked: watch::Receiver<Arc<Revocations>>,

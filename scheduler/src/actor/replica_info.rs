@@ -96,7 +96,7 @@ mod tests {
         assert_eq!(
             advertise(1, address, &cell.fleet),
             None,
-            "an older replica could not decode it"
+            "an older replica could not decode the command"
         );
         cell.raise_level(FeatureLevel::API_ADDRESSES);
         let body = advertise(1, address, &cell.fleet).unwrap();
@@ -129,7 +129,7 @@ mod tests {
         let moved = ReplicaInfo { newest, nodes: nodes_of(9), certified_at };
         assert!(
             next_command(1, moved, &cell.fleet, vec![1, 2], false).is_some(),
-            "its address changed"
+            "the replica's address changed"
         );
         let removal = CommandBody::ReplicaLeft { replica: 2 };
         assert_eq!(next_command(1, one, &cell.fleet, vec![1, 3], false), None);

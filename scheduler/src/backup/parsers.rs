@@ -9,7 +9,7 @@ use berth_fuzz::Fuzz;
 fn backup_records_are_rejected_or_restore_the_same_fleet() {
     let cell = cell();
     let pieces: Vec<Vec<u8>> = write(&cell.fleet).unwrap().collect();
-    let [first, middle @ .., last] = &pieces[..] else { panic!("no whole backup") };
+    let [first, middle @ .., last] = &pieces[..] else { panic!("the backup is incomplete") };
     let payload = |record: &[u8]| record[12..].to_vec();
     let first = payload(&first[MAGIC.len()..]);
     // The first input byte selects the record to replace: 0 for the header, otherwise the end

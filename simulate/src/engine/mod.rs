@@ -83,6 +83,7 @@ impl CpuSpent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeldPlacement {
     pub id: ReservationId,
+    /// The reserved host and datastores.
     pub place: Placement,
 }
 

@@ -348,7 +348,7 @@ fn size(words: &[&str]) -> Option<Size> {
     })
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Event {
     pub fn is_of(&self, name: &str) -> bool {

@@ -41,6 +41,7 @@ pub struct History<K, V> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<V> {
     pub span: Span,
+    /// The operation's action on the register.
     pub deed: RegisterAction<V>,
 }
 

@@ -19,7 +19,7 @@ fn check(timed_actions: &[TimedAction]) -> Result<(), HistoryError<&'static str,
 fn violation(timed_actions: &[TimedAction]) -> RegisterAction<u32> {
     match check(timed_actions) {
         Err(HistoryError::Violation(violation)) => violation.answer.deed,
-        other => panic!("a broken history was taken for {other:?}"),
+        other => panic!("expected a violation for an invalid history, got {other:?}"),
     }
 }
 

@@ -288,7 +288,7 @@ impl ChurnResults {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl ChurnResults {
     pub fn tell(&self, report: &mut BenchReport, case: &str) {

@@ -33,7 +33,7 @@ pub enum Fault {
         time: Micros,
     },
     /// Messages between replicas are lost, duplicated and delayed.
-    Weather {
+    LossyNetwork {
         lost: u32,
         doubled: u32,
         slow: Micros,
@@ -50,7 +50,7 @@ pub enum Fault {
         time: Micros,
     },
     /// Ends a `FullDisk` fault.
-    Room {
+    FreeDisk {
         replica: u64,
     },
     /// A replica's next write fails and leaves undefined content.
@@ -66,24 +66,24 @@ pub enum Fault {
     /// Tests that acknowledged entries are on the leader's disk. First, follower `away` is isolated
     /// and the leader's disk is slowed. Then the leader loses power, and follower `other` is
     /// isolated instead.
-    Ambush {
+    UnsyncedLeader {
         leader: u64,
         away: u64,
         other: u64,
     },
-    /// The second phase of `Ambush`.
-    Sprung {
+    /// The second phase of `UnsyncedLeader`.
+    UnsyncedLeaderCrash {
         leader: u64,
         other: u64,
     },
     /// The leader is suspended until it has been replaced. Hosts reconnect to it just before it
     /// resumes.
-    Relapse {
+    StaleLeader {
         leader: u64,
         time: Micros,
     },
     /// A host drops its session and connects to `replica`.
-    Astray {
+    Reconnect {
         host: usize,
         replica: u64,
     },
@@ -115,7 +115,7 @@ pub enum Fault {
     /// An operator changes a policy, a quota or a rule; see `changes`.
     Reconfigure,
     /// A host's capacity or labels change.
-    Refit {
+    ChangeHost {
         host: usize,
     },
     /// A host's node process restarts.
@@ -139,16 +139,16 @@ pub enum Fault {
         time: Micros,
     },
     /// A host sends false reports for `time`.
-    Liar {
+    FalseReports {
         host: usize,
         time: Micros,
     },
-    /// Ends a host's `SlowHost` and `Liar` faults.
-    HostWell {
+    /// Ends a host's `SlowHost` and `FalseReports` faults.
+    HostRecovered {
         host: usize,
     },
     /// Restores all links between replicas.
-    Mend,
+    RestoreLinks,
 }
 
 /// The kind of a fault, without its parameters.
@@ -159,25 +159,25 @@ enum Kind {
     Pause,
     Cut,
     Isolate,
-    Weather,
+    LossyNetwork,
     SlowDisk,
     FullDisk,
     BadWrite,
     ClockJump,
-    Ambush,
-    Relapse,
+    UnsyncedLeader,
+    StaleLeader,
     Transfer,
     ChangeGroup,
     DiskLoss,
     EmptyDisk,
     Maintenance,
     Reconfigure,
-    Refit,
+    ChangeHost,
     NodeRestart,
     HostPowerLoss,
     Unplug,
     SlowHost,
-    Liar,
+    FalseReports,
 }
 
 /// The relative weight of each kind of fault.
@@ -187,25 +187,25 @@ const KINDS: [(Kind, u64); 24] = [
     (Kind::Pause, 8),
     (Kind::Cut, 8),
     (Kind::Isolate, 8),
-    (Kind::Weather, 8),
+    (Kind::LossyNetwork, 8),
     (Kind::SlowDisk, 8),
     (Kind::FullDisk, 4),
     (Kind::BadWrite, 3),
     (Kind::ClockJump, 3),
-    (Kind::Ambush, 3),
-    (Kind::Relapse, 3),
+    (Kind::UnsyncedLeader, 3),
+    (Kind::StaleLeader, 3),
     (Kind::Transfer, 5),
     (Kind::ChangeGroup, 12),
     (Kind::DiskLoss, 3),
     (Kind::EmptyDisk, 3),
     (Kind::Maintenance, 5),
     (Kind::Reconfigure, 8),
-    (Kind::Refit, 3),
+    (Kind::ChangeHost, 3),
     (Kind::NodeRestart, 6),
     (Kind::HostPowerLoss, 4),
     (Kind::Unplug, 8),
     (Kind::SlowHost, 4),
-    (Kind::Liar, 6),
+    (Kind::FalseReports, 6),
 ];
 
 /// The fault generator of one run.
@@ -255,7 +255,7 @@ impl Faults {
             Kind::Pause => Fault::Pause { replica, time },
             Kind::Cut => Fault::Cut { from: replica, to: other, time },
             Kind::Isolate => Fault::Isolate { replica, time },
-            Kind::Weather => Fault::Weather {
+            Kind::LossyNetwork => Fault::LossyNetwork {
                 lost: rng.within(0..200) as u32,
                 doubled: rng.within(0..200) as u32,
                 slow: rng.within(0..200 * MILLISECOND),
@@ -277,17 +277,17 @@ impl Faults {
                 };
                 Fault::ClockJump { replica, off_ms }
             }
-            Kind::Ambush => {
+            Kind::UnsyncedLeader => {
                 let leader = targets.leader.unwrap_or(replica);
                 let mut others = targets.replicas.iter().copied().filter(|id| *id != leader);
                 let (away, other) = (others.next().unwrap_or(1), others.next().unwrap_or(1));
                 let (away, other) =
                     if time.is_multiple_of(2) { (away, other) } else { (other, away) };
-                Fault::Ambush { leader, away, other }
+                Fault::UnsyncedLeader { leader, away, other }
             }
-            Kind::Relapse => {
+            Kind::StaleLeader => {
                 let leader = targets.leader.unwrap_or(replica);
-                Fault::Relapse { leader, time: rng.within(3 * SECOND..8 * SECOND) }
+                Fault::StaleLeader { leader, time: rng.within(3 * SECOND..8 * SECOND) }
             }
             Kind::Transfer => Fault::Transfer { to: replica },
             Kind::ChangeGroup => Fault::ChangeGroup,
@@ -295,7 +295,7 @@ impl Faults {
             Kind::EmptyDisk => Fault::EmptyDisk { replica, away: other },
             Kind::Maintenance => Fault::Maintenance { host, maintenance: rng.permille(500) },
             Kind::Reconfigure => Fault::Reconfigure,
-            Kind::Refit => Fault::Refit { host },
+            Kind::ChangeHost => Fault::ChangeHost { host },
             Kind::NodeRestart => Fault::NodeRestart { host },
             Kind::HostPowerLoss => Fault::HostPowerLoss { host },
             Kind::Unplug => Fault::Unplug { host },
@@ -303,7 +303,7 @@ impl Faults {
                 let slow = MILLISECOND << rng.within(5..13);
                 Fault::SlowHost { host, slow, time: 3 * time }
             }
-            Kind::Liar => Fault::Liar { host, time: 3 * time },
+            Kind::FalseReports => Fault::FalseReports { host, time: 3 * time },
         }
     }
 }

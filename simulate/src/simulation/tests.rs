@@ -76,7 +76,7 @@ fn simulations_exercise_all_volume_and_network_commands() {
             return;
         }
     }
-    panic!("no simulation did these: {wanted:?}");
+    panic!("no simulation covered these cases: {wanted:?}");
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn panic_is_reported_as_failed_run() {
     struct PanickingWriter;
     impl std::io::Write for PanickingWriter {
         fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
-            panic!("a rock takes no ink")
+            panic!("injected writer panic")
         }
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
@@ -150,7 +150,7 @@ fn simulated_cells_pass_every_seed() {
     print_uncaptured(&format!(
         "{seeds} seeds, {pace:.0} a minute, {millions:.0} million steps an hour"
     ));
-    assert!(seeds >= 128, "simulations take too long to mean anything");
+    assert!(seeds >= 128, "too few seeds ran within the time limit");
 }
 
 fn first_failure(seeds: std::ops::Range<u64>) -> Option<SimulationReport> {

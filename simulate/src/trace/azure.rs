@@ -114,7 +114,9 @@ mod tests {
     #[test]
     fn generated_azure_trace_round_trips() {
         let written = generated::azure(1);
-        let Trace::Azure(azure) = written.source.read().unwrap() else { panic!("another kind") };
+        let Trace::Azure(azure) = written.source.read().unwrap() else {
+            panic!("expected an Azure trace")
+        };
         assert_eq!(azure.requests.len(), 200);
         assert_eq!(azure.requests, written.records.requests);
         for lives in [None, Some(0), Some(550)] {

@@ -128,7 +128,9 @@ mod tests {
     #[test]
     fn generated_huawei_trace_round_trips() {
         let written = generated::huawei(1);
-        let Trace::Huawei(huawei) = written.source.read().unwrap() else { panic!("another kind") };
+        let Trace::Huawei(huawei) = written.source.read().unwrap() else {
+            panic!("expected a Huawei trace")
+        };
         assert_eq!((huawei.hosts.len(), huawei.requests.len()), (60, 200));
         assert_eq!(huawei.hosts, written.records.hosts);
         assert_eq!(huawei.requests, written.records.requests);

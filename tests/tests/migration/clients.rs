@@ -50,7 +50,7 @@ impl Reader {
     }
 
     pub fn await_line(&self, line: &str) {
-        wait::until(TIMEOUT, &format!("the container says `{line}`"), || {
+        wait::until(TIMEOUT, &format!("the container prints `{line}`"), || {
             let text = fs::read_to_string(&self.file).map_err(|error| error.to_string())?;
             if text.lines().any(|output_line| output_line == line) { Ok(()) } else { Err(text) }
         });
@@ -92,7 +92,7 @@ impl Echo {
     pub fn await_more(&self) {
         let length = || fs::metadata(&self.files[0]).expect("a file").len();
         let before = length();
-        wait::until(TIMEOUT, "the exec says more", || {
+        wait::until(TIMEOUT, "the exec writes more output", || {
             if length() > before { Ok(()) } else { Err(self.last_stderr_line()) }
         });
     }
@@ -138,7 +138,7 @@ impl Terminal {
         };
         assert_eq!(inspect()["Running"], true);
         post(&format!("{}/resize?h=33&w=101", self.url), &json!({}));
-        wait::until(TIMEOUT, "it sees its size and ends", || match inspect() {
+        wait::until(TIMEOUT, "the exec sees the new terminal size and exits", || match inspect() {
             view if view["ExitCode"] == 9 => Ok(()),
             view => Err(view.to_string()),
         });
@@ -198,7 +198,7 @@ pub fn start_upload(docker: &Docker, container: &str) -> Child {
     let archive = File::open(Cell::image_archive("redis")).expect("an archive");
     let input = client.stdin.as_mut().expect("stdin is piped");
     std::io::copy(&mut archive.take(1 << 20), input).expect("docker cp accepts the data");
-    wait::until(TIMEOUT, "the copy has begun", || {
+    wait::until(TIMEOUT, "the copy has started", || {
         let listing = docker.ok(&["exec", container, "ls", "-A", "/copied"]);
         if listing.is_empty() { Err("nothing is there".to_owned()) } else { Ok(()) }
     });

@@ -41,7 +41,7 @@ fn compare_containers(user: &User<'_>) -> Result<(), String> {
         array(&docker).iter().filter(|it| it["State"] != "removing").cloned().collect();
     let vms = existing(user, "/container-vms")?;
     let own = user.tenant.expect("a tenant").name;
-    assert!(vms.iter().all(|vm| vm["endpoint"] == own), "{own} sees those of others: {vms:?}");
+    assert!(vms.iter().all(|vm| vm["endpoint"] == own), "{own} sees other tenants' VMs: {vms:?}");
     let listed = user.cli("get container-vms -o json")?;
     if let Some(vm) = vms.iter().find(|vm| !listed.contains(text(&vm["id"]))) {
         return Err(format!("the command line does not list {vm}"));
@@ -102,7 +102,7 @@ pub fn delete_everything(user: &mut User<'_>) {
 }
 
 pub fn await_nothing_left(operator: &User<'_>) {
-    wait::until(TIMEOUT, "no object and no allocation is left", || {
+    wait::until(TIMEOUT, "no objects or allocations remain", || {
         for path in ["/container-vms", "/placements", "/rules", "/volumes", "/images"] {
             same(operator.list(path)?, Vec::new())?;
         }
@@ -123,7 +123,7 @@ pub fn await_nothing_left(operator: &User<'_>) {
     });
     leftovers::await_none(operator.cell);
     let description = operator.cell.description();
-    wait::until(TIMEOUT, "no image and no run directory is left", || {
+    wait::until(TIMEOUT, "no images or run directories remain", || {
         let stores =
             array(&description["datastores"]).iter().map(|it| Path::new(text(&it["path"])));
         let runs = array(&description["hosts"]).iter().map(|it| Path::new(text(&it["run"])));
@@ -185,5 +185,5 @@ fn array(value: &Value) -> &[Value] {
 }
 
 fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_else(|| panic!("{value} is no string"))
+    value.as_str().unwrap_or_else(|| panic!("{value} is not a string"))
 }

@@ -36,7 +36,7 @@ fn released_metrics_and_labels_still_exist() {
     };
     let released = list::released(KIND);
     // Some series appear with a process's first periodic sample.
-    let served = wait::until(Duration::from_secs(30), "every released metric is there", || {
+    let served = wait::until(Duration::from_secs(30), "every released metric is exported", || {
         let served = served(&targets);
         list::check(&released, |item| is_present(&served, item)).map(|()| served)
     });

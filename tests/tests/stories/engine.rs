@@ -76,7 +76,11 @@ fn check_kernel_options(docker: &Docker) {
 
     claim("an unknown sysctl is refused, and the error names it");
     let outcome = docker.run(&["run", "--rm", "--sysctl", "net.no.such=1", "busybox", "true"]);
-    assert_eq!(outcome.code, Some(127), "the client takes the text for a missing program");
+    assert_eq!(
+        outcome.code,
+        Some(127),
+        "the client interprets the error text as a missing program"
+    );
     assert!(outcome.stderr.contains("net.no.such"), "{outcome:?}");
 }
 
@@ -85,14 +89,17 @@ fn check_init(docker: &Docker) {
     let script = "trap 'exit 7' USR1; (sleep 0.1 &); echo set; while :; do sleep 0.2; done";
     let run = ["run", "-d", "--init", "--stop-signal", "USR1", "--name", "init", "busybox"];
     docker.ok(&[&run[..], &["sh", "-c", script]].concat());
-    wait::until(Duration::from_secs(30), "its trap is set", || {
+    wait::until(Duration::from_secs(30), "the container has installed its trap", || {
         let logs = docker.ok(&["logs", "init"]);
         if logs == "set" { Ok(()) } else { Err(logs) }
     });
-    wait::until(Duration::from_secs(30), "nothing is left unreaped", || {
+    wait::until(Duration::from_secs(30), "no zombie processes remain", || {
         let states = docker.ok(&["top", "init", "-o", "pid,stat,args"]);
         let zombie = states.lines().any(|line| line.split_whitespace().nth(1) == Some("Z"));
-        assert!(states.contains("/sbin/docker-init -- sh -c"), "process 1 has a name: {states}");
+        assert!(
+            states.contains("/sbin/docker-init -- sh -c"),
+            "process 1 must be docker-init: {states}"
+        );
         if zombie { Err(states) } else { Ok(()) }
     });
     docker.ok(&["stop", "init"]);
@@ -130,7 +137,7 @@ fn check_health(docker: &Docker) {
         docker.ok(&["inspect", "-f", "{{range .State.Health.Log}}{{.Output}}{{end}}", "well"]);
     assert!(log.contains("looked"), "{log}");
     // The node learns the health status before the fleet does.
-    wait::until(Duration::from_secs(60), "docker ps finds it healthy", || {
+    wait::until(Duration::from_secs(60), "docker ps lists the container as healthy", || {
         let listed = docker.ok(&["ps", "--filter", "health=healthy"]);
         if listed.contains("(healthy)") { Ok(()) } else { Err(listed) }
     });
@@ -163,7 +170,7 @@ fn check_restart_policies(docker: &Docker, cell: &Cell) {
     let leader = cell.leader();
     cell.kill_scheduler(leader);
     let other = cell.docker(leader % 3 + 1);
-    wait::until(Duration::from_secs(120), "it runs again", || {
+    wait::until(Duration::from_secs(120), "the container is running again", || {
         let state = other.run(&["inspect", "-f", "{{.RestartCount}} {{.State.Status}}", "back"]);
         if state.stdout.trim() == "1 running" { Ok(()) } else { Err(format!("{state:?}")) }
     });
@@ -183,7 +190,7 @@ fn check_restart_policies(docker: &Docker, cell: &Cell) {
         "-c",
         "echo run; exit 3",
     ]);
-    wait::until(Duration::from_secs(120), "it was tried three times", || {
+    wait::until(Duration::from_secs(120), "the container has been started three times", || {
         let state = docker.ok(&["inspect", "-f", "{{.RestartCount}} {{.State.Status}}", "fails"]);
         if state == "2 exited" { Ok(()) } else { Err(state) }
     });

@@ -70,7 +70,7 @@ pub fn trust_levels(cell: &Cell) {
         if level == "open" {
             assert_eq!(shell::ask_over(connect, "hostname"), level);
         } else {
-            assert!(connect().is_err(), "the outside reaches {address}");
+            assert!(connect().is_err(), "an external host can reach {address}");
         }
     }
 }

@@ -46,7 +46,7 @@ pub fn story(cell: &Cell) {
 
     claim("the pod's images and containers survive a restart");
     docker.ok(&["restart", "shop"]);
-    wait::until(Duration::from_secs(300), "the engine answers", || {
+    wait::until(Duration::from_secs(300), "the pod's Docker Engine responds", || {
         let listed = run("docker", "--context shop ps -aq");
         if listed.stdout.lines().count() == 2 { Ok(()) } else { Err(listed.stderr) }
     });

@@ -24,7 +24,7 @@ pub fn story(cell: &Cell) {
     claim("execs are killed when the container stops");
     let exec = docker.command(&["exec", "other", "sleep", "1000"]);
     let exec = piped(exec).spawn().expect("the `docker` client is on PATH");
-    wait::until(Duration::from_secs(30), "it runs", || {
+    wait::until(Duration::from_secs(30), "the exec's process is running", || {
         let top = docker.ok(&["top", "other", "-o", "args"]);
         if top.contains("sleep 1000") { Ok(()) } else { Err(top) }
     });
@@ -52,7 +52,7 @@ fn check_exec(docker: &Docker, other: &Docker) {
     let input: Vec<u8> = (0..50_000).flat_map(|i| format!("line {i}\n").into_bytes()).collect();
     let outcome = other.run_with_input(&["exec", "-i", "box", "cat"], Some(&input));
     assert_eq!(outcome.code, Some(0), "{}", outcome.stderr);
-    assert!(outcome.stdout.as_bytes() == input, "cat gives back what it got");
+    assert!(outcome.stdout.as_bytes() == input, "cat must echo its input unchanged");
 
     claim("an exec gets extra capabilities only with --privileged");
     let capabilities = |more: &[&str]| {
@@ -78,7 +78,7 @@ fn check_exec(docker: &Docker, other: &Docker) {
 
     claim("docker exec -d runs the process in the background");
     assert_eq!(docker.ok(&["exec", "-d", "box", "sh", "-c", "echo made > /made"]), "");
-    wait::until(Duration::from_secs(30), "it has done its work", || {
+    wait::until(Duration::from_secs(30), "the detached exec has written its file", || {
         let outcome = docker.run(&["exec", "box", "cat", "/made"]);
         if outcome.stdout == "made\n" { Ok(()) } else { Err(format!("{outcome:?}")) }
     });
@@ -175,7 +175,7 @@ fn check_top_and_stats(docker: &Docker) {
 fn check_pause_and_rename(docker: &Docker) {
     claim("docker pause freezes the processes, unpause resumes them, and rename works");
     docker.ok(&["exec", "-d", "box", "sh", "-c", "while :; do date +%s%N > /beat; done"]);
-    wait::until(Duration::from_secs(30), "it beats", || {
+    wait::until(Duration::from_secs(30), "the heartbeat file is written", || {
         let outcome = docker.run(&["exec", "box", "cat", "/beat"]);
         if outcome.stdout.len() > 10 { Ok(()) } else { Err(format!("{outcome:?}")) }
     });
@@ -183,12 +183,12 @@ fn check_pause_and_rename(docker: &Docker) {
     docker.ok(&["pause", "box"]);
     assert!(docker.ok(&["ps", "--format", "{{.Status}}"]).ends_with("(Paused)"));
     let paused_beat = beat();
-    assert_eq!(beat(), paused_beat, "a halted process writes nothing");
+    assert_eq!(beat(), paused_beat, "a paused process writes nothing");
     let refused = docker.run(&["exec", "box", "true"]);
     assert!(refused.stderr.contains("is paused, unpause the container before exec"), "{refused:?}");
     assert!(docker.run(&["pause", "box"]).stderr.contains("is already paused"));
     docker.ok(&["unpause", "box"]);
-    wait::until(Duration::from_secs(30), "it beats again", || {
+    wait::until(Duration::from_secs(30), "the heartbeat file is updated again", || {
         if beat() == paused_beat { Err("the same beat".to_owned()) } else { Ok(()) }
     });
     docker.ok(&["rename", "box", "other"]);

@@ -95,7 +95,7 @@ impl Wire {
                 return;
             }
         }
-        panic!("the two ends never come to rest");
+        panic!("the two ends never become idle");
     }
 }
 
@@ -155,7 +155,11 @@ fn full_window_blocks_sender_until_peer_pops() {
         sent += 1;
     }
     wire.settle();
-    assert_eq!(wire.guest.send(&[1; 1000]), Err(Full::Window), "delivered, but nobody took them");
+    assert_eq!(
+        wire.guest.send(&[1; 1000]),
+        Err(Full::Window),
+        "delivered but unread messages still fill the window"
+    );
     assert_eq!(drain(&mut wire.host).len(), sent);
     wire.settle();
     wire.guest.send(&[1; 1000]).unwrap();

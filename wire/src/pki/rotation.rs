@@ -134,7 +134,10 @@ mod tests {
         scheduler.certify(&last);
         node.trust(&last);
         assert!(can_connect(&node, &scheduler).await);
-        assert!(!can_connect(&stale_node, &scheduler).await, "a certificate of the old authority");
+        assert!(
+            !can_connect(&stale_node, &scheduler).await,
+            "a certificate from the old CA must be rejected"
+        );
     }
 
     #[test]

@@ -65,7 +65,7 @@ fn corruption_is_a_permanent_error() {
     let mut reader = RecordReader::starting_at(0);
     reader.push(&encoded);
     assert!(reader.next().unwrap().is_some());
-    assert_eq!(reader.next().unwrap(), None, "it might be a repeated write");
+    assert_eq!(reader.next().unwrap(), None, "the corrupt bytes could still be a repeated write");
     let error = reader.last().unwrap_err();
     assert_eq!(error, RecordError { offset: 35, damage: Damage::NoMagic });
     assert_eq!(error.to_string(), "output log is damaged at byte 35: no record begins there");

@@ -309,7 +309,11 @@ async fn revocation_closes_open_links_and_rejects_new_handshakes() {
     let receive_task = tokio::spawn(async move { at_scheduler.receive::<u8>().await });
     other.revoke([("node/h2".to_owned(), u64::MAX), ("node/h1".to_owned(), old - 1)].into());
     at_node.send(&1_u8).await.unwrap();
-    assert_eq!(receive_task.await.unwrap().unwrap(), Some(1), "neither concerns it");
+    assert_eq!(
+        receive_task.await.unwrap().unwrap(),
+        Some(1),
+        "neither revocation applies to this link"
+    );
 
     let (client_result, server_result) =
         connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
@@ -322,7 +326,7 @@ async fn revocation_closes_open_links_and_rejects_new_handshakes() {
         connect_pair(&node, Role::Scheduler, &scheduler, &[Role::Node]).await;
     assert!(client_result.is_err() && matches!(server_result, Err(LinkError::Handshake(_))));
     let (client_result, _) = connect_pair(&scheduler, Role::Node, &node, &[Role::Scheduler]).await;
-    assert!(client_result.is_err(), "nor where it is dialled");
+    assert!(client_result.is_err(), "a revoked peer is also rejected on outgoing connections");
 
     let renewed = loop {
         let renewed = pki.tls(Role::Node, "h1");

@@ -108,7 +108,7 @@ impl Pin {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Trust {
     pub fn anybody() -> Result<Self, rustls::Error> {

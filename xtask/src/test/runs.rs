@@ -171,10 +171,10 @@ mod tests {
                 Work::Seeds | Work::AgentCases | Work::Console | Work::DocTests => continue,
             };
             for test in runner.list(tests).unwrap() {
-                assert!(missing.remove(&test), "{test} runs again in the part {}", part.name);
+                assert!(missing.remove(&test), "{test} runs a second time in part {}", part.name);
             }
         }
-        assert!(missing.is_empty(), "these never run: {missing:?}");
+        assert!(missing.is_empty(), "these tests never run: {missing:?}");
     }
 
     #[test]

@@ -27,7 +27,7 @@ fn host_of(cell: &Cell) -> Option<HostId> {
 #[test]
 fn idle_volume_job_runs_on_any_qualifying_host() {
     let mut cell = Cell::new(3);
-    assert_eq!(current_order(&cell), None, "nothing goes on");
+    assert_eq!(current_order(&cell), None, "no job is running");
     cell.start_job(snapshot());
     for host in [1, 2, 3].map(host_id) {
         let order = order(&cell.fleet, cell.volume(), Some(host)).unwrap();
@@ -41,10 +41,18 @@ fn idle_volume_job_runs_on_any_qualifying_host() {
     cell.done();
 
     cell.start_job(back_up());
-    assert_eq!(host_of(&cell), Some(host_id(3)), "the one that has the store");
+    assert_eq!(
+        host_of(&cell),
+        Some(host_id(3)),
+        "the backup runs on the host with the backup store"
+    );
     cell.done();
     cell.start_job(VolumeWork::Move { to: store_id(101) });
-    assert_eq!(host_of(&cell), Some(host_id(1)), "the one that reaches both");
+    assert_eq!(
+        host_of(&cell),
+        Some(host_id(1)),
+        "the move runs on the host that reaches both datastores"
+    );
     cell.done();
     // The files left by a move may be on a datastore whose hosts cannot reach the volume's current
     // datastore.
@@ -81,7 +89,7 @@ fn volume_with_readers_allows_backup_but_not_snapshot() {
     let order = current_order(&cell).unwrap();
     assert_eq!((order.host, order.holder), (host_id(2), None));
     cell.wait_with_volume(2, false);
-    assert_eq!(current_order(&cell), None, "one more reader starts");
+    assert_eq!(current_order(&cell), None, "the job waits while another reader is starting");
 }
 
 #[test]
@@ -93,7 +101,7 @@ fn backup_verification_and_removal_ignore_attached_vms() {
     assert_eq!((order.host, order.holder, order.epoch), (host_id(2), None, Epoch(0)));
     cell.done();
     cell.start_job(verify("other"));
-    assert_eq!(current_order(&cell), None, "no host has it");
+    assert_eq!(current_order(&cell), None, "no host has the backup store");
     cell.report_job(JobState::Failed { why: String::new() });
     let (store, backup) = ("vault".to_owned(), "data-1/a".to_owned());
     cell.start_job(VolumeWork::DropBackup { store, backup });
@@ -114,7 +122,7 @@ fn cancelled_job_ends_without_destination_or_backup_store() {
     cell.start_job(VolumeWork::Move { to: store_id(102) });
     assert!(needs_slot(&current_order(&cell).unwrap()));
     cell.apply(CommandBody::HostSilent { host: host_id(2) });
-    assert_eq!(current_order(&cell), None, "no host reaches both");
+    assert_eq!(current_order(&cell), None, "no host reaches both datastores");
     cell.report_job(JobState::Cancelled);
     assert_eq!(host_of(&cell), Some(host_id(1)));
 }

@@ -42,7 +42,7 @@ fn check_after(cell: &Cell, attempts: &LastAttempts, later: u64) -> Vec<(VolumeI
         let (VolumeWork::Snapshot { name, keep: 2 } | VolumeWork::BackUp { name, keep: 2, .. }) =
             work
         else {
-            panic!("{id} is to be kept twice")
+            panic!("volume {id} has two jobs due")
         };
         assert_eq!(series(&name), Some(schedule.as_str()));
         (id, schedule)
@@ -67,7 +67,7 @@ fn selected_idle_volume_is_due_after_interval() {
     let ((id, _), work) = due(&cell.fleet, &LastAttempts::new(), Timestamp(cell.time)).remove(0);
     let VolumeWork::Snapshot { name, .. } = work.clone() else { panic!("a snapshot") };
     cell.apply(CommandBody::StartVolumeJob { id, work: Box::new(work) });
-    assert!(check(&cell, HOUR).is_empty(), "it goes on");
+    assert!(check(&cell, HOUR).is_empty(), "the previous job is still running");
 
     let since = cell.volume().job.as_ref().unwrap().since;
     let snapshots = Some(vec![VolumeSnapshot { name, taken_at: since }]);
@@ -119,7 +119,7 @@ fn unsuccessful_attempt_does_not_block_other_schedules() {
     let mut attempts = LastAttempts::from([(key("a"), Timestamp(cell.time))]);
     assert_eq!(check_after(&cell, &attempts, 1), [key("b")]);
     attempts.insert(key("b"), Timestamp(cell.time + 1));
-    assert!(check_after(&cell, &attempts, 2).is_empty(), "both have a pause");
+    assert!(check_after(&cell, &attempts, 2).is_empty(), "both schedules are in their retry delay");
     assert_eq!(check_after(&cell, &attempts, AFTER_FAILURE_MS + 1), [key("a")]);
 }
 
@@ -130,7 +130,10 @@ fn job_is_not_started_without_capable_host() {
     cell.run(1, 1);
     hourly(&mut cell, "a", "db", None);
     hourly(&mut cell, "b", "db", Some("other"));
-    assert!(check(&cell, 0).is_empty(), "a reader has it, and no host has the store");
+    assert!(
+        check(&cell, 0).is_empty(),
+        "a reader holds the volume, and no host has the backup store"
+    );
     assert_eq!(overdue(&cell.fleet, Timestamp(cell.time + 2 * HOUR)), 1);
     hourly(&mut cell, "c", "db", Some("vault"));
     assert_eq!(check(&cell, 0), [(volume_id(1), "c".to_owned())]);

@@ -209,7 +209,9 @@ mod tests {
                 ("tag", "web/{{.ID}}"),
             ],
         );
-        let LogDriver::Syslog(syslog) = driver.unwrap() else { panic!("another driver") };
+        let LogDriver::Syslog(syslog) = driver.unwrap() else {
+            panic!("expected the syslog driver")
+        };
         assert_eq!(syslog.server, SyslogServer::Tcp("10.0.0.1:514".to_owned()));
         assert_eq!((syslog.facility, syslog.tag.as_str()), (19, "web/070707070707"));
         let server = |address| match check("syslog", &[("syslog-address", address)]) {

@@ -530,7 +530,7 @@ pub mod tests {
         assert_eq!((&state["Status"], &state["ExitCode"]), (&json!("created"), &json!(127)));
         assert_eq!(state["FinishedAt"], time::NEVER);
         vm.ended_before = Some(Timestamp(1_700_000_001_000));
-        assert_eq!(status(&vm), "exited", "an earlier one did");
+        assert_eq!(status(&vm), "exited", "an earlier run started and exited");
     }
 
     #[test]

@@ -405,7 +405,7 @@ fn extra_host(line: &str) -> Result<(String, String), Invalid> {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl CreateRequest {
     pub fn wanted(&self) -> Result<ContainerOptions, Invalid> {

@@ -127,7 +127,7 @@ fn cpu(sample: &Sample) -> Value {
     rendered
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 pub use self::empty_stats as nothing;
 

@@ -29,13 +29,13 @@ fn body_fields_and_table_rows_match_one_to_one() {
             "/networks/create" => field_paths::<models::NetworkCreateRequest>(),
             "/networks/{id}/connect" => field_paths::<models::NetworkConnectRequest>(),
             "/networks/{id}/disconnect" => field_paths::<models::NetworkDisconnectRequest>(),
-            other => panic!("name the request type of {other} here"),
+            other => panic!("add the request type of {other} to this match"),
         };
         // The rows stop at the map of port bindings, which is honoured as a whole.
         fields.retain(|field| !field.starts_with("HostConfig.PortBindings{}"));
         fields.retain(|field| !ADDED_LATER.contains(&field.as_str()));
         let rows: BTreeSet<String> = table.iter().map(|row| row.0.to_owned()).collect();
-        assert_eq!(rows.len(), table.len(), "{path}: a row stands twice");
+        assert_eq!(rows.len(), table.len(), "{path}: duplicate row");
         let missing: Vec<_> = fields.difference(&rows).collect();
         let extra_rows: Vec<_> =
             rows.difference(&fields).filter(|row| !REMOVED_LATER.contains(&row.as_str())).collect();
@@ -62,11 +62,11 @@ fn every_within_row_has_a_refused_parent() {
     for Field(path, rule) in CONTAINER_CREATE {
         if matches!(rule, Rule::Within) {
             let has_refused_parent = CONTAINER_CREATE.iter().any(|Field(parent, rule)| {
-                path.starts_with(&format!("{parent}."))
-                    || path.starts_with(&format!("{parent}[]."))
-                        && !matches!(rule, Rule::Honoured | Rule::Within)
+                (path.starts_with(&format!("{parent}."))
+                    || path.starts_with(&format!("{parent}[].")))
+                    && !matches!(rule, Rule::Honoured | Rule::Within)
             });
-            assert!(has_refused_parent, "{path} is part of nothing that is refused");
+            assert!(has_refused_parent, "{path} has no refused parent field");
         }
     }
 }

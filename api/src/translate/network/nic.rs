@@ -373,7 +373,7 @@ pub fn show_to_older(networks: &mut Value, container: ContainerId, has_names: bo
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl EndpointRequest {
     pub fn wish(&self) -> Result<NicOptions, Invalid> {

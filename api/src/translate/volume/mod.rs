@@ -150,7 +150,7 @@ pub fn check_driver(driver: Option<&str>) -> Result<(), Invalid> {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl VolumeRequest {
     pub fn wish(self) -> Result<VolumeSettings, Invalid> {

@@ -330,7 +330,7 @@ pub fn clean(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Mount {
     pub fn wrong(&self, text: &str) -> Invalid {

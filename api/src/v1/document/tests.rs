@@ -23,7 +23,7 @@ fn document_lists_exactly_the_routed_operations() {
         .collect();
     assert_eq!(documented, routed);
     let ids: BTreeSet<&str> = operations().map(|operation| operation.id).collect();
-    assert_eq!(ids.len(), operations().count(), "an id is used twice");
+    assert_eq!(ids.len(), operations().count(), "duplicate operation ID");
 }
 
 #[test]

@@ -202,7 +202,7 @@ mod tests {
             let quota = Quota { containers, ..Quota::default() };
             apply(CommandBody::ConfigureEndpoint { id, defaults, quota })
         };
-        assert!((0..100_000).any(configure), "events are kept for ever");
+        assert!((0..100_000).any(configure), "old events are never evicted");
         fleet
     }
 

@@ -62,7 +62,7 @@ fn assert_contains_json(actual: &Value, expected: &Value) {
     for (name, value) in expected.as_object().unwrap() {
         assert!(
             contains_json(&actual[name], value),
-            "{name}: asked for {value}, shown {}",
+            "{name}: requested {value}, reported {}",
             actual[name]
         );
     }

@@ -367,7 +367,7 @@ mod tests {
         assert_eq!(info[1]["backing-filename"], serde_json::Value::Null);
 
         let beside: Vec<_> = std::fs::read_dir(root.path().join("blanks")).unwrap().collect();
-        assert_eq!(beside.len(), 2, "nothing half made is left: {beside:?}");
+        assert_eq!(beside.len(), 2, "no partial file remains: {beside:?}");
     }
 
     #[tokio::test]

@@ -55,6 +55,7 @@ pub struct Jail {
     /// `nodev`.
     null_mount: Option<CString>,
     syntax: JailSyntax,
+    /// The location of the host's NIC sockets.
     pub cables: NicSockets,
 }
 
@@ -297,7 +298,7 @@ fn has_users(map: &str) -> bool {
     })
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Jail {
     pub fn apart(&self, user_network: UserNetwork, uplink: NetworkBackend) -> Option<UnshareFlags> {

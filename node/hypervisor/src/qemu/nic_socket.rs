@@ -145,7 +145,7 @@ fn remove(socket: &Path) {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl NicSockets {
     pub fn wire(

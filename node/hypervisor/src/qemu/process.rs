@@ -366,7 +366,7 @@ fn decimal(mut number: u32, buffer: &mut [u8; 10]) -> &[u8] {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl QemuProcess {
     pub fn matter(&self) -> io::Result<()> {

@@ -421,7 +421,7 @@ impl<R: AsyncRead + Unpin> QmpLines<R> {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Monitor {
     pub async fn migration_is(&self, wanted: &str, limit: Duration) -> Result<(), MonitorError> {

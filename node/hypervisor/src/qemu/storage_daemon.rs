@@ -176,7 +176,7 @@ mod tests {
             }
             groups.close();
             let left = groups.directories("").into_iter().find(|group| group.exists());
-            assert_eq!(left, None, "something is in it");
+            assert_eq!(left, None, "a cgroup was not removed");
         }
     }
 }

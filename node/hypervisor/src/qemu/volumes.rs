@@ -219,7 +219,7 @@ mod tests {
             assert_eq!(info["virtual-size"], mib << 20);
             assert_eq!(info["backing-filename"], serde_json::Value::Null);
             let files = fs::read_dir(&disk.directory).unwrap().count();
-            assert_eq!(files, 1, "nothing half made is left");
+            assert_eq!(files, 1, "no partial file remains");
             let script =
                 r#"qemu-img convert -O raw "$0" "$1" && debugfs -R 'ls -p' "$1" | cut -d/ -f6"#;
             let raw = root.path().join("raw");
@@ -228,7 +228,7 @@ mod tests {
             assert_eq!(String::from_utf8_lossy(&names).trim(), ".\n..");
         }
         let blanks = fs::read_dir(root.path().join("blanks")).unwrap().count();
-        assert_eq!(blanks, 1, "there is none for a size that few have");
+        assert_eq!(blanks, 1, "no blank disk is cached for an uncommon size");
     }
 
     #[tokio::test]
@@ -262,7 +262,7 @@ mod tests {
             );
             for directory in [&disk.directory, &blanks] {
                 let files = fs::read_dir(directory).unwrap().count();
-                assert_eq!(files, 1, "step {step}: something half made is left");
+                assert_eq!(files, 1, "step {step}: a partial file remains");
             }
         }
     }

@@ -196,7 +196,7 @@ impl RegistryError {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl RegistryError {
     pub fn told(&self, repository: &Repository, name: &str) -> (RegistryErrorKind, String) {

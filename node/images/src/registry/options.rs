@@ -146,7 +146,7 @@ fn is_within(address: IpAddr, (network, bits): (IpAddr, u32)) -> bool {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl RegistryOptions {
     pub fn wrong(&self) -> Option<(&'static str, &str, &'static str)> {

@@ -354,7 +354,7 @@ pub(super) async fn read(mut response: Response, limit: usize) -> Result<Vec<u8>
     Ok(body)
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl RegistrySession {
     pub async fn enter(&self) -> Result<(), RegistryError> {

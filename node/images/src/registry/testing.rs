@@ -217,7 +217,7 @@ fn send(found: &[u8], range: Option<&str>, fragile: bool) -> HttpResponse {
     response.body(body::SizedStream::new(rest.len() as u64, broken))
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Played {
     pub fn hold(&self, bytes: &[u8]) -> BlobDigest {

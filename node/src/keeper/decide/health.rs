@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 pub enum LeaseState {
     /// The keeper started recently and has not renewed the lease yet.
     Starting,
+    /// The lease is being renewed on time.
     Kept,
     /// Renewals are late, but the lease is still valid.
     Slow,
@@ -17,6 +18,7 @@ pub enum LeaseState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
     Alive,
+    /// The node has sent no heartbeat within the timeout.
     Silent,
 }
 

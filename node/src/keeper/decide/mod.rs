@@ -55,6 +55,7 @@ pub struct KeeperPolicy {
     /// Lease duration, used until the node sends another value.
     pub lease_ms: Millis,
     pub slow_after_ms: Millis,
+    /// Time without a heartbeat after which the node counts as unresponsive.
     pub node_silent_after_ms: Millis,
 }
 
@@ -76,6 +77,7 @@ pub struct RunSurvey {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SurveyedRun {
     pub id: RunId,
+    /// The run's HA guarantee.
     pub promise: Promise,
     /// Indexes, among the keeper's datastores, of the datastores that hold the run's disks.
     pub datastores: Vec<usize>,
@@ -100,6 +102,7 @@ pub struct Renewal {
     pub datastore: usize,
     /// Lease duration. `None` withdraws the lease, so that no witness can see it expire.
     pub lease_ms: Option<Millis>,
+    /// The host's own view of its connectivity.
     pub standing: HostConnectivity,
     /// Applied fences, newest first.
     pub obeyed: Vec<FenceNumber>,
@@ -355,7 +358,7 @@ impl RunId {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Keeper {
     pub fn hear(&mut self, standing: HostConnectivity, lease_ms: Option<Millis>, now: Millis) {

@@ -50,7 +50,7 @@ async fn concurrent_requests_fetch_image_from_other_node_once() {
     let FromNode::Failed(reason) =
         transfer(&target, &unreachable, ImageId::from_bytes([7; 32])).await
     else {
-        panic!("nobody has this image");
+        panic!("expected an error for an image that no host has");
     };
     assert!(reason.contains(&unreachable.id.to_string()), "{reason}");
 }
@@ -79,7 +79,7 @@ async fn transfer_from_unresponsive_host_times_out() {
     // Pause the clock, so that timers fire immediately.
     tokio::time::pause();
     let Ok(Some(FromNode::Failed(reason))) = client.0.receive::<FromNode>().await else {
-        panic!("nobody sent the image");
+        panic!("expected Failed, because the image was never sent");
     };
     assert!(reason.contains("no data received"), "{reason}");
 }

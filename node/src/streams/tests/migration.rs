@@ -180,7 +180,9 @@ async fn streams_are_redirected_to_migration_target() {
     let FromNode::Moved { to, offset } = end else { panic!("{end:?}") };
     assert_eq!(to, target.id);
     attached.0.close().await.unwrap();
-    let Some(FromNode::Untaken(undelivered)) = attached.next().await else { panic!("it is lost") };
+    let Some(FromNode::Untaken(undelivered)) = attached.next().await else {
+        panic!("the undelivered input was not returned")
+    };
     assert_eq!(attached.next().await, Some(FromNode::End));
     let mut attached = target.attach(OutputFrom::Offset(offset), true).await;
     attached.accepted().await;

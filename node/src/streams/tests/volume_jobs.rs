@@ -172,7 +172,7 @@ async fn backup_reports_base_and_restores_to_another_volume() {
         assert_eq!(report.state, JobState::Done { note: String::new() });
         assert_eq!(report.snapshots, Some(Vec::new()));
         assert_eq!(qcow2::header(&new.path()).unwrap().size, SIZE);
-        assert_eq!(fs::read_dir(&new.directory).unwrap().count(), 2, "no draft is left");
+        assert_eq!(fs::read_dir(&new.directory).unwrap().count(), 2, "no temporary file remains");
     }
 
     // A job on any volume of the endpoint can delete the backup.

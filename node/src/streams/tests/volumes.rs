@@ -41,7 +41,7 @@ async fn volumes_are_listed_measured_and_removed_idempotently() {
     let missing = host.machine.volume(2, 1).volume.id;
     let mut sizes = ask(&host, VolumeStreamRequest::Sizes(vec![missing, volume])).await;
     sizes.accepted().await;
-    let Some(FromNode::DiskUse(sizes)) = sizes.next().await else { panic!("sizes are told") };
+    let Some(FromNode::DiskUse(sizes)) = sizes.next().await else { panic!("expected DiskUse") };
     assert!(sizes[0] == Bytes::ZERO && sizes.len() == 2, "{sizes:?}");
 
     let mut early = ask(&host, VolumeStreamRequest::Remove { volume, epoch: Epoch(2) }).await;

@@ -50,7 +50,11 @@ fn conversations() {
             let (taken, _) = oneshot::channel();
             link.stdin = Some(Stdin::Data { bytes: Bytes::from_static(b"input"), taken });
             link.flush_queue();
-            assert!(link.waiting.len() <= WAITING_MAX, "{} messages wait", link.waiting.len());
+            assert!(
+                link.waiting.len() <= WAITING_MAX,
+                "{} messages are queued",
+                link.waiting.len()
+            );
         }
         let mut got = 0;
         while let Ok(decoded) = received.try_recv() {

@@ -164,7 +164,7 @@ fn in_flight_stdin_is_delivered_once_across_migration() {
     assert_eq!(delivered_messages(&mut source, &mut agent), [data(b"ab")]);
     source.dispatch_message(GuestToHost::StdinCredit { upto: 4 });
     source.flush_queue();
-    assert!(was_taken.try_recv().is_err(), "two bytes wait for credit");
+    assert!(was_taken.try_recv().is_err(), "two bytes are still waiting for credit");
     let saved = hand_over(&mut source);
     assert!(was_taken.try_recv().is_ok());
 

@@ -19,6 +19,7 @@ pub enum LifecycleEvent {
     /// The exit status and exit time from the log's last record, if it has them.
     Sought(Option<(Exit, Timestamp)>),
     Expired(Timer),
+    /// A task that the actor started has completed.
     Chore(TaskEvent),
     Migrating(MigrationEvent),
 }
@@ -27,6 +28,7 @@ pub enum LifecycleEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MigrationEvent {
     Ordered,
+    /// The migration ended, and the run remains on the source host.
     Stayed,
     /// The run has moved. Its VM on this host has stopped, and the outcome is being reported.
     Moved,
@@ -73,6 +75,8 @@ pub enum HypervisorEvent {
     OutputLost,
     /// See `RunningVm::has_lost_disk`.
     LostDisk,
+    /// The hypervisor process has exited, with the last output of the hypervisor and the guest
+    /// kernel.
     Gone {
         last_words: String,
     },
@@ -98,6 +102,7 @@ pub enum GuestAgentEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskEvent {
     Recorded,
+    /// All pending reports have been sent.
     Told,
     Cleaned,
 }
@@ -136,6 +141,7 @@ pub enum LifecycleAction {
     /// Start a timer, replacing any earlier timer of the same kind.
     Arm(Timer, Duration),
     Disarm(Timer),
+    /// Ask the hypervisor whether the VM is executing.
     AskExecuting,
     /// Check whether the log already has the process's exit record, while the VM is still running.
     LookForEnd,
@@ -144,7 +150,9 @@ pub enum LifecycleAction {
     SeekEnd,
     /// Record the outcome in the container's directory for later queries.
     Record(RunOutcome),
+    /// Report that the run started at this time.
     TellStarted(Timestamp),
+    /// Report the run's outcome.
     TellEnded(RunOutcome),
     /// Start the ordered migration.
     Send,

@@ -109,6 +109,7 @@ pub enum LifecycleState {
     Recording {
         verdict: RunOutcome,
     },
+    /// The run's outcome is being reported.
     Telling {
         verdict: RunOutcome,
     },

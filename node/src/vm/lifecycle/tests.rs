@@ -110,7 +110,7 @@ fn stop_escalates_from_signal_to_sigkill_to_power_off() {
     assert_eq!(
         run.on(LifecycleEvent::Order(OrderEvent::Stop(STOP))),
         [],
-        "the same order again is no news"
+        "a repeated stop order has no effect"
     );
     let killed = run.on(LifecycleEvent::Expired(Timer::Grace));
     assert_eq!(killed[0], LifecycleAction::Signal(9));
@@ -218,7 +218,7 @@ fn kill_while_queued_for_boot_ends_run_immediately() {
     assert_eq!(
         run.on(LifecycleEvent::Machine(HypervisorEvent::SlotTaken)),
         [],
-        "its turn means nothing any more"
+        "a boot slot granted after the kill is ignored"
     );
 }
 

@@ -25,7 +25,9 @@ pub struct MigrationChannels(Arc<watch::Sender<Vec<MigrationChannel>>>);
 #[derive(Debug)]
 pub struct MigrationChannel {
     pub container: ContainerId,
+    /// This host's role in the migration.
     pub part: MigrationRole,
+    /// The stream thread's end of the channel.
     pub conduit: ChannelEnd,
 }
 

@@ -73,7 +73,9 @@ pub struct MigrationRole {
 /// The migration instructions given to a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MigrationDirective {
+    /// This host's role in the migration.
     pub part: MigrationRole,
+    /// Migration channels that wait for the stream thread to connect them.
     pub passages: MigrationChannels,
     /// Mirror copies of the volumes that migrate with the run.
     pub twins: Vec<MirrorCopy>,
@@ -257,7 +259,7 @@ impl MigrationParticipant {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl MigrationRole {
     pub fn whereabouts(&self, decision: MigrationDecision) -> RunOwner {

@@ -31,6 +31,7 @@ pub enum MigrationSide {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MigrationDecision {
     Moved,
+    /// The run remains on the source host.
     Stayed,
 }
 
@@ -83,6 +84,7 @@ pub enum MigrationAction {
     GoOn,
     /// The other host owns the run, so power off this host's VM.
     LetGo,
+    /// Report the result of the migration.
     Tell(MigrationResult),
 }
 

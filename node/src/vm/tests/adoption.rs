@@ -26,12 +26,16 @@ async fn limits_are_resent_to_adopted_run() {
     let handle = fixture.start();
     fixture.started().await;
     handle.limit(limits.clone());
-    assert_eq!(handle.orders.borrow().limits, None, "it was started with them");
+    assert_eq!(handle.orders.borrow().limits, None, "the run was started with these limits");
     drop(handle);
     let handle = fixture.adopt();
     fixture.started().await;
     handle.limit(limits.clone());
-    assert_eq!(handle.orders.borrow().limits, Some(limits), "others may have been told since");
+    assert_eq!(
+        handle.orders.borrow().limits,
+        Some(limits),
+        "an adopted run's limits may have changed since its start"
+    );
     handle.kill();
     fixture.exited().await;
 }
@@ -53,7 +57,7 @@ async fn volume_grow_is_ordered_on_size_change_and_after_adoption() {
     fixture.started().await;
     volumes[0].volume.state = VolumeState::Ready;
     handle.grow(volumes.clone());
-    assert_eq!(handle.orders.borrow().volumes, None, "it was started with that size");
+    assert_eq!(handle.orders.borrow().volumes, None, "the run was started with this volume size");
     volumes[0].volume.size = Bytes::gib(2);
     handle.grow(volumes.clone());
     assert_eq!(handle.orders.borrow().volumes.as_ref(), Some(&volumes));

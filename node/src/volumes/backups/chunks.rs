@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(unpack(&packed, digest), Some(content));
         assert_eq!(unpack(&packed, Digest::of(b"else")), None);
         for length in 0..packed.len() {
-            assert_eq!(unpack(&packed[..length], digest), None, "cut to {length}");
+            assert_eq!(unpack(&packed[..length], digest), None, "truncated to {length} bytes");
         }
     }
 

@@ -236,7 +236,11 @@ async fn queries_from_internal_networks_are_not_forwarded() {
     let (code, _) = ask(&dns, "internal", "example.com.", RecordType::A).await;
     assert_eq!(code, ResponseCode::ServFail);
     let received = server.into_std().unwrap().recv(&mut [0; 512]);
-    assert_eq!(received.unwrap_err().kind(), std::io::ErrorKind::WouldBlock, "nobody was asked");
+    assert_eq!(
+        received.unwrap_err().kind(),
+        std::io::ErrorKind::WouldBlock,
+        "no query was sent upstream"
+    );
 }
 
 #[test]

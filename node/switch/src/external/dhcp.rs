@@ -260,6 +260,6 @@ mod tests {
             let offer = answer(&other.request(), DhcpMessageType::Offer, FIRST);
             assert_eq!(receive(&mut exchange, &offer), None);
         }
-        assert_eq!(message(&exchange.request()), None, "it is a question");
+        assert_eq!(message(&exchange.request()), None, "a DHCP request must not parse as a reply");
     }
 }

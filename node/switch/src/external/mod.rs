@@ -153,7 +153,7 @@ impl Uplink {
                 let uplink = &self.name;
                 tracing::warn!(
                     uplink,
-                    trouble = failure,
+                    error = failure,
                     "cannot connect to the external network; will retry"
                 );
                 last_error = Some(failure);

@@ -249,7 +249,11 @@ fn gateway_notices_are_accepted_only_for_networks_with_members() {
     assert_eq!(fabric.parse_notice(0x88b5, [1; 16], &notice), Some((network(1), &[7; 9][..])));
     assert_eq!(fabric.parse_notice(0x88b5, [9; 16], &notice), None);
     notice[6..12].copy_from_slice(&to(6));
-    assert_eq!(fabric.parse_notice(0x88b5, [1; 16], &notice), None, "only gateways write them");
+    assert_eq!(
+        fabric.parse_notice(0x88b5, [1; 16], &notice),
+        None,
+        "only gateways may send notices"
+    );
     assert_eq!(
         fabric.forward_from_host(&host(2), [1; 16], notice).err(),
         Some(DropReason::Receiver)
@@ -267,7 +271,7 @@ fn vm_is_found_by_home_network_slot_and_mac() {
     let mut state = NetworkState::clone(fabric.state());
     state.cables.insert("d".into(), nic_socket(vec![nic(1, 8, 0), nic(2, 5, 2)]));
     let fabric = Fabric::new(Arc::new(state), Some(host(1)));
-    assert_eq!(fabric.find_vm(7, 2, to(5)), None, "nobody can tell which of two it is");
+    assert_eq!(fabric.find_vm(7, 2, to(5)), None, "the lookup is ambiguous between two VMs");
     assert_eq!([frame(2, to(4)), tagged(&frame(3, to(4)), 1)].map(|frame| slot(&frame)), [0, 1]);
 }
 
@@ -403,7 +407,7 @@ proptest! {
         let mine = nic_sockets[&socket_id].nics.iter().find(|nic| nic.slot == slot).unwrap();
         prop_assert_eq!(mine.network, accepted.network);
         let routes: BTreeSet<&FrameRoute> = accepted.routes.iter().collect();
-        prop_assert_eq!(routes.len(), accepted.routes.len(), "never twice");
+        prop_assert_eq!(routes.len(), accepted.routes.len(), "duplicate route");
         for route in routes {
             let FrameRoute::NicSocket { socket_id: other, slot } = route else {
                 prop_assert_eq!((route, receiver), (&FrameRoute::Gateway, GATEWAY_MAC));

@@ -290,7 +290,7 @@ async fn sixteen_mebibytes_are_echoed_intact() {
                 let bytes_read = socket.recv(|bytes| {
                     let is_intact =
                         (received..).zip(&*bytes).all(|(offset, found)| byte(offset) == *found);
-                    assert!(is_intact, "damaged after {received} bytes");
+                    assert!(is_intact, "data is corrupt after {received} bytes");
                     (bytes.len(), bytes.len())
                 });
                 received += bytes_read.unwrap();
@@ -377,7 +377,7 @@ async fn slow_reader_applies_backpressure_to_writer() {
             (rounds == 20 || sent >= ALL).then_some(())
         })
         .await;
-    assert!(sent < ALL, "nobody read, and all was taken");
+    assert!(sent < ALL, "all data was accepted although the peer read nothing");
     let reading = actix_rt::spawn(async move {
         let mut received = Vec::new();
         peer.read_to_end(&mut received).await.unwrap();

@@ -329,10 +329,7 @@ async fn reconcile_loop(kernel: Weak<KernelDriver>, changed: Arc<Notify>) {
         if let Some(failure) = &failure
             && last_error.as_ref() != Some(failure)
         {
-            tracing::warn!(
-                trouble = failure,
-                "cannot fully configure kernel forwarding; will retry"
-            );
+            tracing::warn!(error = failure, "cannot fully configure kernel forwarding; will retry");
         }
         last_error = failure;
     }

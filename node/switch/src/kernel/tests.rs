@@ -157,7 +157,7 @@ async fn started() -> (Arc<Datapath>, Arc<KernelDriver>) {
         datapath.sync_drivers();
         lock(&kernel.desired).is_applied
     };
-    until("the kernel refuses", is_done).await;
+    until("the kernel driver did not apply the state", is_done).await;
     (datapath, kernel)
 }
 
@@ -179,11 +179,14 @@ async fn frames_stay_on_own_network() {
     a.write(&frame(4, to(4), 4)).unwrap();
     let is_lost =
         |reason: &str| datapath.counts().dropped.get(reason).is_some_and(|count| *count > 0);
-    until("not all are dropped", || ["receiver", "tag", "mac"].into_iter().all(is_lost)).await;
+    until("not every invalid frame was dropped", || {
+        ["receiver", "tag", "mac"].into_iter().all(is_lost)
+    })
+    .await;
     let tags = || datapath.counts().dropped.get("tag").copied().unwrap_or_default();
     let before = tags();
     a.write(&fabric::tagged(&frame(2, [0xff; 6], 3), 5)).unwrap();
-    until("one for all is not dropped", || tags() > before).await;
+    until("the wrongly tagged broadcast was not dropped", || tags() > before).await;
 
     // A broadcast goes through the switch and does not return to its sender.
     a.write(&frame(2, [0xff; 6], 5)).unwrap();

@@ -19,7 +19,7 @@ async fn deliver(from: &Tunnel, to: &Tunnel, frame: &[u8]) -> (SwitchAddress, Ve
                 assert_eq!(network, [7; 16]);
                 (host, frame)
             }
-            received = from.receive() => panic!("nobody sent this: {received:?}"),
+            received = from.receive() => panic!("unexpected frame: {received:?}"),
         }
     };
     tokio::time::timeout(WAIT_TIMEOUT, receiving).await.expect("the frame arrives")
@@ -76,7 +76,7 @@ async fn peer_with_stale_session_reaches_restarted_switch() {
             one.send(&other.own(), NETWORK, b"after");
             tokio::select! {
                 (_, _, frame) = other.receive() => return frame,
-                received = one.receive() => panic!("nobody sent this: {received:?}"),
+                received = one.receive() => panic!("unexpected frame: {received:?}"),
                 () = tokio::time::sleep(TIMER_PERIOD) => {}
             }
         }
@@ -147,7 +147,7 @@ async fn corrupted_and_replayed_datagrams_are_dropped() {
         let receiving = async {
             tokio::select! {
                 (host, _, received) = other.receive() => (host, received),
-                received = one.receive() => panic!("nobody sent this: {received:?}"),
+                received = one.receive() => panic!("unexpected frame: {received:?}"),
             }
         };
         let received =

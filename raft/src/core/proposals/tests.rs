@@ -108,7 +108,10 @@ fn unproposed_batch_is_requeued_in_order() {
 fn forwarded_command_is_requeued_only_if_definitely_not_proposed() {
     let mut proposals = proposals(10);
     let request = proposals.forward(2, proposal(1));
-    assert!(proposals.take_forwarded(3, request).is_none(), "3 was not asked");
+    assert!(
+        proposals.take_forwarded(3, request).is_none(),
+        "the proposal was not forwarded to replica 3"
+    );
     proposals.not_leader(2, request);
     assert_eq!(proposals.waiting(), 1);
     let again = proposals.next().unwrap();

@@ -320,7 +320,7 @@ fn switch_off(
     })
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Detector {
     pub fn take_uninformed(&mut self) -> BTreeSet<HostId> {

@@ -152,6 +152,7 @@ impl Deref for ReservationRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostCounts {
     pub connected: u64,
+    /// Number of unresponsive hosts.
     pub silent: u64,
     pub maintenance: u64,
 }

@@ -58,21 +58,17 @@ pub struct DrainStatus {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leaving {
+    /// The container VM's migration is in progress.
     UnderWay(Move),
     /// The container VM is queued, and this move is planned for it.
     Next(Move),
     /// The container VM is queued beyond the search limit, so no move is planned yet.
     Later,
     /// The container VM is migrating to this host, and the outcome is not known yet.
-    Arriving {
-        from: HostId,
-    },
+    Arriving { from: HostId },
     /// The last migration of the container VM or of a member of its move group failed. The next
     /// attempt is at `until`.
-    Failed {
-        why: String,
-        until: Timestamp,
-    },
+    Failed { why: String, until: Timestamp },
     /// The container VM cannot move. The rejection gives the reason and the remedy.
     Held(Rejection),
     /// The container VM is a system VM with a transfer or build in progress, which the drain waits

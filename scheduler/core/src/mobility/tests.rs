@@ -159,7 +159,7 @@ fn drain_migrates_cold_only_if_no_host_accepts_live_migration() {
     world.apply(prefer("", 1));
     world.apply(maintenance(1, false));
     world.advance(60);
-    assert_eq!(world.hosts()[..2], [1, 3], "nothing is stopped for a preference");
+    assert_eq!(world.hosts()[..2], [1, 3], "no VM is stopped to satisfy a preferred rule");
 }
 
 #[test]
@@ -168,7 +168,11 @@ fn failed_migration_backs_off_exponentially_and_tries_another_host() {
     world.broken = Some(2);
     world.apply(drain(1));
     world.advance(60);
-    assert_eq!(world.causes().len(), 3, "at once, after 10 s, after 20 s more");
+    assert_eq!(
+        world.causes().len(),
+        3,
+        "expected attempts immediately, after 10 s and after another 20 s"
+    );
     assert!(matches!(&world.left(1)[0], Leaving::Failed { why, .. } if why == "the link broke"));
     world.cell.host(3, Cell::mobile_facts(3));
     // Simulate a leader change.

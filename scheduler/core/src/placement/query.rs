@@ -177,7 +177,7 @@ impl<'a> PlacementQuery<'a> {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl<'a> PlacementQuery<'a> {
     pub fn wish(&self, matched: &'a MatchedRules) -> AdmissionRequest<'a> {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 /// The result of a dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trial {
+    /// The chosen placement, or the explanation of why none fits.
     pub place: Result<Placement, Box<Explanation>>,
     /// The container VMs and reservations that the start would preempt.
     pub victims: Vec<Victim>,

@@ -117,7 +117,7 @@ fn skewed(count: usize, container_vms: usize) -> (Vec<HostRow>, Vec<VmRow>) {
         let at = (0..count)
             .map(|step| (first + step) % count)
             .find(|&at| free[at].cpu >= charge.cpu && free[at].memory >= charge.memory);
-        let Some(at) = at else { panic!("the cluster is too small for its test") };
+        let Some(at) = at else { panic!("the cluster is too small for this test") };
         free[at] = free[at] - charge;
         let used = 20 + rng.below(80);
         let load = amount(charge.cpu.0 * used / 100, charge.memory.0 * (60 + rng.below(40)) / 100);
@@ -162,7 +162,7 @@ fn plan_needs_fewer_moves_than_greedy_baseline() {
         let (moves, reached) = greedy_baseline(&hosts, &vms, plan.after.sum());
         assert!(
             plan.moves.len() < moves || plan.after.sum() < reached,
-            "{} moves to {}, move by move {moves} to {reached}",
+            "plan: {} moves to reach {}; greedy: {moves} moves to reach {reached}",
             plan.moves.len(),
             plan.after.sum()
         );

@@ -184,7 +184,10 @@ impl Cluster {
     pub fn set_host(&mut self, slot: Slot, host: Host) {
         let position = self.ring.position(slot);
         let state = &mut self.hosts[position as usize];
-        assert_eq!(state.host.standby, host.standby, "whether host {slot} is standby is fixed");
+        assert_eq!(
+            state.host.standby, host.standby,
+            "the standby flag of host {slot} cannot change"
+        );
         state.host = host;
         self.refresh(position);
     }

@@ -103,7 +103,11 @@ mod tests {
         policy.failover().place(8, vm(4), 0);
         assert_eq!(policy.failover().restart_plan(&[0]), [(7, Some(1)), (8, Some(1))]);
         policy.failover().place(9, vm(10), 2);
-        assert_eq!(policy.failover().holds(), Ok(()), "each host fits on the dedicated one");
+        assert_eq!(
+            policy.failover().holds(),
+            Ok(()),
+            "the VMs of each host fit on the dedicated host"
+        );
         policy.set_host(1, Host { limit: CpuMemory::new(8, 100), ..host });
         let refusal =
             policy.failover().holds().expect_err("the VM of size 10 fits on no other host");

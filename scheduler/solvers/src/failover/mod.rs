@@ -415,7 +415,9 @@ impl Failover {
 /// The work spent on plans so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanningEffort {
+    /// Number of restart plans computed.
     pub plans_made: u64,
+    /// Number of cached plans for the loss of two hosts.
     pub pairs_kept: usize,
     pub entries: usize,
 }

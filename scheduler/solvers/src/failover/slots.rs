@@ -241,9 +241,16 @@ mod tests {
             policy.would_hold(CpuMemory::new(1, 1)).expect_err("only six slots are usable");
         let size = CpuMemory::new(2_000, 2);
         assert_eq!(refusal, Shortfall::Slots { hosts: 1, kept: 4, size, total: 10, used: 7 });
-        assert!(policy.would_hold(CpuMemory::new(3_000, 1)).is_err(), "larger slots are fewer");
+        assert!(
+            policy.would_hold(CpuMemory::new(3_000, 1)).is_err(),
+            "a larger slot size gives fewer slots"
+        );
         policy.remove(CpuMemory::new(1_000, 2));
-        assert_eq!(policy.would_hold(CpuMemory::new(1, 1)), Ok(()), "smaller slots are more");
+        assert_eq!(
+            policy.would_hold(CpuMemory::new(1, 1)),
+            Ok(()),
+            "a smaller slot size gives more slots"
+        );
     }
 
     #[test]
@@ -251,10 +258,17 @@ mod tests {
         let mut policy = three_hosts(SlotSize::Fixed(CpuMemory::new(1_000, 1)));
         policy.place(CpuMemory::new(2_500, 1));
         policy.place(CpuMemory::new(500, 7));
-        assert_eq!(policy.would_hold(CpuMemory::new(1_000, 2)), Ok(()), "12 of 21 less 9");
+        assert_eq!(
+            policy.would_hold(CpuMemory::new(1_000, 2)),
+            Ok(()),
+            "12 slots fit: 21 in total, 9 reserved"
+        );
         assert!(policy.would_hold(CpuMemory::new(1_000, 3)).is_err());
         policy.set_host(0, None);
-        assert!(policy.holds().is_err(), "10 taken, 6 are left when one of 6 is kept");
+        assert!(
+            policy.holds().is_err(),
+            "10 slots are used, but only 6 remain after reserving a host"
+        );
         policy.remove(CpuMemory::new(500, 7));
         assert_eq!(policy.holds(), Ok(()));
     }

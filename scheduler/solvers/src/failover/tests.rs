@@ -87,7 +87,7 @@ fn check_plans(failover: &mut Failover) {
     assert_eq!(holds.is_ok(), covered(&cluster, failover.tolerance), "{holds:?}");
     for lost in losses(&cluster, failover.tolerance) {
         let expected = plain(&cluster, &lost);
-        assert_eq!(cluster.restart_plan(&lost), expected, "the shipped plan for {lost:?}");
+        assert_eq!(cluster.restart_plan(&lost), expected, "restart plan for {lost:?}");
         let mut cached = BTreeMap::new();
         let at: Vec<u32> = lost.iter().map(|slot| cluster.ring.position(*slot)).collect();
         let plans = match at.as_slice() {
@@ -107,7 +107,7 @@ fn check_plans(failover: &mut Failover) {
         }
         let mut expected = expected;
         expected.sort_unstable();
-        assert_eq!(cached.into_iter().collect::<Vec<_>>(), expected, "the kept plan for {lost:?}");
+        assert_eq!(cached.into_iter().collect::<Vec<_>>(), expected, "cached plan for {lost:?}");
     }
 }
 
@@ -344,9 +344,9 @@ fn placement_on_last_spare_host_is_refused_with_uncovered_failure() {
     assert_eq!(
         refusal,
         Shortfall::Loss { lost: vec![0], vms: 1, missing: needs, vm: 0, needs },
-        "nine fit beside one, ten do not"
+        "a VM of size 9 fits beside a VM of size 1, but size 10 does not"
     );
-    assert_eq!(failover.holds(), Ok(()), "what was only asked about is not there");
+    assert_eq!(failover.holds(), Ok(()), "would_hold must not change the state");
 }
 
 #[test]
@@ -375,8 +375,16 @@ fn restart_plan_respects_anti_affinity() {
     let member = |hash| Vm { groups: Box::new([0]), ..plain_vm(1, hash) };
     cluster.place(0, member(1), 0);
     cluster.place(1, member(2), 2);
-    assert_eq!(cluster.restart_plan(&[0]), [(0, Some(1))], "the other rack has its member");
-    assert_eq!(cluster.restart_plan(&[0, 1]), [(0, None)], "and so has no place at all");
+    assert_eq!(
+        cluster.restart_plan(&[0]),
+        [(0, Some(1))],
+        "the other rack already has a member of the group"
+    );
+    assert_eq!(
+        cluster.restart_plan(&[0, 1]),
+        [(0, None)],
+        "no host is allowed once the VM's own rack is lost"
+    );
 }
 
 #[test]

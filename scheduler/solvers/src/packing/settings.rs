@@ -78,7 +78,9 @@ impl Default for Settings {
 pub struct SettingsError {
     pub name: &'static str,
     pub value: u32,
+    /// The minimum allowed value.
     pub least: u32,
+    /// The maximum allowed value.
     pub most: u32,
 }
 

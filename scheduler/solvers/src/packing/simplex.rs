@@ -29,7 +29,7 @@ impl Simplex {
     /// Starts from the basis with the given row-major inverse. All objective coefficients are zero.
     pub fn new(inverse: Vec<f64>, level: Vec<f64>) -> Simplex {
         let rows = level.len();
-        assert_eq!(inverse.len(), rows * rows, "an inverse is square");
+        assert_eq!(inverse.len(), rows * rows, "the inverse matrix must be square");
         Simplex { rows, inverse, objective: vec![0.0; rows], level }
     }
 

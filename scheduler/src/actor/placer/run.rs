@@ -264,7 +264,7 @@ impl Placer {
                     tracing::warn!(%request, seconds, "outcome of a placement request is unknown");
                 }
                 Err(failure) => {
-                    tracing::debug!(%request, trouble = ?failure, seconds, "placement request failed");
+                    tracing::debug!(%request, error = ?failure, seconds, "placement request failed");
                 }
             }
             // The caller may have stopped waiting.

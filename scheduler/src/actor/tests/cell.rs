@@ -209,7 +209,7 @@ pub(super) async fn wait_for(
     let reached = watch.wait_for(|fleet| predicate(fleet));
     match tokio::time::timeout(WAIT_TIMEOUT, reached).await {
         Ok(fleet) => Arc::clone(&fleet.expect("the scheduler is running")),
-        Err(_) => panic!("not reached, fleet is {:#?}", scheduler.watch().borrow()),
+        Err(_) => panic!("condition not reached; the fleet is {:#?}", scheduler.watch().borrow()),
     }
 }
 
@@ -234,7 +234,7 @@ pub(super) async fn eventually<T>(description: &str, check: impl Fn() -> Option<
     };
     tokio::time::timeout(WAIT_TIMEOUT, polling)
         .await
-        .unwrap_or_else(|_| panic!("never saw {description}"))
+        .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
 }
 
 /// Registers the test image on datastore 100, after waiting for a node to report that datastore.

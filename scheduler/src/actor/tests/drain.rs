@@ -28,8 +28,8 @@ async fn drain_submitted_to_follower_is_executed_and_counted_by_leader() {
     let series = r#"berth_scheduler_migrations_total{cause="drain",manner="cold",outcome="moved"}"#;
     let drained =
         |hosts| (cell.metric(leader, "berth_scheduler_hosts_drained") == hosts).then_some(());
-    eventually("a drain that is shown", || drained(1.0)).await;
+    eventually("the drain to appear in the metrics", || drained(1.0)).await;
     submit(follower, CommandBody::SetMaintenance { host: host_id(1), maintenance: false }).await;
-    eventually("its end", || drained(0.0)).await;
+    eventually("the drain to disappear from the metrics", || drained(0.0)).await;
     assert_eq!(cell.metric(leader, series), 1.0);
 }

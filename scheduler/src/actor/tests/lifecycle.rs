@@ -18,7 +18,7 @@ async fn container_lifecycle_works_through_follower() {
     submit(follower, CommandBody::StopContainer { id: vm_id(1), order: None }).await;
     let fleet = wait_for_state(follower, vm_id(1), "exited").await;
     let VmState::Exited { exit, started_at, .. } = &fleet.container(vm_id(1)).unwrap().state else {
-        unreachable!("just seen");
+        unreachable!("the state was just checked");
     };
     assert_eq!((exit.code, started_at.is_some()), (128 + 15, true));
     submit(follower, CommandBody::RemoveContainer { id: vm_id(1), force: false }).await;
@@ -95,7 +95,7 @@ async fn container_without_capacity_reports_reason_and_starts_later() {
     .await;
     let VmState::Waiting { refused: Some(why), .. } = &fleet.container(vm_id(3)).unwrap().state
     else {
-        unreachable!("just seen");
+        unreachable!("the state was just checked");
     };
     assert_eq!(why.refused.get(&Filter::Capacity), Some(&1));
     node.end(vm_id(1), 0);

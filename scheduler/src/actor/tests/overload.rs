@@ -48,23 +48,26 @@ async fn without_quorum_no_command_succeeds_and_excess_is_refused() {
             answer => panic!("{answer:?} after {after:?}"),
         }
     }
-    assert!(full >= 100, "{full} were refused, {} are in doubt", unknown.len());
-    assert!(!unknown.is_empty(), "nothing was on its way");
+    assert!(full >= 100, "{full} commands were refused, {} have an unknown outcome", unknown.len());
+    assert!(!unknown.is_empty(), "no command was in flight");
 
     cell.start_all().await;
     let retries = unknown.len().min(50);
     for n in &unknown[..retries] {
         let answer = cell.any().submit(create_endpoint_request(*n, WAIT_TIMEOUT)).await;
-        assert!(answer.is_ok(), "asked again under its key: {answer:?}");
+        assert!(answer.is_ok(), "a retry with the same idempotency key failed: {answer:?}");
     }
     let fleet = linearizable(cell.any()).await;
     let count_created = |n: &u32| {
         let name = format!("e{n}");
         fleet.endpoints().filter(|endpoint| endpoint.name == name).count()
     };
-    assert!(unknown[..retries].iter().all(|n| count_created(n) == 1), "one key, one effect");
+    assert!(
+        unknown[..retries].iter().all(|n| count_created(n) == 1),
+        "each idempotency key takes effect exactly once"
+    );
     let done: Vec<&u32> = refused.iter().filter(|n| count_created(n) > 0).collect();
-    assert!(done.is_empty(), "refused, and done all the same: {done:?}");
+    assert!(done.is_empty(), "refused commands were applied: {done:?}");
 }
 
 #[expect(clippy::disallowed_methods, reason = "assertion messages report the response time")]

@@ -136,7 +136,7 @@ async fn dry_run_creates_no_reservation() {
     }
     let fleet = linearizable(cell.any()).await;
     assert_eq!(fleet.reservations().len(), 0);
-    assert!(fleet.index() <= before + 3, "a dry run wrote something");
+    assert!(fleet.index() <= before + 3, "a dry run wrote to the log");
 }
 
 /// A dry-run result or a refusal would be based on a fleet that may be hours old.
@@ -299,7 +299,7 @@ async fn what_if_capacity_query_uses_latest_fleet() {
         WhatIfQuery::Capacity { endpoint: EndpointId::SYSTEM, wish: placement_spec, most: 100 };
     let whatif::WhatIfResult::Capacity(capacity) = cell.any().what_if(question).await.unwrap()
     else {
-        panic!("an answer to another question");
+        panic!("expected a capacity result");
     };
     assert_eq!(capacity.now, 3);
     assert_eq!(capacity.after_loss.unwrap().fit, 2);

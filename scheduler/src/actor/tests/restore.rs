@@ -48,12 +48,12 @@ async fn complete_roll_call(cell: &TestCell, nodes: &[FakeNode]) {
     for n in [1, 2] {
         wait_for_state(scheduler, vm_id(n), "running").await;
     }
-    eventually("assignments of what runs", || {
+    eventually("assignments for the running VMs", || {
         let count = |node: &FakeNode| node.with_host(|machine| machine.assignment.vms.len());
         (nodes.iter().map(count).sum::<usize>() == 2).then_some(())
     })
     .await;
-    assert_eq!(runs(nodes), before, "nothing was started a second time");
+    assert_eq!(runs(nodes), before, "no VM was started twice");
     assert_eq!(linearizable(scheduler).await.check_invariants(), Ok(()));
     run(scheduler, 3).await;
 }
@@ -75,7 +75,10 @@ async fn restored_cell_completes_roll_call_before_any_change() {
         restore::restore(backup, directory, first, NOW).unwrap();
     })
     .await;
-    assert!(cell.any().watch().borrow().container(vm_id(2)).is_none(), "the backup is older");
+    assert!(
+        cell.any().watch().borrow().container(vm_id(2)).is_none(),
+        "the backup predates this container"
+    );
     complete_roll_call(&cell, &nodes).await;
 }
 
@@ -110,10 +113,13 @@ async fn cell_recreated_after_disk_loss_adopts_running_vms() {
     }
     let scheduler = cell.any();
     let fleet = wait_for_state(scheduler, vm_id(1), "running").await;
-    assert!(fleet.incarnation() > Incarnation(0), "or nodes would take it for the cell before");
+    assert!(
+        fleet.incarnation() > Incarnation(0),
+        "nodes need a new incarnation to detect the restore"
+    );
     let is_assigned = |node: &FakeNode| {
         node.with_host(|machine| machine.assignment.vms.contains_key(&vm_id(1))).then_some(())
     };
-    eventually("an assignment of what runs", || nodes.iter().find_map(is_assigned)).await;
-    assert_eq!(runs(&nodes), before, "nothing was started a second time");
+    eventually("an assignment for the running VM", || nodes.iter().find_map(is_assigned)).await;
+    assert_eq!(runs(&nodes), before, "no VM was started twice");
 }

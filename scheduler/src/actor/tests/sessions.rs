@@ -55,7 +55,7 @@ async fn handshake_requires_node_role_host_id_and_registration() {
     let mut link = dial(&early, address).await.unwrap();
     link.send(&FromNode::Heartbeat { sequence: 1 }).await.unwrap();
     assert!(!matches!(link.receive::<FromScheduler>().await, Ok(Some(_))));
-    eventually("three failures", || {
+    eventually("three failed handshakes", || {
         let failed = cell.metric(1, "berth_scheduler_node_handshakes_failed_total");
         (failed >= 3.0).then_some(())
     })
@@ -97,7 +97,7 @@ async fn nodes_receive_scheduler_addresses_on_connect_and_on_change() {
                 return schedulers;
             }
             let redirected = matches!(message, FromScheduler::Redirect { .. });
-            assert!(!redirected, "it must know where to before");
+            assert!(!redirected, "the scheduler addresses must arrive before a redirect");
         }
     };
     let mut last = None;
@@ -147,7 +147,7 @@ async fn node_reconnecting_in_time_is_not_marked_silent() {
     for round in 0..5 {
         node.kill();
         node.resume();
-        eventually("another welcome", || {
+        eventually("another Welcome message", || {
             node.with_host(|machine| machine.welcomes.len() > round).then_some(())
         })
         .await;

@@ -255,6 +255,9 @@ mod tests {
             );
             assert_eq!(check(response, response.len()).as_deref(), Some("abcd"));
         }
-        assert!(Head::read(b"HTTP/1.1 200 OK\r\n\r\n").is_err(), "it has no length");
+        assert!(
+            Head::read(b"HTTP/1.1 200 OK\r\n\r\n").is_err(),
+            "a response without Content-Length is rejected"
+        );
     }
 }

@@ -37,7 +37,10 @@ fn simulated_cells_pass_every_outage() {
                   cross-cluster-migration cross-cluster-drain resource-quota image-quota \
                   network-quota";
     let missed: Vec<&str> = wanted.split(' ').filter(|what| !counts.contains_key(what)).collect();
-    assert!(count < default_count || missed.is_empty(), "no simulation came to these: {missed:?}");
+    assert!(
+        count < default_count || missed.is_empty(),
+        "no simulation covered these cases: {missed:?}"
+    );
 }
 
 #[test]
@@ -82,7 +85,7 @@ fn each_injected_flaw_is_detected_by_its_invariant() {
         });
         assert!(
             { found }.any(|(_, reason)| reason.contains(expected_reason)),
-            "{flaw:?} is not found"
+            "the injected flaw {flaw:?} was not detected"
         );
     }
 }

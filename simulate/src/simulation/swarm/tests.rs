@@ -25,7 +25,7 @@ fn seeds_pass_and_cover_every_feature_pair() {
     assert_eq!(failures, [], "for a trace: cargo run -p berth-simulate --example swarm -- SEED");
     let meetings = coverage.meetings();
     let missed: Vec<_> = meetings.iter().filter(|(count, _)| *count == 0).collect();
-    assert!(missed.is_empty(), "these never met: {missed:?}");
+    assert!(missed.is_empty(), "these feature combinations were never covered: {missed:?}");
     assert_eq!(coverage.checks.len(), CHECKS, "a check never ran: {:?}", coverage.checks);
     print_uncaptured(&format!(
         "{count} seeds from {first}; the rarest of {} meetings: {:?}",

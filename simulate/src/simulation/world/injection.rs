@@ -13,13 +13,19 @@ impl World {
     pub fn on_fault(&mut self, fault: Fault) {
         let is_recovery = matches!(
             fault,
-            Fault::Mend | Fault::PlugIn { .. } | Fault::HostWell { .. } | Fault::Room { .. }
+            Fault::RestoreLinks
+                | Fault::PlugIn { .. }
+                | Fault::HostRecovered { .. }
+                | Fault::FreeDisk { .. }
         );
         if self.calm && !is_recovery {
             return;
         }
         let is_follow_up = is_recovery
-            || matches!(fault, Fault::Sprung { .. } | Fault::Astray { .. } | Fault::Emptied { .. });
+            || matches!(
+                fault,
+                Fault::UnsyncedLeaderCrash { .. } | Fault::Reconnect { .. } | Fault::Emptied { .. }
+            );
         self.trace.line(self.now, || format!("fault: {fault:?}"));
         self.inject(fault);
         if !is_follow_up {
@@ -61,21 +67,21 @@ impl World {
             }
             Fault::Cut { from, to, time } => {
                 self.network.cut.insert((from, to));
-                self.schedule(now + time, Event::Fault(Fault::Mend));
+                self.schedule(now + time, Event::Fault(Fault::RestoreLinks));
             }
             Fault::Isolate { replica, time } => {
                 self.isolate(replica);
-                self.schedule(now + time, Event::Fault(Fault::Mend));
+                self.schedule(now + time, Event::Fault(Fault::RestoreLinks));
             }
-            Fault::Ambush { leader, away, other } => {
+            Fault::UnsyncedLeader { leader, away, other } => {
                 self.isolate(away);
                 if let Some(slot) = self.slots.get_mut(&leader) {
                     slot.write_time = SECOND;
                 }
                 let soon = now + self.rng.within(100 * MILLISECOND..SECOND);
-                self.schedule(soon, Event::Fault(Fault::Sprung { leader, other }));
+                self.schedule(soon, Event::Fault(Fault::UnsyncedLeaderCrash { leader, other }));
             }
-            Fault::Sprung { leader, other } => {
+            Fault::UnsyncedLeaderCrash { leader, other } => {
                 self.heal_network();
                 self.crash(leader, 0);
                 if let Some(slot) = self.slots.get_mut(&leader) {
@@ -83,24 +89,24 @@ impl World {
                     slot.write_time = 2 * MILLISECOND;
                 }
                 self.isolate(other);
-                self.schedule(now + 8 * SECOND, Event::Fault(Fault::Mend));
+                self.schedule(now + 8 * SECOND, Event::Fault(Fault::RestoreLinks));
             }
-            Fault::Relapse { leader, time } => {
+            Fault::StaleLeader { leader, time } => {
                 if let Some(slot) = self.slots.get_mut(&leader) {
                     slot.paused_until = now + time;
                 }
                 for host in 0..self.hosts.len() {
                     let late = now + time - self.rng.within(0..SECOND);
-                    self.schedule(late, Event::Fault(Fault::Astray { host, replica: leader }));
+                    self.schedule(late, Event::Fault(Fault::Reconnect { host, replica: leader }));
                 }
             }
-            Fault::Astray { host, replica } => self.hosts[host].reconnect_to(replica),
-            Fault::Weather { lost, doubled, slow } => {
+            Fault::Reconnect { host, replica } => self.hosts[host].reconnect_to(replica),
+            Fault::LossyNetwork { lost, doubled, slow } => {
                 (self.network.lost, self.network.doubled) = (lost, doubled);
                 self.network.slow = slow;
-                self.schedule(now + 5 * SECOND, Event::Fault(Fault::Mend));
+                self.schedule(now + 5 * SECOND, Event::Fault(Fault::RestoreLinks));
             }
-            Fault::Mend => self.heal_network(),
+            Fault::RestoreLinks => self.heal_network(),
             Fault::SlowDisk { replica, write_time } => {
                 if let Some(slot) = self.slots.get_mut(&replica) {
                     slot.write_time = write_time;
@@ -108,9 +114,9 @@ impl World {
             }
             Fault::FullDisk { replica, left, time } => {
                 self.limit_free_space(replica, Some(left));
-                self.schedule(now + time, Event::Fault(Fault::Room { replica }));
+                self.schedule(now + time, Event::Fault(Fault::FreeDisk { replica }));
             }
-            Fault::Room { replica } => self.limit_free_space(replica, None),
+            Fault::FreeDisk { replica } => self.limit_free_space(replica, None),
             Fault::BadWrite { replica, whole: persisted } => {
                 if let Some(slot) = self.slots.get(&replica) {
                     slot.drive.fail_write(persisted);
@@ -153,7 +159,7 @@ impl World {
                     self.operate(body);
                 }
             }
-            Fault::Refit { host } => {
+            Fault::ChangeHost { host } => {
                 let facts = changes::random_host_facts(host as u32, &mut self.rng);
                 self.hosts[host].refit(facts, &self.datastore);
             }
@@ -167,13 +173,13 @@ impl World {
             Fault::PlugIn { host } => self.unplugged[host] = false,
             Fault::SlowHost { host, slow, time } => {
                 self.hosts[host].slow = slow;
-                self.schedule(now + time, Event::Fault(Fault::HostWell { host }));
+                self.schedule(now + time, Event::Fault(Fault::HostRecovered { host }));
             }
-            Fault::Liar { host, time } => {
+            Fault::FalseReports { host, time } => {
                 self.hosts[host].sends_false_reports = true;
-                self.schedule(now + time, Event::Fault(Fault::HostWell { host }));
+                self.schedule(now + time, Event::Fault(Fault::HostRecovered { host }));
             }
-            Fault::HostWell { host } => self.hosts[host].recover(),
+            Fault::HostRecovered { host } => self.hosts[host].recover(),
         }
     }
 

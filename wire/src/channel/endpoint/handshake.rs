@@ -8,7 +8,7 @@ impl Endpoint {
     /// Starts a handshake by sending a Hello, after the pipe was reconnected or lost sync. Host
     /// only. The caller must supply a fresh random `nonce`.
     pub fn reconnected(&mut self, nonce: u64) {
-        assert!(self.side == Side::Host, "only the host says hello");
+        assert!(self.side == Side::Host, "only the host sends Hello");
         if matches!(self.sync_state, SyncState::Ended(_)) {
             return;
         }

@@ -208,7 +208,10 @@ impl Endpoint {
 
     /// Records that the first `count` bytes of [`Self::outgoing`] were written to the pipe.
     pub fn written(&mut self, count: usize) {
-        assert!(count <= self.outbox.len() - self.outbox_start, "wrote more than was outgoing");
+        assert!(
+            count <= self.outbox.len() - self.outbox_start,
+            "wrote more bytes than were queued"
+        );
         self.outbox_start += count;
     }
 
@@ -379,7 +382,7 @@ impl Endpoint {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Endpoint {
     pub fn send_whole(&mut self, payload: Vec<u8>) -> Result<(), Full> {

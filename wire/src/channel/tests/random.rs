@@ -64,8 +64,8 @@ proptest! {
         }
         wire.cut((0.0, 0.5), (0.5, 1.0));
         finish(&mut wire, &mut at_guest, &mut at_host);
-        prop_assert!(at_guest == sent_guest, "to the guest");
-        prop_assert!(at_host == sent_host, "to the host");
+        prop_assert!(at_guest == sent_guest, "messages to the guest differ from those sent");
+        prop_assert!(at_host == sent_host, "messages to the host differ from those sent");
         prop_assert!(wire.host.all_taken() && wire.guest.all_taken());
     }
 

@@ -116,16 +116,28 @@ mod tests {
         assert_eq!(check(&[used(0, 0)]), PoolStep::Make(0));
         assert_eq!(check(&[used(2, 0)]), PoolStep::Nothing);
         assert_eq!(check(&[used(2, 5)]), PoolStep::Make(0));
-        assert_eq!(check(&[used(2, 3), used(0, 3)]), PoolStep::Make(1), "the neediest first");
+        assert_eq!(
+            check(&[used(2, 3), used(0, 3)]),
+            PoolStep::Make(1),
+            "the kind with the largest shortfall is filled first"
+        );
     }
 
     #[test]
     fn surplus_spares_are_kept_until_another_kind_needs_capacity() {
         assert_eq!(check(&[used(6, 0)]), PoolStep::Nothing);
-        assert_eq!(check(&[used(6, 0), used(2, 0)]), PoolStep::End(0), "beyond the limit");
+        assert_eq!(
+            check(&[used(6, 0), used(2, 0)]),
+            PoolStep::End(0),
+            "a surplus spare is stopped when the pool exceeds its limit"
+        );
         assert_eq!(check(&[used(6, 0), used(0, 1)]), PoolStep::End(0));
         assert_eq!(check(&[used(5, 0), used(0, 1)]), PoolStep::Make(1));
-        assert_eq!(check(&[used(2, 4), used(4, 4)]), PoolStep::Nothing, "each needs its own");
+        assert_eq!(
+            check(&[used(2, 4), used(4, 4)]),
+            PoolStep::Nothing,
+            "neither kind has surplus spares"
+        );
     }
 
     #[test]

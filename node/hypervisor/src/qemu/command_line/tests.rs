@@ -70,7 +70,10 @@ fn command_line_has_pinned_machine_type_and_planned_resources() {
     assert_eq!(values(&args, "-m"), ["size=256M"]);
     assert!(values(&args, "-smp")[0].starts_with("cpus=2,"));
     let name = plan().name();
-    assert!(values(&args, "-name")[0].contains(&name), "a restarted node looks for it");
+    assert!(
+        values(&args, "-name")[0].contains(&name),
+        "a restarted node finds the VM by this name"
+    );
 }
 
 #[test]
@@ -162,7 +165,7 @@ fn volumes_get_distinct_pci_addresses_without_moving_other_devices() {
     assert_eq!(same, others);
     let first_port = (0..8).rev().map(|function| format!("rp3 0.{function}"));
     let expected: Vec<String> = ["rp4 0.0".to_owned()].into_iter().chain(first_port).collect();
-    assert_eq!(addresses, expected, "the first function of each port comes last");
+    assert_eq!(addresses, expected, "function 0 of each port is listed last");
 }
 
 #[test]

@@ -416,7 +416,7 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> CgroupsE
     move |source| CgroupsError::Io { what, path, source }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Cgroup {
     pub fn doors(&self) -> Result<Vec<File>, CgroupsError> {

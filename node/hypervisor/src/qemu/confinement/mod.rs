@@ -420,7 +420,7 @@ async fn off_thread<T: Send + 'static>(
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Confiner {
     pub async fn weigh(&self, run_directory: &Path, name: &str, shares: Shares) {

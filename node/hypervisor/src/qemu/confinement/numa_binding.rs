@@ -97,7 +97,7 @@ fn union<'a>(sets: impl IntoIterator<Item = &'a CpuSet>) -> CpuSet {
     all
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl NumaBinding {
     pub async fn hold(&self, monitor: &Monitor, vcpus: u64) -> Result<(), LaunchError> {

@@ -110,7 +110,7 @@ async fn process_joins_weighted_cgroup_that_is_removed_after_exit() {
     assert_eq!(
         has_full_entitlement,
         fixture.groups.enforces_memory_entitlements(),
-        "there is enough, if the kernel listens"
+        "the full entitlement is set exactly if the kernel enforces it"
     );
     let bound = |names| fixture.value(&plan, names).parse::<u64>().unwrap();
     let memory_limit = bound(["memory.max", "memory.limit_in_bytes"]);
@@ -148,7 +148,11 @@ fn memory_limit_includes_writable_disks_on_tmpfs() {
         VolumeDisk { directory: "/dev/shm".into(), writes, ..disk }
     };
     plan.volumes = vec![volume(3, true), volume(5, false)];
-    assert_eq!(bounds(plan.memory, &plan).memory, without + Bytes::gib(3), "of what it writes");
+    assert_eq!(
+        bounds(plan.memory, &plan).memory,
+        without + Bytes::gib(3),
+        "only writable volumes add to the limit"
+    );
 }
 
 #[tokio::test]

@@ -78,7 +78,11 @@ fn exactly_one_run_freezes_before_lease_expiry_and_thaws_on_renewal() {
     let mut host = Host::new(Promise::ExactlyOne);
     assert_eq!(host.check(7_999, None).reset_at, 10_000);
     assert_eq!(host.check(8_000, Some(KeeperStep::Freeze)).reset_at, 10_000);
-    assert_eq!(host.check(8_100, Some(KeeperStep::Freeze)).reset_at, 10_000, "not confirmed");
+    assert_eq!(
+        host.check(8_100, Some(KeeperStep::Freeze)).reset_at,
+        10_000,
+        "the freeze is not confirmed yet"
+    );
     host.activity = Some(Activity::Frozen);
     assert_eq!(host.check(8_200, None).reset_at, 18_200);
     host.keeper.renewals(20_000);
@@ -101,7 +105,7 @@ fn lease_loss_freezes_only_exactly_one_runs_on_that_datastore() {
 fn lease_is_measured_from_start_of_renewal() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.keeper.renewals(1_000);
-    assert_eq!(host.keeper.renewals(5_000), [], "one at a time");
+    assert_eq!(host.keeper.renewals(5_000), [], "only one renewal may be in flight");
     host.keeper.renewed(0, Some(&[]), 7_000);
     host.check(8_999, None);
     host.check(9_000, Some(KeeperStep::Freeze));

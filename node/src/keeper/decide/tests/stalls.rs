@@ -161,7 +161,7 @@ impl World {
         // An exiting keeper disarms the watchdog. A kill signal that it has sent eventually takes
         // effect.
         if decision.over && !ignores_signals {
-            assert_ne!(self.activity, Activity::Frozen, "it is left frozen");
+            assert_ne!(self.activity, Activity::Frozen, "the run was left frozen");
             (self.keeper, self.reset_at) = (None, None);
         }
     }

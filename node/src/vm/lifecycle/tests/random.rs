@@ -103,7 +103,7 @@ impl World {
                 self.pending.push_back(LifecycleEvent::Machine(HypervisorEvent::SlotTaken))
             }
             LifecycleAction::Launch => {
-                assert!(!self.machine, "two machines of one run");
+                assert!(!self.machine, "a second VM was launched for one run");
                 self.machine = succeeds;
                 self.pending.push_back(LifecycleEvent::Machine(if succeeds {
                     HypervisorEvent::Launched
@@ -156,22 +156,22 @@ impl World {
                 self.pending.push_back(vm_gone());
             }
             LifecycleAction::SeekEnd => {
-                assert!(!self.machine, "the log is read while it grows");
+                assert!(!self.machine, "the log is searched while the VM can still write to it");
                 let found = (!succeeds).then_some((exit(0), Timestamp(4)));
                 self.pending.push_back(LifecycleEvent::Sought(found));
             }
             LifecycleAction::Record(_) => {
-                assert!(!self.machine, "an end is recorded while the machine runs");
+                assert!(!self.machine, "the outcome is recorded while the VM is running");
                 self.recorded = true;
                 self.pending.push_back(LifecycleEvent::Chore(TaskEvent::Recorded));
             }
             LifecycleAction::TellStarted(_) => {
-                assert_eq!(self.exits_reported, 0, "a start after the end");
+                assert_eq!(self.exits_reported, 0, "the start is reported after the exit");
                 self.starts_reported += 1;
             }
             LifecycleAction::TellEnded(_) => {
-                assert!(self.recorded, "an end is told before it is recorded");
-                assert!(!self.machine, "an end is told while the machine runs");
+                assert!(self.recorded, "the exit is reported before it is recorded");
+                assert!(!self.machine, "the exit is reported while the VM is running");
                 self.exits_reported += 1;
                 self.pending.push_back(LifecycleEvent::Chore(TaskEvent::Told));
             }
@@ -180,7 +180,7 @@ impl World {
             }
             LifecycleAction::Finish => self.finished = true,
             LifecycleAction::Send | LifecycleAction::GiveUp | LifecycleAction::Leave => {
-                panic!("nobody ordered a migration")
+                panic!("no migration was ordered")
             }
         }
     }
@@ -197,7 +197,7 @@ proptest! {
         for event in events {
             let done = run.state.is_done();
             let actions = run.on(event);
-            prop_assert!(!done || actions.is_empty(), "{actions:?} after the end");
+            prop_assert!(!done || actions.is_empty(), "{actions:?} after the run finished");
         }
         prop_assert!(run.reported_outcomes().len() <= 1);
         let started =

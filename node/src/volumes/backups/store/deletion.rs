@@ -129,7 +129,7 @@ impl BackupStore {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl BackupStore {
     pub async fn check_room(&self, endpoint: EndpointId) -> Result<(), String> {

@@ -69,7 +69,7 @@ async fn deletion_falls_back_to_single_deletes_and_reports_failure() {
     for day in 1..=3 {
         disk.write(4, day as u8);
         assert_eq!(warnings(&store, day, None, &mut disk).await, "");
-        assert_eq!(server.bucket().objects.len(), 2, "one list and one chunk");
+        assert_eq!(server.bucket().objects.len(), 2, "expected one manifest and one chunk");
     }
     assert_eq!(server.bucket().methods.iter().filter(|method| *method == "POST").count(), 1);
     server.bucket().unsupported.insert("DELETE", 405);

@@ -154,7 +154,10 @@ async fn backup_round_trips_and_incremental_reads_only_changed_chunks() {
         assert_eq!(store.list(ENDPOINT).await.unwrap(), both);
         assert!(store.has(&volume(), "first").await.unwrap());
         let other = Volume { id: berth_model::VolumeId::from_bytes([7; 16]), ..volume() };
-        assert!(!store.has(&other, "first").await.unwrap(), "its name alone is the same");
+        assert!(
+            !store.has(&other, "first").await.unwrap(),
+            "a different volume with the same name has no backup"
+        );
         assert!(!store.has(&volume(), "third").await.unwrap());
     }
 }
@@ -168,7 +171,7 @@ async fn full_backup_skips_chunks_already_stored() {
     disk.changed = (0..5).collect();
     server.bucket().puts_left = 1;
     save(&store, "second", None, &mut disk, 0).await.unwrap();
-    assert_eq!(server.bucket().puts_left, 0, "the list was sent");
+    assert_eq!(server.bucket().puts_left, 0, "only the manifest was uploaded");
 }
 
 #[actix_rt::test]
@@ -190,7 +193,7 @@ async fn retention_keeps_recent_backups_intact_and_deletes_unreferenced_chunks()
     }
     let bucket = server.bucket();
     let chunks = bucket.objects.keys().filter(|key| key.contains("/chunks/")).count();
-    assert_eq!(chunks, 4 + 2, "those of the first, and one of each that stayed");
+    assert_eq!(chunks, 4 + 2, "4 chunks of the first backup, plus 1 per retained backup");
 }
 
 #[actix_rt::test]
@@ -216,7 +219,7 @@ async fn deleting_backup_keeps_chunks_shared_with_other_backups() {
     }
     let bucket = server.bucket();
     let chunks = bucket.objects.keys().filter(|key| key.contains("/chunks/")).count();
-    assert_eq!(chunks, 4, "those of the third");
+    assert_eq!(chunks, 4, "only the third backup's chunks remain");
 }
 
 #[actix_rt::test]
@@ -365,5 +368,5 @@ async fn invalid_stores_and_requests_fail_with_specific_errors() {
     let path = directory.path().to_owned();
     drop(directory);
     assert!(save(&store, "y", None, &mut Disk::new(), 0).await.is_err());
-    assert!(!path.exists(), "a directory that is gone is not made anew");
+    assert!(!path.exists(), "a missing store directory must not be recreated");
 }

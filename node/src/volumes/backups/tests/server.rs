@@ -49,7 +49,7 @@ impl SeaweedFs {
             let mut poll = tokio::time::interval(Duration::from_millis(200));
             for path in ["", "ready"].map(Path::from) {
                 while !bucket.send(Method::PUT, &path).await.is_ok_and(|it| it.is_success()) {
-                    assert_eq!(process.try_wait().unwrap(), None, "SeaweedFS ended");
+                    assert_eq!(process.try_wait().unwrap(), None, "SeaweedFS exited");
                     poll.tick().await;
                 }
             }
@@ -111,7 +111,7 @@ async fn check(address: &str) {
     assert!(damage.ends_with("1 chunk is missing, 1 is corrupt"), "{damage}");
     save(&store, &night(4), Some(&night(3)), &mut disk, 2).await.unwrap();
     assert_eq!(disk.read.len(), 2);
-    assert_eq!(stored_chunks(&bucket).await, chunks, "the marker is gone");
+    assert_eq!(stored_chunks(&bucket).await, chunks, "the damage marker was removed");
     assert!(load(&store, &night(3)).await.unwrap() == disk.content());
 
     for day in 3..=4 {

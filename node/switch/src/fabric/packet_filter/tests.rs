@@ -84,15 +84,21 @@ fn replies_pass_when_inbound_connections_are_blocked() {
     let mut answer = frame(Protocol::Tcp, 0x12, remote, own);
     assert!(filter.filter_ingress(&policy, &mut answer, NOW));
     let mut datagram = opening_frame(Protocol::Udp, remote, own);
-    assert!(!filter.filter_ingress(&policy, &mut datagram, NOW), "nobody asked");
+    assert!(
+        !filter.filter_ingress(&policy, &mut datagram, NOW),
+        "an unsolicited datagram is dropped"
+    );
     assert!(filter.filter_egress(&policy, &mut opening_frame(Protocol::Udp, own, remote), NOW));
     assert!(filter.filter_ingress(&policy, &mut datagram, NOW + Duration::from_secs(59)));
     assert!(
         !filter.filter_ingress(&policy, &mut datagram, NOW + Duration::from_secs(61)),
-        "too late"
+        "a reply after the timeout is dropped"
     );
     let mut other = opening_frame(Protocol::Udp, (OUTSIDE, 54), own);
-    assert!(!filter.filter_ingress(&policy, &mut other, NOW), "another port than was asked");
+    assert!(
+        !filter.filter_ingress(&policy, &mut other, NOW),
+        "a reply from a different port is dropped"
+    );
 }
 
 #[test]
@@ -180,5 +186,5 @@ fn udp_peers_are_capped_per_nic_and_expire() {
         &mut opening_frame(Protocol::Udp, (OUTSIDE, 53), own),
         NOW + UDP_REPLY_TIMEOUT
     ));
-    assert!(!filter.udp_peers.contains_key(&loud.nic), "what is over is forgotten");
+    assert!(!filter.udp_peers.contains_key(&loud.nic), "expired peers are removed");
 }

@@ -165,7 +165,7 @@ async fn host_local_port_is_bound_only_on_guest_host() {
 /// Whether the connection to `peer` has a keepalive timer, shown as timer type 02 in
 /// `/proc/net/tcp`.
 fn has_keepalive_timer(peer: SocketAddr) -> bool {
-    let SocketAddr::V4(peer) = peer else { panic!("the tests speak IPv4") };
+    let SocketAddr::V4(peer) = peer else { panic!("the tests use only IPv4") };
     let peer = format!("{:08X}:{:04X}", u32::from_ne_bytes(peer.ip().octets()), peer.port());
     let connections = std::fs::read_to_string("/proc/net/tcp").unwrap();
     connections.lines().any(|connection| {

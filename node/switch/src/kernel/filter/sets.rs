@@ -330,7 +330,7 @@ mod tests {
 
     fn ports(elements: &Elements, set: &str) -> Vec<(u16, u16)> {
         let of = |(key, data): (&Vec<u8>, &ElementData)| {
-            assert_eq!(key.len(), 24, "the name, the protocol and the port begin with words");
+            assert_eq!(key.len(), 24, "the key's name, protocol and port are word-aligned");
             let ElementData::Port(port) = data else { panic!("{data:?}") };
             (u16::from_be_bytes([key[20], key[21]]), *port)
         };

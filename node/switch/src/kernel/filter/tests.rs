@@ -70,7 +70,7 @@ impl Bridge {
                 bridge.write(TRUNK, &marker(&end));
                 bridge.before_marker(&end).is_some()
             });
-            assert!(is_there, "{} is no port that frames reach", end.tap);
+            assert!(is_there, "frames do not reach port {}", end.tap);
         }
         bridge
     }
@@ -257,7 +257,10 @@ fn udp_peers_survive_filter_updates_and_switch_restarts() {
     bridge.apply();
     assert!(answers(&bridge, 1000) && answers(&bridge, 2000) && !answers(&bridge, 1001));
     bridge.filter = NftFilter::open().unwrap();
-    assert!(answers(&bridge, 1000) && !answers(&bridge, 1001), "before it follows");
+    assert!(
+        answers(&bridge, 1000) && !answers(&bridge, 1001),
+        "UDP peers are kept before the reopened filter is applied"
+    );
     bridge.apply();
     assert!(answers(&bridge, 1000) && answers(&bridge, 2000) && !answers(&bridge, 1001));
 }
@@ -361,7 +364,7 @@ fn host_does_not_answer_arp_from_guests() {
         bridge.write(TRUNK, &marker(end));
         !bridge.before_marker(end).unwrap().is_empty()
     };
-    assert!(gets_reply(&OUTSIDE), "the host answers who is no guest");
+    assert!(gets_reply(&OUTSIDE), "the host answers ARP requests from non-guests");
     assert!(!gets_reply(&FIRST));
 }
 

@@ -396,7 +396,7 @@ pub fn failover_hosts(admission: &Admission) -> Option<&BTreeSet<HostId>> {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 pub use self::failover_hosts as kept_hosts;
 

@@ -180,7 +180,7 @@ fn invalid(value: String, rule: String) -> Rejection {
     Rejection::Invalid { what: "token".to_owned(), value, rule }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Fleet {
     pub fn token_shown(&self, credential: &Credential, now: Timestamp) -> Option<&Token> {

@@ -75,7 +75,11 @@ mod tests {
         cell.apply(speaks(1, NEXT)).unwrap();
         cell.apply(speaks(2, NEXT)).unwrap();
         let too_low = Rejection::LevelTooLow { needed: NEXT, level: FeatureLevel::FIRST };
-        assert_eq!(cell.fleet.next_level(&[1, 2, 3]), None, "one has not said anything");
+        assert_eq!(
+            cell.fleet.next_level(&[1, 2, 3]),
+            None,
+            "replica 3 has not reported its feature level"
+        );
         cell.apply(speaks(3, FeatureLevel::NEWEST)).unwrap();
         assert_eq!(cell.apply(raise()), Err(too_low.clone()));
         assert_eq!(cell.fleet.check_level(NEXT), Err(too_low));

@@ -87,7 +87,7 @@ impl Fleet {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Fleet {
     pub fn speakers(&self) -> impl Iterator<Item = u64> {

@@ -346,7 +346,7 @@ impl Fleet {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Fleet {
     pub fn begin_anew(&mut self, index: u64, incarnation: Incarnation) {

@@ -399,7 +399,7 @@ fn awaits_deletion_on(volume: &Volume, datastore: DatastoreId) -> bool {
     volume.state == VolumeState::Removing && volume.datastore() == Some(datastore)
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Fleet {
     pub fn datastore_troubles(&self) -> DatastoreProblems<'_> {

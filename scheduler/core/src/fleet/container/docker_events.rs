@@ -342,7 +342,7 @@ fn newly_signalled(before: &VmState, after: &VmState) -> Option<u8> {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Fleet {
     pub fn happenings(&self) -> impl Iterator<Item = &DockerEvent> {

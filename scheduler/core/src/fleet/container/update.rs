@@ -368,7 +368,11 @@ mod tests {
         let since = cell.index;
         update(&mut cell, shares).unwrap();
         assert_eq!(cell.fleet.container(vm_id(1)).unwrap().spec.demand.shares.cpu, Some(50));
-        assert_eq!(cell.fleet.hosts_changed_since(since).count(), 1, "its node is told");
+        assert_eq!(
+            cell.fleet.hosts_changed_since(since).count(),
+            1,
+            "the VM's host gets a new assignment"
+        );
     }
 
     #[test]

@@ -216,7 +216,7 @@ impl Fleet {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Fleet {
     pub fn stand(&self, host: HostId) -> Option<&Arc<HostPosition>> {

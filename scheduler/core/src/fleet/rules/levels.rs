@@ -220,7 +220,7 @@ impl Levels {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl ScopeBuckets {
     pub fn is_shut(&self, bucket: Bucket) -> bool {

@@ -245,7 +245,11 @@ fn failed_start_is_recorded_as_exit_without_start_time() {
     assert_eq!(charged(&cell, 1).1, 0);
     cell.raise_level(FeatureLevel::SNAPSHOT_5);
     cell.start(1, 1);
-    assert_eq!(cell.fleet.container(vm_id(1)).unwrap().ended_before, None, "no run was before");
+    assert_eq!(
+        cell.fleet.container(vm_id(1)).unwrap().ended_before,
+        None,
+        "there was no earlier run"
+    );
 }
 
 #[test]
@@ -284,14 +288,18 @@ fn restart_starts_new_run_even_with_auto_remove() {
     spec.auto_remove = true;
     cell.create_spec(1, 100, spec);
     cell.apply(restart()).unwrap();
-    assert_eq!(cell.state_name(1), "waiting", "what does not run is started");
+    assert_eq!(cell.state_name(1), "waiting", "restarting a stopped container starts it");
     let first = cell.start(1, 1);
     cell.started(1, 1, first);
     cell.apply(restart()).unwrap();
     assert!(matches!(cell.state(1), VmState::Running { stop: Some(_), .. }));
     let ended = Timestamp(cell.time);
     cell.exited(1, 1, first, 143);
-    assert_eq!(cell.state_name(1), "waiting", "whether or not its client is still there");
+    assert_eq!(
+        cell.state_name(1),
+        "waiting",
+        "the restart continues even if the client has disconnected"
+    );
     let second = cell.run(1, 1);
     let vm = cell.fleet.container(vm_id(1)).unwrap();
     assert_eq!((vm.state.name(), vm.ended_before), ("running", Some(ended)));
@@ -340,7 +348,9 @@ fn never_started_vm_is_removed_immediately() {
 }
 
 fn discards_on(cell: &Cell, n: u8) -> Option<u8> {
-    let VmState::Removing { host, .. } = cell.state(n) else { panic!("is being removed") };
+    let VmState::Removing { host, .. } = cell.state(n) else {
+        panic!("expected the state Removing")
+    };
     host.map(|host| host.as_bytes()[0])
 }
 

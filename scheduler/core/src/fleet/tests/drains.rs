@@ -79,7 +79,10 @@ fn maintenance_set_before_shutdown_survives_reboot() {
     cell.run(1, 1);
     cell.apply(maintenance(true)).unwrap();
     cell.apply(shut_down(false, Some(ShutdownPolicy::Migrate))).unwrap();
-    assert!(cell.fleet.may_leave(cell.fleet.container(vm_id(1)).unwrap()).is_ok(), "not stopped");
+    assert!(
+        cell.fleet.may_leave(cell.fleet.container(vm_id(1)).unwrap()).is_ok(),
+        "the VM is not being stopped"
+    );
     boot(&mut cell);
     assert_eq!(maintenance_and_drain(&cell), (true, false));
 }

@@ -42,7 +42,11 @@ fn external_network_takes_first_nic_and_requires_host_with_uplink() {
     cell.create_spec(2, 100, attached(vec![nic(1)], Vec::new()));
     let epoch = cell.run(2, 2);
     let refused: Answer = refused.map(|container| Change::ContainerChanged { container });
-    assert_eq!(cell.apply(connect(2, nic(3))), refused, "it would have to move");
+    assert_eq!(
+        cell.apply(connect(2, nic(3))),
+        refused,
+        "the running VM's host has no uplink to the network"
+    );
     cell.exited(2, 2, epoch, 0);
     cell.apply(connect(2, nic(3))).unwrap();
     assert_eq!(slots(&cell, 2), [(network_id(1), 1), (network_id(3), 0)]);
@@ -158,7 +162,11 @@ fn dhcp_address_is_held_like_allocated_address() {
         assert_eq!(cell.observe(host, fact), Change::Nothing, "{why}");
     }
     cell.exited(1, 1, one, 0);
-    assert_eq!(addresses(&cell, 1), ["10.3.0.2"], "it asks for the same again");
+    assert_eq!(
+        addresses(&cell, 1),
+        ["10.3.0.2"],
+        "the container keeps its DHCP address for the next run"
+    );
     assert_eq!(cell.observe(1, leased(2, two, 2)), Change::Observed { changed: 1 });
     assert_eq!([1, 2].map(|n| addresses(&cell, n)), [["0.0.0.0"], ["10.3.0.2"]]);
 

@@ -17,7 +17,9 @@ use berth_model::{
 
 fn blocker(cell: &mut Cell, body: CommandBody) -> MigrationBlocker {
     let before = cell.fleet.migrations().len();
-    let Err(Rejection::Immovable { why, .. }) = cell.apply(body) else { panic!("not refused so") };
+    let Err(Rejection::Immovable { why, .. }) = cell.apply(body) else {
+        panic!("expected the rejection Immovable")
+    };
     assert_eq!(cell.fleet.migrations().len(), before);
     *why
 }
@@ -351,13 +353,17 @@ fn restored_cell_adopts_migrated_run_with_same_epoch() {
     let (container, datastore, started_at) = (vm_id(1), store_id(100), Some(Timestamp(5)));
     let found = FoundVm { container, epoch: Epoch(1), datastore, started_at, run };
     let found = Fact::VmFound(Box::new(found));
-    assert_eq!(cell.observe(3, found.clone()), Change::Nothing, "without a restore it is made up");
+    assert_eq!(
+        cell.observe(3, found.clone()),
+        Change::Nothing,
+        "a found VM is ignored unless the cell was restored"
+    );
     cell.fleet.start_new_incarnation(cell.index, Incarnation(1_700_000_000));
     assert_eq!((cell.fleet.migrations().len(), placed(&cell, 2)), (0, 0));
     cell.observe(3, found.clone());
     assert_eq!((cell.state_name(1), cell.host_of(1)), ("running", Some(3)));
     assert_eq!(cell.fleet.ended_migrations().next_back().unwrap().reason.cause, Cause::Found);
-    assert_eq!(cell.observe(1, found), Change::Nothing, "what the source told earlier");
+    assert_eq!(cell.observe(1, found), Change::Nothing, "the source's outdated report is ignored");
 }
 
 #[test]

@@ -158,10 +158,18 @@ fn allocated_address_is_held_until_removal_and_then_reused() {
     assert_eq!(full, Err(Rejection::NetworkFull { network, range }));
     let epoch = cell.run(3, 1);
     cell.exited(3, 1, epoch, 0);
-    assert_eq!(cell.fleet.network_users(network_id(1)).count(), 5, "also while it is down");
+    assert_eq!(
+        cell.fleet.network_users(network_id(1)).count(),
+        5,
+        "a stopped container keeps its address"
+    );
     cell.apply(CommandBody::RemoveContainer { id: vm_id(3), force: false }).unwrap();
     cell.create_spec(6, 100, attached(vec![nic(1)], Vec::new()));
-    assert_eq!(addresses(&cell, 6), ["10.1.0.4"], "although files of the other are left");
+    assert_eq!(
+        addresses(&cell, 6),
+        ["10.1.0.4"],
+        "the address is reused before the old container's files are deleted"
+    );
     cell.discarded(3, 1);
     cell.apply(disconnect(2, 1)).unwrap();
     cell.create_spec(7, 100, attached(vec![nic(1)], Vec::new()));
@@ -221,10 +229,14 @@ fn running_container_connects_to_and_disconnects_from_networks() {
     assert_eq!(network_events(&cell, since), [event("net-1", DockerAction::Connected)]);
     let since = cell.index;
     cell.apply(connect(1, nic(2))).unwrap();
-    assert_eq!(cell.fleet.hosts_changed_since(since).count(), 1, "its node is told");
+    assert_eq!(
+        cell.fleet.hosts_changed_since(since).count(),
+        1,
+        "the VM's host gets a new assignment"
+    );
     assert_eq!(network_events(&cell, since), [event("net-2", DockerAction::Connected)]);
     let Want::Run(run) = &assignment_for(&cell.fleet, host_id(1)).vms[&vm_id(1)].want else {
-        panic!("it runs");
+        panic!("expected a run order");
     };
     let nics = &run.spec.network.attachments().unwrap().nics;
     let found = |nic: &Nic| (nic.slot, nic.found.as_ref().unwrap().name.clone());
@@ -240,7 +252,7 @@ fn running_container_connects_to_and_disconnects_from_networks() {
     cell.apply(disconnect(1, 1)).unwrap();
     assert!(matches!(cell.apply(disconnect(1, 1)), Err(Rejection::Invalid { .. })));
     cell.apply(connect(1, nic(1))).unwrap();
-    assert_eq!(cell.attachments(1).nics[1].slot, 0, "the least that is free");
+    assert_eq!(cell.attachments(1).nics[1].slot, 0, "the lowest free slot is used");
     let since = cell.index;
     cell.exited(1, 1, epoch, 0);
     let left = ["net-1", "net-2"].map(|name| event(name, DockerAction::Disconnected));
@@ -358,13 +370,13 @@ fn network_support_requires_feature_level_and_switch_on_every_host() {
     let refused = cell.create_network(new_network(1));
     assert!(matches!(refused, Err(Rejection::LevelTooLow { .. })), "{refused:?}");
     cell.raise_level(FeatureLevel::NETWORKS);
-    assert!(cell.fleet.knows_networks(), "before there are hosts");
+    assert!(cell.fleet.knows_networks(), "a cell without hosts supports networks");
     cell.host(1, switched(1, facts(1, "main", &[100])));
     assert!(cell.fleet.knows_networks());
     cell.host(2, facts(2, "main", &[100]));
     assert!(!cell.fleet.knows_networks());
     cell.apply(CommandBody::HostSilent { host: host_id(2) }).unwrap();
-    assert!(!cell.fleet.knows_networks(), "it may come back");
+    assert!(!cell.fleet.knows_networks(), "an unresponsive host without a switch may reconnect");
     cell.apply_as_system(CommandBody::RemoveHost { host: host_id(2) }).unwrap();
     assert!(cell.fleet.knows_networks());
 }
@@ -377,7 +389,7 @@ fn host_without_switch_does_not_disable_existing_networks() {
     cell.create_spec(1, 100, attached(vec![nic(1)], Vec::new()));
     cell.apply(start(1)).unwrap();
     let place = |n| Decision::Host { host: host_id(n), epoch: Epoch(1) };
-    assert!(cell.place(1, place(2)).is_err(), "it could not carry its frames");
+    assert!(cell.place(1, place(2)).is_err(), "a host without a switch cannot run a networked VM");
     cell.place(1, place(1)).unwrap();
 }
 

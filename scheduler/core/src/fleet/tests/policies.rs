@@ -167,7 +167,7 @@ fn cluster_setting_selects_hosts_that_serve_published_ports() {
     }
     let packed = ClusterPolicy { strategy: berth_model::Strategy::Pack, ..policy(&cell) };
     set(&mut cell, packed).unwrap();
-    assert!(where_it_runs(&cell), "an older client says nothing of it");
+    assert!(where_it_runs(&cell), "a policy update from an older client keeps the setting");
 }
 
 #[test]

@@ -85,7 +85,11 @@ fn retried_request_does_not_recreate_released_reservation() {
     let gone = Err(Rejection::NoSuchReservation(reservation_id(1)));
     assert_eq!([reservation_id(1), once].map(&mut reserve), [gone, Ok(once)]);
     cell.time += keys::RETENTION_MS + 1;
-    assert_eq!(cell.reserve(1, sized(1), on(1)), Ok(reservation_id(1)), "it is forgotten by then");
+    assert_eq!(
+        cell.reserve(1, sized(1), on(1)),
+        Ok(reservation_id(1)),
+        "the released ID is forgotten after the retention period"
+    );
 }
 
 /// Replicas of the first release do not check idempotency keys when they apply a reservation.

@@ -132,7 +132,11 @@ fn removed_endpoint_certificates_are_invalid_for_new_endpoint_with_same_name() {
         let defaults = Default::default();
         cell.apply(CommandBody::CreateEndpoint { id, name, defaults }).unwrap();
         let revoked = level >= FeatureLevel::ENDPOINTS_REVOKED;
-        assert_eq!(cell.fleet.revokes(&old), revoked, "replicas of {level} agree");
+        assert_eq!(
+            cell.fleet.revokes(&old),
+            revoked,
+            "revocation depends on the feature level {level}"
+        );
         assert!(!cell.fleet.revokes(&certificate(cell.time)));
     }
     let issued_days = u64::from(berth_wire::pki::ISSUED_DAYS);

@@ -282,7 +282,7 @@ fn datastore_rule_counts_volumes_except_against_own_container() {
     let refused = cell.place(2, Decision::Datastore(store_id(100))).unwrap_err();
     let by_rule =
         matches!(&refused, Rejection::DatastoreRefuses(PlacementRefusal::RuleBroken { .. }));
-    assert!(by_rule, "the first has its volume there: {refused}");
+    assert!(by_rule, "the first container's volume is on that datastore: {refused}");
     cell.place(3, Decision::Datastore(store_id(100))).unwrap();
     cell.run(3, 2);
     assert!(broken(&cell).is_empty());

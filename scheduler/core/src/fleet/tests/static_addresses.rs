@@ -43,7 +43,11 @@ fn static_address_is_leased_to_first_container_that_starts() {
         assert_eq!(neighbours(&cell), [vm_id(1)]);
         cell.exited(1, 1, epoch, 0);
         cell.apply(start(2)).unwrap();
-        assert_eq!(cell.apply(start(1)), held_by(2, address), "also before it has a host");
+        assert_eq!(
+            cell.apply(start(1)),
+            held_by(2, address),
+            "the address is held even before its container is placed"
+        );
         cell.run(2, 1);
         cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
         assert_eq!(neighbours(&cell), [vm_id(2)]);
@@ -58,7 +62,11 @@ fn static_request_for_allocated_address_is_refused() {
     assert_eq!(cell.apply(start(2)), held_by(1, STATIC_IP));
     cell.apply(CommandBody::RemoveContainer { id: vm_id(1), force: false }).unwrap();
     cell.create_spec(3, 100, on(nic(1)));
-    assert_eq!(addresses(&cell, 3), ["10.1.0.3"], "what is wished for is not drawn");
+    assert_eq!(
+        addresses(&cell, 3),
+        ["10.1.0.3"],
+        "a statically requested address is not allocated dynamically"
+    );
     cell.run(2, 1);
 }
 

@@ -69,7 +69,10 @@ fn duplicate_switch_key_is_refused() {
     };
     let refused = cell.apply(seen(3, 1)).unwrap_err().to_string();
     assert!(refused.contains("its switch has the same key as host host-1"), "{refused}");
-    assert!(cell.apply(seen(2, 1)).is_err(), "nor does one change to it");
+    assert!(
+        cell.apply(seen(2, 1)).is_err(),
+        "an existing host cannot change to a duplicate key either"
+    );
     cell.apply(seen(1, 4)).unwrap();
     cell.apply(seen(3, 1)).unwrap();
 }

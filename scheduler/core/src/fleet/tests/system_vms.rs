@@ -128,7 +128,11 @@ fn file_server_runs_until_stopping_clients_have_exited() {
                 (order_kind(&cell, 2, vm_id(1)), order_kind(&cell, 1, server)),
                 ("stop", "run")
             );
-            assert_eq!(cell.fleet.network_locations().neighbours.len(), 2, "they reach each other");
+            assert_eq!(
+                cell.fleet.network_locations().neighbours.len(),
+                2,
+                "the client and the file server can still reach each other"
+            );
             let before = cell.index;
             cell.exited(1, 2, epoch, 0);
             assert_eq!(order_kind(&cell, 1, server), "stop");
@@ -214,7 +218,11 @@ fn lease_keeps_idle_file_server_running_until_expiry() {
 
     let command = command(ENDPOINT, CommandBody::KeepInUse { id: vm_id(1) });
     let bytes = encode_command(&command);
-    assert_eq!(bytes[bytes.len() - 34..][..2], [83, 32], "its variant, and the length of an ID");
+    assert_eq!(
+        bytes[bytes.len() - 34..][..2],
+        [83, 32],
+        "expected the variant index and the length of an ID"
+    );
     assert_eq!(decode_command(&bytes).unwrap(), command);
 }
 

@@ -178,7 +178,9 @@ fn port_conflict_names_container_only_within_same_endpoint() {
 #[test]
 fn image_quota_limits_count_and_total_size() {
     let image = |n: u8, mib| {
-        let CommandBody::RecordImage(new) = new_image(&[], 100) else { unreachable!("an image") };
+        let CommandBody::RecordImage(new) = new_image(&[], 100) else {
+            unreachable!("expected RecordImage")
+        };
         let (id, size) = (ImageId::from_bytes([n; 32]), Bytes::mib(mib));
         CommandBody::RecordImage(Box::new(NewImage { id, size, ..*new }))
     };

@@ -55,7 +55,7 @@ fn token_authenticates_until_expiry_or_revocation() {
     assert!(authenticates(&cell, &own, 0) && authenticates(&cell, &own, created_at + 999));
     assert!(
         !authenticates(&cell, &own, created_at + 1000),
-        "no command need come for a token to end"
+        "a token expires without any command being applied"
     );
     assert!(!authenticates(&cell, &other, 0));
     cell.apply(CommandBody::RevokeToken { id: own.id() }).unwrap();

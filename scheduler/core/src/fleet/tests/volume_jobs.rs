@@ -308,7 +308,7 @@ fn backups_are_tracked_per_series_and_restore_makes_volume_ready() {
     let backups: Vec<(&str, Timestamp)> =
         volume(&cell).backups.iter().map(|(series, at)| (series.as_str(), *at)).collect();
     assert_eq!(backups, [("vault", start_times[2]), ("vault/nightly", start_times[1])]);
-    assert_eq!(charged(&cell), [TEN_GIB; 3], "they cost nothing here");
+    assert_eq!(charged(&cell), [TEN_GIB; 3], "backups are not charged to the datastore");
 
     cell.apply(start(1, restore())).unwrap();
     apply_report(&mut cell, failed("no"), &[]).unwrap();
@@ -333,12 +333,20 @@ fn volume_move_updates_disk_demand_of_its_containers() {
     let work = volume(&cell).work().cloned();
     let clear = VolumeWork::Clear { datastore: store_id(100), end: done_with_note("moved") };
     assert_eq!((volume(&cell).datastore(), work), (Some(store_id(101)), Some(clear)));
-    assert_eq!((on(&cell, 100), on(&cell, 101)), (Bytes::gib(20), TEN_GIB), "both have files");
+    assert_eq!(
+        (on(&cell, 100), on(&cell, 101)),
+        (Bytes::gib(20), TEN_GIB),
+        "both datastores still hold the volume's files"
+    );
     let vm = cell.fleet.container(vm_id(1)).unwrap();
     assert_eq!(vm.spec.demand.disks[0].datastore, Some(store_id(101)));
-    assert_eq!(cell.fleet.hosts_changed_since(before).count(), 1, "its node is told");
+    assert_eq!(
+        cell.fleet.hosts_changed_since(before).count(),
+        1,
+        "the VM's host gets a new assignment"
+    );
     let events = cell.fleet.all_docker_events_after(before).unwrap().count();
-    assert_eq!(events, 0, "the container is as it was");
+    assert_eq!(events, 0, "moving a volume causes no Docker event");
 
     // The move's clean-up job survives a snapshot round trip of the fleet.
     let mut cell = Cell { fleet: Fleet::decode(&cell.fleet.encode()).unwrap(), ..cell };

@@ -225,7 +225,11 @@ fn readers_share_volume_and_block_writer() {
         cell.create_spec(n, 100, mounting(&[(1, false)]));
         cell.run(n, 1);
     }
-    assert_eq!(volume(&cell, 1).epoch, Epoch(1), "the first made the disk");
+    assert_eq!(
+        volume(&cell, 1).epoch,
+        Epoch(1),
+        "only the first reader advances the epoch, to create the disk"
+    );
     cell.create_spec(3, 100, mounting(&[(1, false), (1, true)]));
     assert_eq!(cell.apply(start(3)), Err(held("data-1", "vm-1")));
 }
@@ -278,9 +282,15 @@ fn policy_restart_retries_while_another_container_holds_volume() {
         cell.apply(CommandBody::Release { ids: Vec::new() }).unwrap();
     };
     advance_to_next_expiry(&mut cell);
-    let VmState::Exited { exit, started_at: None, .. } = cell.state(1) else { panic!("no start") };
+    let VmState::Exited { exit, started_at: None, .. } = cell.state(1) else {
+        panic!("expected a failed start")
+    };
     assert_eq!((exit.code, exit.error), (128, stored_text(&held("data-1", "vm-2"))));
-    assert_eq!(cell.fleet.container(vm_id(1)).unwrap().ended_before, Some(ended), "it has run");
+    assert_eq!(
+        cell.fleet.container(vm_id(1)).unwrap().ended_before,
+        Some(ended),
+        "the end of the earlier run is still recorded"
+    );
     cell.exited(2, 1, other, 0);
     advance_to_next_expiry(&mut cell);
     assert_eq!(cell.state_name(1), "waiting");
@@ -332,9 +342,13 @@ fn volume_grows_online_and_never_shrinks() {
     let resize = |gib| CommandBody::ResizeVolume { id: volume_id(1), size: Bytes::gib(gib) };
     cell.apply(resize(20)).unwrap();
     assert_eq!(charged(&cell), (Bytes::gib(30), Bytes::gib(30)));
-    assert_eq!(cell.fleet.hosts_changed_since(since).count(), 1, "its node is told");
+    assert_eq!(
+        cell.fleet.hosts_changed_since(since).count(),
+        1,
+        "the VM's host gets a new assignment"
+    );
     let assignment = assignment_for(&cell.fleet, host_id(1));
-    let Want::Run(run) = &assignment.vms[&vm_id(1)].want else { panic!("it runs") };
+    let Want::Run(run) = &assignment.vms[&vm_id(1)].want else { panic!("expected a run order") };
     let Some(Mount::Volume(mount)) = run.spec.mounts().next() else { panic!("a volume") };
     let found = mount.found.unwrap();
     assert_eq!((found.id, found.size), (volume_id(1), Bytes::gib(20)));
@@ -353,7 +367,11 @@ fn volume_relabel_replaces_labels_and_honours_precondition() {
     let label = |text: &str| CommandBody::LabelVolume { id: volume_id(1), labels: labels(text) };
     cell.apply(label("app=db,tier=1")).unwrap();
     assert_eq!(volume(&cell, 1).meta.labels, labels("app=db,tier=1"));
-    assert_eq!(cell.fleet.hosts_changed_since(since).count(), 0, "no node does anything by them");
+    assert_eq!(
+        cell.fleet.hosts_changed_since(since).count(),
+        0,
+        "volume labels do not affect assignments"
+    );
     assert_eq!(cell.apply(label("app=db,tier=1")), Ok(Change::Nothing));
 
     let condition = Some(Condition { subject: Subject::Volume(volume_id(1)), modified: seen });
@@ -396,7 +414,7 @@ fn volume_stores_are_set_by_operators_and_removed_with_endpoint() {
     assert!(matches!(cell.create_volume(new_volume(2, 100)), Err(Rejection::Invalid { .. })));
     let remove_endpoint = || CommandBody::RemoveEndpoint { id: ENDPOINT };
     let Err(Rejection::InUse { by, .. }) = cell.apply_as_system(remove_endpoint()) else {
-        panic!("it has a volume")
+        panic!("an endpoint with a volume must be refused as InUse")
     };
     assert_eq!(by, "volume data-1");
     cell.apply(remove(1, false)).unwrap();
@@ -428,7 +446,7 @@ fn full_or_maintenance_datastore_refuses_new_disks() {
     cell.run(1, 1);
     let before = cell.index;
     cell.apply_as_system(set_maintenance(100, false)).unwrap();
-    assert!(cell.fleet.opportunity() > before, "what was refused is tried again");
+    assert!(cell.fleet.opportunity() > before, "refused placements are retried");
     cell.create_volume(new_volume(2, 100)).unwrap();
 
     let full = |mut facts: berth_model::HostFacts| {

@@ -438,7 +438,7 @@ fn in_use(volume: &Volume, by: String) -> Rejection {
     Rejection::InUse { what: format!("volume {}", volume.name), by }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Fleet {
     pub fn volumes_at_work(&self) -> impl Iterator<Item = &Volume> {

@@ -116,10 +116,17 @@ fn oscillating_load_does_not_cause_migration_thrashing() {
         for (position, one) in moves.iter().enumerate() {
             let next = moves[position + 1..].iter().find(|next| next.container == one.container);
             let after_ms = next.map_or(u64::MAX, |next| next.since.0 - one.since.0);
-            assert!(after_ms >= 3_600_000, "back after {after_ms} ms, half period {half_period}");
+            assert!(
+                after_ms >= 3_600_000,
+                "migrated again after {after_ms} ms, half period {half_period}"
+            );
         }
-        assert!(half_period < 600 || !moves.is_empty(), "a load that lasts is worth a move");
-        assert!(half_period > 60 || moves.is_empty(), "{} moves at {half_period}", moves.len());
+        assert!(half_period < 600 || !moves.is_empty(), "sustained load must cause a migration");
+        assert!(
+            half_period > 60 || moves.is_empty(),
+            "{} migrations with half period {half_period}",
+            moves.len()
+        );
     }
 }
 

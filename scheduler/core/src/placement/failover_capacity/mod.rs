@@ -168,7 +168,7 @@ struct MemberSlots {
     slot: Slot,
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl FailoverCapacity {
     pub fn is_asked(admission: &Admission) -> bool {

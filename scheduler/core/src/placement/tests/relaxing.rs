@@ -131,7 +131,7 @@ fn each_host_constraint_can_be_relaxed() {
     assert_eq!(relaxation(&cell, &labelled), Some(expected));
     let label = BTreeMap::from([(NETWORKS_LABEL.to_owned(), KNOWN.to_owned())]);
     let attached = Demand { host_labels: label, ..sized(1, 1) };
-    assert_eq!(relaxation(&cell, &attached), None, "nobody asked for the label");
+    assert_eq!(relaxation(&cell, &attached), None, "the client did not request the internal label");
     let bound = Demand { numa: Some(1), ..sized(1, 1) };
     assert_eq!(relaxation(&cell, &bound), Some(Relaxation::AnyNuma));
     let gpus = Demand { resources: BTreeMap::from([("gpu".to_owned(), 2)]), ..sized(1, 1) };

@@ -46,6 +46,7 @@ pub enum PlaceMode {
 /// The placement of one item, proposed or reserved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacedItem {
+    /// The chosen host and datastores.
     pub place: Placement,
     /// The reservation that holds the placement. `None` for a dry run.
     pub reservation: Option<ReservationId>,

@@ -114,7 +114,7 @@ impl World {
             }
             self.deliver(0);
         }
-        panic!("it does not end: {:?}", self.workers);
+        panic!("the workers never become idle: {:?}", self.workers);
     }
 
     fn answer(&mut self, name: &str) -> Result<PlaceAnswer, PlaceFailure> {

@@ -358,7 +358,7 @@ impl<R> PlacementWorker<R> {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl<R> PlacementWorker<R> {
     pub fn hopes_for_change(&self) -> bool {

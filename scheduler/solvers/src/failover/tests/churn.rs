@@ -75,5 +75,5 @@ fn busy(seed: u64, packed: bool, tolerance: Tolerance) {
             check_plans(&mut failover);
         }
     }
-    assert!(answers.0 > 30, "most of it was refused: {answers:?}");
+    assert!(answers.0 > 30, "too few placements were accepted: {answers:?}");
 }

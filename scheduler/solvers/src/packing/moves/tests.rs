@@ -162,8 +162,8 @@ proptest! {
             prop_assert!(step.from != step.to && allowed(step.vm, step.to, &at));
             prop_assert!(vms[step.vm].movable && hosts[step.from].may_give);
             prop_assert!(hosts[step.to].may_receive);
-            prop_assert!(moved.insert(step.vm), "moved twice");
-            prop_assert!(used(&start, step.to) != Resources::default(), "filled an empty host");
+            prop_assert!(moved.insert(step.vm), "a VM was moved twice");
+            prop_assert!(used(&start, step.to) != Resources::default(), "a VM was moved to an empty host");
             at[step.vm] = step.to;
             copied += step.memory;
             let after = used(&at, step.to);

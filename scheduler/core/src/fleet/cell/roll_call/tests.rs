@@ -55,13 +55,17 @@ fn changes_are_rejected_until_all_hosts_answer_or_are_given_up() {
         assert_eq!(cell.apply(body), Err(Rejection::RollCall { awaited: 3 }));
     }
     cell.observe(1, Fact::RollAnswered);
-    assert_eq!(cell.observe(1, Fact::RollAnswered), Change::Nothing, "once is enough");
+    assert_eq!(
+        cell.observe(1, Fact::RollAnswered),
+        Change::Nothing,
+        "a repeated answer has no effect"
+    );
     cell.apply(CommandBody::GiveUpHost { host: host_id(3) }).unwrap();
     assert_eq!(awaited(&cell), [host_id(2)]);
     let before = cell.index;
     cell.observe(2, Fact::RollAnswered);
     assert_eq!(cell.fleet.roll_call(), None);
-    assert_eq!(cell.fleet.hosts_changed_since(before).count(), 3, "each gets an assignment");
+    assert_eq!(cell.fleet.hosts_changed_since(before).count(), 3, "every host gets an assignment");
     cell.apply(CommandBody::StartContainer { id: vm_id(2) }).unwrap();
 }
 
@@ -71,7 +75,7 @@ fn recreated_cell_adopts_running_vms() {
     let mut cell = Cell::empty();
     assert_eq!(cell.apply(found_cell()), Ok(Change::Bootstrapped));
     let incarnation = cell.fleet.incarnation();
-    assert!(incarnation > Incarnation(0), "hosts can tell it from the one before");
+    assert!(incarnation > Incarnation(0), "the restored cell has a new incarnation");
     assert_eq!(cell.fleet.feature_level(), FeatureLevel::NEWEST);
     assert_eq!(cell.apply(found_cell()), Ok(Change::Nothing));
     assert_eq!(cell.fleet.incarnation(), incarnation);
@@ -83,7 +87,7 @@ fn recreated_cell_adopts_running_vms() {
     assert_eq!((vm.state.name(), vm.epoch), ("running", Epoch(7)));
     assert_eq!(vm.meta.labels.get(ORPHAN_OF), Some(&before.to_string()));
     let assignment = crate::assignment::assignment_for(&cell.fleet, host_id(1));
-    assert!(assignment.vms.contains_key(&vm_id(1)), "nothing ends it");
+    assert!(assignment.vms.contains_key(&vm_id(1)), "the orphan stays assigned");
     assert!(cell.run(2, 1) >= incarnation.first_epoch());
 }
 
@@ -126,7 +130,11 @@ fn vms_started_or_moved_after_backup_are_adopted_on_their_host() {
     }
     let placed = |n| cell.fleet.load_of_host(cell.fleet.host(host_id(n)).unwrap()).placed;
     assert_eq!((placed(1), placed(2)), (0, 2));
-    assert_eq!(cell.observe(1, found(1, 1, ENDPOINT)), Change::Nothing, "a run of the past");
+    assert_eq!(
+        cell.observe(1, found(1, 1, ENDPOINT)),
+        Change::Nothing,
+        "a report of an outdated run is ignored"
+    );
     cell.fleet.check_invariants().unwrap();
 }
 
@@ -163,7 +171,7 @@ fn forgotten_vm_is_adopted_by_owner_or_as_orphan() {
     assert_eq!(vm(9).name, format!("found-{}", vm_id(9)));
     cell.fleet.check_invariants().unwrap();
     let assignment = crate::assignment::assignment_for(&cell.fleet, host_id(1));
-    assert_eq!(assignment.vms.len(), 3, "all of them go on running");
+    assert_eq!(assignment.vms.len(), 3, "all three VMs keep running");
 }
 
 /// Builds the `VmFound` report that host 1 sends for container VM 7.
@@ -221,7 +229,11 @@ fn forgotten_vm_is_adopted_with_its_volumes() {
     assert_eq!((volume.state, volume.epoch), (VolumeState::Ready, Epoch(1)));
     assert_eq!(volume.name, format!("found-{}", volume_id(7)));
     let spec = &cell.fleet.container(vm_id(7)).unwrap().spec;
-    assert_eq!(spec.volumes, mounting(&[(7, true)]).volumes, "as its client named them");
+    assert_eq!(
+        spec.volumes,
+        mounting(&[(7, true)]).volumes,
+        "the mounts keep the names that the client specified"
+    );
 
     // Removing the volume also deletes the data written since the backup.
     cell.apply(CommandBody::RemoveContainer { id: vm_id(7), force: true }).unwrap();
@@ -318,7 +330,7 @@ fn run_from_earlier_incarnation_is_never_started_twice() {
     let ran = |cell: &Cell| {
         let assignment = crate::assignment::assignment_for(&cell.fleet, host_id(1));
         let berth_model::Want::Run(run) = &assignment.vms[&vm_id(1)].want else {
-            panic!("it runs")
+            panic!("expected a run order")
         };
         run.ran
     };

@@ -118,7 +118,7 @@ impl Fleet {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Fleet {
     pub fn cuts(&self) -> impl Iterator<Item = &Incident> {

@@ -217,7 +217,9 @@ mod tests {
         cell.apply(CommandBody::StopContainer { id: vm_id(3), order: None }).unwrap();
         report_lost(&mut cell, 1, &[1, 2, 3]);
         assert_eq!([1, 2, 3].map(|n| cell.state_name(n)), ["exited", "removing", "exited"]);
-        let VmState::Exited { exit, .. } = cell.state(3) else { panic!("it has exited") };
+        let VmState::Exited { exit, .. } = cell.state(3) else {
+            panic!("expected the state Exited")
+        };
         assert_eq!(exit.error, "its host host-1 restarted; see `berth incident show 1`");
         assert!(!cell.fleet.incident(1).unwrap().is_open());
     }

@@ -120,7 +120,7 @@ fn fenced_run_stops_and_restarts_even_if_host_returns() {
     let epoch = cell.run(1, 1);
     cell.fence(1, Finding::Isolated);
     cell.returns(1);
-    let Some(Want::Stop { order, .. }) = want(&cell, 1, 1) else { panic!("it is to end") };
+    let Some(Want::Stop { order, .. }) = want(&cell, 1, 1) else { panic!("expected a stop order") };
     assert_eq!((order.signal, order.grace_seconds), (15, Some(10)));
     cell.exited(1, 1, epoch, 143);
     assert_eq!((cell.state_name(1), cell.fate(1)), ("waiting", RESTARTING));

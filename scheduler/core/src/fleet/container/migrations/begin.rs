@@ -467,7 +467,7 @@ impl Fleet {
     }
 }
 
-// Released names.
+// Aliases that keep the function names of earlier releases working.
 #[doc(hidden)]
 impl Fleet {
     pub fn moves_unasked(&self, cluster: ClusterId) -> bool {

@@ -27,7 +27,11 @@ fn failover_prefers_own_cluster_over_emptier_cluster() {
     }
     cell.lose(1);
     plan(&mut cell);
-    assert_eq!([1, 2].map(|n| cell.host_of(n)), [Some(2), Some(3)], "host 2 has room for one");
+    assert_eq!(
+        [1, 2].map(|n| cell.host_of(n)),
+        [Some(2), Some(3)],
+        "host 2 has capacity for only one VM"
+    );
 }
 
 #[test]

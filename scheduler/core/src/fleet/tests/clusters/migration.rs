@@ -241,7 +241,7 @@ fn undrain_keeps_only_preexisting_maintenance() {
     cell.apply_as_system(undrain()).unwrap();
     assert_eq!(maintenance(&cell), [false, true, false]);
     assert_eq!(cell.fleet.cluster(CLUSTER).unwrap().drain, None);
-    assert_eq!(cell.fleet.drains().count(), 0, "maintenance alone moves nothing");
+    assert_eq!(cell.fleet.drains().count(), 0, "maintenance without a drain moves no VM");
     assert_eq!(cell.apply_as_system(undrain()), Ok(Change::Nothing));
 }
 

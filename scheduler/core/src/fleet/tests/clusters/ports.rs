@@ -41,7 +41,10 @@ impl Switches {
             if let Some(update) = directory_for(fleet, host_id(n), self.sent.entry(n).or_default())
             {
                 let is_silent = update.ports.is_empty() && update.hosts.is_empty();
-                assert!(is_silent || concerned.contains(&host_id(n)), "host {n} misses {update:?}");
+                assert!(
+                    is_silent || concerned.contains(&host_id(n)),
+                    "host {n} is not notified of {update:?}"
+                );
                 directory.update(update);
             }
             let mut rebuilt = Directory::default();

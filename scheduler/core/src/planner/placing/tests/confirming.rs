@@ -27,7 +27,7 @@ fn refusal_on_stale_fleet_waits_for_confirmation() {
     worker.turn(&old, now);
     assert!(worker.next_explanation().is_none() && worker.take_done().is_empty());
     assert!(worker.wants_confirmation());
-    assert!(!worker.wants_confirmation(), "it is asked once for all");
+    assert!(!worker.wants_confirmation(), "one confirmation is requested for all jobs");
     worker.confirm(&Ok(()));
     world.run();
     assert_eq!(world.hosts_of("dry"), [1]);
@@ -47,7 +47,7 @@ fn job_arriving_during_confirmation_needs_next_confirmation() {
     world.workers[0].turn(&old, now);
     world.workers[0].confirm(&Ok(()));
     world.workers[0].turn(&old, now);
-    assert!(world.workers[0].next_explanation().is_some(), "the first is refused");
+    assert!(world.workers[0].next_explanation().is_some(), "the first job is refused");
     assert!(world.workers[0].next_explanation().is_none());
     assert!(world.workers[0].wants_confirmation());
 }

@@ -36,7 +36,7 @@ fn refusal_after_unknown_outcome_is_reported_as_unknown() {
     world.release(quicker.items[0].id);
     world.log.push((0, lost));
     world.run();
-    assert_eq!(world.held(), 1, "it came through");
+    assert_eq!(world.held(), 1, "the delayed reservation was applied");
     world.submit(1, "again", request);
     world.run();
     assert_eq!(world.hosts_of("again"), [1]);
@@ -93,7 +93,7 @@ fn partly_reserved_invalid_request_is_reported_as_unknown() {
     world.submit(0, "team", team);
     world.run();
     assert_eq!(world.answer("team"), Err(PlaceFailure::Rejected(Rejection::NoSuchEndpoint)));
-    assert_eq!((world.held(), world.counts().conflicts), (2, 2), "it is asked for once");
+    assert_eq!((world.held(), world.counts().conflicts), (2, 2), "the gang is proposed only once");
 }
 
 #[test]
