@@ -56,7 +56,8 @@ pub struct StaticHostFacts {
     pub guard: FencingSafeguards,
 }
 
-/// The status of the safeguards that keep this host from becoming a second writer.
+/// The status of the safeguards that keep a fenced run on this host from writing to its disks
+/// alongside its successor.
 #[derive(Clone)]
 pub struct FencingSafeguards {
     /// Whether the keeper reports that a watchdog enforces its fences.
@@ -168,8 +169,8 @@ impl FactsCollector {
         })
     }
 
-    /// Adds the labels that other hosts need to reach this host's containers and to avoid its own
-    /// ports and addresses.
+    /// Adds the host labels that let other hosts reach this host's containers, and that list the
+    /// ports and addresses that the host itself uses.
     fn add_network_labels(&self, labels: &mut BTreeMap<String, String>) {
         let mut own_ports = self.static_facts.networks.reserved();
         let mut publishing = None;

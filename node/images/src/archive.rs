@@ -134,8 +134,8 @@ impl Archive {
         Ok(Archive { members, layers, read: Cell::new(0) })
     }
 
-    /// Returns a layer of a candidate image. A layer's error is returned only once, because it
-    /// fails the image and the whole load.
+    /// Returns the layer stored in the member `name`. A layer's read error is returned only once,
+    /// because it fails the whole load.
     pub fn layer(
         &mut self,
         name: &str,
@@ -146,7 +146,8 @@ impl Archive {
         let missing = || LoadError::Missing(name.to_owned());
         let number = match self.member(name)? {
             Member::Layer(number) => *number,
-            // The member was mistaken for a document.
+            // This layer was misclassified as a JSON document on arrival, so read it as a layer
+            // now.
             Member::Document(section) => {
                 let label =
                     LayerLabel { name: name.to_owned(), short: name.chars().take(12).collect() };
@@ -177,7 +178,8 @@ impl Archive {
         if section.len() > DOCUMENT_MAX {
             return Err(refuse(format!("is larger than {} MiB", DOCUMENT_MAX >> 20)));
         }
-        // Charge at least one block, because reading an empty document takes time too.
+        // Count at least one tar block against the total read limit, because reading an empty
+        // document takes time too.
         self.read.set(self.read.get() + section.len().max(BLOCK));
         if self.read.get() > DOCUMENTS_MAX {
             return Err(refuse("is referenced too many times".to_owned()));

@@ -7,7 +7,8 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// An image and its datastore. A key with an endpoint blocks only that endpoint.
+/// The key of a build lock: a datastore, an image and optionally an endpoint. With an endpoint, the
+/// lock blocks only that endpoint's builds.
 pub type BuildKey = (DatastoreId, ImageId, Option<EndpointId>);
 
 /// The image builds in progress.

@@ -34,7 +34,7 @@ use std::time::{Duration, SystemTime};
 const UNUSED_MARKER: &str = "unneeded";
 /// Lock file, held by the host that is collecting.
 const LEASE: &str = "collection";
-/// A marker file beside the lease. It records that an image did not fit.
+/// Marker file in the `leases` directory. It records that an image did not fit on the datastore.
 const SPACE_REQUEST_MARKER: &str = "room-wanted";
 /// Free-space percentage below which a datastore is nearly full. Collection then continues until
 /// [`TARGET_FREE_PERCENT`] is free.
@@ -43,7 +43,8 @@ const TARGET_FREE_PERCENT: u64 = 15;
 /// Grace period on a nearly full datastore. It is not zero, because a caller that has just received
 /// an image may still record it.
 const SHORT_GRACE: Duration = Duration::from_secs(120);
-/// Interval at which running work unmarks the entries that it uses. Shorter than any grace period.
+/// Interval at which running work removes the unused marker from the images and layers that it
+/// uses. Shorter than any grace period.
 const KEEP_PERIOD: Duration = Duration::from_secs(30);
 
 /// Totals deleted by one collection.
@@ -81,7 +82,8 @@ pub async fn keeping<T>(directories: Vec<PathBuf>, work: impl Future<Output = T>
 
 /// Requests that the next collection, on any host, frees as much space as possible.
 pub fn request_space(datastore: &Datastore) {
-    // If even this file does not fit, the collector detects the full datastore by itself.
+    // Ignore errors: if there is no space even for the marker file, the collector detects the full
+    // datastore by itself.
     let _ = File::create(datastore.path.join("leases").join(SPACE_REQUEST_MARKER));
 }
 
@@ -219,7 +221,7 @@ fn layers_of(datastore: &Datastore, id: ImageId) -> Result<Vec<LayerId>, LoadErr
     }
 }
 
-/// Marks an entry as unused, and returns the time at which it was first marked.
+/// Marks an image or layer as unused, and returns the time at which it was first marked.
 fn mark(directory: &Path) -> io::Result<SystemTime> {
     let path = directory.join(UNUSED_MARKER);
     match File::create_new(&path) {
@@ -233,22 +235,23 @@ fn mark(directory: &Path) -> io::Result<SystemTime> {
     }
 }
 
-/// Returns the number of bytes freed, or `None` if the entry is needed again.
+/// Deletes an unused image or layer. Returns the number of bytes freed, or `None` if it is missing
+/// or needed again.
 fn discard(datastore: &Datastore, directory: &Path) -> io::Result<Option<u64>> {
     let trash_path =
         datastore.trash().join(format!("unneeded-{}", berth_node_base::randomness::word()));
     match fs::rename(directory, &trash_path) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // Only the parent directory exists.
+            // `directory` does not exist, so only its parent is left to remove.
             remove_if_empty(directory);
             return Ok(None);
         }
         Err(error) => return Err(error),
     }
     if !trash_path.join(UNUSED_MARKER).exists() {
-        // The entry is in use again, so move it back. If it has been recreated meanwhile, the new
-        // copy is equivalent.
+        // The image or layer is in use again, so move it back. If it has been recreated meanwhile,
+        // the new copy has the same content.
         if fs::rename(&trash_path, directory).is_ok() {
             return Ok(None);
         }
@@ -286,7 +289,7 @@ struct CollectorLease<'a> {
     space: &'a dyn Fn() -> Option<(u64, u64)>,
     /// Whether the datastore was short of space at the last check.
     under_pressure: Cell<bool>,
-    /// Whether as much space as possible was requested.
+    /// Whether [`request_space`] asked this collection to free as much space as possible.
     space_requested: bool,
 }
 

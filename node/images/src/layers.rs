@@ -252,7 +252,7 @@ impl ReadLayer {
         disk: &BaseDiskBuilder,
         observer: &LoadObserver,
     ) -> Result<ReadLayer, LoadError> {
-        // The layer may have been published since it was read.
+        // The layer may have moved from staging to its final location since it was read.
         let found = StoredLayer::find(&disk.datastore, self.layer.record.id);
         let in_place = found.is_some();
         let layer = found.unwrap_or_else(|| self.layer.clone());

@@ -151,7 +151,8 @@ struct Inner {
     /// Maximum size of one archive, in bytes.
     limit: u64,
     slots: Arc<Semaphore>,
-    /// Pulls have separate slots, so that a tenant's archive loads cannot block them.
+    /// Limits concurrent pulls. Separate from `slots`, so that a tenant's archive loads cannot
+    /// block pulls.
     pull_slots: Semaphore,
     build_locks: Arc<BuildLocks>,
     /// Locks for images that are being copied from other datastores.
@@ -258,7 +259,8 @@ impl IncomingArchive {
         let observer = LoadObserver::new(progress, cancelled.flag.clone());
         let work = inner.clone();
         let loaded = blocking(move || {
-            // Release the slot when the work ends, however slowly the client reads the result.
+            // Release the concurrency slot when the load ends, however slowly the client reads the
+            // result.
             let _slot = slot;
             work.load(&view, archive, disk, &observer, &image_sender)
         })

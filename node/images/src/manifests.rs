@@ -75,7 +75,7 @@ impl Archive {
         }
         let candidate = |image: Image| {
             let document = self.document(&image.config)?;
-            // Writers name the config after its digest, some with `.json` behind.
+            // Tools name the config file after its digest, sometimes with a `.json` suffix.
             if let Some(digest) = digest_in(&image.config) {
                 check_digest(&image.config, &document, digest)?;
             }
@@ -118,8 +118,8 @@ impl Archive {
         Ok(candidates)
     }
 
-    /// Resolves a descriptor to an image without references. Returns `None` if it has no image for
-    /// the guests' platform.
+    /// Resolves a descriptor to an image, leaving its names and tags empty. Returns `None` if the
+    /// descriptor has no image for the guests' platform.
     fn manifest(
         &self,
         descriptor: &Descriptor,

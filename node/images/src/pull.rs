@@ -302,7 +302,8 @@ impl Inner {
         self.metrics.registry_received.inc_by(download.received);
         let layer = download.intake.ok_or(LoadError::Cancelled)?.finish().await?;
         listener.layer(&short, LayerStep::Downloaded).await?;
-        // The layer was already extracted during the download.
+        // Report the extraction as complete at once, because the layer was extracted during the
+        // download.
         let all = layer.layer.record.size;
         listener.try_send_step(&short, LayerStep::Extracting { current: all, total: all });
         Ok(layer)

@@ -81,7 +81,8 @@ impl Drop for StagingDirectory {
     }
 }
 
-/// Deletes the staging directories that a killed node of this host left in the spool.
+/// Deletes the staging directories that a killed node process on this host left in the datastore's
+/// spool directory.
 pub fn sweep(datastore: &Datastore, host: HostId) -> io::Result<usize> {
     let mut swept = 0;
     for entry in fs::read_dir(datastore.spool())? {

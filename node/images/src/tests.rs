@@ -293,7 +293,7 @@ async fn concurrent_loads_of_one_image_succeed_and_store_one_copy() {
     let loads = (0..4).map(|_| store.load(&archive));
     let images = futures_util::future::join_all(loads).await;
     assert!(images.iter().all(|image| image.is_ok()), "{images:?}");
-    // One image and one layer.
+    // The datastore holds only one image and one layer.
     assert_eq!(store.stored_entries().len(), 2);
 }
 

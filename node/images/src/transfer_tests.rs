@@ -189,7 +189,8 @@ async fn interrupted_download_resumes() {
         let content = registry.content.lock().unwrap();
         content.objects.iter().max_by_key(|(_, bytes)| bytes.len()).unwrap().0.clone()
     };
-    // The blob is also stored under its upload's name.
+    // The fake registry also stores the blob under its upload name, which may lack the `sha256:`
+    // prefix.
     let layer = format!("sha256:{}", largest.trim_start_matches("sha256:"));
     registry.content.lock().unwrap().fragile = Some(layer.clone());
     let (pulled, events) = there.pull(&registry, "1").await.unwrap();
@@ -206,7 +207,7 @@ async fn concurrent_pulls_of_one_image_download_layers_once() {
     let pulls = (0..5).map(|_| there.pull(&registry, "1"));
     let pulled = futures_util::future::join_all(pulls).await;
     assert!(pulled.iter().all(|one| one.as_ref().is_ok_and(|(found, _)| found.id == image.id)));
-    // Five configs and two layers.
+    // Each of the five pulls downloads the config, but the two layers are downloaded only once.
     assert_eq!(registry.count("GET /v2/app/blobs/"), 7);
     registry.stop().await;
 }
@@ -385,7 +386,7 @@ async fn digest_alone_gives_no_access_to_another_endpoints_layer() {
     let image = store.load(&docker(&layers())).await.unwrap();
     let thief =
         TenantImageView { endpoint: berth_model::EndpointId::from_bytes([8; 16]), ..store.view() };
-    // The correct config, but empty layers.
+    // Forge an archive that has the image's real config, but empty layers.
     let hollow = [tar_of(&[]), tar_of(&[])];
     let archive = docker_with(config_of(&layers()), &hollow);
     let refused = store.load_to(thief.clone(), &archive).await.unwrap_err();

@@ -19,11 +19,11 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// The worker's handle to the client of a load.
+/// Lets the worker of an image load report progress to the client and check for cancellation.
 pub struct LoadObserver {
     sender: mpsc::Sender<Progress>,
     cancelled: Arc<AtomicBool>,
-    /// The layer and the 4 MiB step of the last progress report.
+    /// The layer and the position, in units of 4 MiB, of the last progress report.
     last_report: RefCell<(String, u64)>,
 }
 

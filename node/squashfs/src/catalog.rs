@@ -227,7 +227,7 @@ impl Catalog {
         number: u32,
     ) -> Result<Vec<u8>, CatalogError> {
         let (user, group) = (self.owner(path, entry.uid)?, self.owner(path, entry.gid)?);
-        // Symlinks always have mode 0777, regardless of the archive.
+        // Symlinks always have mode 0777, regardless of the mode in the archive.
         let is_link = matches!(entry.kind, TarKind::Symlink(_));
         let mode = if is_link { 0o777 } else { entry.mode as u16 };
         let mut head = Vec::with_capacity(64);

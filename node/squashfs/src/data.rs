@@ -101,8 +101,8 @@ impl DataArea {
                 extent.start
             }
             Some((start, end)) => {
-                // Return the unused part of the reservation. If another file was allocated after
-                // it, that part stays a hole.
+                // Give back the unused part of the reserved range. If another file was allocated
+                // after the range, the unused part stays a hole.
                 let (from, to) = (end, start + length);
                 let _ = self.end.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed);
                 start

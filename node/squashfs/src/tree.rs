@@ -75,8 +75,8 @@ pub struct Tree {
     /// Total length of all paths.
     bytes: usize,
     inodes: Vec<Inode>,
-    /// The current layer, and the directories whose lower-layer contents it has already hidden.
-    /// Avoids repeating that work.
+    /// The current layer, and the directories whose lower-layer contents that layer has already
+    /// hidden. Avoids hiding them again.
     hidden: (usize, BTreeSet<Vec<u8>>),
     /// Number of entries applied so far, and total bytes of their strings. Bounded because an image
     /// may list one layer many times.
@@ -307,7 +307,7 @@ impl Tree {
         if self.hidden.0 != layer || self.hidden.1.len() >= HIDDEN_MAX {
             self.hidden = (layer, BTreeSet::new());
         }
-        // An empty directory need not be remembered.
+        // Do not add an empty directory to the `hidden` cache.
         let empty = self.below(path).next().is_none();
         if empty || !self.hidden.1.insert(path.to_vec()) {
             return;

@@ -32,7 +32,7 @@ use tokio::sync::{Notify, watch};
 
 /// How long an idle inspection VM waits for the next guest operation.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum concurrent inspections per host. Their memory is not reserved.
+/// Maximum concurrent inspection VMs per host. No memory is reserved for them.
 const INSPECTIONS_MAX: usize = 8;
 /// The memory that guest operations may use in an inspection VM.
 const MEMORY: Bytes = Bytes::mib(64);
@@ -183,7 +183,8 @@ impl Agent {
         if let Some(open) = self.inspections.get(&container).filter(|open| !open.has_ended()) {
             return open.enter().ok_or_else(|| open.closing());
         }
-        // This includes a run that waits for the last inspection to end before it starts.
+        // Also refuse if the run has not started yet because it is waiting for the previous
+        // inspection to end.
         if matches!(self.local.get(&container), Some(LocalVm::Run { .. } | LocalVm::Discarding)) {
             return Err("the container is running or being removed; try again".to_owned().into());
         }
@@ -274,8 +275,8 @@ async fn refresh_presence(container_directory: &Path, wanted: &Notify) {
 }
 
 /// Returns an order for a default-sized VM with the container's disks, so that a spare can be used
-/// instead of a cold boot. The network settings are kept, so data on the disks can reach no further
-/// than when the container runs.
+/// instead of a cold boot. The network settings are kept, so the VM that reads the disks has no
+/// more network access than the running container.
 fn inspection_order(order: RunOrder) -> RunOrder {
     let defaults = EndpointDefaults::default();
     let spec = ContainerSpec {
@@ -372,7 +373,7 @@ mod tests {
         assert_eq!(spec.network, network);
     }
 
-    /// The node keeps spares of the default kind.
+    /// The node keeps spare VMs of the default template kind, so an inspection can use one of them.
     #[actix_rt::test]
     async fn inspection_uses_default_template_kind_for_any_container() {
         let machine = Machine::new();

@@ -141,8 +141,9 @@ impl Agent {
         context: &mut Context<Self>,
     ) {
         let datastore = self.services.datastores.borrow().get(&order.datastore).cloned();
-        // A target that received disk copies may have run on them, and only its record next to
-        // those disks shows that.
+        // Without the datastore, the outcome is certain only on a target that copies no disks. A
+        // target that received disk copies may have run the VM on them, and only its record next to
+        // those disks shows whether it did.
         let is_sure_to_stay =
             is_received(order) && migration_of(order).is_some_and(|one| one.copies.is_empty());
         let settle = async move {

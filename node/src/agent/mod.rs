@@ -93,7 +93,7 @@ pub struct Agent {
     assignment: Option<Arc<Assignment>>,
     local: BTreeMap<ContainerId, LocalVm>,
     runs: BTreeMap<ContainerId, VmHandle>,
-    /// The reported exit fact of each ended run.
+    /// The exit that was reported for each ended run, kept so that it can be reported again.
     exit_facts: BTreeMap<ContainerId, Fact>,
     migrations: BTreeMap<ContainerId, LocalMigration>,
     /// The reported outcome of each settled migration.
@@ -104,10 +104,11 @@ pub struct Agent {
     forgotten: VecDeque<ContainerId>,
     /// The VMs that serve guest operations for stopped container VMs.
     inspections: BTreeMap<ContainerId, inspection::InspectionVm>,
-    /// Failed discards, to be retried.
+    /// Container directories whose deletion failed and will be retried.
     failed_discards: BTreeMap<ContainerId, DatastoreId>,
     unsent: Vec<Fact>,
-    /// Number of recently lost runs that delay the sending of `unsent`.
+    /// Number of runs that were recently found lost with the host. While it is nonzero, `unsent` is
+    /// held back so that they are reported together.
     report_delays: usize,
     /// Whether the cell is waiting for a report of all runs on this host.
     roll_call_pending: bool,
@@ -222,7 +223,8 @@ impl Agent {
                     container,
                     if frozen { StopSent::Frozen } else { StopSent::NotAsked },
                 );
-                // `NotAsked` sends nothing to the VM, so unfreeze it explicitly.
+                // Setting `StopSent::NotAsked` above sent nothing to the VM, so unfreeze the VM
+                // explicitly.
                 if let Some(handle) = self.runs.get(&container).filter(|_| !frozen) {
                     handle.freeze(false);
                 }
@@ -363,7 +365,8 @@ impl Handler<Posted<AgentOrders>> for Agent {
             AgentOrders::AnswerRoll => {
                 self.assignment = None;
                 self.roll_call_pending = true;
-                // The restored cell has lost its earlier orders.
+                // The restored cell has lost the orders that it gave earlier, so clear each run's
+                // migration order.
                 self.runs.values().for_each(|run| run.migrate(None));
                 self.runs.values().for_each(|run| run.set_is_ours(false));
                 self.answer_roll_call();

@@ -147,7 +147,8 @@ struct KeeperRuntime {
     keeper: Keeper,
     datastores: Vec<String>,
     writers: Vec<SyncSender<Renewal>>,
-    /// Datastores whose first renewal is still awaited, up to `waits_until`.
+    /// Datastores whose first lease renewal has not finished. The keeper waits for them until
+    /// `waits_until` at most.
     awaiting_first_renewal: BTreeSet<usize>,
     waits_until: Millis,
     surveyed: Option<Surveyed>,

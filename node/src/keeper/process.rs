@@ -42,8 +42,8 @@ impl HypervisorProcess {
         Ok(Some(HypervisorProcess { pid, handle, group, is_freeze_requested, is_killed }))
     }
 
-    /// Applies `step` to the process. Returns whether the step differs from the recorded state, and
-    /// the result of applying it.
+    /// Freezes, thaws or kills the process. Returns whether `step` changed the state that this
+    /// keeper had requested, and the result of the operation.
     pub fn apply(&self, step: KeeperStep) -> (bool, io::Result<()>) {
         match step {
             KeeperStep::Freeze => {

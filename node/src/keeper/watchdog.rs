@@ -37,7 +37,7 @@ const PERIOD: Millis = 500;
 pub(super) struct Watchdog {
     commands: SyncSender<WatchdogCommand>,
     thread: JoinHandle<()>,
-    /// Whether the device is known to reset the host in time.
+    /// Whether the device is known to reset the host before a lease expires.
     pub is_strong: bool,
 }
 
@@ -186,7 +186,8 @@ fn weakness_in(sys: &Path, identity: &str) -> Option<String> {
     if !resets_in_time(identity) {
         return Some(format!("{identity} may reset after twice its timeout"));
     }
-    // The driver reports no error if the BMC rejects a different action or a pre-timeout.
+    // Accept only `action=reset` and `pretimeout=0`: `ipmi_watchdog` reports no error if the BMC
+    // rejects another action or a pre-timeout.
     let resets =
         ipmi_parameter(sys, "action") == "reset" && ipmi_parameter(sys, "pretimeout") == "0";
     (identity == IPMI && !resets)

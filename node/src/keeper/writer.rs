@@ -66,8 +66,9 @@ pub(super) fn start(
             let failure = outcome.as_ref().err().cloned();
             if failure.is_some() && failure != writer.last_error {
                 let datastore = &writer.options.name;
-                // A new datastore is no error, because the node initialises it shortly. Otherwise
-                // the lease is soon reported as gone.
+                // A datastore that was never found is not logged as an error, because the node
+                // should initialise it shortly. If the node does not, the lease is soon reported as
+                // gone.
                 match writer.datastore {
                     None => {
                         tracing::info!(datastore, error = failure, "waiting for the datastore")

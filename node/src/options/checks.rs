@@ -205,8 +205,8 @@ impl Options {
         let mut names = BTreeSet::new();
         for BackupStoreOptions { name, url: _, options: _ } in &self.backup_stores {
             word("backup_stores.name", name)?;
-            // The name must also be valid in the host label that shows placement which hosts have
-            // the store.
+            // The name also becomes part of a host label, which placement uses to find hosts with
+            // this backup store. That label must be valid too.
             word("backup_stores.name", &format!("{BACKUPS_LABEL}{name}"))?;
             if !names.insert(name) {
                 let (what, value) = ("name", name.clone());

@@ -87,7 +87,7 @@ impl Logs {
         (!lines.skips()).then(|| reader.offset())
     }
 
-    /// Makes following stop at the latest when `readers` reports that the run has ended.
+    /// When following the log, stops at the latest when `readers` reports that the run has ended.
     pub fn end_with(&mut self, readers: &Readers) {
         if let Some((last, _)) = self.runs.back_mut().filter(|_| self.request.follow) {
             last.end_with(readers);

@@ -193,7 +193,8 @@ impl Reader {
                 return Ok(());
             }
         } else if self.has_run_ended().await? {
-            // The run may have started and ended between the two checks.
+            // Read again: the run may have written its log and ended between the read above and the
+            // check for its end.
             if !self.fill().await? {
                 self.is_complete = true;
             }

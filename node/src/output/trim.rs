@@ -57,7 +57,8 @@ pub(super) fn first_record_boundary(file: &File) -> io::Result<u64> {
     if file.read_at(&mut first, 0)? == 0 || first != [0] {
         return Ok(0);
     }
-    // A hole may end inside the file's first block, which `SEEK_DATA` then reports as data.
+    // The punched hole may end inside the file's first block. `SEEK_DATA` then reports that whole
+    // block as data.
     let data = seek(file, SeekFrom::Data(0)).unwrap_or(0).max(1);
     file::next_record_boundary(file, data)
 }

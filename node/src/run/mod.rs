@@ -336,8 +336,8 @@ async fn keep_gathering(
         (collector, facts) = gather(collector).await;
         match facts {
             Ok(facts) => {
-                // If the mailbox is full, drop these facts. It will have drained by the next
-                // collection.
+                // If the mailbox is full, drop these host facts. The mailbox will have drained when
+                // they are next collected.
                 session.post(FactsGathered(Box::new(facts)));
             }
             Err(error) => tracing::error!(%error, "cannot collect host facts"),

@@ -19,21 +19,23 @@ pub struct LeaderContact {
     pub has_leader: bool,
     /// The leases that the leader of the current session wants watched.
     pub watch: Option<Arc<LeaseWatch>>,
-    /// The most recently received terms. They survive the end of a session and a node restart.
+    /// The lease duration and probe addresses last received from a leader. They survive the end of
+    /// a session and a node restart.
     pub terms: Option<WatchTerms>,
     /// Addresses of the schedulers that the cell listed, followed by the configured schedulers.
     pub schedulers: Vec<SocketAddr>,
 }
 
-/// The parts of a [`LeaseWatch`] that are saved.
+/// The parts of a [`LeaseWatch`] that are saved on disk: the lease duration, and the addresses to
+/// probe when the host has no leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchTerms {
     pub lease_seconds: u32,
     pub landmarks: Vec<String>,
 }
 
-/// Lease sightings or usage to send. They are dropped unless the leader has sent a [`LeaseWatch`],
-/// because newer ones follow.
+/// Observations of other hosts' leases, or resource usage, to send to the leader. Until the leader
+/// has sent a [`LeaseWatch`], they are dropped and not queued, because newer observations follow.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub struct SendObservations(pub FromNode);

@@ -49,7 +49,7 @@ pub enum WelcomeOutcome {
 pub enum AssignmentVerdict {
     /// The update is accepted. Holds the resulting assignment.
     Obey(Assignment),
-    /// The update is older than the floor, so it came from a deposed leader.
+    /// The update is older than the highest generation applied, so it came from a deposed leader.
     Older { floor: Generation },
     /// The update does not match the current assignment. Request the full assignment.
     WholeWanted { reason: String },
@@ -66,7 +66,8 @@ impl GenerationCheck {
         self.held.as_ref().map(|assignment| assignment.generation)
     }
 
-    /// Returns the floor to save on disk, or `None` while the roll call answer is uncommitted.
+    /// Returns the highest applied generation, to be saved on disk. `None` while the roll call
+    /// answer is uncommitted.
     pub fn floor(&self) -> Option<GenerationFloor> {
         self.floor.filter(|_| !self.roll_call_pending)
     }
@@ -211,7 +212,8 @@ mod tests {
         assert_eq!((check.held(), check.floor()), (None, None));
         let first = update(None, &assignment(2, &[]));
         assert_eq!(check.update(&first), AssignmentVerdict::Untold);
-        // A node that restarts at this point starts from its previously saved floor.
+        // A node that restarts at this point loads the generation floor that it saved before the
+        // new incarnation.
         let mut restarted = GenerationCheck::new(before);
         assert_eq!(restarted.welcomed(CELL, Incarnation(1)), WelcomeOutcome::Anew);
         check.roll_call_committed();

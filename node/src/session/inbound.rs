@@ -98,8 +98,8 @@ impl Session {
         self.save_floor();
         if std::mem::take(&mut self.has_ignored_assignment) {
             let reason = "the roll call had to be answered first".to_owned();
-            // The leader already has the assignment, so request it at once instead of at the next
-            // heartbeat.
+            // The leader has already sent an assignment, which was ignored. Request it again at
+            // once instead of at the next heartbeat.
             if !self.send(FromNode::WholeWanted { reason: reason.clone() }) {
                 self.resync_reason = Some(reason);
             }

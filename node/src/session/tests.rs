@@ -67,7 +67,8 @@ struct Node {
     reports: Mailbox<Report>,
 }
 
-/// Ends a session. Its timer would keep it alive even after every address is dropped.
+/// Terminates the session actor. The actor's timer would otherwise keep it alive after every `Addr`
+/// is dropped.
 #[derive(actix::Message)]
 #[rtype(result = "()")]
 struct Die;

@@ -49,7 +49,7 @@ pub async fn serve(
         send(&mut sender, &FromNode::Accepted).await?;
         pump_output(&mut sender, reader, run).await
     };
-    // Both pumps return `Ok` only if the run has migrated.
+    // `pump_output` and `pump_input` both return `Ok` only if the run has migrated.
     let end = match tokio::try_join!(output, pump_input(&mut receiver, run, input.as_ref())) {
         Ok((moved, undelivered)) => {
             return_unread_stdin(&mut sender, &mut receiver, moved, undelivered)
@@ -104,8 +104,8 @@ async fn pump_input(
     run: Option<&VmHandle>,
     input: Option<&VmHandle>,
 ) -> Result<Vec<ToNode>, StreamEnd> {
-    // An EOF may not have left this node before a migration. Repeating it is harmless, so always
-    // return it.
+    // After a migration, always hand a received EOF back to the client: the EOF may not have
+    // reached the guest, and sending it twice is harmless.
     let mut eof = None;
     loop {
         let received = tokio::select! {
@@ -122,7 +122,8 @@ async fn pump_input(
             }
             (Ok(Some(ToNode::Eof)), Some(run)) => {
                 eof = Some(ToNode::Eof);
-                // An error is not a stream failure, for the reason given in `write`.
+                // Ignore errors: a process that has exited or closed its stdin does not fail the
+                // stream.
                 unless_gone(run.close_stdin(), receiver.hung_up()).await.map(|_| None)
             }
             (Ok(Some(ToNode::Data(_) | ToNode::Eof)), None) => Some(None),

@@ -35,8 +35,8 @@ pub async fn serve(
         None => context.agent.ask(Locate(container)).await.flatten(),
     };
     let located = located.filter(|located| located.epoch == request.epoch);
-    // Prefer the agent's directory. It differs from the requested datastore's if the container was
-    // just removed or its delta disk was migrated.
+    // Prefer the container directory that the agent reports. It differs from the directory on the
+    // requested datastore if the container was just removed or its delta disk was migrated.
     let directory = &match (&located, reachable_datastore(context, datastore)) {
         (Some(located), Ok(_)) => located.directory.clone(),
         (Some(located), Err(_)) if from.is_some() => located.directory.clone(),

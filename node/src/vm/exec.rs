@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// within its credit.
 const MESSAGES: usize = 2 * (OUTPUT_WINDOW / output_cost(0)) as usize;
 
-/// An additional process in the container, from its start.
+/// An exec process in the container: its control handle, its stdin and its events.
 #[derive(Debug)]
 pub struct Exec {
     pub handle: ExecHandle,
@@ -52,7 +52,8 @@ pub struct ExecStdin {
 pub struct ExecEvents {
     handle: ExecHandle,
     messages: mpsc::Receiver<FromExec>,
-    /// Total cost of the output consumed so far. `granted` is the total credit given to the agent.
+    /// Flow-control credit used by the output consumed so far. `granted` is the total credit given
+    /// to the agent.
     consumed: u64,
     granted: u64,
     is_cut: bool,
@@ -94,8 +95,8 @@ impl VmHandle {
         Some(arrivals.into_iter().filter_map(named).collect())
     }
 
-    /// Returns the run's new host if the run has migrated without this host's latest requests.
-    /// Waits while the guest is paused for a migration.
+    /// Returns the run's new host if the run migrated before this host's latest requests reached
+    /// the guest. Waits while the guest is paused for a migration.
     pub async fn migration_target(&self) -> Option<HostId> {
         if self.owner() == RunOwner::Here {
             return None;
@@ -157,8 +158,10 @@ impl ExecHandle {
 
 impl ExecStdin {
     /// Returns once the bytes are queued for delivery, and leaves any undelivered bytes in `rest`.
-    /// Each chunk waits for credit for its full length: a partial chunk would cost the guest as
-    /// much, and an agent that has consumed half its window grants credit for several chunks.
+    ///
+    /// A chunk is sent only when there is flow-control credit for all of it, because a partial
+    /// chunk costs the guest as much as a full chunk. The agent grants credit for several chunks
+    /// once it has consumed half its window.
     pub async fn write(&mut self, rest: &mut Bytes) -> Result<(), VmError> {
         while !rest.is_empty() {
             let count = rest.len().min(STDIN_DATA_MAX);

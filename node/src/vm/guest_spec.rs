@@ -49,7 +49,7 @@ pub fn guest_nics(
 ) -> GuestNics {
     let default_route = attachments.default_route_nic().map(|nic| nic.network);
     let mut attachments = leases.fill(attachments);
-    // The guest agent finds storage NICs in the mounts.
+    // Omit the NICs for shared volumes: the guest agent reads their configuration from the mounts.
     attachments.nics.retain(|nic| nic.network.shared_volume().is_none());
     let usable = attachments.nics.iter().filter(|nic| !leases.lacks(nic));
     let nics = usable.filter_map(|nic| {

@@ -146,7 +146,8 @@ impl VmHandle {
     /// Sets the container's resource limits. Idempotent.
     pub fn limit(&self, limits: Limits) {
         self.orders.send_if_modified(|orders| {
-            // For an adopted run, the limits that the previous node process last set are unknown.
+            // An adopted run has no known initial limits, because the previous node process may
+            // have changed them.
             let initial = (!self.adopted).then(|| self.settings.order.spec.limits());
             if orders.limits.as_ref().or(initial.as_ref()) == Some(&limits) {
                 return false;
@@ -207,7 +208,7 @@ impl VmHandle {
     }
 
     /// Records whether the cell assigns the run to this host. `false` means that the cell has
-    /// dropped its incoming migration. Idempotent.
+    /// dropped the run's migration to this host. Idempotent.
     pub fn set_is_ours(&self, is_ours: bool) {
         self.orders.send_if_modified(|orders| orders.is_ours.replace(is_ours) != Some(is_ours));
     }

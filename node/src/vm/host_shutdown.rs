@@ -89,8 +89,9 @@ async fn flush(run: &VmSettings) -> io::Result<()> {
     }
 }
 
-/// An agent of an earlier release logs its power-off as an exit, which HA would not restart. This
-/// record takes precedence over the log.
+/// Records the run as lost with its host. A guest agent of an earlier release logs its power-off as
+/// a normal exit, after which HA would not restart the container. This record takes precedence over
+/// the log.
 async fn record_as_lost(run: &VmSettings) {
     let finished_at: Timestamp = crate::clock::now();
     let exit = RecordedExit {

@@ -80,7 +80,7 @@ pub async fn saved_settings(run: &Path) -> io::Result<Vec<VmSettings>> {
                 let path = settings_path(&epoch);
                 match FORMAT.read(&path) {
                     Ok(Some(settings)) => found.push(settings),
-                    // A node died before it started the run.
+                    // No settings file: a node process died before it started this run.
                     Ok(None) => {}
                     Err(error) => {
                         tracing::error!(path = %path.display(), %error,
@@ -261,7 +261,7 @@ mod tests {
             std::fs::create_dir_all(directory).unwrap();
         }
         std::fs::write(received.join(MIGRATION_FILE), "{}").unwrap();
-        // Unreadable settings may belong to a running VM.
+        // A run directory with unreadable settings must be kept, because its VM may be running.
         std::fs::write(settings_path(&current), "unreadable").unwrap();
 
         remove_incomplete_runs(root.path()).unwrap();

@@ -26,8 +26,8 @@ pub const PID_FILE: &str = "hypervisor.pid";
 /// File that receives the process's stdout and stderr.
 pub const OUTPUT_FILE: &str = "hypervisor.log";
 
-/// Nice value of a process that no start is waiting for. It gets about a tenth of the CPU time of a
-/// normal process.
+/// Nice value of a QEMU process that no container start is waiting for. The process gets about a
+/// tenth of the CPU time of a normal process.
 const LOW_PRIORITY_NICE: i32 = 10;
 /// Interval between attempts to set a session's autogroup nice value.
 const AUTOGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -39,7 +39,7 @@ const JOIN: u8 = 1;
 const BIND: u8 = 2;
 const UNSHARE: u8 = 3;
 
-/// A process, alive or dead, that is verified to be this hypervisor.
+/// A handle to a process, running or exited, that was verified to be the expected QEMU.
 #[derive(Debug)]
 pub struct QemuProcess {
     pid: u32,
@@ -70,8 +70,8 @@ impl From<rustix::io::Errno> for SpawnError {
     }
 }
 
-/// Records the process's name in the pid file, for a process whose name differs from that of its
-/// run.
+/// Appends the name on the process's command line to the pid file. Needed if that name differs from
+/// the run's name, as it does for a spare.
 pub fn name(run_directory: &Path, name: &str) -> io::Result<()> {
     let mut file = File::options().append(true).open(run_directory.join(PID_FILE))?;
     file.write_all(format!("\n{name}\n").as_bytes())
@@ -125,7 +125,7 @@ pub fn spawn(
             return Err(error.into());
         }
         if confinement.small_pages {
-            // Ignore errors: with huge pages, the process only uses more memory.
+            // Ignore errors: if huge pages stay enabled, the only cost is higher memory use.
             let _ = rustix::thread::disable_transparent_huge_pages(true);
         }
         if let Some(namespaces) = confinement.apart
@@ -177,8 +177,8 @@ pub fn spawn(
     Ok(process)
 }
 
-/// Permanently drops all other capabilities, for the calling thread and every program that it
-/// executes.
+/// Permanently drops all capabilities except `rights`, for the calling thread and every program
+/// that it executes.
 fn keep_only(rights: CapabilitySet) -> rustix::io::Result<()> {
     rustix::thread::set_no_new_privs(true)?;
     // A non-root node may lack some of the capabilities, and passes on only inheritable ones.
@@ -289,7 +289,8 @@ impl QemuProcess {
     /// thread's nice value applies only within its own session.
     fn set_nice(&self, nice: i32) -> io::Result<()> {
         use io::ErrorKind::{InvalidInput, NotFound, PermissionDenied};
-        // Without `CAP_SYS_NICE`, the node could not restore the priority later.
+        // Change the threads only with `CAP_SYS_NICE`, which is needed to restore their priority
+        // later.
         if capabilities(None)?.effective.contains(CapabilitySet::SYS_NICE) {
             for thread in fs::read_dir(format!("/proc/{}/task", self.pid))? {
                 let name = thread?.file_name();

@@ -274,7 +274,7 @@ fn quoted(text: &str) -> String {
     text.chars().take(QUOTED_MAX).collect()
 }
 
-/// The destinations of responses and events.
+/// The channels through which QMP responses and events are delivered.
 struct QmpInbox {
     /// Callers that are waiting for a response, oldest first.
     waiting: VecDeque<oneshot::Sender<QmpResponse>>,

@@ -33,8 +33,8 @@ pub struct QemuVm {
     nic_socket_id: Option<String>,
     /// See [`QemuDisk::server`].
     server: Arc<Mutex<()>>,
-    /// Held by the thread that checks a failed disk. The check blocks while the disk's NFS server
-    /// hangs.
+    /// Lock held by the thread that checks a failed disk. The check blocks while the disk's NFS
+    /// server hangs.
     disk_check: Arc<Mutex<()>>,
 }
 

@@ -87,9 +87,9 @@ pub(super) async fn start(
     }
 }
 
-/// Resumes an adopted VM that is paused. This happens if the previous node process died just after
-/// handing a clone to its run, or while moving a volume. In the latter case, guest writes go to
-/// both disks until the move continues.
+/// Resumes an adopted VM that is paused. A VM is left paused if the previous node process died just
+/// after assigning a cloned VM to a run, or while moving a volume. In the latter case, guest writes
+/// go to both the old and the new disk until the move continues.
 pub(super) async fn resume_guest(monitor: &Monitor) {
     if monitor.status().await.is_ok_and(|status| status == "paused")
         && let Err(error) = monitor.execute("cont", serde_json::Value::Null).await
@@ -99,7 +99,7 @@ pub(super) async fn resume_guest(monitor: &Monitor) {
 }
 
 /// Rejects disks that would make QEMU open other files, see [`qcow2`]. An attacker who escaped from
-/// the previous guest may have modified them.
+/// the previous guest may have modified the disk headers.
 pub(super) async fn validate_disk_headers(disks: Vec<PathBuf>) -> Result<(), LaunchError> {
     let first = disks.first().cloned().unwrap_or_default();
     let check = move || {
@@ -110,7 +110,7 @@ pub(super) async fn validate_disk_headers(disks: Vec<PathBuf>) -> Result<(), Lau
     delta::off_thread(&first, check).await
 }
 
-/// Lets a jailed QEMU write the disks of `plan` that it is to write.
+/// Gives a jailed QEMU write access to the delta disk and the writable volumes of `plan`.
 pub(super) async fn share_disks(plan: &LaunchPlan) -> Result<(), LaunchError> {
     let written = plan.volumes.iter().filter(|disk| disk.writes).map(VolumeDisk::path);
     share(written.chain([plan.delta.clone()]).collect()).await

@@ -42,7 +42,7 @@ pub async fn make(tools: &DiskTools, disks: &[VolumeDisk]) -> Result<(), LaunchE
     Ok(())
 }
 
-/// Creates one volume disk, or completes the work of an interrupted start.
+/// Creates one volume disk, or completes a creation that was interrupted.
 async fn make_one(tools: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
     let created = if delta::exists(path).await? { Ok(()) } else { fill(tools, disk, path).await };
     delta::tidy(path, created).await?;
@@ -55,7 +55,8 @@ async fn make_one(tools: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(
 async fn fill(tools: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), LaunchError> {
     let size = disk.volume.size;
     if !size.0.is_power_of_two() {
-        // Blanks are never removed, so they are kept only for power-of-two sizes.
+        // Cache an empty file system image only for power-of-two sizes, because cached images are
+        // never removed.
         return delta::make_file_system(tools, path, size, LABEL).await;
     }
     // The volume's directory is `<datastore>/volumes/<folder>/<id>`.
@@ -64,8 +65,8 @@ async fn fill(tools: &DiskTools, disk: &VolumeDisk, path: &Path) -> Result<(), L
     tokio::fs::create_dir_all(&blanks)
         .await
         .map_err(LaunchError::io("create directory", &blanks))?;
-    // The name differs from the `volume-<bytes>.qcow2` blanks of earlier releases, which contain a
-    // `lost+found`.
+    // The name differs from `volume-<bytes>.qcow2`, because earlier releases cached images with a
+    // `lost+found` under that name.
     let blank = blanks.join(format!("empty-{LABEL}-{}.qcow2", size.0));
     if !delta::exists(&blank).await? {
         delta::make_file_system(tools, &blank, size, LABEL).await?;

@@ -24,7 +24,8 @@ pub struct SimulatedDiskState {
     pub copy: Option<PathBuf>,
 }
 
-/// A lock holder. It holds the disk until its exit is reported.
+/// A simulated process that holds a disk lock. The lock lasts until `ended` reports the process's
+/// exit.
 #[derive(Debug)]
 struct DiskLockHolder {
     writes: bool,
@@ -53,7 +54,7 @@ impl Disks {
         Ok(())
     }
 
-    /// Releases all locks that were taken with `ended`.
+    /// Releases all locks of the holder that is identified by the `ended` channel.
     pub fn close(&self, ended: &watch::Receiver<Option<ProcessEnd>>) {
         for mut holders in self.locks.iter_mut() {
             holders.retain(|holder| !holder.ended.same_channel(ended));

@@ -15,8 +15,8 @@ const SIGTERM: u8 = 15;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SimulatedExecs(BTreeMap<u32, Cat>);
 
-/// A simulated `cat`. Like the real agent, it sends output only within its credit. It grants stdin
-/// credit only for data that it has echoed.
+/// A simulated `cat`. Like the real agent, it sends output only within its flow-control credit. It
+/// grants stdin credit only for data that it has echoed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Cat {
     held: VecDeque<Vec<u8>>,
@@ -63,7 +63,7 @@ impl SimulatedExecs {
             ToExec::Stdin(bytes) => cat.held.push_back(bytes),
             ToExec::OutputCredit { upto } => cat.credit = upto,
             ToExec::Eof => cat.eof = true,
-            // The client has detached, so output needs no more credit.
+            // The client has detached, so lift the flow-control limit on output.
             ToExec::Leave => (cat.eof, cat.credit) = (true, u64::MAX),
             ToExec::Start(_) | ToExec::Errand(_) | ToExec::Resize { .. } => {}
         }

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 
-/// Interval between padding bytes.
+/// Interval between the padding bytes that are sent to simulate a bandwidth-limited migration.
 const TICK: Duration = Duration::from_millis(100);
 
 /// An outgoing or incoming state transfer.

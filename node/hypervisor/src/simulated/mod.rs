@@ -84,7 +84,7 @@ impl Simulated {
         self.machines.get(run_directory).map(|machine| machine.plan.clone())
     }
 
-    /// Returns a receiver for the shares of the last VM launched in `run_directory`.
+    /// Returns a receiver for the CPU and memory shares of the last VM launched in `run_directory`.
     pub fn shares_in(&self, run_directory: &Path) -> Option<watch::Receiver<Shares>> {
         self.machines.get(run_directory).map(|machine| machine.shares.subscribe())
     }
@@ -164,7 +164,8 @@ impl Hypervisor for Simulated {
         &self.syslog
     }
 
-    /// Shares are accepted and recorded, but have no effect. See [`Simulated::plan_in`].
+    /// CPU and memory shares are accepted and recorded, but have no effect. See
+    /// [`Simulated::plan_in`].
     fn weighs(&self) -> bool {
         true
     }

@@ -114,7 +114,8 @@ impl OpenDisk for SimulatedDisk {
         self.with(|_| ())
     }
 
-    /// After a switch to the copy, the VM holds the locks of both disks until it exits.
+    /// Ends the disk mirror. If the VM switches to the copy, it holds the locks of both disks until
+    /// it exits.
     async fn end_mirror(&self, with_copy: bool) -> Result<(), MonitorError> {
         if let Some(copy) = self.with(|state| state.copy.take())?
             && with_copy

@@ -60,8 +60,8 @@ pub fn check(
         if !options.is_insecure(&format!("{from_host}:{from_port}")) {
             return refuse("which is this host; only an insecure registry may point there");
         }
-        // Harmless, because a tenant could cause the same request by naming the target as the
-        // registry.
+        // A blob download from another loopback registry is harmless, because a tenant could cause
+        // the same request by pulling from that registry directly.
         let is_pull = access == DestinationAccess::Download
             && is_host_or_link_local(from_host)
             && is_host_or_link_local(host);
@@ -110,7 +110,8 @@ fn is_blob(url: &Url) -> bool {
 pub struct CheckedResolver {
     /// Names that may resolve to any address, including an address of this host.
     pub known: Vec<String>,
-    /// If set, all other names must resolve into the insecure networks of these options.
+    /// If set, names outside `known` must resolve to addresses in the networks that these options
+    /// list as insecure.
     pub confined: Option<Arc<RegistryOptions>>,
 }
 

@@ -86,7 +86,7 @@ struct CachedRegistry {
     transport: Transport,
 }
 
-/// One route to a registry.
+/// One way to reach a registry: the base URL of the registry or of a mirror, and a transport.
 #[derive(Clone)]
 struct RegistryRoute {
     /// Base URL without a trailing slash, such as `https://registry.example`.
@@ -95,7 +95,8 @@ struct RegistryRoute {
     /// Whether this route is a mirror. Content that a mirror lacks may still be on the registry
     /// itself.
     mirror: bool,
-    /// Used only if the registry's name resolves into an insecure network.
+    /// If true, this route may be used only if the registry's name resolves to addresses in a
+    /// network that is configured as insecure.
     by_address: bool,
 }
 

@@ -23,7 +23,7 @@ pub enum PlatformFit {
     Sure,
     /// The variant needs a newer CPU than some guests have.
     Newer,
-    /// The entry has no platform, so its config decides.
+    /// The list entry names no platform, so the image's config determines the platform.
     Unsaid,
 }
 

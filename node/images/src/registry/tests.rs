@@ -17,7 +17,7 @@ async fn token_request_includes_credentials_and_scopes() {
     open(credentials(), purpose).check_access().await.unwrap();
     let tokens = server.content.lock().unwrap().tokens.clone();
     assert_eq!(tokens[0], "nobody service=played&scope=repository%3Ateam%2Fapp%3Apull");
-    // ann:secret
+    // The Base64 text encodes the credentials `ann:secret`.
     assert!(tokens[1].starts_with("Basic YW5uOnNlY3JldA== service=played&"), "{tokens:?}");
     assert!(tokens[1].contains("app%3Apull%2Cpush&scope=repository%3Aother%3Apull"), "{tokens:?}");
     server.stop().await;
@@ -83,7 +83,7 @@ async fn search_returns_results_or_reports_lack_of_support() {
     assert_eq!(server.count("GET /v1/search?q=my+box&n=7"), 2);
     {
         let content = server.content.lock().unwrap();
-        // ann:secret, sent without a challenge.
+        // The credentials `ann:secret` are sent up front, before any authentication challenge.
         assert_eq!(content.shown[0], "Basic YW5uOnNlY3JldA==");
         assert!(content.tokens[0].contains("scope=registry%3Acatalog%3Asearch"));
     }

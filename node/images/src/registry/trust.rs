@@ -150,7 +150,8 @@ fn client_certificate(
     })?;
     let key = provider.key_provider.load_private_key(key).map_err(|error| unusable(path, error))?;
     let client = CertifiedKey::new(chain, key);
-    // Other errors mean only that rustls cannot compare the keys, as with X.509 version 1.
+    // Fail only on `KeyMismatch`. Any other error means that rustls cannot compare the keys, as
+    // with X.509 version 1.
     if client.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
         return Err(unusable(path, format!("{} is not its key", key_path.display())));
     }

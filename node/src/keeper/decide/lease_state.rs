@@ -125,8 +125,8 @@ impl OwnLeaseState {
     }
 }
 
-/// Returns the times at which the keeper treats a lease as lapsed and at which it expires. A
-/// withdrawn lease does neither.
+/// Returns the time from which the keeper treats the lease as invalid, and the time at which the
+/// lease expires. Both are `Millis::MAX` for a withdrawn lease.
 fn deadlines(renewal: &Renewal, started_at: Millis) -> (Millis, Millis) {
     renewal.lease_ms.map_or((Millis::MAX, Millis::MAX), |lease_ms| {
         let ends = started_at.saturating_add(lease_ms);

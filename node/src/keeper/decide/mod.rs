@@ -150,10 +150,11 @@ pub struct Keeper {
     started_at: Millis,
     lease_states: Vec<OwnLeaseState>,
     fence_tracker: FenceTracker,
-    /// The node's last reported connectivity and the time of that report. Initially the keeper's
-    /// start time.
+    /// The node's last reported connectivity and the time of that report. The time is initially the
+    /// keeper's start time.
     node: (HostConnectivity, Millis),
-    /// The restraint on each run. `None` before the first survey.
+    /// The action last taken on each run: frozen, left for the node to stop, or killed. `None`
+    /// before the first survey of the runs.
     restraints: Option<BTreeMap<RunId, RunRestraint>>,
     stopping_since: Option<Millis>,
 }
@@ -215,8 +216,8 @@ impl Keeper {
     /// `None` if the write or the read failed.
     pub fn renewed(&mut self, datastore: usize, fences: Option<&[Fence]>, now: Millis) {
         let Some(lease_state) = self.lease_states.get_mut(datastore) else { return };
-        // A witness may have seen the lease expire, even if no keeper was running to freeze the
-        // runs.
+        // Treat any invalid lease as lapsed: a witness may have seen it expire, even if no keeper
+        // was running then to freeze the runs.
         let lapsed = !lease_state.is_valid(now);
         lease_state.end(fences);
         for fence in fences.unwrap_or_default() {

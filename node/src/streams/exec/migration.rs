@@ -105,8 +105,8 @@ impl Execs {
         let execs = self.clone();
         actix_rt::spawn(async move {
             if has_client {
-                // Allow the usual send timeout, because the client may be slow to read the output
-                // left on the source.
+                // Give the client `SEND_TIMEOUT` to reconnect, because it may be slow to read the
+                // output left on the source host.
                 tokio::time::sleep(SEND_TIMEOUT).await;
             }
             if let Some(StartedExec { exec, vm, .. }) = execs.follow(leg.exec, leg.number) {

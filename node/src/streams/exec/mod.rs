@@ -34,7 +34,8 @@ use bytes::Bytes;
 
 const SIGKILL: u8 = 9;
 
-/// An exec's stay on one host, from its creation or a migration to the next migration.
+/// Identifies one period that an exec spends on one host: from its creation or a migration to the
+/// next migration.
 #[derive(Clone, Copy)]
 struct ExecLeg {
     container: ContainerId,
@@ -175,7 +176,7 @@ async fn run(mut link: Link, execs: &Execs, started: StartedExec, attach: bool) 
     let accepted = send_link(&mut link, &FromNode::Accepted).await;
     let (mut sender, mut receiver) = link.split();
     let mut code = None;
-    // Both pumps return `Ok` only if the run has migrated.
+    // `pump_output` and `pump_input` both return `Ok` only if the run has migrated.
     let pumped = match (accepted, attach) {
         (Err(end), _) => Err(end),
         (Ok(()), false) => Err(StreamEnd::End),

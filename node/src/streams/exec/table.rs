@@ -32,7 +32,8 @@ pub(super) struct ExecTable {
     /// Container VMs whose execs are in transit from another host. An entry is active until its
     /// sender is dropped.
     pub incoming: Vec<(ContainerId, watch::Receiver<()>)>,
-    /// Migrated execs that wait for their client to follow, by exec ID and leg.
+    /// Migrated execs that wait for their client to reconnect to this host, by exec ID and
+    /// migration count.
     pub unfollowed: BTreeMap<(ExecId, u64), StartedExec>,
 }
 
@@ -44,8 +45,8 @@ pub(super) struct ExecSession {
     /// Number of times that the exec has migrated.
     pub leg: u64,
     pub has_client: bool,
-    /// Set from the exec's start until its exit is recorded. While set, it is the authority for the
-    /// exec's status.
+    /// Set from the exec's start until its exit is recorded. While set, the exec's status is read
+    /// from this handle instead of from `state`.
     pub handle: Option<ExecHandle>,
 }
 

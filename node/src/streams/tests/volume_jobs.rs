@@ -52,7 +52,7 @@ async fn ask(host: &Host, disk: &VolumeDisk, work: VolumeWork, state: JobState) 
     report.expect("the job finishes")
 }
 
-/// Runs a job that must succeed, and returns its note.
+/// Runs a volume job that must succeed, and returns the job's message for the user.
 async fn done(host: &Host, disk: &VolumeDisk, work: VolumeWork) -> String {
     let report = ask(host, disk, work, RUNNING).await;
     let JobState::Done { note } = report.state else { panic!("{report:?}") };
@@ -109,7 +109,7 @@ async fn snapshot_retention_prunes_only_within_series() {
         done(&host, &disk, snapshot(&nightly(day))).await;
     }
     let left = ["first".to_owned(), nightly(2), nightly(3)];
-    // The last snapshot already exists, so cancelling has no effect.
+    // This snapshot already exists, so cancelling its job has no effect.
     let report = ask(&host, &disk, snapshot(&nightly(3)), JobState::Cancelled).await;
     assert_eq!(report.state, JobState::Done { note: String::new() });
     assert_eq!(names(&report), left);
@@ -334,7 +334,7 @@ async fn interrupted_move_resumes_or_rolls_back_after_any_step() {
         });
         assert_eq!(found, [!moves, moves], "after {steps}");
         let clear = |datastore| VolumeWork::Clear { datastore, end: RUNNING };
-        // Clearing must never mistake the volume itself for a leftover copy.
+        // A `Clear` job must never mistake the volume itself for a leftover copy.
         for datastore in [from, to, from] {
             done(&host, &disk, clear(datastore)).await;
         }
@@ -471,7 +471,8 @@ async fn snapshot_and_move_work_on_volume_of_running_container() {
     let new = other.datastore.volume("main", disk.volume.id);
     assert!(new.join("volume.json").is_file() && new.join("volume.qcow2").is_file());
 
-    // If the holder's run has ended, the stream fails without a final job report.
+    // If the run that had the volume attached has ended, the stream fails without a final job
+    // report.
     let mut early = begin(snapshot, 0).await;
     early.accepted().await;
     let end = early.next().await;

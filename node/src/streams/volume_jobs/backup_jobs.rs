@@ -30,7 +30,8 @@ impl VolumeJobRunner<'_> {
     ) -> JobNote {
         let bitmap = bitmap_of(store, name);
         let backups = match self.context.backups.get(store) {
-            // Any host that reaches the disk may have to cancel the job, even without the store.
+            // Cancelling must work on any host that reaches the disk, even if that host lacks the
+            // backup store.
             Err(_) if self.cancelled => return cancel_backup(disk, bitmap).await,
             backups => backups?,
         };

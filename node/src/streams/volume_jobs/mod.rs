@@ -297,7 +297,8 @@ impl VolumeJobRunner<'_> {
         loop {
             for writes in write_modes {
                 match self.context.hypervisor.open(&self.disk(*writes)?).await {
-                    // Check again: the previous holder may have written or moved the disk.
+                    // Check the disk again: the process that last had it open may have written or
+                    // moved it.
                     Ok(disk) => return Ok(self.has_disk().await?.then_some(disk)),
                     Err(LaunchError::DiskInUse(_)) => {}
                     Err(error) => return Err(failed(error)),
@@ -365,7 +366,7 @@ impl VolumeJobRunner<'_> {
         let moved = match (self.work, self.home()) {
             (VolumeWork::Move { to }, Ok(home)) => {
                 let moved = blocking(move || markers::moved_to(&home)).await;
-                // An unreadable marker may record the move, so assume that it does.
+                // If the move marker file cannot be read, assume that the move was committed.
                 moved.map_or(true, |moved| moved == Some(*to))
             }
             _ => false,

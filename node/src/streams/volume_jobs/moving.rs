@@ -91,8 +91,8 @@ pub(crate) async fn roll_back(
     };
     blocking(decide).await.map_err(failed)?;
     let description_path = job.directory_on(to).map(|(_, target)| target.join(DESCRIPTION_FILE));
-    // With its description file, the copy would count as a volume and never be cleared. Removal is
-    // best effort, because the target datastore may be the cause of the failure.
+    // Remove the copy's `volume.json`, or the copy would count as a volume and never be deleted.
+    // This is best effort, because the target datastore may be the cause of the failure.
     if let Ok(description_path) = description_path
         && let Err(error) = blocking(move || fs::remove_file(description_path)).await
     {

@@ -60,8 +60,9 @@ impl VolumeJobRunner<'_> {
         };
         let was_pending = blocking(begin).await.map_err(failed)?;
         let reverted = revert(tool, &path, &number).await;
-        // A revert that an earlier node process started may still be running. Any other process
-        // that holds the disk leaves it unreverted, so the job can still be cancelled.
+        // A "disk in use" error means that this attempt changed nothing, so the job can still be
+        // cancelled. The exception is a revert that was already pending: an earlier node process
+        // may have left it running.
         let is_consistent = match &reverted {
             Ok(()) => true,
             Err(error) => is_in_use(error) && !was_pending,

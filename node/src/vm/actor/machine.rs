@@ -111,7 +111,8 @@ impl VmActor {
         let wait =
             async move { (hypervisor.begin_start(&plan).await, hypervisor.boot_slot().await) };
         context.spawn(wait.into_actor(self).map(|(start, slot), actor, context| {
-            // `publish_state` releases both at once if the run no longer needs them.
+            // `publish_state` releases the start guard and the boot slot at once if the run no
+            // longer needs them.
             (actor.start, actor.slot) = (Some(start), Some(slot));
             actor.event(LifecycleEvent::Machine(HypervisorEvent::SlotTaken), context);
         }));
@@ -120,7 +121,8 @@ impl VmActor {
     pub(super) fn launch(&mut self, context: &mut Context<Self>) {
         self.record_start_phase("queue");
         let (hypervisor, plan) = (self.hypervisor.clone(), self.plan.clone());
-        // An inspection must not end another inspection.
+        // Only a real run claims a busy disk. A claim would end the inspection that has the disk,
+        // which another inspection must not do.
         let home = self.settings.visits.is_none().then(|| self.settings.directory.clone());
         let settings = self.settings.clone();
         let launch = async move {

@@ -132,8 +132,6 @@ pub fn spawn(
         machine,
         is_released: false,
     };
-    // The handle's request sender is the primary sender. The actor uses its clone only for its own
-    // messages.
     actor.start();
     handle
 }
@@ -180,8 +178,8 @@ struct VmActor {
     /// The task that forwards the run's output to syslog.
     forwarding: Option<tokio::task::JoinHandle<()>>,
     forwarding_stop: Option<oneshot::Sender<()>>,
-    /// A migration whose outcome must be resolved first. Taken when the search for the run's
-    /// previous state begins.
+    /// A migration whose outcome must be resolved before this actor owns the run. Taken when the
+    /// actor starts to determine the run's previous state.
     pending_migration: Option<PendingMigration>,
     /// Number of the last migration that was started on this host.
     migrated: Option<MigrationNumber>,

@@ -80,7 +80,8 @@ impl VmActor {
 
     /// Returns how many bytes a stalled attached client may lag and still hold back trimming.
     fn reader_lag_max(&self) -> u64 {
-        // Stay below the credit, or a process with much output would block until every trim.
+        // Stay below the guest's log credit (its limit on untrimmed output), or a process with much
+        // output would block until each trim.
         self.hypervisor.log_limit().0 / 4 * 3
     }
 

@@ -100,7 +100,8 @@ impl VmActor {
         self.record_stop_phase("record");
         // Unplug before reporting, because the report frees the run's addresses for reuse.
         self.networks.unplug(&self.settings.run_directory);
-        // This also ends the readers when the exit could not be recorded.
+        // Notify the log readers directly, so that they stop even if the exit file could not be
+        // written.
         self.readers.end();
         // The run may have produced output and ended while no node was running.
         self.forward_output();

@@ -22,10 +22,11 @@ const RETRY: Duration = Duration::from_secs(10);
 
 pub(super) fn deadlines(defaults: Deadlines, spec: &ContainerSpec) -> Deadlines {
     let fills = |mount| matches!(mount, Mount::Volume(mount) if mount.copy && !mount.read_only);
-    // A file server may have to boot first.
+    // Setup is slow if it copies image content into a volume, or if the file server of a shared
+    // volume has to boot first.
     let is_slow = spec.mounts().any(fills) || spec.shared_volumes().next().is_some();
     let setup = if is_slow { defaults.setup * POPULATE_TIMEOUT_FACTOR } else { defaults.setup };
-    // An exiting process writes its open NFS files back, and so waits for their server.
+    // An exiting process flushes its open NFS files, so its exit waits for the NFS server.
     let writes_nfs = |mount| {
         let Mount::Volume(mount) = mount else { return false };
         !mount.read_only && mount.found.is_some_and(|volume| volume.datastore().is_none())

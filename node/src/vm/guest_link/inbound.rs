@@ -126,7 +126,8 @@ impl GuestLinkTask {
         self.running = true;
         self.stdin_sent = stdin_sent;
         self.stdin_upto = stdin_upto;
-        // A guest can report a start any number of times, so drop the queued duplicates first.
+        // A guest can report a start any number of times, so drop any queued `Resize` and `Freeze`
+        // messages before queueing them again.
         self.waiting.retain(|waiting| {
             !matches!(waiting, HostToGuest::Resize { .. } | HostToGuest::Freeze { .. })
         });

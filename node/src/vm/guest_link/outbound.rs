@@ -99,8 +99,9 @@ impl GuestLinkTask {
             if let HostToGuest::Halt { seconds } = message {
                 let Some(protocol) = self.endpoint.protocol() else { return };
                 if protocol < HALTS_SINCE {
-                    // An older agent has no timed halt, so freeze the container instead. It stays
-                    // frozen only if this node dies.
+                    // An older agent does not support `Halt`, which is a freeze with a timeout, so
+                    // send a plain `Freeze`. The container is then left frozen only if this node
+                    // dies.
                     let frozen = *seconds > 0 || self.frozen == Some(true);
                     *message = HostToGuest::Freeze { frozen };
                 }
@@ -109,7 +110,8 @@ impl GuestLinkTask {
                 Ok(()) => drop(self.waiting.pop_front()),
                 Err(berth_wire::channel::Full::Window) => return,
                 Err(error) => {
-                    // Only a setup spec can be this long. The setup timeout then fails the start.
+                    // Only the setup message can exceed the message size limit. The setup timeout
+                    // then fails the start.
                     tracing::error!(%error, "dropped a message to the guest agent");
                     self.waiting.pop_front();
                 }

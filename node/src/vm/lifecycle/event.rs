@@ -69,7 +69,7 @@ pub enum HypervisorEvent {
     Executing(bool),
     /// Response to [`LifecycleAction::LookForEnd`]. Also `false` if the log cannot be read.
     EndLogged(bool),
-    /// The log has exceeded the guest agent's credit.
+    /// The guest has written more to the log than its flow-control credit allows.
     LogOverflow,
     /// The process's final output could not be written to the log.
     OutputLost,

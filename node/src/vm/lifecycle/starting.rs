@@ -50,8 +50,8 @@ pub(super) fn adopting(
             DeferredOrder::Stop(_) | DeferredOrder::Kill => never_started(deferred, now, deadlines),
         },
         LifecycleEvent::Left(PreviousState::Nothing { launched: true }) => {
-            // If the process exited, the log has its status. Without an exit record, it is safer to
-            // report that the process ran.
+            // If the process exited, the log has its exit status. If the log has none, report the
+            // run as lost, which is safer than assuming that the process never ran.
             seek(PowerOffCause::LostWithHost, String::new())
         }
         LifecycleEvent::Left(PreviousState::Machine { started_at }) => match (deferred, started_at)
@@ -216,7 +216,8 @@ pub(super) fn setting_up(
     deadlines: &Deadlines,
 ) -> LifecycleStep {
     match event {
-        // The process may start at any moment. Only SIGKILL is sent before that.
+        // The process may start at any moment. Send SIGKILL at once, but defer any other stop
+        // signal until the process has started.
         LifecycleEvent::Order(OrderEvent::Stop(order)) => {
             let actions = match order.signal {
                 SIGKILL => begin_stop(order, deadlines).1,

@@ -107,7 +107,7 @@ pub(super) struct MigrationParticipant {
     granted: Option<MigrationDecision>,
 }
 
-/// The copy work of this side.
+/// The transfer that this host performs in a migration: sending, receiving or none.
 pub(super) enum CopyWork {
     Send(Sending),
     Receive(Receiving),

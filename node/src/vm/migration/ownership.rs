@@ -78,7 +78,8 @@ impl MigrationParticipant {
         self.await_cell_decision().await
     }
 
-    /// Returns whether an earlier node process asked the source and recorded no answer.
+    /// Returns whether an earlier node process asked the source host for ownership of the run and
+    /// recorded no answer.
     async fn is_in_doubt(&self) -> bool {
         let (directory, number) = (self.settings.directory.clone(), self.part.order.number);
         !matches!(self.settings.run_directory.join(ASKED_FILE).try_exists(), Ok(false))

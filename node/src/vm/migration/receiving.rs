@@ -25,7 +25,8 @@ use tokio::time::{Instant, timeout};
 
 /// Timeout for the source's next message. An active source sends several messages per second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time to wait for the source's cost report, which delays reporting the move to the cell.
+/// Maximum time to wait for the source's migration statistics. The wait delays reporting the move
+/// to the cell.
 const COST_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time to wait for a VM that stopped accepting state to exit, so that its last output can be
 /// reported.
@@ -148,8 +149,8 @@ async fn require_cpu(source: &MachineModel, machine: &dyn RunningVm) -> Result<(
     }
 }
 
-/// Notifies the source that the guest has resumed, and receives the migration's cost as measured by
-/// the source's clock.
+/// Notifies the source that the guest has resumed, and receives the migration's duration, downtime
+/// and size as measured by the source.
 pub(super) async fn finish_handover(mut channel: ChannelEnd, cost: &mut MigrationCost) {
     let cost_report = async {
         channel.send(Handover::WentOn).await?;
@@ -191,7 +192,8 @@ async fn receive_state(
         return Err(failed(machine, error).await);
     }
     storage.close(machine).await?;
-    // Estimate the final cost, in case the source does not send it.
+    // Estimate the total duration and the downtime, in case the source does not send its
+    // measurements.
     let since = u64::try_from(completed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
     cost.total_ms = cost.total_ms.saturating_add(since);
     cost.downtime_ms = cost.downtime_ms.saturating_add(since);

@@ -136,7 +136,7 @@ async fn report_progress(
     }
 }
 
-/// Returns the shape of a VM that was started on this host.
+/// Returns the virtual hardware configuration of a VM that was started on this host.
 async fn shape_of(settings: &VmSettings, machine: &dyn RunningVm) -> Result<VmShape, MonitorError> {
     let plan = settings.plan();
     Ok(VmShape {

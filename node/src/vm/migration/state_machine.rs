@@ -19,7 +19,7 @@ use berth_model::migration::{MigrationCost, MigrationNumber};
 use berth_model::{ContainerId, Fact};
 use serde::{Deserialize, Serialize};
 
-/// Source or target.
+/// A host's side in a migration: source or target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MigrationSide {
@@ -43,7 +43,7 @@ pub struct MigrationResult {
     pub reason: String,
 }
 
-/// The state of one side.
+/// The state of one host's migration state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MigrationMachineState {
     New,

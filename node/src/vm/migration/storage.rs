@@ -282,8 +282,8 @@ impl StorageReceiver {
 }
 
 impl MigrationParticipant {
-    /// Writes the descriptions of the migrated volumes once this host owns the run, so that they
-    /// can be distinguished from leftover copies.
+    /// Writes the `volume.json` of each migrated volume once this host owns the run, so that these
+    /// volumes can be distinguished from leftover copies.
     pub(super) async fn describe_copies(&self) {
         let (container, copies) = (self.settings.container, &self.part.order.copies);
         for disk in &self.settings.volumes {

@@ -221,7 +221,7 @@ impl Guest {
     }
 
     fn receive(&mut self, bytes: &[u8]) {
-        // The endpoint itself reports a desynchronized stream to the host.
+        // Ignore errors: the protocol layer itself reports a desynchronized stream to the host.
         let _ = self.endpoint.receive(bytes);
         if self.endpoint.hosts_met() > self.hosts_met {
             self.hosts_met = self.endpoint.hosts_met();
@@ -270,7 +270,7 @@ impl Guest {
                     ..Sample::default()
                 })));
             }
-            // The script keeps running while frozen.
+            // A simulated freeze does not stop the script.
             HostToGuest::Freeze { frozen } => {
                 self.paused = frozen;
                 self.send(GuestToHost::Frozen { frozen });
