@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-/// Number of random subsets to try of the writes between two flushes.
+/// Number of random subsets that are replayed for each group of writes between two flushes.
 const SUBSETS: usize = 8;
 const SEED: u64 = 7;
 const SECTOR: usize = 512;
@@ -225,7 +225,8 @@ async fn snapshot_deletion_is_atomic_under_power_loss() {
     check_snapshot(&disk, "-d", &["one"], &[]).await;
 }
 
-/// Covers the period from the first write until the last dirty bitmap is stored on close.
+/// Simulates a power loss at each point from the first write until the last dirty bitmap is stored
+/// on close.
 #[tokio::test]
 async fn power_loss_keeps_flushed_data_and_valid_bitmap_covers_all_changes() {
     let disk = Disk::new().await;

@@ -159,7 +159,7 @@ fn full_assignment(generation: u64, orders: &[(ContainerId, VmOrder)]) -> FromSc
     FromScheduler::Assignment(Box::new(update))
 }
 
-/// Collects and acknowledges reported facts, up to the first `VmExited`.
+/// Collects and acknowledges the events (`Fact`) that the node reports, up to the first `VmExited`.
 async fn facts_until_end(link: &mut Link) -> Vec<Fact> {
     let mut facts = Vec::new();
     loop {

@@ -16,8 +16,8 @@ use crate::{abandoned, claims, from_environment, is_long, wait};
 /// Number of warning and error lines to print from each log when a test fails.
 const LOG_LINES_SHOWN: usize = 8;
 
-/// The default for tests without `--long`. The normal eight spares per host cost a cell half a
-/// minute of CPU time, and most are never used.
+/// Default `berth up` arguments for tests without `--long`. The normal eight spares per host cost a
+/// cell half a minute of CPU time, and most are never used.
 const FEW_SPARES: [&str; 2] = ["--spares", "1"];
 
 /// Arguments for `berth up` in a test that starts few containers. Without `--long`, they disable

@@ -17,8 +17,8 @@ struct Record {
 }
 
 thread_local! {
-    /// The record of the test on this thread. `None` if there is no [`Claims`] guard to report
-    /// failures.
+    /// The claim results of the test on this thread. `None` if there is no [`Claims`] guard to
+    /// report failures.
     static RECORD: RefCell<Option<Record>> = const { RefCell::new(None) };
 }
 
@@ -34,7 +34,7 @@ impl Record {
     }
 }
 
-/// Starts a new claim and marks the previous claim as passed.
+/// Starts a new named check (a claim), and marks the previous claim as passed.
 pub fn claim(what: &str) {
     eprintln!("-- {what}");
     RECORD.with_borrow_mut(|record| {

@@ -50,7 +50,7 @@ fn forward(from: &TcpStream, mut to: &TcpStream, bytes: u64) {
 impl Drop for CutConnections {
     fn drop(&mut self) {
         self.is_closed.store(true, Ordering::Relaxed);
-        // Wakes the listener.
+        // Connect once, so that the thread that is blocked in `accept` sees `is_closed`.
         drop(TcpStream::connect(self.address));
     }
 }

@@ -79,8 +79,8 @@ impl Outside {
         ip(&[&["-n", &self.namespace], arguments].concat());
     }
 
-    /// Serves the port that containers use for their [`shell`] until the test ends. It responds
-    /// with `outside`, or with the client's address if the request is `who`.
+    /// Listens on [`shell::PORT`] until the test ends. The server responds with `outside`, or with
+    /// the client's address if the request is `who`.
     pub fn serve(&self) {
         let bind = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, shell::PORT));
         let listener = self.within(bind).expect("the port is free");
@@ -138,7 +138,7 @@ pub fn protected_addresses(cell: &Cell) -> Vec<String> {
         listeners.extend(addresses.values().map(text).filter(|at| !at.starts_with("127.")));
     }
     let hosts = description["hosts"].as_array().expect("a list of hosts");
-    // Expect two listeners per host, and at least one of a scheduler.
+    // Expect two listeners per host, and at least one scheduler listener.
     assert!(
         listeners.len() > 2 * hosts.len(),
         "nodes and schedulers must listen on non-loopback addresses: {listeners:?}"

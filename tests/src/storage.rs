@@ -125,8 +125,8 @@ fn succeed(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Takes shared copies of the locks held by the hypervisor that writes `disk` and by its host's
-/// keeper. The locks then outlive the host, until the returned files are closed.
+/// Takes the same shared locks as the hypervisor that writes `disk` and as the keeper of host
+/// `host_id`. The locks then outlive that host, until the returned files are closed.
 pub fn retain_locks(datastore: &Path, host_id: &str, disk: &Path) -> [File; 2] {
     let keeper = datastore.join("leases").join(format!("{host_id}.lock"));
     [(disk, &WRITER_LOCK_BYTES[..]), (&keeper, &[0])].map(|(path, bytes)| {

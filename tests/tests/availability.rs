@@ -24,7 +24,7 @@ use serde_json::Value;
 const PORT_BASE: u16 = 27500;
 const PORT: u16 = PORT_BASE + 80;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Longer than the lease duration of the default policy.
+/// A delay that exceeds the lease duration of the default HA policy.
 const LONGER_THAN_LEASE: Duration = Duration::from_secs(13);
 
 /// The port on which the only scheduler accepts node sessions.
@@ -165,7 +165,8 @@ impl Scenario {
         self.restart_killed_processes();
     }
 
-    /// The locks are held until a start has failed on them, and for at least `at_least`.
+    /// Kills the database's host while the test retains that host's datastore locks. The locks are
+    /// held until a VM start has failed because of them, and for at least `at_least`.
     fn check_retained_locks(&mut self, at_least: Duration) {
         claim("a dead host's retained locks delay the restart, and the retention is measured");
         let (host, shared) = (self.host(), ["get", "datastore", "shared"]);
@@ -263,7 +264,8 @@ impl Scenario {
         self.hosts.iter().find(|host| host.name == name).expect("a host of the cell").clone()
     }
 
-    /// Waits until the host has the condition `finding`, and returns its incident number.
+    /// Waits until the host's condition is `finding`, such as `dead`, and returns the incident's
+    /// number.
     fn await_finding(&self, host: &Host, finding: &str) -> String {
         let what = format!("{} is {finding}", host.name);
         let view = self
@@ -293,8 +295,8 @@ impl Scenario {
         })
     }
 
-    /// Waits until the database has restarted and serves the client. Returns the incident's
-    /// casualty record.
+    /// Waits until the database has restarted and serves the client. Returns the incident's record
+    /// of the affected VM.
     fn await_recovery(&self, fault: &str, lost: &Host, number: &str, started: Instant) -> Value {
         let incident = self.await_incident(number, "the database is restarted", |incident| {
             incident["casualties"][0]["fate"] == "restarted"

@@ -121,8 +121,8 @@ fn unsynced_writes_survive_every_kind_of_stop_on_all_storage() {
     for (ending, effect) in ENDINGS {
         claim(ending);
         if ending.starts_with("kill") && !is_checked {
-            // Check now that no `writes-may-be-lost` event was raised. Without a scheduler, a run
-            // ends without an exit status, which does raise the event.
+            // Check for `writes-may-be-lost` events before the cell's processes are killed. Without
+            // a scheduler, a run ends without an exit status, which rightly raises that event.
             let events = command_line::ok(&site.cell, 1, &["events"]);
             assert!(
                 events.contains("writer") && !events.contains("writes-may-be-lost"),

@@ -91,7 +91,7 @@ fn check_devices_and_modules(docker: &Docker) {
     let loaded =
         || exec(docker, "cut -d' ' -f1 /proc/modules | grep -Ex 'tun|fuse|loop|veth' | sort");
     assert_eq!(loaded(), "");
-    // As VPN images do: Docker allows tun without `--device`.
+    // Create the tun device node as VPN images do. Docker allows access to tun without `--device`.
     exec(docker, "mkdir /dev/net; mknod /dev/net/tun c 10 200; true <>/dev/net/tun");
     exec(docker, "true <>/dev/fuse; ip link add name pair type veth");
     let script =

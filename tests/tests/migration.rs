@@ -31,7 +31,8 @@ fn rounds(long: usize) -> usize {
 
 struct Scenario {
     cell: Cell,
-    /// The replica that Docker clients use, which is never killed, and the initial leader.
+    /// Two replica numbers: the replica that Docker clients use, which is never killed, and the
+    /// initial leader.
     replicas: (u16, u16),
     docker: Docker,
     hosts: Vec<Host>,

@@ -172,7 +172,8 @@ impl Scenario {
         assert_eq!(self.cell.hypervisors(), own);
     }
 
-    /// Must be called after the counter container has stopped.
+    /// Migrates a container whose only local disk is a volume. Must be called after the counter
+    /// container has stopped.
     fn check_volume_only_migration(&self, home: &str, other: &str, counted: &str) {
         claim("a local volume is migrated even if the delta disk is on a shared datastore");
         let (docker, shared) = (self.cell.docker(1), self.cell.datastore("shared"));

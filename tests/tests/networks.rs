@@ -53,8 +53,8 @@ struct Scenario {
     outside: Outside,
     cell: Cell,
     docker: Docker,
-    /// The published port of `one`; `near` gets the next port. `moving` is the TCP and UDP port of
-    /// the guest that changes hosts.
+    /// The published port of the guest `one`. The guest `near` gets the next port. `moving` is the
+    /// TCP and UDP port of the guest that changes hosts.
     port: u16,
     moving: u16,
 }
@@ -193,7 +193,8 @@ impl Scenario {
         }
         let count = count.replace("rx_", "tx_");
         for (client, server) in [("one", "far 7"), ("other", &published)] {
-            // The prompt keeps the server's shell from reading the data as commands.
+            // Wait for an empty line from the server before sending the data, so that the server's
+            // shell does not read the data as commands.
             let script = format!(
                 "size=$(stat -c %s /bin/sh); before=$({count}); \
                  nc {server} -e sh -c \"echo 'echo; head -c $size | md5sum'; read prompt; \
@@ -336,7 +337,7 @@ impl Scenario {
         self.docker.ok(&["rm", "-f", "thief"]);
     }
 
-    /// `name` is the name of the cell.
+    /// Checks that a transfer between two hosts survives failures. `name` is the name of the cell.
     fn check_transfer_under_faults(&self, name: &str) {
         claim("a transfer between two hosts continues while every switch is killed");
         self.exec("far", "head -c 262144 /dev/urandom > /block");

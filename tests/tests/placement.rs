@@ -117,7 +117,8 @@ fn names(cell: &Cell) {
         let json = ["--silent", "-H", "content-type: application/json", "-d"];
         let mut curl = Command::new("curl");
         curl.args(json).args([&endpoint_body, &format!("{}/v1/endpoints", cell.api(1))]);
-        // Use one curl process, so that the second request arrives before replication does.
+        // Use one curl process for both requests, so that the placement request reaches the other
+        // replica before the new endpoint is replicated there.
         curl.args(["--output", "/dev/null", "--next"]).args(json);
         curl.args([&placement_body, &format!("{}/v1/placements", cell.api(2 + round % 2))]);
         let answer = curl.output().expect("curl is on PATH").stdout;

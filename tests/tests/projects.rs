@@ -57,7 +57,8 @@ fn example_compose_projects_run_unmodified() {
     if ran_as_root() {
         return;
     }
-    // `shared_volumes` tests file servers with the default driver.
+    // Use the kernel driver here, because the test module `shared_volumes` covers file servers with
+    // the default driver.
     let options = ["--replicas", "1", "--hosts", "2", "--network-driver", "kernel"];
     let cell = Cell::up_with("ex", 25900, &options);
     let docker = cell.docker(1);

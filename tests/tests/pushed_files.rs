@@ -83,7 +83,7 @@ const ROUND: [(Step, usize); 15] = [
 struct Model {
     local: Files,
     remote: Files,
-    /// The version of the last push or pull.
+    /// The files as of the last push or pull.
     base: Files,
 }
 

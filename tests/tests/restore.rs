@@ -161,7 +161,8 @@ fn restored_cell_adopts_running_vms_and_changes_nothing_during_roll_call() {
         if view["roll_call"].is_null() { Ok(()) } else { Err(view.to_string()) }
     });
 
-    // The node that was given up returns. It must report its VMs before it receives an assignment.
+    // Resume the node that `berth host give-up` excluded from the roll call. The node must report
+    // its VMs before it receives an assignment.
     signal(absent, "-CONT");
     let names: BTreeSet<&str> = ["one", "two", "three", "later"].into();
     wait::until(Duration::from_secs(60), "all four containers are listed as running", || {

@@ -93,7 +93,7 @@ fn rolling_upgrade_under_load_loses_no_acknowledged_write() {
         cell if cell.feature_level == newest => Ok(()),
         cell => Err(format!("{} of {newest}", cell.feature_level)),
     });
-    // Only a build that has added a feature level locks the previous release out.
+    // The previous release is refused only if the current build has added a feature level.
     if newest > level {
         schedulers.stop(0);
         schedulers.restart_with(&old, 0);

@@ -9,7 +9,8 @@ use berth_tests::{command_line, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(240);
 
-/// `writer` holds a lock, appends a number, syncs it, and only then prints it.
+/// A Compose project whose service `writer` holds a lock, appends a number to a file, syncs the
+/// file, and only then prints the number.
 const PROJECT: &str = r#"
 services:
   writer:

@@ -31,7 +31,8 @@ fn containers_share_nfs_volume_and_survive_server_hang() {
     docker.ok(&["volume", "create", "-o", "VolumeStore=files", "shared"]);
 
     claim("two containers on two hosts write the volume concurrently");
-    // Wherever the loop blocks, the open file has cached data.
+    // The loop keeps writing to an open file, so that the file has cached data at any point where
+    // the loop may block on NFS.
     let write = "while :; do echo; date +%s%N > /shared/$0; sleep 0.1; done > /shared/$0.open";
     let mount = ["-m", "64m", "-v", "shared:/shared", "busybox"];
     for (name, host) in [("one", "h1"), ("two", "h2")] {

@@ -17,8 +17,9 @@ use crate::steps::print_progress;
 pub const HOST_TARGET: &str = "x86_64-unknown-linux-gnu";
 const GUEST_FLAGS: &str = "-C target-feature=+crt-static -C relocation-model=static";
 
-/// Features that dev-dependencies turn on. Every development build names them, so that `up` and `test`
-/// compile each crate once; `up_and_test_share_their_dependencies` checks the list.
+/// Features that dev-dependencies turn on. Every development build names them, so that `up` and
+/// `test` compile each crate once; `xtask_up_and_xtask_test_build_dependencies_with_same_features`
+/// checks the list.
 const DEV_FEATURES: &str = "tokio/test-util,serde_json/unbounded_depth,berth-wire/planted,\
     berth-node/testing,berth-scheduler/testing";
 
@@ -169,8 +170,8 @@ impl Workspace {
         Ok(())
     }
 
-    /// A Cargo subcommand with the features of the development build. The caller selects the packages,
-    /// `berth` among them.
+    /// Returns a Cargo subcommand with the features of the development build. The caller selects
+    /// the packages, which must include `berth`.
     pub fn dev(&self, subcommand: &[&str]) -> Command {
         let mut cargo = self.cargo(subcommand);
         cargo.args(Profile::Dev.flags());

@@ -19,7 +19,8 @@ use crate::process::{capture, command, succeed};
 use crate::steps::Steps;
 use crate::{assets, tools};
 
-/// Debian requires an address. The project has none, so this one is in a reserved domain.
+/// Debian requires a maintainer's email address. The project has none, so this address is in a
+/// reserved domain.
 const MAINTAINER: &str = "berth maintainers <maintainers@berth.example>";
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "share/bash-completion/completions/berth"),

@@ -3,7 +3,7 @@
 use berth_model::Bytes;
 use tokio::sync::watch;
 
-/// The requester of a job.
+/// The client that requested a volume job, such as a backup.
 pub struct JobClient {
     progress: watch::Sender<(Bytes, Bytes)>,
     disconnected: watch::Receiver<bool>,

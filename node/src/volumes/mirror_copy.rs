@@ -51,8 +51,8 @@ pub fn of(reached: &Reached, spec: &ContainerSpec, copies: &Copies) -> Vec<Mirro
     disks(reached, spec).unwrap_or_default().into_iter().filter_map(mirror).collect()
 }
 
-/// Marks the copy as the volume by writing its description. Idempotent, even after the volume has
-/// moved elsewhere.
+/// Makes the migrated copy the authoritative volume by writing `volume.json`. Idempotent, even
+/// after the volume has moved elsewhere.
 pub fn mark_arrived(disk: &VolumeDisk) -> io::Result<()> {
     if disk.path().try_exists()? && !disk.directory.join(DESCRIPTION_FILE).try_exists()? {
         describe_in(&disk.directory, disk.volume.clone())?;
@@ -98,8 +98,8 @@ impl MirrorCopy {
 }
 
 impl CopyDirectory {
-    /// Deletes a copy that will never become the volume. The cell's clean-up may have run before
-    /// the copy was created.
+    /// Deletes the copy of a migration that will not complete. The cell's own cleanup may miss this
+    /// copy, by running before the copy was created.
     pub fn discard(self) -> io::Result<()> {
         delete(self.mirror.datastore.move_to_trash(&self.mirror.disk.directory)?)?;
         self.lock.end();

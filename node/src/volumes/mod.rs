@@ -14,7 +14,7 @@
 //! Guarantees:
 //! - A volume written under a higher epoch is neither mounted nor deleted.
 //! - A partly reverted volume is not mounted.
-//! - A volume directory can be moved or copied as it is, and contains all that another cell needs
+//! - A volume directory can be moved or copied as it is, and contains everything another cell needs
 //!   to adopt it.
 //!
 //! The disk's image lock, not this module, keeps two VMs from opening one disk. That lock is held
@@ -99,7 +99,8 @@ pub fn describe(disks: &[VolumeDisk]) -> Result<(), LaunchError> {
             && !volume.is_shared()
         {
             let shared = Volume { options: disk.volume.options.clone(), ..volume };
-            // Only a later adoption reads it, so a full datastore must not fail the start.
+            // Only a later adoption of the volume reads `volume.json`, so a full datastore must not
+            // fail the container's start.
             if let Err(error) = describe_in(&disk.directory, shared) {
                 tracing::warn!(volume = %disk.volume.id, %error, "cannot update volume.json");
             }
@@ -156,7 +157,8 @@ pub fn remove(
     id: VolumeId,
     epoch: Epoch,
 ) -> io::Result<Option<PathBuf>> {
-    // An abandoned attempt at the volume's last job may still be running.
+    // Take the job lock, because an abandoned attempt at the volume's last job may still be
+    // running.
     let lock = VolumeJobLock::take(datastore, folder, id)?;
     let lock = lock.ok_or_else(|| io::Error::other("a job on the volume is still running"))?;
     let directory = datastore.volume(folder, id);

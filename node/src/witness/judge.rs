@@ -30,7 +30,7 @@ pub struct LeaseReading {
     /// A counter that changes with each renewal.
     pub counter: u64,
     pub lease_ms: Millis,
-    /// The host's own view of its connectivity.
+    /// The lease holder's own view of its connectivity.
     pub standing: HostConnectivity,
     /// The fences that the host's keeper has fully applied.
     pub obeyed: Vec<FenceNumber>,
@@ -52,9 +52,10 @@ struct LastReading {
 #[derive(Clone, Debug)]
 struct SeenCounter {
     reading: LeaseReading,
-    /// The counter was written before this time.
+    /// The lease's renewal counter got its current value before this time.
     since: Millis,
-    /// The counter was written after this time. Known only if a different counter was seen before.
+    /// The lease's renewal counter got its current value after this time. Known only if a different
+    /// value was seen before.
     changed: Option<Millis>,
 }
 

@@ -33,7 +33,7 @@ use tokio::sync::{mpsc, watch};
 
 /// Interval between readings of a lease.
 const PERIOD: Duration = Duration::from_millis(250);
-/// Unchanged observations are resent after this time, which is every fourth period.
+/// An unchanged observation of a lease is resent after this time, that is, at every fourth reading.
 const RESEND_INTERVAL: Millis = 900;
 /// Capacity of the queue of readings from the lease threads. A thread waits while the queue is
 /// full.

@@ -95,7 +95,7 @@ struct ChangeBatches<'a> {
     state: &'a NetworkState,
     done: Vec<NetworkStateChange>,
     open: NetworkStateChange,
-    /// Encoded size of the entries in `open`.
+    /// Encoded size of the entries in the message that is being filled (`open`).
     bytes: usize,
     batch_bytes: usize,
 }

@@ -116,7 +116,8 @@ impl Datapath {
         assert!(first.is_ok(), "a switch has one gateway");
     }
 
-    /// Sets the drivers. The first driver that has a VM serves it. Call it only once.
+    /// Sets the drivers. Each VM uses the first driver in the list that serves it. Call this only
+    /// once.
     pub fn set_drivers(&self, drivers: Vec<Arc<dyn Driver>>) {
         let first = self.drivers.set(drivers);
         assert!(first.is_ok(), "a switch's drivers are set only once");

@@ -15,14 +15,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Longer frames from a VM are dropped, unless they are to be segmented.
+/// Maximum frame length. A longer frame from a VM is dropped, unless it is subject to TCP
+/// segmentation offload.
 pub const FRAME_MAX: usize = 4096;
 
 /// Moves frames between VMs and the switch. Each VM uses only one driver: the first match in the
 /// list passed to [`super::datapath::Datapath::set_drivers`].
 pub trait Driver: Send + Sync {
-    /// Serves exactly this driver's NIC sockets in the state. Called every second, so failures are
-    /// retried.
+    /// Makes the driver serve exactly the NIC sockets that the network state assigns to it. Called
+    /// every second, so failures are retried.
     fn follow(&self, fabric: &Arc<Fabric>);
 
     /// If the driver applies the state in the background, returns a flag that turns true when the

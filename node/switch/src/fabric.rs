@@ -106,7 +106,8 @@ impl Fabric {
     pub fn new(state: Arc<NetworkState>, own: Option<SwitchAddress>) -> Fabric {
         let mut ports = BTreeMap::new();
         let mut members: BTreeMap<NetworkId, BTreeSet<FrameRoute>> = BTreeMap::new();
-        // A VM on this host either has a NIC socket here or has not arrived yet.
+        // Use only the directory's entries for other hosts. A VM on this host either has a NIC
+        // socket here or has not arrived yet.
         let elsewhere = |at: &SwitchAddress| Some(*at) != own;
         for target in state.directory.ports.values().filter(|target| elsewhere(&target.at)) {
             let port = FabricPort { route: FrameRoute::Host(target.at), mac: target.mac };
@@ -322,7 +323,8 @@ impl Fabric {
         let header =
             EthernetFrame::new_checked(frame.as_slice()).map_err(|_| DropReason::Malformed)?;
         let (from, to) = (header.src_addr().0, header.dst_addr().0);
-        // NICs trust the gateway's MAC, and berth has no gateway on an external network.
+        // Drop frames that spoof the gateway's MAC, which NICs trust. berth has no gateway on an
+        // external network.
         if from == GATEWAY_MAC {
             return Err(DropReason::Mac);
         }
@@ -374,14 +376,14 @@ impl Fabric {
         self.vms_by_nic.get(&(number, slot, mac))?.as_deref()
     }
 
-    /// The network of a NIC socket's lowest slot. VMs of different tenants therefore never share a
-    /// home network.
+    /// Returns a VM's home network: the network of the NIC in its lowest slot. VMs of different
+    /// tenants therefore never share a home network.
     pub fn home<'a>(&'a self, nic_socket: &'a NicSocketSpec) -> Option<&'a Network> {
         home(&self.state, nic_socket)
     }
 
-    /// Returns the NIC's network from the directory, or from the node's assignment until the
-    /// directory has it.
+    /// Returns the NIC's network from the cell's network directory. Until the directory lists that
+    /// network, uses the copy in the node's assignment.
     pub fn network_of<'a>(&'a self, nic: &'a Nic) -> Option<&'a Network> {
         network_of(&self.state, nic)
     }

@@ -142,7 +142,7 @@ pub enum SwitchError {
 }
 
 impl Options {
-    /// Runs all checks that do not need to inspect the host.
+    /// Checks the options, as far as possible without inspecting the host.
     pub fn validate(&self) -> Result<(), OptionsError> {
         absolute("run_directory", &self.run_directory)?;
         absolute("state_directory", &self.state_directory)?;
@@ -197,7 +197,8 @@ pub async fn run(options: Options, shutdown: impl Future<Output = ()>) -> Result
     })?;
     let state_file = SwitchStateFile::load(&options.state_directory)
         .map_err(|(path, source)| SwitchError::Kept { path, source })?;
-    // Bind first, so that a switch that is already running keeps its NIC sockets.
+    // Bind the control socket first: if another switch is running, this one fails before it
+    // replaces that switch's NIC sockets.
     let listener = control::bind(&socket(&options.run_directory)).await?;
     let mut switch = Switch::start(&options, state_file).await?;
     let writing = actix_rt::spawn(switch.state_file.write());
@@ -391,8 +392,8 @@ async fn answer(
     };
     let Some(link) = link else { return Ok(()) };
     let parts = switch.answer(message);
-    // The node starts a container once it has the response, and the container's first frame must
-    // not be lost.
+    // Respond only after the state is applied. The node then starts the container, whose first
+    // frame must not be lost.
     switch.datapath.applied().await;
     for part in parts {
         link.send(&part).await?;

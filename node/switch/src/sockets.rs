@@ -70,7 +70,7 @@ impl SocketDriver {
             Ok(()) | Err(_) => {}
         }
         let socket = UnixDatagram::bind(&path)?;
-        // Each hypervisor runs as a different user.
+        // Make the socket world-writable, because each hypervisor runs as a different user.
         fs::set_permissions(&path, Permissions::from_mode(0o666))?;
         let (outgoing, frames) = mpsc::channel(QUEUE_MAX);
         let (datapath, socket_id) = (self.datapath.clone(), socket_id.to_owned());
@@ -161,8 +161,8 @@ async fn read(socket: &UnixDatagram, socket_id: &str, peer: &Path, datapath: &We
             Ok((length, sender))
                 if sender.as_pathname().is_some_and(|path| path.ends_with(&vm_socket)) =>
             {
-                // Between unconnected sockets, the kernel queues only a few datagrams and reports a
-                // full queue as writable, so both senders would spin.
+                // Connect to the VM's socket. Between unconnected sockets, the kernel queues only a
+                // few datagrams and reports a full queue as writable, so both senders would spin.
                 is_connected = is_connected || socket.connect(peer).is_ok();
                 let frame = &buffer[..length];
                 let slot = slot(frame);

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Everything that the switch needs to know.
+/// The network configuration that the node sends to its switch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkState {
     /// The NIC sockets by socket id, which is generated for each VM.
@@ -18,7 +18,7 @@ pub struct NetworkState {
     pub directory: Directory,
     /// Addresses that guests may not reach: the schedulers, and addresses that the operator blocks.
     pub closed: BTreeSet<IpAddr>,
-    /// The node's `guest_egress` setting.
+    /// Whether guests may open outbound connections, from the node's `guest_egress` setting.
     pub way_out: bool,
     /// Ports on which the node listens. They are never published, so that they are free when the
     /// node restarts.
@@ -56,7 +56,7 @@ pub struct NetworkStateChange {
     pub directory: DirectoryUpdate,
     /// This field and the following fields are small, so every change carries them in full.
     pub closed: BTreeSet<IpAddr>,
-    /// The node's `guest_egress` setting.
+    /// Whether guests may open outbound connections, from the node's `guest_egress` setting.
     pub way_out: bool,
     pub own_ports: BTreeSet<u16>,
     pub closed_subnets: BTreeSet<Subnet>,
@@ -69,7 +69,7 @@ pub enum ToSwitch {
     Tell,
     /// Requests the switch's traffic counters. The response is `Kept`.
     Count,
-    /// Requests the switch's details. The response is `Reached`.
+    /// Requests the switch's addresses and reserved ports. The response is `Reached`.
     Introduce,
     /// Applies a change. The response is `Kept`, or `Refused` if the switch is not at generation
     /// `since`.
@@ -86,7 +86,8 @@ pub enum FromSwitch {
     Told(Box<NetworkStateChange>),
     /// Marks the end of the state and carries its generation.
     Holds(Generation),
-    /// The generation is in effect, and will be on disk within a second.
+    /// The switch has applied this generation of the network state, and will write it to disk
+    /// within a second.
     Kept {
         generation: Generation,
         counts: Counts,

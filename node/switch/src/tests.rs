@@ -273,7 +273,7 @@ async fn nic_socket_accepts_frames_only_from_its_own_vm() {
     let [one, mut other, third] = [2, 3, 4].map(|number| Vm::plug_in(directory.path(), number));
     let mut link = connect(directory.path()).await;
     configure(&mut link, state_with_vms(&[2, 3, 4])).await;
-    // Send with the first VM's address, to its NIC socket.
+    // Make the second VM spoof the first VM's address and send to the first VM's NIC socket.
     (other.number, other.switch) = (one.number, one.switch.clone());
     other.send_to(4).await;
     one.send_to(4).await;

@@ -236,7 +236,8 @@ impl<R: Read> TarStream<R> {
             io::copy(&mut (&mut self.source).take(left), &mut io::sink()).map_err(TarError::Io)?;
         self.position += skipped;
         (self.data_left, self.padding, self.sparse) = (0, 0, None);
-        // Some writers end the stream with the data of the last file.
+        // Missing padding is tolerated, because some writers end the stream directly after the last
+        // file's data.
         if skipped < data {
             return Err(TarError::Truncated(self.position));
         }

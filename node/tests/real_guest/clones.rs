@@ -5,7 +5,7 @@ use super::*;
 use berth_metrics::clones::CloneMetrics;
 use berth_node_hypervisor::qemu::clones::{NetworkBackend, PoolLimits, TemplateKind};
 
-/// A host with one template kind and two spares ready.
+/// A host with one VM template and two spares ready.
 pub async fn host() -> Host {
     host_confined_by(Confiner::without_groups()).await
 }

@@ -248,7 +248,7 @@ async fn check_isolation(host: &mut Host, shared: &str, write_errno: i32) {
 /// Asserts that the hypervisor has only its own files open under the host's root, and no directory,
 /// which would allow an escape.
 fn check_open_files(host: &Host, settings: &VmSettings) {
-    // The stage holds a clone's warm-up files, which contain no tenant data.
+    // `templates/stage` holds a clone's warm-up files, which contain no tenant data.
     let [blanks, stage] =
         ["datastore/blanks", "templates/stage"].map(|path| host.root.path().join(path));
     let own = [&settings.directory, &settings.run_directory, &settings.base, &blanks, &stage];

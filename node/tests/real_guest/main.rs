@@ -350,8 +350,8 @@ async fn signal_sent_before_handler_is_installed_is_delivered() {
     let handle = host.start(&host.settings(1, &["sh", "-c", script]));
     host.started().await;
     handle.signal(15).await.unwrap();
-    // The first sample may answer an earlier request. The second proves that the guest agent has
-    // received the signal.
+    // Wait for two statistics samples. The first may answer an earlier request, but the second
+    // proves that the guest agent has received the signal.
     for _ in 0..2 {
         handle.sample().await.unwrap();
     }

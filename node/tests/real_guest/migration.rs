@@ -235,8 +235,8 @@ async fn exactly_one_vm_survives_each_migration_failure() {
     assert!(pair.stayed().await.starts_with("the target VM stopped"));
     pair.check_echo("killed").await;
 
-    // The source is paused and has released its disks. The target has the full state but never
-    // receives that message.
+    // The source is paused and has released its disks. The target has the full VM state, but never
+    // receives the source's `Handover::Whole` message.
     let mut ends = pair.begin(None).await;
     relay(&mut ends, |message| matches!(message, Handover::Whole { .. })).await;
     pair.source.kill_node().await;
@@ -257,8 +257,8 @@ async fn exactly_one_vm_survives_each_migration_failure() {
     assert_eq!(pair.end().await, "got cancelled\ngot killed\ngot restarted\ngot moved\n");
 }
 
-/// The downtime limit is generous, because the real target assumes an idle host and other tests
-/// share this one.
+/// The downtime limit is generous, because berth's downtime goal assumes an idle host, and other
+/// tests run on this machine concurrently.
 #[actix_rt::test]
 async fn idle_guest_migrates_with_short_downtime() {
     let host = Host::new().await;

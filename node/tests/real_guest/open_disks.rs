@@ -257,7 +257,7 @@ async fn vm_keeps_running_after_mirror_is_completed_or_cancelled() {
         let progress = std::sync::Mutex::new((Bytes::ZERO, Bytes::ZERO));
         let on_progress = |done: Bytes, all: Bytes| *progress.lock().unwrap() = (done, all);
         open.mirror(&moved.path(), &on_progress).await.unwrap();
-        // The two counts may differ, because the guest keeps writing.
+        // The copied and total byte counts may differ, because the guest keeps writing.
         let (done, all) = *progress.lock().unwrap();
         assert!(done > Bytes::ZERO && all > Bytes::ZERO, "{done:?} of {all:?}");
         writer.check_cache(&moved);

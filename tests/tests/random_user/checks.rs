@@ -127,7 +127,8 @@ pub fn await_nothing_left(operator: &User<'_>) {
         let stores =
             array(&description["datastores"]).iter().map(|it| Path::new(text(&it["path"])));
         let runs = array(&description["hosts"]).iter().map(|it| Path::new(text(&it["run"])));
-        // The garbage collector keeps an image for an hour after it has marked it.
+        // Ignore images that are marked `unneeded`, because the garbage collector keeps them for
+        // another hour.
         let is_unmarked = |file: &PathBuf| !file.with_file_name("unneeded").exists();
         let images = stores.flat_map(|path| files_below(&path.join("images"))).filter(is_unmarked);
         let entries = runs.flat_map(|run| run.read_dir().expect("a run directory").flatten());

@@ -15,7 +15,7 @@ pub const VOLUMES: [&str; 3] = ["v0", "v1", "shared"];
 const NETWORKS: [&str; 2] = ["n0", "n1"];
 const MIB: u64 = 1024 * 1024;
 const NONE: Value = Value::Null;
-/// Scripts of the simulated hypervisor.
+/// Container commands, in the script language of the simulated hypervisor.
 const SCRIPTS: [&str; 6] = [
     "forever",
     "forever",

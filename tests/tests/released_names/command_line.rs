@@ -15,7 +15,8 @@ fn released_subcommands_flags_and_values_still_exist() {
     let absent = [
         ("berth", "absent"),
         ("berth absent", "--help"),
-        // These two commands take a positional argument, which could swallow the absent name.
+        // These two commands take a positional argument, so they might accept the nonexistent name
+        // as that argument.
         ("berth rule create", "absent"),
         ("berth create", "--absent"),
         ("berth get", "-Z"),

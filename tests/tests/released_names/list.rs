@@ -21,7 +21,8 @@ use berth_tests::releases;
 const WIDTH: usize = 120;
 const INDENT: &str = "   ";
 
-/// A scope, and a name in it. The name has no white space.
+/// A scope, such as a command, and a name in that scope, such as a flag. The name has no white
+/// space.
 pub type Item = (String, String);
 pub type Items = BTreeSet<Item>;
 
@@ -45,7 +46,7 @@ pub fn record(kind: &str, listed: &Items) {
     }
 }
 
-/// The names of this kind in all releases. Each release must have a recorded list.
+/// The names in the list `<kind>.txt` of all releases. Each release must have that list.
 pub fn released(kind: &str) -> Items {
     let mut items = hidden(kind);
     for release in releases::all() {
@@ -57,7 +58,7 @@ pub fn released(kind: &str) -> Items {
     items
 }
 
-/// The names of this kind that releases accept but do not list.
+/// The names in the lists `<kind>.hidden.txt`, which releases accept but do not advertise.
 pub fn hidden(kind: &str) -> Items {
     let files =
         releases::all().into_iter().map(|release| release.join(format!("{kind}.hidden.txt")));

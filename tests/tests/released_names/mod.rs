@@ -30,7 +30,8 @@ fn simulated_cell(name: &str, port_base: u16) -> Cell {
 fn berth(arguments: &[&str]) -> Outcome {
     let child = Command::new(from_environment("BERTH_BIN"))
         .args(arguments)
-        // A probe that is mistaken for a command must not reach the developer's own cell.
+        // If the arguments under test happen to form a valid command, that command must not reach
+        // the developer's own cell.
         .env("BERTH_API", "no-cell")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -38,8 +38,8 @@ pub fn bridge_networks(cell: &Cell) {
     assert_eq!(shell::ask(PUBLISHED, "hostname"), "web");
 
     claim("another network is unreachable until the container is connected to it");
-    // Before the connect, `web` treats the address as external. The route keeps that connection on
-    // the test machine.
+    // Until `web` is connected to `back`, it treats the address of `db` as external. Route that
+    // address to the test's external machine, so that the connection never leaves the test machine.
     let outside = Outside::create(cell);
     outside.serve();
     outside.add_routed_address(cell, &address);

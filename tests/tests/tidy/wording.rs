@@ -6,8 +6,8 @@ use regex_lite::Regex;
 
 use super::{display_path, our_rust_files, read};
 
-/// The remaining matches quote released names or use a word in its technical sense. This number
-/// may only fall.
+/// Number of comments and test names that may match `PARAPHRASE`, because they quote released names
+/// or use a word in its technical sense. Never raise this number.
 const ALLOWED_MATCHES: usize = 0;
 
 const PARAPHRASE: &str = concat!(

@@ -43,7 +43,8 @@ const SOURCES: [&str; 7] = [
 pub enum ImageSet {
     /// Only busybox, which builds in a second.
     Busybox,
-    /// The images that the ordinary tests load. They need only one of the nine Debian file systems.
+    /// The images that the ordinary test run loads. They need only one of the nine Debian root file
+    /// systems.
     Basic,
     All,
 }

@@ -73,7 +73,8 @@ pub fn run(arguments: &[OsString]) -> Result<()> {
             failed.push(name);
         }
     };
-    // Relative paths keep a comma in the directory's name out of `--trace`.
+    // Run in the data directory and pass relative paths, so that a comma in the directory's name
+    // does not end up in the `--trace` list.
     let berth = |arguments: &str| {
         print_progress(&format!("berth {arguments}"));
         let mut berth = command(&berth);
@@ -162,7 +163,8 @@ fn json_lines(berth: &mut Command) -> Result<Vec<Value>> {
     Ok(lines)
 }
 
-/// `berth simulate ha` succeeds even if no scenario is applicable, so this counts them.
+/// Checks that enough scenarios passed, because `berth simulate ha` succeeds even if no scenario is
+/// applicable.
 fn judge_scenarios(reports: &[Value]) -> Result<String> {
     let passed = reports.iter().filter(|report| report["verdict"] == "pass").count();
     let others = reports.len() - passed;

@@ -67,8 +67,8 @@ pub fn prepare(
     ];
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     if std::env::var_os(ACCELERATOR).is_none() && !can_virtualise(&cpuinfo) {
-        // Otherwise every host of every cell would probe KVM and wait for the probe guest to time
-        // out.
+        // Select TCG explicitly, or every host of every cell would probe KVM and wait for the probe
+        // guest to time out.
         environment.push((ACCELERATOR.to_owned(), "tcg".into()));
     }
     Ok(environment)

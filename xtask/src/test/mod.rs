@@ -124,8 +124,8 @@ fn run_parts(
     while let Some(part) = parts.next() {
         let is_fuzzing = matches!(part.work, Work::Tests(Tests::Parsers { .. }));
         let result = match parts.next_if(|next| is_fuzzing && matches!(next.work, Work::Console)) {
-            // Fuzzing has no timeouts, so it can run at low priority while the console's tests
-            // wait.
+            // The fuzz tests have no timeouts, so they can run at low priority, in the idle time of
+            // the console's tests.
             Some(console) => {
                 let fuzz = |steps: &mut Steps| {
                     lower_priority(10)?;
@@ -140,7 +140,7 @@ fn run_parts(
     outcome
 }
 
-/// On Linux, this affects only the calling thread and its child processes.
+/// Raises the nice value. On Linux, this affects only the calling thread and its child processes.
 fn lower_priority(increment: i32) -> Result<()> {
     rustix::process::nice(increment)?;
     Ok(())

@@ -41,7 +41,7 @@ pub enum Tests {
     Units,
     /// The fuzz tests, each running for `seconds`.
     Parsers { seconds: u32 },
-    /// All tests that need fixtures and are in no share.
+    /// All tests that need fixtures and belong to no shard of `--full`.
     OutsideShares,
     /// All tests that need fixtures and are in no other part of the long run.
     OutsideLongParts,
@@ -182,7 +182,7 @@ mod tests {
         let workspace = Workspace::find().unwrap();
         let runner = Runner::new(&workspace, &[]).unwrap();
         let all = runner.list(Tests::Named).unwrap();
-        // One share repeats the fuzz tests for longer.
+        // Exclude the fuzz tests, because one shard runs them a second time, for longer.
         let is_new = |part: &&Part| !matches!(part.work, Work::Tests(Tests::Parsers { .. }));
         let shares = SHARES.into_iter().flatten().filter(is_new);
         assert_each_runs_once(&runner, all.clone(), ORDINARY.iter().chain(shares));

@@ -73,12 +73,12 @@ pub const INTERFACES: &[&str] = &[
     seaweedfs::TEST,
 ];
 
-/// The tests of all shares, in the entry format of [`Tests::Listed`].
+/// The tests of all shards, in the entry format of [`Tests::Listed`].
 pub fn listed() -> Vec<&'static str> {
     [STORAGE, FLEET, WORKLOADS, INTERFACES].concat()
 }
 
-/// The share number, counted from 1, that the hash of `HEAD` selects.
+/// The shard number, counted from 1, that the commit hash of `HEAD` selects.
 pub fn of_head(workspace: &Workspace) -> Result<usize> {
     let mut git = command("git");
     let commit = capture(git.args(["rev-parse", "HEAD"]).current_dir(&workspace.root))?;

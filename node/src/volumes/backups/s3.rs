@@ -31,8 +31,8 @@ const CREDENTIALS: [Key; 7] = [
 pub struct Settings(Vec<(Key, String)>);
 
 impl Settings {
-    /// `AWS_*` variables count only if the options choose no credentials, so that variables meant
-    /// for another account never mix into a complete configuration.
+    /// Uses the `AWS_*` environment variables only if the options contain no credentials, so that
+    /// variables meant for another account never mix into a complete configuration.
     pub fn new<'o>(
         options: impl IntoIterator<Item = (&'o String, &'o String)>,
         environment: impl IntoIterator<Item = (String, String)>,
@@ -47,7 +47,8 @@ impl Settings {
                 let key = name.to_ascii_lowercase().parse().ok()?;
                 (name.starts_with("AWS_") && !value.is_empty()).then_some((key, value))
             });
-            // The more specific variable would win over the option.
+            // If the options set an endpoint, ignore the S3-specific endpoint variable, which would
+            // override that option.
             let has_endpoint = settings.get(Key::Endpoint).is_some();
             let variables = variables.filter(|(key, _)| !has_endpoint || *key != Key::S3Endpoint);
             settings.0.splice(..0, variables);
@@ -80,7 +81,7 @@ impl Settings {
 
 pub struct Bucket {
     pub objects: AmazonS3,
-    /// Set once single deletes worked where `DeleteObjects` did not.
+    /// Set once `DeleteObjects` has failed and deleting the objects one by one has succeeded.
     pub lacks_bulk_delete: AtomicBool,
     http: HttpClient,
 }

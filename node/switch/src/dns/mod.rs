@@ -98,7 +98,7 @@ impl DnsServer {
         Arc::clone(last.insert(index))
     }
 
-    /// `None` if the question is not about a neighbour.
+    /// Answers a question about a neighbouring container. Returns `None` for any other question.
     fn neighbours(
         &self,
         index: &NameIndex,

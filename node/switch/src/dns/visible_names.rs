@@ -8,7 +8,7 @@ use berth_model::network::{LinkTarget, NameServers, Subnet6};
 use berth_model::{Network, Nic};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The directory as seen by the container on `nic_socket`.
+/// The names that the container on `nic_socket` may resolve.
 #[derive(Clone, Copy)]
 pub struct VisibleNames<'a> {
     pub index: &'a NameIndex,

@@ -180,7 +180,7 @@ impl Uplink {
         if self.replies.receiver_count() > 0
             && let Some(message) = dhcp::message(frame)
         {
-            // The last exchange may have just ended.
+            // Sending fails harmlessly if the last pending DHCP exchange has just ended.
             let _ = self.replies.send(message.to_vec());
         }
     }

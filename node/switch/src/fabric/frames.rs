@@ -114,8 +114,8 @@ pub fn parse_arp(nic: &Nic, packet: &[u8]) -> Result<(ArpOperation, Ipv4Addr), D
     if source_hardware_addr.0 != nic.mac {
         return Err(DropReason::Mac);
     }
-    // This also drops ARP probes from 0.0.0.0. Addresses are unique, so silence is the correct
-    // answer.
+    // This also drops ARP probes from 0.0.0.0. A probe needs no reply, because addresses are
+    // unique.
     if source_protocol_addr != nic.address {
         return Err(DropReason::Address);
     }

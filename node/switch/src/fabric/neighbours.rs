@@ -66,8 +66,8 @@ pub fn answer_solicitation(
     if header.hop_limit() != HOP_LIMIT {
         return Err(DropReason::Malformed);
     }
-    // This also drops duplicate address detection from `::`. Addresses are unique, so silence is
-    // the correct answer.
+    // This also drops duplicate address detection from `::`, which needs no reply because addresses
+    // are unique.
     let requester = header.src_addr();
     if subnet.embedded_ipv4(requester) != Some(nic.address) && !requester.is_unicast_link_local() {
         return Err(DropReason::Address);

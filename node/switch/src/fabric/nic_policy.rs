@@ -32,7 +32,7 @@ pub struct NicPolicy {
     subnet: Option<Subnet>,
 }
 
-/// The kind of peer at the other end.
+/// The kind of remote party that a NIC exchanges a packet with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerKind {
     /// Another member of the same network.
@@ -105,8 +105,8 @@ impl NicPolicy {
     /// MAC on the remote side.
     pub fn classify_peer(&self, other: IpAddr, by_gateway: bool) -> PeerKind {
         if self.uplink.is_some() {
-            // On an external network, every address counts as outside, except for the subnet at
-            // trust level `peers`.
+            // On an external network, every address counts as outside. The exception is trust level
+            // `peers`, at which addresses in the NIC's subnet count as peers.
             let is_peer = self.trust == Trust::Peers && self.is_on_link(other);
             return if is_peer { PeerKind::Peer } else { PeerKind::Outside };
         }

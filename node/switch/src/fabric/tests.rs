@@ -376,7 +376,7 @@ fn nic_sockets() -> impl Strategy<Value = Vec<Vec<u8>>> {
     proptest::collection::vec(networks, 1..8)
 }
 
-/// Occasionally a spoofed address.
+/// Generates a spoofed address in one case of five, and `None` otherwise.
 fn spoofed() -> impl Strategy<Value = Option<u8>> {
     proptest::option::weighted(0.2, 1_u8..9)
 }

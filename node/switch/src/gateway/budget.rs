@@ -76,7 +76,7 @@ impl Budget {
     }
 
     fn with_files(open: u64) -> Budget {
-        // A quarter is reserved for listeners, DNS queries and NIC sockets.
+        // A quarter of the file descriptors is reserved for listeners, DNS queries and NIC sockets.
         let files = usize::try_from(open.min(FILES_MAX) / 4 * 3).unwrap_or_default();
         let accounts = Mutex::default();
         Budget { accounts, files: Arc::new(Semaphore::new(files)), files_per_vm: files / 4 }
@@ -125,9 +125,10 @@ impl Account {
     }
 }
 
-/// The buffer sizes of one connection, given `left` bytes of remaining budget. The buffer towards
-/// the guest is smaller, because all of it may be in flight at once and a NIC socket queues few
-/// frames. It has room for a large window on the first four connections.
+/// Returns the sizes of one connection's buffers from and to the guest, given `left` bytes of
+/// remaining budget. The buffer to the guest may be smaller, because all of its data may be in
+/// flight at once and a NIC socket queues few frames. A VM's first four connections get buffers for
+/// a large TCP window.
 fn buffers(left: usize) -> (usize, usize) {
     if left > BUFFERS_MAX - (4 << 20) {
         (512 << 10, 512 << 10)

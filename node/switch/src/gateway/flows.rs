@@ -99,7 +99,8 @@ impl Flows {
         if found.packets.is_closed() {
             return false;
         }
-        // A packet that does not fit is dropped. Retransmission is left to the sender.
+        // A packet that exceeds the VM's budget or the flow's queue is dropped. Retransmission is
+        // left to the sender.
         if let Some(share) = found.account.hold(packet.len()) {
             let _lost =
                 found.packets.try_send(QueuedPacket { packet: packet.to_vec(), _share: share });

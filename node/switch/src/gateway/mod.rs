@@ -50,8 +50,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Grace period in which another host's gateway claims the connections of a newly arrived VM.
-/// Gateways probe idle connections at a shorter interval.
+/// How long a newly migrated VM's unknown connections are not reset, so that another host's gateway
+/// can claim them. Gateways probe idle connections at a shorter interval.
 const CLAIM_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 pub struct Gateway {

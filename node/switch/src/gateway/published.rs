@@ -126,7 +126,7 @@ pub fn connect_to_guest(
 struct PortListener {
     address: SocketAddr,
     protocol: Protocol,
-    /// Closed once the port is no longer published.
+    /// The port's current target. The channel closes when the port is unpublished.
     target: watch::Receiver<PortTarget>,
     flows: Arc<Flows>,
     options: Arc<PublishOptions>,

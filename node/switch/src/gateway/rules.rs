@@ -49,7 +49,7 @@ impl GatewayRules {
             return FlowVerdict::Refused;
         };
         let trust = network.trust_of(nic);
-        // An external network has its own router.
+        // The gateway does not serve external networks, which have their own routers.
         if trust == Trust::Closed
             || network.outer.is_some()
             || !has_valid_source(flow, nic, network)
@@ -81,8 +81,8 @@ impl GatewayRules {
         }
     }
 
-    /// Returns the VM's NIC on network `id`, and that network's record from the directory, or from
-    /// the node's assignment until the directory has it.
+    /// Returns the VM's NIC on network `id`, and that network's record from the cell's network
+    /// directory. Until the directory lists the network, uses the copy in the node's assignment.
     fn nic(&self, socket_id: &str, id: NetworkId) -> Option<(&Nic, &Network)> {
         let nic = self.state.cables.get(socket_id)?.nics.iter().find(|nic| nic.network == id)?;
         let network = self.state.directory.networks.get(&id).or(nic.found.as_deref())?;

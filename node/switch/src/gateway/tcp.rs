@@ -41,7 +41,8 @@ use tokio::time::{Instant, sleep};
 
 /// Size of the in-memory pipe for a connection whose two ends both terminate in the gateway.
 const PIPE_CAPACITY: usize = 16 << 10;
-/// This stack has no congestion control, and sends a whole window in one burst.
+/// Maximum TCP window. The user-space stack has no congestion control, and sends a whole window in
+/// one burst.
 const WINDOW_MAX: usize = 256 << 10;
 /// Timeout for a guest to complete a handshake.
 pub const GUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -107,7 +108,7 @@ pub async fn serve(handle: FlowHandle, remote: RemoteEnd) {
     }
 }
 
-/// Relays between the guest and a peer of the host, in the kernel's TCP stack if possible.
+/// Relays between the guest and the host socket `stream`, using the kernel's TCP stack if possible.
 pub async fn relay_to_host_socket(
     mut flow: FlowHandle,
     initiator: Initiator,
@@ -264,7 +265,8 @@ impl Stack {
         let [received, sent] = [from_guest, to_guest].map(|size| vec![0; size.min(WINDOW_MAX)]);
         let mut socket = Socket::new(SocketBuffer::new(received), SocketBuffer::new(sent));
         socket.set_nagle_enabled(false);
-        // Acknowledge immediately, because the stack's clock stops in TIME-WAIT. See `poll`.
+        // Disable delayed ACKs, because their timer would not fire in TIME-WAIT, where `poll` stops
+        // advancing the stack's clock.
         socket.set_ack_delay(None);
         socket.set_timeout(Some(GUEST_TIMEOUT.into()));
         socket.set_keep_alive(Some(KEEP_ALIVE.into()));
@@ -290,8 +292,8 @@ impl Stack {
     /// Processes received packets and sends pending packets. Returns the maximum delay until the
     /// next call.
     fn poll(&mut self) -> Duration {
-        // Stop the clock in TIME-WAIT: leaving that state would discard data that the remote end
-        // has not read yet.
+        // Do not advance the stack's clock in TIME-WAIT: leaving that state would discard data that
+        // the remote end has not read yet.
         if self.socket().state() != State::TimeWait {
             let elapsed = self.started_at.elapsed().as_micros();
             self.now = Moment::from_micros(i64::try_from(elapsed).unwrap_or(i64::MAX));

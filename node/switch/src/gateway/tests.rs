@@ -358,7 +358,8 @@ async fn half_closed_connection_keeps_other_direction_open() {
         () = guest.until(|_| None) => {}
     }
     assert_eq!(output, "still here");
-    // The guest's FIN must be acknowledged, well before it would be reset as an unknown flow.
+    // The gateway must acknowledge the guest's FIN well before it would reset the connection as an
+    // unknown flow.
     let closed = guest.until(|socket| (socket.state() == State::Closed).then_some(()));
     timeout(CLAIM_GRACE_PERIOD / 2, closed).await.expect("the guest's FIN was not acknowledged");
 }

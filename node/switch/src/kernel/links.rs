@@ -99,8 +99,8 @@ impl Links {
         self.remove(&mut observed, |_, link| is_used(link)).await
     }
 
-    /// Deletes berth's interfaces and detaches VM taps from their bridges, except where `stays`
-    /// returns true.
+    /// Deletes berth's interfaces and detaches VM taps from their bridges. Skips each interface for
+    /// which `stays` returns true.
     async fn remove(
         &self,
         observed: &mut ObservedLinks,

@@ -69,7 +69,7 @@ pub struct KernelDriver {
     limits: TapRateLimits,
     desired: Mutex<DesiredKernelState>,
     filter_state: Mutex<FilterState>,
-    /// Trunks by network number.
+    /// The taps that connect each network's bridge to the switch (trunks), by network number.
     trunks: Mutex<BTreeMap<u32, TrunkReader>>,
     changed: Arc<Notify>,
     /// Whether the newest plan has been applied, or has failed.
@@ -97,7 +97,7 @@ struct FilterState {
     installed: FilterSpec,
 }
 
-/// A trunk that is being read.
+/// A trunk tap and the task that reads it.
 struct TrunkReader {
     trunk: Arc<Trunk>,
     reading: Task,
@@ -215,7 +215,7 @@ impl KernelDriver {
             let rate = fabric.nic_policy(socket_id, slot).filter(|_| slot != 0);
             let rate = rate.map_or(0, |policy| policy.rates.out);
             if slot == 0 && home.first == FirstNicNetwork::External {
-                return; // The bridge forwards it to the external network.
+                return; // The bridge already forwards this frame to the external network.
             }
             if self.limits.passes(socket_id, slot, TrafficDirection::FromGuest, rate, frame.len()) {
                 datapath.receive_from_vm(socket_id, frame);
@@ -223,8 +223,8 @@ impl KernelDriver {
                 datapath.count_drop(DropReason::Full);
             }
         } else if slot != 0 && fabric.find_vm(number, 0, *source).is_some() {
-            // A broadcast with an unknown tag goes only to the trunk, so nftables does not count
-            // it.
+            // Count the drop here: a broadcast with an unknown VLAN tag goes only to the trunk tap,
+            // so nftables does not count it.
             datapath.count_drop(DropReason::Tag);
         } else if let Some(bridge) = plan.bridges.get(&plan::bridge_name(number))
             && let Some((network, host)) = bridge.remote_senders.get(source)

@@ -16,7 +16,8 @@ pub struct Output {
     pending: Mutex<Option<(Target, Coalesced)>>,
 }
 
-/// The index of a VM's tap, and the trunk that leads to it unless the bridge is bypassed.
+/// The destination of a frame: the interface index of a VM's tap, and the trunk tap of the VM's
+/// bridge. `trunk` is `None` if the frame bypasses the bridge.
 pub struct Target {
     pub tap: u32,
     pub trunk: Option<Arc<Trunk>>,

@@ -86,7 +86,8 @@ pub enum FirstNicNetwork {
     Overlay,
     /// An external network that the bridge reaches without the switch.
     External,
-    /// The VM has left the network, or it is an external network that only the switch reaches.
+    /// The VM has left its first network, or that network is external and only the switch reaches
+    /// it.
     Elsewhere,
 }
 
@@ -129,8 +130,9 @@ pub fn plan(
         *answers_arp.entry(tap.number).or_insert(true) &= tap.first == FirstNicNetwork::Overlay;
     }
     for bridge in plan.bridges.values_mut() {
-        // A bridge answers ARP without a tag, which only a first NIC receives. A file server has none,
-        // nor has a VM that left its first network. The switch then answers for the whole bridge.
+        // A bridge's ARP replies are untagged, so they reach only a VM's first NIC. If any VM on
+        // the bridge lacks such a NIC (a file server, or a VM that left its first network), the
+        // switch answers ARP for the whole bridge.
         if answers_arp.get(&bridge.number) != Some(&true) {
             bridge.neighbours.clear();
         }
@@ -138,7 +140,8 @@ pub fn plan(
         if bridge.ports.contains_key(&trunk) {
             plan.filter.trunks.insert(trunk);
         }
-        // The host answers ARP on all its interfaces, so seal them against guest traffic.
+        // The host answers ARP on all its interfaces, so block guest traffic from reaching the host
+        // through these ports.
         let ports = bridge.ports.keys().cloned();
         plan.filter.sealed.extend(ports.chain([far_name(bridge.number)]));
     }
@@ -200,7 +203,8 @@ impl KernelPlan {
                 let Some(bridge) = self.bridges.get_mut(&bridge_name(network.number)) else {
                     continue;
                 };
-                // On an external network, all other members are found by ARP.
+                // On an external network, only first NICs with a tap need an entry. All other
+                // members are found by ARP.
                 if home.is_none() && !is_overlay(network) {
                     continue;
                 }

@@ -8,7 +8,7 @@ use std::io;
 /// Creates a tap and the driver's nftables rules in a temporary network namespace. Blocks.
 pub fn probe_kernel_driver() -> io::Result<()> {
     let probe = std::thread::spawn(|| {
-        // SAFETY: only unsharing the file table is unsafe.
+        // SAFETY: `unshare` is unsafe only for the file descriptor table, which stays shared.
         #[expect(unsafe_code, reason = "rustix has no safe unshare")]
         unsafe {
             unshare_unsafe(UnshareFlags::NEWNET)?;

@@ -41,8 +41,8 @@ impl Host {
         let namespace = File::open("/proc/thread-self/ns/net").unwrap();
         let (link, other) = (Trunk::open("wire").unwrap(), 3 - number);
         for arguments in [
-            // A decoy: by default the kernel uses its first address as the source, and no other
-            // host knows this address.
+            // Add a decoy address that no other host knows. The kernel would use this first address
+            // as the source, unless the driver sets the source explicitly.
             format!("addr add 192.0.2.10{number}/24 dev wire"),
             format!("addr add 192.0.2.{number}/24 dev wire"),
             format!("link set wire address 02:00:00:00:00:0{number} up"),

@@ -35,7 +35,8 @@ impl Coalesced {
         self.layout.is_some_and(|layout| layout.is_ipv4)
     }
 
-    /// Whether the sender is in the middle of a burst: it sets PSH on the last segment of each.
+    /// Whether the sender is in the middle of a burst. The last segment of a burst has the PSH
+    /// flag.
     pub fn expects_more(&self) -> bool {
         self.layout.is_some_and(|it| self.bytes[VNET_HEADER + it.tcp + FLAGS] & PSH == 0)
     }

@@ -8,7 +8,8 @@ use crate::driver::FRAME_MAX;
 use crate::fabric::DropReason;
 use berth_model::network::GATEWAY_MAC;
 
-/// Bounds the work that a guest can cause with a tiny segment size.
+/// Maximum number of segments per frame. It bounds the work that a guest can cause with a tiny
+/// segment size.
 const SEGMENTS_MAX: usize = 1024;
 
 /// Turns a frame with a `virtio_net_hdr` into ordinary frames. On an error, none is emitted.
@@ -40,8 +41,8 @@ pub fn segment(read: &[u8], mut emit: impl FnMut(Vec<u8>)) -> Result<(), DropRea
     }
 }
 
-/// Whether a frame needs neither segmentation nor a checksum. Tagged frames do, because the
-/// switch enforces the rate limits of their NICs.
+/// Whether a frame is untagged TCP for the gateway, which needs neither segmentation nor a
+/// checksum. Tagged frames are excluded, because the switch enforces the rate limits of their NICs.
 pub fn is_tcp_for_gateway(frame: &[u8]) -> bool {
     frame.starts_with(&GATEWAY_MAC) && Layout::of(frame, None).is_some_and(|it| it.ip == 14)
 }

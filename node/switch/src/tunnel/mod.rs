@@ -45,8 +45,9 @@ const HEADER_SIZE: usize = 20;
 const ENCRYPTION_OVERHEAD: usize = 32;
 /// Timer interval. The WireGuard library counts its timers in quarters of a second.
 const TIMER_PERIOD: Duration = Duration::from_millis(250);
-/// Handshake initiations per second, from all senders. Above this rate, a sender must prove that it
-/// receives responses. Each initiation costs a quarter of a millisecond.
+/// Rate limit on handshake initiations per second, from all senders together. Above this rate, a
+/// sender must prove that it can receive at its source address. Each initiation costs a quarter of
+/// a millisecond.
 const HANDSHAKES_PER_SECOND: u64 = 500;
 /// For this long after a handshake, an unreadable message does not trigger a new handshake, because
 /// its source address may be spoofed.

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// The kernel's limits for one send.
+/// The kernel's limits on the datagram count and total size of one GSO send.
 const SEGMENTS_MAX: usize = 64;
 const BATCH_MAX: usize = 65_507;
 /// Socket buffer size, enough for bursts from many hosts. Without privileges, `net.core.rmem_max`

@@ -52,7 +52,7 @@ async fn timers_retry_unanswered_handshake() {
     let peer = SwitchAddress { address: silent.local_addr().unwrap(), key: [9; 32] };
     tunnel.set_peers([peer].into());
     let mut datagram = [0; BUFFER_SIZE];
-    // Each send may start a handshake, so the rest must come from the timers.
+    // Send only once: each send may start a handshake, and the retries must come from the timers.
     tunnel.send(&peer, NETWORK, b"once");
     for _ in 0..3 {
         let received = tokio::time::timeout(WAIT_TIMEOUT, silent.recv(&mut datagram));

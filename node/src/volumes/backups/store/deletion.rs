@@ -47,8 +47,8 @@ impl BackupStore {
         if self.clear(&folder, since, is_target).await? == 0 { Err(not_found()) } else { Ok(()) }
     }
 
-    /// Applies retention to the series of `name`: keeps `older` earlier backups of this volume, and
-    /// all backups of a previous volume with the same name.
+    /// Applies retention to the backups in the same series as the backup `name`. Keeps `older`
+    /// earlier backups of this volume, and all backups of a previous volume with the same name.
     pub(super) async fn retain(
         &self,
         folder: &Path,
@@ -96,7 +96,7 @@ impl BackupStore {
         self.delete(surplus).await?;
         self.delete(unreferenced.keys().map(|digest| chunk_path(folder, *digest)).collect())
             .await?;
-        // Last, so that no corrupt chunk outlives its marker.
+        // Delete the corruption markers last, so that no corrupt chunk outlives its marker.
         let markers = marked.into_iter().filter(|digest| unreferenced.contains_key(digest));
         self.delete(markers.map(|digest| marker_path(folder, digest)).collect()).await?;
         Ok(count)
@@ -106,7 +106,8 @@ impl BackupStore {
     pub(super) async fn delete(&self, paths: Vec<Path>) -> Result<(), String> {
         let Some(bucket) = &self.bucket else { return self.delete_in_bulk(paths).await };
         if !bucket.lacks_bulk_delete.load(Ordering::Relaxed) {
-            // Servers refuse `DeleteObjects` with many different statuses.
+            // Fall back on any error, because servers that lack `DeleteObjects` refuse it with many
+            // different statuses.
             let Err(error) = self.delete_in_bulk(paths.clone()).await else { return Ok(()) };
             tracing::info!(error, "DeleteObjects failed; deleting objects one by one");
         }
@@ -120,7 +121,8 @@ impl BackupStore {
         while let Some(deleted) = deleted.next().await {
             match deleted {
                 Ok(_) => {}
-                // From a bucket, 404 means that the request itself is unknown.
+                // Ignore "not found" only for a directory store. From S3, 404 means that the server
+                // does not support `DeleteObjects`.
                 Err(Error::NotFound { .. }) if self.bucket.is_none() => {}
                 Err(error) => return Err(self.describe_error(&error)),
             }

@@ -13,7 +13,7 @@ use object_store::path::Path;
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The chunks of one volume's folder during one backup.
+/// Tracks, during one backup, which of the volume's stored chunks can be reused.
 pub struct Reuse {
     store: BackupStore,
     folder: Path,
@@ -51,7 +51,8 @@ impl Reuse {
         }
         let path = chunk_path(&self.folder, digest);
         let first_byte = GetOptions { range: Some((0..1).into()), ..GetOptions::default() };
-        // Any failure counts. If the store itself is failing, the upload reports that.
+        // Any failure marks the chunk as unreadable. If the whole store is failing, the chunk's
+        // upload reports the error.
         let probe = async { self.store.objects.get_opts(&path, first_byte).await?.bytes().await };
         let is_readable = probe.await.is_ok();
         let mut state = self.state();

@@ -73,8 +73,7 @@ impl BackupStore {
         client.until_disconnected(saving).await
     }
 
-    /// Uploads the chunks that cannot be reused from the base's manifest, and then the new
-    /// manifest.
+    /// Uploads the chunks that cannot be reused from the base backup, and then the new manifest.
     async fn write(
         &self,
         folder: &Path,

@@ -232,7 +232,7 @@ async fn manual_backup_limit_ignores_scheduled_backups() {
         std::fs::write(folder.join(name + ".json"), "").unwrap();
     };
     for number in 1..BY_HAND_MAX {
-        // Backups of deleted volumes count too.
+        // Backups of deleted volumes also count towards the limit of manual backups.
         create_backup(&format!("volume-{}", number % 3), format!("manual-20261217T{number:06}Z"));
         create_backup("volume-1", format!("nightly-20261217T{number:06}Z"));
     }

@@ -46,7 +46,7 @@ struct Input {
 #[derive(PartialEq)]
 enum Event {
     Packets,
-    /// The packets included a reset.
+    /// The guest sent packets, including a TCP reset.
     Reset,
     Tick,
 }
@@ -70,7 +70,8 @@ impl KernelSocket {
         let stack = flow.flows().kernel_stack(&flow.flow)?;
         flow.allowance.add_file()?;
         let (socket, translation) = stack.socket(flow.flow).ok()?;
-        // The kernel doubles these sizes. The last quarter of the allowance is for `copy`.
+        // The kernel doubles the requested buffer sizes, so 3/8 of the flow's memory allowance
+        // becomes 3/4. The last quarter is for the buffer in `copy`.
         sockopt::set_socket_recv_buffer_size(&socket, flow.allowance.from_guest / 8 * 3).ok()?;
         sockopt::set_socket_send_buffer_size(&socket, flow.allowance.to_guest / 8 * 3).ok()?;
         sockopt::set_tcp_nodelay(&socket, true).ok()?;
@@ -155,13 +156,14 @@ impl Input {
             }
             return Err(Failure::Reset);
         }
-        // The socket has a peer until the guest has acknowledged everything.
+        // `peer_addr` succeeds until the guest has acknowledged everything that the socket sent.
         while guest.peer_addr().is_ok() {
             self.next().await?;
         }
         Ok(())
     }
 
+    /// Passes the guest's next packets to the socket, or sends a keepalive probe when one is due.
     /// Cancellation-safe.
     async fn next(&mut self) -> Result<Event, Failure> {
         tokio::select! {

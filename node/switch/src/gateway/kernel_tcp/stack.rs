@@ -63,14 +63,14 @@ impl KernelStack {
         // Check `setns` first: a process in a user namespace may be able to leave its network
         // namespace but not to return.
         move_into_link_name_space(host_namespace.as_fd(), None)?;
-        // SAFETY: only unsharing the file table is unsafe.
+        // SAFETY: `unshare` is unsafe only for the file descriptor table, which stays shared.
         #[expect(unsafe_code, reason = "rustix has no safe unshare")]
         unsafe {
             unshare_unsafe(UnshareFlags::NEWNET)?;
         }
         let (namespace, tap, socket, (connection, netlink, _)) =
             then_return(&host_namespace, || {
-                // Retransmit for eight hours, so that a frozen VM keeps connections with data in
+                // Retransmit for eight hours, so that a paused VM keeps connections with data in
                 // flight.
                 std::fs::write("/proc/sys/net/ipv4/tcp_retries2", "255")?;
                 let (namespace, tap) = (File::open(CURRENT_NAMESPACE)?, Trunk::with_offloads(TAP)?);

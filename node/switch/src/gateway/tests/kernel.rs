@@ -13,7 +13,8 @@ pub async fn choose_stack(gateway: &Gateway) {
     }
 }
 
-/// Whether this is the run of `test` in its own network namespace.
+/// Returns whether this process is the rerun of `test` in its own network namespace. If so, selects
+/// the kernel's TCP stack.
 fn enter(test: &str) -> bool {
     IN_KERNEL.set(is_alone(module_path!(), test));
     let mut ip = std::process::Command::new("ip");

@@ -62,8 +62,8 @@ pub fn delete_tables() -> Vec<NftMessage> {
 }
 
 pub fn set(set: &Set) -> NftMessage {
-    // The id only matters to rules that refer to a set of the same batch by id. berth's rules use
-    // names.
+    // The set id is a constant. It matters only to rules that refer to a set of the same batch by
+    // id, and berth's rules use names.
     let mut attributes = vec![
         SetAttribute::Table(TABLE.to_owned()),
         SetAttribute::Name(set.name.to_owned()),
@@ -272,8 +272,8 @@ impl NftSocket {
         // Without this option, each error echoes the entire request.
         socket.set_cap_ack(true)?;
         if set_socket_send_buffer_size_force(&socket, BATCH_MAX).is_err() {
-            // Forcing the size is not permitted in a user namespace, where there are few VMs
-            // anyway.
+            // `SO_SNDBUFFORCE` is not permitted in a user namespace. A smaller buffer suffices
+            // there, because such a host has few VMs.
             set_socket_send_buffer_size(&socket, BATCH_MAX)?;
         }
         Ok(NftSocket { socket, sequence: 0 })

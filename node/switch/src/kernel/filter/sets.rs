@@ -195,7 +195,7 @@ impl Sets {
         match guard.trust {
             Trust::Closed => self.add("closed", &[tap]),
             Trust::Outbound if guard.peer_subnet.is_some() => self.add("outbound", &[tap]),
-            // On an external network, all other members count as outside.
+            // No entry is needed on an external network, where all other members count as outside.
             Trust::Outbound => {}
             Trust::Peers => {
                 self.add("peers", &[tap]);
