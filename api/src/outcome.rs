@@ -186,8 +186,8 @@ pub fn flush_time(vm: &ContainerVm) -> std::time::Duration {
     std::time::Duration::from_secs(seconds)
 }
 
-/// Returns `Some` once the run targeted by a stop has ended. A run without a stop order must be a
-/// later run.
+/// Returns `Some` once the run targeted by a stop has ended. If the container is running but not
+/// stopping, that is already a later run.
 pub fn stopped(fleet: &Fleet, id: ContainerId) -> Option<()> {
     let is_stopping = fleet.container(id).is_some_and(|vm| vm.state.is_stopping());
     (!is_stopping).then_some(())
@@ -225,8 +225,8 @@ pub fn released(fleet: &Fleet, id: ContainerId) -> Option<()> {
 pub enum WaitCondition {
     /// The end of the run with this epoch.
     Run(Epoch),
-    /// The end of the run with this epoch, which a restart policy has yet to start, or the
-    /// cancellation of that restart.
+    /// The end of the run with this epoch, which the restart policy has not started yet. Cancelling
+    /// the restart also ends the wait.
     Restart(Epoch),
     Removal,
 }

@@ -25,8 +25,8 @@ const RETRIES_MAX: usize = 8;
 /// Maximum time for which a start holds its [`StartTurn`] while the planner decides.
 const TURN_MAX: Duration = Duration::from_secs(10);
 
-/// A per-endpoint lock, held until the container VM is placed if a cluster-scoped rule applies to
-/// the VM. The endpoint's next such start then sees that placement.
+/// A per-endpoint lock that serializes the starts of container VMs with a cluster-scoped placement
+/// rule. Held until the VM is placed, so that the next start sees the placement.
 #[derive(Default)]
 pub struct StartTurn(Option<OwnedMutexGuard<()>>);
 

@@ -30,9 +30,11 @@ pub fn grouped(command: Command) -> Command {
     let width = names.map(|name| name.len()).max().unwrap_or_default();
     let mut list = String::new();
     for (title, names) in GROUPS {
-        // No line is empty, because scripts read the commands as one paragraph.
+        // Separate groups by a line with a space instead of an empty line, because scripts read the
+        // command list as one paragraph.
         let _ = writeln!(list, " \n {title}");
-        // A build without benchmarks has `simulate` only as an alias.
+        // A subcommand may have no description: in a build without benchmarks, `simulate` is only
+        // an alias.
         for name in *names {
             let about = command.find_subcommand(name).and_then(Command::get_about);
             let _ = writeln!(list, "  {name:width$}  {}", about.cloned().unwrap_or_default());

@@ -426,7 +426,7 @@ fn version() -> String {
     format!("berth {} ({})", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH)
 }
 
-// The manual describes the full build.
+// These tests need the `bench` feature, because the manual also describes the benchmark commands.
 #[cfg(test)]
 #[cfg(feature = "bench")]
 mod manual_tests;

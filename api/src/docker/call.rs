@@ -287,7 +287,8 @@ impl Call {
                 "the cell has no endpoint {name:?}; see `berth get endpoints`"
             )),
         })?;
-        // Another endpoint may have taken the name since the caller was admitted.
+        // Since the caller was authorized, this name may have been reassigned to a different
+        // endpoint.
         if !self.caller.reaches(endpoint) {
             return Err(Denied::UnknownEndpoint.into());
         }
@@ -308,8 +309,8 @@ impl Call {
         })
     }
 
-    /// Returns the latest fleet that this replica has applied. After a submitted command returns,
-    /// that fleet includes the command's effect.
+    /// Returns the latest fleet state that this replica has applied. The state includes every
+    /// command whose submission has returned.
     pub fn newest(&self) -> Arc<Fleet> {
         self.docker.scheduler.watch().borrow().clone()
     }

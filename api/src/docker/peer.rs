@@ -44,7 +44,8 @@ impl Peer {
         }
     }
 
-    /// Takes a tenant's slot for the connection, unless the connection already holds a slot.
+    /// Counts this connection against a tenant's connection limit, unless the connection is already
+    /// counted.
     pub fn count_once<E>(
         &self,
         take: impl FnOnce() -> Result<OwnedSemaphorePermit, E>,
@@ -71,8 +72,8 @@ impl Peer {
     }
 
     /// Resolves when the client closes its sending side. A client that waits for a response of
-    /// unknown length does so only when it disconnects. Only potentially endless responses check
-    /// this, so HTTP half-close still works on other routes.
+    /// unknown length closes that side only when it disconnects. Only potentially endless responses
+    /// call this method, so HTTP half-close still works on other routes.
     pub async fn hung_up(&self) {
         self.presence.hung_up().await;
     }

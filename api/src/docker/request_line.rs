@@ -34,7 +34,8 @@ pub struct Lenient<S> {
     pending: Bytes,
 }
 
-/// Notifies [`Lenient`] of each answered request that another request may follow on the connection.
+/// Notifies [`Lenient`] whenever a request has been answered and the connection remains available
+/// for further requests.
 #[derive(Clone)]
 pub struct Answered(mpsc::Sender<Option<u64>>);
 

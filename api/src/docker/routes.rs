@@ -16,8 +16,9 @@ pub enum Served {
     NotYet(&'static str),
     /// Deliberately unsupported.
     Never(&'static str),
-    /// The route has nothing to act on. Responds like a Docker Engine in that state, because
-    /// clients call the route during clean-up and treat that error as success.
+    /// The route acts on something that berth never has, such as a swarm. Returns Docker Engine's
+    /// error for that case, because clients call the route during clean-up and treat that error as
+    /// success.
     Absent(&'static str),
 }
 

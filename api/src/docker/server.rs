@@ -27,7 +27,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 /// Maximum number of open connections, including hijacked connections. Excess connections are
-/// closed immediately. One address may hold at most half as many unauthenticated connections.
+/// closed immediately. The unauthenticated connections of one IP address are limited to half of
+/// this number.
 pub(super) const CONNECTIONS_MAX: usize = 8192;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the first request on a new connection.

@@ -236,7 +236,7 @@ pub fn show(message: &Message) -> Value {
         "time": message.time_ns / 1_000_000_000,
         "timeNano": message.time_ns,
     });
-    // Clients from before API 1.22 read these.
+    // Clients from before API 1.22 read the legacy fields `status`, `id` and `from`.
     if matches!(message.kind, "container" | "image") {
         rendered["status"] = json!(message.action);
         rendered["id"] = json!(message.id);

@@ -71,7 +71,8 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = newest(&call.api);
     let log = call.api.shared.audit.clone();
     let log = log.ok_or_else(|| Problem::not_found("this replica keeps no audit log"))?;
-    // A tenant is matched by id, so it does not see an earlier endpoint of the same name.
+    // Match a tenant's entries by endpoint id, so that the tenant cannot see the entries of an
+    // earlier endpoint with the same name.
     let tenant_id = call.caller.endpoint.map(|_| lookup::asked_owner(&call, &fleet)).transpose()?;
     let tenant_id = tenant_id.map(|id| id.to_string());
     let [endpoint, principal, request, result] = ["endpoint", "principal", "request_id", "result"]

@@ -1,4 +1,4 @@
-//! A cluster's availability policy and its brake.
+//! A cluster's availability policy and its HA circuit breaker (the brake).
 //!
 //! An update preserves the fields that it omits, including concurrent changes by other clients.
 
@@ -105,7 +105,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
     let reading = reading(&call).await?;
     let fleet = &reading.fleet;
     let view = show::availability(fleet, lookup::cluster(fleet, call.path("cluster"))?);
-    // The brake state depends on the cluster's hosts, so the ETag is the fleet's revision.
+    // The state of the HA circuit breaker depends on the cluster's hosts, so the ETag is the
+    // fleet's revision.
     Ok(read_response(&call, &reading, &revision(fleet, fleet.index()).0, &view))
 }
 

@@ -1,4 +1,5 @@
-//! Counts how many more identical requests fit, now and after any one host fails.
+//! Counts how many more identical placement requests would fit, both now and after any one host
+//! fails.
 
 use super::call::Call;
 use super::errors::{Problem, ProblemKind};

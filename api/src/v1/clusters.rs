@@ -21,7 +21,8 @@ use berth_model::{Access, ClusterId, EndpointId};
 
 const NAME: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "main");
-/// Cluster parameter whose example is an empty cluster, so that the example `DELETE` succeeds.
+/// The cluster path parameter, with an empty cluster as its OpenAPI example so that the example
+/// `DELETE` succeeds.
 const EMPTY: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "spare");
 

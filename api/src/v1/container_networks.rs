@@ -203,7 +203,7 @@ pub async fn ensure_default_network(
     }
     let create = CommandBody::CreateNetwork(Box::new(new));
     match write.submit(api, owner, "create default network", create).await {
-        // A concurrent request created it first.
+        // A concurrent request created `bridge` first.
         Err(problem) if problem.kind == ProblemKind::NameTaken => Ok(()),
         result => result.map(drop),
     }

@@ -18,7 +18,8 @@ use berth_model::{Access, Datastore, EndpointId};
 
 const NAME: Parameter =
     Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "shared");
-/// Datastore parameter whose example no host can reach, so that the example `DELETE` succeeds.
+/// The datastore path parameter, with an unreachable datastore as its OpenAPI example so that the
+/// example `DELETE` succeeds.
 const LOST: Parameter =
     Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "lost");
 

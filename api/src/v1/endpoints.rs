@@ -28,7 +28,8 @@ use berth_scheduler_core::fleet::Fleet;
 
 pub const NAME: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "default");
-/// Endpoint parameter whose example is an empty endpoint, so that the example `DELETE` succeeds.
+/// The endpoint path parameter, with an empty endpoint as its OpenAPI example so that the example
+/// `DELETE` succeeds.
 const EMPTY: Parameter =
     Parameter::path("endpoint", bounds::NAME, "Name or id of an endpoint.", "spare");
 

@@ -1,4 +1,5 @@
-//! Host operations: get, list, maintenance, forget and give up.
+//! Host operations: get, list, maintenance, forget, and stop waiting for a lost host after a
+//! restore.
 
 use super::call::Call;
 use super::clusters::gone;
@@ -17,7 +18,8 @@ use berth_model::view::{HostPatch, HostView, ListView, bounds};
 use berth_model::{Access, EndpointId, Host, HostState};
 
 const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "host-1");
-/// Host parameter whose example is an unresponsive host, so that the example `DELETE` succeeds.
+/// The host path parameter, with an unresponsive host as its OpenAPI example so that the example
+/// `DELETE` succeeds.
 const SILENT: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "lost");
 
 const CONDITIONS: &[&str] = &[

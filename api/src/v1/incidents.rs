@@ -18,7 +18,8 @@ use berth_model::{Access, EndpointId};
 use std::collections::BTreeMap;
 
 const NUMBER: Parameter = Parameter::path("incident", bounds::NUMBER, "Incident number.", "1");
-/// Host parameter whose example is an unresponsive host, so that the example request succeeds.
+/// The host path parameter, with an unresponsive host as its OpenAPI example so that the example
+/// request succeeds.
 const SILENT: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "dead");
 
 const ONE: ResponseSpec = ResponseSpec {
@@ -97,7 +98,8 @@ async fn list(call: Call) -> Result<HttpResponse, Problem> {
     let fleet = &reading.fleet;
     let cluster = call.text("cluster").map(|name| lookup::cluster(fleet, name)).transpose()?;
     let matches = |one: &&Incident| {
-        // Match by the recorded name or id: an incident outlives its host.
+        // Match the host name or id stored in the incident, because the host may have been removed
+        // since.
         let matches_host =
             |host: &str| one.host_name == host || host.parse().ok() == Some(one.host);
         cluster.is_none_or(|cluster| cluster.id == one.cluster)
@@ -134,8 +136,8 @@ async fn fence(call: Call) -> Result<HttpResponse, Problem> {
     let write = WriteRequest::read(&call);
     let fleet = reading(&call).await?.fleet;
     let host = lookup::host(&fleet, call.path("host"))?;
-    // The operator's declaration applies to one incident. A retried request must not fence a later
-    // incident of the host.
+    // A manual fence applies to one incident. A retried request must not fence the host in a later
+    // incident.
     let mut host_incidents = fleet.incidents().rev().filter(|one| one.host == host.id);
     let already_fenced = host_incidents.find(|one| one.off == Some(Proof::Operator));
     let already_fenced = already_fenced.filter(|_| write.has_done(&fleet, STEP));

@@ -117,8 +117,8 @@ async fn join(call: Call) -> Result<HttpResponse, Problem> {
     let id = token.id;
     let directory = authority_directory(&call)?;
     let identity = identity(call.api.tls.identity().cell.clone(), process);
-    // curl and Prometheus verify this name. Use the observed peer address, never a name that the
-    // client chooses.
+    // Put the peer's observed IP address in the certificate, because curl and Prometheus verify it.
+    // Never use a name that the client chooses.
     let address = call.request.peer_addr().map(|peer| peer.ip().to_string());
     let names: Vec<String> = address.into_iter().collect();
     let request = body.signing_request;

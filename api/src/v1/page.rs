@@ -90,7 +90,8 @@ impl Page {
             natural_order(name(object), other_name).then_with(|| id(object).cmp(&other_id()))
         };
         let after = self.after.as_deref().and_then(|key| key.rsplit_once(' '));
-        // Keeps the smallest `limit + 1` objects, sorted. Most objects cost one comparison.
+        // Collect the first `limit + 1` objects in sort order. Most other objects are rejected with
+        // one comparison.
         let mut first: Vec<T> = Vec::new();
         for object in found.filter(|object| self.matches_labels(labels(object))) {
             let follows = |other: &T| order(&object, name(other), &|| id(other)).is_gt();

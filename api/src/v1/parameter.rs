@@ -309,8 +309,8 @@ pub const LIST: &[Parameter] = &[
         "label",
         ParameterType::Texts {
             least: 1,
-            // Even fully percent-encoded, all label filters together fit the HTTP library's 64 KiB
-            // limit for a path.
+            // This length keeps all label filters together, even fully percent-encoded, within the
+            // HTTP library's 64 KiB limit for a path.
             most: 512,
             pattern: "^[A-Za-z0-9_][A-Za-z0-9_./:-]*(=[^\\u0000]*)?$",
             times: 8,

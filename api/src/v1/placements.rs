@@ -265,8 +265,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
         write.concerns(owner);
         distinct_specs(fleet, &write, owner, &items)
     };
-    // Names rarely change and apply validates them again, so try this replica's local state first.
-    // Fall back to a linearizable read if a name is unknown.
+    // Resolve names against this replica's local state first: names rarely change, and the state
+    // machine validates them again. Fall back to a linearizable read if a name is unknown.
     let (specs, items) = match resolved(&newest(&call.api)) {
         Err(problem) if problem.kind == ProblemKind::NotFound => {
             resolved(&reading(&call).await?.fleet)?

@@ -194,7 +194,7 @@ pub fn newest(api: &Api) -> Arc<Fleet> {
 /// Converts `If-Match` into a condition on an object that was last changed at index `modified`.
 ///
 /// An ETag names a revision of the fleet. The condition holds if the object has not changed since
-/// that revision. Apply checks the condition again, so no concurrent change is missed.
+/// that revision. The state machine checks the condition again, so no concurrent change is missed.
 pub fn condition(
     call: &Call,
     fleet: &Fleet,
@@ -203,8 +203,8 @@ pub fn condition(
 ) -> Result<Option<Condition>, Problem> {
     let Some(tags) = call.text("If-Match").filter(|tag| *tag != "*") else { return Ok(None) };
     let seen = newest_tagged_revision(fleet, tags)?;
-    // If the object has changed since, let apply reject the command: only apply can recognize a
-    // retry of a completed request.
+    // If the object has changed since the ETag's revision, let the state machine reject the
+    // command: only the state machine can recognize a retry of a completed request.
     let modified = if seen.index >= modified { modified } else { seen.index };
     Ok(Some(Condition { subject, modified }))
 }

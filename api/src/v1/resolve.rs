@@ -56,7 +56,7 @@ fn demand(
         cluster::named(fleet, owner, name)
             .map_err(|unknown| Problem::not_found(unknown.to_string()))
     });
-    // A host or datastore overrides the endpoint's default cluster.
+    // A requested host or datastore overrides the endpoint's default cluster.
     let is_pinned = requested.host.is_some() || requested.datastore.is_some();
     let default = cluster::default_of(fleet, owner).filter(|_| !is_pinned);
     let host = requested.host.as_deref().map(|name| lookup::own_host(fleet, owner, name));
@@ -170,7 +170,7 @@ pub fn container_vm(
     let mut defaults = defaults(fleet, owner);
     let mut requested = body.demand;
     if let Some(reserved) = reserved {
-        // Unspecified resources default to the reservation's.
+        // Resources that the request omits default to the reserved amounts.
         let reserved = &reserved.wish.demand;
         defaults.cpu = reserved.cpu;
         defaults.memory = reserved.memory;

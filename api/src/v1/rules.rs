@@ -35,7 +35,7 @@ const ONE: ResponseSpec = ResponseSpec {
     etag: true,
 };
 
-/// Maximum number of rules up to which a tenant may create its own.
+/// A tenant cannot create a rule once its endpoint has this many rules.
 const TENANT_RULES_MAX: usize = 256;
 /// Label that marks a rule as editable by its tenant. A rule without the label may be a limit that
 /// an operator set.

@@ -150,7 +150,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     ))
 }
 
-/// Validates the requested lifetime. A tenant's token cannot create a token that outlives it.
+/// Validates the requested lifetime. A token that a tenant creates must not outlive the token that
+/// authenticates the request.
 fn lifetime_ms(call: &Call, fleet: &Fleet, seconds: Option<u64>) -> Result<Option<u64>, Problem> {
     let requested = seconds.map(|seconds| seconds * 1000);
     let (Some(_), Principal::Token(caller_token)) = (call.caller.endpoint, &call.caller.principal)

@@ -189,11 +189,11 @@ fn node(
             memory_mib: Some(settings.host_memory_mib),
             numa: Vec::new(),
         },
-        // The machine's reserve was already subtracted before its memory was divided among the
-        // hosts.
+        // Reserve nothing per host: the memory for the machine itself was subtracted before the
+        // remainder was divided among the hosts.
         reserve: ReserveOptions { cpu_milli: 0, memory_mib: 0 },
-        // A namespace has its own loopback. Without a namespace, guests would reach the cell's
-        // listeners on the machine's loopback.
+        // A network namespace has its own loopback. Without a namespace, protect the machine's
+        // loopback, or guests would reach the cell's listeners there.
         guest_egress: match cell.isolation {
             Isolation::Namespaces => GuestEgress::Allow,
             Isolation::Processes => GuestEgress::LoopbackProtected,

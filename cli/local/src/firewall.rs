@@ -1,5 +1,5 @@
-//! The nftables table of a local cell. It limits the access of hosts and guests to this machine and
-//! through it.
+//! The nftables table of a local cell. The table limits what the cell's hosts and guests can reach
+//! on this machine, and which traffic the machine forwards.
 
 use super::shell::{run, run_with_input};
 use super::subnet::Subnet;

@@ -1,6 +1,7 @@
 //! Finds and kills the hypervisors of container VMs that outlived their nodes.
 //!
-//! This is the fallback for container VMs that could be neither stopped through the API nor flushed.
+//! This is the last resort, after stopping a VM through the API and a flush with power-off have
+//! both failed.
 
 use super::cell_file::CellFile;
 use super::members::ended_within;

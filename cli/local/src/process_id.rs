@@ -85,8 +85,8 @@ impl ProcessIdentity {
             return Ok(None);
         };
         match rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::NONBLOCK) {
-            // Check the identity after opening: the pid could have been reused before that, but not
-            // afterwards.
+            // Verify the process's identity after opening the pidfd: the pid may have been reused
+            // earlier, but an open pidfd always refers to the same process.
             Ok(pidfd) => Ok(self.is_alive().then_some(pidfd)),
             Err(rustix::io::Errno::SRCH) => Ok(None),
             Err(error) => Err(error).with_context(|| format!("cannot watch process {}", self.pid)),

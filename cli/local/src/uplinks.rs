@@ -66,7 +66,8 @@ pub fn set_up(name: &str, hosts: u16, uplinks: &[Uplink]) -> Result<()> {
     Ok(())
 }
 
-/// Returns all possible names of a host's uplink veth ends in the machine's root namespace.
+/// Returns every name that the veth interfaces of a host's uplinks can have in the machine's root
+/// namespace.
 pub fn machine_ends(name: &str, host: u16) -> impl Iterator<Item = String> {
     LETTERS.into_iter().map(move |letter| machine_end(name, letter, host))
 }

@@ -59,7 +59,8 @@ fn raise_open_files() {
     }
 }
 
-/// Waits for SIGTERM or SIGINT. Create it early: until then, either signal kills the process.
+/// A listener for SIGTERM and SIGINT. Create the listener early, because either signal kills the
+/// process until the listener exists.
 pub struct ShutdownSignal {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,

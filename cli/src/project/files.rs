@@ -34,7 +34,7 @@ pub enum Verb {
         #[arg(long)]
         force: bool,
     },
-    /// List the pushed paths, or all files below some.
+    /// List the pushed paths, or all files below the given paths.
     #[command(after_help = "Examples:\n  berth files ls\n  berth files ls data -o json")]
     Ls {
         /// Paths to list recursively.
@@ -43,7 +43,8 @@ pub enum Verb {
         #[arg(long, short, value_enum, default_value = "table")]
         output: Format,
     },
-    /// Download files and directories, with what containers wrote. No local file is deleted.
+    /// Download files and directories, including changes made by containers. No local file is
+    /// deleted.
     #[command(
         after_help = "Examples:\n  berth files pull data\n  berth files pull data --to backup"
     )]

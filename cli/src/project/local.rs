@@ -97,8 +97,9 @@ pub fn version(path: &Path, metadata: &Metadata) -> io::Result<FileVersion> {
     Ok(FileVersion { kind, digest, mode, uid, gid, origin: String::new(), also_pulled: Vec::new() })
 }
 
-/// Returns an id that distinguishes a directory from a recreated one, or another machine's, at the
-/// same path. For a file, identifies the parent directory, because editors replace files.
+/// Returns an id for a local directory. The id differs for a recreated directory, and for the same
+/// path on another machine. For a file, identifies the parent directory, because editors replace
+/// files.
 pub fn origin(path: &Path) -> String {
     let Some(found) = path.ancestors().find_map(|it| it.metadata().ok().filter(Metadata::is_dir))
     else {
@@ -110,7 +111,8 @@ pub fn origin(path: &Path) -> String {
     hex::encode(&Sha256::digest(text)[..8])
 }
 
-/// Returns the origin ids that a file under `roots` can have if this checkout pushed or pulled it.
+/// Returns the ids of the local directories from which this source checkout may have pushed or
+/// pulled a file under `roots`; see [`origin`].
 pub fn origins(roots: &BTreeSet<String>, files: &BTreeMap<String, LocalFile>) -> BTreeSet<String> {
     let inner = files.iter().filter(|(_, file)| file.version.kind == FileKind::Directory);
     let outer = roots.iter().flat_map(|root| Path::new(root).ancestors());

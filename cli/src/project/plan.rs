@@ -16,7 +16,7 @@ pub struct Request {
     pub directories: BTreeSet<String>,
     /// Sources of writable mounts, under which an implicit push only adds files.
     pub protected: BTreeSet<String>,
-    /// See [`super::local::origins`].
+    /// The ids of this source checkout's directories; see [`super::local::origins`].
     pub origins: BTreeSet<String>,
     pub force: bool,
 }
@@ -106,7 +106,8 @@ pub fn plan(
 }
 
 impl Request {
-    /// Returns the origin id of the local directory that pushed or pulled `version`, if any.
+    /// Returns the id of the directory in this source checkout that pushed or pulled `version`, if
+    /// any.
     fn origin_of<'a>(&self, version: &'a FileVersion) -> Option<&'a String> {
         version.origins().find(|origin| self.origins.contains(*origin))
     }
@@ -118,8 +119,8 @@ impl Request {
     /// Returns whether a stored file that is missing locally counts as deleted by the user.
     fn removes(&self, stored: &StoredFile) -> bool {
         let Some(last) = &stored.pushed else { return false };
-        // Another checkout may have pulled a file written by a container, which this checkout never
-        // had.
+        // A container-written file that only another source checkout pulled never existed here, so
+        // the user did not delete it.
         let was_here = self.origin_of(last).is_some() || stored.state != FileState::Written;
         (was_here || self.force)
             && self.roots.iter().any(|root| is_within(&stored.path, root))
@@ -138,8 +139,8 @@ mod tests {
         FileVersion { kind, digest, mode: 0o644, uid, gid: uid, origin, also_pulled: Vec::new() }
     }
 
-    /// Plans a push to an endpoint whose files uid 1 pushed from origin `a`. Returns the paths to
-    /// send, the paths to remove and the differences.
+    /// Plans a push to an endpoint whose files were pushed with uid 1 from source checkout `a`.
+    /// Returns the paths to send, the paths to remove and the differences.
     fn check(request: Request, origin: &str, uid: u32) -> (String, String, Differences) {
         let local = ["same", "edited", "new", "written", "deleted"].map(|name| {
             (format!("/p/{name}"), LocalFile { version: version(name, origin, uid), size: 1 })

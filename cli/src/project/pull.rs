@@ -187,8 +187,8 @@ impl Pull {
                 let version = self.pulled.get(&*first.to_string_lossy());
                 let is_pulled = version.is_some_and(|it| it.kind == FileKind::File);
                 let Some(first) = self.locate(&first)?.filter(|_| is_pulled) else {
-                    // The hard link's target was not overwritten, so its local content differs and
-                    // cannot be copied.
+                    // The local file that this hard link points to was not overwritten by the pull,
+                    // so its content is not the remote content and cannot be copied.
                     self.conflicts.push(file.display().to_string());
                     return Ok(());
                 };

@@ -25,8 +25,8 @@ const CACHE_CAPACITY: &str = "10GB";
 const STEP_DEADLINE: Duration = Duration::from_secs(300);
 const LOG_DEADLINE: Duration = Duration::from_secs(5);
 const LOG_MAX: usize = 16 << 10;
-/// Maximum number of steps to start the builder. A start takes two or three steps, or twice as many
-/// if the previous builder is still exiting.
+/// Maximum number of iterations of the loop that starts the builder. A start takes two or three
+/// iterations, or twice as many if the previous builder is still exiting.
 const STEPS_MAX: usize = 12;
 
 /// Shell script that runs Docker Engine in the builder and stops it when idle. Every connection

@@ -156,7 +156,8 @@ impl Upstream {
         if request.frontend.is_empty() {
             return Ok(self.unary(head, body.to_vec()).await?.into());
         }
-        // `cmdline` keeps BuildKit from fetching the frontend that the Dockerfile names.
+        // The `cmdline` option stops BuildKit from fetching a custom frontend that the Dockerfile
+        // names.
         let probe = FrontendSolve {
             frontend: "dockerfile.v0".to_owned(),
             options: pairs([("requestid", "frontend.targets"), ("cmdline", "berth")]),
@@ -183,8 +184,8 @@ impl Upstream {
     async fn solve(&self, head: &request::Parts, body: &[u8]) -> Result<Answer, DockerError> {
         let request: ControlSolve = messages::decode(body).ok_or_else(malformed)?;
         self.check(&request.definition, &request.options).await?;
-        // If this request names no frontend, the client sends a separate `FRONTEND_SOLVE` call,
-        // which provides the images.
+        // If this request names no frontend, the client sends a separate `FRONTEND_SOLVE` call, and
+        // the images are copied to the builder during that call.
         if !request.frontend.is_empty() {
             images::provide(&self.engine, None, sourcing(&request.options)).await?;
         }
@@ -263,7 +264,7 @@ fn build_options(options: &Options) -> BuildOptions {
     let with_prefix = |prefix: &str| {
         let strip = |(name, value): (&String, &String)| {
             let name = name.strip_prefix(prefix)?;
-            // A context may be given for one platform, as `NAME::PLATFORM`.
+            // A named build context may apply to one platform only, written as `NAME::PLATFORM`.
             Some((name.split("::").next()?.to_owned(), value.clone()))
         };
         options.iter().filter_map(strip).collect()

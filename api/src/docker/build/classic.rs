@@ -42,8 +42,8 @@ pub async fn build(mut call: Call) -> Result<Answer, DockerError> {
             () = call.peer.hung_up() => Ok(false),
             () = cut_off(&call) => Err(DockerError::unavailable("the endpoint ended the build")),
         };
-        // Disconnect the builder before the response ends, because the client may remove the
-        // network next.
+        // Disconnect the builder from the build's network before the response ends, because the
+        // client may remove that network next.
         if let Some(attachment) = attachment {
             attachment.end().await;
         }
@@ -117,7 +117,7 @@ async fn start_build(
     Ok(tokio::try_join!(feed, request)?.1.into_body())
 }
 
-/// Provides the `--cache-from` images to the builder. Missing images are skipped, as in Docker
+/// Copies the `--cache-from` images to the builder. Missing images are skipped, as in Docker
 /// Engine.
 async fn provide_cache_sources(call: &Call, engine: &Engine) -> Result<(), DockerError> {
     let names: Vec<String> = serde_json::from_str(call.query.text("cachefrom")).unwrap_or_default();

@@ -16,7 +16,8 @@ use std::io::{self, Cursor, Read};
 use std::path::{Component, Path, PathBuf};
 use tokio::runtime::Handle;
 
-/// Minimum number of trailing bytes withheld from the builder. Exceeds the decoder's read-ahead.
+/// Minimum number of bytes at the end of the build context that are withheld from the builder.
+/// Exceeds the gzip decoder's read-ahead.
 const HELD_MIN: usize = 256 << 10;
 /// Size limit for an entry's extended headers, which the tar reader keeps in memory.
 const HEADERS_MAX: u64 = 1 << 20;

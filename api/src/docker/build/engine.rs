@@ -30,7 +30,7 @@ const BUFFER: usize = 256 << 10;
 pub const RESPONSE_MAX: usize = 16 << 20;
 
 pub struct Engine {
-    /// An internal call for the client's endpoint.
+    /// A server-internal Docker request with the caller and endpoint of the build's client.
     pub call: Call,
     pub id: ContainerId,
     _lease: Lease,

@@ -83,8 +83,9 @@ pub async fn check_unrestricted(call: &Call) -> Result<(), DockerError> {
     ))
 }
 
-/// Finds or pulls an image. Returns its ID and whether the image carries this reference, or `None`
-/// if the registry needs client credentials, which only the builder can request.
+/// Finds or pulls an image. Returns the image's ID and whether `reference` is one of its tags or
+/// digests. Returns `None` if the registry needs client credentials, which only the builder can
+/// request.
 async fn find_or_pull(
     call: &Call,
     name: &str,

@@ -106,8 +106,8 @@ pub(super) async fn prune(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &report))
 }
 
-/// Returns the build cache records for `docker system df`, or an empty list unless the builder is
-/// running. The cache volume is listed either way.
+/// Returns the build cache records for `docker system df`, or an empty list if the builder is not
+/// running. `df` lists the cache volume in both cases.
 pub(super) async fn cache_records(call: &Call, view: &super::call::View) -> Value {
     let Some(engine) = Engine::running(call, view) else { return json!([]) };
     let usage = engine.json(Method::GET, "/v1.44/system/df?type=build-cache");

@@ -36,7 +36,8 @@ const BODY_MAX: usize = 64 << 10;
 enum AttachTransport {
     /// The client requested a connection upgrade.
     Upgrade,
-    /// The client requested no upgrade but expects the same raw stream.
+    /// The client requested no connection upgrade, but still expects a raw stream after the
+    /// response headers.
     Plain,
     WebSocket,
 }

@@ -27,7 +27,7 @@ const QUERIED_HOSTS_MAX: usize = 64;
 /// The state of a container's run at the time a client attached.
 pub struct AwaitedRun {
     pub container: ContainerId,
-    /// Log index of the fleet from which this state was read.
+    /// Raft log index of the fleet snapshot from which the run's state was read.
     index: u64,
     /// The container's epoch when the client attached.
     pub epoch: Epoch,
@@ -60,7 +60,7 @@ impl AwaitedRun {
     }
 }
 
-/// The location of the run.
+/// The result of locating the run that a client attaches to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RunLocation {
     /// The run was placed on `host`.

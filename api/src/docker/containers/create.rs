@@ -25,8 +25,8 @@ use std::time::Duration;
 
 /// Maximum request body size. The data parsed from the body must fit in one Raft log command.
 const BODY_MAX: usize = 768 << 10;
-/// A body larger than this is stored without its environment and arguments, which the spec also
-/// contains.
+/// Size above which a create request is stored without its environment and arguments. The
+/// container's spec contains those anyway.
 const STORED_BODY_MAX: usize = 384 << 10;
 /// How long the planner may take to choose a datastore.
 const PLACE_DEADLINE: Duration = Duration::from_secs(30);
@@ -92,8 +92,8 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         mount_plan.roll_back(&call, &view).await;
         return Err(error);
     }
-    // Check after the commit, so that the later of two concurrent creates sees the earlier
-    // container.
+    // Look for other writers of the container's volumes after the commit, so that the later of two
+    // concurrent creates sees the earlier container.
     let fleet = call.newest();
     let warnings = fleet.container(id).map(|vm| sharing::second_writer_warnings(&fleet, vm));
     merged.warnings.extend(warnings.into_iter().flatten());
@@ -120,7 +120,8 @@ fn body_to_store(body: &str, document: &Value) -> Result<String, DockerError> {
     let mut members = document.as_object().cloned().unwrap_or_default();
     members.retain(|name, _| !["env", "cmd", "entrypoint"].contains(&&*name.to_ascii_lowercase()));
     let rest = Value::Object(members).to_string();
-    // The remaining fields count twice: as JSON text and in parsed form.
+    // All fields except the environment and arguments count twice against the size limit: they are
+    // stored as JSON text and in parsed form.
     if body.len() + rest.len() > BODY_MAX {
         let limit = BODY_MAX >> 10;
         let text = format!(

@@ -39,14 +39,16 @@ struct ArchivePrefix {
     digest: Sha256,
 }
 
-/// The repeated archive does not start with the bytes that the client has received.
+/// Error: the archive regenerated after a migration does not start with the bytes that the client
+/// has already received.
 struct ArchiveChanged;
 
 pub fn send_archive(stream: NodeStream) -> Answer {
     send_until(stream, std::future::pending())
 }
 
-/// Closes the stream when `revoked` returns, even if the client is not reading.
+/// Sends the archive from `stream` to the client. Aborts as soon as `revoked` resolves, even if the
+/// client is not reading.
 pub fn send_until(
     stream: NodeStream,
     revoked: impl Future<Output = DockerError> + Send + 'static,

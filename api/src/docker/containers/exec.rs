@@ -28,7 +28,7 @@ use tokio::sync::{Mutex, mpsc};
 /// thousands of execs.
 const BODY_MAX: usize = 128 << 10;
 
-/// An exec's id, and where to find the exec.
+/// An exec's id, with its container VM and host.
 struct ExecTarget<'a> {
     exec: ExecId,
     vm: &'a ContainerVm,
@@ -53,7 +53,7 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
             call.publish_event(vm, DockerAction::ExecCreated { exec, command }).await;
             Ok(created(exec.to_string(), &json!({"Id": exec.to_string()})))
         }
-        // The container stopped after the check above and before the node received the request.
+        // The container stopped after the state check and before the node received the request.
         Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Err(DockerError::not_running(&call.name))
         }

@@ -63,7 +63,8 @@ pub async fn exec(
 ) -> Result<NodeStream, StreamError> {
     let request = StreamRequest::Exec { container, exec, ask };
     let mut opened = call.docker.streams.open(host, request.clone()).await;
-    // After a storage migration the source deletes the run, and then cannot redirect.
+    // After a storage migration the source host deletes its record of the run and cannot redirect,
+    // so ask the leader for the new host.
     if let Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::NoSuchExec(_))) =
         opened
         && let Some(to) = current_host(call, container).await
@@ -139,7 +140,8 @@ pub async fn attached(
             if let Some((mut sender, untaken)) = to_resend {
                 for message in &untaken {
                     if sender.send(message).await.is_err() {
-                        // The receiving half of the stream reports the error.
+                        // Stop resending. The receiving half of the node stream reports the send
+                        // error.
                         break;
                     }
                 }

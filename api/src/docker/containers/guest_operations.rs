@@ -214,9 +214,9 @@ async fn open_on_host(
     }
 }
 
-/// Runs a guest operation offline: a host that reaches the container's disks boots a VM with them.
-/// The volumes are reopened each time for exclusive use, and the run order carries their new
-/// epochs.
+/// Runs a guest operation for a stopped container: a host that reaches the container's disks boots
+/// a temporary VM with them. Each call reopens the volumes for exclusive use and sends their new
+/// epochs to that host.
 pub async fn inspect_offline(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,

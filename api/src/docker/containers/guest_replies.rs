@@ -31,7 +31,7 @@ impl GuestReply for Changes {
 }
 
 impl GuestReply for PathInfo {
-    /// The reply holds two paths and must fit in an HTTP header.
+    /// A `PathInfo` reply holds two paths and must fit in an HTTP header.
     const SIZE_MAX: usize = 16 << 10;
 }
 

@@ -44,8 +44,8 @@ pub enum AtEof {
 }
 
 impl AtEof {
-    /// Chooses the action. `stdin` is whether the client sends stdin, and `closes_stdin` is whether
-    /// the client's EOF closes the process's stdin.
+    /// Chooses what to do at the client's EOF. `stdin` is true if the client sends stdin.
+    /// `closes_stdin` is true if the client's EOF closes the process's stdin.
     pub fn of(upgraded: bool, stdin: bool, closes_stdin: bool) -> Self {
         match (stdin, closes_stdin) {
             (true, true) => AtEof::CloseStdin,
@@ -138,8 +138,8 @@ pub async fn feed(
                     unless_gone(async { sender.lock().await.eof().await }, peer.lost()).await
                 }
                 AtEof::Leave => {
-                    // Wait for the lock: after a migration, the client's earlier stdin may still be
-                    // in the course of being resent.
+                    // Wait for the sender's lock: after a migration, the client's earlier stdin is
+                    // resent under that lock.
                     drop(unless_gone(sender.lock(), peer.lost()).await);
                     return SessionEnd::Over;
                 }
@@ -149,7 +149,7 @@ pub async fn feed(
         };
         match sent {
             Some(Ok(())) => {}
-            // The receiving half of the stream reports the error.
+            // Stop forwarding stdin. The receiving half of the node stream reports the send error.
             Some(Err(_)) => break,
             None => return SessionEnd::Over,
         }

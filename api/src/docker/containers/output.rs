@@ -36,7 +36,7 @@ pub struct Output {
     sender: BodySender,
 }
 
-/// The line state of stdout or stderr.
+/// Per-line timestamp and framing state of one output stream, stdout or stderr.
 struct LineState {
     times: LineTimes,
     frames: LineFrames,

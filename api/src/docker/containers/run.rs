@@ -29,7 +29,7 @@ const START_BODY_MAX: usize = 64 << 10;
 /// Default stop grace period, used if neither the request nor the container sets one.
 const GRACE_SECONDS: u32 = 10;
 
-/// The container to start, as it was before the start.
+/// A snapshot of the container's details, taken before the start command is submitted.
 struct StartTarget {
     id: ContainerId,
     name: String,

@@ -48,7 +48,7 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &body))
 }
 
-/// Returns the number of the latest incident in which the container's delta disk was replaced.
+/// Returns the number of the latest HA incident in which the container got a new, empty delta disk.
 fn delta_replaced(view: &View, vm: &ContainerVm) -> Option<u64> {
     let mut incidents = view.fleet.incidents().rev();
     let found = incidents.find(|one| one.casualties.get(&vm.id).is_some_and(|it| it.fresh_delta));

@@ -21,7 +21,7 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
     let condition = call.query.text("condition");
     let (id, awaited) = (vm.id, awaited(condition, vm, view.fleet.incarnation())?);
     let index = view.fleet.index();
-    // If the condition already holds, respond with the last exit status.
+    // If the wait condition is already met, respond with the last exit status.
     let immediate_result = match awaited {
         Some(_) => None,
         None => Some(

@@ -16,7 +16,8 @@ pub struct Bind {
     pub writes: bool,
 }
 
-/// Returns a container's copies and live mounts. `volume` holds the pushed files.
+/// Returns a container's bind mounts of pushed files, both read-only copies and live mounts.
+/// `volume` holds the pushed files.
 pub fn of(spec: &ContainerSpec, volume: Option<VolumeId>) -> Vec<Bind> {
     let binds = spec.mounts().filter_map(|mount| match mount {
         Mount::Copy(copy) if !copy.is_time_zone() => {

@@ -26,7 +26,8 @@ struct Sources {
     copied: BTreeSet<String>,
 }
 
-/// Converts the sources that need it to live mounts, and updates the copies of the other sources.
+/// Prepares a container's read-only bind mounts for a start: converts them to live mounts where
+/// necessary, and updates the container's copies of the remaining sources.
 pub async fn prepare_start(cell: &ImagePrefetcher<'_>, id: ContainerId) -> Result<(), DockerError> {
     let fleet = cell.scheduler.watch().borrow().clone();
     // Skip running containers that are being restarted: they have already received every push.
@@ -103,7 +104,8 @@ pub async fn refresh(
 ) -> Vec<String> {
     let fleet = cell.scheduler.watch().borrow().clone();
     let Some(volume) = fleet.files_volume(endpoint).map(|it| it.id) else { return Vec::new() };
-    // Waiting, restarting and frozen containers start without another `prepare_start`.
+    // Also update containers that are waiting, restarting or stopped for a host shutdown, because
+    // they start without another `prepare_start`.
     let active = |vm: &&ContainerVm| {
         crate::outcome::is_up(&vm.state)
             || matches!(vm.state, VmState::Waiting { .. })
@@ -143,8 +145,8 @@ async fn update(
         let Some(vm) = fleet.container(id) else { return Ok(()) };
         let operation =
             GuestOperation::Files(FilesOperation::UpdateCopies { paths: paths.clone() });
-        // Read the small archive into memory first, so that the volume is not held while a VM
-        // boots.
+        // Read the small archive into memory first, so that the volume of pushed files is not kept
+        // in use while a VM boots.
         let archive = store::ask(cell, volume, StoreRequest::Pack { paths: paths.clone() }).await?;
         let target = if let VmState::Running { host, .. } = vm.state {
             let host = fleet.host(host).ok_or(StreamError::HostUnknown(host))?;

@@ -67,7 +67,8 @@ pub(super) async fn push(mut call: Call) -> Result<Answer, DockerError> {
         error = claim.revoked() => return Err(error),
     };
     let mut report: PushReport = store::decode(&reply)?;
-    // A guest agent of an earlier release reports no roots.
+    // Include `changed`, because a guest agent of an earlier release leaves `roots` (the paths that
+    // the user pushed) empty.
     let paths = [&report.roots[..], &report.changed].concat();
     report.warnings = copies::refresh(&call.image_prefetcher(), view.endpoint, &paths).await;
     Ok(answer::json(StatusCode::OK, &json!(report)))
@@ -119,7 +120,8 @@ pub(super) async fn check_empty(
     Err(DockerError::conflict(format!("remove {FILES_VOLUME}: {reason}")))
 }
 
-/// Whether the cell and every host that could run a container have [`OFFLINE_COPIES_LABEL`]'s features.
+/// Whether the cell's feature level and all connected hosts support offline copies; see
+/// [`OFFLINE_COPIES_LABEL`].
 pub(super) fn is_upgraded(fleet: &Fleet) -> bool {
     let mut connected = fleet.hosts().filter(|it| matches!(it.state, HostState::Connected { .. }));
     fleet.feature_level() >= FeatureLevel::OFFLINE_COPIES
@@ -178,7 +180,8 @@ async fn ensure_volume(call: &Call, view: &View) -> Result<VolumeId, DockerError
         let default = create::any_default_store(view)
             .and_then(|label| view.fleet.volume_store(view.endpoint, label));
         large.capacity = default.map(|store| store.capacity.max(CAPACITY));
-        // Use the large size only if most of the disk quota remains for containers.
+        // Create the volume with the large capacity only if most of the endpoint's disk quota
+        // remains for containers.
         let quota = view.fleet.endpoint(view.endpoint).and_then(|endpoint| endpoint.quota.disk);
         let fits = quota.is_none_or(|quota| quota.0 / 8 >= CAPACITY.0)
             && default.is_some_and(|store| store.quota.is_none());

@@ -32,7 +32,8 @@ const BATCH: usize = 4 * STDIN_DATA_MAX;
 /// How long a transfer may keep a disk that a file server needs. Most requests finish in this time.
 const YIELD_AFTER: Duration = Duration::from_secs(2);
 
-/// A request's hold on the volume's disk.
+/// How a request keeps access to the volume's disk: by a lease on the file server, or through an
+/// inspection VM.
 pub enum Claim {
     Server(Lease),
     Inspection(Fleets, VolumeId),

@@ -170,7 +170,8 @@ async fn build_image(
     let sending = async {
         while let Some(chunk) = layer.try_next().await? {
             if sender.data(&chunk).await.is_err() {
-                // The receiving half of the stream reports the error.
+                // Stop sending the layer. The receiving half of the node stream reports the send
+                // error.
                 break;
             }
         }

@@ -92,8 +92,8 @@ pub async fn inspect(call: &Call) -> Result<Answer, DockerError> {
     if call.version.is_before(50) && body["Config"].get("OnBuild").is_none() {
         body["Config"]["OnBuild"] = Value::Null;
     }
-    // Compose 1 requests the newest API version, but cannot recreate a service without the fields
-    // that this version dropped.
+    // Compose 1 requests the newest API version, but cannot recreate a service without `Container`
+    // and `ContainerConfig`, which API 1.45 removed.
     let client = call.request.headers().get(hyper::header::USER_AGENT);
     let is_old_compose =
         client.is_some_and(|name| name.as_bytes().starts_with(b"docker-compose/1."));

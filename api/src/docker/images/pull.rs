@@ -114,7 +114,8 @@ struct Pull {
     receiver: StreamReceiver,
     /// Keeps the stream open. The node treats a dropped sender as a client disconnect.
     _open: StreamSender,
-    /// Host and order for one retry, in case the datastore is full on the first attempt.
+    /// The host and pull request to use for a single retry, if the first attempt finds the
+    /// datastore full.
     retry: Option<(Host, PullOrder)>,
     /// Repository path within the registry.
     path: String,

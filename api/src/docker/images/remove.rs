@@ -99,7 +99,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         removal.references = image.references.iter().cloned().collect();
         match apply_removal(call, &view, id, &removal, false).await {
             Ok(()) => {}
-            // The image came into use meanwhile.
+            // A container started to use the image during the prune.
             Err(error) if error.status == StatusCode::CONFLICT => continue,
             Err(error) => return Err(error),
         }

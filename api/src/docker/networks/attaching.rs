@@ -103,8 +103,8 @@ fn plan_without_network_support(
 pub fn nic(view: &View, name: &str, options: NicOptions) -> Result<Nic, DockerError> {
     let network = view.network(name)?;
     let NicOptions { address, mac, aliases, links, priority, rates, copied } = options;
-    // On a container network, generated MAC addresses begin with 0x06, and clients may not request
-    // such an address. Drop it if it was copied from another container.
+    // On a container network, MAC addresses that begin with 0x06 are reserved for generated
+    // addresses. Ignore such a MAC if the client copied it from another container's inspect output.
     let is_external = network.kept.is_some_and(|network| network.outer.is_some());
     let mac = mac.filter(|mac| !(copied && is_external && mac[0] == 0x06));
     if network.name == DEFAULT_NETWORK {
@@ -181,7 +181,7 @@ pub async fn create_default(call: &Call, view: &View) -> Result<(), DockerError>
     }
     let new = Box::new(network::default_network(view.endpoint));
     match call.submit(view.endpoint, CommandBody::CreateNetwork(new)).await {
-        // A concurrent request may have created it first.
+        // A concurrent request may have created `bridge` first.
         Ok(_) | Err(SubmitError::Rejected(Rejection::NameTaken { .. })) => Ok(()),
         Err(error) => Err(error.into()),
     }

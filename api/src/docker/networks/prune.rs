@@ -79,7 +79,8 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         let remove = CommandBody::RemoveNetwork { id: network.id };
         match call.submit(view.endpoint, remove).await {
             Ok(_) => removed.push(&network.name),
-            // The network came into use or was removed meanwhile.
+            // During the prune, a container attached to the network or another request removed the
+            // network.
             Err(SubmitError::Rejected(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -30,7 +30,7 @@ const BODY_MAX: usize = 64 << 10;
 pub struct PlannedVolume {
     pub id: VolumeId,
     pub name: String,
-    /// The label of `store`.
+    /// The label that identifies the volume store in `store`.
     pub label: String,
     pub store: VolumeStore,
     /// The cluster named by the volume's `berth.cluster` label.
@@ -142,7 +142,7 @@ impl PlannedVolume {
         for_container: bool,
     ) -> Result<PlannedVolume, DockerError> {
         let cluster = cluster::of_labels(&view.fleet, view.endpoint, &settings.labels)?;
-        // The store is chosen again once the cluster is known.
+        // This volume store is provisional: the final store is chosen once the cluster is known.
         let label = match settings.store() {
             DEFAULT_STORE => any_default_store(view).unwrap_or(DEFAULT_STORE),
             label => label,

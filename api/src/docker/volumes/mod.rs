@@ -136,7 +136,8 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
                 removed.push(&volume.name);
                 reclaimed += sizes.get(&volume.id).copied().unwrap_or_default();
             }
-            // The volume came into use or was removed meanwhile.
+            // During the prune, a container started to use the volume or another request removed
+            // the volume.
             Err(SubmitError::Rejected(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -160,7 +160,8 @@ fn list_hosts(hosts: Vec<&str>) -> String {
     }
 }
 
-/// Returns the disk demand of an existing volume: its datastore, with no additional space.
+/// Returns the placement constraint of an existing volume: the volume's datastore must be
+/// reachable, but no additional space is needed.
 fn existing_disk(volume: &Volume) -> Option<DiskDemand> {
     // Only the file server needs to reach a shared volume's datastore.
     let datastore = Some(volume.datastore().filter(|_| !volume.is_shared())?);

@@ -20,16 +20,17 @@ const SERVICE: &str = "com.docker.compose.service";
 const NUMBER: &str = "com.docker.compose.container-number";
 const ONE_OFF: &str = "com.docker.compose.oneoff";
 
-/// Converts to shared volumes the disks that `vm` and another container of its Compose project
-/// could not both attach. Call this before a start, because Compose creates all containers before
-/// it starts any.
+/// Converts a disk volume to a shared volume if `vm` and another container of the same Compose
+/// project both mount the volume and at least one writes to it. Call this before a start, because
+/// Compose creates all containers before it starts any.
 pub async fn share_within_project(
     call: &Call,
     view: &View,
     vm: &ContainerVm,
 ) -> Result<(), DockerError> {
     let fleet = &view.fleet;
-    // During an upgrade, sharing could leave the containers without a host.
+    // Require all hosts to support shared volumes. During an upgrade, sharing a volume could leave
+    // no host able to run the containers.
     let is_supported = || {
         fleet.feature_level() >= FeatureLevel::SHARED_VOLUMES
             && fleet.knows_networks()

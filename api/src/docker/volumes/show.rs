@@ -51,7 +51,8 @@ pub fn status(fleet: &Fleet, volume: &Volume) -> Value {
     let hosts = hosts.filter_map(|id| fleet.host(*id));
     let connected = hosts.filter(|host| matches!(host.state, HostState::Connected { .. }));
     let users = || fleet.volume_users(volume.id);
-    // An NFS volume has no holder, because many containers can mount it at once.
+    // `holder` is the container that has the disk attached. An NFS volume has none, because many
+    // containers can mount it at once.
     let holder =
         fleet.direct_users(volume.id).find(|vm| datastore.is_some() && vm.state.holds_volumes());
     json!({

@@ -121,7 +121,7 @@ fn ulimit(request: &UlimitRequest) -> Result<Ulimit, Invalid> {
     let known = UlimitResource::ALL.iter().find(|(name, _)| *name == request.name);
     let (_, resource) =
         known.ok_or_else(|| Invalid::bad(format!("invalid ulimit type: {}", request.name)))?;
-    // -1 means unlimited.
+    // A ulimit of -1 means unlimited.
     let limit = |value: i64| u64::try_from(value).ok();
     let (soft, hard) = (limit(request.soft), limit(request.hard));
     if hard.is_some_and(|hard| soft.is_none_or(|soft| soft > hard)) {

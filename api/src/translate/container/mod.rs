@@ -386,7 +386,8 @@ fn config(
         image: Some(spec.image_reference.clone()),
         volumes: some(&declared(vm, request, context)),
         working_dir: Some(spec.working_directory.clone()),
-        // An empty list overrides the image's entrypoint, and null does not.
+        // Keep a requested empty entrypoint distinct from null: only the empty list overrides the
+        // image's entrypoint.
         entrypoint: some(&spec.entrypoint).or(request
             .entrypoint
             .clone()

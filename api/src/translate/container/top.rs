@@ -87,7 +87,8 @@ fn columns(arguments: &str) -> Result<Vec<(&'static str, &'static Column)>, Inva
     }
     let listed = ["-eo", "-o", "-axo", "axo", "-e -o", "o"].iter().find_map(|option| {
         let rest = arguments.strip_prefix(option)?;
-        // After an option with a dash, the column list may follow without a separator.
+        // After a `ps` option that starts with a dash, the column list needs no separator, as in
+        // `-opid`.
         let is_separated = rest.starts_with(|c: char| c.is_whitespace() || c == '=');
         (is_separated || option.starts_with('-') && !rest.is_empty()).then(|| rest.trim())
     });

@@ -167,7 +167,8 @@ mod tests {
         );
         let memory = r#"{"HostConfig":{"CpuShares":2,"Init":true,"Memory":7},"Image":"a"}"#;
         assert_eq!(check(original, json!({"Memory": 7})), memory);
-        // The container was created through `/v1`, or its stored `HostConfig` is not an object.
+        // Cases without a usable stored `HostConfig`: a container created through `/v1`, and values
+        // that are not objects.
         let quota = r#"{"HostConfig":{"CpuQuota":50000}}"#;
         for original in ["", r#"{"HostConfig":[]}"#, r#"{"HostConfig":null}"#] {
             assert_eq!(check(original, json!({"CpuQuota": 50_000})), quota, "{original}");

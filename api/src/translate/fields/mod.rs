@@ -156,8 +156,8 @@ const UPDATED: [&str; 11] = [
     "RestartPolicy",
 ];
 
-/// Fields that are honoured at creation but cannot be updated. The remaining fields of an update
-/// body are refused at creation too.
+/// Fields that are honoured at creation but cannot be updated. A field of an update body that is in
+/// neither this list nor [`UPDATED`] is refused even at creation.
 const FIXED: [&str; 3] = ["Init", "MemorySwappiness", "Ulimits"];
 
 /// Like [`check_container_create`], for `POST /containers/{id}/update`, whose body is a subset of

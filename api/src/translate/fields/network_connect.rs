@@ -31,6 +31,7 @@ pub const NETWORK_CONNECT: &[Field] = &[
 
 pub const NETWORK_DISCONNECT: &[Field] = &[
     Field("Container", Honoured),
-    // There is nothing to force: only the container itself holds a network connection.
+    // A forced disconnect equals a normal disconnect, because only the container itself holds its
+    // network connection.
     Field("Force", Honoured),
 ];

@@ -31,7 +31,8 @@ fn body_fields_and_table_rows_match_one_to_one() {
             "/networks/{id}/disconnect" => field_paths::<models::NetworkDisconnectRequest>(),
             other => panic!("add the request type of {other} to this match"),
         };
-        // The rows stop at the map of port bindings, which is honoured as a whole.
+        // The field table has no rows for the entries of `PortBindings`, because that map is
+        // honoured as a whole.
         fields.retain(|field| !field.starts_with("HostConfig.PortBindings{}"));
         fields.retain(|field| !ADDED_LATER.contains(&field.as_str()));
         let rows: BTreeSet<String> = table.iter().map(|row| row.0.to_owned()).collect();
@@ -160,7 +161,7 @@ fn update_accepts_mutable_fields_and_refuses_others() {
         Ok(kept) => kept.to_string(),
         Err(refused) => refused.to_string(),
     };
-    // The stock client sends all of `Resources`.
+    // The Docker CLI sends every field of `Resources`, including unset fields.
     let body = json!({"Memory": 7, "Ulimits": null, "Devices": [], "BlkioWeight": 0});
     assert_eq!(check(body), r#"{"Memory":7}"#);
     let fixed = check(json!({"Ulimits": [{"Name": "core", "Soft": 1, "Hard": 1}]}));

@@ -34,8 +34,8 @@ pub struct EndpointRequest {
     pub aliases: Option<Vec<String>>,
     pub driver_opts: Option<BTreeMap<String, String>>,
     pub gw_priority: Option<i64>,
-    /// Inspect output that a client sends back, like `endpoint_id`. Not a request for an address;
-    /// used only to detect whether `mac_address` was generated.
+    /// An IP address that the client copied from inspect output, as with `endpoint_id`. This field
+    /// requests no address, and only reveals whether `mac_address` was generated.
     #[serde(rename = "IPAddress")]
     pub ip_address: Option<String>,
     #[serde(rename = "EndpointID")]

@@ -75,7 +75,8 @@ impl NetworkRequest {
         check_name(&name)?;
         check_driver(self.driver.as_deref().unwrap_or_default())?;
         let mut options = self.options.unwrap_or_default();
-        // `auto` is stored under its released name, which older schedulers accept.
+        // Store the value `auto` as `drawn`, its name in earlier releases, because older schedulers
+        // accept only that name.
         if let Some(policy) =
             options.get_mut(KeptAddresses::OPTION).filter(|value| *value == "auto")
         {
@@ -91,7 +92,8 @@ impl NetworkRequest {
                  for each further subnet",
             ));
         }
-        // An explicit IPv6 subnet enables IPv6, because clients send `EnableIPv6: false` even then.
+        // An explicit IPv6 subnet enables IPv6, because clients send `EnableIPv6: false` even with
+        // such a subnet.
         let auto_subnet6 = self.enable_ipv6.unwrap_or(false).then_some(AUTO_SUBNET6);
         let config = configs.pop().unwrap_or_default();
         let subnet = non_empty(config.subnet).map(|text| read_subnet(&text)).transpose()?;

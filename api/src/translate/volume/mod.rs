@@ -92,7 +92,7 @@ impl VolumeSettings {
             read_options(&volume.options).ok().and_then(|(_, capacity)| capacity);
         let is_other_size =
             |size| !self.grows && size != volume.size && Some(size) != original_capacity;
-        // A volume in a cluster's default store was requested in `default`.
+        // A request for the store `default` also matches a volume in any cluster's default store.
         let is_same_store = |store: &String| {
             *store == volume.store
                 || store == DEFAULT_STORE && volume.store.starts_with(&default_store_of(""))

@@ -51,7 +51,7 @@ pub fn refused(fleet: &Fleet, explanation: &Explanation) -> Problem {
 fn refusal_after_rollback(refusal: Problem, rollback: Result<(), Problem>) -> Problem {
     match rollback {
         Ok(()) => refusal,
-        // There is nothing left to undo.
+        // The container VM is gone or is being removed, so there is nothing to roll back.
         Err(failed) if matches!(failed.kind, ProblemKind::NotFound | ProblemKind::Conflict) => {
             refusal
         }
@@ -142,7 +142,8 @@ pub async fn run(
         streams: &streams,
         principal: &write.principal,
     };
-    // A relocation changes the container VM, which would fail the client's condition.
+    // Do not relocate for a conditional request: a relocation modifies the container VM, so the
+    // client's `If-Match` would fail.
     let turn = match vm {
         Some(vm) => starter.prepare_start(&api.shared, &fleet, vm, condition.is_none()).await,
         None => StartTurn::default(),
@@ -170,8 +171,8 @@ pub async fn run(
         }
         return Ok(WaitOutcome::NotYet);
     };
-    // A start that an earlier attempt of this request rolled back leaves no trace in the container
-    // VM's state.
+    // If an earlier attempt of this request rolled the start back, the container VM's state does
+    // not show that, so check the request's recorded steps.
     let probe = |fleet: &Fleet| match write.has_done(fleet, ROLLBACK_START) {
         true => Some(StartOutcome::TakenBack),
         false => outcome::started(fleet, id, index, previous_epoch),

@@ -347,7 +347,8 @@ async fn create(call: Call) -> Result<HttpResponse, Problem> {
     let create = CommandBody::CreateContainer(Box::new(new));
     let index = write.submit(api, owner, "create", create).await?.revision.index;
     let mut wait_outcome = WaitOutcome::Yes;
-    // A start needs a datastore, so it waits for that placement even without `?wait`.
+    // A container VM needs a datastore before it can start, so wait for the datastore to be chosen
+    // even without `?wait`.
     if wait.is_some() || should_start {
         await_placement(api, &write, owner, id, index).await?;
     }

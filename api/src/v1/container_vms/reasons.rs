@@ -84,7 +84,8 @@ fn arrival(fleet: &Fleet, vm: &ContainerVm, host: &Host) -> String {
     }
     let is_restart = |(_, lost): &(_, &AffectedVm)| match lost.fate {
         RecoveryState::Restarting { .. } => true,
-        // A later run may be on the same host as the restart, so check the run too.
+        // A later run may be on the same host as the HA restart, so also check that the current run
+        // is the restarted run.
         RecoveryState::Restarted { host: on } => {
             let is_that_run = vm.epoch.0 == lost.epoch.0 + 1
                 || matches!(vm.state, VmState::Running { started_at, .. } if started_at <= lost.since);

@@ -52,7 +52,8 @@ async fn get(call: Call) -> Result<HttpResponse, Problem> {
 
 /// Builds the OpenAPI document. Holds the schemas of all request and response bodies.
 pub struct Document {
-    /// Already contains every schema, so later calls only produce references.
+    /// The schema generator. All schemas are registered at construction, so later calls only
+    /// produce `$ref`s.
     generator: RefCell<SchemaGenerator>,
     definitions: Map<String, Value>,
     /// Schemas of responses projected by `fields=`, each created on first reference.

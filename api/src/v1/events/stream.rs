@@ -135,7 +135,8 @@ impl Follower {
             if !self.send_revisions(&fleet).await? {
                 return Ok(());
             }
-            // On a busy cell the fleet changes constantly, but the filter may match no event.
+            // Check for a due heartbeat on every iteration: on a busy cell the fleet changes
+            // constantly, even if no event matches the filter.
             if self.sent_at.elapsed() >= self.heartbeat {
                 self.send_heartbeat(&fleet).await?;
             }

@@ -16,7 +16,8 @@ use berth_model::{Access, ClusterId, CommandBody, ContainerVm, EndpointId, VmSta
 use berth_scheduler_core::fleet::Fleet;
 use std::sync::Arc;
 
-/// Cluster parameter. The example cluster is safe to drain because no other example needs it.
+/// The cluster path parameter. The cluster in its OpenAPI example is safe to drain, because no
+/// other example uses that cluster.
 const NAME: Parameter =
     Parameter::path("cluster", bounds::NAME, "Name or id of a cluster.", "spare");
 

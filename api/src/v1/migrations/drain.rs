@@ -1,6 +1,6 @@
 //! Host drains, for maintenance or before a power-off.
 //!
-//! The handlers do not wait for a drain or end it. It ends with the host's maintenance.
+//! The handlers neither wait for a drain nor end it. A drain ends when the host leaves maintenance.
 
 use crate::access::RequiredAccess;
 use crate::v1::call::Call;
@@ -19,7 +19,8 @@ use berth_model::{Access, EndpointId, HostId};
 use berth_scheduler::Fleet;
 use std::sync::Arc;
 
-/// Host parameter. The example host is safe to drain because no other example needs it.
+/// The host path parameter. The host in its OpenAPI example is safe to drain, because no other
+/// example uses that host.
 const NAME: Parameter = Parameter::path("host", bounds::NAME, "Name or id of a host.", "idle");
 
 const REMAINING: ResponseSpec = ResponseSpec {

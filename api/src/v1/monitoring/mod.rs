@@ -1,8 +1,8 @@
 //! Prometheus service discovery, and the certificates with which Prometheus authenticates.
 //!
-//! A monitor has a certificate and not a token, because nodes can verify only certificates. Its
-//! operations are separate from those of other certificates, so that `CertifiedRole` stays as
-//! clients know it.
+//! A monitor (a metrics collector) has a certificate and not a token, because nodes can verify only
+//! certificates. Monitor certificates have their own operations, so that existing clients never see
+//! a new `CertifiedRole` value.
 
 pub mod gauges;
 mod targets;

@@ -35,9 +35,9 @@ pub fn all(fleet: &Fleet) -> Vec<TargetGroupView> {
     groups(&show::cell_name(fleet), schedulers.chain(nodes).collect())
 }
 
-/// Builds one target group per process. A loopback address that several machines use is replaced by
-/// each machine's own IP. Prometheus then reports those targets as down, instead of scraping its
-/// own machine under all their names.
+/// Builds one Prometheus target group per process. A loopback address that several machines use is
+/// replaced by each machine's own IP. Prometheus then reports those targets as down, instead of
+/// scraping its own loopback and attributing the metrics to every machine.
 fn groups(cell: &str, processes: Vec<Process>) -> Vec<TargetGroupView> {
     let mut users: BTreeMap<SocketAddr, u32> = BTreeMap::new();
     for process in &processes {

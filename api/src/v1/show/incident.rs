@@ -69,8 +69,8 @@ pub(super) fn evidence(fleet: &Fleet, incident: &Incident) -> Vec<EvidenceView> 
             says: connectivity.map(str::to_owned),
         }
     };
-    // A closed incident shows only the evidence for its final diagnosis. The other leases were read
-    // before or after that diagnosis.
+    // A closed incident shows only the lease readings that support its final diagnosis, and
+    // unreadable leases. The other readings were taken before or after that diagnosis.
     let is_relevant = |seen: &&Evidence| {
         let is_unreadable = matches!(seen.lease, LeaseStatus::Missing | LeaseStatus::Stale);
         incident.ended.is_none() || is_unreadable || seen.supports(incident.finding)
@@ -98,7 +98,7 @@ pub fn why_down(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String 
 }
 
 /// Explains why a VM has not failed over. A reason specific to the VM takes priority, because
-/// arming the cluster or releasing the brake would not help.
+/// enabling failover or resetting the HA circuit breaker would not help that VM.
 fn why_left(fleet: &Fleet, incident: &Incident, vm: &ContainerVm) -> String {
     if let Err(obstacle) = fleet.rescue(incident, vm) {
         return obstacle.to_string();

@@ -72,7 +72,8 @@ pub fn condition(fleet: &Fleet, host: &Host) -> (&'static str, Option<Timestamp>
         }
         (_, Some(found)) => (found.finding.name(), Some(found.found_at)),
         (HostState::Connected { since }, None) => ("connected", Some(*since)),
-        // The host became unresponsive before all replicas supported incidents.
+        // The host has no incident, because it became unresponsive before all replicas supported
+        // incidents.
         (HostState::Silent { since }, None) => (Finding::Suspect.name(), Some(*since)),
     }
 }

@@ -26,7 +26,8 @@ use berth_model::{
 use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Datastore parameter. The example datastore is safe to drain because no other example needs it.
+/// The datastore path parameter. The datastore in its OpenAPI example is safe to drain, because no
+/// other example uses that datastore.
 const NAME: Parameter =
     Parameter::path("datastore", bounds::NAME, "Name or id of a datastore.", "spare");
 
@@ -88,8 +89,8 @@ async fn begin(call: Call) -> Result<HttpResponse, Problem> {
         let detail = "to: must differ from the datastore that is being drained";
         return Err(Problem::new(ProblemKind::Contradiction, detail).at("to"));
     }
-    // Search before changing anything: if no host can search the datastore, the drain cannot report
-    // which objects stay.
+    // Search for unknown volumes before changing anything: if no host can search the datastore, the
+    // drain cannot report which objects stay.
     let unknown = unknown(api, fleet, datastore).await?;
     let set_maintenance =
         CommandBody::SetDatastoreMaintenance { datastore: from, maintenance: true };
@@ -226,8 +227,8 @@ fn left(
     }
 }
 
-/// For a volume with files on the datastore, returns its destination or the reason why it stays,
-/// according to its record.
+/// For a volume with files on the datastore, returns the destination of its move or the reason why
+/// the volume stays. Uses only the volume's record in the fleet.
 fn drain_state(
     fleet: &Fleet,
     volume: &Volume,

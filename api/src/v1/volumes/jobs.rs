@@ -170,8 +170,8 @@ async fn cancel(call: Call) -> Result<HttpResponse, Problem> {
             // datastore drain.
             call.caller.may(RequiredAccess::Cell(Access::Operator))?;
         }
-        // Cancel a cleanup as `SYSTEM`. The fleet does not let an endpoint cancel a cleanup, since
-        // such a cancellation was aimed at the preceding move.
+        // Cancel the cleanup after a move as `SYSTEM`. The fleet does not let an endpoint cancel a
+        // cleanup job, because it assumes that the endpoint meant to cancel the move.
         let by = if clears { EndpointId::SYSTEM } else { owner };
         let report = Box::new(JobReport { state: JobState::Cancelled, snapshots: None });
         let cancel_job = CommandBody::TellVolumeJob { id, since: job.since, report };

@@ -28,7 +28,8 @@ const PATTERN: &str = "^([A-Za-z0-9][A-Za-z0-9_.-]*/)?[A-Za-z0-9][A-Za-z0-9_.-]*
 const SUMMARY: &str = "Id, name, or `endpoint/name` where the name is not unique.";
 
 const NAME: Parameter = Parameter::path("volume", PATTERN, SUMMARY, "data");
-/// Volume parameter whose example no container mounts, so that the example `DELETE` succeeds.
+/// The volume path parameter, with an unused volume as its OpenAPI example so that the example
+/// `DELETE` succeeds.
 const SPARE: Parameter = Parameter::path("volume", PATTERN, SUMMARY, "spare");
 
 const ONE: ResponseSpec = ResponseSpec {
@@ -227,8 +228,8 @@ async fn patch(call: Call) -> Result<HttpResponse, Problem> {
             return Err(Problem::new(ProblemKind::Contradiction, detail));
         }
         (None, Some(labels)) => ("label volume", CommandBody::LabelVolume { id, labels }),
-        // The schema already rejects both cases. With both fields, one change could succeed and the
-        // other fail.
+        // The schema already requires exactly one of `size_bytes` and `labels`. With both fields,
+        // one change could succeed and the other fail.
         (Some(_), Some(_)) | (None, None) => {
             let detail = "specify exactly one of size_bytes and labels";
             return Err(Problem::new(ProblemKind::Contradiction, detail));

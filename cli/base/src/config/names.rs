@@ -85,8 +85,8 @@ fn find<'a>(root: &'a mut Value, key: &str) -> Option<&'a mut Value> {
     })
 }
 
-/// Resolves one address, or a table of addresses. With `one_is_enough`, skips unresolvable names as
-/// long as an entry remains.
+/// Resolves one address, or a table of addresses. With `one_is_enough`, drops unresolvable names
+/// from the table unless that leaves the table empty.
 fn replace(value: &mut Value, one_is_enough: bool) -> Result<(), String> {
     if let ValueKind::String(text) = &mut value.kind {
         *text = address(text)?.to_string();

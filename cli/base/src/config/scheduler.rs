@@ -24,7 +24,7 @@ pub struct SchedulerConfig {
     pub nodes: NodesSection,
     pub api: ListenerSection,
     pub docker: DockerSection,
-    /// Planning and placement requests.
+    /// Settings for the planner and for placement requests.
     #[serde(default)]
     pub planning: PlanningSection,
     #[serde(default)]
@@ -129,8 +129,8 @@ const fn silent_after_ms() -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct PlanningSection {
-    /// The number of threads that plan container VMs on the leader, 1 to 64. Every replica has the
-    /// same number for placement requests. More than 1 helps only with spare cores.
+    /// The number of threads that plan container VMs on the leader, 1 to 64. Every replica also
+    /// runs this many threads for placement requests. More than 1 helps only with idle cores.
     pub planners: usize,
     /// The maximum number of placement request items in progress on this replica. 1,024 to
     /// 1,048,576.
@@ -144,12 +144,13 @@ pub struct PlanningSection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuditSection {
-    /// Defaults to `audit` in the data directory.
+    /// The directory of the audit log. Defaults to `audit` in the data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<PathBuf>,
-    /// A file is rotated before it would exceed this size.
+    /// An audit log file is rotated before it would exceed this size.
     pub file_bytes: u64,
-    /// The number of files to keep, for changes and for denials each.
+    /// The number of audit log files to keep. The limit applies separately to the log of changes
+    /// and the log of denials.
     pub files: u32,
 }
 
@@ -189,7 +190,7 @@ impl PlanningSection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupSection {
-    /// Preferably on another machine's disk, and shared by all replicas.
+    /// The backup directory. Preferably on another machine's disk, and shared by all replicas.
     pub directory: PathBuf,
     /// The interval between backups, 1 to 43,200.
     #[serde(default = "every_minutes")]
@@ -197,7 +198,7 @@ pub struct BackupSection {
     /// The number of newest backups that are kept regardless of age. At least 1.
     #[serde(default = "keep")]
     pub keep: usize,
-    /// Backups younger than this are also kept.
+    /// Backups younger than this many days are kept in addition to the newest `keep` backups.
     #[serde(default = "keep_days")]
     pub keep_days: u64,
 }
@@ -240,7 +241,7 @@ impl BackupSection {
 #[serde(deny_unknown_fields)]
 pub struct DockerSection {
     pub listen: SocketAddr,
-    /// Has the same meaning as `api.tls`.
+    /// Whether the Docker listener serves TLS. Has the same rules as `api.tls`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<bool>,
     /// The name of the endpoint that this listener serves. It is created with the cell.

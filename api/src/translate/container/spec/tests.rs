@@ -202,8 +202,8 @@ fn docker_cli_create_bodies_merge_into_specs() {
 }
 
 proptest! {
-    /// Compares with a map model: a later entry wins, a bare name removes the variable, and names
-    /// stay unique.
+    /// Compares the environment merge with inserts into a `BTreeMap`: a later entry wins, a name
+    /// without `=` removes the variable, and names stay unique.
     #[test]
     fn environment_merge_matches_map_model(
         image in proptest::collection::vec("[A-C]=[a-z]", 0..3),
