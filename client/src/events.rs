@@ -120,8 +120,8 @@ impl Reader {
                 Err(error) if is_final(&error) => return Err(error),
                 Err(_) => {
                     self.messages = None;
-                    // Try another scheduler first, because the scheduler that accepted the request
-                    // may be faulty.
+                    // Reconnect to another scheduler first, because the scheduler that accepted the
+                    // last stream request may be faulty.
                     self.client.servers.rotate_left(1);
                     let pause = BACKOFF_MIN
                         .saturating_mul(1 << self.failed_attempts.min(6))
@@ -139,8 +139,8 @@ impl Reader {
             Some(messages) => messages,
             None => {
                 if self.query.after.is_none() {
-                    // Fix the starting revision first, so that a disconnect before the first
-                    // message leaves no gap.
+                    // Record the starting revision before connecting, so that a disconnect before
+                    // the first message leaves no gap.
                     self.query.after = Some(self.client.newest().await?);
                 }
                 let opened = self.client.stream(&self.query).await?;

@@ -73,7 +73,7 @@ pub struct Client {
     read_timeout: Duration,
 }
 
-/// The kind of a request, which determines when it may be retried on another scheduler.
+/// The kind of a request, which determines when the request may be retried on another scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum RequestKind {
     /// A `GET`. Also retried on the next scheduler if the response times out.

@@ -19,7 +19,8 @@ impl Client {
         self.object("/v1/overview").await
     }
 
-    /// The newest `limit` events, oldest first. `object` is the full id of an object.
+    /// Returns the newest `limit` events, oldest first. If `object` is set to an object's full id,
+    /// returns only that object's events.
     pub async fn newest_events(
         &self,
         object: Option<&str>,

@@ -1,4 +1,5 @@
-//! API calls for the cell's replicas. Each call may be repeated until the change is complete.
+//! API calls for the cell's replicas. Each call may be repeated until the requested change is
+//! complete.
 
 use crate::options::WriteOptions;
 use crate::view::{ReplicaRequest, ReplicasView};

@@ -12,7 +12,8 @@ use reqwest::Method;
 #[non_exhaustive]
 pub struct AuditQuery {
     pub endpoint: Option<String>,
-    /// A principal, or the name of its token.
+    /// Filters by principal (the authenticated sender of a request), or by the name of the
+    /// principal's token.
     pub principal: Option<String>,
     pub request_id: Option<String>,
     pub result: Option<String>,

@@ -158,7 +158,8 @@ async fn client_closes_idle_connection() {
             assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
         }
         stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
-        // Shorter than the 90 s for which reqwest keeps an idle connection by default.
+        // The timeout is shorter than the 90 s after which reqwest would close an idle connection
+        // by default.
         tokio::time::timeout(Duration::from_secs(60), stream.read_buf(&mut request)).await
     };
     let (deleted, read) = tokio::join!(client.delete_cluster("edge", &WriteOptions::NONE), serve);

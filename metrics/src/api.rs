@@ -173,7 +173,8 @@ impl ApiMetrics {
         self.seconds.with_label_values(&[api, method, route]).observe(seconds);
     }
 
-    /// Counts a volume job attempt. `outcome` is `done`, `failed` or `again`.
+    /// Counts a volume job attempt. `outcome` is `done`, `failed` or `again` (no result, will be
+    /// retried).
     pub fn volume_job(&self, work: &str, outcome: &str) {
         self.volume_jobs.with_label_values(&[work, outcome]).inc();
     }

@@ -4,8 +4,8 @@
 
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGauge, Opts, Registry};
 
-/// The values of the label `boot`: the VM was restored and warmed up in advance, was restored on
-/// demand, or was booted.
+/// Values of the `boot` label: `spare` (restored from a template and warmed up in advance),
+/// `restored` (restored on demand) or `cold` (booted).
 pub const BOOTS: [&str; 3] = ["spare", "restored", "cold"];
 /// Values of the `reason` label: why a VM was cold-booted.
 pub const REASONS: [&str; 6] = ["asked", "numa", "large", "off", "no-template", "failed"];

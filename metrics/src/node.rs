@@ -403,7 +403,8 @@ impl NodeMetrics {
         }
     }
 
-    /// Counts a refused assignment update. `reason` is `older` or `misfit`.
+    /// Counts a refused assignment update. `reason` is `older` (a later generation was already
+    /// applied) or `misfit` (the update does not fit the node's current assignment).
     pub fn assignment_refused(&self, reason: &str) {
         self.assignments_refused.with_label_values(&[reason]).inc();
     }

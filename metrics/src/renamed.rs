@@ -1,18 +1,19 @@
-//! Exports a released metric under a second name, with plain label values.
+//! Exports a metric of an earlier release under a second, current name, with clearer label values.
 //!
-//! Only the released metric is updated and the second name is derived from it, so the two cannot
+//! Only the original metric is updated and the second is derived from it, so the two cannot
 //! disagree.
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{Error, Registry};
 
-/// The current name of a metric with one label.
+/// The current name of a renamed metric that has one label.
 pub(crate) struct Renamed {
     pub name: &'static str,
     pub help: &'static str,
     pub label: &'static str,
-    /// Pairs of a released label value and its replacement. Other values are unchanged.
+    /// Pairs of a label value from an earlier release and its replacement. Other values are
+    /// unchanged.
     pub values: &'static [(&'static str, &'static str)],
 }
 

@@ -42,7 +42,7 @@ pub struct SchedulerMetrics {
     pub assignments_whole: IntCounter,
     pub reports: IntCounter,
     pub hosts_silenced: IntCounter,
-    /// Hosts that have not answered the roll call after a restore. Until they have, no VM is
+    /// Hosts that have not yet reported their VMs after a restore. Until they have, no VM is
     /// started, stopped or deleted.
     pub hosts_awaited: IntGauge,
     pub datastores: DatastoreMetrics,
@@ -69,7 +69,7 @@ const PLACEMENTS: [&str; 5] = ["datastore", "host", "displace", "nowhere", "reje
 /// Values of the `filter` label: the placement filters that can reject a host.
 const FILTERS: [&str; 7] =
     ["availability", "rules", "capacity", "datastores", "networks", "quota", "admission"];
-/// Values of the `step` label: the two choices of a placement.
+/// Values of the `step` label: whether a placement decision chooses the datastore or the host.
 const STEPS: [&str; 2] = ["datastore", "host"];
 /// Values of the `origin` label: the components that propose commands.
 const ORIGINS: [&str; 5] = ["client", "planner", "placer", "dispatcher", "bootstrap"];

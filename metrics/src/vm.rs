@@ -296,8 +296,8 @@ impl VmMetrics {
     }
 }
 
-/// Advances a counter to an externally measured total. A lower total means a new run, and resets
-/// the counter.
+/// Advances a counter to an externally measured total. A lower total means that the VM has
+/// restarted, and resets the counter.
 fn advance_counter(counters: &CounterVec, labels: &[&str], to: f64) {
     let counter = counters.with_label_values(labels);
     let by = to - counter.get();

@@ -7,8 +7,8 @@
 //! Guarantees: data with the wrong format, an unknown version or a bad checksum is rejected and
 //! never partly decoded.
 //!
-//! Does not: define any format. The owner of each format defines its id and keeps a frozen module
-//! per version.
+//! Does not: define any format. The owner of each format defines its id and keeps an unchanging
+//! module for each version.
 
 use std::ops::RangeInclusive;
 

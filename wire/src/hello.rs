@@ -6,8 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The first message that each side sends. This struct is frozen: every release must be able to
-/// decode it.
+/// The first message that each side of a link sends. The layout must never change, because every
+/// release must be able to decode it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     pub protocol_min: u16,

@@ -7,7 +7,7 @@
 /// A plausible bug, injected at the place where it would occur.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// Raft votes and acknowledgements are sent before the state that they promise is synced to
+    /// Raft votes and acknowledgements are sent before the state that they depend on is synced to
     /// disk.
     PromiseBeforeSync,
     /// A command receives the result of a different entry that was committed at its log index.
@@ -49,7 +49,7 @@ pub enum Bug {
     /// The leader timestamps entries with its own wall clock, without checking it against the other
     /// replicas' clocks.
     ClockBelieved,
-    /// A refused request is not retried when a host has free capacity.
+    /// A refused placement request is not retried when a host gains free capacity.
     HopeForgotten,
     /// A replica that lost its disk votes as if it had never voted or acknowledged entries.
     PromiseForgotten,
@@ -61,18 +61,20 @@ pub enum Bug {
     LeasesForgotten,
     /// A container VM that fails over is offered only hosts of its own cluster.
     FailoverStaysHome,
-    /// The planner treats a failover's preferred cluster as a pin, which changes what `spread` counts.
+    /// The planner treats a failover's preferred cluster as a hard constraint, which changes the VM
+    /// counts that `spread` rules compare.
     HomeClusterPinned,
-    /// `what-if` restarts container VMs that have `berth.ha=off`.
+    /// The `what-if` simulation restarts container VMs that have `berth.ha=off`.
     WhatIfIgnoresPolicy,
     /// A container VM is pinned to the host of its reservation.
     ReservationPins,
-    /// A violated rule blocks every move.
+    /// A violated placement rule blocks every VM move, including moves that leave the violation no
+    /// worse.
     ViolationBlocksMoves,
 }
 
 impl Bug {
-    /// The bugs that the simulation of the scheduler group must find.
+    /// The injected bugs that the simulation of the schedulers' Raft group must detect.
     pub const ALL: [Bug; 25] = [
         Bug::PromiseBeforeSync,
         Bug::AnswerOfAnother,

@@ -63,8 +63,8 @@ impl Presence {
     }
 }
 
-/// Runs `work` on behalf of a peer. Cancels it and returns `None` if `gone` resolves after the
-/// grace period.
+/// Runs `work` on behalf of a peer. Cancels `work` and returns `None` once the grace period has
+/// passed and `gone`, which signals the peer's disconnect, has resolved.
 pub async fn unless_gone<T>(
     work: impl Future<Output = T>,
     gone: impl Future<Output = ()>,

@@ -186,8 +186,8 @@ impl Tls {
         &self.inner.material.authorities_pem
     }
 
-    /// Identifies the CA that a joining peer trusts first. During a rotation it is the older CA, to
-    /// which both old and new certificates chain.
+    /// Returns the digest of the CA certificate that a joining machine trusts initially. During a
+    /// rotation this is the older CA, to which both old and new certificates chain.
     pub fn pin(&self) -> Pin {
         self.inner.material.pin
     }
@@ -198,8 +198,9 @@ impl Tls {
         self.inner.server_any.clone()
     }
 
-    /// For HTTP servers whose clients may present other credentials after connecting. A client that
-    /// presents a certificate must have a role in `allow`, or the handshake fails.
+    /// Returns a configuration for HTTP servers where a client certificate is optional, because
+    /// clients may present other credentials after connecting. A client that presents a certificate
+    /// must have a role in `allow`, or the handshake fails.
     pub fn server_config_asking(
         &self,
         allow: &[Role],

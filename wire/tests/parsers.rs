@@ -223,8 +223,8 @@ mod certificates {
         });
     }
 
-    /// Signs a joining machine's request, and asserts that the certificate has the caller's
-    /// identity regardless of the request's content.
+    /// Signs a joining machine's certificate request, and asserts that the certificate has the
+    /// identity passed to the CA, regardless of the request's content.
     fn sign(authority: &Authority, request: &str) -> Result<(), PkiError> {
         let pem = authority.sign(&identity(), &["localhost"], request)?;
         let issued = CertificateDer::from_pem_slice(pem.as_bytes()).expect("one certificate");

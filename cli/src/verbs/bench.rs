@@ -39,13 +39,14 @@ pub enum Case {
     Pack(PackArguments),
     /// Measure placement with real replicas, fsync and simulated nodes.
     Place(PlaceArguments),
-    /// Measure a full cell's size and its recovery from a killed leader.
+    /// Measure the state size of a full cell, and its recovery after the leader is killed.
     Restart(RestartArguments),
     /// Compare API writes with the same writes to etcd.
     Etcd(EtcdArguments),
-    /// Compare a tenant's latencies among many endpoints and clusters with those in a cell of its own.
+    /// Compare a tenant's latencies in a large shared cell and in a dedicated cell.
     ///
-    /// Measures `docker ps` and placements. Fails if a median is more than 1.5 times as long.
+    /// Measures `docker ps` and placements. Fails if a median latency is more than 1.5 times as
+    /// long in the shared cell.
     Tenants(tenants::Arguments),
     /// Measure disks, volumes and snapshots of a running cell.
     ///
@@ -135,7 +136,7 @@ pub struct PlanArguments {
     size: Size,
     #[command(flatten)]
     policy: Policy,
-    /// Also measure up to this many planner threads on one snapshot.
+    /// Also benchmark up to this many planner threads that share one snapshot of the cell.
     #[arg(long, value_name = "P", default_value_t = 1, value_parser = value_parser!(u32).range(1..=64))]
     planners: u32,
     /// Host size for the Azure trace replay.
@@ -188,7 +189,8 @@ pub struct PlaceArguments {
     /// Placements per request in the batch cases.
     #[arg(long, value_name = "B", default_value_t = 1000, value_parser = AT_LEAST_ONE())]
     batch: u32,
-    /// Number of concurrent single-placement requests, and of creates and starts (at most 1000).
+    /// Number of concurrent single-placement requests. Also the number of concurrent container VM
+    /// creates and starts, which is capped at 1000.
     #[arg(long, value_name = "K", default_value_t = 1000, value_parser = AT_LEAST_ONE())]
     in_flight: u32,
     /// Placement threads per replica.
@@ -222,10 +224,10 @@ pub struct EtcdArguments {
     /// Path of the etcd binary. `cargo xtask bench-etcd` downloads one and passes it.
     #[arg(long, value_name = "FILE")]
     program: PathBuf,
-    /// Number of writes to each system in the larger cases.
+    /// Number of writes to berth, and to etcd, in the larger benchmark cases.
     #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = value_parser!(u32).range(64..=1_000_000))]
     writes: u32,
-    /// Directory for the logs of both systems, which must be on a disk [default: the temporary
+    /// Directory for the logs of berth and etcd, which must be on a disk [default: the temporary
     /// directory].
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,

@@ -15,8 +15,8 @@ use berth_client::{Client, WriteOptions};
 pub struct Arguments {
     /// Name or ID of the datastore.
     datastore: String,
-    /// Name or ID of the target datastore [default: for each volume, the datastore of the same
-    /// class with the most free space that all its hosts reach].
+    /// Name or ID of the target datastore [default: for each volume, the datastore with the most
+    /// free space that has the same class and is reachable from all the volume's hosts].
     #[arg(long, value_name = "DATASTORE")]
     to: Option<String>,
     #[command(flatten)]

@@ -80,7 +80,7 @@ pub struct NetworkArguments {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum TrustName {
-    /// Allow no connections.
+    /// Allow no connections to or from container VMs on this network.
     Closed,
     /// Allow only outbound connections to the outside.
     Outbound,
@@ -88,7 +88,7 @@ enum TrustName {
     Peers,
     /// Allow all outbound connections; allow inbound only to published ports.
     Published,
-    /// Allow all connections.
+    /// Allow all connections to and from container VMs on this network.
     Open,
 }
 
@@ -106,10 +106,12 @@ impl From<TrustName> for Trust {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum KeptAddressesName {
-    /// Keep auto-assigned addresses. A static --ip goes to the first container that starts with it.
+    /// Keep auto-assigned addresses reserved while a container VM is stopped. A static --ip goes to
+    /// the first container that starts with it.
     #[value(alias = "drawn")]
     Auto,
-    /// Also keep the addresses set with --ip and --mac-address.
+    /// Also keep addresses set with --ip and --mac-address reserved while a container VM is
+    /// stopped.
     All,
 }
 

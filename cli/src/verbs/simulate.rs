@@ -25,7 +25,7 @@ pub enum Case {
     Cell(CellArguments),
     /// Run high availability scenarios.
     ///
-    /// Compares each result with the expected outcome, or with that of another system. Prints one
+    /// Compares each result with the expected outcome, or with another system's outcome. Prints one
     /// JSON line per scenario.
     Ha(HaArguments),
     /// Run a large cell of simulated hosts in real time, to try the console.

@@ -71,7 +71,8 @@ impl AvailabilityMetrics {
         self.hosts_by_diagnosis.with_label_values(&[finding]).set(saturating_i64(count));
     }
 
-    /// Counts a recorded incident step. `step` is the name of its command.
+    /// Counts a recorded step of an HA incident. `step` is the command's name, such as
+    /// `fence_host`.
     pub fn step_taken(&self, step: &str) {
         self.steps.with_label_values(&[step]).inc();
     }

@@ -3,7 +3,8 @@
 use super::{PLACEMENT_OUTCOMES, PLACEMENT_REQUESTS};
 use prometheus::{Histogram, IntCounter, IntGauge};
 
-/// The handles of one placement worker. They are resolved once, so no item needs a label lookup.
+/// The metric handles of one placement worker. They are resolved once, so that counting a placement
+/// needs no label lookup.
 #[derive(Debug)]
 pub struct PlacerMetrics {
     pub(super) decisions: IntCounter,

@@ -1,4 +1,5 @@
-//! Loopback and link-local addresses, to which tenants must not direct the host.
+//! Detects loopback and link-local addresses, which tenants must not be able to make the host
+//! connect to.
 
 use std::net::IpAddr;
 

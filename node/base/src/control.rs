@@ -1,5 +1,5 @@
-//! Connections between the three processes of a host: framed messages over a Unix socket, after a
-//! Hello handshake.
+//! Connections between a host's node, keeper and switch processes: framed messages over a Unix
+//! socket, after a Hello handshake.
 //!
 //! Guarantees:
 //! - Only processes of the same user, or of root, are accepted.

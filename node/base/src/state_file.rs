@@ -1,5 +1,6 @@
-//! Small state files that a session saves for the node's next start. They store the highest applied
-//! generation, which protects against a stale leader, and the cell's scheduler addresses.
+//! Small state files that the node's session with the leader saves for the node's next start. They
+//! store the highest applied assignment generation, which protects against a stale leader, and the
+//! cell's scheduler addresses.
 //!
 //! Files are replaced atomically, in the background, shortly after a change. The delay is safe:
 //! after a power loss, no VM is running that an old assignment could duplicate.
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 
 const VERSION: u16 = 1;
 
-/// One state file of the session.
+/// A file that persists one piece of the node's session state across restarts.
 pub struct StateFile<T> {
     name: &'static str,
     format: Format,
@@ -53,7 +54,8 @@ impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> StateFile<
         fs::rename(&draft, state_directory.join(self.name))
     }
 
-    /// Stores each published value in the background until the returned sender is dropped.
+    /// Writes each value sent on the returned channel to the file, in the background, until the
+    /// sender is dropped.
     pub fn keep(self, state_directory: PathBuf) -> watch::Sender<Option<T>> {
         let (publisher, mut contents) = watch::channel(None);
         actix_rt::spawn(async move {

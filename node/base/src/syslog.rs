@@ -39,8 +39,8 @@ impl SyslogOptions {
         self.servers.contains(&url(server))
     }
 
-    /// Rejects an unlisted server whose address is literally local or link-local. Other host names
-    /// are checked when they are resolved for a connection.
+    /// Rejects a server that is not in `servers` if its address is local or link-local without DNS
+    /// resolution. Other host names are checked when they are resolved for a connection.
     pub fn check(&self, server: &SyslogServer) -> Result<(), NearServer> {
         let is_local = match server {
             SyslogServer::Unix(_) => true,

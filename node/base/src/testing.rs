@@ -10,8 +10,8 @@ use tokio::net::TcpSocket;
 /// The environment variable that marks a test process in its own network namespace.
 const OWN_NETNS_VARIABLE: &str = "BERTH_TEST_ALONE";
 
-/// Returns `true` if the test is in its own network namespace. Otherwise runs the test in a new one
-/// and returns `false`. `module` is the test's `module_path!()`.
+/// Returns `true` if the test is in its own network namespace. Otherwise reruns the test in a new
+/// namespace and returns `false`. `module` is the test's `module_path!()`.
 ///
 /// # Panics
 /// If the test fails in the new namespace.

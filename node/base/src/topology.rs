@@ -106,7 +106,8 @@ fn read(path: &Path) -> io::Result<Option<String>> {
 }
 
 fn numbers(list: &str) -> io::Result<Vec<usize>> {
-    // The limit exceeds what any kernel supports, and bounds the allocation for one line.
+    // The limit exceeds any kernel's CPU and NUMA node numbers, and bounds the memory that parsing
+    // one list allocates.
     numbers_below(list, 1 << 16)
 }
 

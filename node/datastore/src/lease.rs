@@ -25,7 +25,7 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// The maximum number of applied fences in a lease.
+/// Maximum number of applied fences that a lease record lists.
 pub const APPLIED_FENCES_MAX: usize = 24;
 
 const FORMAT: Format = Format(0x4e02);
@@ -47,8 +47,8 @@ pub struct LeaseRecord {
     pub lease_ms: Millis,
     /// The host's own view of its connectivity.
     pub standing: HostConnectivity,
-    /// The fences that the keeper has fully applied, so that none of their runs remains. Newest
-    /// first.
+    /// The fences that the keeper has fully applied, meaning that all the fenced runs have stopped.
+    /// Newest first.
     pub obeyed: Vec<FenceNumber>,
 }
 

@@ -61,7 +61,7 @@ pub struct DatastoreOptions {
     pub labels: BTreeMap<String, String>,
 }
 
-/// A datastore whose marker this host has read.
+/// A datastore whose identity marker file this host has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datastore {
     pub id: DatastoreId,
@@ -154,7 +154,7 @@ impl DatastoreError {
 }
 
 impl Datastore {
-    /// Opens the directory as a datastore, creating its marker and subdirectories if they are
+    /// Opens the directory as a datastore, creating its marker file and subdirectories if they are
     /// missing.
     pub fn register(options: &DatastoreOptions) -> Result<Datastore, DatastoreError> {
         let (name, path) = (options.name.clone(), options.path.clone());
@@ -210,7 +210,8 @@ impl Datastore {
                 let (name, path) = (options.name, options.path);
                 return Err(DatastoreError::OtherName { name, path, found: marker.id.to_string() });
             }
-            // A directory without the marker is the empty mount point of an unmounted datastore.
+            // A directory without the marker file is the empty mount point of an unmounted
+            // datastore.
             None => {
                 return Err(DatastoreError::Missing { name: options.name, path: options.path });
             }

@@ -41,8 +41,8 @@ fn parse(options: &DatastoreOptions, marker: &[u8]) -> Result<Marker, DatastoreE
     Ok(marker)
 }
 
-/// Creates the marker, or returns the marker of a host that won the race. Hard-linking a complete
-/// file into place is atomic and fails if the marker exists, even on NFS.
+/// Creates the datastore's marker file, or returns the marker that another host created first.
+/// Hard-linking a complete file into place is atomic and fails if the marker exists, even on NFS.
 pub(super) fn create_marker(options: &DatastoreOptions) -> Result<Marker, DatastoreError> {
     let ours = Marker {
         format: FORMAT,

@@ -12,8 +12,8 @@ use std::fs;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 
-/// Like [`Datastore::register`], but fails if the directory has no marker and its last recorded
-/// mount is absent.
+/// Like [`Datastore::register`], but fails if the directory has no marker file and the file system
+/// that last held the datastore is not mounted.
 pub(super) fn register(
     options: &DatastoreOptions,
     records: &Path,

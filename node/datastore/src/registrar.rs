@@ -20,7 +20,8 @@ use tokio::time::Instant;
 
 /// A probe that takes at least this long counts as slow.
 const SLOW: Duration = Duration::from_secs(5);
-/// Number of consecutive surveys needed to change a datastore's status to slow, or back to normal.
+/// Number of consecutive probe rounds needed to change a datastore's status to slow, or back to
+/// normal.
 const SURVEYS_TO_SWITCH: u32 = 3;
 /// A datastore whose probe has been pending for this long counts as unreachable.
 const GONE: Duration = Duration::from_secs(60);
@@ -83,7 +84,7 @@ impl Registrar {
         (Registrar { datastores, publisher }, reader)
     }
 
-    /// Probes every datastore once. Blocks briefly, or for some seconds in the first survey after a
+    /// Probes every datastore once. Blocks briefly, or for some seconds in the first call after a
     /// datastore hangs.
     pub fn survey(&mut self) -> DatastoreSurvey {
         self.survey_with(|_| false)
@@ -196,7 +197,7 @@ impl WatchedDatastore {
                 self.pending = Some(pending);
                 took
             }
-            // The probe thread could not be spawned. The next survey tries again.
+            // The probe thread could not be spawned. The next probe round tries again.
             Err(RecvTimeoutError::Disconnected) => pending.since.elapsed(),
         };
         self.classify(took);
@@ -210,7 +211,7 @@ impl WatchedDatastore {
             (self.options.clone(), self.records_directory.clone(), Instant::now());
         let run_probe = move || {
             let outcome = register_and_probe(registered, &options, records_directory.as_deref());
-            // The receiver is dropped only when the node shuts down.
+            // Ignore a send error: the receiver is dropped only when the node shuts down.
             let _ = sender.send((since.elapsed(), outcome));
         };
         if let Err(error) = std::thread::Builder::new().name("datastore".into()).spawn(run_probe) {
@@ -277,11 +278,11 @@ fn register_and_probe(
     Ok((datastore, facts))
 }
 
-/// Tracks whether recent surveys found a datastore slow.
+/// Tracks whether recent probes found a datastore slow.
 #[derive(Default)]
 struct SlownessTracker {
     slow: bool,
-    /// Number of consecutive surveys that contradicted `slow`.
+    /// Number of consecutive probe rounds whose result disagreed with the current value of `slow`.
     contrary_surveys: u32,
 }
 

@@ -17,7 +17,8 @@ use std::path::Path;
 /// Chunk size in bytes for dirty tracking and for reading disk exports.
 pub const PIECE: u64 = 4 << 20;
 
-/// The QMP command named in the refusal when a mirror copy is incomplete.
+/// The QMP command that starts a mirror job. The error for an incomplete mirror copy also names
+/// this command.
 pub const MIRROR: &str = "blockdev-mirror";
 
 /// A volume's disk that is open in a process: the VM that mounts it, or a storage daemon. No other

@@ -71,7 +71,8 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// Returns the local syslog servers that containers may log to.
     fn syslog(&self) -> &SyslogOptions;
 
-    /// Returns whether this host enforces shares (`Demand::shares`) between container VMs.
+    /// Returns whether this host enforces relative resource weights (`Demand::shares`) between
+    /// container VMs.
     fn weighs(&self) -> bool;
 
     /// Creates the container VM's delta disk and the disks of new volumes, if they do not exist
@@ -82,7 +83,8 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// responds.
     async fn boot_slot(&self) -> BootSlot;
 
-    /// Announces a start, and waits for a bounded time until the plan's template exists.
+    /// Marks a VM start as in progress, and waits for a bounded time until the template for the
+    /// plan's VM exists.
     async fn begin_start(&self, _plan: &LaunchPlan) -> StartGuard {
         StartGuard::default()
     }
@@ -115,12 +117,12 @@ pub trait Hypervisor: Send + Sync + 'static {
         name: &str,
     ) -> Result<Option<Arc<dyn RunningVm>>, LaunchError>;
 
-    /// Changes the shares of the plan's VM, if it is running. The new shares persist across node
-    /// restarts.
+    /// Changes the CPU and memory weights of the plan's VM, if it is running. The new weights
+    /// persist across node restarts.
     async fn weigh(&self, plan: &LaunchPlan, shares: berth_model::Shares);
 
-    /// Hints that VMs of this kind may be launched soon, so that the hypervisor can prepare for
-    /// them in the background.
+    /// Hints that VMs with the configuration `kind` may be launched soon, so that the hypervisor
+    /// can prepare for them in the background.
     fn expect_kind(&self, kind: &berth_model::availability::witness::MachineKind);
 
     /// Releases the unused resources that were prepared in advance, such as spare VMs. Called when
@@ -144,7 +146,8 @@ pub struct GuestCpu {
 #[derive(Debug, Default)]
 pub struct BootSlot(pub Option<tokio::sync::OwnedSemaphorePermit>);
 
-/// Counts a start as in progress until it is dropped. The warm pool is not refilled during a burst.
+/// A guard that counts a VM start as in progress until the guard is dropped. The warm pool is not
+/// refilled during a burst of starts.
 #[derive(Clone, Debug, Default)]
 pub struct StartGuard(Arc<()>);
 
@@ -224,7 +227,7 @@ async fn until_ended(mut ended: tokio::sync::watch::Receiver<Option<ProcessEnd>>
         ended.wait_for(Option::is_some).await.ok().map(|process_end| process_end.clone());
     match process_end {
         Some(process_end) => process_end.unwrap_or_default(),
-        // The runtime is shutting down and will drop the caller too.
+        // The sender is gone because the runtime is shutting down, which will drop the caller too.
         None => std::future::pending().await,
     }
 }

@@ -34,8 +34,8 @@ pub struct LaunchPlan {
     pub network: NetworkMode,
     /// Kernel ids of the NUMA nodes to which the VM is bound, in equal parts.
     pub numa: Vec<u16>,
-    /// The container's spec. Its demand sets the VM's shares, and the simulated hypervisor derives
-    /// the VM's behaviour from it.
+    /// The container's spec. `spec.demand` sets the VM's CPU and memory weights, and the simulated
+    /// hypervisor derives the VM's behaviour from the spec.
     pub spec: Arc<ContainerSpec>,
     pub volumes: Vec<VolumeDisk>,
 }
@@ -43,7 +43,7 @@ pub struct LaunchPlan {
 /// A volume's disk, for one run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeDisk {
-    /// The volume, as described in the start order.
+    /// The volume, as described in the scheduler's order to start the VM.
     pub volume: Volume,
     pub directory: PathBuf,
     /// Whether the VM opens the disk for writing. Otherwise it opens the disk read-only, shared

@@ -32,7 +32,8 @@ const HELLO_REPLY: usize = 29;
 pub(super) struct Hello {
     /// Random value, new for each connection.
     pub nonce: u64,
-    /// Identifies the host endpoint: the first nonce that it used.
+    /// Identifies the host endpoint across reconnects. Equals the nonce of the endpoint's first
+    /// Hello.
     pub incarnation: u64,
     /// Next sequence number that the host expects. Meaningless in the host's first Hello.
     pub expected: u64,
@@ -45,8 +46,8 @@ pub(super) struct Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HelloReply {
     pub nonce: u64,
-    /// Whether this host incarnation is new to the guest, which has therefore reset its receive
-    /// sequence.
+    /// Whether the host endpoint is new to the guest, which has therefore reset its receive
+    /// sequence number.
     pub fresh: bool,
     /// Next sequence number that the guest expects.
     pub expected: u64,

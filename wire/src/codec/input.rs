@@ -3,8 +3,7 @@
 //! bincode's own deserializer allocates a string before checking that the input is long enough. The
 //! only guard is a limit given as a type parameter, so a limit that scales with the input size
 //! would instantiate every message's decoder once per size class. This deserializer first borrows
-//! strings from the input, which needs no limit. The test `agrees_with_bincode` checks that both
-//! decode alike.
+//! strings from the input, which needs no limit. A property test checks that both decode alike.
 
 use bincode::error::{AllowedEnumVariants, DecodeError};
 use bincode::{BorrowDecode, config};

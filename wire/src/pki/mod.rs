@@ -254,8 +254,8 @@ pub fn request() -> Result<(String, String), PkiError> {
     Ok((request.pem()?, key.serialize_pem()))
 }
 
-/// Creates `dir` if necessary and checks that it is writable. Call this before spending a join
-/// token on a certificate to be stored there.
+/// Creates `dir` if necessary and checks that it is writable. Call this before using a join token
+/// to obtain a certificate that will be stored in `dir`.
 pub fn prepare(dir: &Path) -> Result<(), PkiError> {
     files::create_folder(dir)?;
     let probe_file = dir.join("trial");

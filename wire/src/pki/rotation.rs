@@ -26,8 +26,8 @@ use std::path::Path;
 pub fn begin(dir: &Path) -> Result<Authority, PkiError> {
     let old = Authority::load(dir)?;
     let known = certificates(&old.trusted_pem);
-    // Refuse only if the newest CA has its key. A newer CA without a key was left by an interrupted
-    // rotation, and is replaced.
+    // Refuse to start another rotation only if the newest CA has its key. A newer CA without a key
+    // was left by an interrupted rotation, and is replaced.
     if known.len() > 1 && known.last() == Some(&old.own_pem.as_str()) {
         return Err(PkiError::Rotating(dir.to_owned()));
     }
@@ -119,7 +119,7 @@ mod tests {
 
         let new = begin(dir.path()).unwrap();
         assert!(can_connect(&node, &scheduler).await);
-        // A new certificate, before any peer knows the new CA.
+        // The scheduler gets a certificate from the new CA before any peer trusts that CA.
         scheduler.certify(&new);
         assert!(can_connect(&node, &scheduler).await);
         scheduler.trust(&new);

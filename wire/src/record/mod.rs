@@ -128,8 +128,8 @@ pub struct RecordReader {
     /// Sequence number of the next record. `None` until the first record if the reader started
     /// mid-log.
     expected_sequence: Option<u64>,
-    /// Corruption at `buffer[start]` that more input may still reveal to be a torn and repeated
-    /// write.
+    /// Corruption at `buffer[start]` that is not reported yet, because more input may show that it
+    /// is only a torn write that was then repeated.
     suspected_damage: Option<Damage>,
     failed: Option<RecordError>,
 }
@@ -200,8 +200,8 @@ impl RecordReader {
         if let Some(damage) = self.suspected_damage {
             return Err(RecordError { offset: self.offset, damage });
         }
-        // A torn header may have a length that exceeds the remaining input, so look for the
-        // repeated record after it.
+        // A torn header may claim a length that exceeds the remaining input, so look for a
+        // rewritten copy of the record after that header.
         let repaired =
             self.expected_sequence.map(|expected| repair(&self.buffer[self.start..], expected));
         if let Some(Repaired::Behind(repeated)) = repaired {

@@ -23,8 +23,8 @@ use super::{HEADER, MAGIC, PAYLOAD_MAX, RecordHeader};
 pub const REPEATED_MAX: usize = 64 << 10;
 /// Number of buffered bytes after which a repair fails instead of waiting for more input.
 const WINDOW: usize = REPEATED_MAX + 2 * (HEADER + PAYLOAD_MAX);
-/// Budget of bytes to checksum per repair attempt. A hostile guest can create any number of false
-/// candidates.
+/// Maximum number of bytes to checksum per repair attempt. A hostile guest can write any number of
+/// fake record headers.
 const CHECKSUM_BUDGET: usize = 8 << 20;
 
 /// The result of a repair attempt.
@@ -65,8 +65,8 @@ fn find_after_duplicate(bytes: &[u8], expected: u64, budget: &mut usize) -> Opti
         else {
             continue;
         };
-        // Skip an incomplete candidate: either more input will complete it, or it is torn too and
-        // another copy follows.
+        // Skip an incomplete candidate record: either more input will complete it, or it is also
+        // torn and another copy follows.
         let Some(payload) = rest.get(HEADER..header.total_length()) else { continue };
         spend(budget, header.total_length())?;
         if header.matches_checksum(&[payload]) {
@@ -84,8 +84,9 @@ fn find_around_duplicate(bytes: &[u8], expected: u64, budget: &mut usize) -> Opt
         let next = bytes.get(record_length + repeated..).and_then(RecordHeader::of);
         next.is_some_and(|next| next.sequence == expected.wrapping_add(1))
     })?;
-    // The tear is within a run of bytes that equal the bytes `repeated` positions later. Removing
-    // the duplicate anywhere in such a run gives the same payload, so try each run once.
+    // The write was torn somewhere in a stretch of bytes that equal the bytes `repeated` positions
+    // later. Removing the duplicate anywhere in such a stretch gives the same payload, so try each
+    // stretch once.
     let (mut run, mut tried) = (0, false);
     for at in HEADER..=record_length {
         if bytes[at - 1] != bytes[at - 1 + repeated] {

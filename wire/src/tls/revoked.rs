@@ -15,7 +15,7 @@ use tokio::sync::watch;
 pub type Revoked = BTreeMap<String, u64>;
 
 pub(super) fn is_revoked(revoked: &Revoked, peer: &Peer) -> bool {
-    // Most cells have no revocations, so skip formatting the key.
+    // Most cells have no revocations, so check for that before formatting the map key.
     !revoked.is_empty()
         && revoked
             .get(&format!("{}/{}", peer.identity.role, peer.identity.id))

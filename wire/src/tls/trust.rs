@@ -30,7 +30,8 @@ impl Trust {
         Self::from_certificates(read_certificates(ca)?, ca)
     }
 
-    /// Trusts only the certificates in `pem` that match the pin, because `pem` is untrusted.
+    /// Trusts only the certificates in `pem` whose digest equals `pin`, because `pem` is untrusted
+    /// input.
     pub fn pinned(pem: &[u8], pin: Pin) -> Result<Self, TlsError> {
         let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let mut all = all.map_err(|_| TlsError::OtherAuthority)?;
@@ -41,7 +42,8 @@ impl Trust {
         Self::from_certificates(all, Path::new("the pinned authority"))
     }
 
-    /// Accepts any server. Only for the one request whose response is checked against a pin.
+    /// Accepts any server without authentication. Only for fetching the CA certificates, which the
+    /// caller then checks against a pinned digest.
     pub fn accept_any_server() -> Result<Self, rustls::Error> {
         let provider = Arc::new(ring::default_provider());
         let verifier = Arc::new(ServerVerifier::new(&provider, AnyCertificate));

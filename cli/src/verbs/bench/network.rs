@@ -12,8 +12,8 @@ pub struct Arguments {
     /// Docker Engine to compare with, which must have the same image.
     #[arg(long, value_name = "HOST")]
     engine: Option<String>,
-    /// Named pair of hosts to measure within and between, such as `switch=h1,h2`. Repeat it to
-    /// compare hosts with different `network_driver` settings.
+    /// Named pair of hosts, such as `switch=h1,h2`. Traffic is measured within a host and between
+    /// the two. Repeat the flag to compare hosts with different `network_driver` settings.
     #[arg(long = "pair", value_name = "PAIR", value_parser = pair, default_value = "hosts=h1,h2")]
     pairs: Vec<Pair>,
     /// Address at which the local `qperf` connects to published ports.

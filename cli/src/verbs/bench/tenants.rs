@@ -23,7 +23,7 @@ pub struct Arguments {
     /// Number of running containers of each other tenant.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(0..=100))]
     other_containers: u32,
-    /// Number of measured requests of each kind to each cell.
+    /// Number of timed requests of each type (`docker ps`, placement) sent to each cell.
     #[arg(long, value_name = "N", default_value_t = 2000, value_parser = value_parser!(u32).range(1..=100_000))]
     requests: u32,
     /// Directory for the Raft logs, which must be on a disk [default: the temporary directory].

@@ -32,7 +32,7 @@ pub enum Verb {
     },
     /// Remove a replica.
     ///
-    /// Its number cannot be reused.
+    /// The replica's number cannot be reused.
     Remove {
         /// Number of the replica to remove.
         replica: u64,
@@ -67,7 +67,7 @@ pub struct NewReplica {
     /// Number of the new replica, as in its configuration and certificate.
     #[arg(value_name = "NEW")]
     id: u64,
-    /// HOST:PORT at which other replicas reach its raft.listen.
+    /// HOST:PORT at which other replicas reach the new replica's `raft.listen` socket.
     #[arg(value_parser = berth_cli_base::config::names::address)]
     address: SocketAddr,
 }

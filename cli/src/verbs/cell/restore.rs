@@ -24,11 +24,11 @@ pub struct RestoreArguments {
     /// The `data` directory of the first scheduler, which must be empty.
     #[arg(long, value_name = "DIRECTORY")]
     data: PathBuf,
-    /// Replica number of that scheduler.
+    /// Replica number of the restored scheduler.
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     replica: u64,
-    /// Address at which other schedulers will reach it: its `raft.listen`, or an address that
-    /// forwards to it.
+    /// Address at which other schedulers will reach the restored scheduler: its `raft.listen`, or
+    /// an address that forwards there.
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = berth_cli_base::config::names::address)]
     address: SocketAddr,
 }

@@ -15,7 +15,7 @@ use berth_model::availability::{BalancingGoal, BalancingMode, IsolationResponse,
     berth ha show default\n  \
     berth ha set default --lease-seconds 20 --balancing automatic")]
 pub enum Verb {
-    /// Show the policy and the state of the brake.
+    /// Show the HA policy and the state of the brake (the failover circuit breaker).
     Show(Cluster),
     /// Change the given settings and keep the others.
     ///
@@ -47,16 +47,16 @@ pub struct Set {
     /// Duration of a host's datastore lease in seconds, 5 to 600 (default 10).
     #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>)]
     lease_seconds: Option<u32>,
-    /// Seconds before at-least-one VMs fail over when their host is unresponsive and its leases are
-    /// unreadable. At least --lease-seconds (default 60).
+    /// Seconds before VMs with the `at-least-one` HA guarantee fail over from an unresponsive host
+    /// whose leases are unreadable. Must be at least --lease-seconds (default 60).
     #[arg(long, value_name = "SECONDS", value_parser = berth_cli_base::units::parse_seconds::<u32>)]
     unheard_seconds: Option<u32>,
     /// Action for container VMs on an isolated host: leave, shut-down or power-off (default
     /// shut-down).
     #[arg(long, value_name = "RESPONSE", value_parser = parse_word::<IsolationResponse>)]
     isolation: Option<IsolationResponse>,
-    /// Up to 8 addresses, or `none`. A host that gets a TCP response from one of them is not
-    /// isolated (default none).
+    /// Up to 8 addresses to probe, or `none`. A host that gets a TCP response from any of them does
+    /// not consider itself isolated (default none).
     #[arg(long, value_name = "ADDRESS:PORT,...", value_parser = parse_addresses)]
     isolation_addresses: Option<Addresses>,
     /// Concurrent failover restarts per surviving host, 1 to 256 (default 8).

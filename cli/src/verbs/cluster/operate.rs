@@ -79,9 +79,9 @@ pub enum HostVerb {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Stop waiting for a lost host after a restore.
+    /// Stop waiting for a lost host to report its VMs after a restore.
     ///
-    /// `berth get cell` lists the hosts that the roll call is waiting for.
+    /// `berth get cell` lists the hosts that have not reported yet.
     GiveUp {
         /// Name or ID of the host.
         host: String,
@@ -120,21 +120,22 @@ berth cluster drain east --to-cluster west --move-pinned")]
     },
     /// Choose the other clusters to which a cluster's container VMs may fail over.
     ///
-    /// A container VM always stays in its cluster if that has room. By default, it may fail over to any
-    /// cluster of its endpoint that can reach its disks and image.
+    /// A container VM always stays in its own cluster if there is enough capacity. By default, it
+    /// may fail over to any cluster of its endpoint that can reach its disks and image.
     #[command(group = clap::ArgGroup::new("targets").required(true), after_help = "Examples:\n  \
 berth cluster failover east --to west\n  \
 berth cluster failover east --none")]
     Failover {
         /// Name or ID of the cluster.
         cluster: String,
-        /// Allow these clusters, and copy images to them at each start (repeatable).
+        /// Allow failover to these clusters, and copy a container VM's image to them whenever a
+        /// client starts the VM (repeatable).
         #[arg(long, value_name = "CLUSTER", value_delimiter = ',', group = "targets")]
         to: Vec<String>,
-        /// Allow no other cluster.
+        /// Allow no failover to other clusters.
         #[arg(long, group = "targets")]
         none: bool,
-        /// Allow any cluster.
+        /// Allow failover to any cluster.
         #[arg(long, group = "targets")]
         any: bool,
         #[command(flatten)]

@@ -62,14 +62,15 @@ pub struct Set {
     /// Keep these hosts empty until another host fails (comma-separated).
     #[arg(long, value_name = "HOST", value_delimiter = ',', group = "admission")]
     failover_hosts: Vec<String>,
-    /// CPUs per slot. Keeps the slots of the largest hosts as failover capacity.
+    /// CPUs per slot, for slot-based admission control. As many fixed-size slots as the largest
+    /// hosts have are kept free for failover.
     #[arg(long, value_name = "CPUS", value_parser = parse_cpus, group = "admission",
           requires = "slot_memory")]
     slot_cpus: Option<u64>,
-    /// Memory per slot, such as 1g.
+    /// Memory per slot for slot-based admission control, such as 1g.
     #[arg(long, value_name = "MEMORY", value_parser = parse_bytes, requires = "slot_cpus")]
     slot_memory: Option<u64>,
-    /// Number of largest hosts whose slots are kept, 1 to 4 [default: 1].
+    /// Number of largest hosts whose slots are kept free for failover, 1 to 4 [default: 1].
     #[arg(long, value_name = "HOSTS", requires = "slot_cpus")]
     slot_failures: Option<u8>,
     /// Allow requests to preempt placements of lower priority.

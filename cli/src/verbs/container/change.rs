@@ -14,7 +14,7 @@ use berth_client::view::StopRequest;
 pub struct StartArguments {
     /// Name, ID or ID prefix of the container VM.
     container: String,
-    /// Do not wait until its process is running.
+    /// Do not wait until the container's process is running.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -37,7 +37,7 @@ pub struct StopArguments {
     /// Seconds to wait before SIGKILL [default: the container's stop timeout].
     #[arg(long, short = 't', value_parser = berth_cli_base::units::parse_seconds::<u32>)]
     grace: Option<u32>,
-    /// Do not wait until it has exited.
+    /// Do not wait until the container has exited.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -67,7 +67,7 @@ pub struct DeleteArguments {
     /// Kill the container VM if it is running.
     #[arg(long, short)]
     force: bool,
-    /// Do not wait until its disk is deleted.
+    /// Do not wait until the container VM's disk is deleted.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]

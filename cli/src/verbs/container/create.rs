@@ -53,7 +53,7 @@ pub struct Arguments {
     /// Start the container VM after creating it.
     #[arg(long)]
     start: bool,
-    /// Do not wait until it is placed (and started, with --start).
+    /// Do not wait until the container VM is placed (and started, with --start).
     #[arg(long)]
     no_wait: bool,
     /// Key that makes retries safe: requests with the same key create one container VM.

@@ -29,8 +29,8 @@ pub struct Handover {
     /// ~/.config/berth/endpoints/CELL/NAME].
     #[arg(long, value_name = "DIRECTORY")]
     directory: Option<PathBuf>,
-    /// Address at which the tenant reaches the Docker API, such as that of a load balancer
-    /// [default: the answering scheduler's].
+    /// Address at which the tenant reaches the Docker API, such as a load balancer's address
+    /// [default: the Docker API address of the scheduler that responds].
     #[arg(long, value_name = "HOST:PORT")]
     docker_host: Option<String>,
 }
@@ -40,7 +40,8 @@ impl Handover {
         self.directory.is_none() && self.docker_host.is_none()
     }
 
-    /// Creates an admin token named `ENDPOINT-suffix`, and writes the directory.
+    /// Creates an admin token named `ENDPOINT-suffix`, and writes the tenant's credential
+    /// directory.
     pub async fn issue(
         &self,
         client: &Client,

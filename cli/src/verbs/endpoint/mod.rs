@@ -34,9 +34,10 @@ pub enum Verb {
         berth endpoint create team --max-cpus 16 --max-memory 32g\n  \
         berth endpoint create team --cluster east --port-range 8000-8099 --directory team")]
     Create(Box<Create>),
-    /// Change the given settings and keep the others.
+    /// Change the given settings of an endpoint and keep the others.
     ///
-    /// Use `berth volume-store` and `berth network` for its volume stores and container networks.
+    /// Use `berth volume-store` and `berth network` for the endpoint's volume stores and container
+    /// networks.
     #[command(after_help = "Examples:\n  \
         berth endpoint set team --default-memory 1g --max-containers 100\n  \
         berth endpoint set team --cluster east,west --unset default-cluster")]
@@ -59,7 +60,8 @@ pub enum Verb {
     },
     /// Delete an endpoint.
     ///
-    /// Without --force, it must own no objects. If a forced deletion is interrupted, run it again.
+    /// Without --force, the endpoint must own no objects. If a forced deletion is interrupted, run
+    /// the command again.
     #[command(after_help = "Examples:\n  \
         berth endpoint delete team --force")]
     Delete(Delete),
@@ -111,14 +113,14 @@ pub struct Set {
 pub struct Delete {
     /// Name or ID of the endpoint.
     endpoint: String,
-    /// Revoke its credentials, and remove its containers, images, networks, rules and reservations.
-    /// The disks of its volumes are kept for `berth volume adopt`.
+    /// Revoke the endpoint's credentials, and remove its containers, images, networks, rules and
+    /// reservations. The disks of its volumes are kept for `berth volume adopt`.
     #[arg(long)]
     force: bool,
-    /// Delete the disks of its volumes too.
+    /// Also delete the disks of the endpoint's volumes.
     #[arg(long, requires = "force")]
     volumes: bool,
-    /// Maximum time to wait for hosts to remove its objects, in seconds.
+    /// Maximum time to wait for hosts to remove the endpoint's objects, in seconds.
     #[arg(long, value_name = "SECONDS", value_parser = units::parse_seconds::<u32>, default_value_t = 300)]
     timeout: u32,
     #[command(flatten)]
@@ -191,8 +193,8 @@ async fn provision(
         return Ok(view);
     }
     match arguments.handover.issue(client, &view, "admin").await {
-        // Only warn: a caller that passed neither `--directory` nor `--docker-host` may not need a
-        // credential.
+        // Only warn that no credential was issued: a caller that passed neither `--directory` nor
+        // `--docker-host` may not need one.
         Err(error) if arguments.handover.is_default() => {
             progress::line(&format!(
                 "warning: no credential: {error:#}; see `berth endpoint context`"
@@ -210,8 +212,8 @@ async fn set(arguments: Set) -> Result<()> {
     let view =
         with_host_reasons(client.endpoint(&endpoint).await).with_context(not_changed_message)?;
     if unlimited {
-        // A cell that is being upgraded supports only the first four quotas, so unset the others
-        // only if any is set.
+        // A cell that is being upgraded does not support the image and network quotas (the last
+        // three of `QUOTAS`), so unset them only if at least one is set.
         let limits = &view.policy;
         let has_more =
             limits.max_images.or(limits.max_networks).is_some() || limits.max_image_bytes.is_some();

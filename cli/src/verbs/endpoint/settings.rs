@@ -90,25 +90,26 @@ pub struct Policy {
     /// Quota for the number of networks that the tenant creates.
     #[arg(long, value_name = "COUNT")]
     max_networks: Option<u32>,
-    /// Requests per second that the endpoint's credentials may send to each scheduler. Faster
+    /// Requests per second that the endpoint's credentials may send to each scheduler. Excess
     /// requests are delayed, then refused. A new endpoint gets 200.
     #[arg(long, value_name = "RATE", value_parser = clap::value_parser!(u32).range(1..))]
     max_requests: Option<u32>,
-    /// Cluster that the endpoint may use (repeatable). A new endpoint may use all.
+    /// Cluster that the endpoint may use (repeatable). A new endpoint may use all clusters.
     #[arg(long = "cluster", value_name = "CLUSTER", value_delimiter = ',')]
     clusters: Vec<String>,
     /// Cluster for containers and volumes without the label berth.cluster.
     #[arg(long, value_name = "CLUSTER")]
     default_cluster: Option<String>,
-    /// Host ports to reserve, such as 8000-8099 (repeatable). The endpoint can then publish no
-    /// others.
+    /// Host ports to reserve for the endpoint, such as 8000-8099 (repeatable). The endpoint can
+    /// then publish only these ports.
     #[arg(long = "port-range", value_name = "PORTS", value_delimiter = ',')]
     port_ranges: Vec<PortRange>,
     /// Registry that the endpoint may use, or * for any (repeatable). A new endpoint follows the
     /// scheduler's docker.registries.
     #[arg(long = "registry", value_name = "REGISTRY", value_delimiter = ',')]
     registries: Vec<String>,
-    /// Datastore that receives new images. A new endpoint uses the one that most of its hosts reach.
+    /// Datastore that receives new images. A new endpoint uses the datastore that most of its hosts
+    /// reach.
     #[arg(long, value_name = "DATASTORE")]
     image_store: Option<String>,
 }

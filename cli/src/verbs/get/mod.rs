@@ -79,8 +79,8 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns the event kinds that can change the listing of this kind. Listings include totals
-    /// and names of related objects, so their events count too.
+    /// Returns the event kinds that can change a listing of this object kind. Listings include
+    /// totals and names of related objects, so the events of those objects count too.
     fn events(self) -> &'static [&'static str] {
         match self {
             // The cell and volumes emit no events.

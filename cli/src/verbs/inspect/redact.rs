@@ -7,7 +7,8 @@ use serde_json::Value;
 
 const REDACTED: &str = "<redacted>";
 
-/// Configuration keys whose strings, at any depth, are addresses, paths, names or choices.
+/// Configuration keys that need no redaction: their strings, at any depth, are addresses, paths,
+/// names or enum values.
 const HARMLESS_KEYS: &[&str] = &[
     "accelerator",
     "advertise",

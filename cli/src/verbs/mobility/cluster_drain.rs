@@ -19,7 +19,8 @@ pub struct Arguments {
     /// Name or ID of the target cluster [default: the best host of any other cluster].
     #[arg(long, value_name = "CLUSTER")]
     to_cluster: Option<String>,
-    /// Also move container VMs that berth.cluster or their endpoint's default has pinned here.
+    /// Also move container VMs that are pinned to this cluster by the label berth.cluster or by
+    /// their endpoint's default cluster.
     #[arg(long)]
     move_pinned: bool,
     /// Do not wait until the cluster is empty.

@@ -36,7 +36,7 @@ pub struct Arguments {
     /// Name or ID of the target host [default: the best host that fits].
     #[arg(long, value_name = "HOST")]
     to: Option<String>,
-    /// Name or ID of the target cluster. Disks that it cannot reach are copied.
+    /// Name or ID of the target cluster. Disks that this cluster cannot reach are copied.
     #[arg(long, value_name = "CLUSTER")]
     to_cluster: Option<String>,
     /// Stop the container VM and start it on the target, instead of migrating it live.

@@ -30,7 +30,8 @@ const HOST_VARIABLE: &str = "BERTH_UPGRADE_HOST";
 pub struct Arguments {
     /// Name or ID of the cluster.
     cluster: String,
-    /// Resume at this host, and undrain it afterwards. Hosts are upgraded in name order.
+    /// Resume an interrupted upgrade at this host, and undrain the host afterwards. Hosts are
+    /// upgraded in name order.
     #[arg(long, value_name = "HOST")]
     from: Option<String>,
     /// Seconds to wait for a host to drain, and again for it to reconnect.

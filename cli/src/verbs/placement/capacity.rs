@@ -23,7 +23,7 @@ pub struct CapacityArguments {
     /// Endpoint that would own the container VMs [default: system].
     #[arg(long)]
     endpoint: Option<String>,
-    /// Stop counting at this number.
+    /// Stop counting once this many container VMs fit.
     #[arg(long)]
     most: Option<u64>,
     #[command(flatten)]
@@ -47,8 +47,8 @@ pub enum WhatIf {
     },
     /// Show where container VMs would go if all hosts of a cluster failed.
     ///
-    /// A real loss of several hosts at once engages the brake. These failovers then wait for `berth ha
-    /// release-brake`.
+    /// A real loss of several hosts at once trips the HA circuit breaker. These failovers then wait
+    /// for `berth ha release-brake`.
     LoseCluster {
         /// Cluster that fails.
         cluster: String,

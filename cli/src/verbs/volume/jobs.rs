@@ -78,7 +78,7 @@ pub enum Verb {
     },
     /// Read a backup and verify its checksums.
     Verify {
-        /// Name or ID of any volume of the endpoint.
+        /// Name or ID of any volume of the endpoint that owns the backup.
         volume: String,
         /// Backup store that contains the backup.
         #[arg(long, value_name = "STORE")]
@@ -92,12 +92,13 @@ pub enum Verb {
     ///
     /// Data that other backups depend on is kept.
     DropBackup {
-        /// Name or ID of any volume of the endpoint.
+        /// Name or ID of any volume of the endpoint that owns the backup.
         volume: String,
         /// Backup store that contains the backup.
         #[arg(long, value_name = "STORE")]
         from: String,
-        /// Backup to delete, as volume/name from `berth volume backups`. Its volume need not exist.
+        /// Backup to delete, as volume/name from `berth volume backups`. The backed-up volume need
+        /// not exist.
         backup: String,
         #[command(flatten)]
         how: JobArguments,
@@ -230,8 +231,8 @@ async fn cancel(volume: &str, connection: &Connection) -> Result<()> {
     output::line(if is_ending { "cancelling the job" } else { "no job is running" })
 }
 
-/// Waits for the job of `initial` to end, and calls `on_progress` with the percentage at every 10
-/// %. Returns the job's error if the job fails.
+/// Waits for the job on the volume `initial` to end, and calls `on_progress` with the percentage at
+/// every 10 %. Returns the job's error if the job fails.
 pub async fn wait(
     client: &Client,
     initial: VolumeView,

@@ -50,7 +50,7 @@ pub struct StoreArguments {
     /// Endpoint that owns the store.
     #[arg(long)]
     endpoint: String,
-    /// With the label `default`, make it the default store in this cluster only. Its label becomes
+    /// Make a store labelled `default` the default only in this cluster. The store's label becomes
     /// default.CLUSTER.
     #[arg(long)]
     cluster: Option<String>,

@@ -8,12 +8,14 @@
 use crate::lease::FRESH;
 use berth_node_base::clock::Millis;
 
-/// Number of consecutive renewals without a lock after which locks are declared broken.
+/// Number of consecutive lease renewals by a host whose lock appears free, after which the
+/// datastore's file locks are declared broken.
 const UNLOCKED_MAX: u32 = 3;
-/// A larger jump in the lease counter means that a new keeper process wrote it.
+/// Largest lease counter increase that one keeper process can plausibly cause between samples. A
+/// larger jump means that a new keeper process wrote the lease.
 const RENEWALS_MAX: u64 = 1000;
 
-/// One observation: the lease was read, then the lock was tested.
+/// One observation of another host: a read of its lease, followed by a test of its lock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LockSample {
     pub started: Millis,
@@ -23,7 +25,7 @@ pub(super) struct LockSample {
     pub is_locked: bool,
 }
 
-/// The conclusion drawn from the samples.
+/// The conclusion about a datastore's file locks that is drawn from the samples.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LockVerdict {
     Hold,
@@ -34,7 +36,7 @@ pub(super) enum LockVerdict {
     },
 }
 
-/// The sampling state for one other host.
+/// The state of the lock and lease sampling for one other host.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LockCheck {
     last: Option<LockSample>,
@@ -64,8 +66,8 @@ impl LockCheck {
             self.freed = Some(sample.ended);
         }
         if renewals != Some(0) {
-            // Judge by the previous lock test, which ran between two renewals. The current test may
-            // have run after the host died.
+            // Use the previous sample's lock state, which was read between two lease renewals. The
+            // current lock state may have been read after the host died.
             self.unlocked = if last.is_locked { 0 } else { self.unlocked.saturating_add(1) };
             let broken = (self.unlocked >= UNLOCKED_MAX).then_some(LockVerdict::Broken);
             return broken.or(last.is_locked.then_some(LockVerdict::Hold));

@@ -36,7 +36,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// Maximum number of hosts tested in one round, if none of them is alive.
+/// Maximum number of other hosts whose locks are tested in one round. A round ends earlier at the
+/// first live host.
 const HOSTS_MAX: usize = 8;
 /// Interval between listings of the hosts that have a lock file, in milliseconds.
 const LISTING_MS: u64 = 10_000;
@@ -91,14 +92,14 @@ pub fn lock_byte(file: &File, byte: u16) -> io::Result<()> {
 }
 
 impl OwnLock {
-    /// Acquires or reacquires the lock. An NFS server may have dropped the lock, or the path may
-    /// refer to a new file.
+    /// Acquires or reacquires the keeper's lock on the datastore. An NFS server may have dropped
+    /// the lock, or the path may refer to a new file.
     pub fn hold(&mut self, datastore: &Datastore, host: HostId) -> io::Result<()> {
         let path = lock_path(datastore, host);
         let identity = |file: io::Result<fs::Metadata>| file.ok().map(|it| (it.dev(), it.ino()));
         let path_identity = match fs::metadata(&path) {
-            // Keep the lock while the datastore is unreachable. Other hosts would mistake its
-            // release for the end of the datastore's lock retention.
+            // Keep the lock while the datastore is unreachable. Other hosts would mistake a release
+            // for the datastore expiring the lock, and measure a wrong retention time.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             path_identity => identity(path_identity),
         };
@@ -235,7 +236,7 @@ fn is_locked(path: &Path) -> io::Result<bool> {
 fn fcntl_lock(file: &File, command: i32, kind: i32, byte: u16) -> io::Result<i32> {
     let mut lock = libc::flock {
         l_type: i16::try_from(kind).map_err(io::Error::other)?,
-        // `SEEK_SET`.
+        // 0 is `SEEK_SET`, so `l_start` counts from the start of the file.
         l_whence: 0,
         l_start: byte.into(),
         l_len: 1,

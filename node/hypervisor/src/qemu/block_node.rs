@@ -30,7 +30,7 @@ pub struct BlockNode {
     pub name: String,
     pub size: Bytes,
     pub read_only: bool,
-    /// Sorted oldest first.
+    /// The disk's snapshots, oldest first.
     pub snapshots: Vec<VolumeSnapshot>,
     /// Dirty bitmaps by name. The value is `true` if the bitmap is recording and consistent.
     pub bitmaps: BTreeMap<String, bool>,

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::id as process_id;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The external programs that create blank disks.
+/// The external programs that create empty, formatted disks.
 #[derive(Clone, Debug)]
 pub struct DiskTools {
     pub image_tool: PathBuf,
@@ -116,9 +116,9 @@ pub async fn make_file_system(
     tidy(path, result).await
 }
 
-/// Removes all partial copies of a disk once the disk exists. Their creators have either died, or
-/// will find here that the disk has already been created. Returns `result` only if the disk does
-/// not exist.
+/// Removes all partial copies of a disk once the disk exists. The processes that wrote them have
+/// either died, or will find in this function that the disk has already been created. Returns
+/// `result` only if the disk does not exist.
 pub async fn tidy(path: &Path, result: Result<(), LaunchError>) -> Result<(), LaunchError> {
     if !exists(path).await? {
         return result;

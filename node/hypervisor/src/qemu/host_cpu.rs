@@ -18,7 +18,8 @@ const INTEL: &str = "spec-ctrl ssbd md-clear arch-capabilities";
 const INTEL_BITS: &str = "rdctl-no ibrs-all ssb-no mds-no pschange-mc-no taa-no sbdr-ssdp-no fbsdp-no \
     psdp-no fb-clear pbrsb-no gds-no rfds-no rfds-clear";
 const AMD: &str = "ibpb ibrs amd-stibp amd-ssbd virt-ssbd";
-/// Any added flag makes QEMU enforce these flags of `Nehalem`, which a nested host may lack.
+/// Flags of the `Nehalem` CPU model that a nested host may lack. QEMU enforces them as soon as any
+/// flag is added to the model.
 const BASE: &str = "pni ssse3 sse4.1 sse4.2 popcnt";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -75,7 +76,8 @@ pub async fn probe(program: &Path, accelerator: Accelerator) -> Result<HostCpu, 
     // Under TCG a guest sees the vendor of its CPU model.
     let vendor = properties["vendor"].as_str().filter(|_| is_kvm).map(str::to_owned);
     let protections = if is_kvm { protections(&properties) } else { BTreeSet::new() };
-    // Features of nested virtualization and of KVM itself would make up most of the list.
+    // Omit the features of nested virtualization and of KVM itself, which would make up most of the
+    // list of missing features.
     let is_ordinary =
         |name: &&String| !["vmx-", "kvm", "hv-", "x-"].iter().any(|it| name.starts_with(it));
     let absent = properties.as_object().into_iter().flatten().filter(|(_, value)| **value == false);

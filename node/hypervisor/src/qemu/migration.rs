@@ -153,8 +153,8 @@ impl Migratable for QemuVm {
         }
         monitor.execute("migrate", socket_uri()).await?;
         if copy_mode == MemoryCopyMode::Once {
-            // The pass cannot finish before the guest resumes, because the stream has no reader
-            // yet.
+            // The single pass over memory cannot finish before the guest is resumed below, because
+            // the migration stream has no reader yet.
             monitor.wait_for_migration_status("active", SETTLE_TIMEOUT).await?;
             monitor.execute("cont", Value::Null).await?;
         }

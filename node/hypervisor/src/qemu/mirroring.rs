@@ -158,7 +158,8 @@ async fn finish(monitor: &Monitor, force: bool) -> Result<Option<String>, Monito
     let (jobs, mut first_error) = (jobs(monitor).await?, None);
     for (name, _) in &jobs {
         match monitor.execute("block-job-cancel", json!({ "device": name, "force": force })).await {
-            // A refusal means that the job has already concluded. Its error is collected below.
+            // If QEMU refuses the command, the job has already concluded. The job's error is
+            // collected below.
             Ok(_) | Err(MonitorError::Refused { .. }) => {}
             Err(error) => return Err(error),
         }

@@ -110,7 +110,7 @@ pub struct Qemu {
     version: String,
     machine: MachineConfig,
     cpu: host_cpu::HostCpu,
-    /// The versioned q35 types that this QEMU has.
+    /// The versioned q35 machine types that this QEMU supports.
     machine_types: Vec<String>,
     boots: Arc<Semaphore>,
     jail: Jail,
@@ -327,8 +327,8 @@ impl Hypervisor for Qemu {
         let vm = self.start_vm(&self.machine, plan, BootSource::Boot).await?;
         let file = self.options.state_directory.join(CPU_MODEL_FILE);
         if std::fs::read_to_string(&file).ok().as_ref() != Some(&plan.cpu_model) {
-            // Best effort: without this file, a restarted node may only prepare a template that is
-            // never used.
+            // Best effort: if this file is missing, the worst outcome is that a restarted node
+            // prepares a template that is never used.
             let _ = std::fs::write(file, &plan.cpu_model);
         }
         Ok(Arc::new(vm))
@@ -336,8 +336,8 @@ impl Hypervisor for Qemu {
 
     fn compatibility(&self) -> String {
         let MachineConfig { machine_type, accelerator, clones_give_back, .. } = &self.machine;
-        // A tap offers the guest more NIC features than the switch's socket, so the drivers are
-        // incompatible.
+        // A tap offers the guest more NIC features than the switch's socket, so VMs cannot migrate
+        // between hosts with different network drivers.
         let driver = if self.options.taps { "kernel" } else { "switch" };
         let balloon = if *clones_give_back { ".balloon" } else { "" };
         format!("qemu.{machine_type}.{accelerator:?}.{driver}{balloon}").to_lowercase()
@@ -393,8 +393,8 @@ impl Hypervisor for Qemu {
         };
         let monitor = match connected {
             Ok(monitor) => Some(monitor),
-            // The process may be frozen. Adopt it anyway: it still holds its disks and can be
-            // killed.
+            // The QEMU process may be stopped by the cgroup freezer or SIGSTOP. Adopt it anyway: it
+            // still holds its disks and can be killed.
             Err(error) => {
                 let pid = process.pid();
                 tracing::warn!(pid, %error,
@@ -463,7 +463,7 @@ fn asset(assets: &Path, what: &'static str, name: &str) -> Result<PathBuf, Launc
 pub async fn version(program: &Path) -> Result<String, LaunchError> {
     let stdout = program::output(program, "qemu-system-x86", ["--version"]).await?;
     let stdout = String::from_utf8_lossy(&stdout);
-    // `QEMU emulator version 7.2.22 (Debian …)`
+    // The output looks like `QEMU emulator version 7.2.22 (Debian …)`.
     let version = stdout.split_whitespace().nth(3).unwrap_or("of unknown version");
     Ok(version.to_owned())
 }

@@ -254,7 +254,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DiskExport for NbdClient<S> {
             return Ok(None);
         }
         self.request(READ, &range).await?;
-        // The length is at most one piece.
+        // The length is at most the chunk size, so the cast cannot truncate.
         let mut buffer = vec![0; (range.end - range.start) as usize];
         self.fill(range.start, &mut buffer).await?;
         Ok(non_zero(buffer))
@@ -276,7 +276,8 @@ fn refused(chunk: &Chunk) -> io::Error {
     io::Error::other(format!("the hypervisor cannot read the disk (NBD reply type {kind:#x})"))
 }
 
-/// The server is untrusted, because a guest may have compromised its hypervisor.
+/// Tests of the NBD client, including fuzzing. The server is untrusted, because a guest may have
+/// compromised its hypervisor.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -297,7 +298,7 @@ mod tests {
         [&CHUNK.to_be_bytes()[..], &kind, &request.to_be_bytes(), &length, data].concat()
     }
 
-    /// Builds QEMU's side of a session for a disk whose second piece changed and starts with
+    /// Builds QEMU's side of an NBD session for a disk whose second chunk changed and starts with
     /// `data`.
     fn server_bytes(data: &[u8]) -> Vec<u8> {
         let context = [&[0, 0, 0, 9][..], b"qemu:dirty-bitmap:since"].concat();
@@ -319,7 +320,7 @@ mod tests {
         .concat()
     }
 
-    /// The changed ranges and the contents of the second piece.
+    /// The changed ranges and the contents of the disk's second chunk.
     type SessionResult = (Vec<Range<u64>>, Option<Vec<u8>>);
 
     fn run_client(server_bytes: &[u8]) -> io::Result<SessionResult> {

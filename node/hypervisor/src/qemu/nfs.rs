@@ -28,7 +28,8 @@ pub fn share(path: &Path) -> io::Result<()> {
     if !geteuid().is_root() || !is_on_nfs(path) || give_to_group(&File::open(path)?).is_ok() {
         return Ok(());
     }
-    // The server squashes root. That is harmless before NFS 4.2, or with `all_squash`.
+    // Changing the file's group failed, so the NFS server squashes root. That is harmless before
+    // NFS 4.2, or with `all_squash`.
     check_writes(path.parent().unwrap_or(path))
 }
 

@@ -80,8 +80,8 @@ impl NicSockets {
             let switch = format!("/{NICS}/{socket_id}.switch");
             return Ok((VmNetdev::Switch { machine, switch }, Vec::new()));
         }
-        // QEMU resolves the switch's path for every frame, and its working directory may have been
-        // removed by then.
+        // Address the switch's socket through a directory descriptor. QEMU resolves the path for
+        // every frame, and QEMU's working directory may have been removed by then.
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open = move_to_high_fd(rustix::fs::open(&self.directory, flags, Mode::empty())?)?;
         let switch = format!("/proc/self/fd/{}/{socket_id}.switch", open.as_raw_fd());

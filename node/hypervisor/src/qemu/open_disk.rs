@@ -149,9 +149,9 @@ impl OpenDisk for QemuDisk {
             let path = self.monitor.pass_file(&copy, file).await?;
             let content = command_line::volumes::content_of(&copy, true, path.as_ref(), direct);
             self.monitor.execute("blockdev-add", content).await?;
-            // A volume has no backing file and the copy is empty, so `top` copies everything. `full`
-            // would first zero the copy, which blocks guest writes. QEMU 7.2 then also forgets the
-            // writes in flight, and may overwrite them in the copy with older data.
+            // A volume has no backing file and the copy is empty, so `sync=top` copies everything.
+            // `sync=full` would first zero the copy, which blocks guest writes. QEMU 7.2 then also
+            // forgets the writes in flight, and may overwrite them in the copy with older data.
             let arguments = json!({
                 "job-id": self.serial, "device": node.name, "target": copy, "sync": "top",
                 "copy-mode": "write-blocking", "auto-dismiss": false,
@@ -260,7 +260,7 @@ impl QemuDisk {
     }
 
     /// Returns the transaction actions that start the dirty bitmap `mark` afresh, and that copy the
-    /// changes since `base` into the frozen [`SINCE`] bitmap.
+    /// changes since `base` into the disabled (non-recording) [`SINCE`] bitmap.
     async fn dirty_bitmap(
         &self,
         node: &BlockNode,

@@ -34,7 +34,7 @@ struct KvmProbeResult {
     #[serde(flatten)]
     grounds: KvmProbeKey,
     accelerator: Accelerator,
-    /// Number of failed probes with the same key.
+    /// Number of failed KVM probes with the same [`KvmProbeKey`].
     #[serde(default)]
     failures: u32,
 }
@@ -49,8 +49,8 @@ struct KvmProbeKey {
 }
 
 impl KvmProbeResult {
-    /// Returns the result after one more probe. Failures accumulate only while the key stays the
-    /// same.
+    /// Returns the cached result updated with one more KVM probe. Failures accumulate only while
+    /// the cache key stays the same.
     fn next(previous: Option<KvmProbeResult>, key: KvmProbeKey, works: bool) -> KvmProbeResult {
         if works {
             return KvmProbeResult { grounds: key, accelerator: Accelerator::Kvm, failures: 0 };
@@ -224,7 +224,7 @@ mod tests {
         assert_eq!((first.accelerator, first.decided(&key("a"))), (Accelerator::Tcg, None));
         let second = KvmProbeResult::next(Some(first), key("a"), false);
         assert_eq!(second.decided(&key("a")), Some(Accelerator::Tcg));
-        // A different key resets the failure count.
+        // A different cache key resets the failure count.
         let other = KvmProbeResult::next(Some(second), key("b"), false);
         assert_eq!(other.decided(&key("b")), None);
         let works = KvmProbeResult::next(Some(other), key("b"), true);

@@ -28,8 +28,8 @@ impl Endpoint {
         frame::write_hello(&hello, &mut self.outbox);
     }
 
-    /// Handles a Hello on the guest. The sender is either the known host endpoint reconnecting or a
-    /// new incarnation.
+    /// Handles a Hello on the guest. The sender is either the known host endpoint reconnecting, or
+    /// a new host endpoint.
     pub(super) fn on_hello(&mut self, hello: &Hello) -> Result<(), ChannelError> {
         self.discard_outgoing();
         self.lost_due = false;

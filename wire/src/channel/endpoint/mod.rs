@@ -60,9 +60,11 @@ pub struct Endpoint {
     protocols: RangeInclusive<u16>,
     negotiated_protocol: Option<u16>,
     sync_state: SyncState,
-    /// Identifies the host endpoint: this endpoint on a host, the current peer on a guest.
+    /// Id of the host-side channel endpoint: this endpoint's own id on a host, the current peer's
+    /// id on a guest.
     incarnation: Option<u64>,
-    /// On a guest, incremented for each Hello from a new host incarnation.
+    /// On a guest, the number of distinct host-side endpoints (incarnations) that have sent a
+    /// Hello.
     hosts_met: u64,
     decoder: Decoder,
 
@@ -177,8 +179,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns the longest message that currently fits in the send window. A message that spans
-    /// several frames needs slightly more than its length.
+    /// Returns the length of the longest message that currently fits in the send window. A message
+    /// that spans several frames uses slightly more of the window than its length.
     pub fn room(&self) -> usize {
         let window = match self.side {
             Side::Host => TO_GUEST_WINDOW,

@@ -8,7 +8,7 @@ use berth_model::container::{BOOT_LABEL, COLD_BOOT};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The properties that a guest sees while it boots. VMs of one kind share a template.
+/// The virtual hardware that a guest sees while it boots. VMs with equal values share a template.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TemplateKind {
     pub vcpus: u64,
@@ -29,8 +29,9 @@ impl fmt::Display for TemplateKind {
     }
 }
 
-/// A shared template keeps every page that any clone touches, and grows to the size of a whole VM.
-/// Larger VMs therefore load a private copy of the pages in use.
+/// Largest VM that shares its template's memory. A shared template keeps every page that any clone
+/// touches, and grows to the size of a whole VM. Larger VMs therefore load a private copy of the
+/// pages in use.
 const SHARED_MAX: Bytes = Bytes::gib(1);
 /// Largest VM that can be cloned. A private copy of a template grows by 1/64 of the VM's memory, so
 /// it exceeds 1 GiB above this size.
@@ -47,7 +48,7 @@ pub enum ColdBootReason {
     Large,
     /// Cloning is disabled on this node.
     Off,
-    /// The template for the VM's kind does not exist yet, or has not been verified.
+    /// The template for the VM's configuration does not exist yet, or has not been verified.
     NoTemplate,
     /// Starting a clone failed.
     Failed,
@@ -82,7 +83,8 @@ impl TemplateKind {
         }
     }
 
-    /// Returns the template kind for VMs of `kind`, or `None` if they are too large to clone.
+    /// Returns the template kind for VMs with the configuration `kind`, or `None` if they are too
+    /// large to clone.
     pub fn expected(kind: &MachineKind) -> Option<TemplateKind> {
         (kind.memory <= MEMORY_MAX).then(|| TemplateKind {
             vcpus: kind.vcpus,

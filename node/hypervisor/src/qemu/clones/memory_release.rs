@@ -65,7 +65,7 @@ pub fn stub_fallocate(descriptor: RawFd) -> io::Result<()> {
         skip_unless_equal(libc::SYS_fallocate as u32, 3),
         load(FIRST_ARGUMENT),
         skip_unless_equal(descriptor.cast_unsigned(), 1),
-        // An errno of 0 makes the call succeed.
+        // `SECCOMP_RET_ERRNO` with an errno of 0 makes the system call succeed without running.
         return_action(libc::SECCOMP_RET_ERRNO),
         return_action(libc::SECCOMP_RET_ALLOW),
     ];

@@ -81,8 +81,8 @@ pub struct ClonesOptions {
     pub spares: PathBuf,
     /// Warm pool limits. `None` disables cloning, so every VM boots cold.
     pub limits: Option<PoolLimits>,
-    /// A kind that is prepared before its first start. The CPU model `auto` means the model of the
-    /// last launch, or else the host's CPU level.
+    /// A template kind to prepare before any VM needs it. The CPU model `auto` means the model of
+    /// the last launch, or else the host's CPU level.
     pub usual: Option<TemplateKind>,
     pub metrics: CloneMetrics,
 }
@@ -98,9 +98,9 @@ pub struct Clones {
     changed: Notify,
     /// Notified after each task of the pool manager.
     task_done: Notify,
-    /// Counts starts in progress: each holds a clone of this guard.
+    /// Counts VM starts in progress: each start holds a clone of this guard.
     starts: StartGuard,
-    /// Set when starts overlap, and cleared once no start is in progress.
+    /// Set when VM starts overlap, and cleared once no start is in progress.
     in_burst: AtomicBool,
     /// `true` while the pool manager has no work left.
     settled: watch::Sender<bool>,
@@ -235,7 +235,7 @@ impl Clones {
     }
 
     /// Schedules the creation of a template and spares for `kind`, unless that would evict another
-    /// kind.
+    /// template.
     pub fn expect_kind(&self, kind: &MachineKind) {
         let Some(kind) = TemplateKind::expected(kind).filter(|_| self.limits.is_some()) else {
             return;
@@ -291,8 +291,8 @@ impl Clones {
         }
     }
 
-    /// Records demand for `kind` and returns its template and, if requested, a spare. A NUMA-bound
-    /// VM cannot use a spare, because it must be created on its NUMA node.
+    /// Records a VM start for `kind`, and returns the matching template and, if requested, a spare.
+    /// A NUMA-bound VM cannot use a spare, because the VM must be created on its NUMA node.
     fn take(&self, kind: &TemplateKind, use_spare: bool) -> (Option<Template>, Option<Spare>) {
         let mut pools = self.lock_pools();
         let pool = pools.entry(kind.clone()).or_insert_with(KindPool::new);

@@ -17,25 +17,26 @@ use tokio::time::Instant;
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Backoff after a failure to create a template or spare.
 const RETRY_BACKOFF: Duration = Duration::from_secs(30);
-/// Maximum number of templates kept in memory, at about 80 MiB each. The least recently used kind
-/// is evicted.
+/// Maximum number of templates kept in memory, at about 80 MiB each. The least recently used
+/// template is evicted.
 pub const KINDS_MAX: usize = 8;
 
-/// The template and spares of one kind.
+/// The template and the spare VMs for one VM configuration ([`TemplateKind`]).
 #[derive(Debug)]
 pub struct KindPool {
     template: Option<Template>,
     /// Whether the last VM restored from the template completed its warm-up.
     verified: bool,
     pub spares: Vec<Spare>,
-    /// Start times of this kind's VMs within the last [`pool_sizing::WINDOW`].
+    /// Times at which VMs of this pool's template kind were started within the last
+    /// [`pool_sizing::WINDOW`].
     start_times: VecDeque<Instant>,
     last_used: Instant,
     last_failure: Option<Instant>,
 }
 
 impl KindPool {
-    /// Creates an empty pool for a kind that was requested or is expected.
+    /// Creates an empty pool for a template kind that was requested or is expected to be needed.
     pub fn new() -> KindPool {
         let (start_times, last_used) = (VecDeque::new(), Instant::now());
         KindPool {
@@ -59,7 +60,7 @@ impl KindPool {
         (self.template.clone().filter(|_| self.verified), spare)
     }
 
-    /// Moves the kind to the front of the queue for templates.
+    /// Moves this pool's template to the front of the queue of templates to prepare.
     pub fn request(&mut self) {
         self.last_used = Instant::now();
     }
@@ -69,13 +70,15 @@ impl KindPool {
         !self.verified && !self.is_backing_off()
     }
 
-    /// Whether the template is being prepared or is next among `all`, and has not failed before.
+    /// Whether this pool's template is being prepared or is next in line among the pools in `all`,
+    /// and has not failed before.
     pub fn is_worth_waiting_for<'a>(&self, all: impl Iterator<Item = &'a KindPool>) -> bool {
         let ahead = all.filter(|other| other.is_pending() && other.priority() > self.priority());
         !self.verified && self.last_failure.is_none() && ahead.count() < 2
     }
 
-    /// The pending kind with the highest priority is prepared first.
+    /// Returns the sort key for preparing templates. The pending template with the highest key is
+    /// prepared first.
     fn priority(&self) -> impl Ord + use<> {
         (self.last_failure.is_none(), self.template.is_some(), self.last_used)
     }
@@ -138,7 +141,8 @@ impl Clones {
             let kind = kind.clone();
             return pools.remove(&kind).map(|kind_pool| PoolTask::End(kind_pool.spares));
         }
-        // Starts may be waiting, so this comes first even if the warm pool is full.
+        // VM starts may be waiting for a pending template, so prepare it first, even if the warm
+        // pool is full.
         let pending = pools.iter().filter(|(_, pool)| pool.is_pending());
         if let Some((kind, pool)) = pending.max_by_key(|(_, it)| it.priority()) {
             return Some(match pool.template.clone() {
@@ -195,7 +199,8 @@ impl Clones {
         };
         let took = started_at.elapsed();
         let mut pools = self.lock_pools();
-        // The node is shutting down or the kind was evicted. Dropping the result kills its VM.
+        // The node is shutting down, or the pool of this template kind was evicted. Dropping the
+        // task's result kills the VM that the task created.
         let Some(pool) = pools.get_mut(&kind) else { return };
         match result {
             Ok((what, template, spare)) => {

@@ -1,46 +1,47 @@
-//! Decides how many spares of each kind to keep. Pure.
+//! Decides how many spare VMs to keep for each template kind (VM configuration). Pure.
 //!
-//! The target is the number taken within the last [`WINDOW`], on the assumption that demand
-//! repeats. A kind in use has at least [`PoolLimits::idle`]. Existing spares are kept until another
-//! kind needs the capacity, or until their kind has not been requested for [`USAGE_RETENTION`],
-//! because bursts tend to recur. All spares together use at most a fixed fraction of the memory
-//! that would be free without them.
+//! The target is the number of VMs started within the last [`WINDOW`], on the assumption that
+//! demand repeats. A template kind in use has at least [`PoolLimits::idle`] spares. Existing spares
+//! are kept until another template kind needs the capacity, or until their own has not been
+//! requested for [`USAGE_RETENTION`], because bursts tend to recur. All spares together use at most
+//! a fixed fraction of the memory that would be free without them.
 
 use berth_model::Bytes;
 use std::time::Duration;
 
 pub const WINDOW: Duration = Duration::from_secs(60);
 pub const USAGE_RETENTION: Duration = Duration::from_secs(600);
-/// Quiet period after a start, during which no spare is created unless the kind has none ready. A
-/// new QEMU process yields the CPU to others only once its monitor responds.
+/// Period after a VM start during which no spare is created, unless the template kind has no spare
+/// ready. A new QEMU process yields the CPU to other processes only once its monitor responds.
 pub const QUIET_PERIOD: Duration = Duration::from_millis(250);
-/// A kind whose spares each use more memory than this keeps only one spare.
+/// If each spare VM of a template kind uses more memory than this, only one such spare is kept.
 const SMALL_SPARE_COST_MAX: Bytes = Bytes::mib(64);
-/// Spares are created up to 1/N of the memory that would be free without them.
+/// Spare VMs are created only while they fit in 1/N of the memory that would be free without them,
+/// where N is this divisor.
 const CREATE_LIMIT_DIVISOR: u64 = 4;
-/// Spares are stopped above 1/N of the memory that would be free without them. The gap to the
-/// creation limit prevents flapping.
+/// Spare VMs are stopped when they use more than 1/N of the memory that would be free without them,
+/// where N is this divisor. The gap to the creation limit prevents flapping.
 const STOP_LIMIT_DIVISOR: u64 = 3;
 
 /// The operator's limits on the warm pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoolLimits {
-    /// Minimum number of spares for a recently used kind, from 0 to [`Self::most`].
+    /// Minimum number of spares for a recently used template kind, from 0 to [`Self::most`].
     pub idle: usize,
-    /// Maximum number of spares across all kinds. 0 keeps no spares.
+    /// Maximum number of spares across all template kinds. 0 keeps no spares.
     pub most: usize,
 }
 
-/// The demand for one kind and its current spares.
+/// The recent demand for one template kind, and its current spares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KindUsage {
     /// Number of ready spares.
     pub ready: usize,
     /// Memory used by each spare.
     pub cost: Bytes,
-    /// Number of VMs of this kind started within [`WINDOW`].
+    /// Number of VMs of this template kind started within [`WINDOW`].
     pub recent: usize,
-    /// Time since the kind was last used, or `None` if it never was.
+    /// Time since the template kind was last used, or `None` if it never was.
     pub since: Option<Duration>,
 }
 
@@ -55,7 +56,8 @@ impl KindUsage {
     }
 }
 
-/// The next change to the warm pool. The number is the index of the kind.
+/// The next change to the warm pool. A variant's number is the index of the template kind to
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolStep {
     Make(usize),

@@ -51,7 +51,7 @@ const HANDOVER_FILES: [&str; 6] = [
 pub enum RestorePurpose {
     /// A container start is waiting for the VM.
     Start,
-    /// The VM verifies that a new template works. Starts of the template's kind wait for the
+    /// The VM verifies that a new template works. VM starts that need this template wait for the
     /// result.
     Proof,
     /// The VM is for the warm pool, and yields the CPU to more urgent work.
@@ -75,8 +75,9 @@ impl CloneFactory {
         binding: Option<&NumaBinding>,
         purpose: RestorePurpose,
     ) -> Result<Spare, LaunchError> {
-        // The first clone of a template only reveals the descriptor under which QEMU opens the
-        // template, so a second attempt is needed.
+        // The first clone of a template only reveals the file descriptor number under which QEMU
+        // opens the template. The `fallocate` seccomp filter needs that number, so a second attempt
+        // follows.
         let spare = match self.spawn_incoming(kind, template, binding).await? {
             Some(spawned) => spawned,
             None => self.spawn_incoming(kind, template, binding).await?.ok_or_else(|| {
@@ -121,8 +122,8 @@ impl CloneFactory {
             .then(|| template.memory_number.load(Relaxed));
         let confinement = ProcessConfinement {
             processors: binding.map(NumaBinding::processors),
-            // Guest writes are copied in small pages anyway, and huge pages would waste 2 to 3 MiB
-            // on QEMU's own small tables.
+            // Disable huge pages: copy-on-write of guest memory uses small pages anyway, and huge
+            // pages would waste 2 to 3 MiB on QEMU's own small tables.
             small_pages: kind.shares_memory(),
             pretended_holes: stubbed_fd,
             ..ProcessConfinement::default()
@@ -260,7 +261,8 @@ impl Spare {
         let log = json!({ "id": "log", "backend": { "type": "file", "data": log } });
         commands.push(QmpCommand::new("chardev-add", log));
         commands.push(QmpCommand::new("device_add", command_line::log_device()));
-        // The guest stays paused until both steps have finished.
+        // The guest stays paused until QEMU has joined its cgroup and the disks and log are
+        // attached.
         let (admitted, plugged) =
             tokio::join!(confinement.admit(process.pid()), monitor.execute_all(commands));
         let admitted = admitted.and_then(|()| process.restore_oom_score());

@@ -69,7 +69,7 @@ impl Template {
     }
 
     /// Returns the metadata of the shared memory file and a descriptor for one clone, or `None` if
-    /// this kind does not share memory.
+    /// this template's clones do not share memory.
     pub fn memory(&self) -> std::io::Result<Option<(fs::Metadata, fs::File)>> {
         let Some(memory) = &self.memory else { return Ok(None) };
         Ok(Some((memory.metadata()?, process::move_to_high_fd(&**memory)?.into())))
@@ -178,8 +178,8 @@ fn prune(templates: &Path) {
     }
 }
 
-/// Returns the kinds of all templates on disk, and removes the templates with another host
-/// fingerprint. The result includes the kinds of removed templates.
+/// Returns the template kinds of all templates on disk, and removes the templates whose host
+/// fingerprint differs from `fingerprint`. The result includes the removed templates' kinds.
 pub fn survey(templates: &Path, fingerprint: &str) -> Vec<TemplateKind> {
     let mut kinds = Vec::new();
     for entry in fs::read_dir(templates).into_iter().flatten().flatten() {
@@ -241,7 +241,7 @@ impl CloneFactory {
     async fn make_template(&self, kind: &TemplateKind, staging: &Path) -> Result<(), LaunchError> {
         let memory = staging.join(MEMORY_FILE);
         let spare_directory = self.spare_directory()?;
-        // Runs at normal priority, because starts of this kind are waiting.
+        // The template VM runs at normal priority, because VM starts are waiting for the template.
         let confinement = self.jail.confinement(
             self.machine.user_network,
             kind.network,

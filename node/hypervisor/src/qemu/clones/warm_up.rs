@@ -34,7 +34,7 @@ const DELTA_SIZE: Bytes = Bytes::mib(64);
 /// The location of the scratch disks for warm-ups.
 #[derive(Clone, Debug)]
 pub struct WarmUpDisks {
-    /// Has the same layout as a datastore.
+    /// Directory of the scratch disks, with the same layout as a datastore.
     pub directory: PathBuf,
     pub makers: DiskTools,
     pub timeout: Duration,
@@ -64,7 +64,7 @@ impl WarmUpDisks {
             first: FIRST_SCRATCH_FDSET,
         };
         let plug = created.and_then(|()| contents.plug());
-        // The delta disk is already open, so its path is not needed.
+        // The delta disk is already open, so its directory can be removed.
         std::fs::remove_dir_all(&scratch_directory)
             .map_err(LaunchError::io("remove", &scratch_directory))?;
         let plug = plug?;

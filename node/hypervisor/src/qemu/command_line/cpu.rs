@@ -1,6 +1,7 @@
 //! The CPU that a guest sees. Pure.
 //!
-//! The features of a level never change: running guests migrate between releases.
+//! The features of an x86-64 level must never change, because running guests migrate between berth
+//! releases.
 
 use berth_model::cluster::cpu::{CpuLevel, split_flags};
 

@@ -30,14 +30,14 @@ pub fn kernel_command_line(accelerator: Accelerator, tsc_khz: Option<u64>) -> St
 /// is translated again.
 #[derive(Clone, Copy, Debug)]
 pub enum TcgOptions {
-    /// For a cold boot. Boot code is not needed again, and a typical container's code fits in 32
-    /// MiB.
+    /// Translation cache size for a cold boot. Boot code is not needed again, and a typical
+    /// container's code fits in 32 MiB.
     Boot,
-    /// For a clone. The warm-up deliberately leaves 30 MiB of translated code, and the container's
-    /// own code needs additional space.
+    /// Translation cache size for a clone. The warm-up deliberately leaves 30 MiB of translated
+    /// code, and the container's own code needs additional space.
     Clone,
-    /// For a guest with more than 1 GiB of memory, which is assumed to run large programs such as
-    /// Docker Engine.
+    /// Translation cache size for a guest with more than 1 GiB of memory, which is assumed to run
+    /// large programs such as Docker Engine.
     Large(Bytes),
 }
 

@@ -79,7 +79,7 @@ pub enum UserNetwork {
 pub struct ListenerFds {
     pub agent: i32,
     pub monitor: i32,
-    /// A second monitor for manual debugging, because the node occupies `monitor`.
+    /// A second QEMU monitor socket for manual debugging, because the node occupies `monitor`.
     pub debug_monitor: i32,
 }
 
@@ -307,7 +307,7 @@ impl QemuArguments {
         for (at, (node, range)) in
             numa.iter().zip(processors_of_nodes(vcpus, numa.len())).enumerate()
         {
-            // The last node takes the remainder.
+            // The last NUMA node gets the remaining memory.
             let size = if at + 1 == numa.len() { memory - part * at as u64 } else { part };
             self.memory_backend(&format!("ram{at}"), size, Some(*node));
             let mut numa_option = format!("node,nodeid={at},memdev=ram{at}");

@@ -51,7 +51,7 @@ pub enum CgroupsError {
     NotJoined(PathBuf),
 }
 
-/// The location of the groups and the resources to divide among them.
+/// The location of the control groups and the resources to divide among them.
 #[derive(Clone, Debug)]
 pub struct CgroupsOptions {
     /// Absolute path of the parent group within the cgroup hierarchy.
@@ -66,7 +66,7 @@ pub struct CgroupsOptions {
 #[derive(Debug)]
 pub struct Cgroups {
     hierarchy: Hierarchy,
-    /// The host's own group.
+    /// The control group that contains all hypervisor groups of this host.
     base: PathBuf,
     memory: Bytes,
     /// Names of the limit files that do not work on this host.
@@ -74,7 +74,7 @@ pub struct Cgroups {
     members: Mutex<CgroupMembers>,
 }
 
-/// The claims of the current groups, and the values written for them.
+/// The memory claims of the current control groups, and the values written to their control files.
 #[derive(Debug, Default)]
 struct CgroupMembers {
     claims: BTreeMap<String, MemoryClaim>,
@@ -171,7 +171,8 @@ impl Cgroups {
         claim: MemoryClaim,
         directories: Vec<PathBuf>,
     ) -> Cgroup {
-        // An earlier release may have used fewer hierarchies.
+        // Accept a subset of this group's directories, because an earlier release may have used
+        // fewer cgroup hierarchies.
         let own = self.directories(name);
         let ours = directories.iter().all(|directory| own.contains(directory));
         if ours {
@@ -182,7 +183,8 @@ impl Cgroups {
         Cgroup { name: name.to_owned(), directories, manager: ours.then(|| self.clone()) }
     }
 
-    /// Updates the weights of the hypervisor `name`. Returns the new claim if it changed.
+    /// Updates the weights of the hypervisor `name`. Returns its new [`MemoryClaim`] if that
+    /// changed.
     pub fn set_shares(&self, name: &str, shares: Shares) -> Option<MemoryClaim> {
         let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         let claim = members.claims.get_mut(name)?;
@@ -202,7 +204,8 @@ impl Cgroups {
     /// Removes the host's own group if it is empty. Called at node shutdown.
     pub fn close(&self) {
         for directory in self.hierarchy.directories(&self.base) {
-            // Fails while the group has children. The next node process then reuses it.
+            // Removal fails while the group has children. The next node process then reuses the
+            // group.
             let _ = fs::remove_dir(directory);
         }
     }
@@ -234,7 +237,7 @@ impl Cgroups {
         let directories = self.hierarchy.directories(group);
         for directory in &directories {
             let result = match fs::create_dir(directory) {
-                // Left by a start that a killed node did not finish.
+                // The directory may be left over from a VM start during which the node was killed.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
                 result => result,
             };
@@ -392,7 +395,7 @@ pub fn remove_all(directories: &[PathBuf]) {
     for directory in directories {
         match fs::remove_dir(directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                // The next node process on this host retries.
+                // The next node process on this host retries the removal.
                 tracing::warn!(group = %directory.display(), %error, "cannot remove control group");
             }
             Ok(()) | Err(_) => {}

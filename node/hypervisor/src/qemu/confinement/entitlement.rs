@@ -12,12 +12,14 @@
 use berth_model::{Bytes, Shares};
 use serde::{Deserialize, Serialize};
 
-/// Number of fractional bits in the fixed-point water level.
+/// Number of fractional bits in the fixed-point level (memory per unit of weight) of the
+/// water-filling algorithm.
 const FRACTION_BITS: u32 = 16;
 /// Default CPU and memory weight.
 const DEFAULT_WEIGHT: u16 = 100;
 
-/// One container VM's claim on the host's memory.
+/// One container VM's memory size, reservation and weights, which determine its share of the host's
+/// memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemoryClaim {
@@ -50,14 +52,15 @@ impl MemoryClaim {
 /// Divides `memory` among `claims` and returns the entitlements in the same order.
 pub fn entitlements(memory: Bytes, claims: &[MemoryClaim]) -> Vec<Bytes> {
     let total = |level: u128| claims.iter().map(|claim| claim.share_at_level(level)).sum::<u128>();
-    // At the level `high`, every claim gets its full size, even with the lowest weight.
+    // At the water-filling level `high`, every VM gets its full size, even with the lowest weight.
     let largest = claims.iter().map(|claim| claim.size.0).max().unwrap_or(0);
     let (mut low, mut high) = (0, (u128::from(largest) + 1) << FRACTION_BITS);
     let available = u128::from(memory.0);
     if total(high) <= available {
         low = high;
     }
-    // Binary search for the highest level whose total fits. The total is monotonic in the level.
+    // Binary search for the highest water-filling level at which the VMs' total fits in `memory`.
+    // The total is monotonic in the level.
     while high - low > 1 {
         let middle = low + (high - low) / 2;
         if total(middle) <= available { low = middle } else { high = middle }

@@ -139,7 +139,8 @@ impl Hierarchy {
             entitled.iter().copied().sum::<Bytes>().max(reserved),
         );
         if let Hierarchy::Separate { .. } = self {
-            // A soft limit on the parent would make the kernel reclaim from all VMs alike.
+            // A soft limit on the parent group would make the kernel reclaim memory from all VMs
+            // alike, so omit it.
             values.retain(|(file, _)| !file.ends_with("memory.soft_limit_in_bytes"));
         }
         values

@@ -219,7 +219,8 @@ impl Confiner {
         Ok((ProcessConfinement { doors: procs_files, ..ProcessConfinement::default() }, guard))
     }
 
-    /// Adopts the confinement of the process `name`, which a previous node process started.
+    /// Takes over the confinement of the hypervisor process `name`, which was started before the
+    /// node restarted.
     pub async fn resume(&self, run_directory: &Path, name: &str) -> ConfinementGuard {
         let (groups, name) = (self.groups.clone().ok(), name.to_owned());
         let path = run_directory.to_owned();

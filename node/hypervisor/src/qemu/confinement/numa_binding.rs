@@ -56,7 +56,7 @@ impl NumaBinding {
     /// Pins each vCPU thread to the CPUs of its NUMA node.
     pub async fn pin_vcpus(&self, monitor: &Monitor, vcpus: u64) -> Result<(), LaunchError> {
         if self.nodes.len() < 2 {
-            // The whole process is already pinned to the single node.
+            // With a single NUMA node, the whole process is already pinned to that node's CPUs.
             return Ok(());
         }
         let threads = monitor.vcpu_threads().await.map_err(LaunchError::Monitor)?;

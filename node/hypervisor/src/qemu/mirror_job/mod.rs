@@ -17,12 +17,12 @@ use serde_json::{Value, json};
 
 /// Maximum data that a mirror job has in flight. A guest write may have to wait for this data.
 const BUFFER: Bytes = Bytes::mib(2);
-/// Maximum data in flight for the first job, whose requests are mostly zero writes without a
-/// payload.
+/// Maximum data in flight for the first mirror job, which overwrites the whole target. Most of its
+/// requests are zero writes without a payload.
 const FIRST_BUFFER: Bytes = Bytes::mib(8);
 
-/// Starts the first job. Its source node has the job's name. `speed` is in bytes per second, or 0
-/// for no limit.
+/// Starts the first of the two mirror jobs, which overwrites the whole target. The job's source
+/// node has the same name as the job. `speed` is in bytes per second, or 0 for no limit.
 pub async fn begin(
     monitor: &Monitor,
     disk: &str,
@@ -33,7 +33,7 @@ pub async fn begin(
     let devices = monitor.execute("query-blockstats", Value::Null).await?;
     let device = find(&devices, "node-name", disk)?;
     let mut source = match device.pointer("/backing/node-name") {
-        // A job cannot read a backing node directly.
+        // A block job cannot read a backing node directly, so wrap the node in a `raw` node.
         Some(backing) => json!({ "driver": "raw", "file": backing, "read-only": true }),
         None => {
             let size = BlockNode::of_copy(monitor, disk).await?.size;
@@ -53,8 +53,9 @@ pub fn is_first(job: &str) -> bool {
     job.contains('-')
 }
 
-/// Replaces the first job, which must be ready, with the second. If this fails or is cancelled, the
-/// disk may have no job, and the migration must be aborted.
+/// Replaces the first mirror job, which must be ready, with the second, which copies the disk's own
+/// clusters. If this fails or is cancelled, the disk may have no job, and the migration must be
+/// aborted.
 pub async fn advance(monitor: &Monitor, first: &str) -> Result<(), MonitorError> {
     let (target, disk) = first.split_once('-').ok_or_else(|| malformed(first))?;
     let jobs = monitor.execute("query-block-jobs", Value::Null).await?;

@@ -8,7 +8,8 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 
-/// The source is throttled, so a write is always in flight.
+/// The QEMU command line for the tests. The source disk is throttled, so a write is always in
+/// flight.
 const QEMU: &str = "exec qemu-system-x86_64 -nodefaults -display none -S \
     -qmp unix:monitor.sock,server=on,wait=off -object throttle-group,id=slow,x-iops-write=8 \
     -blockdev file,node-name=file,filename=source \
@@ -72,8 +73,9 @@ async fn check(source_options: &str) {
     begin(&monitor, "disk", "target", 0).await.unwrap();
     ready("target-disk").await;
     two_more_writes().await;
-    // While the copy of a cluster is held back, no write to that cluster may overtake it.
-    // Later versions drain the disk before a debug command, and could not release the copy.
+    // Suspend the copy of a qcow2 cluster at a breakpoint, to check that no write to that cluster
+    // overtakes the copy. Only on QEMU 7: later versions drain the disk before a debug command, so
+    // the breakpoint could not be removed.
     if execute("query-version", Value::Null).await["qemu"]["major"] == 7 {
         execute("human-monitor-command", debug("break write_aio")).await;
     }
