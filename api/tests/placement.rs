@@ -121,8 +121,8 @@ fn failed_create_with_start_leaves_no_vm() {
     });
 }
 
-/// The VM has run before, and the refused start is rolled back without a trace in the VM's state.
-/// The retry must not report success.
+/// The VM has run before, and a refused start leaves no trace in the VM's state. Even so, a retry
+/// with the same idempotency key must not report success.
 #[test]
 fn refused_start_is_refused_again_on_idempotent_retry() {
     with_cell(1, |cell| async move {

@@ -66,7 +66,8 @@ impl Pair {
     }
 }
 
-/// Otherwise the client would keep waiting for events that only the other replicas have.
+/// If the stream stayed open, the client would keep waiting for events that only the other replicas
+/// have.
 #[test]
 fn v1_event_stream_ends_when_replica_loses_quorum() {
     let test = async {

@@ -44,7 +44,7 @@ impl<'de> Deserialize<'de> for Blob {
     }
 }
 
-/// The content of a log entry. Version 1, frozen.
+/// The content of a log entry. This is format version 1, whose layout must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Batch {
     pub(crate) time_ms: u64,

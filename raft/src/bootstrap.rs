@@ -24,7 +24,7 @@ use crate::snapshots::{self, SnapshotError, Snapshots};
 /// Maximum bytes of log entries to read at a time.
 const READ_BYTES: u64 = 16 << 20;
 
-/// The position of a group, according to one replica's files.
+/// The log position and membership of a Raft group, according to one replica's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupPosition {
     /// The cell's id, as it appears in certificates.
@@ -171,7 +171,8 @@ fn open(directory: &Path) -> Result<EngineLog, GroupBootstrapError> {
     open_log(&options).map_err(|error| GroupBootstrapError::Open(Box::new(error)))
 }
 
-/// Writes the snapshot first. The log's record is written last and is the commit point.
+/// Writes the snapshot, and then the log's state record. Writing the state record makes the change
+/// take effect.
 fn write(
     directory: &Path,
     log: &EngineLog,

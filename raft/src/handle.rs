@@ -154,9 +154,9 @@ impl ReplicaHandle {
         self.propose_as(Urgency::Need, command, deadline).await
     }
 
-    /// Reports whether the log's disk is nearly full. While it is, this replica refuses client
-    /// requests. All replicas refuse them if this replica is the leader, or if the rest of the
-    /// group could not continue without it.
+    /// Reports whether the log's disk is nearly full. While the disk is nearly full, this replica
+    /// refuses client requests. All replicas refuse them if this replica is the leader, or if the
+    /// rest of the group could not continue without this replica.
     pub fn set_low_space(&self, low: bool) {
         // A stopped replica accepts no requests anyway.
         let _ = self.inbox.push(CoreInput::LowSpace(low));

@@ -196,7 +196,7 @@ fn replay(size: Resources, requests: &[Request]) {
     println!();
 }
 
-/// Returns the charges of the VMs that are running at peak load.
+/// Returns the resource allocations of the VMs that are running at peak load.
 fn peak(size: Resources, charges: &[Resources], events: &[Event]) -> Vec<Resources> {
     let (mut sum, mut peak_load, mut peak_index) = (Resources::default(), 0, 0);
     for (place, event) in events.iter().enumerate() {
@@ -309,7 +309,8 @@ impl Cluster {
         }
     }
 
-    /// Recomputes the guide whenever a quarter of the VMs are new since the last computation.
+    /// Recomputes the packing cost model (`Guide`) whenever a quarter of the VMs are new since the
+    /// last computation.
     fn learn(&mut self) {
         self.arrivals_until_relearn -= 1;
         if self.arrivals_until_relearn > 0 {

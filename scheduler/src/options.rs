@@ -27,7 +27,8 @@ pub struct Options {
     pub nodes_advertise: Option<SocketAddr>,
     /// The `/v1` listener, which is advertised for service discovery.
     pub api: Option<ListenAddress>,
-    /// A host is marked silent after this long without a message from its node. 1 s to 10 min.
+    /// A host is marked unresponsive after this long without a message from its node. 1 s to 10
+    /// min.
     pub silent_after: Duration,
     /// Commands that the leader runs to fence a host that may be dead.
     pub fence_commands: FenceCommands,
@@ -63,7 +64,7 @@ pub struct SpaceOptions {
 }
 
 impl SpaceOptions {
-    /// Enough space for the Raft log and two snapshots of a large cell.
+    /// Default free space threshold: enough for the Raft log and two snapshots of a large cell.
     pub const LOW_WATER: u64 = 512 << 20;
 }
 

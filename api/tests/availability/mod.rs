@@ -42,7 +42,8 @@ async fn run(cell: &Cell, name: &str, extra: Value) -> ContainerVmView {
     serde_json::from_slice(&created.body).unwrap()
 }
 
-/// Returns the cell's events, each formatted as `what` or `what:phase`.
+/// Returns the cell's events, each formatted as its `what` field, followed by `:` and its phase if
+/// it has a phase.
 async fn events(cell: &Cell) -> Vec<String> {
     let page = http::get(cell.api, "/v1/events?limit=1000").await.json();
     let word = |event: &Value| {

@@ -517,7 +517,7 @@ async fn send_output(run: &Run, skip: usize, follow: bool, sender: &mut LinkSend
     }
 }
 
-/// Stdin: `cat` writes it out again and ends with it.
+/// Simulates `cat`: copies stdin to stdout, and ends the run at EOF.
 async fn feed(
     fake: &FakeState,
     key: (ContainerId, Epoch),

@@ -136,8 +136,8 @@ pub const CALLS: &[Call] = &[
     ("POST /exec/{id}/resize", "/exec/nope/resize?h=1&w=1", "", 404),
     ("POST /exec/{id}/start", "/exec/EXEC/start", r#"{"Detach":true}"#, 200),
     ("POST /exec/{id}/start", "/exec/nope/start", "{}", 404),
-    // The exec has exited by now. While it runs, its exit code is null as in Docker Engine, but the
-    // API document requires a number.
+    // The exec has exited by now. While an exec runs, its exit code is null as in Docker Engine,
+    // but the API document requires a number.
     ("GET /exec/{id}/json", "/exec/EXEC/json", "", 200),
     ("GET /exec/{id}/json", "/exec/nope/json", "", 404),
     ("DELETE /containers/{id}", "/containers/up", "", 409),

@@ -359,7 +359,8 @@ fn anonymous_volumes_and_their_disks_are_deleted_with_container() {
             cell.post(&format!("/containers/{name}/wait?condition=not-running")).await;
         }
         assert_eq!(http::delete(cell.docker, "/v1.50/containers/stays").await.status, 204);
-        // The volume `kept` remains, and the anonymous volumes of the containers `stays` and `all`.
+        // Three volumes remain: `kept`, and the anonymous volumes of the containers `stays` and
+        // `all`.
         assert_eq!(listed(&cell, json!({})).await.len(), 3);
         assert_eq!(http::delete(cell.docker, "/v1.50/containers/all?v=1").await.status, 204);
         assert_eq!(listed(&cell, json!({})).await.len(), 2);

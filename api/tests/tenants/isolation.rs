@@ -91,7 +91,8 @@ impl Owner {
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         references.insert("$any", references.values().flatten().cloned().collect());
         references.insert("$header", vec![OWNER.to_owned()]);
-        // The other tenant also tries the owner's names below its own endpoint, and vice versa.
+        // Also try the owner's object names under the other tenant's endpoint, and the other
+        // tenant's object names under the owner's endpoint.
         references.get_mut("$endpoint").unwrap().push(OTHER.to_owned());
         for kind in ["$container", "$network"] {
             references.get_mut(kind).unwrap().push(format!("{OWNER}/own"));
@@ -99,14 +100,16 @@ impl Owner {
         Owner { caller, references, secrets }
     }
 
-    /// Returns the secrets that appear in the response but not in the request.
+    /// Returns the owner's names, ids and labels that appear in the response but not in the
+    /// request.
     fn leaks(&self, request: &Request, answer: &Response) -> Vec<&str> {
         let (sent, received) = (request.text(), format!("{}{}", answer.head, answer.text()));
         let secrets = self.secrets.iter().map(String::as_str);
         secrets.filter(|secret| received.contains(secret) && !sent.contains(secret)).collect()
     }
 
-    /// Replaces each secret with a name or id of the same form that does not exist.
+    /// Replaces each of the owner's names, ids and labels with a nonexistent value of the same
+    /// form.
     fn absent(&self, text: &str) -> String {
         let shift = |it: char| match it.to_digit(16) {
             Some(digit) => char::from_digit((digit + 1) % 6 + 10, 16).unwrap(),
@@ -214,8 +217,8 @@ fn no_route_reveals_or_changes_objects_of_another_tenant() {
         templates.extend(on_own_network);
         let mut requests: Vec<_> =
             templates.iter().flat_map(|template| template.expand(&owner.references)).collect();
-        // Send requests without a secret first, because the tenant's audit log echoes its earlier
-        // requests.
+        // First send the requests that name none of the owner's objects, because the tenant's audit
+        // log echoes the tenant's earlier requests.
         requests.sort_by_cached_key(|request| owner.absent(&request.text()) != request.text());
 
         let before = owner.state(&cell).await;
@@ -241,7 +244,8 @@ fn no_route_reveals_or_changes_objects_of_another_tenant() {
         assert_eq!(owner.state(&cell).await, before);
         other.get("/container-vms/own").await;
 
-        // Positive control: with the owner's token, each of the three checks fires.
+        // Positive control: with the owner's token, the checks for leaked names, differing
+        // responses and changed state must all fire.
         let (mut leaked, mut distinguished) = (BTreeSet::new(), BTreeSet::new());
         let is_read = |it: &&Request| it.line.starts_with("GET") && it.endpoint.is_empty();
         for request in requests.iter().filter(is_read) {

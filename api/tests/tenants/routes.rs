@@ -27,7 +27,7 @@ impl Request {
         format!("{} {} {}", self.line, self.endpoint, self.body)
     }
 
-    /// Applies `change` to the parts that can name an object.
+    /// Applies `change` to the parts of the request that can name an object.
     pub fn map(&self, change: impl Fn(&str) -> String) -> Request {
         let [line, body, endpoint] = [&self.line, &self.body, &self.endpoint].map(|it| change(it));
         Request { line, body, endpoint, ..self.clone() }
@@ -49,8 +49,8 @@ impl Request {
     }
 }
 
-/// Replaces each path parameter with the placeholder or name for the collection that precedes it.
-/// An unknown collection gets `fallback`.
+/// Replaces each path parameter with a placeholder or name chosen by the preceding path segment,
+/// such as `$container` after `containers`. Uses `fallback` after an unknown segment.
 fn with_placeholders(template: &str, fallback: &'static str) -> String {
     let segments: Vec<&str> = template.split('/').collect();
     let filled = segments.windows(2).map(|pair| match pair[0] {

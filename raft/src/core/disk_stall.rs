@@ -8,7 +8,7 @@ use raft::StateRole;
 use super::Core;
 use crate::machine::StateMachine;
 
-/// Election timeouts for which the leader's disk may stall while the other replicas keep
+/// Number of election timeouts for which the leader's disk may stall while the other replicas keep
 /// committing.
 const STALL_LIMIT: usize = 2;
 

@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::options::ReplicaId;
 
-/// Number of hashes retained. The leader may be this many comparisons ahead or behind.
+/// Number of state hashes retained. The leader may be this many comparisons ahead of or behind this
+/// replica.
 const HASHES_MAX: usize = 64;
 
 #[derive(Default)]

@@ -50,8 +50,9 @@ pub(crate) struct GroupRequest {
 pub(crate) struct Membership {
     /// The membership as of the last applied entry.
     current: Members,
-    /// A newer membership that another member reported. A replica that was away may not know the
-    /// leader, and must accept its connection to catch up. Only the log determines the voters.
+    /// A newer membership that another member reported. A replica that was offline may not know the
+    /// current leader, but must accept the leader's connection to catch up. Only the log determines
+    /// the voters.
     reported: Members,
     /// Index of the newest membership change whose commit is durable on a majority of replicas.
     confirmed_at: u64,
@@ -152,9 +153,9 @@ impl<M: StateMachine> Core<M> {
         if self.node.raft.state == StateRole::Leader
             && !self.members.current.voters.contains(&self.options.id)
         {
-            // Another leader started this change, and this replica was elected before the commit.
-            // Peers that have not seen the commit may still need its vote, so it stays until it
-            // receives a removal notice.
+            // This replica was elected before its own removal, started by another leader, was
+            // committed. Step down but keep running until a removal notice arrives, because peers
+            // that have not seen the commit may still need this replica's vote.
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -187,14 +188,16 @@ impl<M: StateMachine> Core<M> {
         self.outbox.send(to, PeerMessage::Members(Box::new(self.members.current.clone())));
     }
 
-    /// Called on each tick. A replica with a stale membership refuses connections from a leader that
-    /// joined later. Voters answer its pre-vote with their membership, but a learner sends no pre-vote
-    /// and is sent none, although it may have been promoted since. So a replica without a leader asks
-    /// every peer that its pre-votes do not reach.
+    /// Asks peers for the current membership while this replica has no leader. Called on each tick.
+    ///
+    /// A replica with a stale membership refuses connections from a leader that joined later.
+    /// Voters answer a pre-vote with their membership. But learners neither send nor receive
+    /// pre-votes, and a learner may have been promoted since. So this asks every peer that the
+    /// replica's pre-votes do not reach.
     pub(super) fn refresh_members(&mut self) {
         let (raft, members) = (&self.node.raft, &mut self.members);
         let timeout = self.options.election_ticks;
-        // A learner keeps `leader_id` however long that leader is silent.
+        // A learner keeps `leader_id` even if that leader has long stopped responding.
         let has_leader = raft.leader_id != raft::INVALID_ID && raft.election_elapsed < timeout;
         if has_leader || members.current.is_empty() {
             members.leaderless_ticks = 0;
@@ -262,10 +265,10 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// A peer reports that this replica was removed at or before entry `at`. The notice is stale if
-    /// this replica has since rejoined. It is also ignored while waiting to join: an abandoned
-    /// learner may be added again, and a peer that does not know this yet accepts it a moment
-    /// later.
+    /// Handles a peer's notice that this replica was removed at or before entry `at`. The notice is
+    /// ignored if this replica has since rejoined, or is waiting to join. A learner whose join was
+    /// abandoned may be added again, and a peer that has not seen the addition yet will accept the
+    /// learner a moment later.
     pub(super) fn on_removal_notice(&self, at: u64) -> Result<(), LoopExit> {
         let current = &self.members.current;
         let is_current =
@@ -294,8 +297,8 @@ impl<M: StateMachine> Core<M> {
         id == self.options.id || self.is_within(id, CAUGHT_UP_ENTRIES)
     }
 
-    /// Whether a replica responds, lags by at most `entries`, and has an entry of this term.
-    /// Without such an entry it may know too little to vote for any candidate.
+    /// Whether a replica responds, lags by at most `entries`, and has an entry of the current term.
+    /// Without such an entry, the replica may know too little to vote for any candidate.
     fn is_within(&self, id: ReplicaId, entries: u64) -> bool {
         let raft = &self.node.raft;
         let keeps_up = |progress: &raft::Progress| {

@@ -254,7 +254,7 @@ impl<M: StateMachine> Core<M> {
                 } else {
                     tracing::error!(%reason, "raft replica stopped; the process must exit");
                 }
-                // There may be no receiver.
+                // A send error only means that no task is waiting for the stop reason.
                 let _ = stopped.send(Some(reason));
             }
             Err(_) => {
@@ -395,8 +395,9 @@ impl<M: StateMachine> Core<M> {
     }
 
     fn tick(&mut self) {
-        // raft-rs picks a random timeout whenever it resets its election timer, and first reads it
-        // on the next tick. Replace it with the seeded value before then.
+        // raft-rs picks a random election timeout whenever it resets its election timer, and first
+        // reads the timeout on the next tick. Replace the timeout with the seeded value before
+        // then.
         if self.node.raft.election_elapsed == 0 {
             let timeout = self.election_timeout.next_timeout(self.options.election_ticks);
             self.node.raft.set_randomized_election_timeout(timeout);

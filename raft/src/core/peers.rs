@@ -74,8 +74,8 @@ impl<M: StateMachine> Core<M> {
                 if kind == MessageType::MsgRequestPreVote {
                     self.send_members(from);
                 }
-                // Send the host status before the vote, so that the next leader already has a clock
-                // sample.
+                // Send this host's clock and disk status before the vote, so that the next leader
+                // already has a clock sample.
                 let asks_for_vote =
                     matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
                 if asks_for_vote {
@@ -216,9 +216,9 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn hash_state(&mut self, index: u64) -> Result<(), LoopExit> {
         let hash = self.machine.state_hash();
         if self.node.raft.state == StateRole::Leader {
-            // A replica that has not reported the previous hash by now is far behind or runs an
-            // older release, so send that hash without waiting. If the reported hashes differ, do
-            // not send it: lagging replicas may decide the majority.
+            // Broadcast the previous hash without waiting for more reports: a replica that has not
+            // reported by now is far behind or runs an older release. Skip the broadcast if the
+            // reported hashes differ, because lagging replicas may decide the majority.
             let last = self.hashes.unsent.take();
             if let Some(last) = last.filter(|(_, ours)| self.hashes.is_undisputed(*ours)) {
                 self.send_hash(last);

@@ -80,8 +80,9 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// Clears `unproven` once the log has an entry of the current term. Such an entry follows the
-    /// leader's whole log at election time, which includes every entry ever committed.
+    /// Clears `unproven` (this replica may have lost its disk) once the log has an entry of the
+    /// current term. Such an entry follows the leader's whole log at election time, which includes
+    /// every entry ever committed.
     fn update_unproven(&mut self, ready: &Ready) {
         // The term is 0 if there is no snapshot. A replica waiting to join is also in term 0, hence
         // the check below.
@@ -142,13 +143,14 @@ impl<M: StateMachine> Core<M> {
         outgoing
     }
 
-    /// Queues a snapshot for sending. The outcome always returns as an input, because raft-rs sends
-    /// nothing to that peer until then.
+    /// Queues a snapshot for sending. The outcome is always reported back to the loop, because
+    /// raft-rs sends nothing to that peer until then.
     fn queue_snapshot(&self, to: ReplicaId, message: RaftMessage) {
         let path = message.snapshot_position().map(|position| self.snapshots.path(position));
         let Some(path) = path else { return };
         let offer = SendSnapshot::new(to, message, path, self.inbox.clone());
-        // If the network task has exited, dropping the offer reports the failure.
+        // If the network task has exited, the snapshot request is dropped, which reports the
+        // transfer as failed.
         let _ = self.send_snapshot.send(offer);
     }
 

@@ -15,8 +15,9 @@ use crate::status::StopReason;
 /// This bounds the log replay at startup.
 const SNAPSHOT_AFTER_BYTES: u64 = 16 << 20;
 const SNAPSHOT_AFTER_COMMANDS: u64 = 1 << 16;
-/// Large snapshots are taken less often, to limit their share of the total work. The thresholds
-/// grow by one applied byte, or one applied command, per this many snapshot bytes.
+/// Large snapshots are taken less often, to limit their share of the total work. The next snapshot
+/// requires at least one applied byte, or one applied command, per this many bytes of the last
+/// snapshot.
 const SNAPSHOT_BYTES_PER_LOG_BYTE: u64 = 3;
 const SNAPSHOT_BYTES_PER_COMMAND: u64 = 512;
 

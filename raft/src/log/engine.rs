@@ -79,7 +79,8 @@ impl<F: FileSystem + 'static> EngineLog<F> {
         guarded.finish_recovery();
         let record = engine.get(GROUP, WRITTEN_KEY);
         let (secret, written) = match record.as_deref().map(WriteMarker::decode) {
-            // Prefer the log's own secret and marker, in case the `synced` file was lost.
+            // Prefer the write marker and marker prefix stored in the log itself, in case the
+            // `synced` file was lost.
             Some(Some(stored)) => stored,
             Some(None) => {
                 return Err(LogError::Damaged("its write marker is incomplete".to_owned()));
@@ -194,8 +195,8 @@ fn open_engine<F: FileSystem>(
     }
 }
 
-/// Opens or creates the `synced` file. Returns its secret, its marker (zero for a new file) and a
-/// writer.
+/// Opens or creates the `synced` file. Returns the secret prefix of the log's write markers, the
+/// stored marker (zero for a new file) and a writer.
 fn open_synced_file<F: FileSystem>(
     files: &F,
     path: &Path,

@@ -227,9 +227,9 @@ impl<F: FileSystem> GuardedFile<F> {
         self.file.sync()
     }
 
-    /// Returns whether a write to this file must be its header. During recovery, raft-engine writes
-    /// only the header of an append file that is new or has a torn header. Unlike later headers, it
-    /// does not sync this one.
+    /// Returns whether a write to this file can only be the file header. During recovery,
+    /// raft-engine writes only the header of an append file that is new or has a torn header.
+    /// Unlike later headers, this header is not synced by raft-engine.
     fn is_writing_header(&self) -> bool {
         self.is_append_file() && !self.state.is_recovered.load(Ordering::Acquire)
     }

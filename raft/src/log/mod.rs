@@ -30,13 +30,14 @@ use crate::options::ReplicaId;
 
 const FORMAT: Format = Format(0x5201);
 const VERSION: u16 = 2;
-/// Record version of an `unproven` replica. The layout is unchanged, but an older release must
-/// reject the record rather than treat the replica as proven.
+/// Version of the state record while `unproven` is set, meaning that the replica may have lost its
+/// disk. The layout is unchanged, but an older release must reject the record rather than ignore
+/// the flag.
 const VERSION_UNPROVEN: u16 = 3;
 const LIMIT: usize = 1 << 20;
 
-/// The position after which the log of a founding replica starts. No replica stores an entry at
-/// this position.
+/// The position after which the log of a group's initial members starts. No replica stores an entry
+/// at this position.
 pub(crate) const FOUNDING: Position = Position { index: 1, term: 1 };
 
 /// A position in the Raft log.
@@ -46,8 +47,8 @@ pub struct Position {
     pub term: u64,
 }
 
-/// A replica's persistent state other than its log entries. The layout is frozen at version 2. The
-/// record is small, so it is always written whole.
+/// A replica's persistent state other than its log entries. The layout is that of version 2 and
+/// must never change. The record is small, so it is always written whole.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Durable {
     /// The cell and replica that own this log, to detect mixed-up data directories.
@@ -63,9 +64,9 @@ pub struct Durable {
     pub truncated: Position,
     /// The snapshot to restore at startup.
     pub snapshot: Option<Position>,
-    /// Whether the log started empty and has not yet caught up with any leader's log as of its
-    /// election. The replica may be a former member that lost its votes and acknowledged entries
-    /// with its disk.
+    /// Whether the log started empty and has not yet received all the entries that some leader had
+    /// when elected. Until then, the replica may be a former member that lost its votes and
+    /// acknowledged entries with its disk.
     #[serde(skip)]
     pub unproven: bool,
 }

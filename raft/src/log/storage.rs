@@ -282,12 +282,12 @@ impl Storage for RaftStorage {
         Ok(self.last)
     }
 
-    /// Returns the snapshot only if its membership includes `to`, because a replica rejects any
-    /// other.
+    /// Returns the snapshot only if its membership includes `to`, because a replica rejects a
+    /// snapshot that does not list it as a member.
     ///
     /// A learner never gets a snapshot older than the newest membership change. The learner's ID
     /// may have been removed and added again since, and a removal notice from a lagging peer would
-    /// then stop it.
+    /// then stop the learner.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let newest = &self.applied_members;
         let is_stale = newest.learners.contains(&to) && self.members.at < newest.at;

@@ -238,7 +238,8 @@ fn to_send(storage: &RaftStorage, low: u64, high: u64) -> Option<Vec<u64>> {
     }
 }
 
-/// With a read in the loop, a hung disk would block the thread that sends heartbeats.
+/// If the Raft loop read the entries itself, a hung disk would block the thread that sends
+/// heartbeats.
 #[test]
 fn old_entries_for_follower_are_read_in_background() {
     let log: Arc<dyn LogStore> = Arc::new(MemoryLog::default());

@@ -35,7 +35,8 @@ pub(crate) type Persisted = Box<dyn Fn(u64) + Send>;
 pub(crate) struct Append {
     pub(crate) number: u64,
     pub(crate) entries: Vec<Entry>,
-    /// `None` if no sync is needed. The job then only keeps its messages behind earlier writes.
+    /// The state to write, or `None` if no sync is needed. The job then only delays its messages
+    /// until earlier writes have finished.
     pub(crate) state: Option<Durable>,
     pub(crate) messages: Vec<(ReplicaId, PeerMessage)>,
 }

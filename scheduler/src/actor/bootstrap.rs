@@ -23,8 +23,9 @@ pub(super) async fn run(
     let level = FeatureLevel::NEWEST;
     let command = CommandBody::FoundCell { bootstrap: bootstrap_command(cell, options), level };
     loop {
-        // Read the leadership before the fleet, because a leader publishes its fleet first. Older
-        // replicas cannot decode this command, so it must never be proposed in an existing cell.
+        // Read the leadership state before the fleet, because a new leader publishes its fleet
+        // first. The bootstrap command must never be proposed in an existing cell, because older
+        // replicas cannot decode it.
         let is_leader = published.reign.borrow_and_update().is_ours();
         if published.fleet.borrow_and_update().cell().is_some() {
             return;

@@ -201,7 +201,8 @@ impl Scheduler {
     ) -> Result<Accepted, SubmitError> {
         let (key, deadline) = match request.key {
             Some(key) => (key, request.deadline),
-            // Cap the deadline, because the fleet forgets a transient key soon after `TRANSIENT`.
+            // Cap the deadline, because the fleet forgets a generated idempotency key soon after
+            // `TRANSIENT`.
             None => (transient_key(), request.deadline.min(fleet::TRANSIENT)),
         };
         let readable = self.shared.published.fleet.borrow().check_level(request.body.level());
@@ -243,7 +244,8 @@ impl Scheduler {
                         return Ok(Accepted { revision: self.revision(applied.index), change });
                     }
                     // The deadline passed by the leader's clock but not by the local clock, so the
-                    // clocks differ. Retry: the fleet has the leader's time after this command.
+                    // clocks differ. Retry: this command has updated the fleet's time to the
+                    // leader's, and the next deadline is based on that time.
                     Err(Rejection::DeadlinePassed) if !left.is_zero() => {
                         SubmitError::Rejected(Rejection::DeadlinePassed)
                     }

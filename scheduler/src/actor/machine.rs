@@ -68,7 +68,7 @@ pub struct PublishedState {
     pub watchers: Watchers,
 }
 
-/// The recent apply rate of a follower.
+/// The rate at which a follower has recently applied commands.
 struct ApplyRate {
     since: Instant,
     bytes: usize,

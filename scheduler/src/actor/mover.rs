@@ -48,7 +48,7 @@ struct MoverTerm {
     usage: Usage,
     /// Number of ended migrations that the metrics already include.
     counted: u64,
-    /// Offset from the ticker to the cell's time. The local wall clock is not used.
+    /// Offset from the local monotonic clock to the cell's time. The local wall clock is not used.
     offset_ms: u64,
     ticks: u64,
 }
@@ -160,7 +160,8 @@ impl MoverLoop {
         match outcome {
             MigrationOutcome::Moved(cost) => {
                 let (total_ms, downtime_ms) = (cost.total_ms, cost.downtime_ms);
-                // A migration that a restored cell discovered has no measurements.
+                // A migration that the cell only discovered after a restore has no duration or
+                // downtime measurements.
                 if *migration_kind == Manner::Live && total_ms > 0 {
                     self.metrics.took(total_ms, downtime_ms, cost.sent.0);
                 }

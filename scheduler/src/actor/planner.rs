@@ -1,4 +1,4 @@
-//! The planning loop for one share of the waiting container VMs. It wakes when the fleet or the
+//! The planning loop for one shard of the waiting container VMs. It wakes when the fleet or the
 //! leadership changes, plans while this replica is the leader, and keeps several `Place` commands
 //! in flight. It has its own thread because planning is CPU-bound.
 
@@ -129,8 +129,8 @@ impl PlannerActor {
             let outcome = proposer.propose(principal, body).await;
             if let Ok(AppliedProposal { index, .. }) = &outcome {
                 let published = applied.wait_for(|applied| applied >= index);
-                // After a timeout, the plan is settled against an older fleet, and the next plan
-                // may conflict.
+                // After a timeout, the planner records the plan's outcome against an older fleet,
+                // so the next plan may conflict.
                 let _ = tokio::time::timeout(PUBLISH_TIMEOUT, published).await;
             }
             outcome

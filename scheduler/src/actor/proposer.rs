@@ -54,8 +54,8 @@ impl Proposer {
         Self { origin, ..self.clone() }
     }
 
-    /// Proposes ahead of client commands. Node reports free capacity, so they must not wait behind
-    /// new requests.
+    /// Proposes a command ahead of client commands. Reports from nodes can release capacity, so
+    /// they must not wait behind new requests.
     pub async fn propose_urgent(
         &self,
         principal: Principal,

@@ -43,7 +43,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of a record: a chunk with its number and envelope.
 const RECORD_MAX: usize = CHUNK_BYTES + 64;
 
-/// Identifies the state in a backup. Version 1, frozen.
+/// Identifies the state in a backup. This is format version 1, whose layout must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
     pub cell: CellId,
@@ -58,7 +58,7 @@ pub struct BackupHeader {
     pub build: String,
 }
 
-/// The last record of a backup. Version 1, frozen.
+/// The last record of a backup. This is format version 1, whose layout must never change.
 #[derive(Serialize, Deserialize)]
 struct BackupTrailer {
     chunks: u32,

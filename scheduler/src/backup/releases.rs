@@ -33,7 +33,7 @@ fn logs_and_backups_of_every_release_are_readable() {
         assert_eq!(backup.fleet.state_hash(), replayed.state_hash(), "{release}");
         assert_eq!((backup.header.index, backup.fleet.hosts().len()), (replayed.index(), 3));
 
-        // The cell can start a new incarnation from the backup.
+        // Check that a cell can be restored from the backup.
         let mut fleet = backup.fleet;
         fleet.start_new_incarnation(fleet.index() + 1, Incarnation(9));
         assert_eq!(fleet.roll_call().unwrap().awaited.len(), 3);

@@ -26,7 +26,7 @@ pub struct RestoredCell {
     pub incarnation: Incarnation,
     pub replica: ReplicaId,
     pub container_vms: usize,
-    /// Number of hosts that must answer the roll call.
+    /// Number of hosts that must report their running VMs before the cell accepts changes.
     pub hosts: usize,
     /// Number of log entries that were not known to be committed, and that the recovery applied
     /// anyway.

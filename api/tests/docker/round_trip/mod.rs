@@ -12,14 +12,15 @@ use proptest::test_runner::TestRunner;
 use samples::Groups;
 use serde_json::{Value, json};
 
-/// Number of random requests per object kind, in addition to the single-part requests.
+/// Number of requests with random combinations of sample fields, per object kind. Each sample is
+/// also tested on its own.
 const COMBINATIONS: usize = 12;
 /// Limits the requests per cell, because each request commits several commands and a test cell has
 /// a timeout.
 const REQUESTS_PER_CELL: usize = 12;
 
-/// Returns `base` alone, `base` with each single part, and `base` with random combinations of
-/// parts.
+/// Returns the request `base` alone, with each set of sample fields added, and with random
+/// combinations of those sets.
 fn requests(base: &Value, groups: &Groups) -> Vec<Value> {
     let choices: Vec<_> =
         groups.iter().map(|group| prop::option::of(prop::sample::select(group.clone()))).collect();

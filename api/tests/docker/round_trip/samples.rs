@@ -1,10 +1,12 @@
-//! Parts of create requests. A request takes at most one part from each group; all such requests are valid.
+//! Sample fragments of create requests, in groups of alternatives. Any request with at most one
+//! fragment from each group is valid.
 
 use serde_json::{Value, json};
 
 pub type Groups = Vec<Vec<Value>>;
 
-/// Turns each member of `fields` into a group, with one part for each value that the member lists.
+/// Turns each member of `fields` into a group of alternative request fragments, one for each value
+/// that the member lists.
 fn each(fields: &Value, wrap: impl Fn(Value) -> Value) -> Groups {
     let group = |(name, values): (&String, &Value)| {
         values.as_array().unwrap().iter().map(|value| wrap(json!({name: value}))).collect()
@@ -16,8 +18,8 @@ fn host(fields: Value) -> Value {
     json!({"HostConfig": fields})
 }
 
-/// Returns the parts of container requests. They need the networks `front` (10.9.0.0/24) and
-/// `back`, and the container `other`.
+/// Returns the sample fragments of container create requests. They need the networks `front`
+/// (10.9.0.0/24) and `back`, and the container `other`.
 pub fn containers() -> Groups {
     let config = json!({
         "Hostname": ["web"], "Domainname": ["example.test"], "User": ["1000:100"],
@@ -97,7 +99,8 @@ pub fn containers() -> Groups {
         memory.map(host).into(),
         cpu.map(host).into(),
         on_exit.map(host).into(),
-        // A privileged container masks no paths, so this part overrides the paths of earlier parts.
+        // A privileged container masks no paths, so this fragment overrides the masked paths of
+        // earlier fragments.
         vec![host(json!({"Privileged": true, "MaskedPaths": [], "ReadonlyPaths": []}))],
         networks,
     ]);

@@ -238,7 +238,8 @@ impl SimulatedDiskContent {
         let surviving_count = self.random_below(unsynced_names.len() as u64 + 1) as usize;
         unsynced_names.truncate(surviving_count);
         unsynced_names.iter().for_each(|change| change.apply(&mut self.synced_names));
-        // If a file name cannot be repaired, the next log fails to open.
+        // Update the placeholder files in the real directory to match the surviving names. Errors
+        // are ignored here, because they make the next open of the log fail.
         let real = |path: &&PathBuf| has_placeholder(path);
         for path in self.names.keys().filter(real) {
             if !self.synced_names.contains_key(path) {

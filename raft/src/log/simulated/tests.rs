@@ -206,7 +206,7 @@ proptest! {
         // Open twice: a log that was rejected once must be rejected again.
         for _ in 0..2 {
             match fixture.open().and_then(|()| fixture.read()) {
-                // The flipped bit was in obsolete data.
+                // If the log opens, the flipped bit must have been in obsolete data.
                 Ok(found) => prop_assert_eq!(&found, &fixture.expected),
                 Err(LogError::Damaged(text)) => {
                     prop_assert!(text.contains(&*file.to_string_lossy()), "{file:?}: {text}");
@@ -244,7 +244,7 @@ fn every_bit_flip_in_batch_header_is_detected() {
     /// Offset of the first batch, after the file header.
     const FIRST_BATCH_OFFSET: usize = 69;
     let name = "0000000000000001.raftlog";
-    // The larger batch is compressed.
+    // raft-engine compresses the 6,000-byte entries, so both batch encodings are tested.
     for (bytes, bit) in [9, 6_000].into_iter().flat_map(|it| (0..128).map(move |bit| (it, bit))) {
         let mut fixture = Fixture::new(1);
         let batches = [bytes, 9].map(|bytes| Step::Append { back: 0, count: 2, bytes });

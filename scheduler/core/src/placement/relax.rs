@@ -23,12 +23,12 @@ use berth_model::{Bytes, Demand, EndpointId, Filter, Host, HostId, MilliCpus, Sc
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A reduced demand, with its cost and its description.
+/// A smaller resource demand, with the cost of the reduction and the relaxation that describes it.
 type ReducedDemand = (u64, Relaxation, Demand);
 
-/// Number of cheapest reductions that are checked against the failover capacity.
+/// Number of request reductions, cheapest first, that are checked against the failover capacity.
 const REDUCTIONS_TRIED: usize = 8;
-/// How many evenly spaced request IDs must pass admission control after a change.
+/// Number of evenly spaced request IDs that must pass admission control after a relaxation.
 const IDS_TRIED: u64 = 16;
 /// Maximum number of (fault domain, cluster) pairs in which an additional host is tried.
 const DOMAINS_MAX: usize = 32;
@@ -142,7 +142,7 @@ fn fits(fleet: &Fleet, request: &AdmissionRequest<'_>) -> bool {
     fleet.hosts().any(|host| fleet.admit(host, request).is_ok())
 }
 
-/// Smaller demands that would fit on this one host.
+/// Returns reduced versions of the request's demand that would fit on this host.
 fn reductions_for(
     fleet: &Fleet,
     host: &Host,
@@ -399,7 +399,8 @@ fn exceeds_other_quota(
 }
 
 pub(super) fn fits_without_admission(fleet: &Fleet, request: &AdmissionRequest<'_>) -> bool {
-    // Opening a failover host adds a bucket for `spread` rules.
+    // Placing VMs on a dedicated failover host would add a bucket for `spread` rules, so check a
+    // fleet in which no host is dedicated to failover.
     let fleet = &fleet.without_failover_hosts();
     let active = Filter::ALL.iter().zip(FILTERS).filter(|(name, _)| **name != Filter::Admission);
     let filters: Vec<_> = active.map(|(_, filter)| filter).collect();

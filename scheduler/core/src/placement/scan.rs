@@ -86,7 +86,8 @@ fn decide_on_reservation(
     let admits = |numa: &NumaNodes| {
         freed.admit(host, &AdmissionRequest { numa: Some(*numa), ..request }).is_ok()
     };
-    // A lower overcommit can leave the reserved NUMA nodes too full, while others have room.
+    // After the overcommit ratio is lowered, the reserved NUMA nodes may be too full while other
+    // NUMA nodes have free capacity.
     let numa = [reservation.place.numa]
         .into_iter()
         .chain(freed.choose_numa(host, query.demand))
@@ -142,8 +143,8 @@ pub(crate) fn fill_score(fleet: &Fleet, guides: &Guides, host: &Host, charge: Re
     Score::of(rank, guides.of(host.cluster), &fill, charge)
 }
 
-/// Penalty of a host from preferred rules, excluding its datastores. For a create, only the rules
-/// that do not depend on counts apply.
+/// Returns a host's penalty for violating preferred rules, excluding the penalties of its
+/// datastores. When a container is created, only the rules that do not count VMs apply.
 pub(crate) fn penalty(
     fleet: &Fleet,
     host: &Host,

@@ -134,14 +134,14 @@ pub fn host_order(host: &Host) -> HostOrder<'_> {
 pub struct DatastoreScore {
     /// Total weight of the preferred rules that the disk would violate, at most [`PENALTY_MAX`].
     pub rule_penalty: u32,
-    /// No host that reaches the datastore currently has room for the container VM.
+    /// No host that reaches the datastore currently has enough free capacity for the container VM.
     pub crowded: bool,
     /// Number of hosts that can use the datastore. More hosts give more restart targets. See
     /// [`Self::is_shared`].
     pub hosts: Reverse<u32>,
     /// Allocated share of the datastore, including the new disk.
     pub load: u32,
-    /// Breaks ties.
+    /// Breaks ties between datastores with equal scores.
     pub datastore: DatastoreId,
 }
 
@@ -151,9 +151,9 @@ impl DatastoreScore {
         share(charged, limit, STORE_ONE)
     }
 
-    /// Whether a delta disk on this datastore survives the loss of its host. A create counts this
-    /// as one extra host, so that a local datastore does not win merely because other hosts are
-    /// temporarily unavailable.
+    /// Whether a delta disk on this datastore survives the loss of the VM's host. When a container
+    /// is created, such a datastore is scored as having one extra host, so that a local datastore
+    /// does not win merely because other hosts are temporarily unavailable.
     pub fn is_shared(fleet: &Fleet, datastore: &Datastore) -> bool {
         datastore.hosts.len() > 1 && fleet.feature_level() >= FeatureLevel::AVAILABILITY
     }

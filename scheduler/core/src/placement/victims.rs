@@ -31,7 +31,7 @@ const TRIES_MAX: usize = 64;
 /// restart plan.
 const ADMISSION_CHECKS_MAX: u32 = 16;
 
-/// A possible victim, and its allocation in each dimension that is short.
+/// A possible preemption victim, and its allocation of each resource that the host lacks.
 #[derive(Clone, Debug)]
 struct VictimCandidate {
     victim: Victim,
@@ -78,8 +78,8 @@ pub fn displace(fleet: &Fleet, query: &PlacementQuery<'_>) -> Option<(Placement,
     let attempt = |host, victims: Vec<Victim>| {
         Some((place_without(fleet, host, query, &matched, &victims, &checks_left)?, victims))
     };
-    // Because of a rule, a quota or a NUMA node, only a more costly victim may help, so try each
-    // candidate alone.
+    // A rule, a quota or a NUMA node may block the request until a more costly victim is removed,
+    // so try each candidate alone.
     let any_single = || {
         found.iter().find_map(|(_, host, _)| {
             let singles = candidates(fleet, (host, reservations.on(host)), query).into_iter();
@@ -93,9 +93,9 @@ fn preempts(fleet: &Fleet, host: &Host) -> bool {
     fleet.cluster(host.cluster).is_some_and(|cluster| cluster.policy.preemption)
 }
 
-/// Returns the victim sets on one host that would free enough capacity, best first. If only NUMA
-/// nodes are short, each candidate is its own set, because the freed node is known only after
-/// removing it.
+/// Returns the victim sets on one host that would free enough capacity, best first. If capacity is
+/// lacking only on individual NUMA nodes, each candidate forms its own set, because the freed NUMA
+/// node is known only after the candidate is removed.
 fn sets(
     fleet: &Fleet,
     (host, held): (&Host, &[&Reservation]),

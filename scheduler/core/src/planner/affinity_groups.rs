@@ -59,7 +59,7 @@ pub(super) fn is_first(fleet: &Fleet, matched: &MatchedRules) -> bool {
         && fleet.feature_level() >= FeatureLevel::AVAILABILITY
 }
 
-/// Whether apply would accept all `members` on `host`.
+/// Whether the state machine would accept placing all `members` on `host`.
 pub(super) fn takes_all(fleet: &Fleet, host: HostId, members: &[ContainerId]) -> bool {
     let mut after = fleet.clone();
     members.iter().filter_map(|id| fleet.container(*id)).all(|vm| {

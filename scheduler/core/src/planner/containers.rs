@@ -29,8 +29,8 @@ use std::sync::Arc;
 /// other commands.
 pub const ITEMS_MAX: usize = 256;
 
-/// A queued container VM: when it started waiting, and the class that it is being retried for, if
-/// any.
+/// A queued container VM: the time at which it started waiting and, if it is a retry, the class of
+/// refused requests that it represents.
 #[derive(Clone, Debug)]
 pub(super) struct QueuedVm {
     /// Timestamp on the caller's clock.
@@ -52,7 +52,7 @@ pub enum PlanOutcome<'a> {
 pub struct Planner {
     pub(super) share: Share,
     pub(super) index: Option<PlacementIndex>,
-    /// Tickets were settled, but the index counts them until its next sync.
+    /// Pending decisions were settled, but the placement index counts them until its next sync.
     stale: bool,
     queue: FairQueue<VmAgeOrder, QueuedVm>,
     pub(super) parked: Parked<Arc<VmClass>, VmAgeOrder, QueuedVm>,
@@ -68,9 +68,10 @@ pub struct Planner {
     /// Container VMs whose file server has no host yet, with the time at which they started
     /// waiting.
     dependents: BTreeMap<ContainerId, u64>,
-    /// How many decisions about each container VM apply has rejected in a row.
+    /// For each container VM, the number of consecutive decisions that the state machine has
+    /// rejected.
     pub(super) rejections: BTreeMap<ContainerId, u32>,
-    /// The open plan that must be settled before the next decision.
+    /// Number of the in-flight plan whose outcome must be known before the next decision is made.
     barrier: Option<u64>,
 }
 
@@ -100,8 +101,8 @@ impl Planner {
                         break;
                     }
                 }
-                // The container VM was removed or decided in the meantime. Retry the next member of
-                // its class.
+                // The container VM was removed or decided in the meantime. Retry the next refused
+                // request of the same class.
                 Some(_) | None => self.retry_next_in_class(waiting.class.as_ref()),
             }
         }
@@ -117,8 +118,8 @@ impl Planner {
         self.open.len()
     }
 
-    /// Records the outcome of a plan. Returns the number of its decisions that apply rejected as
-    /// conflicts.
+    /// Records the outcome of a plan. Returns the number of its decisions that the state machine
+    /// rejected as conflicts.
     pub fn settle(
         &mut self,
         number: u64,
@@ -156,7 +157,8 @@ impl Planner {
                 Some(Ok(_)) | None => {}
             }
             if let Some(ticket) = ticket {
-                // Only a preemption in an applied plan still has its ticket here.
+                // In an applied plan, only a preemption still has a pending allocation in the
+                // placement index at this point.
                 if accepted {
                     self.preemptions.confirm(item, ticket);
                     continue;
@@ -167,18 +169,19 @@ impl Planner {
                 self.requeue_triggers.note_dropped();
                 self.unpark(item.container);
             }
-            // The container VM may already be waiting for its next step.
+            // The container VM may already be waiting for its next decision, such as a host after a
+            // datastore.
             if let Some(vm) = fleet.container(item.container) {
                 self.consider(vm, since);
             }
         }
-        // Preempted reservations are removed immediately, so no later fleet change may trigger this
-        // check.
+        // Preempted reservations are removed immediately, and the fleet might not change again, so
+        // check for finished preemptions now.
         self.end_preemptions(fleet, now);
         conflicts
     }
 
-    /// Queues the container VMs whose victims are gone.
+    /// Queues the container VMs whose preemption victims are gone.
     fn end_preemptions(&mut self, fleet: &Fleet, now: u64) {
         for (container, ticket) in self.preemptions.follow(fleet) {
             self.drop_ticket(ticket);
@@ -203,8 +206,8 @@ impl Planner {
             return;
         }
         let before = Arc::clone(index.fleet());
-        // Settle tickets that the fleet already reflects, or they would count twice until the
-        // plan's outcome arrives.
+        // Settle the pending decisions that the fleet already includes, or they would count twice
+        // until the plan's outcome arrives.
         for item in self.open.values_mut().flat_map(|open| &mut open.items) {
             if let Some(ticket) = item.ticket.take_if(|_| is_reflected(fleet, &item.item)) {
                 index.settle(ticket);
@@ -252,7 +255,7 @@ impl Planner {
         index
     }
 
-    /// Releases the settled tickets from the index.
+    /// Removes settled decisions from the placement index.
     pub(super) fn refresh(&mut self) {
         if std::mem::take(&mut self.stale)
             && let Some(index) = &mut self.index
@@ -276,8 +279,8 @@ impl Planner {
         }
         if is_unplaced(vm) {
             let before = self.push(vm, QueuedVm { since, class: None });
-            // The replaced queue entry represented a class, so the next member of the class takes
-            // over that role.
+            // If the replaced queue entry was the retry for a class of refused requests, retry the
+            // next member of that class instead.
             self.retry_next_in_class(before.and_then(|before| before.class).as_ref());
         }
     }

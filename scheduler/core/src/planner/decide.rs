@@ -20,10 +20,11 @@ use berth_model::command::{Decision, PlaceItem};
 use berth_model::{ContainerVm, Explanation, Placement, Rejection};
 use std::sync::Arc;
 
-/// Maximum number of classes explained per plan, because each explanation scans every host.
+/// Maximum number of request classes whose refusal is explained per plan, because each explanation
+/// scans every host.
 const EXPLANATIONS_MAX: usize = 8;
-/// Rejections in a row after which decisions are still proposed unverified. A single rejection is
-/// usually a conflict with another planner.
+/// Number of consecutive rejections that are tolerated before the planner verifies a VM's decisions
+/// on a copy of the fleet. A single rejection is usually a conflict with another planner.
 const REJECTIONS_TOLERATED: u32 = 1;
 
 impl Planner {
@@ -40,8 +41,8 @@ impl Planner {
         let query = PlacementQuery::of_container(&fleet, vm);
         let is_distrusted =
             self.rejections.get(&vm.id).is_some_and(|it| *it > REJECTIONS_TOLERATED);
-        // The index's rule counts include a preemptor on its host at once, but apply counts it only
-        // when it starts.
+        // For placement rules, the index counts a preempting VM on its host immediately, but the
+        // state machine counts the VM only when it starts.
         let may_miscount = !query.matched(&fleet).required.is_empty() && self.is_preempting(draft);
         let is_verified = is_distrusted || may_miscount;
         let decided = match vm.datastore.and_then(|_| self.choose_host(vm, &query, draft)) {
@@ -129,7 +130,7 @@ impl Planner {
             Some(current) if !fleet.has_unused_delta(vm) || fleet.is_reached_by_all(current) => {
                 None
             }
-            // This class was already refused in this plan.
+            // An equivalent request was already refused in this plan.
             Some(_) if draft.explained.contains_key(&class_of(fleet, vm)) => None,
             Some(_) => index.decide_other_datastore(query, vm),
         }?;
@@ -149,7 +150,8 @@ impl Planner {
         Some((Decision::Displace { host: place.host, victims }, index.take(query, &place)))
     }
 
-    /// Starts the container VM on the best host for which apply would accept the decision.
+    /// Starts the container VM on the best host for which the state machine would accept the
+    /// decision.
     fn start_where_accepted(
         &mut self,
         vm: &ContainerVm,
@@ -216,8 +218,8 @@ impl Planner {
         }
     }
 
-    /// Explains the refusal and parks the container VM. `rejection` is apply's reason, if the index
-    /// found a host but apply would reject it.
+    /// Explains the refusal and parks the container VM until a retry is worthwhile. `rejection` is
+    /// the state machine's reason, if the index found a host that the state machine would reject.
     fn refuse(
         &mut self,
         vm: &ContainerVm,
@@ -244,7 +246,8 @@ impl Planner {
         {
             explanation.refuse(host, refusal);
         }
-        // The explanation does not cover the hosts of other datastores.
+        // An unused delta disk can move to another datastore, whose hosts the explanation does not
+        // cover, so retry after any change.
         let kinds = match draft.fleet.has_unused_delta(vm) {
             true => ChangeKinds::ALL,
             false => ChangeKinds::for_refusal(&explanation),

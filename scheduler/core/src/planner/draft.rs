@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// Orders container VMs by age, then by id.
 pub(super) type VmAgeOrder = (u64, ContainerId);
 
-/// Requests that get the same result while the fleet is unchanged.
+/// A class of requests that all get the same placement result while the fleet is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct VmClass {
     endpoint: EndpointId,
@@ -54,8 +54,8 @@ pub(super) fn start_at(fleet: &Fleet, vm: &ContainerVm, place: &Placement) -> De
     }
 }
 
-/// Whether the decision frees capacity or changes the counts of rules in a way that its ticket does
-/// not show.
+/// Whether the decision frees capacity or changes the VM counts of placement rules in a way that
+/// the placement index cannot predict.
 pub(super) fn is_barrier(fleet: &Fleet, vm: &ContainerVm, decision: &Decision) -> bool {
     let reservation = vm.reservation.and_then(|id| fleet.reservation(id));
     let has_other_rules = |reservation: &Reservation| {
@@ -93,12 +93,12 @@ pub(super) fn is_reflected(fleet: &Fleet, item: &PlaceItem) -> bool {
     match &item.decision {
         Decision::Datastore(datastore) => vm.datastore == Some(*datastore),
         Decision::Host { epoch, .. } | Decision::Bound { epoch, .. } => vm.epoch >= *epoch,
-        // A preemption keeps its ticket until the victims have stopped.
+        // A preemption stays pending in the placement index until the victims have stopped.
         Decision::Displace { .. } | Decision::Nowhere(_) => false,
     }
 }
 
-/// Whether a container VM released its capacity between two states. Includes a run that both
+/// Whether a container VM released its capacity between two fleet states. Includes a run that both
 /// started and ended in between.
 pub(super) fn has_left(older: &ContainerVm, newer: Option<&ContainerVm>) -> bool {
     newer.is_none_or(|newer| {
@@ -168,7 +168,8 @@ impl DraftPlan {
     /// Applies a new decision to `ahead`, if that has been built.
     pub fn note(&mut self, item: &PlaceItem) {
         if let Some(ahead) = &mut self.ahead {
-            // A rejected item allocates nothing here, just as in the real apply.
+            // A rejected item allocates nothing in this copy of the fleet, just as in the real
+            // fleet.
             let _ = ahead.place_at(ahead.index(), item.clone());
         }
     }
@@ -197,7 +198,7 @@ impl DraftPlan {
         self.restart_targets.get(&cluster.id)?.get(&vm.id).copied()
     }
 
-    /// Checks whether apply would accept the decision after all earlier decisions.
+    /// Checks whether the state machine would accept the decision after all earlier decisions.
     pub fn verify(
         &mut self,
         open: &BTreeMap<u64, OpenPlan>,

@@ -30,21 +30,23 @@ pub use containers::{ITEMS_MAX, PlanOutcome, Planner};
 use berth_model::command::PlaceItem;
 use berth_model::{ContainerId, Explanation, Rejection};
 
-/// Decisions made on one fleet.
+/// Placement decisions that were made from one state of the fleet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Identifies the plan in [`Planner::settle`].
     pub number: u64,
     pub planned_at: u64,
     pub items: Vec<PlaceItem>,
-    /// For each item, when the planner first saw its container VM waiting for this step.
+    /// For each item, the time at which the planner first saw the item's container VM waiting for
+    /// this decision.
     pub since: Vec<u64>,
     /// Explanations of the refusals in this round, including refusals that were already recorded.
     pub refusals: Vec<Explanation>,
     /// More container VMs are waiting than fit in this plan.
     pub more: bool,
-    /// Decisions that apply would have rejected on the same fleet, and that were therefore not
-    /// proposed. Each is a bug in the planner or in apply.
+    /// Decisions that [`Fleet::apply`](crate::fleet::Fleet::apply) would have rejected on the same
+    /// fleet, and that were therefore not proposed. Each is a bug in the planner or in the state
+    /// machine.
     pub disagreements: Vec<(ContainerId, Rejection)>,
 }
 

@@ -32,7 +32,7 @@ struct ParkedClass<K, V> {
 pub(super) struct ParkedRefusal {
     pub endpoint: EndpointId,
     pub kinds: ChangeKinds,
-    /// `RequeueTriggers::now` of the refusal.
+    /// Logical time of the refusal, from `RequeueTriggers::now`.
     pub at: u64,
 }
 

@@ -33,8 +33,8 @@ impl Preemptions {
         self.leaving = leaving.map(|vm| vm.id).collect();
     }
 
-    /// Whether a new preemption may start on this host. Requires that none is in progress there,
-    /// and that no victim of an earlier leader remains.
+    /// Whether a new preemption may start on this host. Requires that no other preemption is in
+    /// progress there, and that no VM preempted by an earlier leader is still stopping.
     pub fn may_begin(&self, host: HostId) -> bool {
         self.leaving.is_empty() && !self.by_container.values().any(|pending| pending.host == host)
     }

@@ -13,7 +13,7 @@ use berth_model::{EndpointId, Explanation, Filter, Host};
 use berth_wire::planted::{self, Bug};
 use std::collections::BTreeMap;
 
-/// A set of change kinds.
+/// A set of kinds of fleet change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChangeKinds(u8);
 
@@ -22,7 +22,8 @@ impl ChangeKinds {
     const HOSTS: ChangeKinds = ChangeKinds(1);
     /// A datastore gained free space, or more hosts reach it.
     const DATASTORES: ChangeKinds = ChangeKinds(1 << 1);
-    /// The counts of a rule changed in some bucket.
+    /// The number of VMs that a placement rule counts changed on some host, fault domain, cluster
+    /// or datastore.
     const GROUPS: ChangeKinds = ChangeKinds(1 << 2);
     /// An endpoint's usage fell or its quota rose.
     const QUOTA: ChangeKinds = ChangeKinds(1 << 3);
@@ -145,7 +146,7 @@ impl RequeueTriggers {
         }
     }
 
-    /// Records that a local decision was dropped, which frees its allocations.
+    /// Records that a pending decision of this planner was dropped, which frees its allocations.
     pub fn note_dropped(&mut self) {
         self.clock += 1;
         self.mark(ChangeKinds::ALL);

@@ -1,5 +1,5 @@
 //! Tests of the planner: plans as readable text, the planner's state, and plans for random fleets
-//! that apply must accept completely.
+//! that the state machine must accept completely.
 
 mod availability;
 mod interactions;
@@ -121,7 +121,8 @@ impl Scenario {
         self.planner.settle(plan.number, &PlanOutcome::Applied(results), &fleet, 0)
     }
 
-    /// Plans, applies and settles. Asserts that apply accepts every decision.
+    /// Makes a plan, applies it and reports the outcome to the planner. Asserts that the state
+    /// machine accepts every decision.
     fn step(&mut self) -> String {
         let plan = self.plan();
         if plan.items.is_empty() {
@@ -272,7 +273,7 @@ fn parked_class_is_retried_only_until_first_refusal() {
     scenario.cell.exited(1, 1, epoch, 0);
     let plan = scenario.plan();
     assert_eq!(plan.items[0].container, vm_id(2));
-    // Only the next member of the class was retried, and it was refused.
+    // Only the next equivalent request was retried, and it was refused.
     assert_eq!(plan.refusals.len(), 1);
 }
 
@@ -293,8 +294,9 @@ fn capacity_freed_before_refusal_settles_goes_to_all_fitting_vms() {
     assert_eq!(scenario.step(), "vm-2: host 1 epoch 1\nvm-3: host 1 epoch 1\n");
 }
 
-/// Two container VMs wait for a single slot. The first takes and frees it between two fleets that
-/// the planner sees, so the totals do not change. Checks that the second is still placed.
+/// Two container VMs wait for capacity that suffices for only one. The first VM starts and exits
+/// between two fleet states that the planner sees, so the totals do not change. Checks that the
+/// second VM is still placed.
 fn check_swap(restrict: impl FnOnce(&mut Cell)) {
     let mut cell = Cell::shared(1);
     restrict(&mut cell);

@@ -16,7 +16,7 @@ const LOSSES_MIN: u64 = 8;
 pub struct Capacity {
     /// Log index of the fleet on which the result was computed.
     pub revision_index: u64,
-    /// Number of additional placements that fit, capped at the query's `most`.
+    /// Number of additional placements that fit, capped at the query's limit (`most`).
     pub now: u64,
     /// Number of additional placements that fit in each cluster on its own.
     pub clusters: ByCluster,
@@ -32,7 +32,8 @@ pub struct AfterLoss {
     pub fit: u64,
     /// Number of the lost host's container VMs that would not be restarted elsewhere.
     pub homeless: u64,
-    /// Number of host losses that were simulated, starting with the largest hosts for this shape.
+    /// Number of host losses that were simulated, starting with the hosts that can hold the most
+    /// VMs of the requested size.
     pub tried: u64,
     /// Whether the loss of every connected host was simulated.
     pub exact: bool,
@@ -75,7 +76,7 @@ fn worst_loss(
     max: u64,
 ) -> Option<AfterLoss> {
     let mut hosts: Vec<&Host> = fleet.hosts().filter(|host| is_connected(host)).collect();
-    // The worst loss is likely the host with the largest total capacity for this shape.
+    // The worst host to lose is probably the host that can hold the most VMs of the requested size.
     hosts.sort_by_key(|host| (Reverse(max_placements(fleet, host, &spec.demand)), host.id));
     let cost = now.min(max).max(1);
     let tries = (DECISIONS_MAX / cost).max(LOSSES_MIN).min(hosts.len() as u64);

@@ -22,8 +22,8 @@ pub struct Moves {
     pub revision_index: u64,
     /// Container VMs by priority and age, and then reservations.
     pub moves: Vec<Move>,
-    /// Clusters in which the HA brake would trip, or that are disarmed. Their restarts wait for an
-    /// operator.
+    /// Clusters in which the HA circuit breaker would trip, or in which automatic failover is
+    /// turned off. Their restarts wait for an operator.
     pub suspended: BTreeSet<ClusterId>,
 }
 
@@ -34,7 +34,8 @@ pub struct Move {
     /// The new placement, or why there is none. The explanation is empty if `blocker` is the
     /// reason.
     pub to: Result<Placement, Box<Explanation>>,
-    /// Why the subject cannot move, if the reason is not the lack of a suitable host.
+    /// Why the container VM or reservation cannot move, if the reason is not the lack of a suitable
+    /// host.
     pub blocker: Option<String>,
 }
 
@@ -42,8 +43,8 @@ pub struct Move {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveSubject {
     ContainerVm(ContainerId),
-    /// Reservations are not moved. The result shows where the container VM that it is reserved for
-    /// would be placed.
+    /// A reservation. Reservations are not moved, so the result shows where the reservation's
+    /// future container VM would be placed.
     Reservation(ReservationId),
 }
 

@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const STEP_MS: u64 = 1000;
-/// Time skipped when a drain stalls. Exceeds the mover's longest back-off, and its wait for a
-/// system VM that is in use.
+/// Simulated time that is skipped when a drain stalls. Exceeds both the migration planner's longest
+/// back-off and its wait for a system VM that is in use.
 const PAUSE_MS: u64 = 3_600_000;
 /// Guards against endless loops. Real failovers and drains take a few steps per wave of restarts or
 /// moves.
@@ -31,8 +31,8 @@ pub(super) struct Simulation {
     /// The victims that each container VM has preempted.
     pub victims: BTreeMap<ContainerId, Vec<Victim>>,
     planner: Planner,
-    /// The simulated cell's time. It advances only to reach delayed restarts, so that reservations
-    /// do not expire.
+    /// The simulated cell's time. To keep reservations from expiring, it advances only as needed to
+    /// reach delayed restarts.
     time: Timestamp,
     /// The container VMs whose nodes may have something to report.
     changed: BTreeSet<ContainerId>,
@@ -134,7 +134,8 @@ impl Simulation {
     }
 
     /// Fences the container VMs on dead hosts that have become eligible for failover, for example
-    /// because a rule's peer failed over. Returns whether any were fenced.
+    /// because another VM under the same placement rule failed over. Returns whether any were
+    /// fenced.
     fn fence(&mut self) -> bool {
         let before = Arc::clone(&self.fleet);
         let due =

@@ -18,10 +18,10 @@ pub struct Move {
     pub vm: usize,
     pub from: usize,
     pub to: usize,
-    /// Reduction of the spread when this move is applied, in host-millionths. Negative for a move
-    /// that only frees capacity for a later move.
+    /// Reduction of the imbalance by this move, in millionths times the number of hosts. Negative
+    /// for a move that only frees capacity for a later move.
     pub gain: i64,
-    /// Cost of the migration, against which the gain was compared, in host-millionths.
+    /// Cost of the migration, in the same unit as `gain`.
     pub cost: u64,
 }
 
@@ -98,8 +98,8 @@ fn finish_greedily(
     }
 }
 
-/// Applies the best single move repeatedly, until the spread is at most `target_spread`, no move is
-/// worth its cost, or the plan has `max_moves` moves.
+/// Applies the best single move repeatedly, until the imbalance times the number of hosts is at
+/// most `target_spread`, no move is worth its cost, or the plan has `max_moves` moves.
 fn descend(
     state: &mut BalanceState<'_>,
     search: &MoveSearch<'_>,

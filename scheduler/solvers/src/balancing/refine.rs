@@ -14,7 +14,8 @@
 use super::search::{DimensionWeights, MoveSearch};
 use super::state::BalanceState;
 
-/// Improves the placement in `state`. A spread of at most `target_spread` is acceptable.
+/// Improves the VM placement in `state`. `target_spread` is the highest acceptable imbalance,
+/// multiplied by the number of hosts.
 pub fn refine(
     state: &mut BalanceState<'_>,
     search: &MoveSearch<'_>,
@@ -54,7 +55,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
             || (self.state.hosts[host].may_receive && (self.allowed)(vm, host, &self.state.at))
     }
 
-    /// Looks for a better target for each moved container VM.
+    /// Looks for a better target host for each moved container VM.
     fn retarget(&mut self) {
         for vm in self.moved() {
             let current_spread = self.state.spread();
@@ -98,7 +99,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         }
     }
 
-    /// Estimates the increase in spread from swapping two VMs' targets. Negative is an improvement.
+    /// Estimates the increase in imbalance from swapping two VMs' target hosts. Negative is an
+    /// improvement.
     fn estimate_exchange(&self, weights: &DimensionWeights, one: usize, other: usize) -> i128 {
         let change = |host: usize, removed: usize, added: usize| {
             let reciprocal = self.state.reciprocals[host];
@@ -123,7 +125,7 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         }
     }
 
-    /// Applies both moves if they lower the spread and the result is legal. Returns whether they
+    /// Applies both moves if they lower the imbalance and the result is legal. Returns whether they
     /// were applied.
     fn try_shifts(&mut self, shifts: [(usize, usize); 2]) -> bool {
         let before = self.state.spread();
@@ -141,8 +143,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Refiner<'_, '_, '_, A> {
         legal
     }
 
-    /// Drops moves that are not worth their cost, and the least useful moves for as long as the
-    /// spread stays within `target_spread`.
+    /// Drops moves that are not worth their cost. Also drops the least useful moves for as long as
+    /// the imbalance times the number of hosts stays within `target_spread`.
     fn drop_needless(&mut self, target_spread: u64) {
         loop {
             let current_spread = self.state.spread();

@@ -37,8 +37,8 @@ pub struct MoveSearch<'a> {
 /// Number of fractional bits in the fixed-point weights.
 const WEIGHT_BITS: u32 = 32;
 
-/// The current weight of each dimension: the derivative of the spread with respect to the sum of
-/// squares.
+/// The current weights of CPU and memory: the derivative of the imbalance with respect to the sum
+/// of the hosts' squared shares.
 pub struct DimensionWeights {
     cpu: i128,
     memory: i128,
@@ -71,22 +71,22 @@ impl DimensionWeights {
         }
     }
 
-    /// Estimates the increase in spread, times 2^32, when `host` replaces the load `removed` with
-    /// `added`. Ignores the change of the mean.
+    /// Estimates the increase in imbalance, times the number of hosts and 2^32, when `host`
+    /// replaces the load `removed` with `added`. Ignores the change of the mean load.
     pub fn swapping(&self, host: HostShares, removed: HostShares, added: HostShares) -> i128 {
         let cpu = swaps(host.cpu, removed.cpu, added.cpu, self.mean.0);
         let memory = swaps(host.memory, removed.memory, added.memory, self.mean.1);
         self.cpu * i128::from(cpu) + self.memory * i128::from(memory)
     }
 
-    /// Estimates the decrease in spread when a host with load `x` loses the load `a`.
+    /// Estimates the decrease in imbalance when a host with load `x` loses the load `a`.
     fn giving(&self, x: HostShares, a: HostShares) -> i128 {
         let cpu = gives(x.cpu, a.cpu, self.mean.0);
         let memory = gives(x.memory, a.memory, self.mean.1);
         self.cpu * i128::from(cpu) + self.memory * i128::from(memory)
     }
 
-    /// Estimates the increase in spread when a host with load `y` receives the load `b`.
+    /// Estimates the increase in imbalance when a host with load `y` receives the load `b`.
     fn receiving(&self, y: HostShares, b: HostShares) -> i128 {
         let cpu = receives(y.cpu, b.cpu, self.mean.0);
         let memory = receives(y.memory, b.memory, self.mean.1);

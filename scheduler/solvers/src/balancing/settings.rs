@@ -16,9 +16,11 @@ pub struct Settings {
     /// Imbalance at which planning stops, in millionths, at most `threshold`. The gap between the
     /// two values is hysteresis: it keeps small load changes from triggering balancing again.
     pub target: u32,
-    /// Minimum gain of any move, in host-millionths, 1 to 10,000,000.
+    /// Minimum reduction of the imbalance for any move, in millionths times the number of hosts, 1
+    /// to 10,000,000.
     pub cost_per_move: u32,
-    /// Additional gain required per GiB of copied memory, in host-millionths, 0 to 10,000,000.
+    /// Additional reduction of the imbalance required per GiB of copied memory, in the unit of
+    /// `cost_per_move`, 0 to 10,000,000.
     pub cost_per_gib: u32,
     /// Maximum number of moves in a plan, 0 to 1,000,000.
     pub moves: u32,

@@ -93,7 +93,7 @@ fn share(part: u64, whole: u64) -> u64 {
     u64::try_from(share).unwrap_or(u64::MAX).min(1_000 * ONE)
 }
 
-/// The positions, loads and allocations while a plan is computed.
+/// The host of each VM, and the hosts' loads and allocations, while a plan is computed.
 #[derive(Clone, Debug)]
 pub struct BalanceState<'a> {
     pub hosts: &'a [HostRow],
@@ -158,7 +158,8 @@ impl<'a> BalanceState<'a> {
         }
     }
 
-    /// Returns whether flags and capacity allow moving `vm` to `to`. Load is not considered.
+    /// Returns whether `vm` is movable, and host `to` accepts VMs and has enough free capacity.
+    /// Load is not considered.
     pub fn may_move(&self, vm: usize, to: usize) -> bool {
         let (row, from) = (&self.vms[vm], self.at[vm]);
         row.movable && from != to && self.hosts[to].may_receive && self.fits(vm, to)
@@ -200,7 +201,8 @@ impl<'a> BalanceState<'a> {
         self.set_load(to, target_after);
     }
 
-    /// Returns the spread that would result from moving `vm` to host `to`.
+    /// Returns the imbalance, times the number of hosts, that would result from moving `vm` to host
+    /// `to`.
     pub fn spread_after(&self, vm: usize, to: usize) -> u64 {
         let (from, load) = (self.at[vm], self.vms[vm].load);
         let source_after = HostShares::of(without(self.loads[from], load), self.hosts[from].size);
@@ -234,7 +236,8 @@ fn without(sum: Resources, part: Resources) -> Resources {
     }
 }
 
-/// Returns the gain required to migrate a VM with `memory`, in host-millionths.
+/// Returns the reduction of the imbalance that justifies migrating a VM with `memory`, in
+/// millionths times the number of hosts.
 pub fn cost(memory: Bytes, per_move: u32, per_gib: u32) -> u64 {
     let mib = u128::from(memory.as_mib());
     let copying = mib * u128::from(per_gib) / 1024;

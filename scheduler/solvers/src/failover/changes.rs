@@ -14,7 +14,7 @@ use super::ring::{RingRanges, ranges_contain};
 use super::{Failover, NOWHERE, plan_cache};
 
 impl Cluster {
-    /// Returns the ring positions that `step` skipped before it reached its target.
+    /// Returns the hosts, as ring positions, that `step` skipped before reaching its target host.
     pub(super) fn skipped(&self, step: &RestartStep) -> RingRanges {
         self.ring.skipped(step.entry, step.target)
     }
@@ -35,8 +35,8 @@ impl Failover {
         }
     }
 
-    /// Marks a host's plan and all its pair plans dirty. Used for changes that pair plans do not
-    /// track.
+    /// Marks every restart plan that includes the loss of host `home` as dirty. Used for changes
+    /// that two-host plans do not track.
     pub(super) fn mark_with_pairs(&mut self, home: u32) {
         self.mark(home);
         let pairs: Vec<u32> = self.partners[home as usize].values().copied().collect();
@@ -126,7 +126,8 @@ impl Failover {
         plans
     }
 
-    /// Returns whether a clean plan would exceed the group's limit in `bucket`.
+    /// Returns whether an up-to-date restart plan would exceed the anti-affinity group's limit in
+    /// `bucket`.
     fn overfills(&self, plan: u32, group: u32, bucket: u32) -> bool {
         let plan = self.plan_cache.plan(plan);
         let (mut added, mut lost) = (0, 0);
@@ -145,9 +146,9 @@ impl Failover {
         added > 0 && group.count(bucket) + added > group.limit + lost
     }
 
-    /// Returns whether a step of a clean plan would fit on the host that it skipped at `position`.
-    /// Checks capacity and class, but not groups. A pair plan records only part of its load on that
-    /// host, so false positives are possible.
+    /// Returns whether the VM in a step of an up-to-date plan would fit on the skipped host at
+    /// `position`. Checks capacity and the VM's allowed hosts, but not anti-affinity groups. A
+    /// two-host plan records only part of its load on that host, so false positives are possible.
     fn could_move(&self, step_ref: &StepRef, position: u32) -> bool {
         let Some(step) = self.clean_step(step_ref) else { return false };
         let Some(free) = self.cluster.free(position) else { return false };

@@ -146,9 +146,9 @@ impl Cluster {
         put(&mut self.classes, class, allowed);
     }
 
-    /// Defines a scope by mapping each host to a bucket. A host without a bucket accepts no member
-    /// of a group in this scope. Scope ids must be small integers. Set each scope once, before any
-    /// group uses it.
+    /// Defines an anti-affinity scope by mapping each host to a bucket, such as its rack. A host
+    /// without a bucket accepts no member of a group in this scope. Scope ids must be small
+    /// integers. Set each scope once, before any group uses it.
     ///
     /// # Panics
     /// If the scope is already set.
@@ -175,7 +175,7 @@ impl Cluster {
         }
     }
 
-    /// Whether the group has been set.
+    /// Whether the anti-affinity group has been defined.
     #[must_use]
     pub fn has_group(&self, group: u32) -> bool {
         at(&self.groups, group).is_some()

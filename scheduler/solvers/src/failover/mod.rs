@@ -82,8 +82,8 @@ pub type Handle = u32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tolerance {
     One,
-    /// Any two hosts may fail. This costs more: about a tenth of all host pairs need their own
-    /// plan.
+    /// Any two hosts may fail. This takes more computation: about a tenth of all host pairs need
+    /// their own restart plan.
     Two,
 }
 
@@ -108,16 +108,18 @@ pub struct Failover {
     cluster: Cluster,
     tolerance: Tolerance,
     plan_cache: PlanCache,
-    /// For each ring position, the cached pair plans that include it, keyed by the other host.
+    /// For each host, by ring position, the cached plans for losing it together with a second host,
+    /// keyed by the second host.
     partners: Vec<BTreeMap<u32, u32>>,
     scratch: Scratch,
-    /// Reused output buffers of `pairs`: the last pair's steps, and the hosts that steps were
-    /// diverted from.
+    /// Reused output buffers for two-host plans: the steps of the last computed plan, and the hosts
+    /// that those steps were diverted from.
     merged: Vec<RestartStep>,
     diverted: Vec<u32>,
     /// Plans marked dirty since the last call of `replan_dirty`.
     marked: Vec<u32>,
-    /// Ring positions whose free capacity has decreased since the last call of `replan_dirty`.
+    /// Hosts, by ring position, whose free capacity has decreased since the last call of
+    /// `replan_dirty`.
     squeezed: Vec<u32>,
     trial: Option<TrialPlacement>,
     plans_made: u64,
@@ -288,7 +290,8 @@ impl Failover {
         self.cluster().restart_plan(lost)
     }
 
-    /// Returns the numbers of computed plans, cached pair plans and reverse index entries.
+    /// Returns the numbers of computed restart plans, cached two-host plans and reverse index
+    /// entries.
     #[must_use]
     pub fn effort(&self) -> PlanningEffort {
         PlanningEffort {
@@ -315,8 +318,8 @@ impl Failover {
     fn replan_dirty(&mut self, stop_early: bool) -> Option<LostHosts> {
         let mut singles = std::mem::take(&mut self.marked);
         let hosts = self.cluster.hosts();
-        // These pair plans were marked directly. `find_pairs` adds the pairs affected by changed
-        // single-host plans.
+        // These two-host plans were marked dirty directly. `find_pairs` adds the two-host plans
+        // affected by changed single-host plans.
         let mut pairs: Vec<u32> = singles.extract_if(.., |plan| *plan >= hosts).collect();
         singles.sort_unstable();
         let mut found = None;
@@ -346,7 +349,8 @@ impl Failover {
         found
     }
 
-    /// Recomputes a single-host plan. Returns the changed steps if pair plans need them.
+    /// Recomputes the plan for the loss of one host. Returns the changed steps if two-host plans
+    /// need them.
     fn replan_single(&mut self, lost: LostHosts, position: u32) -> Vec<StepChange> {
         let steps = if self.cluster.counted(position) {
             self.plans_made += 1;
@@ -394,7 +398,7 @@ impl Failover {
     }
 
     /// Reports the VMs that cannot be restarted after losing `lost`. Recomputes the plan, because
-    /// the cache stores only part of a pair's plan.
+    /// the cache stores only part of a two-host plan.
     fn shortfall(&mut self, lost: LostHosts) -> Shortfall {
         let steps = self.cluster.steps(lost.positions(), &mut self.scratch);
         let unplaced: Vec<Handle> =

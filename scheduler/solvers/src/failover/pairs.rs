@@ -29,13 +29,13 @@ use super::plan_cache::{CachedStep, LostHosts, StepChange, StepRef};
 use super::ring::{NOWHERE, ranges_contain};
 use super::{Failover, Undo};
 
-/// If more steps than this change in a single-host plan, all its pair plans are recomputed without
-/// further checks.
+/// If more steps than this change in a host's restart plan, all two-host plans that include the
+/// host are recomputed without further checks.
 const CHANGES_MAX: usize = 8;
 
 impl Failover {
-    /// Appends to `pairs` the pair plans that need recomputing after the `changed` single-host
-    /// plans.
+    /// Appends to `pairs` the two-host plans that must be recomputed because of the `changed`
+    /// single-host plans.
     pub(super) fn find_pairs(&mut self, changed: &[(u32, Vec<StepChange>)], pairs: &mut Vec<u32>) {
         let mut conflicting: BTreeSet<LostHosts> = BTreeSet::new();
         let altered = |host: u32| {
@@ -323,8 +323,8 @@ impl Failover {
         if at_a.is_empty() || at_b.is_empty() {
             return false;
         }
-        // Losing a host's group members lowers the count of its bucket. Members from the other lost
-        // host may then fit on hosts of that bucket that they skipped before.
+        // Losing a host lowers the number of anti-affinity group members in that host's bucket.
+        // Members from the other lost host may then fit on previously skipped hosts of that bucket.
         let freed = |home: u32, steps: &[&RestartStep]| {
             let hosts = scope.bucket(home).map_or(&[][..], |bucket| scope.hosts(bucket));
             hosts.iter().filter(|host| **host != home).any(|host| {

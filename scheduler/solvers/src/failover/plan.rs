@@ -38,7 +38,8 @@ pub(super) struct RestartStep {
 pub(super) struct Scratch {
     pub(super) load: Vec<CpuMemory>,
     touched: Vec<u32>,
-    /// Members placed minus members lost, by (group, bucket).
+    /// Number of anti-affinity group members that the plan has placed, minus the members on lost
+    /// hosts, by (group, bucket).
     counts: BTreeMap<(u32, u32), i64>,
 }
 
@@ -123,8 +124,8 @@ impl Cluster {
         let allowed = self.allowed(placed.vm.class);
         for (mut from, to) in self.ring.search_order(placed.entry) {
             while let Some(position) = self.capacity_tree.first(from, to, placed.vm.demand) {
-                // The tree and the class each give their next acceptable host. Jump to the farther
-                // host until both agree.
+                // The capacity tree and the VM's set of allowed hosts each give their next
+                // acceptable host. Jump to the farther host until both agree.
                 let next = allowed.map_or(position, |allowed| allowed.next(position));
                 if next > position {
                     from = next;

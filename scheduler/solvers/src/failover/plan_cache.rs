@@ -71,8 +71,8 @@ pub(super) fn changes(before: &[RestartStep], now: &[RestartStep]) -> Vec<StepCh
 #[derive(Clone, Debug)]
 pub(super) struct CachedPlan {
     pub(super) lost: LostHosts,
-    /// The plan's steps. A pair plan stores only the steps that may differ from its two single-host
-    /// plans.
+    /// The plan's steps. A two-host plan stores only the steps that may differ from its two
+    /// single-host plans.
     pub(super) steps: Vec<CachedStep>,
     /// Whether an input of the plan may have changed since the plan was computed.
     pub(super) dirty: bool,
@@ -102,8 +102,8 @@ pub(super) struct StepRef {
 /// All cached plans and their reverse indexes.
 #[derive(Clone, Debug)]
 pub(super) struct PlanCache {
-    /// If `p` is less than the number of hosts, plan `p` covers the loss of ring position `p`. The
-    /// remaining plans cover pairs.
+    /// If `p` is less than the number of hosts, plan `p` covers the loss of the host at ring
+    /// position `p`. The remaining plans cover the loss of two hosts.
     plans: Vec<CachedPlan>,
     vacant: Vec<u32>,
     users: Vec<Vec<StepRef>>,
@@ -162,7 +162,7 @@ impl PlanCache {
         self.plans.len() as u32 - 1
     }
 
-    /// Removes a pair plan and frees its index.
+    /// Removes a two-host plan and frees its index.
     pub(super) fn discard(&mut self, plan: u32) {
         for step in 0..self.plans[plan as usize].steps.len() {
             self.unindex_step(plan, step);
@@ -243,8 +243,8 @@ impl PlanCache {
         }
     }
 
-    /// Stores and indexes `step` as step `nth`. It either overwrites an unindexed step or is
-    /// appended.
+    /// Stores `step` at position `nth` of the plan and adds it to the reverse indexes. The step
+    /// either replaces a step that was removed from the indexes or is appended.
     fn index_step(&mut self, ring: &Ring, plan: u32, nth: usize, step: RestartStep) {
         self.stamp = self.stamp.wrapping_add(1);
         let (stamp, step_ref) = (self.stamp, StepRef { plan, step: nth as u32 });

@@ -51,6 +51,8 @@ impl Ring {
         self.slots.len() as u32
     }
 
+    /// Returns the ring position of the host in `slot`.
+    ///
     /// # Panics
     /// If the slot does not exist.
     pub(super) fn position(&self, slot: u32) -> u32 {

@@ -34,7 +34,8 @@ pub enum Shortfall {
     },
     /// The placement would use the slots that are reserved for the failure of the largest hosts.
     Slots {
-        /// Number of largest hosts that may fail. `kept` is their total number of slots.
+        /// Number of host failures to tolerate, assuming that the largest hosts fail. `kept` is the
+        /// total number of slots on those hosts.
         hosts: u32,
         kept: u64,
         /// Size of one slot, taking the requested VM into account.

@@ -302,7 +302,7 @@ proptest! {
     }
 }
 
-/// Maps the operations' slots into `0..hosts`.
+/// Maps the host indexes in the operations into `0..hosts`.
 fn wrap_slots(operations: Vec<Operation>, hosts: u32) -> Vec<Operation> {
     let fold = |operation| match operation {
         Operation::Place { vm, slot } => Operation::Place { vm, slot: slot % hosts },

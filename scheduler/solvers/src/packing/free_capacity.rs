@@ -65,8 +65,8 @@ impl FreeCapacityIndex {
         self.set(host, self.free[host] + charge);
     }
 
-    /// Returns the allowed open host on which `guide` rates `charge` cheapest. Ties are broken by
-    /// least free capacity, then lowest host index.
+    /// Returns the allowed open host on which placing `charge` is cheapest according to the cost
+    /// model `guide`. Ties are broken by least free capacity, then lowest host index.
     pub fn best(
         &self,
         guide: &Guide,
@@ -90,7 +90,7 @@ impl FreeCapacityIndex {
         best.map(|(_, host)| host)
     }
 
-    /// The number of distinct free vectors among the open hosts.
+    /// The number of distinct (free CPU, free memory) pairs among the hosts that may receive VMs.
     pub fn distinct(&self) -> usize {
         self.by_free.len()
     }

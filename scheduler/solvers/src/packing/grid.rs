@@ -26,7 +26,7 @@ impl GridStep {
         }
         let mut best = (loss(finest, amounts), finest);
         for &(amount, _) in amounts {
-            // A step that divides the smallest shapes well tends to suit their multiples.
+            // A grid step that divides the smallest VM sizes well tends to suit their multiples.
             for parts in 1..=MAX_PARTS {
                 let step = amount.div_ceil(parts);
                 if step < finest {
@@ -54,7 +54,7 @@ impl GridStep {
     }
 }
 
-/// Largest number by which a shape is divided to derive a candidate step.
+/// Largest number by which a VM size is divided to derive a candidate grid step.
 const MAX_PARTS: u64 = 128;
 
 /// Returns the greatest common divisor.

@@ -38,7 +38,7 @@ use super::shapes::{count_shapes, dominant_shapes};
 use berth_model::Resources;
 use std::sync::Arc;
 
-/// Worth of the most valuable empty host, in the unweighted units of [`Guide::cost`].
+/// Value of the most valuable empty host, in the unweighted units of [`Guide::cost`].
 const ONE: u64 = 1 << 20;
 
 /// Cost of a shape that does not fit. Every feasible placement costs less.
@@ -57,7 +57,7 @@ pub struct Guide {
 struct GuideWeights {
     /// Weight of the capacity that remains free after the placement.
     remaining: u32,
-    /// Cost of opening an empty host, as a fraction of the host's worth.
+    /// Cost of placing the first VM on an empty host, as a fraction of the host's value.
     opening: u32,
 }
 
@@ -67,14 +67,14 @@ struct Learned {
     memory: GridStep,
     worth: FillTable,
     prices: Vec<Priced>,
-    /// The host sizes. A free vector that equals a host size is treated as an empty host.
+    /// The host sizes. A host whose free capacity equals one of these sizes is treated as empty.
     sizes: Vec<Resources>,
     /// The largest CPU and the largest memory of any host.
     largest: Resources,
 }
 
 impl Guide {
-    /// Returns a guide without a learned mix, which ranks hosts by best fit.
+    /// Returns a cost model that has learned no workload mix and ranks hosts by best fit.
     pub fn best_fit() -> Guide {
         Guide { learned: None, weights: GuideWeights::default() }
     }
@@ -185,8 +185,8 @@ impl Guide {
         self.learned.as_ref()?.price(shape)
     }
 
-    /// Returns the value of the best fill of `free`, in the unit of [`Guide::price`]. Returns 0 if
-    /// nothing was learned.
+    /// Returns the total price of the most valuable set of VMs that fits into `free`, in the unit
+    /// of [`Guide::price`]. Returns 0 if no workload mix was learned.
     pub fn worth(&self, free: Resources) -> u32 {
         self.learned.as_ref().map_or(0, |learned| learned.worth(free))
     }
@@ -229,7 +229,8 @@ impl Learned {
         let waste =
             worth_before.saturating_sub(worth_after).saturating_sub(self.price(shape).unwrap_or(0));
         let opening_weight = if self.sizes.contains(&before) { weights.opening } else { 0 };
-        // Worth is about 2^20 at most and weights are below 2^10, so nothing saturates in practice.
+        // Capacity values are at most about 2^20 and weights are below 2^10, so nothing saturates
+        // in practice.
         waste
             .saturating_mul(WEIGHT_ONE)
             .saturating_add(self.free_share(after).saturating_mul(weights.remaining))
@@ -238,7 +239,8 @@ impl Learned {
     }
 }
 
-/// A table of the worth of free vectors, with the prices from which it was computed.
+/// A table of the value of each amount of free capacity, with the VM shape prices from which it was
+/// computed.
 type Valuation = (FillTable, Vec<Priced>);
 
 fn mean((table, mut prices): Valuation, (other_table, other_prices): Valuation) -> Valuation {
@@ -264,13 +266,13 @@ fn forecasts(mix: &[(Resources, u64)]) -> [Vec<(Resources, u64)>; 2] {
     })
 }
 
-/// Builds the worth table without the rare shapes. The table assumes unlimited copies of each
-/// shape, so a gap that only rare shapes fit would otherwise be overvalued.
+/// Builds the table of free capacity values without the rare VM shapes. The table assumes unlimited
+/// copies of each shape, so free capacity that fits only rare shapes would otherwise be overvalued.
 fn fill_table(cpu: GridStep, memory: GridStep, prices: &[Priced]) -> FillTable {
-    /// A shape is rare if it makes up less than `1 / RARE` of the mix's worth.
+    /// A VM shape is rare if it makes up less than `1 / RARE` of the workload mix's total value.
     const RARE: u128 = 40;
     let worth = |row: &Priced| u128::from(row.count) * u128::from(row.price);
-    // If there are more than `RARE` shapes, lower the threshold so that shapes of average worth are
+    // If there are more than `RARE` shapes, lower the threshold so that shapes of average value are
     // included.
     let least = prices.iter().map(worth).sum::<u128>() / RARE.max(prices.len() as u128);
     let items = prices.iter().filter(|row| worth(row) >= least).map(|row| {
@@ -283,7 +285,7 @@ fn fill_table(cpu: GridStep, memory: GridStep, prices: &[Priced]) -> FillTable {
 /// Fixed-point scale of the weights: this value represents 1.0.
 const WEIGHT_ONE: u32 = 256;
 
-/// Best-fit cost for a guide without known host sizes. One core counts as about 4 GiB, and the
+/// Best-fit cost for a cost model without known host sizes. One core counts as about 4 GiB, and the
 /// resolution is half a MiB.
 fn best_fit_cost(after: Resources) -> u32 {
     let cpu = after.cpu.0.saturating_mul(8);
@@ -311,7 +313,8 @@ mod tests {
 
     #[test]
     fn memory_heavy_vm_is_paired_with_lean_vms() {
-        // One memory-heavy VM and eight lean VMs fill a host. Two memory-heavy VMs strand its CPU.
+        // One memory-heavy VM and eight low-memory VMs fill a host. Two memory-heavy VMs leave the
+        // host's CPU unusable.
         let host = shape(40, 112);
         let (memory_heavy, lean) = (shape(8, 56), shape(4, 7));
         let guide = Guide::learn(&[(host, 100)], &[(memory_heavy, 100), (lean, 800)]);

@@ -1,8 +1,10 @@
-//! The best fill of one free vector: an unbounded or bounded knapsack over CPU and memory.
+//! Finds the most valuable set of items for a given free capacity: an unbounded or bounded knapsack
+//! over CPU and memory.
 //!
-//! Guarantees: there are two exact solvers. [`fill`] solves one free vector in exact units and also
-//! returns the item counts. [`FillTable`] precomputes the value of every free vector of a grid, for
-//! look-ups in nanoseconds. Both use only integers, so results are identical on every platform.
+//! Guarantees: there are two exact solvers. [`fill`] solves one free (CPU, memory) vector in exact
+//! units and also returns the item counts. [`FillTable`] precomputes the value of every free vector
+//! of a grid, for look-ups in nanoseconds. Both use only integers, so results are identical on
+//! every platform.
 //!
 //! Does not: round. The inputs are already integers.
 //!
@@ -29,7 +31,7 @@ pub struct KnapsackFill {
     /// Number of copies of each item, in input order.
     pub counts: Vec<u64>,
     /// Upper bound on the value of any solution. Equals `value` unless the search hit its node
-    /// limit or had slack.
+    /// limit or pruned near-ties (`slack_millionths`).
     pub ceiling: u64,
 }
 
@@ -37,7 +39,7 @@ pub struct KnapsackFill {
 /// free vector is 1. Several bounds are cheap to compute, and the tightest prunes most of the tree.
 const WEIGHTINGS: [(u64, u64); 5] = [(1, 0), (0, 1), (1, 1), (1, 3), (3, 1)];
 
-/// Number of fractional bits in a fixed-point share of the free vector.
+/// Number of fractional bits in a fixed-point share of the free capacity.
 const SHARE_BITS: u32 = 32;
 
 /// Number of fractional bits in a fixed-point density (value per weight).
@@ -130,8 +132,8 @@ fn suffix_densities(items: &[KnapsackItem], capacity: (u64, u64)) -> Vec<[u128; 
     densities
 }
 
-/// A node of the search tree: the remaining free vector and the value so far. The remaining shares
-/// are never too small, because the shares of items are rounded down.
+/// A node of the search tree: the remaining free capacity and the value so far. The remaining
+/// shares are never underestimated, because the shares of items are rounded down.
 #[derive(Clone, Copy)]
 struct SearchNode {
     cpu: u64,
@@ -211,7 +213,8 @@ impl KnapsackSearch {
     }
 }
 
-/// The value of the best fill of every free vector of a grid, with unlimited copies of each item.
+/// The optimal knapsack value for every (CPU, memory) capacity on a grid, with unlimited copies of
+/// each item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FillTable {
     cpu_steps: usize,
@@ -261,7 +264,7 @@ impl FillTable {
         self
     }
 
-    /// Returns the value of the best fill for a capacity in grid steps. Larger capacities are
+    /// Returns the optimal knapsack value for a capacity in grid steps. Larger capacities are
     /// clamped to the grid.
     pub fn value(&self, cpu: u64, memory: u64) -> u32 {
         let cpu = usize::try_from(cpu).map_or(self.cpu_steps, |cpu| cpu.min(self.cpu_steps));

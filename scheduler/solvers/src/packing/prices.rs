@@ -37,8 +37,9 @@ pub struct PricingEffort {
     pub search: SearchLimits,
     /// Pricing stops when the bound is within this fraction of the objective value, in millionths.
     pub gap_millionths: u32,
-    /// Whether a pattern may contain only as many VMs of a shape as the mix has. This is right for
-    /// a lower bound. A guide predicts future arrivals, and the limit would overprice rare shapes.
+    /// Whether a pattern may contain only as many VMs of a shape as the workload mix has. This is
+    /// right for a lower bound. The placement cost model predicts future arrivals, so there the
+    /// limit would overprice rare shapes.
     pub only_present: bool,
 }
 
@@ -102,7 +103,8 @@ struct Master {
 }
 
 impl Master {
-    /// Builds the initial basis, which has one single-shape pattern per shape, each at level zero.
+    /// Builds the initial simplex basis. It has one pattern per VM shape, which contains only that
+    /// shape and whose variable starts at zero.
     fn start(hosts: &[(Resources, u64)], shapes: &[(Resources, u64)]) -> Option<Master> {
         let total: u64 = hosts.iter().map(|(_, count)| count).sum();
         if shapes.is_empty() || total == 0 {
@@ -187,8 +189,8 @@ impl Master {
                 continue;
             }
             if search.nodes >= effort.search.nodes {
-                // The full search found no improving pattern, so these values are better than any
-                // earlier bound's values.
+                // The full search found no improving pattern, so prefer these prices to the prices
+                // that gave any earlier bound.
                 best.1 = values;
                 break;
             }

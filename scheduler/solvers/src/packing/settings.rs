@@ -20,28 +20,31 @@ pub struct Settings {
     pub nodes: u32,
     /// Relative optimality gap at which pricing stops, in millionths, 0 to 100,000.
     pub gap_millionths: u32,
-    /// Number of cells in the worth table, at four bytes each, 1,024 to 4,194,304.
+    /// Number of cells in the table of free capacity values, at four bytes each, 1,024 to
+    /// 4,194,304.
     pub cells: u32,
     /// Weight of a host's remaining free capacity relative to waste, in 256ths, 0 to 1,000.
     pub stay_weight: u32,
-    /// Increase of `stay_weight` per idle fraction of the hosts in use, in 256ths, 0 to 1,000,000.
-    pub stay_slope: u32,
-    /// Cap on the increased `stay_weight`, 0 to 1,000.
-    pub stay_most: u32,
-    /// Cost of opening an empty host, in 256ths of the host's worth, 0 to 1,000.
-    pub opening_weight: u32,
-    /// Increase of `opening_weight` per idle fraction of the hosts in use, in 256ths, 0 to
+    /// Factor by which the idle fraction of the hosts in use raises `stay_weight`, in 256ths, 0 to
     /// 1,000,000.
+    pub stay_slope: u32,
+    /// Upper limit on `stay_weight` after the increase from `stay_slope`, 0 to 1,000.
+    pub stay_most: u32,
+    /// Cost of placing the first VM on an empty host, in 256ths of the host's value, 0 to 1,000.
+    pub opening_weight: u32,
+    /// Factor by which the idle fraction of the hosts in use raises `opening_weight`, in 256ths, 0
+    /// to 1,000,000.
     pub opening_slope: u32,
-    /// Cap on the increased `opening_weight`, 0 to 1,000.
+    /// Upper limit on `opening_weight` after the increase from `opening_slope`, 0 to 1,000.
     pub opening_most: u32,
     /// Number of hosts that are assumed to be filling up and do not count as idle, 0 to 1,000.
     pub open_hosts: u32,
     /// Consolidation stops after this many consecutive hosts could not be emptied, 1 to 100,000.
     pub tries: u32,
-    /// Maximum nesting depth of displacements during consolidation, 0 to 4.
+    /// Maximum length of a chain of VMs that displace each other during consolidation, 0 to 4.
     pub chain: u32,
-    /// Number of hosts that consolidation scans for displacements, per container VM, 0 to 10,000.
+    /// Number of hosts that consolidation scans for VMs to displace, per container VM that it
+    /// moves, 0 to 10,000.
     pub neighbours: u32,
     /// Maximum number of displacement attempts per host that consolidation tries to empty, 0 to
     /// 1,000,000.

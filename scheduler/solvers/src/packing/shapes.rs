@@ -9,7 +9,7 @@ use berth_model::Resources;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Merges equal charges and sums their counts. The result is sorted by CPU, then memory.
+/// Merges equal VM sizes and sums their counts. The result is sorted by CPU, then memory.
 pub fn count_shapes(charges: impl IntoIterator<Item = (Resources, u64)>) -> Vec<(Resources, u64)> {
     let mut counts: BTreeMap<(u64, u64), (Resources, u64)> = BTreeMap::new();
     for (charge, count) in charges {
@@ -35,8 +35,8 @@ pub fn dominant_shapes(
     for (charge, count) in rare {
         let nearest = shapes.iter_mut().min_by_key(|(kept, _)| distance(*kept, charge, largest));
         if let Some((kept, total)) = nearest {
-            // Convert the rare shape's count so that its total footprint is preserved, not its
-            // number of VMs.
+            // Scale the rare shape's count so that merging preserves its total CPU and memory
+            // footprint, rather than its number of VMs.
             let equivalent_count =
                 footprint(charge, largest) * u128::from(count) / footprint(*kept, largest).max(1);
             *total = total.saturating_add(u64::try_from(equivalent_count).unwrap_or(u64::MAX));

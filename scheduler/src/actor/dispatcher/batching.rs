@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// The number of updates per tick that are sent without delay.
+/// Number of assignment updates per tick that are sent without delay.
 const IMMEDIATE_MAX: usize = 128;
 /// A burst has ended when nothing is applied for this long, and fewer than [`BACKLOG`] VMs
 /// wait for a placement.
@@ -15,7 +15,7 @@ pub const BACKLOG: usize = 32;
 #[derive(Debug, Default)]
 pub struct Batching {
     sent: usize,
-    /// Whether a check for a quiet log is scheduled.
+    /// Whether a timer is set to check if the burst of log entries has ended.
     pub is_waiting: bool,
 }
 
@@ -27,7 +27,7 @@ impl Batching {
         admitted
     }
 
-    /// Resets the counter, so that the delayed updates can be sent.
+    /// Resets the count of sent updates, so that the delayed updates can be sent.
     pub fn release(&mut self) {
         self.sent = 0;
     }

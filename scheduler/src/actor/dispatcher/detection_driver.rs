@@ -30,7 +30,7 @@ pub(super) struct DetectionDriver {
     ticker: Ticker,
     /// Hosts without a recent heartbeat, as of the last tick.
     quiet: Vec<HostId>,
-    /// Witnesses whose sessions have not received their current watch list.
+    /// Witness hosts that have not been sent the current list of leases to watch.
     stale_watch_lists: BTreeSet<HostId>,
     /// Value of `Fleet::availability_changed` at the last detector run.
     changed: u64,
@@ -57,7 +57,7 @@ impl DetectionDriver {
         self.stale_watch_lists.clear();
     }
 
-    /// Schedules the watch list to be resent to a host that has opened a new session.
+    /// Schedules the list of leases to watch to be resent to a host that has opened a new session.
     pub fn session_opened(&mut self, host: HostId) {
         if !self.detector.watched_by(host).is_empty() {
             self.stale_watch_lists.insert(host);
@@ -65,8 +65,8 @@ impl DetectionDriver {
     }
 }
 
-/// Formats an incident step for the log: the command name, the incident, and any diagnosis or
-/// proof.
+/// Formats a step of a host failure incident for the log: the command name, the incident, and any
+/// diagnosis or evidence of fencing.
 fn describe(command: &CommandBody) -> String {
     let name = command.name();
     if let CommandBody::JudgeHost { incident, finding, .. } = command {

@@ -219,8 +219,8 @@ impl Dispatcher {
         if call.is_some() {
             tracing::info!(incarnation, heard = ?responded, ?missing, "roll call started");
         } else {
-            // Here `missing` has the hosts that the roll call gave up on, and hosts that answered
-            // but have disconnected again.
+            // At the end of the roll call, `missing` lists the hosts that never answered, and hosts
+            // that answered but have disconnected again.
             tracing::info!(incarnation, heard = ?responded, ?missing, "roll call finished");
         }
     }
@@ -337,7 +337,8 @@ impl Dispatcher {
                         actor.liveness.forget(host);
                     }
                 }
-                // The liveness timer reports the host again after another full timeout.
+                // No retry is needed: the heartbeat timer reports the host as unresponsive again
+                // after another full timeout.
                 Err(error) => {
                     tracing::warn!(%host, %error, "cannot record that the host is unresponsive")
                 }

@@ -67,8 +67,9 @@ impl NodeSession {
         if self.reporting || self.reports.is_empty() || self.state != NodeSessionState::Registered {
             return;
         }
-        // Delay reports early in a roll call. Hosts that the restored state does not contain need
-        // time to register, so that the roll call waits for them too.
+        // Early in the roll call after a restore, delay the node's reports. This gives hosts that
+        // are missing from the restored state time to register, so that the roll call waits for
+        // them too.
         let since = clock::now().saturating_duration_since(self.leader_since);
         let remaining_delay = ROLL_CALL_TIMEOUT.saturating_sub(since);
         if !remaining_delay.is_zero() && self.shared.published.fleet.borrow().roll_call().is_some()
@@ -113,8 +114,8 @@ impl NodeSession {
         let proposal = async move {
             proposer.propose_urgent(principal, CommandBody::HostSeen { host, facts }).await
         };
-        // End the session on failure. Otherwise the facts would stay unrecorded until they change
-        // again.
+        // End the session on failure. Otherwise the host's changed facts would stay unrecorded
+        // until they change again.
         context.spawn(proposal.into_actor(self).map(|outcome, actor, context| {
             actor.recording = false;
             match outcome {

@@ -85,7 +85,8 @@ pub(super) struct NodeSession {
     watch: Option<LeaseWatch>,
     reports: VecDeque<Report>,
     reporting: bool,
-    /// Whether `facts` has changes that have not been proposed to the log yet.
+    /// Whether the host's description (`facts`) has changes that have not been proposed to the log
+    /// yet.
     facts_changed: bool,
     recording: bool,
     /// Log index of the newest report that was acknowledged to the node.

@@ -33,8 +33,8 @@ impl NodeSession {
         if self.state != NodeSessionState::Registered {
             return;
         }
-        // A former leader may publish its fleet late. An assignment from a fleet that lacks the
-        // node's acknowledged reports would stop its runs.
+        // A former leader may publish its fleet late. An assignment built from a fleet that lacks
+        // the node's acknowledged reports would make the node stop its VMs.
         if self.shared.published.fleet.borrow().index() < self.acknowledged_index {
             context.run_later(RETRY_DELAY, Self::refresh);
             return;
@@ -48,8 +48,8 @@ impl NodeSession {
             (assignment_for(&fleet, self.host), silent)
         };
         if silent {
-            // The host was recorded as silent just before it resumed sending. End the session so
-            // that the node registers again.
+            // The host was recorded as unresponsive just before it resumed sending. End the session
+            // so that the node registers again.
             return self.end("silent", context);
         }
         self.send_schedulers(context);

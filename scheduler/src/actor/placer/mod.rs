@@ -82,7 +82,7 @@ pub(super) struct PlaceReply {
     _slots: InFlightPermit,
 }
 
-/// Limits the items in flight on this replica.
+/// Limits the number of placement items in flight on this replica.
 #[derive(Clone, Debug)]
 struct InFlightLimit {
     taken: Arc<AtomicUsize>,

@@ -20,7 +20,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Maximum number of concurrent explanations. Each explanation scans every host.
+/// Maximum number of refusal explanations that are computed concurrently. Each explanation scans
+/// every host.
 const EXPLANATIONS_MAX: usize = 1;
 /// Interval for dropping the requests of disconnected clients and freeing an idle placement index.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);

@@ -164,8 +164,8 @@ async fn stale_read_age_counts_from_last_freshness_confirmation() {
         .expect("the idle cell confirms that the state is current");
 }
 
-/// Simulates a replica that was offline for days: it knows the leader again, but has not received
-/// the newer state yet.
+/// Simulates a replica that was offline for days. The replica knows the leader again, but has not
+/// received the newer state yet.
 #[actix_rt::test]
 async fn replica_with_unconfirmed_state_writes_no_backup() {
     let mut cell = TestCell::started(1).await;

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Timeout for every wait in these tests. A passing test never waits for it to expire.
+/// Timeout for every wait in these tests. Only a failing test reaches it.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct TestCell {
@@ -43,7 +43,7 @@ impl TestCell {
         TestCell::with_timer(size, 4 * WAIT_TIMEOUT).await
     }
 
-    /// Like `started`, but hosts are marked silent after `silent_after` without a heartbeat.
+    /// Like `started`, but hosts are marked unresponsive after `silent_after` without a heartbeat.
     pub async fn with_timer(size: u64, silent_after: Duration) -> TestCell {
         TestCell::with(size, silent_after, 1).await
     }

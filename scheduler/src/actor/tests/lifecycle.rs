@@ -140,7 +140,7 @@ async fn linearizable_read_on_any_replica_sees_acknowledged_writes() {
     with_image(cell.any()).await;
     for (n, writer) in (1..=9).zip(cell.schedulers.values().cycle()) {
         let accepted = submit(writer, new_container(n, spec(demand()))).await;
-        // The replica that accepted the write returns it immediately, even in a stale read.
+        // The replica that accepted the write shows the write immediately, even in a stale read.
         let own = writer.read(Consistency::Stale).await.unwrap();
         assert!(own.index >= accepted.revision.index);
         assert!(own.fleet.container(vm_id(n)).is_some());

@@ -90,7 +90,7 @@ impl FakeNode {
     /// Answers a roll call by reporting all running VMs, as a node does after its cell is restored.
     pub fn answer_roll_call(&self) {
         self.with_host(|machine| {
-            // Clear the assignment, because generations also restart after a restore.
+            // Clear the assignment, because assignment generation numbers restart after a restore.
             for (container, order) in std::mem::take(&mut machine.assignment).vms {
                 let VmOrder { epoch, datastore, want: Want::Run(run) } = order else { continue };
                 let (started_at, run) = (Some(Timestamp(1)), *run);

@@ -139,7 +139,7 @@ async fn dry_run_creates_no_reservation() {
     assert!(fleet.index() <= before + 3, "a dry run wrote to the log");
 }
 
-/// A dry-run result or a refusal would be based on a fleet that may be hours old.
+/// Without a quorum, a dry-run result or a refusal would be based on a fleet that may be hours old.
 #[actix_rt::test]
 async fn replica_without_quorum_answers_placements_with_no_leader() {
     let mut cell = TestCell::started(3).await;

@@ -39,7 +39,7 @@ enum Step {
     /// The clusters that `ENDPOINT` may use.
     Scope(BTreeSet<ClusterId>),
     Failover(ClusterId, Option<BTreeSet<ClusterId>>),
-    /// Makes a decision and leaves it pending.
+    /// Makes a placement decision and leaves it pending.
     Take(PlacementSpec),
     TakeDatastore(PlacementSpec),
     /// Commits all pending decisions.
@@ -150,7 +150,7 @@ impl World {
         Ok(())
     }
 
-    /// Takes a datastore ticket in the index only, and releases it immediately.
+    /// Records a pending datastore choice in the placement index only, and releases it immediately.
     fn take_datastore(&mut self, spec: &PlacementSpec) -> Result<(), TestCaseError> {
         let image = BTreeSet::from([store_id(100), store_id(101)]);
         let query = PlacementQuery::create(ENDPOINT, &spec.demand, &spec.labels, Some(&image));

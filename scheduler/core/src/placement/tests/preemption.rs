@@ -121,7 +121,8 @@ fn reservation_preempts_only_other_reservations() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Compares with a brute-force search over all subsets of each host's container VMs.
+    /// Compares the chosen victims with a brute-force search over all subsets of each host's
+    /// container VMs.
     #[test]
     fn chosen_victim_set_is_minimal(
         running in prop::collection::vec((1..3_u8, 0..3_i16, 1..4_u64, 1..3_u64), 1..7),

@@ -31,7 +31,8 @@ pub(super) struct ReserveBatch {
     reserve: Box<Reserve>,
     entries: Vec<BatchItem>,
     gang: bool,
-    /// The index's fleet already reflects this command, so its tickets are settled.
+    /// The fleet in the placement index already includes this command, so the command's decisions
+    /// are settled.
     is_reflected: bool,
 }
 
@@ -47,7 +48,8 @@ struct BatchItem {
     key: SlabKey,
     item: u32,
     tries: u8,
-    /// `None` once the fleet reflects the item.
+    /// The item's pending allocation in the placement index. `None` once the fleet includes the
+    /// item.
     ticket: Option<Ticket>,
 }
 
@@ -282,7 +284,7 @@ impl<R> PlacementWorker<R> {
     }
 
     /// Fails a job after a rejection that no retry can fix. Reports `Unknown` if the job may hold
-    /// reservations anyway, unless its ids belong to another request.
+    /// reservations anyway, unless the reservation ids belong to another request.
     fn reject(&mut self, key: SlabKey, rejection: Rejection) {
         let is_foreign_id = matches!(rejection, Rejection::OtherReservation(_));
         let failure = if !is_foreign_id && self.may_hold_reservations(key) {
@@ -330,8 +332,9 @@ impl<R> PlacementWorker<R> {
         self.finish_items(builder.entries);
     }
 
-    /// Settles the tickets of commands that `fleet` already reflects. Their results arrive slightly
-    /// later, and double counting until then could refuse a request that fits.
+    /// Settles the pending decisions of commands that `fleet` already includes. The commands'
+    /// results arrive slightly later, and counting the decisions twice until then could refuse a
+    /// request that fits.
     pub(super) fn settle_reflected_batches(&mut self, fleet: &Fleet) {
         let Some(index) = &mut self.index else { return };
         for batch in self.batches.values_mut().filter(|batch| !batch.is_reflected) {

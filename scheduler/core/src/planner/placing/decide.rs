@@ -33,8 +33,8 @@ pub(super) fn class_of<R>(job: &PlacementJob<R>, item: &PlaceItemRequest) -> Att
     AttemptClass::Shape(item.endpoint, OrderedSpec(Arc::clone(job.spec(item.wish))))
 }
 
-/// Finds a placement and takes a ticket for it. `item` is only copied to the result.
-/// `earlier_victims` are the victims of earlier items in the same command.
+/// Finds a placement and records it as pending in the placement index. `item` is only copied to the
+/// result. `earlier_victims` are the preemption victims of earlier items in the same command.
 fn find(
     index: &mut PlacementIndex,
     request: &PlaceItemRequest,
@@ -46,8 +46,8 @@ fn find(
     let (place, victims) = match earlier_victims {
         [] => index.decide(&query).map(|it| (it, Vec::new())).or_else(|| index.displace(&query))?,
         _ => {
-            // The index still counts the earlier victims. That is merely conservative, unless
-            // required rules count them.
+            // The index still counts the victims of earlier items. This is merely conservative,
+            // unless a required placement rule counts those victims.
             let has_no_rule = index.matched(&query).required.is_empty();
             let free = has_no_rule.then(|| index.decide(&query)).flatten();
             free.map(|it| (it, Vec::new()))
@@ -204,7 +204,7 @@ impl<R> PlacementWorker<R> {
         held
     }
 
-    /// Responds to a dry run and releases its tickets.
+    /// Responds to a dry run and removes its pending decisions from the placement index.
     fn answer_dry_run(
         &mut self,
         key: SlabKey,
@@ -316,7 +316,7 @@ impl<R> PlacementWorker<R> {
         self.parked.park(class, refused, (job.arrival, position), attempt);
     }
 
-    /// Refuses an attempt for good, and requests an explanation.
+    /// Refuses a placement attempt without further retries, and requests an explanation.
     pub(super) fn refuse(&mut self, attempt: PlacementAttempt) {
         match attempt.unit {
             JobUnit::Item(item) => {

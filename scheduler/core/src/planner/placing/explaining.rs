@@ -20,7 +20,8 @@ pub(super) struct ExplainRequest {
     pub fleet: Arc<Fleet>,
     /// Placements of the earlier items in the same request.
     pub before: Vec<AssumedPlacement>,
-    /// Admission control can refuse one ID and admit another.
+    /// The item's reservation ID. It affects the explanation, because admission control can refuse
+    /// one ID and admit another.
     pub id: ReservationId,
     pub endpoint: EndpointId,
     pub spec: Arc<PlacementSpec>,
@@ -152,13 +153,15 @@ fn with_assumed(fleet: &Fleet, before: Vec<AssumedPlacement>) -> Fleet {
         RequestId::from_bytes([0; 16]),
         CommandBody::Reserve(Box::new(reserve)),
     );
-    // A rejected item allocates nothing, and the explanation then describes that state.
+    // Errors are ignored: a rejected item allocates nothing, so the explanation describes the fleet
+    // without that item.
     let _ = fleet.apply(fleet.index(), fleet.time(), command);
     fleet
 }
 
 impl<R> PlacementWorker<R> {
-    /// The next explanation that a request still waits for. Any number may be in progress.
+    /// Returns the next explanation to compute for a waiting request. Any number of explanations
+    /// may be in progress.
     pub fn next_explanation(&mut self) -> Option<ExplainTask> {
         loop {
             let (number, request) = self.explaining.queue.pop_front()?;

@@ -37,16 +37,16 @@ pub(super) enum JobUnit {
     Whole,
 }
 
-/// One attempt to decide a unit.
+/// One attempt to place a single item or a whole job.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PlacementAttempt {
     pub key: SlabKey,
     pub unit: JobUnit,
-    /// Number of times that apply rejected this unit.
+    /// Number of times that the state machine rejected a decision for this item or job.
     pub tries: u8,
     /// Number of refusals while other decisions were pending and could still fail.
     pub refusals: u8,
-    /// The attempt is a retry on behalf of its parked class.
+    /// The attempt is retried as the first of a class of equivalent refused requests.
     pub first_of_class: bool,
 }
 
@@ -59,7 +59,7 @@ impl PlacementAttempt {
     }
 }
 
-/// Requests that get the same result.
+/// A class of placement requests that all get the same result.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AttemptClass {
     Shape(EndpointId, OrderedSpec),
@@ -154,7 +154,7 @@ impl<R> PlacementJob<R> {
         self.remaining == 0
     }
 
-    /// Refuses every open item with the explanation of the blocking item.
+    /// Refuses every undecided item with the explanation of the item that did not fit.
     pub fn refuse_all(&mut self, blocker: u32, explanation: &Explanation) {
         self.blocker = Some(blocker);
         for open in self.answers.iter_mut().filter(|answer| answer.is_none()) {

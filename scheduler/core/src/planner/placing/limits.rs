@@ -7,7 +7,7 @@ pub struct WorkerLimits {
     pub replica: u64,
     /// Identifies this worker among all planners of the cell.
     pub planner: u64,
-    /// Maximum number of decisions per turn.
+    /// Maximum number of decisions per call of `PlacementWorker::turn`.
     pub turn_items: usize,
     /// Maximum number of items per command.
     pub batch_items: usize,
@@ -20,7 +20,8 @@ pub struct WorkerLimits {
     pub small_batches: usize,
     /// Maximum lifetime of a reservation, in milliseconds.
     pub max_hold_ms: Option<u64>,
-    /// Whether the local fleet may be stale, so that refusals need a freshness confirmation.
+    /// Whether the local fleet may be stale, so that the replica must confirm that it is up to date
+    /// before refusing a request.
     pub confirms: bool,
 }
 

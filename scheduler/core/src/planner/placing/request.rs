@@ -61,8 +61,8 @@ pub struct PlaceAnswer {
     pub revision_index: u64,
     /// One result per item, in request order.
     pub items: Vec<Result<PlacedItem, Box<Explanation>>>,
-    /// For a gang that does not fit, the first item that has no room after the earlier items. All
-    /// items then carry that item's explanation.
+    /// For a gang that does not fit, the first item that cannot be placed after the earlier items.
+    /// All items then carry that item's explanation.
     pub blocker: Option<u32>,
 }
 

@@ -1,5 +1,5 @@
-//! Attempts that wait outside the queue, parked or behind pending decisions, and the events that
-//! requeue or end them.
+//! Placement attempts that wait outside the queue, either for capacity (parked) or for pending
+//! decisions to finish, and the events that requeue or end them.
 
 use super::job::{AttemptClass, PlacementAttempt};
 use super::slab::SlabKey;

@@ -21,7 +21,7 @@ use std::sync::Arc;
 pub struct Now {
     /// Milliseconds on a monotonic clock.
     pub ms: u64,
-    /// Estimate of the leader's time, for the command deadlines that apply checks.
+    /// Estimate of the leader's time, for the command deadlines that the state machine checks.
     pub leader: Timestamp,
 }
 
@@ -36,7 +36,7 @@ pub struct WorkerCounts {
     pub told: u64,
     /// Final refusals.
     pub refused: u64,
-    /// Decisions that apply rejected because of a concurrent change.
+    /// Decisions that the state machine rejected because of a concurrent change.
     pub conflicts: u64,
 }
 
@@ -48,13 +48,13 @@ pub type FinishedJob<R> = (R, Result<PlaceAnswer, PlaceFailure>);
 pub struct PlacementWorker<R> {
     pub(super) limits: WorkerLimits,
     pub(super) index: Option<PlacementIndex>,
-    /// Tickets were settled, but the index counts them until its next sync.
+    /// Pending decisions were settled, but the placement index counts them until its next sync.
     pub(super) stale: bool,
     pub(super) jobs: Slab<PlacementJob<R>>,
     pub(super) arrivals: u64,
     queue: FairQueue<AttemptOrder, PlacementAttempt>,
-    /// Attempts that were refused while commands were in flight. Each is retried once all batches
-    /// below its number are settled.
+    /// Attempts that were refused while commands were in flight, each with a batch number. An
+    /// attempt is retried once all batches with lower numbers have an outcome.
     pub(super) tentative_refusals: Vec<(u64, PlacementAttempt)>,
     pub(super) parked: Parked<AttemptClass, AttemptOrder, PlacementAttempt>,
     pub(super) requeue_triggers: RequeueTriggers,
@@ -185,7 +185,8 @@ impl<R> PlacementWorker<R> {
         self.batches.len()
     }
 
-    /// Whether any attempt is parked, so that a fleet change should trigger a turn.
+    /// Whether any attempt is waiting for capacity, in which case the worker must run after a fleet
+    /// change.
     pub fn has_parked_attempts(&self) -> bool {
         !self.parked.is_empty()
     }
@@ -248,7 +249,7 @@ impl<R> PlacementWorker<R> {
         self.stale = false;
     }
 
-    /// Releases the settled tickets from the index.
+    /// Removes settled decisions from the placement index.
     pub(super) fn refresh(&mut self) {
         if !std::mem::take(&mut self.stale) {
             return;

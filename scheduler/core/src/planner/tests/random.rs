@@ -1,4 +1,5 @@
-//! Property test: on random fleets, apply accepts every decision, with several plans in flight.
+//! Property test: on random fleets, the state machine accepts every decision, with several plans in
+//! flight.
 
 use super::*;
 use proptest::prelude::*;

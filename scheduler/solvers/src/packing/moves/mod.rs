@@ -95,7 +95,7 @@ pub fn plan_moves(
 #[derive(Default)]
 struct ExchangeQueue {
     vms: Vec<usize>,
-    /// The length of the journal when the queue was filled.
+    /// The length of the undo journal when the queue was filled.
     filled_at: Option<usize>,
 }
 
@@ -109,8 +109,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
             }
             let host_worth = self.worth(self.hosts[host].limit);
             if exchanges {
-                // Exchanges need free capacity too, so they must recover it before emptying hosts
-                // consumes it.
+                // Exchanging VMs to recover stranded capacity also needs free capacity, so do it
+                // before emptying hosts uses that up.
                 self.exchange(&mut queue, consumed + host_worth * 3 / 2);
             }
             // Skip a host that has received VMs, because no VM may move twice.
@@ -164,8 +164,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         is_empty
     }
 
-    /// Performs exchanges until the worth of free capacity has grown by `wanted`, or no useful
-    /// exchange remains.
+    /// Exchanges VMs between hosts until the value of the free capacity has grown by `wanted`, or
+    /// no useful exchange remains.
     fn exchange(&mut self, queue: &mut ExchangeQueue, wanted: i64) {
         while self.gained < wanted {
             let filled_at = Some(self.journal.len());
@@ -204,8 +204,8 @@ impl<A: Fn(usize, usize, &[usize]) -> bool> Packer<'_, A> {
         found.into_iter().rev().map(|(_, vm)| vm).collect()
     }
 
-    /// Returns the worth that the VM's host would gain without the VM, minus the VM's price.
-    /// Returns zero for a host's only VM, which [`Self::empty`] handles.
+    /// Returns the value that the host's free capacity would gain without the VM, minus the VM's
+    /// price. Returns zero for a host's only VM, which [`Self::empty`] handles.
     fn stranded_by(&self, vm: usize) -> i64 {
         let VmRow { host, charge, .. } = self.vms[vm];
         if self.on[host].len() + self.arrivals[host] < 2 {

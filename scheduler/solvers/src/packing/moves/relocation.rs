@@ -10,7 +10,7 @@ use super::{Budget, HostRow, Move, VmRow};
 use berth_model::Resources;
 use std::collections::BTreeMap;
 
-/// The cost of one migration, where a host is worth 2^20.
+/// The cost of one migration, on a scale where an empty host has the value 2^20.
 pub const MOVE_COST: i64 = (1 << 20) / 128;
 /// The estimated extra cost of displacing a VM that must displace others in turn.
 const CHAIN_COST: i64 = 8 * MOVE_COST;
@@ -18,8 +18,8 @@ const CHAIN_COST: i64 = 8 * MOVE_COST;
 const DISPLACED_MAX: usize = 16;
 /// Maximum number of target hosts on which a displacement is tried for one VM.
 const TARGETS_MAX: usize = 4;
-/// Maximum number of rows that one plan may read while searching for displacements and exchanges.
-/// After that, VMs only move to free capacity.
+/// Maximum number of host and VM entries that one plan may examine while searching for
+/// displacements and exchanges. After that, VMs only move to free capacity.
 const WORK_MAX: usize = 10_000_000;
 
 /// The state of the hosts and VMs after the moves planned so far.
@@ -29,18 +29,19 @@ pub struct Packer<'a, A> {
     pub settings: &'a Settings,
     guide: &'a Guide,
     allowed: A,
-    /// Free capacity of the hosts. A host is closed while VMs are being moved off it.
+    /// Free capacity of the hosts. A host accepts no VMs while VMs are being moved off it.
     pub free_capacity: FreeCapacityIndex,
     /// The host of each VM.
     pub at: Vec<usize>,
-    /// The VMs on each host that have not moved, sorted by charge.
+    /// The VMs on each host that have not moved, sorted by allocated resources.
     pub on: Vec<Vec<usize>>,
     /// The number of VMs that moved to each host.
     pub arrivals: Vec<usize>,
     pub journal: Vec<Move>,
-    /// Total increase so far in the worth of all hosts' free capacity.
+    /// Total increase so far in the value of all hosts' free capacity.
     pub gained: i64,
-    /// Number of displacements that the current emptying or exchange may still try.
+    /// Number of VM displacements that may still be tried for the current host evacuation or VM
+    /// exchange.
     pub attempts_left: u32,
     budget: Budget,
     work: usize,
@@ -79,7 +80,7 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         on.iter_mut().for_each(|on| on.sort_by_key(|&vm| key(vms[vm].charge)));
         let free_capacity = FreeCapacityIndex::new(hosts.iter().zip(used).map(|(row, used)| {
             let is_over = excess(used, row.limit) != Resources::default();
-            // Empty hosts stay closed, since the goal is to reduce the number of hosts in use.
+            // Empty hosts accept no VMs, since the goal is to reduce the number of hosts in use.
             (excess(row.limit, used), row.may_receive && !is_over && used != Resources::default())
         }));
         Packer {
@@ -101,8 +102,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         }
     }
 
-    /// Moves `vm` off its host, which must be closed. Displacements nest up to `depth` levels. On
-    /// failure, returns false and changes nothing.
+    /// Moves `vm` off its host, which must already be closed to new VMs. Displacements nest up to
+    /// `depth` levels. On failure, returns false and changes nothing.
     pub fn relocate(&mut self, vm: usize, depth: u32) -> bool {
         if self.is_budget_spent() {
             return false;
@@ -171,8 +172,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         let movable: Vec<usize> = self.movable_on(host).collect();
         for same_shape in movable.chunk_by(|&a, &b| self.vms[a].charge == self.vms[b].charge) {
             let other = self.vms[same_shape[0]].charge;
-            // Skip a VM that is at least as large in both dimensions: it is at least as hard to
-            // place.
+            // Skip a VM that has at least as much CPU and memory as the incoming VM, because it is
+            // at least as hard to place.
             if excess(charge, other) == Resources::default() {
                 continue;
             }
@@ -241,7 +242,8 @@ impl<'a, A: Fn(usize, usize, &[usize]) -> bool> Packer<'a, A> {
         self.at[vm] = to;
     }
 
-    /// Counts rows against [`WORK_MAX`]. Returns whether the search may continue.
+    /// Counts examined host and VM entries against [`WORK_MAX`]. Returns whether the search may
+    /// continue.
     pub fn spend(&mut self, rows: usize) -> bool {
         self.work = self.work.saturating_sub(rows);
         self.work > 0

@@ -78,7 +78,8 @@ fn one_vm_displaces_several() {
 
 #[test]
 fn exchanges_combine_memory_bound_and_cpu_bound_hosts() {
-    // One heavy and six lean VMs fill a host exactly. Only the last host has usable capacity.
+    // One memory-heavy VM and six low-memory VMs fill a host exactly. Only the last host has usable
+    // capacity.
     let (hosts, heavy, lean) = ([host(32, 96); 51], (8, 48), (4, 8));
     let fill = |at| match at {
         0..20 => vec![vm(at, heavy.0, heavy.1); 2],

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Returns a world whose host is free, a stale fleet in which that host is still full, and the
-/// request that filled it.
+/// Returns a test world whose host is free, a stale fleet in which that host is still full, and the
+/// request that filled the host.
 fn freed() -> (World, Arc<Fleet>, PlaceBatch) {
     let mut world = World::new(1, 1);
     let first = world.new_request(1, full_host());

@@ -3,7 +3,8 @@
 use super::*;
 use proptest::prelude::*;
 
-/// One random request: worker, items, quarters of a CPU, gang, dry run, wait.
+/// One random request: worker index, number of items, CPU in quarter cores, and whether it is a
+/// gang, is a dry run and waits for capacity.
 type Ask = (usize, usize, u64, bool, bool, bool);
 
 fn ask() -> impl Strategy<Value = Ask> {

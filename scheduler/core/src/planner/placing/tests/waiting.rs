@@ -14,7 +14,7 @@ fn waiting_request_is_reserved_when_capacity_frees() {
     assert!(!world.is_answered("second"));
     assert!(world.workers[0].has_parked_attempts());
     let decided = world.counts().decided;
-    // These changes cannot help, so they must not trigger a retry.
+    // These changes free no capacity, so they must not trigger a retry.
     world.cell.apply(new_image(&["other:latest"], 100)).unwrap();
     world.cell.apply(CommandBody::SetMaintenance { host: host_id(1), maintenance: false }).unwrap();
     world.run();
@@ -71,7 +71,7 @@ fn waiting_class_is_retried_until_capacity_runs_out() {
     world.release(first.items[0].id);
     world.run();
     assert_eq!(world.held(), 4);
-    // After one member is refused, the rest of its class is not retried.
+    // After one request is refused, the remaining equivalent requests are not retried.
     assert!(world.counts().decided <= 4 + 3);
 }
 
