@@ -23,8 +23,8 @@ pub fn assignment_for(fleet: &Fleet, host: HostId) -> Assignment {
         fleet.containers_on(host).filter_map(|vm| order(fleet, host, vm)).collect();
     let incoming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
     vms.extend(incoming.filter_map(|vm| migration_order(fleet, host, vm)));
-    // If the container has returned to this host, its orphaned disk is discarded only after it
-    // leaves again.
+    // If the container has returned to this host, the orphaned disk is discarded only after the
+    // container leaves the host again.
     for (id, order) in orphaned_disks(fleet, host) {
         vms.entry(id).or_insert(order);
     }
@@ -90,8 +90,8 @@ fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, 
         VmState::Removing { charge: Some(_), .. } if fleet.has_stopping_clients(vm) => {
             Want::Run(Box::new(run_order(fleet, host, vm)?))
         }
-        // A discard powers the VM off, so a run that writes to a volume is killed first to let the
-        // guest flush.
+        // A discard order powers the VM off. A run that writes to a volume gets SIGKILL first, so
+        // that the guest can flush its writes.
         VmState::Removing { charge: Some(_), .. } if vm.spec.writes_volume() => {
             let order = StopOrder { signal: SIGKILL, grace_seconds: Some(0) };
             Want::Stop { run: Box::new(run_order(fleet, host, vm)?), order }

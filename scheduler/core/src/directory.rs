@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// The directory that a host was last sent.
+/// The network directory that was last sent to a host.
 #[derive(Clone, Debug)]
 pub struct SentDirectory {
     locations: NetworkLocations,

@@ -48,7 +48,7 @@ impl Liveness {
     }
 
     /// Returns the hosts that have sent no heartbeat for at least `ticks` ticks and are not yet
-    /// recorded as silent.
+    /// recorded as unresponsive.
     pub fn quiet(&self, ticks: u64) -> Vec<HostId> {
         let quiet = self
             .last_heartbeat
@@ -57,7 +57,7 @@ impl Liveness {
         quiet.map(|(host, _)| *host).collect()
     }
 
-    /// Stops tracking a host once the fleet has recorded it as silent.
+    /// Stops tracking a host once the fleet has recorded it as unresponsive.
     pub fn forget(&mut self, host: HostId) {
         self.last_heartbeat.remove(&host);
     }

@@ -1,6 +1,6 @@
-//! Predicts the kinds of VM that a witness may soon have to start. The first VM of a kind on a host
-//! needs a full boot, which takes longer than the rest of a restart. A host that is notified early
-//! has a template ready when the lease expires.
+//! Predicts the VM templates that a witness host may soon need for failover. The first VM of each
+//! template kind on a host needs a full boot, which takes longer than the rest of a restart. A host
+//! that is notified early has the template ready when the failed host's lease expires.
 
 use crate::fleet::Fleet;
 use berth_model::HostId;
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 /// A host cannot prepare more templates than this within one lease period.
 const KINDS_MAX: usize = 3;
 
-/// Returns the most common kinds of VM on the watched hosts, most frequent first.
+/// Returns the most common template kinds among the VMs on the watched hosts, most frequent first.
 pub fn kinds(fleet: &Fleet, watched: &[WatchedLease]) -> Vec<MachineKind> {
     let hosts: BTreeSet<HostId> = watched.iter().map(|one| one.host).collect();
     let mut counts: Vec<(MachineKind, usize)> = Vec::new();

@@ -100,14 +100,15 @@ impl Detector {
         // A host that has only lost a datastore can still be a witness on its other datastores.
         let only_lost_datastore =
             |host: &HostId| fleet.datastore_loss_of(*host).is_some() && !quiet.contains(host);
-        // Until its incident is committed, a disconnected host is neither in `quiet` nor silent in
-        // the fleet. Keep it as a suspect so that its witnesses' timers continue.
+        // Until its incident is committed, a disconnected host is neither in `quiet` nor marked
+        // unresponsive in the fleet. Keep the host as a suspect so that the witnesses' lease timers
+        // keep running.
         hosts.extend(
             self.suspects.keys().filter(|host| !is_present(**host) && fleet.host(**host).is_some()),
         );
         self.suspects.retain(|host, _| hosts.contains(host));
-        // Hold the timers while no host responds. Otherwise the first host to reconnect would
-        // receive the VMs of all the others.
+        // Keep resetting the failure timers while no host responds. Otherwise the first host to
+        // reconnect would receive the VMs of all the others.
         let no_host_responds = hosts.len() > 1 && !fleet.hosts().any(|host| is_present(host.id));
         for host in hosts.iter().filter_map(|id| fleet.host(*id)) {
             let suspect = self.suspects.entry(host.id).or_insert_with(|| Suspect::new(now));
@@ -115,8 +116,8 @@ impl Detector {
                 is_present(other) && (!hosts.contains(&other) || only_lost_datastore(&other))
             });
             if let Some(incident) = fleet.datastore_loss_of(host.id) {
-                // The host still responds. If it becomes unresponsive, its timers must start at
-                // that moment.
+                // The host still responds. If it becomes unresponsive later, the failure timers
+                // must start at that moment.
                 if only_lost_datastore(&host.id) {
                     suspect.since = now;
                 }
@@ -212,7 +213,7 @@ fn suspects(fleet: &Fleet, quiet: &[HostId]) -> BTreeSet<HostId> {
 }
 
 /// Returns the next command for an unresponsive host. In order of priority: confirm a fence, update
-/// the finding, order a fence.
+/// the diagnosis, order a fence.
 fn next_command(
     fleet: &Fleet,
     incident: &Incident,
@@ -226,8 +227,8 @@ fn next_command(
     let judge = || {
         let (finding, evidence) =
             (found.filter(|_| incident.off.is_none())?, suspect.evidence(now));
-        // Record a lease that expires later than the others: an exactly-one VM may be waiting for
-        // that lease.
+        // Also record a lease that expires later than the host's other leases. The failover of a VM
+        // with the exactly-one guarantee may depend on that lease.
         let has_changed = finding != incident.finding
             || suspect::has_newly_expired_lease(&evidence, &incident.evidence);
         has_changed.then_some(CommandBody::JudgeHost { incident: number, finding, evidence })
@@ -261,8 +262,8 @@ fn next_command_for_lost_datastore(
     suspect.may_propose(&command, now, RETRY_MS).then_some(command)
 }
 
-/// Confirms the fence with the strongest proof that suffices for any fenced run. `timer` is the
-/// last resort.
+/// Builds a `ConfirmFence` command with the strongest proof that suffices for any fenced run. The
+/// timeout proof `timer` is the last resort.
 fn confirmation(
     fleet: &Fleet,
     incident: &Incident,

@@ -17,7 +17,7 @@ const FRESH_MS: u64 = 3000;
 
 #[derive(Clone, Debug)]
 pub(super) struct Suspect {
-    /// Start time of the timers for the isolated and unheard findings.
+    /// Start of the timeouts after which the host is diagnosed as `Isolated` or `Unheard`.
     pub since: u64,
     /// When the host's fence command was last run.
     pub fence_command_run_at: Option<u64>,
@@ -62,7 +62,8 @@ impl Suspect {
             };
             is_responsive(other) && fleet.host(other).is_some_and(reaches)
         };
-        // The host's lease on a datastore that it has lost is as valid a proof as any other lease.
+        // Also watch the host's leases on datastores that it cannot reach. Their expiry is valid
+        // proof for a fence too.
         let mut datastores = fleet.lost_by(host.id);
         if !is_responsive(host.id) {
             datastores.extend(host.facts.datastores.keys());

@@ -49,8 +49,8 @@ impl<'a> HostAllocation<'a> {
         }
     }
 
-    /// Compares two allocations of the same container VM. Of the demand, it compares only the field
-    /// that an update can change.
+    /// Compares two allocations of the same container VM. The only demand field compared is
+    /// `memory_reservation`, because an update can change no other field.
     fn same(&self, other: &HostAllocation<'_>) -> bool {
         self.host == other.host
             && self.charge == other.charge
@@ -147,8 +147,8 @@ impl Fleet {
         self.reservations.remove(&reservation.id);
     }
 
-    /// Changes a reservation without changing its host charge. Only the expiry and the datastore of
-    /// the delta disk may change.
+    /// Changes a reservation without changing the resources allocated on its host. Only the expiry
+    /// and the datastore of the delta disk may change.
     pub(super) fn change_reservation(
         &mut self,
         at: ApplyContext,

@@ -1,8 +1,8 @@
-//! Each endpoint's own reserve of events. An event that a shared history drops moves here, so a busy
-//! endpoint cannot flush the recent events of the others.
+//! Per-endpoint event buffers, called reserves. An event that a shared history drops moves to its
+//! endpoint's reserve, so a busy endpoint cannot evict the recent events of other endpoints.
 //!
-//! Guarantees: an endpoint's events in the reserve, followed by those in the shared history, have no
-//! gap after [`EventReserve::dropped`].
+//! Guarantees: an endpoint's events in the reserve, followed by its events in the shared history,
+//! have no gap after [`EventReserve::dropped`].
 
 use super::hash::{self, HashSum};
 use berth_model::{DockerEvent, EndpointId, Event};
@@ -10,10 +10,10 @@ use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Maximum number of events in an endpoint's reserve. Equals the size of Docker Engine's whole
+/// Maximum number of events in an endpoint's own buffer. Equals the size of Docker Engine's whole
 /// event buffer.
 pub(super) const RESERVE_MAX: usize = 256;
-/// Maximum bytes of client-supplied text in an endpoint's reserve.
+/// Maximum bytes of client-supplied text in an endpoint's own event buffer.
 const TEXT_MAX: usize = 256 << 10;
 
 pub(super) trait Retained: Clone + Serialize {
@@ -43,7 +43,8 @@ impl Retained for Arc<DockerEvent> {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct EventReserve<T: Clone> {
-    /// Log index of the newest event that was dropped before the cell started to keep reserves.
+    /// Log index of the newest event that was dropped before the cell started to keep per-endpoint
+    /// buffers.
     floor: u64,
     shares: OrdMap<EndpointId, Share<T>>,
     hash: HashSum,
@@ -52,12 +53,13 @@ pub(super) struct EventReserve<T: Clone> {
 #[derive(Clone, Debug, PartialEq)]
 struct Share<T: Clone> {
     events: Vector<T>,
-    /// Log index of the newest event that was dropped from this endpoint's reserve.
+    /// Log index of the newest event that was dropped from this endpoint's buffer.
     dropped: u64,
     text: usize,
 }
 
-/// A reserve in a snapshot: its floor, and each endpoint's dropped index and events.
+/// The snapshot form of [`EventReserve`]: `floor`, then for each endpoint the log index of its
+/// newest dropped event and its buffered events.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredReserve<T>(u64, Vec<(EndpointId, u64, Vec<T>)>);
 
@@ -68,12 +70,14 @@ impl<T: Clone> Default for EventReserve<T> {
 }
 
 impl<T: Retained> EventReserve<T> {
-    /// Creates an empty reserve for a history that has dropped the events up to index `floor`.
+    /// Creates empty per-endpoint buffers for a shared history that has dropped the events up to
+    /// index `floor`.
     pub fn empty(floor: u64) -> Self {
         Self { floor, ..Self::default() }
     }
 
-    /// Notes that the shared history dropped an event in a cell that keeps no reserves.
+    /// Records that the shared history dropped an event, at a feature level without per-endpoint
+    /// buffers.
     pub fn skip(&mut self, event: &T) {
         self.floor = event.index();
     }
@@ -103,12 +107,13 @@ impl<T: Retained> EventReserve<T> {
         self.floor.max(self.shares.get(&owner).map_or(0, |share| share.dropped))
     }
 
-    /// The endpoint's reserved events, oldest first.
+    /// The events in the endpoint's buffer, oldest first.
     pub fn of(&self, owner: EndpointId) -> impl DoubleEndedIterator<Item = &T> {
         self.shares.get(&owner).into_iter().flat_map(|share| share.events.iter())
     }
 
-    /// Zero for an empty reserve, so that cells below its feature level keep their state hash.
+    /// Returns zero if the buffers are empty, so that the state hash of a cell at an older feature
+    /// level does not change.
     pub fn hash(&self) -> HashSum {
         self.hash
     }

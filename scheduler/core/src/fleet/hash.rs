@@ -124,14 +124,15 @@ pub(super) fn cluster(cluster: &Cluster) -> u64 {
 
 pub(super) fn endpoint(endpoint: &Endpoint) -> u64 {
     let hash = encoded(HashedKind::Endpoint, endpoint);
-    // If these fields are unset, the hash equals the hash that earlier releases compute.
+    // Hash `policy` and `deleting` only if either is set, so that the hash otherwise matches
+    // earlier releases.
     match endpoint.deleting || endpoint.policy != EndpointPolicy::default() {
         true => encoded(HashedKind::Endpoint, &(hash, &endpoint.policy, endpoint.deleting)),
         false => hash,
     }
 }
 
-/// Hashes a host without its charges, which [`host_charge`] covers.
+/// Hashes a host without its allocated resources, which [`host_charge`] covers.
 pub(super) fn host(host: &Host) -> u64 {
     let bare = Host { held: HostAllocations::default(), ..Host::clone(host) };
     encoded(HashedKind::Host, &bare)
@@ -148,8 +149,9 @@ pub(super) fn host_charge(host: &Host, load: HostLoad) -> u64 {
     bound.fold(mixer, |mixer, bound| mixer.number(bound.cpu.0).number(bound.memory.0)).end()
 }
 
-/// Hashes a datastore without its charges, which [`datastore_charge`] covers, and without its host
-/// list. The list may have thousands of entries, and the hosts' facts hold the same information.
+/// Hashes a datastore without its allocated space, which [`datastore_charge`] covers, and without
+/// its host list. The list may have thousands of entries, and the hosts' facts hold the same
+/// information.
 pub(super) fn datastore(datastore: &Datastore) -> u64 {
     let bare =
         Datastore { charged: Bytes::ZERO, hosts: Arc::default(), ..Datastore::clone(datastore) };
@@ -217,7 +219,8 @@ pub(super) fn container_state(vm: &ContainerVm) -> u64 {
     );
     let state =
         vm.relocated_from.map_or(state, |from| encoded(HashedKind::ContainerState, &(state, from)));
-    // If these fields are unset, the hash equals the hash that the first release computes.
+    // Hash these three fields only if any is set, so that the hash otherwise matches the first
+    // release.
     match (vm.comes_back, vm.ended_before, &*vm.failed_on) {
         (false, None, []) => state,
         extras => encoded(HashedKind::ContainerState, &(state, extras)),

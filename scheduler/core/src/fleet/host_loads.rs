@@ -33,7 +33,8 @@ pub struct LoadChange {
     pub now: HostLoad,
 }
 
-/// A [`HostLoad`] and a change counter in 32 bytes. A batch of placements copies most pages.
+/// A [`HostLoad`] and a change counter. Packed into 32 bytes, because a batch of placements copies
+/// most pages of the copy-on-write table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct HostLoadRow {
     charged: Resources,

@@ -48,7 +48,8 @@ pub(super) struct Indexes {
     pub store_usage: OrdMap<(EndpointId, String), Bytes>,
     pub containers: OrdSet<(EndpointId, ContainerId)>,
     pub images: OrdSet<(EndpointId, ImageId)>,
-    /// The cluster scopes of endpoints that are limited to some clusters.
+    /// For each endpoint that is limited to some clusters, the placement rule that enforces the
+    /// limit.
     pub endpoint_scopes: OrdMap<EndpointId, RuleMatch>,
     /// Host ports that endpoints have reserved.
     pub port_ranges: OrdMap<PortRange, EndpointId>,
@@ -329,7 +330,8 @@ impl Fleet {
         self.mark_host(host, index);
     }
 
-    /// `after` is the version of `vm` that the caller indexes next.
+    /// Removes `vm` from the indexes. `after` is the new version of the VM, if the caller indexes
+    /// that next.
     pub(super) fn unindex_container(
         &mut self,
         index: u64,

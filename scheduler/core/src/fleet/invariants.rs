@@ -96,7 +96,8 @@ impl Fleet {
         }
         for vm in self.containers() {
             let placed = assigned_host(&vm.state).is_some();
-            // A container VM that never ran also has files after an offline inspection.
+            // Epoch 0 is valid on a host only after an offline inspection, which creates files for
+            // a container VM that never ran.
             if placed && (vm.datastore.is_none() || vm.epoch.0 == 0 && !vm.visited) {
                 return Err(format!("{} is on a host without datastore or epoch", vm.id));
             }

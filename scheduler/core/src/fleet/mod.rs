@@ -104,9 +104,9 @@ pub struct Fleet {
     containers: OrdMap<ContainerId, Arc<ContainerVm>>,
     reservations: OrdMap<ReservationId, Arc<ReservationRecord>>,
     volumes: OrdMap<VolumeId, Arc<Volume>>,
-    /// By endpoint and label.
+    /// Volume stores, keyed by endpoint and label.
     volume_stores: OrdMap<(EndpointId, String), Arc<VolumeStore>>,
-    /// By endpoint and name.
+    /// Volume schedules, keyed by endpoint and name.
     volume_schedules: OrdMap<(EndpointId, String), Arc<VolumeSchedule>>,
     networks: OrdMap<NetworkId, Arc<Network>>,
     /// The placement rules, with lookup indexes derived from them.
@@ -124,7 +124,8 @@ pub struct Fleet {
     /// Set after a restore, until every host has reported its running VMs.
     roll_call: Option<RollCall>,
     feature_level: FeatureLevel,
-    /// The info that each replica has published, by replica id.
+    /// The feature level, address and certificate time that each replica has published, by replica
+    /// id.
     replica_infos: OrdMap<u64, ReplicaInfo>,
     api_addresses: OrdMap<u64, ListenAddress>,
     tokens: Tokens,
@@ -135,7 +136,7 @@ pub struct Fleet {
     levels: Levels,
     /// The resources allocated on each host.
     host_loads: HostLoadTable,
-    /// Placement counts for each rule group.
+    /// The number of placements in each placement rule's groups.
     groups: OrdMap<GroupKey, Arc<GroupCounts>>,
     /// Hash sum of all objects above, except the collections that maintain their own sum.
     hash: hash::HashSum,

@@ -115,9 +115,10 @@ impl Fleet {
         fleet
     }
 
-    /// Returns a copy with an additional empty host like `like`: in the same position, on the same
-    /// shared datastores, and with new datastores in place of the local datastores. Returns `None`
-    /// if `like` does not exist or the new host is rejected.
+    /// Returns a copy with an additional empty host modelled on the host `like`: in the same
+    /// cluster and fault domains, on the same shared datastores, and with new datastores in place
+    /// of the local datastores. Returns `None` if `like` does not exist or the new host is
+    /// rejected.
     pub(crate) fn with_additional_host(&self, like: HostId) -> Option<(Fleet, HostId)> {
         let host = self.host(like)?;
         let fresh = |mut bytes: [u8; 16]| {

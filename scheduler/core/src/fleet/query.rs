@@ -59,7 +59,7 @@ impl Fleet {
         reservation.into_iter().chain(restart.filter(|_| self.roll_call.is_none())).min()
     }
 
-    /// `None` until the first leader has set the cell up.
+    /// The cell's id, or `None` until the first leader has set the cell up.
     pub fn cell(&self) -> Option<CellId> {
         self.cell
     }
@@ -147,7 +147,7 @@ impl Fleet {
         all_or_own(endpoint, all, self.owned_images(endpoint)).filter(|image| !image.removed)
     }
 
-    /// Includes removed images that container VMs still use.
+    /// The images of `owner`, including removed images that container VMs still use.
     pub(super) fn owned_images(&self, owner: EndpointId) -> impl Iterator<Item = &Image> {
         let [first, last] = [0, u8::MAX].map(|byte| (owner, ImageId::from_bytes([byte; 32])));
         let ids = self.indexes.images.range(first..=last);
@@ -221,7 +221,8 @@ impl Fleet {
         names.take_while(move |((it, _), _)| *it == owner).filter_map(|(_, id)| self.rule(*id))
     }
 
-    /// Includes a container VM that is being removed, because waiting clients need its exit status.
+    /// Looks up a container VM, even if it is being removed, because waiting clients need its exit
+    /// status.
     pub fn container(&self, id: ContainerId) -> Option<&ContainerVm> {
         self.containers.get(&id).map(AsRef::as_ref)
     }

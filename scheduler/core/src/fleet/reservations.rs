@@ -57,9 +57,9 @@ impl Fleet {
         Ok(Change::Reserved { items: answers })
     }
 
-    /// Returns the requests that are replays, recognised by an item whose reservation has already
-    /// ended. A request that is still in progress never resubmits an item: it sends only the items
-    /// that are still unplaced.
+    /// Returns the keys of replayed requests. A request is a replay if it contains an item whose
+    /// reservation has already ended, because a request that is still in progress sends only its
+    /// unplaced items.
     fn ended_requests(&self, items: &[ReserveItem]) -> BTreeSet<IdempotencyKey> {
         if self.feature_level < FeatureLevel::ENDED_RESERVATIONS {
             return BTreeSet::new();

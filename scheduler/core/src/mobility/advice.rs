@@ -49,8 +49,8 @@ pub struct DrainStatus {
     pub drain: Option<Drain>,
     /// The remaining container VMs and their status, in drain order.
     pub left: Vec<(ContainerId, Leaving)>,
-    /// Client reservations on the host. They are never moved and do not prevent powering off the
-    /// host.
+    /// Capacity reservations that clients hold on the host. They are never moved and do not prevent
+    /// powering off the host.
     pub reservations: Vec<ReservationId>,
     /// Container VMs that were stopped for the host's shutdown and will restart on the same host.
     pub frozen: Vec<ContainerId>,
@@ -62,7 +62,8 @@ pub enum Leaving {
     UnderWay(Move),
     /// The container VM is queued, and this move is planned for it.
     Next(Move),
-    /// The container VM is queued beyond the search limit, so no move is planned yet.
+    /// The container VM is queued, but the query reached its limit of target searches before
+    /// planning this VM's move.
     Later,
     /// The container VM is migrating to this host, and the outcome is not known yet.
     Arriving { from: HostId },
@@ -170,7 +171,7 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
     if round.is_in_use(id) {
         return Leaving::InUse;
     }
-    // Report a blocker of the VM itself first, even if no other host exists.
+    // First report any reason why the VM cannot migrate to any host, even if no other host exists.
     if let Some(vm) = round.fleet.container(id)
         && let Err(why) = migration_mode(round.fleet, vm, MoveInitiator::Drain)
     {
@@ -193,8 +194,9 @@ fn leaving(round: &mut Round<'_>, id: ContainerId, host: HostId) -> Leaving {
 }
 
 /// Recommends migrations for a cluster, or returns `None` if the cluster does not exist. Ignores
-/// concurrency limits and the hold time. In a cluster that is disarmed or whose brake is engaged,
-/// only drains are proposed. May take seconds in a large cluster.
+/// concurrency limits and the time for which an imbalance must persist. Proposes only drains while
+/// the cluster's HA is disarmed or its circuit breaker has tripped. May take seconds in a large
+/// cluster.
 pub fn advise(fleet: &Fleet, usage: &Usage, cluster: ClusterId, now: Timestamp) -> Option<Advice> {
     fleet.cluster(cluster)?;
     let policy = fleet.availability_policy(cluster).balancing;

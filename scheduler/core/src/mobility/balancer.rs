@@ -30,7 +30,7 @@ pub(super) struct Balancer {
     /// them.
     policy: Option<Balancing>,
     next_check: Timestamp,
-    /// Log index at which the cluster's charges were last found to be even.
+    /// Log index at which the allocations on the cluster's hosts were last found to be balanced.
     even_at: Option<u64>,
     uneven_since: Option<Timestamp>,
     steps: Vec<ClusterPlanStep>,
@@ -86,8 +86,9 @@ impl Balancer {
         (self.steps, self.planned_at, self.uneven_since) = (plan.steps, now, None);
     }
 
-    /// Starts every step that can start now. A stuck step is kept if an earlier step is waiting,
-    /// because the earlier step may free the capacity that it needs.
+    /// Starts every migration of the plan that can start now. A step that cannot start is kept if
+    /// an earlier step is waiting, because the earlier step may free the capacity that the later
+    /// step needs.
     fn execute_steps(&mut self, round: &mut Round<'_>) {
         let mut waits = false;
         self.steps.retain(|ClusterPlanStep { container, from, to, reason }| {

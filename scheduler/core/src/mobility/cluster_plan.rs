@@ -44,7 +44,8 @@ const IDLE_UTILIZATION: [Permille; 5] =
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LoadMetric<'a> {
     Charges,
-    /// Mean measured usage. The charge is used for a container VM without measurements.
+    /// Mean measured usage. A container VM without measurements counts with its allocated
+    /// resources.
     Mean(&'a Usage),
     Latest(&'a Usage),
 }

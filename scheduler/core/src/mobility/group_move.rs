@@ -82,8 +82,8 @@ fn assign_hosts(
     MigrationCandidate::link(&mut Vec::from_iter(&mut waiting), has_one_target);
     while !waiting.is_empty() {
         hosts.sort_by_key(|host| Reverse(without_members.free_on_host(host).memory));
-        // The subject of a `near` rule is admitted only after its peer, so take the first member
-        // that can be placed.
+        // A VM with a `near` rule is admitted only after the peer that it must be near, so take the
+        // first VM that can be placed.
         let (position, next) = waiting.iter().enumerate().find_map(|(position, one)| {
             Some((position, assign_host(&mut without_members, one, &hosts, moves.len())?))
         })?;

@@ -122,7 +122,8 @@ impl Mover {
         self.balance(round, usage);
     }
 
-    /// Backs off the container VMs of a proposal that was rejected or whose outcome is unknown.
+    /// Delays further moves of the container VMs in a proposal that was rejected or whose outcome
+    /// is unknown.
     pub fn refused(&mut self, proposal: &MoveProposal, now: Timestamp) {
         for purpose in [MovePurpose::Drain, MovePurpose::Repair, MovePurpose::MoveBack] {
             proposal.moves.iter().for_each(|one| self.back_off((one.container, purpose), now));

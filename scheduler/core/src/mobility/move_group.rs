@@ -52,7 +52,7 @@ struct MoveGroupMember {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Penalty {
     pub all: u64,
-    /// The cost of preferred host rules only, summed over the members that fail back.
+    /// The cost of preferred host rules only, summed over the VMs that have failback enabled.
     pub hosts: u64,
 }
 
@@ -299,7 +299,8 @@ impl MoveGroup {
         Ok(moves)
     }
 
-    /// Returns the total charge on `host` of the members that are not already there.
+    /// Returns the resources that `host` would allocate for the group's VMs that are not already
+    /// there.
     fn charge_on(&self, host: &Host) -> Resources {
         let away = self.members.iter().filter(|member| member.candidate.from != host.id);
         let charges = away.map(|member| member.candidate.demand.charge(host.facts.vm_overhead));

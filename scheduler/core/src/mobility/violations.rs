@@ -56,7 +56,8 @@ impl ViolationScan {
         }
     }
 
-    /// Rechecks a container VM and removes it from the sets that it has stopped belonging to.
+    /// Rechecks a container VM. Removes it from `broken` if it satisfies its required rules, and
+    /// from `misplaced` if its rules prefer no other host.
     pub fn recheck(&mut self, fleet: &mut Fleet, id: ContainerId) {
         if self.broken.contains(&id) && !is_broken(fleet, id) {
             self.broken.remove(&id);

@@ -1,11 +1,13 @@
-//! The packing guide of a fleet, learned from the workload of all clusters that pack.
+//! The bin-packing cost model ([`Guide`]) of a fleet, learned from the workload of all clusters
+//! with the `pack` strategy.
 //!
-//! The clusters share one guide, because the costs of different guides are not comparable. A
+//! The clusters share one model, because the costs of different models are not comparable. A
 //! request that may go to several of these clusters goes where it costs least.
 //!
-//! Guarantees: the guide is a function of the fleet that it was learned from.
+//! Guarantees: the model is a function of the fleet that it was learned from.
 //!
-//! Does not: track the fleet. The owner decides when the mix has changed enough to learn again.
+//! Does not: track the fleet. The caller decides when the workload mix has changed enough to learn
+//! again.
 
 use crate::fleet::Fleet;
 use berth_model::cluster::Strategy;
@@ -20,11 +22,11 @@ const PLACED_MIN: u64 = 64;
 /// is both unbiased and deterministic.
 const SAMPLE_MAX: usize = 1 << 14;
 
-/// The learned packing guide. Falls back to best fit while there are too few placements.
+/// The learned bin-packing cost model. Falls back to best fit while there are too few placements.
 #[derive(Clone, Debug, Default)]
 pub struct Guides {
     learned: Option<(WorkloadSample, Guide)>,
-    /// The learned guide, weighted by the idle capacity at the last update.
+    /// The learned cost model, weighted by the idle capacity at the last update.
     adapted: Option<Guide>,
     best_fit: BestFit,
 }
@@ -38,7 +40,7 @@ impl Default for BestFit {
     }
 }
 
-/// The host sizes and the placed shapes, each with its count.
+/// The number of hosts and the number of placements of each (CPU, memory) size.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct WorkloadSample {
     sizes: BTreeMap<(u64, u64), u32>,
@@ -50,8 +52,8 @@ impl Guides {
         Guides::default().learn_again(fleet)
     }
 
-    /// Relearns the guide if the host sizes or the workload mix changed by 2 % or more. In either
-    /// case, reweights it by the current idle capacity.
+    /// Relearns the cost model if the host sizes or the workload mix changed by 2 % or more. In
+    /// either case, reweights the model by the current idle capacity.
     pub fn learn_again(mut self, fleet: &Fleet) -> Guides {
         let packing = packing_clusters(fleet);
         let Some(sample) = sample_workload(fleet, &packing) else { return Guides::default() };
@@ -78,7 +80,7 @@ impl Guides {
         self.learned.is_some()
     }
 
-    /// Returns the guide, which is shared by all clusters that pack.
+    /// Returns the cost model, which is shared by all clusters with the `pack` strategy.
     pub fn of(&self, _: ClusterId) -> &Guide {
         self.adapted.as_ref().unwrap_or(&self.best_fit.0)
     }

@@ -33,14 +33,15 @@ pub struct PlacementQuery<'a> {
     pub recovers: bool,
     /// The cluster in which the container VM's host failed. That cluster's failover policy applies.
     pub lost_in: Option<ClusterId>,
-    /// Limits the search to this cluster. Unlike a pin, it does not change which buckets `spread`
-    /// compares, so apply reaches the same verdict.
+    /// Limits the search to this cluster. Unlike a cluster pin, the limit does not change which
+    /// hosts or fault domains a `spread` rule compares, so `Fleet::apply` reaches the same verdict.
     pub within: Option<ClusterId>,
     pub anchor: Anchor,
 }
 
 impl<'a> PlacementQuery<'a> {
-    /// Query for a reservation: a host and datastores that have room under the current load.
+    /// Query for a reservation: a host and datastores with enough free capacity under the current
+    /// load.
     pub fn hold(endpoint: EndpointId, spec: &'a PlacementSpec) -> PlacementQuery<'a> {
         let PlacementSpec { demand, labels } = spec;
         let pinned = demand.datastore.filter(|_| demand.disk > Bytes::ZERO);
@@ -48,8 +49,8 @@ impl<'a> PlacementQuery<'a> {
         PlacementQuery { delta, ..PlacementQuery::run(endpoint, demand, labels, None) }
     }
 
-    /// Query for a container create: a datastore, and a host that could run the container VM if it
-    /// were empty.
+    /// Query for a container create: a datastore, and a host that could run the container VM if the
+    /// host were empty.
     pub fn create(
         endpoint: EndpointId,
         demand: &'a Demand,

@@ -94,7 +94,8 @@ impl Fleet {
         store: &Datastore,
         request: &AdmissionRequest<'_>,
     ) -> bool {
-        // Use the demand's constraint, not the chosen datastore, so that alternatives count too.
+        // Use the demand's datastore constraint instead of the datastore already chosen for the
+        // delta disk, so that other suitable datastores match too.
         let delta = match (request.delta, request.demand.datastore) {
             (Delta::Placed(_), _) => request.delta,
             (Delta::Anywhere, _) if request.demand.disk == Bytes::ZERO => Delta::Anywhere,

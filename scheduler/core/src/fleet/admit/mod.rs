@@ -46,13 +46,13 @@ pub struct AdmissionRequest<'a> {
     pub load: LoadBasis,
     /// The VM is restarting after a host failure, so it may use the cluster's failover capacity.
     pub recovers: bool,
-    /// The VM's current location, if this is a move. A rule that is already violated there allows
-    /// any target that does not make the violation worse.
+    /// The VM's current location, if this is a migration. If the VM already violates a rule there,
+    /// the rule allows any target that does not make the violation worse.
     pub origin: Option<Origin>,
     pub anchor: Anchor,
 }
 
-/// The source of a move.
+/// The source of a migration, as the placement rules see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub host: HostId,
@@ -63,8 +63,8 @@ pub struct Origin {
     pub brings_peers: bool,
 }
 
-/// Selects which disks of a request hold data. `spread` ignores hosts that cannot reach these
-/// disks.
+/// Selects which disks of a request already hold data. A `spread` rule ignores hosts that cannot
+/// reach these disks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Anchor {
     #[default]
@@ -81,7 +81,7 @@ pub enum Delta {
     Anywhere,
     /// Create the delta disk on this datastore.
     New(DatastoreId),
-    /// The delta disk already exists on this datastore and is charged to it.
+    /// The delta disk already exists on this datastore, and its space is already allocated.
     Placed(DatastoreId),
 }
 
@@ -111,8 +111,8 @@ pub const FILTERS: &[HostFilter] = &[
 ];
 
 impl<'a> AdmissionRequest<'a> {
-    /// Builds the request for a create, which needs only a datastore. No quota or rules apply
-    /// unless set with [`Self::by`].
+    /// Builds the request to create a container VM, which needs only a datastore. No quota or rules
+    /// apply unless set with [`Self::by`].
     pub fn create(demand: &'a Demand, image: Option<&'a BTreeSet<DatastoreId>>) -> Self {
         Self {
             endpoint: EndpointId::SYSTEM,
@@ -129,7 +129,7 @@ impl<'a> AdmissionRequest<'a> {
         }
     }
 
-    /// Builds the request for a start, which needs a host that reaches `datastore`.
+    /// Builds the request to start a container VM, which needs a host that reaches `datastore`.
     pub fn start(
         demand: &'a Demand,
         image: Option<&'a BTreeSet<DatastoreId>>,

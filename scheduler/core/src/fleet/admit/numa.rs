@@ -9,7 +9,7 @@ use crate::fleet::Fleet;
 use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Demand, Host, MilliCpus, NumaNodes, Resources};
 
-/// Returns each node's share of a charge that is spread over `width` nodes, rounded up.
+/// Returns each NUMA node's share of CPU and memory that are spread over `width` nodes, rounded up.
 pub fn numa_share(charge: Resources, width: u32) -> Resources {
     let width = u64::from(width.max(1));
     Resources {
@@ -33,8 +33,8 @@ impl Fleet {
         Some(NumaNodes::of(&chosen))
     }
 
-    /// Returns the nodes that fit one share of the demand, as (remaining memory, remaining CPU,
-    /// position).
+    /// Returns the NUMA nodes with capacity for their share of the demand, as (remaining memory,
+    /// remaining CPU, position).
     fn fitting(
         &self,
         host: &Host,

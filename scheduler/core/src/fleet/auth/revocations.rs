@@ -30,7 +30,7 @@ pub(in crate::fleet) struct RevocationList {
     entries: Arc<Revocations>,
     /// The earliest expiry of any entry.
     next_expiry: Option<Timestamp>,
-    /// 0 if the list is empty.
+    /// Hash of the entries, or 0 if there are none.
     hash: u64,
 }
 

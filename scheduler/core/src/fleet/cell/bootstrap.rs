@@ -13,9 +13,9 @@ use berth_model::{
 use std::collections::BTreeSet;
 
 impl Fleet {
-    /// Like `bootstrap`, with an incarnation that no cell of this id has had. If all replicas lost
-    /// their disks and started again, hosts still run the old cell's VMs. They report those before
-    /// they apply an assignment.
+    /// Like `bootstrap`, but also assigns an incarnation that no cell with this id has had. If all
+    /// replicas lost their disks and started again, hosts still run the old cell's VMs. The hosts
+    /// report those VMs before they apply an assignment.
     pub(in crate::fleet) fn create_cell(
         &mut self,
         at: ApplyContext,
@@ -26,7 +26,8 @@ impl Fleet {
         if change == Change::Bootstrapped {
             self.incarnation = Incarnation(0).next(at.time);
             self.feature_level = level;
-            // The clusters were created before the feature level was set.
+            // Recompute the clusters' CPU protection flags, because the clusters were created
+            // before the feature level was set.
             for mut cluster in self.clusters().cloned().collect::<Vec<_>>() {
                 self.reset_protections(&mut cluster);
                 self.put_cluster(cluster);

@@ -33,7 +33,8 @@ impl Fleet {
         (lowest > self.feature_level).then_some(lowest)
     }
 
-    /// The proposer checks this first, because every replica must be able to read a logged command.
+    /// Fails if the cell's feature level is below `needed`. Called before a command is proposed,
+    /// because every replica must be able to decode the log.
     pub fn check_level(&self, needed: FeatureLevel) -> Result<(), Rejection> {
         if needed <= self.feature_level {
             return Ok(());

@@ -46,8 +46,8 @@ pub struct RollCall {
 }
 
 impl Fleet {
-    /// Returns the roll call in progress. During a roll call nothing is started, stopped or deleted
-    /// on any host.
+    /// Returns the roll call (the resync with all hosts after a restore) in progress. During a roll
+    /// call nothing is started, stopped or deleted on any host.
     pub fn roll_call(&self) -> Option<&RollCall> {
         self.roll_call.as_ref()
     }
@@ -179,8 +179,8 @@ impl Fleet {
         }
     }
 
-    /// Removes `host` from the roll call, because it has reported all its VMs or was given up.
-    /// Returns whether it was awaited.
+    /// Removes `host` from the roll call, because it has reported all its VMs or `GiveUpHost` ended
+    /// the wait for it. Returns whether the roll call was waiting for the host.
     pub(in crate::fleet) fn roll_answered(&mut self, at: ApplyContext, host: HostId) -> bool {
         let Some(call) = &mut self.roll_call else { return false };
         if call.awaited.remove(&host).is_none() {
@@ -315,8 +315,8 @@ impl Fleet {
         self.add_container(at, vm);
     }
 
-    /// Returns the state of a reported VM. The VM is charged in full even if that exceeds the
-    /// host's capacity, because it is already running there.
+    /// Returns the state of a VM that a host has reported. The VM's full resources are allocated
+    /// even beyond the host's capacity, because the VM is already running there.
     fn state_of_found_vm(&self, host: HostId, found: &FoundVm) -> VmState {
         let overhead = self.host(host).map(|host| host.facts.vm_overhead).unwrap_or_default();
         let charge = found.run.spec.demand.charge(overhead);

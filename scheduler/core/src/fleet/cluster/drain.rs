@@ -31,7 +31,8 @@ impl Fleet {
         self.change_cluster(at, id, ChangedPart::Drain, |cluster| cluster.drain = Some(drain))?;
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
         for host in hosts {
-            // A shutdown in progress keeps its policy. Otherwise the host exists, so this succeeds.
+            // Skip a host that is already draining, so that a shutdown keeps its policy.
+            // `drain_host` cannot fail, because the host exists.
             if self.drain_of(host).is_none() {
                 let _ = self.drain_host(at, host);
             }
@@ -45,7 +46,8 @@ impl Fleet {
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
         for host in hosts {
             if !drain.keep_maintenance.contains(&host) {
-                // A host below the cluster's CPU level is rejected, and stays in maintenance.
+                // This fails for a host below the cluster's CPU level, which then stays in
+                // maintenance.
                 let _ = self.set_maintenance(at, host, false);
             } else if self.drain_of(host).is_some_and(|drain| drain.shutdown.is_none()) {
                 self.end_drain(host);

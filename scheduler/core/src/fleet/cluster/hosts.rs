@@ -82,7 +82,7 @@ impl Fleet {
                 facts: Arc::new(facts.clone()),
                 held: HostAllocations::default(),
                 row: 0,
-                // A host's labels are stored in its facts.
+                // The metadata has no labels, because a host's labels are stored in `HostFacts`.
                 meta: at.meta(EndpointId::SYSTEM, BTreeMap::new()),
             },
         };
@@ -119,8 +119,8 @@ impl Fleet {
         Ok(Change::HostChanged { host: id })
     }
 
-    /// Marks a host as silent after its heartbeat timeout. Its runs are unchanged until the host is
-    /// diagnosed.
+    /// Marks a host as unresponsive after its heartbeat timeout. The runs on the host are unchanged
+    /// until the failure is diagnosed.
     pub(in crate::fleet) fn host_silent(&mut self, at: ApplyContext, id: HostId) -> Answer {
         let Some(before) = self.hosts.get(&id) else { return Err(Rejection::NoSuchHost) };
         match before.state {

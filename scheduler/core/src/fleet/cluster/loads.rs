@@ -1,7 +1,7 @@
 //! Tracks hosts as they are added, changed and removed, and the totals of each cluster.
 //!
-//! Guarantees: a cluster's totals equal the sum of its hosts, and a host's position follows from
-//! its facts and the policies (checked by `invariants`).
+//! Guarantees: a cluster's totals equal the sum of its hosts, and a host's position in the topology
+//! follows from its facts and the policies (checked by `invariants`).
 //!
 //! Does not: change allocations; `accounting` does.
 

@@ -16,7 +16,7 @@ use berth_model::command::Planned;
 use berth_model::{Admission, ClusterId, HostId, Rejection};
 use serde::{Deserialize, Serialize};
 
-/// The last placement in a cluster.
+/// The most recent placement in a cluster, used to detect concurrent placements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::fleet) struct LastPlacement {
     pub planner: u64,

@@ -92,8 +92,8 @@ impl Fleet {
         Ok(log.ring.focus().narrow(first..).into_iter().map(AsRef::as_ref))
     }
 
-    /// Returns all retained Docker events of one endpoint, oldest first. Includes the endpoint's
-    /// reserve of events that were dropped from the shared log.
+    /// Returns all retained Docker events of one endpoint, oldest first. Includes events that were
+    /// dropped from the shared log but remain in the endpoint's own buffer.
     pub fn docker_events_of(&self, owner: EndpointId) -> impl Iterator<Item = &DockerEvent> {
         let reserved = self.docker_events.reserve.of(owner).map(AsRef::as_ref);
         reserved.chain(self.docker_events.iter().filter(move |event| event.endpoint == owner))
@@ -186,7 +186,8 @@ impl Fleet {
                 DockerEventSubject::Network { id: network, name, container, outer: is_external };
             self.emit_docker_event(at, after.endpoint(), DockerEventBody { subject, deed: action });
         }
-        // The delta disk of a removed container is deleted anyway.
+        // Lost writes do not matter if they only affect the delta disk of a removed container,
+        // which is deleted anyway.
         let keeps_data =
             !matches!(after.state, VmState::Removing { .. }) || after.spec.writes_volume();
         if exit_between(&before.state, &after.state).is_some_and(Exit::may_have_lost_writes)
@@ -423,7 +424,8 @@ mod tests {
         assert_eq!(event_summary(&cell, since), "paused unpaused renamed:vm-1 unhealthy");
     }
 
-    /// Adds an event like a cell whose feature level has no per-endpoint event reserves.
+    /// Adds an event and discards any evicted events, as at a feature level without per-endpoint
+    /// event buffers.
     fn record(log: &mut DockerEventLog, event: DockerEvent) {
         log.push(event);
         while let Some(oldest) = log.pop_excess() {

@@ -125,7 +125,7 @@ impl Fleet {
         Ok(Change::ImageRemoved { image: id, whole })
     }
 
-    /// Drops the removed records of an image once no container VM uses them.
+    /// Drops an image's records that are marked as removed, once no container VM uses them.
     pub(in crate::fleet) fn forget_images(&mut self, id: ImageId) {
         let records = self.images.range((id, EndpointId::SYSTEM)..);
         let removed: Vec<EndpointId> = records

@@ -158,7 +158,7 @@ impl Fleet {
         let (VmState::Waiting { ended, .. }, Some(datastore)) = (&vm.state, vm.datastore) else {
             return Err(Rejection::NotWaiting(id));
         };
-        // A failed start does not count as a run.
+        // Keep the end time of the previous run. A failed start does not count as a run.
         let ended = ended.as_ref().filter(|ended| ended.started_at.is_some());
         let ended_before = ended.map(|ended| ended.finished_at).or(vm.ended_before);
         let ended_before = ended_before.filter(|_| self.feature_level >= FeatureLevel::SNAPSHOT_5);

@@ -42,7 +42,8 @@ impl Fleet {
     /// Whether the VM's delta disk is new or replaces a lost one, and has never been written to.
     fn has_empty_delta(&self, vm: &ContainerVm) -> bool {
         let is_new = vm.epoch == Epoch(0) && self.is_newer_than_restore(&vm.meta);
-        // A restored cell may have forgotten a run on the replacement.
+        // Ignore host failures from before the last restore: a run that is missing from the backup
+        // may have written to the replacement delta disk.
         let restored_at = self.incarnation.first_epoch().0;
         let loss = self
             .casualty(vm.id)

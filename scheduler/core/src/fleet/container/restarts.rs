@@ -22,15 +22,16 @@ use berth_model::{
 
 const PAUSE_MIN_MS: u32 = 100;
 const PAUSE_MAX_MS: u32 = 60_000;
-/// Restart delay that marks a VM that the cell restarts on its own initiative, until the VM runs
-/// again. No client sees a failure of that start, so the restart policy applies. Doubling this
-/// value gives the first regular delay.
+/// Sentinel restart delay for a VM that the cell, rather than a client, is restarting. It stays set
+/// until the VM runs again. No client would see that start fail, so the restart policy handles a
+/// failure. Doubling this value gives the first regular delay.
 pub(in crate::fleet) const PAUSE_UNASKED_MS: u32 = PAUSE_MIN_MS / 2;
 /// A run that lasts at least this long counts as a successful start.
 const STEADY_MS: u64 = 10_000;
 /// Docker's exit code for a container that could not be started.
 const NOT_STARTED: i32 = 128;
-/// Cap on the recorded failed hosts. Exceeds the highest relocation limit that a label can set.
+/// Maximum number of hosts recorded in `ContainerVm::failed_on`. Exceeds the highest limit that the
+/// label `berth.ha.relocations` can set.
 const FAILED_HOSTS_MAX: usize = 101;
 
 /// The facts about the end of a run that its restart policy needs.
@@ -95,8 +96,8 @@ impl Fleet {
         restarts: &mut Restarts,
         exit: &mut Exit,
     ) -> Box<[(HostId, u32)]> {
-        // Starts after a host loss are counted separately, because they fail as long as the lost
-        // host's locks are held.
+        // HA restarts after a host failure are counted separately, because they fail as long as the
+        // failed host's disk locks are held.
         let counts = self.feature_level >= FeatureLevel::AVAILABILITY && !self.is_recovering(vm.id);
         let policy = restarts.due.filter(|_| counts).map(|_| HaPolicy::of(&vm.spec));
         let Some(policy) = policy.filter(|policy| policy.restarts.or(policy.relocations).is_some())
@@ -243,7 +244,8 @@ mod tests {
         cell.apply(CommandBody::SignalContainer { id: vm_id(1), signal: 15 }).unwrap();
         cell.exited(1, 1, epoch, 143);
         assert_eq!(cell.fleet.next_expiry(), None);
-        // Other signals do not count as a stop. A stop also cancels a pending restart.
+        // A signal other than the stop signal does not count as a manual stop. A stop also cancels
+        // a pending restart.
         let epoch = cell.run(1, 1);
         cell.apply(CommandBody::SignalContainer { id: vm_id(1), signal: 1 }).unwrap();
         cell.exited(1, 1, epoch, 129);

@@ -42,14 +42,14 @@ impl Fleet {
     }
 
     /// Whether a file server's stop must wait for a stopping client, which may still write. A
-    /// client on a silent host does not count, because its stop has no deadline.
+    /// client on an unresponsive host does not count, because that client's stop has no deadline.
     pub fn has_stopping_clients(&self, server: &ContainerVm) -> bool {
         let stopping = self.clients_of(server).filter(|client| client.state.is_stopping());
         let mut hosts = stopping.filter_map(|client| self.host(client.state.charged()?.0));
         hosts.any(|host| matches!(host.state, HostState::Connected { .. }))
     }
 
-    /// Calls [`Self::follow_client`] for the stopping VMs of a host that became silent or
+    /// Calls [`Self::follow_client`] for the stopping VMs of a host that became unresponsive or
     /// reconnected.
     pub(in crate::fleet) fn follow_clients_on(&mut self, at: ApplyContext, host: HostId) {
         let stopping = self.placed_on(host).filter(|vm| vm.state.is_stopping());

@@ -58,7 +58,7 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         self.replace_spec(at, id, spec);
-        // The planner retries a container VM that has no recorded refusal.
+        // Clear the recorded placement refusal, so that the planner tries to place the VM again.
         self.change_container(at, id, |vm| {
             if let VmState::Pending { refused } | VmState::Waiting { refused, .. } = &mut vm.state {
                 *refused = None;

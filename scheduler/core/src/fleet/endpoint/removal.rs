@@ -11,7 +11,7 @@ use berth_model::{
     Change, CommandBody, EndpointId, FeatureLevel, FleetEventKind, Rejection, Subject, VolumeState,
 };
 
-/// Maximum number of objects of one kind that a deletion step removes.
+/// Maximum number of objects of one type that a single step of an endpoint's deletion removes.
 const BATCH_SIZE: usize = 256;
 
 impl Fleet {

@@ -90,8 +90,8 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let Some(outer) = &network.outer else { return Ok(()) };
         let lease = AddressLease::Mac(mac);
-        // Hardware MACs lack the locally administered bit, and berth generates MACs with these
-        // prefixes.
+        // Reject MACs that could collide: hardware MACs, which lack the locally administered bit,
+        // and MACs with the prefixes that berth generates.
         let has_generated_prefix = matches!(mac, [0x02, 0x42, ..] | [0x06, ..]);
         if mac[0] & 2 == 0 || has_generated_prefix {
             let rule = format!(
@@ -179,7 +179,8 @@ impl Fleet {
         network: NetworkId,
         address: Ipv4Addr,
     ) -> bool {
-        // Clients cannot request an address on a DHCP network, so the only claimant is the holder.
+        // Clients cannot request an address on a DHCP network, so only the VM that holds the
+        // address can be listed for it.
         let holder = self.indexes.claimants(network, AddressLease::Address(address)).next();
         let Some(vm) = holder.and_then(|holder| self.container(holder)) else { return true };
         if vm.state.charged().is_some() {

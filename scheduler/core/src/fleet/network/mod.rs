@@ -51,8 +51,8 @@ const RESERVED_MAX: usize = 256;
 /// on the network.
 const TEXT_MAX: usize = 16 << 10;
 
-/// The data from which directories are built. The maps share unchanged parts, so keeping and
-/// comparing them is cheap.
+/// The data from which the switches' network directories are built. The maps share unchanged parts,
+/// so keeping and comparing them is cheap.
 #[derive(Clone, Debug, Default)]
 pub struct NetworkLocations {
     pub networks: OrdMap<NetworkId, Arc<Network>>,
@@ -244,7 +244,8 @@ impl Fleet {
         if owner != endpoint {
             labels.insert(ORPHAN_OF.to_owned(), owner.to_string());
         }
-        // The system endpoint has its own default network, with a different id.
+        // An orphaned default network must be renamed, because the system endpoint has its own
+        // default network with a different id.
         let is_free = check_name(NameKind::Network, &found.name).is_ok()
             && (owner == endpoint || !found.is_default())
             && !self.names.networks.contains_key(&(endpoint, found.name.clone()));
@@ -414,7 +415,8 @@ fn check_kept_addresses(network: &Network) -> Result<(), Rejection> {
     KeptAddresses::named(value).map(drop).ok_or_else(invalid_value)
 }
 
-/// Applies the parser's rules to a subnet that may not have been parsed from text.
+/// Validates a subnet with the checks of `Subnet`'s text parser, which a subnet built in another
+/// way may have bypassed.
 fn check_subnet(what: &str, subnet: &Subnet) -> Result<(), Rejection> {
     let text = subnet.to_string();
     if text.parse::<Subnet>().is_ok() {

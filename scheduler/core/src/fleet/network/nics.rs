@@ -127,7 +127,8 @@ impl Fleet {
         Ok(Change::ContainerChanged { container: id })
     }
 
-    /// Also works for a network that has been removed, and for the container's last network.
+    /// Disconnects a container VM from a network, even if the network has been removed or is the
+    /// container's last network.
     pub(in crate::fleet) fn disconnect_container(
         &mut self,
         at: ApplyContext,

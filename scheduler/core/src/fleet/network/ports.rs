@@ -288,8 +288,8 @@ impl Fleet {
             }
         }
         let ports = if first == last { first.to_string() } else { format!("{first}-{last}") };
-        // This text is stored in the replicated state, so it may change only with the feature
-        // level.
+        // The error text is stored in the replicated state, so its wording may change only with the
+        // feature level.
         let is_foreign = |holder| {
             self.feature_level >= FeatureLevel::TENANTS && self.owner_of(holder) != endpoint
         };

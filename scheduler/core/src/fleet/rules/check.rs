@@ -58,8 +58,8 @@ impl Fleet {
                 let place = bucket.as_ref().map(std::slice::from_ref);
                 let place = place.map_or(PlacementBuckets::Nowhere, PlacementBuckets::In);
                 let group = self.group_of(rule);
-                // Skip `least` for a host that cannot reach the disks: it may visit many hosts, and
-                // the datastore filter refuses such a host anyway.
+                // Computing the minimum for a `spread` rule may visit many hosts. Skip it for a
+                // host that cannot reach the disks, which the datastore filter refuses anyway.
                 let reaches_disks =
                     || request.anchors().all(|id| host.facts.datastores.contains_key(&id));
                 let least =
@@ -93,9 +93,9 @@ impl Fleet {
         after <= before && after <= before.saturating_sub(self.transient_breaks(source, rule))
     }
 
-    /// The number of violations on a host that are about to end, because other members are
-    /// migrating out of its bucket or are being removed from the host. They do not justify a
-    /// lasting violation elsewhere.
+    /// The number of rule violations on a host that are about to end, because other members are
+    /// migrating out of the host's bucket or are being removed from the host. A migration may not
+    /// trade such violations for a lasting violation elsewhere.
     fn transient_breaks(&self, host: &Host, rule: &RuleMatch) -> u32 {
         let Some(scope) = rule.scope().filter(|_| !rule.attracts()) else { return 0 };
         let Some(bucket) = self.bucket(host, scope) else { return 0 };
@@ -161,9 +161,10 @@ impl Fleet {
         })
     }
 
-    /// For a `Spread`: the fewest subjects in any eligible bucket. A bucket is eligible if one of
-    /// its hosts is open and matches the request's cluster, host, labels, networks and required
-    /// host rules, and reaches the request's [`Anchor`]. Free capacity is ignored.
+    /// Returns the minimum against which a `Spread` rule measures skew: the fewest selected VMs and
+    /// reservations in any eligible bucket. A bucket is eligible if one of its hosts accepts
+    /// placements, matches the request's cluster, host, labels, networks and required host rules,
+    /// and reaches the request's [`Anchor`] disks. Free capacity is ignored.
     pub fn least(
         &self,
         rule_match: &RuleMatch,
@@ -196,7 +197,7 @@ impl Fleet {
         least.unwrap_or(0)
     }
 
-    /// Whether some open host may not be eligible for the request.
+    /// Whether the request's constraints or disks may exclude some host that accepts placements.
     pub(crate) fn limits_buckets(&self, request: &AdmissionRequest<'_>) -> bool {
         request.picks_hosts() || !request.anchors().all(|id| self.is_reached_by_all(id))
     }
@@ -214,8 +215,8 @@ impl Fleet {
         self.datastores().filter(is_eligible).map(fewest).min().unwrap_or(0)
     }
 
-    /// Whether the host is open and matches the request's constraints, regardless of its current
-    /// load.
+    /// Whether the host accepts placements and matches the request's constraints, regardless of the
+    /// host's current load.
     pub fn could_take(&self, host: &Host, request: &AdmissionRequest<'_>) -> bool {
         self.host_position(host.id).is_some_and(|position| position.open)
             && request.is_demanded(host)

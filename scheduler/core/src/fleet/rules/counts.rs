@@ -8,7 +8,7 @@ use berth_model::{ClusterId, DatastoreId, EndpointId, Host, HostId, Rule, Scope}
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Whether a member is added to the counts or removed from them.
+/// Whether a container VM or reservation is added to the counts or removed from them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in super::super) enum Way {
     In,
@@ -40,12 +40,13 @@ impl Fleet {
         }
     }
 
-    /// Returns the host's position in the scopes of rules.
+    /// Returns the host's cluster, fault domains and datastores, in which rules count placements.
     pub fn host_position(&self, host: HostId) -> Option<&Arc<HostPosition>> {
         self.levels.positions.get(&host)
     }
 
-    /// The buckets of one scope; `None` for a fault domain level that no host names.
+    /// The buckets (hosts, fault domains, clusters or datastores) of one rule scope. `None` for a
+    /// fault domain level that no host names.
     pub fn level(&self, scope: &Scope) -> Option<&ScopeBuckets> {
         self.levels.level(scope)
     }
@@ -184,7 +185,8 @@ impl Fleet {
         }
     }
 
-    /// Updates the host's position, and moves the counts of its members to the new buckets.
+    /// Updates the host's position in the topology, and moves the rule counts of its placements to
+    /// the new cluster and fault domains.
     pub(in super::super) fn update_host_position(&mut self, id: HostId) {
         let Some(host) = self.host(id) else { return };
         let position = HostPosition::of(host, self.is_reserved_for_failover(host));

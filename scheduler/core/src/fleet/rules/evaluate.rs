@@ -10,7 +10,8 @@ use super::{Bucket, GroupCounts, RuleMatch};
 use berth_model::placement::rule::{DatastoreSelector, HostSelector};
 use berth_model::{Datastore, Host, RuleKind, Strength};
 
-/// The buckets of one placement in the scope of one rule.
+/// The hosts, fault domains, clusters or datastores (buckets) in which one rule counts one
+/// placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlacementBuckets<'a> {
     /// The host has no fault domain at the rule's level. This violates every rule that restricts
@@ -86,8 +87,8 @@ pub fn cost(rule_match: &RuleMatch, breaks: u32) -> u32 {
     }
 }
 
-/// Whether placing this member can violate the rule at all. A member that is only a peer of `Near`
-/// cannot.
+/// Whether this placement can violate the rule at all. A placement that a `Near` rule matches only
+/// as a peer cannot.
 fn restricts(rule_match: &RuleMatch) -> bool {
     match rule_match.kind() {
         RuleKind::Away { .. } => true,
@@ -113,7 +114,8 @@ fn together(group: Option<&GroupCounts>, buckets: &[Bucket]) -> u32 {
     })
 }
 
-/// Counts the subjects in the bucket that do not share the `unless_same` value `same`.
+/// Counts the rule's selected VMs and reservations in the bucket whose `unless_same` label differs
+/// from `same`.
 fn others(group: Option<&GroupCounts>, bucket: Bucket, same: Option<&str>) -> u32 {
     let Some(tally) = group.and_then(|group| group.tally(bucket)) else { return 0 };
     let sharing = same.and_then(|value| tally.same.get(value)).copied().unwrap_or(0);
@@ -132,11 +134,11 @@ fn worst(buckets: &[Bucket], breaks: impl Fn(Bucket) -> u32) -> u32 {
     buckets.iter().map(|bucket| breaks(*bucket)).max().unwrap_or(0)
 }
 
-/// Returns the lowest subject count of any open bucket of `level`, for a request that may use all
-/// of them. Zero if no bucket is open.
+/// Returns the lowest number of selected VMs and reservations in any bucket of `level` that accepts
+/// placements, for a request that may use all such buckets. Zero if there is no such bucket.
 ///
-/// The cost is linear in the number of closed buckets. If a closed bucket holds a subject, it is
-/// also linear in the number of occupied buckets.
+/// The cost is linear in the number of closed buckets, which accept no placements. If a closed
+/// bucket is occupied, the cost is also linear in the number of occupied buckets.
 pub fn least(group: Option<&GroupCounts>, level: &ScopeBuckets) -> u32 {
     let Some(group) = group else { return 0 };
     let occupied_closed =
@@ -186,7 +188,7 @@ pub fn datastore_breaks(rule_match: &RuleMatch, datastore: &Datastore) -> u32 {
     }
 }
 
-/// `cluster` is the name of the host's cluster.
+/// Whether the selector matches the host. `cluster` is the name of the host's cluster.
 pub fn host_matches(selector: &HostSelector, host: &Host, cluster: &str) -> bool {
     (selector.names.is_empty() || selector.names.contains(&host.facts.name))
         && (selector.clusters.is_empty() || selector.clusters.contains(cluster))

@@ -19,17 +19,18 @@ pub struct GroupCounts {
     peer_buckets: u32,
     /// The counts of each non-empty bucket.
     buckets: OrdMap<Bucket, BucketCounts>,
-    /// Histogram: maps a subject count to the number of buckets with that count. Has no zero
-    /// entries.
+    /// Histogram: maps each value of [`BucketCounts::subjects`] to the number of buckets with that
+    /// value. Has no zero entries.
     histogram: BTreeMap<u32, u32>,
 }
 
-/// The counts of one bucket.
+/// The number of a rule group's members in one host, fault domain, cluster or datastore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketCounts {
     pub subjects: u32,
     pub peers: u32,
-    /// Number of subjects for each value of the rule's `unless_same` label, if it has such a label.
+    /// Number of selected members for each value of the rule's `unless_same` label, if the rule has
+    /// such a label.
     pub same: BTreeMap<Arc<str>, u32>,
 }
 
@@ -83,17 +84,17 @@ impl GroupCounts {
         self.buckets.iter().map(|(bucket, tally)| (*bucket, tally))
     }
 
-    /// The number of buckets that hold a subject.
+    /// The number of buckets with a member that the rule's selector matches.
     pub fn occupied(&self) -> u32 {
         self.histogram.values().sum()
     }
 
-    /// The lowest subject count among the buckets that hold a subject.
+    /// The lowest non-zero number of selected members in any bucket.
     pub fn lowest(&self) -> Option<u32> {
         self.histogram.first_key_value().map(|(count, _)| *count)
     }
 
-    /// The highest subject count of any bucket.
+    /// The highest number of selected members in any bucket.
     pub fn highest(&self) -> u32 {
         self.histogram.last_key_value().map_or(0, |(count, _)| *count)
     }
@@ -150,7 +151,7 @@ impl GroupCounts {
         }
     }
 
-    /// Updates the histogram after a bucket's subject count has changed.
+    /// Updates the histogram after the number of selected members in a bucket has changed.
     fn update_histogram(&mut self, from: u32, to: u32) {
         if from > 0
             && let Some(count) = self.histogram.get_mut(&from)

@@ -11,7 +11,8 @@ use imbl::{OrdMap, OrdSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The buckets that one host is in.
+/// A host's place in the topology: the cluster, fault domains and datastores in which rules count
+/// its placements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPosition {
     pub cluster: ClusterId,
@@ -50,7 +51,8 @@ impl HostPosition {
     }
 }
 
-/// The buckets of one scope.
+/// The buckets of one rule scope: all hosts, all clusters, all datastores or all fault domains of
+/// one level.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScopeBuckets {
     open: u32,
@@ -67,12 +69,12 @@ pub struct BucketHosts {
 }
 
 impl ScopeBuckets {
-    /// The number of buckets with an open host.
+    /// The number of buckets with a host that accepts placements.
     pub fn open(&self) -> u32 {
         self.open
     }
 
-    /// The closed buckets, which have no open host.
+    /// The buckets in which no host accepts placements.
     pub fn closed(&self) -> impl Iterator<Item = Bucket> {
         self.closed.iter().copied()
     }
@@ -134,7 +136,7 @@ pub(in super::super) struct Levels {
 }
 
 impl Levels {
-    /// `None` for a fault domain level that no host names.
+    /// The buckets of a rule scope, or `None` for a fault domain level that no host names.
     pub fn level(&self, scope: &Scope) -> Option<&ScopeBuckets> {
         match scope {
             Scope::Host => Some(&self.hosts),
@@ -174,7 +176,7 @@ impl Levels {
         }
     }
 
-    /// Sets a host's position, and returns its previous position.
+    /// Sets a host's position in the topology, and returns its previous position.
     pub fn put(&mut self, id: HostId, position: HostPosition) -> Option<Arc<HostPosition>> {
         let before = self.take(id);
         let open = position.open;

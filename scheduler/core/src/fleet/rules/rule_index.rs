@@ -48,7 +48,8 @@ pub struct RuleMatch {
     pub value: Arc<str>,
     /// Whether the rule's selector matches the request.
     pub subject: bool,
-    /// Whether the request is a peer, which subjects must be near to or away from.
+    /// Whether the request is a peer: a placement that a `near` or `away` rule keeps other
+    /// placements near to or away from.
     pub peer: bool,
     /// The request's value of the rule's `unless_same` label.
     pub same: Option<Arc<str>>,
@@ -76,8 +77,8 @@ impl RuleMatch {
         Counted { subject: self.subject, peer: self.peer, same: self.same.as_deref() }
     }
 
-    /// Matches a rule against a request's labels. Returns `None` if the request is neither a
-    /// subject nor a peer.
+    /// Matches a rule against a request's labels. Returns `None` if neither the rule's selector nor
+    /// its peer selector matches.
     pub fn of(rule: &Arc<Rule>, labels: &Labels) -> Option<RuleMatch> {
         let spec = &rule.spec;
         let value = match &spec.each {

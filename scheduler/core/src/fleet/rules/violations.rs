@@ -46,7 +46,7 @@ type Eligibility<'a> = (
     Vec<RuleId>,
 );
 
-/// A subject that a rule matches, with its position.
+/// A container VM or reservation that a rule matches, with its host and datastores.
 struct SubjectPosition {
     subject: PlacedSubject,
     rule_match: RuleMatch,
@@ -150,7 +150,7 @@ impl Fleet {
         all
     }
 
-    /// Returns `None` for a subject that has no allocation in the rule's scope.
+    /// Returns `None` for a container VM or reservation that has no allocation in the rule's scope.
     fn subject_position(
         &self,
         subject: PlacedSubject,
@@ -241,8 +241,8 @@ impl Fleet {
         }
     }
 
-    /// For `spread`: returns the lowest subject count among the buckets that the member may use.
-    /// `minimums` caches the results, because each computation visits many hosts.
+    /// For a `spread` rule, returns the fewest selected members in any bucket that this member may
+    /// use. `minimums` caches the results, because each computation visits many hosts.
     fn least_for<'a>(
         &'a self,
         one: &SubjectPosition,
@@ -272,8 +272,8 @@ impl Fleet {
     }
 }
 
-/// Whether `bucket` is not the bucket with the most subjects. On a tie, the first bucket counts as
-/// the fullest.
+/// Whether another bucket than `bucket` has the most selected members. On a tie, the first bucket
+/// counts as the fullest.
 fn is_outside_fullest_bucket(group: &GroupCounts, bucket: Bucket) -> bool {
     let fullest = group
         .buckets()

@@ -1,5 +1,5 @@
 //! Version 6 of the snapshot, frozen once it is released: version 5, followed by endpoint policies,
-//! the links between clusters, and the endpoints' event reserves.
+//! the links between clusters, and the per-endpoint event buffers.
 
 use super::super::Fleet;
 use super::super::event_reserve::{EventReserve, StoredReserve};

@@ -29,14 +29,14 @@ impl Cell {
         self.run(n, host)
     }
 
-    /// Marks the host as silent, and returns the number of its incident.
+    /// Marks the host as unresponsive, and returns the number of its incident.
     pub fn silence(&mut self, host: u8) -> u64 {
         self.apply(CommandBody::HostSilent { host: host_id(host) }).unwrap();
         self.fleet.incident_of(host_id(host)).unwrap().number
     }
 
-    /// Marks the host as silent, records `finding` with an ended lease on datastore 100, and orders
-    /// a fence without confirming it. Returns the incident number.
+    /// Marks the host as unresponsive, records the diagnosis `finding` with an expired lease on
+    /// datastore 100, and orders a fence without confirming it. Returns the incident number.
     pub fn fence(&mut self, host: u8, finding: Finding) -> u64 {
         let incident = self.silence(host);
         let (witness, datastore) = (host_id(99), store_id(100));

@@ -18,7 +18,8 @@ struct Occupant<'a> {
     demand: &'a Demand,
     host: Option<HostId>,
     stores: BTreeSet<DatastoreId>,
-    /// Whether this step placed the occupant (on its host, on its datastores).
+    /// Two flags: whether this step placed the VM or reservation on its host, and whether on its
+    /// datastores.
     newly_placed: (bool, bool),
 }
 

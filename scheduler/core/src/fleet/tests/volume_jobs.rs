@@ -105,7 +105,7 @@ fn snapshot_is_charged_from_job_start_until_deletion() {
     assert_eq!(charged(&cell), [Bytes::gib(20); 3]);
     assert_eq!(cell.fleet.busy_volumes().count(), 0);
 
-    // A resize raises the charge of the snapshot as well.
+    // Growing the volume also increases the space allocated to its snapshot.
     cell.apply(CommandBody::ResizeVolume { id: volume_id(1), size: Bytes::gib(11) }).unwrap();
     assert_eq!(charged(&cell), [Bytes::gib(22); 3]);
     cell.apply(start(1, VolumeWork::DropSnapshot { name: "a".to_owned() })).unwrap();

@@ -66,8 +66,8 @@ impl Fleet {
         self.make_copies_live(at, id, sources)
     }
 
-    /// Converts a container's file copies to live mounts after its delta disk was lost. No client
-    /// is connected that could request new copies.
+    /// Converts a container's copied bind mounts to live mounts, which a file server serves, after
+    /// its delta disk was lost. No client is connected that could request new copies.
     pub(in crate::fleet) fn replace_lost_copies(&mut self, at: ApplyContext, id: ContainerId) {
         let copies = self.container(id).into_iter().flat_map(|vm| vm.spec.file_copies());
         // Skip the time zone file: it may never have been pushed, and the container falls back to

@@ -318,8 +318,8 @@ fn next_job(job: VolumeJob, place: DatastoreId, reported: JobState) -> VolumeJob
             (VolumeWork::Clear { datastore, end }, INITIAL_JOB_STATE)
         }
         (cleared, VolumeWork::Clear { datastore, end }) => {
-            // The user requested a move, so present the result as the move's instead of the
-            // clean-up's.
+            // The user requested a move, so report the finished clean-up job as the result of that
+            // move.
             let to = if matches!(end, JobState::Done { .. }) { place } else { datastore };
             (VolumeWork::Move { to }, truncate_message(append_cleanup_error(end, cleared)))
         }

@@ -116,8 +116,8 @@ impl Fleet {
             }
         };
         // An adopted volume may still have a record in another cell, whose epochs count up from
-        // that cell's creation time. The current time in milliseconds exceeds that cell's next
-        // epoch.
+        // that cell's creation time. Use at least the current time in milliseconds as the epoch,
+        // which exceeds that cell's next epoch.
         let epoch = new.epoch.map_or(Epoch(0), |found| found.max(Epoch(at.time.0)));
         let volume = Volume {
             id: new.id,
@@ -250,8 +250,8 @@ impl Fleet {
             self.emit_volume_event(at, &volume, DockerAction::Removed);
         }
         self.remove_file_server(at, id);
-        // Runs that a restored cell has no record of also used epochs. Raise the volume's epoch
-        // above theirs, so that the deletion covers their writes too.
+        // Runs that are missing from a restored backup also used epochs. Raise the volume's epoch
+        // above those epochs, so that the deletion also covers the data that these runs wrote.
         let min_epoch = self.incarnation.first_epoch();
         let untouched = self.is_unused(&volume);
         if keep || untouched || volume.datastore().is_none() {

@@ -64,8 +64,8 @@ impl Fleet {
         }
         let Some(attachments) = all else { return spec };
         let mut own = self.with_networks(&attachments);
-        // An offline inspection also joins the networks, and must not use another container VM's
-        // address.
+        // A stopped VM that is booted for an offline inspection also joins its networks, so omit
+        // NICs whose address another container VM holds or requests.
         own.nics.retain(|nic| vm.state.holds_volumes() || !self.is_contested(vm.id, nic));
         let network = NetworkMode::Attached(Box::new(own));
         Arc::new(ContainerSpec { network, ..ContainerSpec::clone(&spec) })

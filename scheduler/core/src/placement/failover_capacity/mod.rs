@@ -34,7 +34,8 @@ pub struct FailoverCapacity {
 }
 
 impl FailoverCapacity {
-    /// Whether the admission policy needs a restart plan or slots, which this module tracks.
+    /// Whether the admission policy reserves failover capacity through a restart plan or fixed-size
+    /// slots, which this module tracks.
     pub fn is_needed_for(admission: &Admission) -> bool {
         match admission {
             Admission::HostFailures { .. }
@@ -161,7 +162,7 @@ pub fn restart_targets(fleet: &Fleet, cluster: &Cluster) -> BTreeMap<ContainerId
     targets.collect()
 }
 
-/// The restart planner's dense numbers for a member and its host.
+/// The restart planner's compact ids for a container VM or reservation and its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct MemberSlots {
     handle: Handle,

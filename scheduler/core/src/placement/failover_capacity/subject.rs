@@ -9,7 +9,7 @@ use berth_model::{
 use berth_scheduler_solvers::failover::CpuMemory;
 use std::collections::BTreeMap;
 
-/// Identifies a member of a cluster.
+/// Identifies a container VM, reservation or pending decision in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberKey {
     /// A container VM or reservation in the fleet.
@@ -18,7 +18,7 @@ pub enum MemberKey {
     Ticket(u32),
 }
 
-/// A member that is placed or about to be placed.
+/// A container VM or reservation that is placed or about to be placed.
 #[derive(Clone, Debug)]
 pub struct MemberSpec<'a> {
     pub endpoint: EndpointId,

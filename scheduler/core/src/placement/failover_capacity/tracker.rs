@@ -45,7 +45,7 @@ pub(super) struct ClusterTracker {
     next: Handle,
 }
 
-/// A member that the tracker counts.
+/// A container VM, reservation or pending decision that the tracker counts.
 #[derive(Clone, Copy, Debug)]
 enum TrackedMember {
     Movable(MemberSlots, CpuMemory),
@@ -143,8 +143,8 @@ impl ClusterTracker {
         }
     }
 
-    /// Reloads a host and its container VMs from `fleet`. Tickets and reservations are left
-    /// unchanged.
+    /// Reloads a host and its container VMs from `fleet`. Pending decisions and reservations are
+    /// left unchanged.
     pub fn follow(&mut self, fleet: &Fleet, host: &Host) {
         let mut here: BTreeMap<MemberKey, MemberSpec<'_>> = BTreeMap::new();
         for vm in fleet.placed_on(host.id) {
@@ -227,8 +227,8 @@ impl ClusterTracker {
         outcome.map_err(|shortfall| self.refusal(fleet, &shortfall))
     }
 
-    /// Admission check for a member that cannot move. It needs no restart target, but reduces the
-    /// capacity available for other restarts.
+    /// Admission check for a container VM or reservation that cannot move to another host. It needs
+    /// no restart target, but reduces the capacity available for other restarts.
     fn admit_bound(
         &mut self,
         fleet: &Fleet,
@@ -284,8 +284,8 @@ impl ClusterTracker {
         self.on_host.entry(host.id).or_default().insert(key);
     }
 
-    /// Removes a member. For a bound member, the capacity is released only when its host is next
-    /// reloaded.
+    /// Removes a container VM, reservation or pending decision. If it is bound to its host, the
+    /// capacity is released only when that host is next reloaded.
     pub fn leave(&mut self, key: MemberKey) {
         let Some(member) = self.members.remove(&key) else { return };
         let host = match member {
@@ -335,7 +335,7 @@ impl ClusterTracker {
             .collect()
     }
 
-    /// Describes a member for an error message.
+    /// Describes a container VM, reservation or pending decision for an error message.
     fn describe_member(&self, fleet: &Fleet, handle: Handle) -> String {
         let found = self.members.iter().find_map(|(key, member)| match member {
             TrackedMember::Movable(movable, _) if movable.handle == handle => Some(*key),
@@ -352,7 +352,8 @@ impl ClusterTracker {
         }
     }
 
-    /// Converts a shortfall to a refusal that names the hosts and the member.
+    /// Converts a lack of failover capacity to a refusal. The refusal names the hosts assumed lost
+    /// and the VM or reservation that could not restart.
     fn refusal(&self, fleet: &Fleet, shortfall: &Shortfall) -> PlacementRefusal {
         let id = |slot: &Slot| self.hosts.get(*slot as usize).copied();
         let name = |slot: &Slot| {
@@ -388,8 +389,8 @@ impl ClusterTracker {
     }
 }
 
-/// The restart planner's view of a host. Capacity used by bound members is subtracted from its
-/// limit.
+/// The restart planner's view of a host. `bound`, the capacity used by placements that cannot move,
+/// is subtracted from the host's limit.
 fn failover_host(fleet: &Fleet, host: &Host, bound: CpuMemory) -> Seen {
     let limit = fleet.limit_of_host(host);
     let connected = match host.state {

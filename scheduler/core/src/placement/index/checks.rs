@@ -1,5 +1,5 @@
-//! Checks that a search applies to a host in addition to its key: counting rules, quotas and
-//! failover capacity.
+//! Checks that a search applies to a host in addition to comparing its score: rules that count
+//! placements, quotas and failover capacity.
 //!
 //! Guarantees: refuses exactly the hosts that the filters refuse for these reasons, and adds the
 //! penalty of violated preferred rules. If a block of leaves is within one fault domain or cluster,
@@ -15,10 +15,11 @@ use crate::fleet::rules::{Bucket, PlacementBuckets, RuleMatch, breaks, cost};
 use berth_model::{Bytes, RuleKind, Scope, Strength};
 use std::ops::Range;
 
-/// Maximum number of buckets to which a search can be narrowed.
+/// Maximum number of hosts, fault domains or clusters to which an affinity rule can narrow a
+/// search.
 const NARROW_MAX: usize = 32;
 
-/// One counting rule, prepared for one request.
+/// One rule that counts placements, prepared for one request.
 pub struct RuleCheck<'a> {
     pub rule_match: &'a RuleMatch,
     pub view: &'a CountsView,
@@ -30,7 +31,8 @@ pub struct RuleCheck<'a> {
     least: u32,
 }
 
-/// Checks that need more than the leaf: several disks, datastore rules and restart plans.
+/// Checks that need more than the host's row in the index: several disks, datastore rules and
+/// restart plans.
 pub trait FinalCheck {
     /// Returns the additional penalty for the host, or `None` if the host is refused.
     fn check(&mut self, leaf: usize) -> Option<u32>;
@@ -41,7 +43,7 @@ pub trait FinalCheck {
     }
 }
 
-/// No further check.
+/// A [`FinalCheck`] that accepts every host.
 pub struct NoFinalCheck;
 
 impl FinalCheck for NoFinalCheck {
@@ -54,7 +56,7 @@ impl FinalCheck for NoFinalCheck {
     }
 }
 
-/// The checks that a search runs in addition to the key.
+/// The checks that a search applies to each host in addition to comparing scores.
 pub struct HostChecks<'a, L> {
     pub dense: &'a Dense,
     pub rules: Vec<RuleCheck<'a>>,
@@ -65,7 +67,8 @@ pub struct HostChecks<'a, L> {
 }
 
 impl<'a> RuleCheck<'a> {
-    /// `least` is the lowest subject count of any eligible bucket. Only `Spread` rules use it.
+    /// `least` is the lowest number of selected placements in any eligible bucket. Only `Spread`
+    /// rules use it.
     pub fn of(
         rule_match: &'a RuleMatch,
         view: &'a CountsView,

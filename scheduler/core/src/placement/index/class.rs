@@ -1,5 +1,5 @@
-//! Shape classes, each holding the keys of one request shape for all hosts, and a bounded cache of
-//! these classes.
+//! Shape classes, each holding the score keys of all hosts for one request shape, and a bounded
+//! cache of these classes.
 //!
 //! Guarantees: after [`ShapeClass::refresh`], each leaf has the current value of
 //! [`RequestShape::key`]. The work is proportional to the changes since the previous refresh.
@@ -22,23 +22,24 @@ const BATCH_LEN: usize = 32;
 /// Maximum number of cached shape classes.
 const CLASSES_MAX: usize = 256;
 
-/// The keys of one shape for all hosts.
+/// The score keys of all hosts for one request shape.
 #[derive(Clone, Debug)]
 pub struct ShapeClass {
     pub shape: RequestShape,
     hash: u64,
     last_used: u64,
-    /// Positions in the host and datastore journals up to which the keys are current. `None` forces
-    /// a full rebuild.
+    /// Positions in the host and datastore change journals up to which the scores are current.
+    /// `None` forces a full rebuild.
     at: Option<(usize, usize)>,
-    /// Per leaf, whether the host meets the shape's labels, networks and required host rules.
+    /// For each host, by leaf index: whether it meets the request's labels, networks and required
+    /// host rules.
     pub demanded: Vec<bool>,
     host_penalties: Vec<u32>,
     /// Per datastore, the flags from [`RequestShape::mask`].
     pub masks: Vec<u8>,
     store_penalties: Vec<u32>,
     pub tree: MinTree,
-    /// Datastore keys, maintained only for shapes that choose a datastore before a host.
+    /// Datastore scores, maintained only for requests that choose a datastore before a host.
     pub store_keys: Option<StoreKeys>,
 }
 
@@ -118,7 +119,8 @@ impl ShapeClass {
         }
     }
 
-    /// Starts maintaining datastore keys if it has not already. Call it after a refresh.
+    /// Starts maintaining datastore scores, unless they are already maintained. Call it after a
+    /// refresh.
     pub fn track_stores(&mut self, dense: &Dense) {
         if self.store_keys.is_none() {
             self.store_keys = Some(StoreKeys::of(self, dense));
@@ -174,7 +176,7 @@ impl ShapeClass {
     }
 }
 
-/// Classes by shape. The least recently used is evicted first.
+/// The cache of host scores, by request shape. The least recently used entry is evicted first.
 #[derive(Clone, Debug, Default)]
 pub struct ShapeClasses {
     all: Vec<ShapeClass>,
@@ -184,7 +186,8 @@ pub struct ShapeClasses {
 }
 
 impl ShapeClasses {
-    /// Returns the number of a request's class, and creates the class if needed.
+    /// Returns the cache position of the [`ShapeClass`] for a request, and creates the class if
+    /// needed.
     pub fn of(
         &mut self,
         query: &PlacementQuery<'_>,
@@ -208,14 +211,14 @@ impl ShapeClasses {
         &mut self.all[number]
     }
 
-    /// Forces every class to recompute its keys on its next refresh.
+    /// Forces every cached class to recompute all host scores on its next refresh.
     pub fn rebuild_all(&mut self) {
         for class in &mut self.all {
             class.at = None;
         }
     }
 
-    /// Whether a class for this request would replace another.
+    /// Whether caching a [`ShapeClass`] for this request would evict another class.
     pub fn would_evict(&self, query: &PlacementQuery<'_>, matched: &MatchedRules) -> bool {
         self.all.len() >= CLASSES_MAX && self.lookup(query, matched, false).is_none()
     }

@@ -16,7 +16,7 @@ use berth_model::{Bytes, ContainerVm, DatastoreId, Demand, HostId, RuleKind, Sco
 use berth_wire::planted::{self, Bug};
 use std::cmp::Reverse;
 
-/// Up to this many candidate hosts are checked individually, without building a shape class.
+/// Up to this many candidate hosts are checked individually, without building a tree of scores.
 const FEW: usize = 32;
 
 impl PlacementIndex {
@@ -32,7 +32,7 @@ impl PlacementIndex {
     }
 
     /// Like `decide`, but a container VM that fails over stays in its cluster if the cluster has
-    /// room.
+    /// free capacity.
     pub fn decide_at_home(&mut self, query: &PlacementQuery<'_>) -> Option<Placement> {
         let may_leave = query.demand.cluster.is_none() && self.fleet.clusters().len() > 1;
         let Some(home) = query.lost_in.filter(|_| may_leave) else { return self.decide(query) };
@@ -200,7 +200,8 @@ impl PlacementIndex {
         best
     }
 
-    /// Returns the candidate leaves if a pin to a host or datastore leaves only a few.
+    /// Returns the leaf indexes of the candidate hosts, if the request is pinned to a host or to a
+    /// datastore that few hosts reach.
     fn pinned_leaves(&self, query: &PlacementQuery<'_>) -> Option<Vec<usize>> {
         if let Some(host) = query.demand.host {
             return Some(self.dense.layout.leaf(host).into_iter().collect());
@@ -214,9 +215,9 @@ impl PlacementIndex {
         (leaves.len() <= FEW).then(|| leaves.iter().map(|leaf| *leaf as usize).collect())
     }
 
-    /// Returns the leaves of the endpoint's clusters if checking them individually is cheaper than
-    /// using a shape class. With many different scopes, each class would be evicted before its next
-    /// use.
+    /// Returns the leaf indexes of the hosts in the endpoint's clusters, if checking them
+    /// individually is cheaper than using a cached `ShapeClass`. With many different sets of
+    /// clusters, each class would be evicted before its next use.
     fn scope_leaves(
         &self,
         query: &PlacementQuery<'_>,
@@ -240,7 +241,7 @@ impl PlacementIndex {
         }
     }
 
-    /// Prepares the counting rules for checks against hosts.
+    /// Prepares the rules that count placements for checks against hosts.
     fn rules<'a>(
         &'a self,
         query: &PlacementQuery<'_>,
@@ -263,8 +264,8 @@ impl PlacementIndex {
             .collect()
     }
 
-    /// For a `Spread` rule, the lowest subject count of any bucket that could take the request.
-    /// Equals `Fleet::least` with every ticket applied.
+    /// For a `Spread` rule, the lowest number of selected placements in any bucket that could take
+    /// the request. Equals `Fleet::least` with every pending decision applied.
     fn least(
         &self,
         query: &PlacementQuery<'_>,

@@ -1,6 +1,7 @@
 //! The fields of hosts, datastores and clusters that affect placement, in rows.
 //!
-//! Guarantees: a row is the host's state in the fleet plus the allocations of its tickets.
+//! Guarantees: a row is the host's state in the fleet plus the allocations of pending decisions
+//! (tickets) on the host.
 //!
 //! Does not: record changes; `PlacementIndex` writes the journals.
 
@@ -38,7 +39,7 @@ pub struct HotRow {
     /// Whether the host supports resource shares (relative weights of container VMs).
     pub shares: bool,
     /// Whether countable resources or NUMA nodes of the host are allocated, in the fleet or by
-    /// tickets.
+    /// pending decisions.
     pub has_devices: bool,
 }
 
@@ -55,11 +56,12 @@ pub struct ColdRow {
     pub reservable: Bytes,
     /// Allocation limit of each NUMA node.
     pub numa: Box<[Resources]>,
-    /// Tickets that allocate countable resources or NUMA nodes on this host.
+    /// Ticket numbers of the pending decisions that allocate countable resources or NUMA nodes on
+    /// this host.
     pub tickets: Vec<u32>,
 }
 
-/// The resources that tickets have allocated on one host.
+/// The resources that pending decisions have allocated on one host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct PendingLoad {
     charge: Resources,
@@ -72,13 +74,13 @@ struct PendingLoad {
 pub struct DatastoreRow {
     pub id: DatastoreId,
     pub limit: Bytes,
-    /// Allocated space, including tickets.
+    /// Allocated space, including pending decisions.
     pub charged: Bytes,
     /// When the datastore's name, labels or size last changed.
     modified: u64,
-    /// Space allocated by tickets.
+    /// Space allocated by pending decisions.
     pending: Bytes,
-    /// Leaves of the hosts that reach the datastore.
+    /// Leaf indexes of the hosts that reach the datastore.
     pub leaves: Box<[u32]>,
     pub shared: bool,
 }
@@ -102,18 +104,19 @@ pub struct PolicyRow {
     pub rank: StrategyRank,
     pub guide: Guide,
     pub admission: Admission,
-    /// Resources that tickets have allocated on the cluster's hosts.
+    /// Resources that pending decisions have allocated on the cluster's hosts.
     pub pending: Resources,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Dense {
     pub layout: LeafLayout,
-    /// Indexed by leaf.
+    /// Each host's frequently read fields, indexed by its leaf in the score tree.
     pub rows: Vec<HotRow>,
-    /// Indexed by leaf.
+    /// Each host's load from pending decisions, indexed by its leaf in the score tree.
     pending: Vec<PendingLoad>,
-    /// Indexed by leaf. `None` for padding leaves.
+    /// Each host's rarely read fields, indexed by its leaf in the score tree. `None` for padding
+    /// leaves.
     pub cold: Vec<Option<ColdRow>>,
     pub stores: Vec<DatastoreRow>,
     /// Indexed by cluster number.
@@ -145,7 +148,7 @@ impl Dense {
         dense
     }
 
-    /// Copies the learned packing guides into the policy rows.
+    /// Copies the learned bin-packing cost model into the policy rows.
     pub fn read_guides(&mut self, guides: &Guides) {
         for policy in &mut self.policies {
             policy.guide = guides.of(policy.id).clone();
@@ -164,8 +167,8 @@ impl Dense {
         self.clusters.iter().eq(fleet.clusters())
     }
 
-    /// Reloads all fields of a host whose leaf is unchanged. The caller must add the tickets'
-    /// allocations with `read_load` and `read_devices`.
+    /// Reloads all fields of a host whose leaf index is unchanged. The caller must add the
+    /// allocations of pending decisions with `read_load` and `read_devices`.
     pub fn read_whole_host(&mut self, fleet: &Fleet, host: &Host, leaf: usize) {
         let tickets = self.cold[leaf].take().map_or_else(Vec::new, |cold| cold.tickets);
         self.cold[leaf] = Some(ColdRow { tickets, ..self.cold_of(fleet, host) });
@@ -244,7 +247,7 @@ impl Dense {
         }
     }
 
-    /// Sets a host's load to the fleet's value plus the tickets' allocations.
+    /// Sets a host's load to the fleet's value plus the allocations of pending decisions.
     pub fn read_load(&mut self, load: HostLoad, leaf: usize) {
         let (row, pending) = (&mut self.rows[leaf], &self.pending[leaf]);
         row.charged = load.charged + pending.charge;
@@ -253,7 +256,7 @@ impl Dense {
     }
 
     /// Sets a host's allocated countable resources and NUMA nodes to the fleet's values plus the
-    /// tickets' allocations.
+    /// allocations of pending decisions.
     pub fn read_devices(&mut self, held: &HostAllocations, leaf: usize, tickets: &Tickets) {
         let Some(cold) = &mut self.cold[leaf] else { return };
         if cold.held != *held {
@@ -269,7 +272,7 @@ impl Dense {
             cold.held != HostAllocations::default() || !cold.tickets.is_empty();
     }
 
-    /// Reloads a datastore's row from the fleet, and adds the tickets' allocations.
+    /// Reloads a datastore's row from the fleet, and adds the allocations of pending decisions.
     pub fn read_store(&mut self, fleet: &Fleet, datastore: &Datastore, number: usize) {
         let store = &mut self.stores[number];
         store.limit = fleet.limit_of_datastore(datastore);
@@ -277,7 +280,7 @@ impl Dense {
         store.modified = datastore.meta.modified;
     }
 
-    /// Adds a new ticket's allocations to the host, cluster and datastore rows.
+    /// Adds the allocations of a new pending decision to the host, cluster and datastore rows.
     pub fn add_ticket(&mut self, number: u32, allocation: &TicketAllocation) {
         if let Some(row) = self.rows.get_mut(allocation.leaf) {
             row.charged = row.charged + allocation.charge;
@@ -305,7 +308,8 @@ impl Dense {
         }
     }
 
-    /// Removes a ticket's allocations. The caller must then reload the affected rows.
+    /// Removes the allocations of a pending decision. The caller must then reload the affected
+    /// rows.
     pub fn remove_ticket(&mut self, allocation: &TicketAllocation) {
         if let Some(pending) = self.pending.get_mut(allocation.leaf) {
             pending.charge = pending.charge - allocation.charge;

@@ -2,7 +2,7 @@
 //!
 //! Both treat all hosts of a cluster alike, except for each host's hypervisor overhead.
 //!
-//! Guarantees: agrees with the filters, with every ticket counted.
+//! Guarantees: agrees with the filters, with every pending decision counted.
 //!
 //! Does not: check restart plans; see `failover_capacity`.
 

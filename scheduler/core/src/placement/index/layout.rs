@@ -21,10 +21,10 @@ pub const NONE: u32 = u32::MAX;
 /// Marks a block whose leaves are in several buckets.
 pub const MIXED: u32 = u32::MAX - 1;
 
-/// Maps hosts to leaves.
+/// Maps hosts to the leaves of the score tree.
 #[derive(Clone, Debug, Default)]
 pub struct LeafLayout {
-    /// Indexed by leaf.
+    /// The host at each leaf of the score tree. `None` for padding leaves.
     pub hosts: Vec<Option<HostId>>,
     /// Per leaf, the host's row in the fleet's host load table.
     pub rows: Vec<u32>,
@@ -37,7 +37,8 @@ pub struct LeafLayout {
     levels: BTreeMap<String, Axis>,
 }
 
-/// The buckets of one scope, numbered, and which leaves they hold.
+/// The clusters, or the fault domains of one level, as numbered buckets with the tree leaves in
+/// each.
 #[derive(Clone, Debug, Default)]
 pub struct Axis {
     pub of_leaf: Vec<u32>,

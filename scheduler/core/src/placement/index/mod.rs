@@ -63,7 +63,7 @@ pub struct PlacementIndex {
     /// The fleet's rules when they were last loaded.
     rules: Vec<Arc<Rule>>,
     guides: Guides,
-    /// Number of placements since the guides were last learned.
+    /// Number of placements since the bin-packing cost model was last learned.
     arrivals: u64,
     placed_when_learned: u64,
     dense: Dense,
@@ -76,11 +76,12 @@ pub struct PlacementIndex {
     /// Cache of the last request's endpoint, labels and matched rules. Consecutive requests are
     /// usually alike.
     matched: (EndpointId, BTreeMap<String, String>, Arc<MatchedRules>),
-    /// Host and leaf of the last decision, cached for the `take` that usually follows.
+    /// The host of the last decision and its leaf index, cached for the `take` that usually
+    /// follows.
     latest: (HostId, usize),
-    /// The fleet with every ticket applied. Built lazily.
+    /// The fleet with every pending decision applied. Built lazily.
     projected: Option<Arc<Fleet>>,
-    /// A ticket has added load to a host since `projected` was built.
+    /// A pending decision has added load to a host since `projected` was built.
     has_unprojected_load: bool,
 }
 
@@ -133,7 +134,7 @@ impl PlacementIndex {
         self.matched = (EndpointId::SYSTEM, BTreeMap::new(), Arc::new(matched));
     }
 
-    /// The learned packing guides, which the full scan also uses.
+    /// The learned bin-packing cost model, which the full scan also uses.
     pub fn guides(&self) -> &Guides {
         &self.guides
     }

@@ -1,4 +1,4 @@
-//! Chooses NUMA nodes on a host in the same way as `fleet::admit`, with tickets counted.
+//! Chooses NUMA nodes on a host in the same way as `fleet::admit`, with pending decisions counted.
 
 use super::dense::ColdRow;
 use crate::fleet::admit::numa_share;

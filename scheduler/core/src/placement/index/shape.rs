@@ -28,7 +28,7 @@ pub const HOLDS_IMAGE: u8 = 2;
 /// The datastore holds the existing delta disk.
 pub const HOLDS_DELTA: u8 = 4;
 
-/// The properties of a request that determine its key on each host.
+/// The properties of a request that determine each host's score.
 #[derive(Clone, Debug)]
 pub struct RequestShape {
     pub cpu: MilliCpus,
@@ -53,7 +53,8 @@ pub struct RequestShape {
     /// between them.
     needs: u8,
     preference: bool,
-    /// Datastores must be assigned separately for each candidate host.
+    /// Whether the request's disks must be assigned to datastores separately for each candidate
+    /// host.
     pub assigns_per_host: bool,
     needs_datastore: bool,
 }
@@ -268,7 +269,7 @@ impl RequestShape {
         self.fixed.iter().map(broken).fold(0, u32::saturating_add)
     }
 
-    /// Computes the key of a host that passed `demands`. `mask` and `store_penalty` take a
+    /// Computes the score key of a host that passed `demands`. `mask` and `store_penalty` take a
     /// datastore number.
     #[inline]
     pub fn key(

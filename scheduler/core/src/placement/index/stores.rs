@@ -50,7 +50,7 @@ impl StoreKeys {
         self.tree.least().map(|(_, store)| store)
     }
 
-    /// Applies the pending key changes to the tree.
+    /// Applies the pending changes of datastore scores to the tree.
     pub fn close(&mut self) {
         self.tree.close();
     }
@@ -102,7 +102,7 @@ impl StoreKeys {
     }
 }
 
-/// Computes a host's `EVER` and `NOW` flags. The host's key shows only that some datastore of the
+/// Computes a host's `EVER` and `NOW` flags. The host's score shows only that some datastore of the
 /// host accepts the disk, so `StoreKeys::key` checks each datastore separately.
 fn state_of(class: &ShapeClass, dense: &Dense, leaf: usize) -> u8 {
     if class.tree.key(leaf) == REFUSED {

@@ -12,12 +12,13 @@ use berth_model::{DatastoreId, Host, HostAllocations, HostFacts};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Minimum number of new placements before the packing guide is relearned. The threshold grows with
-/// the fleet.
+/// Minimum number of new placements before the bin-packing cost model is relearned. The threshold
+/// grows with the fleet.
 const LEARN_AFTER: u64 = 256;
 
 impl PlacementIndex {
-    /// Loads a new fleet. Releases the settled tickets, because the fleet reflects their outcome.
+    /// Loads a new fleet. Stops counting the pending decisions that were committed or dropped,
+    /// because the fleet reflects their outcome.
     pub fn sync(&mut self, fleet: &Arc<Fleet>) {
         let settled = self.tickets.take_settled();
         if Arc::ptr_eq(&self.fleet, fleet) && settled.is_empty() {
@@ -52,7 +53,8 @@ impl PlacementIndex {
         touched.leaves.extend(diff.loads.iter().filter_map(|load| layout.leaf_of_row(load.row)));
         touched.groups.extend(diff.groups);
         for (leaf, host) in leaves {
-            // The allocations are reloaded together with the load, which has usually changed too.
+            // Only set the flag here. `read_leaf` then reloads the host's countable resources and
+            // NUMA allocations together with its load, which has usually changed too.
             self.dense.rows[leaf].has_devices |= host.held != HostAllocations::default();
             touched.leaves.push(leaf);
         }
@@ -88,8 +90,8 @@ impl PlacementIndex {
         Some(leaves)
     }
 
-    /// Applies changes that keep the layout: host sizes, whether hosts accept placements, and
-    /// rules.
+    /// Applies changes that leave every host at the same tree leaf: host sizes, whether hosts
+    /// accept placements, and rules.
     fn follow_topology(&mut self, leaves: &[(usize, &Host)]) {
         if !self.rules.iter().eq(self.fleet.rules()) {
             self.rules = self.fleet.rules().cloned().collect();
@@ -119,7 +121,7 @@ impl PlacementIndex {
         numbers.into_iter().for_each(|number| self.track_for_failover(number));
     }
 
-    /// Releases a ticket's allocations. The rows are reloaded afterwards.
+    /// Releases the allocations of a pending decision. The affected rows are reloaded afterwards.
     pub(super) fn release_ticket(&mut self, ticket: u32, touched: &mut Touched) {
         let Some(allocation) = self.tickets.remove(ticket) else { return };
         self.failover_capacity.give_back(ticket);
@@ -132,8 +134,8 @@ impl PlacementIndex {
         touched.groups.extend(allocation.groups.into_iter().map(|(key, ..)| key));
     }
 
-    /// Reloads the touched host rows, datastore rows and rule counts from the fleet and the
-    /// tickets.
+    /// Reloads the touched host rows, datastore rows and rule counts from the fleet and the pending
+    /// decisions.
     pub(super) fn reload(&mut self, touched: Touched) {
         let Touched { mut leaves, mut stores, groups } = touched;
         leaves.sort_unstable();
@@ -209,7 +211,8 @@ impl PlacementIndex {
     }
 
     fn learning_is_due(&self) -> bool {
-        // A guide keeps opening hosts for its forecasts until its weights reflect the idle capacity.
+        // Update a learned cost model more often: until its weights reflect the idle capacity, it
+        // keeps choosing empty hosts to save capacity for forecast workloads.
         let part = if self.guides.has_learned() { 32 } else { 4 };
         self.arrivals >= LEARN_AFTER.max(self.placed_when_learned / part)
     }
@@ -229,7 +232,8 @@ impl PlacementIndex {
         }
     }
 
-    /// Returns the fleet with every ticket applied, for queries that the rows cannot answer.
+    /// Returns the fleet with every pending decision applied, for queries that the index's rows
+    /// cannot answer.
     pub(crate) fn projected(&mut self) -> Arc<Fleet> {
         if std::mem::take(&mut self.has_unprojected_load) {
             self.projected = None;

@@ -11,7 +11,8 @@ use berth_model::placement::reservation::{Placement, Victim};
 use berth_model::{Bytes, DatastoreId, HostId, NumaNodes, ReservationId, Resources, Scope, Usage};
 
 impl PlacementIndex {
-    /// Counts a decision until its ticket is settled and the next fleet is loaded.
+    /// Counts a placement decision as pending, until the returned ticket is passed to `settle` and
+    /// the next fleet is loaded.
     pub fn take(&mut self, query: &PlacementQuery<'_>, place: &Placement) -> Ticket {
         self.refresh();
         let matched = self.matched(query);
@@ -34,7 +35,7 @@ impl PlacementIndex {
         self.add_ticket(allocation)
     }
 
-    /// Marks a decision as committed or dropped. The next `sync` releases the ticket.
+    /// Marks a pending decision as committed or dropped. The next `sync` releases its allocations.
     pub fn settle(&mut self, ticket: Ticket) {
         self.tickets.settle(ticket.0);
     }
@@ -81,7 +82,7 @@ impl PlacementIndex {
         room
     }
 
-    /// Releases a ticket immediately, without waiting for the next sync.
+    /// Releases a pending decision's allocations immediately, without waiting for the next sync.
     fn release_now(&mut self, ticket: Ticket) {
         let mut touched = Touched::default();
         self.release_ticket(ticket.0, &mut touched);
@@ -114,7 +115,7 @@ impl PlacementIndex {
         Ticket(number)
     }
 
-    /// Adds a ticket to the failover capacity tracking.
+    /// Adds a pending decision to the failover capacity tracking.
     pub(super) fn track_for_failover(&mut self, number: u32) {
         if self.failover_capacity.is_empty() {
             return;
@@ -170,8 +171,8 @@ impl PlacementIndex {
         allocation.numa = place.numa;
         allocation.numa_share = numa_share(allocation.charge, place.numa.count());
         allocation.count = 1;
-        // Recorded even if no cluster reserves failover capacity, because a policy may change
-        // before the ticket is settled.
+        // Store the failover data even if no cluster reserves failover capacity, because a policy
+        // may change while the decision is pending.
         allocation.failover = Some(Box::new(FailoverTicket {
             demand: demand.clone(),
             seed: query.seed,
@@ -212,7 +213,7 @@ impl PlacementIndex {
         allocation.groups = self.groups_of(allocation, matched);
     }
 
-    /// Recomputes every ticket's rule groups under the current rules.
+    /// Recomputes the rule groups of every pending decision under the current rules.
     pub(super) fn regroup(&mut self) {
         let numbers: Vec<u32> = self.tickets.iter().map(|(number, _)| number).collect();
         for number in numbers {
@@ -223,8 +224,8 @@ impl PlacementIndex {
         }
     }
 
-    /// Returns the rule counts that include a ticket: host-based scopes if it occupies a host, and
-    /// datastore scopes if it has disks.
+    /// Returns the rule counts that include a pending decision: host-based scopes if it occupies a
+    /// host, and datastore scopes if it has disks.
     fn groups_of(
         &self,
         allocation: &TicketAllocation,
@@ -253,8 +254,8 @@ impl PlacementIndex {
         counted.collect()
     }
 
-    /// The ticket's buckets in a host-based scope. Empty if its host has no fault domain at that
-    /// level.
+    /// The host, fault domain or cluster in which `scope` counts a pending decision. Empty if the
+    /// decision's host has no fault domain at that level.
     fn buckets_on(&self, scope: &Scope, allocation: &TicketAllocation) -> Vec<Bucket> {
         match scope {
             Scope::Datastore => Vec::new(),

@@ -13,7 +13,7 @@ use crate::placement::failover_capacity::MemberSpec;
 use berth_model::{Bytes, DatastoreId, Demand, EndpointId, HostId, NumaNodes, Resources, Usage};
 use std::collections::BTreeMap;
 
-/// A decision that the placement index counts until it is settled.
+/// Handle of a pending decision, which the placement index counts until it is committed or dropped.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub(super) u32);
 
@@ -31,7 +31,7 @@ pub struct TicketAllocation {
     pub numa: NumaNodes,
     /// Resources allocated on each of the NUMA nodes.
     pub numa_share: Resources,
-    /// Placements added to the host: 1, or 0 if the ticket allocates only disks.
+    /// Placements added to the host: 1, or 0 if the decision allocates only disks.
     pub count: u32,
     /// Datastore id, datastore number and size of each disk.
     pub disks: Vec<(DatastoreId, u32, Bytes)>,
@@ -39,11 +39,11 @@ pub struct TicketAllocation {
     pub usage: Usage,
     pub labels: BTreeMap<String, String>,
     pub groups: Vec<TicketCounts>,
-    /// Input for restart plans. `None` if the ticket allocates only disks.
+    /// Input for restart plans. `None` if the decision allocates only disks.
     pub failover: Option<Box<FailoverTicket>>,
 }
 
-/// The part of a ticket that restart plans use.
+/// The properties of a pending decision that restart plans use.
 #[derive(Clone, Debug)]
 pub struct FailoverTicket {
     pub demand: Demand,
@@ -53,7 +53,7 @@ pub struct FailoverTicket {
 }
 
 impl TicketAllocation {
-    /// Describes the ticket as a cluster member, for failover capacity checks.
+    /// Describes the pending decision for failover capacity checks.
     pub fn newcomer(&self) -> Option<MemberSpec<'_>> {
         let failover = self.failover.as_deref()?;
         Some(MemberSpec {
@@ -68,21 +68,23 @@ impl TicketAllocation {
         })
     }
 
-    /// Whether the ticket allocates countable resources or NUMA nodes.
+    /// Whether the pending decision allocates countable resources or NUMA nodes.
     pub fn has_devices(&self) -> bool {
         !self.resources.is_empty() || !self.numa.is_empty()
     }
 }
 
-/// The rule counts that include a ticket, with its role and buckets.
+/// A rule group that counts a pending decision, with the decision's role in the rule and its
+/// buckets.
 pub type TicketCounts = (GroupKey, RuleMatch, Vec<Bucket>);
 
-/// A slab of tickets, indexed by number. Numbers are reused.
+/// A slab of pending decisions, indexed by ticket number. Numbers are reused.
 #[derive(Debug, Default)]
 pub struct Tickets {
     slots: Vec<Option<TicketAllocation>>,
     vacant: Vec<u32>,
-    /// Settled tickets, which are released when the next fleet is loaded.
+    /// Decisions that were committed or dropped. Their allocations are released when the next fleet
+    /// is loaded.
     settled: Vec<u32>,
     pub usage: BTreeMap<EndpointId, Usage>,
     pub by_group: BTreeMap<GroupKey, Vec<u32>>,
@@ -110,7 +112,7 @@ impl Tickets {
         self.slots.get(number as usize)?.as_ref()
     }
 
-    /// Iterates over all unreleased tickets, ordered by number.
+    /// Iterates over all decisions that still hold allocations, ordered by ticket number.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &TicketAllocation)> {
         (0..).zip(&self.slots).filter_map(|(number, slot)| Some((number, slot.as_ref()?)))
     }
@@ -138,7 +140,7 @@ impl Tickets {
         Some(allocation)
     }
 
-    /// Replaces a ticket's rule groups after the rules changed.
+    /// Replaces a pending decision's rule groups after the rules changed.
     pub fn regroup(&mut self, number: u32, groups: Vec<TicketCounts>) {
         let Some(Some(allocation)) = self.slots.get_mut(number as usize) else { return };
         let before = std::mem::replace(&mut allocation.groups, groups);
@@ -160,8 +162,8 @@ impl Tickets {
         }
     }
 
-    /// Renumbers the tickets' hosts and datastores for a new layout, and recomputes their charges
-    /// with the hosts' current overhead.
+    /// Renumbers the hosts and datastores of pending decisions for a new layout, and recomputes
+    /// their allocations with the hosts' current hypervisor overhead.
     pub fn move_to(&mut self, layout: &LeafLayout, rows: &[HotRow]) {
         for allocation in self.slots.iter_mut().flatten() {
             allocation.leaf = layout.leaf(allocation.host).unwrap_or(usize::MAX);

@@ -1,7 +1,8 @@
-//! Cached rule counts of the placement index: the fleet's counts plus the tickets', indexed by the
-//! layout's bucket numbers.
+//! Cached rule counts of the placement index: the fleet's counts plus the pending decisions,
+//! indexed by the layout's bucket numbers.
 //!
-//! Guarantees: a view equals the fleet's group with all of the group's tickets added.
+//! Guarantees: a view equals the fleet's rule group with all of the group's pending decisions
+//! added.
 //!
 //! Does not: keep unused views. When the cache is full, it is cleared and views are rebuilt on
 //! demand.
@@ -13,20 +14,21 @@ use crate::fleet::rules::{Bucket, GroupCounts, GroupKey, RuleMatch};
 use berth_model::Scope;
 use std::collections::BTreeMap;
 
-/// Maximum number of cached views.
+/// Maximum number of rule groups whose counts are cached.
 const VIEWS_MAX: usize = 4096;
 
-/// The counts of one rule group, including tickets.
+/// The counts of one rule group, including pending decisions.
 #[derive(Clone, Debug)]
 pub struct CountsView {
     pub group: GroupCounts,
     scope: Scope,
-    /// Subject counts by bucket number. Filled only for fault domain and cluster scopes.
+    /// Number of selected placements, by bucket number. Filled only for fault domain and cluster
+    /// scopes.
     pub subjects: Vec<u32>,
     pub peers: Vec<u32>,
 }
 
-/// The cached views.
+/// The cached counts of rule groups.
 #[derive(Clone, Debug, Default)]
 pub struct CountsViews {
     by_key: BTreeMap<GroupKey, CountsView>,
@@ -41,7 +43,7 @@ impl CountsViews {
         self.by_key.clear();
     }
 
-    /// Builds the view of a counting rule unless it is cached.
+    /// Computes and caches the counts of a rule's group, unless they are already cached.
     pub fn ensure(
         &mut self,
         rule_match: &RuleMatch,
@@ -61,7 +63,7 @@ impl CountsViews {
         self.by_key.insert(key, view);
     }
 
-    /// Adds a new ticket to the cached views of its rule groups.
+    /// Adds a new pending decision to the cached counts of its rule groups.
     pub fn add(&mut self, allocation: &TicketAllocation, layout: &LeafLayout) {
         for (key, rule_match, buckets) in &allocation.groups {
             if let Some(view) = self.by_key.get_mut(key) {
@@ -73,7 +75,8 @@ impl CountsViews {
         }
     }
 
-    /// Invalidates a view after the fleet's counts changed or a ticket was released.
+    /// Invalidates a rule group's cached counts, after the fleet's counts changed or a pending
+    /// decision was released.
     pub fn forget(&mut self, key: &GroupKey) {
         self.by_key.remove(key);
     }
@@ -110,7 +113,7 @@ impl CountsView {
     }
 }
 
-/// Returns the fleet's counts for a rule group, with all tickets added.
+/// Returns the fleet's counts for a rule group, with all pending decisions added.
 pub fn group_of(key: &GroupKey, fleet: &Fleet, tickets: &Tickets) -> GroupCounts {
     let mut group = fleet.group(key).map_or_else(GroupCounts::default, |group| (**group).clone());
     for number in tickets.by_group.get(key).into_iter().flatten() {

@@ -270,8 +270,8 @@ fn forgotten_vm_is_adopted_with_its_networks() {
     );
 }
 
-/// Otherwise the system endpoint's container VMs would use the orphan's network as their default
-/// network.
+/// An orphaned VM is adopted by the system endpoint. The VM's default network must not become the
+/// default for that endpoint's other container VMs.
 #[test]
 fn orphan_default_network_does_not_become_system_default() {
     let mut cell = Cell::with_networks(1);

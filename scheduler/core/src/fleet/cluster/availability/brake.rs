@@ -13,7 +13,8 @@ use berth_model::event::{FleetEventKind, Subject};
 use berth_model::{ClusterId, Rejection, Timestamp};
 use std::collections::BTreeMap;
 
-/// Hosts that become unresponsive within this window count together towards the threshold.
+/// Hosts that become unresponsive within this window count together towards the HA circuit
+/// breaker's threshold.
 const WINDOW_MS: u64 = 60_000;
 
 impl Fleet {
@@ -41,8 +42,8 @@ impl Fleet {
         Ok(if released { Change::PolicySet { cluster } } else { Change::Nothing })
     }
 
-    /// Engages the brake if the threshold is crossed. Called when a host of `cluster` becomes
-    /// unresponsive.
+    /// Trips the HA circuit breaker if too many hosts are unresponsive. Called when a host of
+    /// `cluster` becomes unresponsive.
     pub(super) fn consider_braking(&mut self, at: ApplyContext, cluster: ClusterId) {
         if self.brakes() == self.clusters.len() {
             return;
@@ -61,8 +62,8 @@ impl Fleet {
         }
     }
 
-    /// Releases the brakes that are back within their threshold. Called when a host stops being
-    /// unresponsive.
+    /// Resets the HA circuit breaker of each cluster that is back within its limit of unresponsive
+    /// hosts. Called when a host stops being unresponsive.
     pub(super) fn consider_releasing(&mut self, at: ApplyContext) {
         if self.brakes() == 0 {
             return;
@@ -83,8 +84,8 @@ impl Fleet {
         }
     }
 
-    /// Returns whether the incident counts towards the brake. Hosts in maintenance do not count,
-    /// because they are switched off on purpose.
+    /// Returns whether the incident counts towards the HA circuit breaker. Hosts in maintenance do
+    /// not count, because they are switched off on purpose.
     fn is_lost(&self, incident: &Incident) -> bool {
         let is_silent = incident.ended.is_none() && incident.finding != Finding::DatastoreLost;
         is_silent && self.host(incident.host).is_some_and(|host| !host.maintenance)
@@ -103,7 +104,7 @@ impl Fleet {
         self.availability.derived.silent_in.get(&cluster).copied().unwrap_or(0)
     }
 
-    /// Engages or releases a cluster's brake. Returns whether its state changed.
+    /// Trips or resets a cluster's HA circuit breaker. Returns whether its state changed.
     fn set_brake(&mut self, at: ApplyContext, cluster: ClusterId, on: bool) -> bool {
         if self.is_braked(cluster) == on {
             return false;

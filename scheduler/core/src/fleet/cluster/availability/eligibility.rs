@@ -20,7 +20,7 @@ const GRACE_SECONDS_MAX: u32 = 300;
 
 impl Fleet {
     /// Returns the grace period in seconds that the run gets if it is fenced, or the reason why it
-    /// cannot be fenced. Ignores whether the cluster is armed or braked.
+    /// cannot be fenced. Ignores whether HA is disarmed or its circuit breaker has tripped.
     pub fn rescue(&self, incident: &Incident, vm: &ContainerVm) -> Result<u32, FailoverBlocker> {
         let ha_policy = HaPolicy::of(&vm.spec);
         let ends = self.fence_grace_period(incident, vm, &ha_policy);
@@ -36,8 +36,8 @@ impl Fleet {
         }
         let grace_seconds = ends?;
         if let Some(migration) = self.migration_of(vm.id) {
-            // A migrating VM may be running on either host, so both must be lost, with the
-            // certainty that its HA guarantee requires.
+            // A migrating VM may be running on either host, so both hosts must be known to have
+            // failed, with the certainty that the VM's HA guarantee requires.
             let ends = [migration.from, migration.to].map(|host| self.incident_of(host));
             let is_sure =
                 |end: &Incident| end.off.is_some() || ha_policy.promise == Promise::AtLeastOne;
@@ -128,7 +128,7 @@ impl Fleet {
         // Skip a datastore with an orphaned delta disk of this VM. The old disk would be mistaken
         // for the new one and then discarded.
         let has_leftover = |one: &Datastore| self.has_leftover_on(one.id, vm.id);
-        // Rules must not count the delta disk that is being replaced.
+        // Placement rules must not count the delta disk that is being replaced.
         let counts_disks =
             matched.required.iter().any(|rule| rule.scope() == Some(&Scope::Datastore));
         let freed = (counts_disks && self.feature_level >= FeatureLevel::UNUSED_DELTAS)

@@ -74,7 +74,8 @@ impl Fleet {
             Proof::LeaseEnded(_) | Proof::Timer => {
                 HaPolicy::of(&vm.spec).promise == Promise::AtLeastOne
             }
-            // This proof comes only from the VM's own node, separately for each run.
+            // A `Reported` proof comes from the VM's own node for a single run, so it never covers
+            // a whole fence.
             Proof::Reported => false,
         })
     }
@@ -247,7 +248,7 @@ impl Fleet {
         let tracks_use = self.feature_level >= FeatureLevel::UNUSED_DELTAS;
         self.change_container(at, vm.id, |vm| {
             vm.datastore = Some(next);
-            // No inspection has written to the new delta disk.
+            // Files from an earlier offline inspection are not on the new delta disk.
             vm.visited &= !tracks_use;
         });
         self.put_leftover(at, host, vm.id, Some(lost));
@@ -341,8 +342,8 @@ impl Fleet {
                 one.epoch == epoch && outlived_proof && one.overlapped_until.is_none()
             })
         };
-        // An exactly-one VM never overlaps: a surviving old run was either frozen or locked the new
-        // run out of its disks.
+        // Two runs of an exactly-one VM never overlap: a surviving old run was either paused by its
+        // keeper or still held the disk locks, which blocked the new run.
         if self
             .container(id)
             .is_some_and(|vm| HaPolicy::of(&vm.spec).promise == Promise::ExactlyOne)

@@ -52,7 +52,7 @@ static DEFAULT_POLICY: AvailabilityPolicy = AvailabilityPolicy::DEFAULT;
 pub(in crate::fleet) struct Availability {
     stored: StoredAvailability,
     derived: AvailabilityIndexes,
-    /// Log index of the last change to an incident, brake or policy.
+    /// Log index of the last change to an incident, an HA circuit breaker or an HA policy.
     changed: u64,
 }
 
@@ -61,7 +61,7 @@ pub(in crate::fleet) struct Availability {
 pub(in crate::fleet) struct StoredAvailability {
     policies: OrdMap<ClusterId, Arc<AvailabilityPolicy>>,
     incidents: OrdMap<u64, Arc<Incident>>,
-    /// The time at which each engaged brake was engaged, by cluster.
+    /// The time at which each cluster's HA circuit breaker tripped, while it remains tripped.
     brakes: OrdMap<ClusterId, Timestamp>,
     /// Delta disks that were replaced. The old host discards the disk when it reconnects.
     leftovers: OrdMap<(HostId, ContainerId), DatastoreId>,
@@ -80,7 +80,7 @@ struct AvailabilityIndexes {
     /// The incident number of each affected VM whose recovery is unfinished.
     open: OrdMap<ContainerId, u64>,
     closed: OrdSet<u64>,
-    /// Hash sum of the stored state, excluding the two counters.
+    /// Hash sum of the stored state, excluding `incidents_opened` and `fences_ordered`.
     hash: hash::HashSum,
 }
 
@@ -211,7 +211,8 @@ impl Fleet {
         self.availability.derived.silent.values().filter_map(|number| self.incident(*number))
     }
 
-    /// Returns the log index of the last change to an incident, brake or HA policy.
+    /// Returns the log index of the last change to an incident, an HA circuit breaker or an HA
+    /// policy.
     pub fn availability_changed(&self) -> u64 {
         self.availability.changed
     }
@@ -245,7 +246,8 @@ impl Fleet {
         let Availability { stored, derived, changed } = &mut self.availability;
         put(&mut stored.policies, &mut derived.hash, cluster, Some(Arc::new(policy)));
         *changed = at.index;
-        // A conditional update of the cluster must see this change.
+        // Update the cluster's modification index, so that conditional updates detect the policy
+        // change.
         let mut after = berth_model::Cluster::clone(&before);
         after.meta.modified = at.index;
         self.hash.take(hash::cluster(&before));
@@ -258,7 +260,7 @@ impl Fleet {
         Ok(Change::PolicySet { cluster })
     }
 
-    /// Deletes the HA policy and the brake of a removed cluster.
+    /// Deletes the HA policy and the circuit breaker state of a removed cluster.
     pub(in crate::fleet) fn forget_availability(&mut self, cluster: ClusterId) {
         let Availability { stored, derived, .. } = &mut self.availability;
         put(&mut stored.policies, &mut derived.hash, cluster, None);

@@ -10,7 +10,8 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::{Finding, HaPolicy, Incident, Milestone, Proof, RecoveryState};
 use berth_model::{ContainerId, Epoch, FeatureLevel, HostId, VmState};
 
-/// Losses that a host reports within this time after the end of an incident belong to that incident.
+/// Lost runs that a host reports within this time after the end of an incident belong to that
+/// incident.
 const SAME_OUTAGE_MS: u64 = 60_000;
 
 impl Fleet {

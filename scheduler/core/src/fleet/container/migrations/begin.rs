@@ -264,8 +264,8 @@ impl Fleet {
         MigrationBlocker::Refused { host: host.facts.name.clone(), refusal }
     }
 
-    /// Returns whether the VM's departure violates the rule for the VMs that stay. The filters
-    /// check only the target host.
+    /// Returns whether migrating the VM makes the VMs left on the source violate the rule. The
+    /// placement filters check only the target host.
     fn leaves_behind(
         &self,
         after: &Fleet,
@@ -402,8 +402,8 @@ impl Fleet {
         let migration = Migration { copies, ..self.new_record(at, &vm, [from, to], mode, reason) };
         let (number, spec_hash) = (migration.number, hash::placement_spec(&reservation.wish));
         self.hold(reservation, &matched, spec_hash);
-        // Cannot fail, because no placement is newer than this index. Recording it rejects
-        // concurrent plans that have not seen the reservation.
+        // Record the reservation as a placement, so that concurrent plans that have not seen it are
+        // rejected. This cannot fail, because no placement is newer than this index.
         let _ = self.record_placement(Planned { at: at.index, by: 0 }, to);
         if mode == Manner::Cold {
             self.order_stop(at, vm.id, true);

@@ -37,7 +37,7 @@ pub(crate) struct MigrationCandidate {
     /// affect.
     pub demand: Demand,
     pub(super) delta: DatastoreId,
-    /// This field and the next are described at [`Origin`].
+    /// See [`Origin`] for the meaning of `stays_together` and `brings_peers`.
     stays_together: bool,
     brings_peers: bool,
 }
@@ -173,8 +173,8 @@ impl Fleet {
         fleet
     }
 
-    /// Returns the blocker for a migration without disk copies, if the host cannot reach one of the
-    /// VM's disks.
+    /// Returns the reason that prevents a migration without disk copies, if the host cannot reach
+    /// one of the VM's disks.
     pub(crate) fn unreached_disk(&self, host: &Host, vm: &ContainerVm) -> Option<MigrationBlocker> {
         let mut datastores = datastores_of_vm(vm).into_iter();
         let unreachable = datastores.find(|id| !host.facts.datastores.contains_key(id))?;
@@ -268,8 +268,9 @@ both clusters; share a datastore between them, or recreate the container there a
         one.matched.required.iter().filter(|it| !is_scope(&it.rule)).filter(is_violated).collect()
     }
 
-    /// For `together`: how many fewer members the host's bucket has than the fullest. The filters
-    /// admit any bucket with a member, but only the fullest is final.
+    /// For a `together` rule, returns how many fewer of the group's VMs are in the host's bucket
+    /// (such as its fault domain) than in the fullest bucket. The filters admit any bucket with a
+    /// member, but a VM outside the fullest bucket would have to move again.
     fn behind_majority(&self, host: &Host, rule: &RuleMatch) -> u32 {
         let RuleKind::Together { scope } = rule.kind() else { return 0 };
         let place = self.group_of(rule).zip(self.bucket(host, scope));

@@ -62,7 +62,7 @@ impl Fleet {
         if delta && self.awaits_clearing(host, one.vm.id) {
             return Err(MigrationBlocker::Clearing { host: host.facts.name.clone() });
         }
-        // In the order of the demand's disks.
+        // The mounted volumes have the same order as the demand's disks.
         let mounted = one.vm.spec.mounted().into_iter().filter_map(|(id, writes)| {
             let volume = self.volume(id)?;
             Some((volume, volume.datastore()?, writes))
@@ -162,7 +162,8 @@ impl Fleet {
         }
     }
 
-    /// The request does not require the image on the target, because the migration transfers it.
+    /// Builds the admission request for a migration with disk copies. The target need not have the
+    /// image, because the migration transfers it.
     fn request_with_copies<'a>(
         &self,
         one: &'a MigrationCandidate,

@@ -1,4 +1,5 @@
-//! Drains: emptying a host for maintenance or before it is powered off.
+//! Drains: emptying a host for maintenance or before it is powered off. A VM is called frozen if it
+//! was stopped for its host's shutdown and is due to restart afterwards.
 //!
 //! ```text
 //!  DrainHost ────► in maintenance, `mobility` moves the VMs ─── maintenance ends ────────┬─► ended
@@ -22,7 +23,8 @@ use berth_model::mobility::{Cause, Drain, Migration, Shutdown};
 use berth_model::{ContainerId, FeatureLevel, HostId, Rejection, VmState};
 
 impl Fleet {
-    /// Starts a drain. If the drain replaces a shutdown, the host's frozen VMs start elsewhere.
+    /// Starts a drain. If the drain replaces a shutdown, the VMs that were stopped for the shutdown
+    /// start on other hosts.
     pub(in crate::fleet) fn drain_host(&mut self, at: ApplyContext, host: HostId) -> Answer {
         self.begin_drain(at, host, None)
     }
@@ -121,7 +123,8 @@ impl Fleet {
         }
     }
 
-    /// Cleans up after a removed host: no VM moves back to it, and its frozen VMs start elsewhere.
+    /// Cleans up after a removed host: no VM moves back to it, and the VMs that were stopped for
+    /// its shutdown start on other hosts.
     pub(in crate::fleet) fn forget_drain(&mut self, host: HostId) {
         self.end_drain(host);
         let away = self.homes().filter(|(_, home)| *home == host).map(|(id, _)| id);
@@ -129,20 +132,22 @@ impl Fleet {
         away.into_iter().for_each(|id| self.migrations.put_home(id, None));
     }
 
-    /// Queues the frozen VMs of one host, or of all hosts, to be checked after the current command.
+    /// Queues the VMs that were stopped for a host shutdown, to be considered for a restart after
+    /// the current command. `None` selects all hosts.
     pub(in crate::fleet) fn wake_frozen(&mut self, host: Option<HostId>) {
         let frozen = self.migrations.frozen.iter();
         let frozen = frozen.filter(|(_, (on, _))| host.is_none_or(|host| host == *on));
         self.migrations.due.extend(frozen.map(|(id, _)| *id));
     }
 
-    /// Clears the frozen state, so that the VM stays down when its host returns. Used when a client
-    /// stops the VM, for example.
+    /// Cancels the restart of a VM that was stopped for a host shutdown, so that it stays down when
+    /// the host returns. Used when a client stops the VM, for example.
     pub(in crate::fleet) fn unfreeze(&mut self, id: ContainerId) {
         self.migrations.put_frozen(id, None);
     }
 
-    /// Starts a frozen VM, once its run has ended and the host's shutdown is over.
+    /// Restarts a VM that was stopped for a host shutdown, once its run has ended and the shutdown
+    /// is over.
     pub(super) fn thaw(&mut self, at: ApplyContext, id: ContainerId) {
         let Some(&(host, _)) = self.migrations.frozen.get(&id) else { return };
         let has_ended = self.container(id).is_some_and(|vm| vm.state.charged().is_none());
@@ -150,15 +155,16 @@ impl Fleet {
             return;
         }
         self.unfreeze(id);
-        // The VM stays down if its volume or port was taken meanwhile. If its host refuses it, it
-        // waits for another host.
+        // The VM stays down if its volume or port was taken meanwhile. If the original host does
+        // not admit the VM, the VM waits for another host.
         if self.start_container(at, id).is_ok() {
             self.change_container(at, id, |vm| vm.restarts.pause_ms = PAUSE_UNASKED_MS);
             let _ = self.start_on(at, id, host, false);
         }
     }
 
-    /// Drops a VM's frozen state and home host once they are obsolete.
+    /// Drops obsolete records that a VM must restart after a host shutdown or move back to its
+    /// original host.
     pub(super) fn prune_return_state(&mut self, id: ContainerId) {
         let (frozen, home) = (self.migrations.frozen.get(&id), self.migrations.homes.get(&id));
         if frozen.is_none() && home.is_none() {
@@ -191,7 +197,7 @@ impl Fleet {
     }
 
     /// Records the host to which a migrated VM should move back. After several drains, that is the
-    /// source of the first. A move for any other cause clears the record.
+    /// first drained host. A migration for any other cause clears the record.
     pub(super) fn note_home(&mut self, migration: &Migration) {
         let Migration { container, cluster, from, .. } = *migration;
         let runs = self.container(container).is_some_and(|vm| {

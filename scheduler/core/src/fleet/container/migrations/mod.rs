@@ -48,7 +48,8 @@ pub(in crate::fleet) struct Migrations {
     frozen: OrdMap<ContainerId, (HostId, Epoch)>,
     /// For each container VM that left a host for maintenance, the host to which it should return.
     homes: OrdMap<ContainerId, HostId>,
-    /// Container VMs that may be started after the current command. Empty between commands.
+    /// Container VMs that were stopped for a host shutdown and may restart after the current
+    /// command. Empty between commands.
     due: OrdSet<ContainerId>,
     /// Hash sum of the entries; zero if there are none.
     hash: HashSum,
@@ -125,7 +126,8 @@ impl Fleet {
         self.migrations.frozen.iter().filter(move |(_, (on, _))| *on == host).map(|(id, _)| *id)
     }
 
-    /// Returns whether the container VM is in [`Self::frozen_on`] for any host.
+    /// Returns whether the container VM was stopped for a host shutdown and restarts when the host
+    /// returns.
     pub fn is_frozen(&self, id: ContainerId) -> bool {
         self.migrations.frozen.contains_key(&id)
     }

@@ -217,7 +217,8 @@ impl Fleet {
         }
         let Some((migration, _)) = self.take_open(at, id) else { return };
         let total_ms = at.time.0.saturating_sub(migration.since.0);
-        // Work on a copy, so that the VM keeps its old pin if the target refuses it.
+        // Work on a copy of the fleet, so that the VM stays pinned to its old cluster if the target
+        // refuses the VM.
         let mut arrived = self.clone();
         arrived.repin(at, id, migration.cluster);
         let outcome = match arrived.start_on(at, id, migration.to, true) {

@@ -42,7 +42,7 @@ fn failover_follows_cluster_policy_and_waits_for_fence() {
         cell.apply_as_system(fail_over_to(clusters)).unwrap();
         set_maintenance(&mut cell, 2, true);
         cell.run(1, 1);
-        // Without a policy, the emptier host 3 wins.
+        // Load host 5, so that the emptier host 3 wins if no failover clusters are set.
         cell.run(2, 5);
         let incident = cell.fence(1, Finding::Dead);
         plan(&mut cell);

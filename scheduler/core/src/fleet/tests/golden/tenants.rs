@@ -79,7 +79,7 @@ fn snapshot_encoding_version_6_is_stable() {
     ] {
         cell.apply_as_system(body).unwrap();
     }
-    // Fill the per-endpoint event reserves directly: doing so through the log would take tens of
+    // Fill the per-endpoint event buffers directly: doing so through the log would take tens of
     // thousands of commands.
     let fleet = &mut cell.fleet;
     let event = fleet.endpoint_events_after(ENDPOINT, 0).unwrap().next().cloned().unwrap();

@@ -69,7 +69,7 @@ fn check_flood<T: PartialEq + std::fmt::Debug>(
     assert_eq!(cell.fleet.events.reserve.of(OTHER_ENDPOINT).count(), 0);
     assert_eq!(cell.fleet.docker_events.reserve.of(OTHER_ENDPOINT).count(), 0);
 
-    // Below feature level 5 there are no per-endpoint event reserves. The gap is still reported
+    // Below feature level 5 there are no per-endpoint event buffers. The gap is still reported
     // after the level rises.
     let mut old = quiet(4);
     flood(&mut old, shared + 10);
