@@ -149,7 +149,8 @@ fn entries(text: &str) -> impl Iterator<Item = Vec<&str>> {
 mod parsers {
     use berth_fuzz::Fuzz;
 
-    /// The image supplies both files, and the caller that starts a process supplies the user name.
+    /// All inputs are untrusted: the image supplies the passwd and group files, and the caller that
+    /// starts a process supplies the user name.
     #[test]
     fn passwd_and_group_files() {
         let files = "root:x:0:0:root:/root:/bin/sh\napp:x:1000:1001::/home/app:/bin/sh\n\0\

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Identifies a replica in its group. Never 0, and never reused for another disk.
+/// Identifies a replica in its group. Never 0, and never reused for a replica with a different
+/// disk.
 pub type ReplicaId = u64;
 
 /// The settings of a replica. [`Options::new`] sets the production defaults.

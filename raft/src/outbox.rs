@@ -51,7 +51,7 @@ impl Outbox {
         (Self { peers: Arc::default(), links, metrics }, new_queues)
     }
 
-    /// Links to exactly these peers, and unlinks all others.
+    /// Sets up links to exactly the given peers, and removes the links to all other peers.
     pub(crate) fn set_peers<'a>(
         &self,
         peers: impl Iterator<Item = (&'a ReplicaId, &'a SocketAddr)>,

@@ -181,7 +181,7 @@ pub(crate) struct OpenedReplica<M> {
     progress: LoopProgress,
 }
 
-/// The receiving ends of the loop's channels.
+/// The receiving ends of the Raft loop's channels.
 pub(crate) struct CoreChannels {
     pub(crate) inbox: Receiver<CoreInput>,
     pub(crate) queues: UnboundedReceiver<PeerQueue>,
@@ -190,7 +190,7 @@ pub(crate) struct CoreChannels {
     pub(crate) members: watch::Receiver<Members>,
 }
 
-/// The workers to which the loop delegates.
+/// The background job runner, fatal error handler and initial values of the Raft loop.
 pub(crate) struct CoreWorkers {
     pub(crate) background: BackgroundRunner,
     pub(crate) fatal: Fatal,
@@ -224,7 +224,7 @@ impl<M: StateMachine> OpenedReplica<M> {
         Ok(Self { options, machine, metrics, files, node, durable, progress })
     }
 
-    /// Builds the loop, ready to run. `start_writer` starts the log writer.
+    /// Builds the Raft loop, ready to run. `start_writer` starts the log writer.
     pub(crate) fn core<W>(
         self,
         workers: CoreWorkers,
@@ -245,7 +245,7 @@ impl<M: StateMachine> OpenedReplica<M> {
         let persisted = {
             let inbox_sender = inbox_sender.clone();
             Box::new(move |number| {
-                // The loop may have exited.
+                // Ignore a send error: the Raft loop may have exited.
                 let _ = inbox_sender.push(CoreInput::Persisted(number));
             })
         };
@@ -303,8 +303,9 @@ impl<M: StateMachine> OpenedReplica<M> {
 
 /// Loads the log's state, or creates the initial state for a new log.
 ///
-/// The founders of a group start after a first entry that no replica stores. A replica that joins
-/// later starts empty and must therefore receive a snapshot, which contains the membership.
+/// The initial members of a group start as if the first log entry had been compacted, so no replica
+/// stores that entry. A replica that joins later starts empty and must therefore receive a
+/// snapshot, which contains the membership.
 fn load(options: &Options, files: &ReplicaFiles) -> Result<(Durable, u64), StartError> {
     let (id, cell) = (options.id, files.cell.clone());
     let Some((durable, last)) = files.log.load()? else {
@@ -359,11 +360,11 @@ pub(crate) fn config(options: &Options, applied: u64) -> Config {
         applied,
         check_quorum: true,
         pre_vote: true,
-        // Together, these allow up to 32 MiB of unacknowledged entries per follower.
+        // The next two settings allow up to 32 MiB of unacknowledged entries per follower.
         max_size_per_msg: 512 << 10,
         max_inflight_msgs: 64,
-        // The loop batches commands itself. raft-rs's batching would merge messages without a size
-        // limit.
+        // The Raft loop batches commands itself. raft-rs's batching would merge messages without a
+        // size limit.
         batch_append: false,
         max_uncommitted_size: 64 << 20,
         max_committed_size_per_ready: 16 << 20,

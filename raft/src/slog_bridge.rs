@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-/// Returns a logger for raft-rs. Its `info` lines are demoted to `debug`, because the loop already
-/// logs each election.
+/// Returns a logger for raft-rs. The logger demotes `info` lines to `debug`, because the Raft loop
+/// already logs each election.
 pub(crate) fn logger() -> slog::Logger {
     slog::Logger::root(slog::Fuse(Bridge), slog::o!())
 }

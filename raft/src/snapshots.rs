@@ -24,7 +24,7 @@ const FORMAT: Format = Format(0x5203);
 const VERSION: u16 = 2;
 const HEADER_LIMIT: usize = 64 << 10;
 
-/// The header of a snapshot file. The encoding is frozen at version 2.
+/// The header of a snapshot file. Version 2 of the encoding must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotHeader {
     pub(crate) position: Position,

@@ -69,7 +69,7 @@ pub fn policy(strategy: Strategy) -> ClusterPolicy {
     ClusterPolicy { strategy, cpu_overcommit: Permille(1000), ..ClusterPolicy::default() }
 }
 
-/// Returns the facts of a host that has only CPU and memory.
+/// Returns the self-description (`HostFacts`) of a host that has only CPU and memory.
 pub fn facts(name: String, capacity: Resources, vm_overhead: Bytes) -> HostFacts {
     HostFacts {
         name,

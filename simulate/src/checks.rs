@@ -107,7 +107,7 @@ pub fn has_place(fleet: &Fleet, vm: &ContainerVm) -> bool {
     let query = PlacementQuery::of_container(fleet, vm);
     match vm.datastore {
         None => scan::decide_datastore(fleet, &query).is_some(),
-        // Any suitable host will do, so the default guides suffice.
+        // Only the existence of a suitable host matters, so the default packing heuristics suffice.
         Some(_) => scan::decide(fleet, &Guides::default(), &query).is_some(),
     }
 }

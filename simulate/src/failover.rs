@@ -30,7 +30,7 @@ pub(crate) const FILL: Permille = Permille(850);
 const BRIM: Permille = Permille(999);
 /// Maximum number of admission checks per case. The number of container VMs also limits them.
 const CHECKS_MAX: u32 = 2_000;
-/// Every Nth decision is compared with plans computed from scratch.
+/// Every Nth admission decision is compared with restart plans computed from scratch.
 const VERIFY_EVERY: u32 = 50;
 /// Maximum number of host pairs whose loss is replanned to verify one decision.
 const PAIRS_MAX: usize = 20_000;
@@ -84,7 +84,7 @@ struct FailoverBench {
     free: Vec<CpuMemory>,
     /// Host and demand of each VM, indexed by handle.
     placed: Vec<(Slot, CpuMemory)>,
-    /// Number of the next container VM.
+    /// Sequence number of the next container VM.
     next: u32,
     /// The host at which the next search for free capacity starts.
     slot: Slot,
@@ -192,8 +192,8 @@ impl FailoverBench {
             if let (Some(slot), Some(answer)) = (slot, &answer)
                 && round.is_multiple_of(VERIFY_EVERY)
             {
-                // Reading the cluster rolls back the tentative placement; the next call recomputes
-                // it.
+                // Verification reads the cluster, which rolls back the tentative placement. The
+                // next call to `self.failover` recomputes that placement.
                 self.rerun(handle, &vm, slot, answer);
             }
             let started = clock::process_cpu();

@@ -54,7 +54,7 @@ pub struct Options {
     pub seconds: u32,
 }
 
-/// Two hosts, and the name prefix of the cases measured between them.
+/// Two hosts, and the name prefix of the benchmark cases measured between them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pair {
     pub name: String,
@@ -203,18 +203,18 @@ impl<'a> Server<'a> {
         Ok(Server { docker, port, seconds })
     }
 
-    /// Measures from a client container on the server's network.
+    /// Runs the qperf tests from a client container on the server's network.
     async fn measure_on_network(&self, flags: &[&str]) -> Result<Speeds, NetworkError> {
         self.client(flags, &self.docker.name("server"), self.port).await
     }
 
-    /// Measures from the local machine through the server's published ports.
+    /// Runs the qperf tests from the local machine through the server's published ports.
     async fn measure_published(&self, address: &str) -> Result<Speeds, NetworkError> {
         speeds(&stdout_of(Command::new("qperf").args(self.client_args(address, self.port))).await?)
     }
 
-    /// Measures from a client container on the server's network to the external qperf server, if
-    /// there is one.
+    /// Runs the qperf tests from a client container on the server's network to the external qperf
+    /// server, if there is one.
     async fn outside(
         &self,
         flags: &[&str],

@@ -140,7 +140,7 @@ fn demands(options: &Options) -> Result<(&'static str, Vec<Demand>), TraceError>
             let alive = azure.alive_after(count);
             ("azure", alive.iter().map(crate::trace::azure::Request::demand).collect())
         }
-        // These traces record no departures.
+        // The Huawei and Alibaba traces do not record when VMs are removed.
         Some(trace @ (Trace::Huawei(_) | Trace::Alibaba(_))) => {
             let plain =
                 |demand: Demand| Demand { numa: None, resources: BTreeMap::new(), ..demand };

@@ -1,4 +1,4 @@
-//! The basic cases. Each boots its own guest.
+//! The basic test cases for the guest agent. Each boots its own guest.
 #![expect(
     clippy::wildcard_enum_match_arm,
     reason = "each case matches only the message that it needs"

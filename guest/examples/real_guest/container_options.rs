@@ -172,7 +172,8 @@ fn offline_inspection(parts: &Parts) -> Outcome<String> {
     Ok(String::new())
 }
 
-/// A timed halt ends by itself, with no message from the node and across a node restart.
+/// A container that is frozen with a timeout (`Halt`) resumes by itself, with no message from the
+/// node and across a node restart.
 fn halt(parts: &Parts) -> Outcome<String> {
     let mut machine = boot(parts, "halt", &shell("while :; do echo on; sleep 0.1; done"))?;
     started(&mut machine)?;

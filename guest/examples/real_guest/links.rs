@@ -106,7 +106,8 @@ fn log_credit(parts: &Parts) -> Outcome<String> {
     machine.log_until("its credit", |log| {
         log.iter().map(|r| r.payload.len()).sum::<usize>() > 99_000
     })?;
-    // The guest agent responds even though the container's process is blocked on log credit.
+    // The guest agent responds even though the container's process is blocked by the log's flow
+    // control.
     for _ in 0..20 {
         machine.send(&HostToGuest::SampleStats)?;
         machine

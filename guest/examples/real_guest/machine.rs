@@ -52,7 +52,7 @@ impl Machine {
         Machine::boot_with(parts, name, 256, Devices::All, volumes)
     }
 
-    /// Boots with a delta disk that will be plugged later.
+    /// Boots a VM without its delta disk, which is hot-plugged later.
     pub fn boot_without_delta(parts: &Parts, name: &str) -> Outcome<Machine> {
         Machine::boot_with(parts, name, 256, Devices::AllButDelta, &[])
     }

@@ -1,4 +1,4 @@
-//! Cases for the guest's use of its VM, including VMs with missing devices.
+//! Test cases for the guest's use of its virtual hardware, including VMs with missing devices.
 #![expect(
     clippy::wildcard_enum_match_arm,
     reason = "each case matches only the message that it needs"
@@ -220,7 +220,7 @@ fn lease(parts: &Parts) -> Outcome<String> {
         let nics =
             GuestNics { nics: vec![nic], dns: vec![], dns_search: vec![], dns_options: vec![] };
         machine.send(&HostToGuest::SetNics(Box::new(nics)))?;
-        // Sleep past the end of the lease.
+        // Sleep past the end of the DHCP lease.
         set_up(&mut machine, &shell("sleep 8; ip -4 addr show eth0 | grep -c 'inet '"))?;
         exited(&mut machine)?;
         let stdout = text_of(&machine.log()?, Stream::Stdout);

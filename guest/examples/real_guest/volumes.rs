@@ -1,4 +1,4 @@
-//! Cases for volumes.
+//! Test cases for volumes in a real guest.
 #![expect(
     clippy::wildcard_enum_match_arm,
     reason = "each case matches only the message that it needs"
@@ -147,8 +147,8 @@ fn volume_read_only(parts: &Parts) -> Outcome<String> {
     let (out, err, _) = finish(boot(false)?, &read)?;
     check(&err, (out.as_str(), err.contains("Read-only file system")), ("x\n", true))?;
 
-    // Kill the VM of the next writer. A read-only mount cannot replay the journal that this leaves
-    // behind.
+    // Kill the VM of the next container that writes the volume. That leaves an unclean journal,
+    // which a read-only mount cannot replay.
     let mut machine = boot(true)?;
     ready(&mut machine)?;
     let script = "echo y > /data/y; sync; echo up; sleep 1000";

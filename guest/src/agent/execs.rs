@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 const EXECS_MAX: usize = 1000;
 /// Maximum output bytes per message. With its header, such a message fits in one channel frame.
 const CHUNK_MAX: usize = 32_000;
-/// Part of the channel's window that exec output leaves free for other messages.
+/// Bytes of the channel's flow-control window that exec output leaves free for other messages.
 const RESERVE: usize = 64 << 10;
 /// How long to wait for output after the exec's process has exited, if other processes keep its
 /// pipes open. Docker does the same.
@@ -34,7 +34,7 @@ const PIPE_REMAINDER_MAX: u64 = PIPE as u64 + (64 << 10);
 pub(super) struct ExecProcess {
     process: Process,
     stdin: Stdin,
-    /// Output credit used so far. `upto` is the total credit granted.
+    /// Flow-control credit used for output so far. `upto` is the total credit granted.
     sent: u64,
     upto: u64,
     /// The client has detached, so output is discarded.
@@ -215,7 +215,8 @@ impl Agent {
     }
 }
 
-/// The bytes of output that `credit` pays for.
+/// Returns the number of output bytes that fit in the flow-control `credit`, allowing for the
+/// overhead of each message.
 fn output_within(credit: u64) -> usize {
     let (full_chunks, rest) = (credit / output_cost(CHUNK_MAX), credit % output_cost(CHUNK_MAX));
     usize::try_from(full_chunks * CHUNK_MAX as u64 + rest.saturating_sub(output_cost(0)))
@@ -305,8 +306,8 @@ impl ExecProcess {
             return true;
         }
         let mut progressed = false;
-        // Fill the pipe, because the reader may be scheduled between two iterations of the event
-        // loop.
+        // Write until the stdin pipe is full, because the exec's process may be scheduled between
+        // two iterations of the event loop.
         while !self.stdin.front().is_empty() {
             match pipe.write_vectored(&self.stdin.pieces()) {
                 Ok(None) => break,

@@ -39,7 +39,7 @@ impl Flush {
             // Sync local disks first, because the NFS servers may not respond. The agent repeats
             // this sync and reports its errors.
             let _ = power::sync_disks();
-            // This also covers submounts, but reports no errors.
+            // `sync` also covers submounts, but reports no errors.
             rustix::fs::sync();
             let failed = flush.mounts.iter().filter_map(|it| rustix::fs::syncfs(&it.file).err());
             failed.map(rustix::io::Errno::raw_os_error).max().unwrap_or(0)
@@ -91,7 +91,8 @@ impl Flush {
             Some(format!("cannot flush writes to volume {}: {reason}", names.join(" or ")));
     }
 
-    /// Closing the last descriptor unmounts, so the child closes its copies after the agent has.
+    /// Unmounts the NFS mounts in a child process. Closing the last descriptor of a mount unmounts
+    /// it, so the child closes its copies after the agent has closed the originals.
     fn unmount(&mut self) -> Result<(), AgentError> {
         let (released, release) = rustix::pipe::pipe().during(|| "create a pipe")?;
         let keep_open = [self.descriptors(), vec![released.as_raw_fd()]].concat();

@@ -79,7 +79,8 @@ impl Agent {
         if spec.limits.memory.is_some() {
             match StallWatch::set(&self.poller) {
                 Ok(stalls) => self.stalls = Some(stalls),
-                // Not fatal: the kernel's OOM killer still enforces the limit.
+                // Failure to watch for memory stalls is not fatal: the kernel's OOM killer still
+                // enforces the memory limit.
                 Err(error) => log_to_console(&error.text()),
             }
         }

@@ -67,8 +67,9 @@ pub struct Agent {
     uevents: Uevents,
     endpoint: Endpoint,
     handshakes: u64,
-    /// Messages that did not fit in the channel's window. The queue stays short: most messages are
-    /// responses to the node, and of each other kind only the newest is kept.
+    /// Messages that did not fit in the channel's flow-control window. The queue stays short: most
+    /// messages are responses to the node, and for every other message type only the newest is
+    /// kept.
     unsent: VecDeque<GuestToHost>,
     wall: WallClock,
     phase: Phase,
@@ -93,9 +94,9 @@ pub struct Agent {
     /// The freezer state that the node requested, until the cgroup reaches that state.
     freezing: Option<bool>,
     paused: bool,
-    /// The end of a temporary halt. The halt expires even if no node is connected.
+    /// The time at which a temporary freeze of the container ends, even if no node is connected.
     halted_until: Option<u64>,
-    /// Volumes that are temporarily frozen.
+    /// Volumes whose file systems are temporarily frozen.
     frozen: Frozen,
     group: Option<OwnedFd>,
     /// Deadline after which the VM powers off even if the shutdown is incomplete.
@@ -279,8 +280,9 @@ impl Agent {
             .min()
     }
 
-    /// Returns when a closed guest powers off without a request. Returns `None` after a failed
-    /// flush: the log does not record the failure, so the guest must wait for a node to receive it.
+    /// Returns the time at which a guest whose container has ended powers off without a request.
+    /// Returns `None` after a failed flush: the log does not record the failure, so the guest must
+    /// wait until a node receives the error.
     fn linger_until(&self, closed_at: u64) -> Option<u64> {
         self.flush.error.is_none().then_some(closed_at + LINGER_SECONDS * SECOND)
     }

@@ -68,7 +68,8 @@ impl Agent {
             }
             HostToGuest::Signal { number } => {
                 self.signal(number);
-                // End any temporary halt, because a frozen process cannot handle the signal.
+                // End any temporary freeze of the container, because a frozen process cannot handle
+                // the signal.
                 self.halt(0);
             }
             HostToGuest::LogCredit { upto } => self.output.raise_credit(upto),
@@ -139,7 +140,7 @@ impl Agent {
         }
     }
 
-    /// Freezes the container for at most `seconds`. Zero ends the halt.
+    /// Freezes the container for at most `seconds`. Zero thaws it.
     fn halt(&mut self, seconds: u16) {
         let until = (seconds > 0).then(|| clock::uptime_ns() + u64::from(seconds) * SECOND);
         let halted = std::mem::replace(&mut self.halted_until, until).is_some();
@@ -148,7 +149,8 @@ impl Agent {
         }
     }
 
-    /// Ends a halt whose timeout has expired. Returns whether it did.
+    /// Thaws the container if its temporary freeze has timed out. Returns whether the container was
+    /// thawed.
     pub(super) fn end_halt(&mut self) -> bool {
         let expired = self.halted_until.is_some_and(|until| clock::uptime_ns() >= until);
         if expired {
@@ -203,7 +205,7 @@ impl Agent {
         progressed
     }
 
-    /// Moves queued messages into the channel while its window has room.
+    /// Moves queued messages into the channel while they fit in its flow-control window.
     pub(super) fn fill_channel(&mut self) {
         while let Some(message) = self.unsent.front() {
             match self.endpoint.send_owned(codec::encode(message)) {

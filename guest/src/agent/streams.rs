@@ -30,9 +30,9 @@ impl Agent {
                 Ok(Some(0)) => *source = None,
                 Ok(Some(count)) => {
                     self.output.accept(log_stream, clock::wall_ns(), &self.buffer[..count]);
-                    // A short read means that the pipe is empty, and new data will raise an event.
-                    // EOF is different: its event may be the one just consumed. Once the process
-                    // has exited, keep reading until EOF or EAGAIN.
+                    // A short read means that the pipe is empty, and new data will raise an epoll
+                    // event. EOF may raise no further event, so once the process has exited, keep
+                    // reading until EOF or EAGAIN.
                     open.readable = count == room || terminal || ending;
                     progressed = true;
                 }

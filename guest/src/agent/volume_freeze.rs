@@ -88,7 +88,8 @@ impl Agent {
         };
         if let Some(freeze) = self.frozen.0.get_mut(&volume) {
             freeze.until = until;
-            // Otherwise the node is notified when the child exits, or when the volume is thawed.
+            // Notify the node now only if the volume is already frozen and stays frozen. Otherwise
+            // the node is notified when the freezing child exits, or when the volume is thawed.
             if freeze.child.is_none() && until > 0 {
                 self.send_to_node(GuestToHost::VolumeFrozen { volume, frozen: true });
             }

@@ -25,14 +25,15 @@ pub fn of(spec: &GuestSpec) -> impl Iterator<Item = FileCopy> {
     })
 }
 
-/// Clones a detached mount of each copy. Call this while the delta disk is still mounted.
+/// Clones a detached mount of each copied file or directory. Call this while the delta disk is
+/// still mounted.
 pub fn take(spec: &GuestSpec) -> Result<Vec<DetachedCopy>, AgentError> {
     let mut copies = Vec::new();
     for copy in of(spec) {
         let mut source = format!("{COPIES}{}", copy.source);
         let is_missing = fs::symlink_metadata(&source).is_err();
-        // During an offline inspection the copy may not exist yet, because the inspection may be
-        // about to create it.
+        // When the VM runs only to access a stopped container's files, the copy may not exist yet,
+        // because that access may be about to create it.
         if is_missing && spec.visit {
             continue;
         } else if is_missing {

@@ -23,7 +23,7 @@ const LEASE_SECONDS: &str = "20";
 /// Grace period after a restart, during which only previous clients may open and lock files.
 const GRACE_SECONDS: &str = "30";
 const THREADS: &str = "8";
-/// The expiry time of cache entries, in Unix seconds.
+/// The expiry time of entries in the kernel's RPC caches, in Unix seconds: effectively never.
 const NEVER: u64 = 1 << 36;
 
 /// Export flags, from `linux/nfsd/export.h`.

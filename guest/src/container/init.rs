@@ -135,8 +135,8 @@ fn prepare(spec: &GuestSpec, fds: &ChildFds) -> Result<Program, StartFailure> {
     mounts::protect(spec)?;
     std::env::set_current_dir(directory).during(|| format!("chdir to cwd ({directory:?})"))?;
     let program = become_program(&spec.process, &account, &spec.hostname)?;
-    // Send the mounts last, so that after a failed start this process unmounts them. An unmount
-    // could block the agent.
+    // Send the NFS mounts to the agent last, so that after a failed start this process unmounts
+    // them. An unmount could block the agent.
     child_report::send_nfs_mounts(&fds.reports, &nfs_mounts)?;
     Ok(program)
 }

@@ -74,7 +74,8 @@ pub struct Process {
     pub stdin: Option<Source>,
     /// The main process's writable NFS mounts.
     pub nfs_mounts: Vec<NfsMount>,
-    /// Source paths of the pushed files that the main process mounts as copies.
+    /// Source paths of the files uploaded to the endpoint (pushed files) that the main process
+    /// mounts as read-only copies.
     copies: Vec<String>,
     terminal: bool,
     lines: LineBuffer,
@@ -139,7 +140,7 @@ impl Process {
         let main = pidfd_open(main, PidfdFlags::empty()).during(|| "find the container")?;
         let (agent_fds, child_fds) = connect(stdio)?;
         for pipe in agent_fds.stdio[..2].iter().flatten() {
-            // Best effort: a smaller pipe works too.
+            // Best effort: if enlarging the pipe fails, the smaller pipe works too.
             let _ = fcntl_setpipe_size(pipe, PIPE);
         }
         let pid = syscalls::fork_for_exec(&main).during(|| "fork into the container")?;

@@ -143,7 +143,8 @@ fn mount_tmpfs(tmpfs: &TmpfsMount) -> Result<(), AgentError> {
     let mode = tmpfs_mode(tmpfs, existing_mode);
     if existing_mode.is_none() {
         make_directory(path)?;
-        // Give the mount point the same mode, because the next start inherits the mode from it.
+        // Give the new mount point the tmpfs's mode, because at the next start the tmpfs inherits
+        // its mode from the mount point.
         chmod(path, Mode::from_raw_mode(mode)).during(|| format!("set the mode of {path}"))?;
     }
     let (uid, gid) = tmpfs.owner;

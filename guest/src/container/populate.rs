@@ -165,7 +165,7 @@ mod tests {
             |image, volume| copy(image, &volume.join(COPYING), &mut BTreeMap::new()).unwrap(),
             // The copy is committed by the rename.
             |image, volume| copy(image, &volume.join(COPIED), &mut BTreeMap::new()).unwrap(),
-            // Some entries have been moved up.
+            // Some entries have been moved from the staging directory to the volume's root.
             |image, volume| {
                 copy(image, &volume.join(COPIED), &mut BTreeMap::new()).unwrap();
                 fs::rename(volume.join(COPIED).join("file"), volume.join("file")).unwrap();

@@ -1,7 +1,8 @@
 //! Validates membership changes.
 //!
-//! Guarantees: a change that is complete or in progress is granted again, so a caller that lost the
-//! response can retry. No change is granted that would leave the group without a running quorum.
+//! Guarantees: a request for a change that is complete or in progress succeeds again, so a caller
+//! that lost the response can retry. A change is refused if it would leave the group without a
+//! running quorum.
 
 use std::net::SocketAddr;
 
@@ -83,8 +84,8 @@ pub enum MembershipRefusal {
 }
 
 impl MembershipChange {
-    /// Returns whether this change removes `replica`. If so, that replica's removal proves the
-    /// change complete.
+    /// Returns whether this change removes `replica`. If so, the change is complete once that
+    /// replica is removed.
     pub(crate) fn removes(self, replica: ReplicaId) -> bool {
         match self {
             MembershipChange::Remove { id } | MembershipChange::Replace { old: id, .. } => {
@@ -107,8 +108,8 @@ impl MembershipChange {
 }
 
 impl Members {
-    /// Decides on a change at the leader `own`. `is_available` returns whether the group can rely
-    /// on a replica after the change.
+    /// Decides whether the leader `own` accepts a membership change. `is_available` returns whether
+    /// the group can rely on a replica after the change.
     pub(crate) fn decide_change(
         &self,
         change: MembershipChange,

@@ -39,7 +39,7 @@ const FORMAT: Format = Format(0x5204);
 const VERSION: u16 = 1;
 const LIMIT: usize = 1 << 20;
 
-/// The membership of a Raft group. The encoding is frozen at version 1.
+/// The membership of a Raft group. Version 1 of the encoding must never change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
     /// Index of the entry that established this membership, or 0 for the initial membership.

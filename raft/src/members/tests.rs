@@ -44,7 +44,8 @@ fn version_one_encoding_is_stable() {
     let addresses = [2, 1, 0, 127, 0, 0, 1, 251, 89, 27, 4, 0, 127, 0, 0, 1, 251, 92, 27];
     assert_eq!(bytes[8..11], [251, 44, 1]);
     assert_eq!(bytes[11..30], addresses);
-    // Voters, outgoing, learners, joining, removed.
+    // The remaining bytes encode the fields `voters`, `outgoing`, `learners`, `joining` and
+    // `removed`.
     assert_eq!(bytes[30..], [1, 1, 0, 1, 4, 1, 4, 0, 0]);
     assert_eq!(Members::decode(&bytes).unwrap(), members);
 }

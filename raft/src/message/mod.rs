@@ -70,8 +70,8 @@ pub(crate) enum PeerMessage {
         index: u64,
         hash: u64,
     },
-    /// Asks the leader for the group's status, or for a membership change. Without a change, a
-    /// non-leader also responds with `Members`.
+    /// Asks the leader for the group's status, or for a membership change. If `change` is `None`, a
+    /// replica that is not the leader also responds with `Members`.
     Group {
         request: u64,
         change: Option<MembershipChange>,
@@ -80,7 +80,8 @@ pub(crate) enum PeerMessage {
         request: u64,
         granted: Granted,
     },
-    /// The receiver was removed from the group by the entry at `at`, or an earlier one.
+    /// Notifies the receiver that it was removed from the group by the log entry at index `at`, or
+    /// an earlier entry.
     Removed {
         at: u64,
     },
@@ -102,7 +103,8 @@ pub(crate) enum PeerMessage {
 /// The response to a membership request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Granted {
-    /// The current group. A requested change has started or was already complete.
+    /// The group's current status. If a change was requested, it has started or was already
+    /// complete.
     Group(Box<Group>),
     Refused(MembershipRefusal),
     /// The responder is not the leader, or is transferring leadership.
@@ -167,7 +169,7 @@ mod tests {
             if let Ok(messages) = berth_wire::codec::decode::<Vec<PeerMessage>>(&bytes, 1 << 20) {
                 for message in messages {
                     if let PeerMessage::Raft(message) = message {
-                        // Only check that this does not panic.
+                        // Only check that the conversion does not panic.
                         let _ = message.into_raft(1, 2);
                     }
                 }

@@ -106,8 +106,8 @@ async fn open(
     let status = context.members.borrow().caller_status(from);
     match status {
         CallerStatus::Member if from != context.id => {}
-        // Any peer with a certificate from the cell's CA may add this replica. Respond at the
-        // peer's listen address.
+        // Any peer with a certificate from the cell's CA may add this replica to a group. Responses
+        // go to the peer's listen address.
         CallerStatus::Inviter => {
             let address = address.ok_or(PeerError::NonMember(from))?;
             context
@@ -125,7 +125,7 @@ async fn open(
     Ok((link, from, purpose))
 }
 
-/// Forwards a peer's messages to the loop until the link closes.
+/// Forwards a peer's messages to the Raft loop until the link closes.
 async fn receive_messages(
     context: &NetContext,
     link: Link,

@@ -38,7 +38,7 @@ pub(super) async fn run(context: NetContext, mut queue: PeerQueue) {
                 while queue.queue.try_recv().is_ok() {}
                 queue.connected.store(true, Ordering::Release);
                 context.metrics.peers_connected.inc();
-                // If the loop has exited, this task ends soon too.
+                // Ignore a send error: if the Raft loop has exited, this task ends soon too.
                 let _ = context.inbox.push(CoreInput::LinkUp);
                 let error = send_messages(&context, &mut queue, halves, protocol).await;
                 queue.connected.store(false, Ordering::Release);
@@ -90,7 +90,7 @@ fn handle_incoming(
 ) -> Result<(), PeerError> {
     let message = incoming.ok_or(PeerError::Closed)?;
     if matches!(message, PeerMessage::Removed { .. }) {
-        // The loop may have exited.
+        // Ignore a send error: the Raft loop may have exited.
         let _ = context.inbox.push(CoreInput::Peer { from, message });
         return Err(PeerError::WeAreRemoved);
     }
@@ -131,8 +131,8 @@ async fn send_messages(
         messages.retain(|message| message.protocol() <= protocol);
         match timeout(IDLE_TIMEOUT, sender.send(&messages)).await {
             Ok(Ok(())) => {}
-            // The messages are at fault, not the link. Raft entries cannot cause this, because
-            // their size limit is far below the frame limit.
+            // The batch of messages is too large; the link itself works. Raft entries cannot cause
+            // this error, because their size limit is far below the frame limit.
             Ok(Err(LinkError::TooLong { length, limit })) => {
                 tracing::error!(length, limit, "messages to a replica exceed the frame size limit");
                 return LinkError::TooLong { length, limit }.into();

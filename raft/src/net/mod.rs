@@ -2,15 +2,15 @@
 //! listeners cannot delay heartbeats.
 //!
 //! ```text
-//!   outbox queue ─► dial: one link to each peer, messages one way, pulses back
-//!   listener     ─► accept: a peer's messages, or a snapshot of it ─► inbox
+//!   outbox queue ─► dial: one link to each peer, messages one way, keepalives back
+//!   listener     ─► accept: a peer's messages or snapshot ─► inbox
 //! ```
 //!
-//! Guarantees: a peer is identified by its certificate, which must have the role scheduler, this
-//! cell, and the replica id as its id. An idle link is dropped and reconnected.
+//! Guarantees: a peer is identified by its certificate, which must name the scheduler role, this
+//! cell and the peer's replica ID. An idle link is dropped and reconnected.
 //!
-//! Does not: guarantee delivery. Raft recovers from lost messages, and a lost request ends as
-//! `Unknown`.
+//! Does not: guarantee delivery. Raft recovers from lost messages, and a lost request has the
+//! outcome `Unknown`.
 
 mod accept;
 mod dial;
@@ -129,7 +129,7 @@ impl Net {
                         tokio::spawn(dial::run(context.clone(), queue));
                     }
                 });
-                // An error means that the loop has exited, which also stops this thread.
+                // An error means that the Raft loop has exited, which also stops this thread.
                 let _ = stopped.await;
             });
             // Cancel all tasks and close all sockets, without waiting for blocking file IO.

@@ -26,12 +26,13 @@ use crate::snapshots;
 const CHUNK_BYTES: usize = 256 << 10;
 /// Length in bytes of the checksum before each chunk.
 const CHECKSUM_BYTES: usize = 4;
-/// Timeout for transferring the offer or one chunk.
+/// Timeout for transferring the `SnapshotOffer` or one chunk of the snapshot.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the receiver to verify and restore the snapshot.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A snapshot to send to a peer. On drop, it reports to the loop whether it was delivered.
+/// A snapshot to send to a peer. Dropping this value reports to the Raft loop whether the snapshot
+/// was delivered.
 pub(crate) struct SendSnapshot {
     pub(crate) to: ReplicaId,
     pub(crate) message: RaftMessage,
@@ -45,7 +46,7 @@ impl SendSnapshot {
         Self { to, message, path, inbox, delivered: false }
     }
 
-    /// Reports successful delivery to the loop.
+    /// Reports successful delivery of the snapshot to the Raft loop.
     pub(crate) fn delivered(mut self) {
         self.delivered = true;
     }
@@ -53,7 +54,7 @@ impl SendSnapshot {
 
 impl Drop for SendSnapshot {
     fn drop(&mut self) {
-        // The loop may have exited.
+        // Ignore a send error: the Raft loop may have exited.
         let _ = self.inbox.push(CoreInput::SnapshotSent { to: self.to, delivered: self.delivered });
     }
 }
@@ -177,9 +178,9 @@ async fn receive_into(link: &mut Link, path: &Path, length: u64) -> Result<(), P
     // Sync even if the transfer was interrupted, because the next transfer resumes after this data.
     let received = file.sync_all().await.map_err(PeerError::File).and(received);
     if matches!(received, Err(PeerError::File(_))) {
-        // On a full disk the file takes space that the log needs, and after a failed sync its
-        // readable data may not be on disk. If the removal fails, the next startup removes the
-        // file.
+        // Delete the partial snapshot. On a full disk it takes space that the log needs, and after
+        // a failed sync its readable data may not be on disk. If the removal fails, the next
+        // startup removes the file.
         let _ = tokio::fs::remove_file(path).await;
     }
     received

@@ -106,7 +106,7 @@ impl PendingChange {
 pub struct Stepped<M> {
     core: Core<M>,
     inbox: Receiver<CoreInput>,
-    /// Peer queues that the loop has created and that are not yet in `links`.
+    /// Peer queues that the Raft loop has created and that are not yet in `links`.
     new_links: UnboundedReceiver<PeerQueue>,
     links: Vec<PeerQueue>,
     members: watch::Receiver<Members>,
@@ -123,7 +123,7 @@ pub struct Stepped<M> {
     /// Snapshot transfers in flight to peers, each with the deadline for its acknowledgement.
     sending: BTreeMap<u64, (SendSnapshot, Instant)>,
     last_snapshot_number: u64,
-    /// Snapshots from peers that the loop has not yet accepted or rejected.
+    /// Snapshots from peers that the Raft loop has not yet accepted or rejected.
     pending_snapshots: Vec<(ReplicaId, u64, PendingAnswer<bool>)>,
 }
 
@@ -186,12 +186,12 @@ impl<M: StateMachine> Stepped<M> {
         }
     }
 
-    /// Returns the time at which the replica needs a turn even without input.
+    /// Returns the time at which [`Self::turn`] must be called next, even without input.
     pub fn next_turn(&self) -> Instant {
         self.core.next_tick()
     }
 
-    /// Runs one turn of the loop with the queued inputs.
+    /// Runs one iteration of the Raft loop with the queued inputs.
     pub fn turn(&mut self, now: Moment) -> Result<(), SteppedExit> {
         self.sending.retain(|_, (_, until)| *until > now.at);
         match self.core.turn(now, self.inbox.try_iter()) {
@@ -206,7 +206,8 @@ impl<M: StateMachine> Stepped<M> {
         self.write_worker().has_pending_job()
     }
 
-    /// Performs and syncs the next queued write. The loop sees its completion in the next turn.
+    /// Performs and syncs the next queued log write. The Raft loop sees the completion in its next
+    /// iteration.
     pub fn write(&mut self) -> Result<(), SteppedExit> {
         let written = self.write_worker().step();
         written.map(drop).map_err(|error| SteppedExit::LogFailed(Some(error)))
@@ -370,7 +371,7 @@ impl<M: StateMachine> Stepped<M> {
         self.status.borrow().clone()
     }
 
-    /// Collects the peer queues that the loop has created. A new queue replaces the peer's old
+    /// Collects the peer queues that the Raft loop has created. A new queue replaces the peer's old
     /// queue.
     fn collect_new_links(&mut self) {
         while let Ok(new_link) = self.new_links.try_recv() {
@@ -397,7 +398,7 @@ impl<M: StateMachine> Stepped<M> {
         });
     }
 
-    /// Stores a peer's snapshot and passes it to the loop.
+    /// Stores a peer's snapshot and passes it to the Raft loop.
     fn receive_snapshot(
         &mut self,
         from: ReplicaId,

@@ -1,4 +1,4 @@
-//! Packets between stepped replicas.
+//! Packets between replicas that a simulator drives step by step.
 
 use bytes::Bytes;
 

@@ -67,7 +67,8 @@ async fn bootstrap_from_state_requires_empty_directory() {
     );
 }
 
-/// The founder may have acknowledged entries that only the stopped replica still has.
+/// The replica that lost its disk may have acknowledged entries that only the crashed leader still
+/// has.
 #[tokio::test]
 async fn founder_with_lost_disk_does_not_vote_until_caught_up() {
     let mut group = Group::started(3, |_| {}).await;

@@ -8,8 +8,8 @@ use super::group::{Group, WAIT_TIMEOUT};
 /// Number of commands that are continuously in flight.
 const CONCURRENT_COMMANDS: usize = 32;
 
-/// The leader takes several new snapshots during the transfer. It would compact the entries after
-/// the transferred snapshot if it did not retain them for the follower.
+/// The leader takes several new snapshots while it sends one to the follower. The leader must
+/// retain the entries that follow the sent snapshot, although it would normally compact them.
 #[tokio::test]
 async fn lagging_follower_catches_up_under_steady_load() {
     let mut group = Group::started(3, |options| {

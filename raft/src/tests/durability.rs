@@ -94,7 +94,8 @@ async fn lagging_follower_receives_snapshot_and_restarts_from_snapshot() {
     assert!(snapshot_count() <= 2, "older snapshots are removed");
 }
 
-/// Under load, the 2,000 trailing entries could take hundreds of megabytes.
+/// Under load, the 2,000 entries that the log retains before a snapshot could take hundreds of
+/// megabytes.
 #[tokio::test]
 async fn trailing_entries_for_absent_followers_are_limited_to_memory_cache() {
     let mut group = Group::started(1, |options| {
@@ -145,8 +146,8 @@ async fn follower_with_diverged_state_stops() {
     group.propose(leader, "the others go on").await;
 }
 
-/// Otherwise both followers would stop, and the cell with them. This must also hold if one follower
-/// is far behind.
+/// If the leader's state hash always won, both followers would stop, and the cell with them. The
+/// leader must also stop if one follower is far behind.
 #[tokio::test]
 async fn leader_that_diverged_from_majority_stops() {
     let mut group = Group::started(3, |options| options.hash_every = 64).await;
@@ -166,7 +167,7 @@ async fn leader_that_diverged_from_majority_stops() {
     group.propose(next, "the others go on").await;
 }
 
-/// Without this check, raft-rs would panic on the leader's heartbeat.
+/// If the replica did not detect its lost log, raft-rs would panic on the leader's heartbeat.
 #[tokio::test]
 async fn replica_with_deleted_directory_stops_with_lost_log() {
     let mut group = Group::started(3, |_| {}).await;

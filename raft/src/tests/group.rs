@@ -32,7 +32,7 @@ pub(super) struct JournalProbe {
     pub(super) restored: AtomicBool,
     /// Makes the state machine report a wrong hash.
     pub(super) corrupt: AtomicBool,
-    /// While this gate is shut, the replica's loop blocks when it applies a command.
+    /// While this gate is shut, the replica's Raft loop blocks when it applies a command.
     pub(super) gate: Gate,
 }
 
@@ -214,7 +214,7 @@ impl Group {
         &self.replicas[&id]
     }
 
-    /// Waits until a running replica is the leader and is `settled`.
+    /// Waits until a running replica is the leader and has applied all entries of earlier leaders.
     pub(super) async fn leader(&self) -> ReplicaId {
         let wait = self.replicas.iter().map(|(id, handle)| {
             let mut status = handle.status();

@@ -152,7 +152,8 @@ async fn sole_replica_can_be_replaced() {
     assert_eq!(group.read(2).await, ["before", "after"]);
 }
 
-/// The caller crashes with the leader, so the request is not repeated.
+/// The caller that requested the replacement crashes with the leader, so the request is not
+/// repeated.
 #[tokio::test]
 async fn replacement_survives_leader_crash_at_every_step() {
     let crash_points: [fn(&Members) -> bool; 3] = [
@@ -203,8 +204,8 @@ async fn restarted_replica_accepts_leader_that_joined_meanwhile() {
     assert_eq!(group.read(offline).await, ["under the new one"]);
 }
 
-/// Regression test: no replica had persisted the commit of the change, so all requested the vote of
-/// the removed replica.
+/// Regression test: no replica had persisted that the removal was committed, so after the restart
+/// all requested the vote of the removed replica.
 #[tokio::test]
 async fn removal_survives_crash_of_all_replicas() {
     let mut group = Group::started(2, |_| {}).await;

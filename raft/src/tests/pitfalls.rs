@@ -102,8 +102,8 @@ fn readded_learner_gets_no_snapshot_from_earlier_membership() {
     assert_eq!([3, 4].map(|to| storage.snapshot(0, to).is_ok()), [true, false]);
 }
 
-/// Otherwise a joining replica would replay the log from its first entry, which does not contain
-/// the initial membership.
+/// Without a snapshot, a joining replica would replay the log from the first entry, which does not
+/// contain the initial membership.
 #[test]
 fn joining_replica_needs_snapshot_even_if_log_is_uncompacted() {
     let storage = storage(&durable(3, None));
@@ -123,7 +123,7 @@ fn leader_without_followers_limits_uncommitted_bytes() {
     assert!(accepted >= 63, "refused after only {accepted} MiB");
 }
 
-/// A lease-based read would be stale here, because a paused loop counts no ticks.
+/// A lease-based read would be stale here, because a paused Raft loop counts no ticks.
 #[tokio::test]
 async fn paused_leader_serves_no_stale_reads() {
     let group = Group::started(3, |_| {}).await;

@@ -19,10 +19,10 @@ use crate::{
 };
 
 const TURN: Duration = Duration::from_millis(10);
-/// Upper bound on the turns that any wait may take: two simulated minutes.
+/// Maximum number of Raft loop iterations that any wait may take: two simulated minutes.
 const TURNS_MAX: usize = 12_000;
-/// Turns between two writes of a slow disk. This is longer than a leader waits for a follower's
-/// response.
+/// Raft loop iterations between two writes of a slow disk. This is longer than a leader waits for a
+/// follower's response.
 const SLOW_WRITE_TURNS: u64 = 100;
 
 struct SteppedGroup {
@@ -34,7 +34,8 @@ struct SteppedGroup {
     now: Moment,
     /// The replica whose disk completes no writes.
     stuck: Option<ReplicaId>,
-    /// The replica whose disk writes only once every `SLOW_WRITE_TURNS` turns.
+    /// The replica whose disk writes only once every `SLOW_WRITE_TURNS` iterations of the Raft
+    /// loop.
     slow: Option<ReplicaId>,
     turns: u64,
     /// The replica that is partitioned from all others.
@@ -101,8 +102,8 @@ impl SteppedGroup {
         panic!("the condition was never met");
     }
 
-    /// Runs one turn on each replica, then performs its writes and delivers its packets, subject to
-    /// the injected faults.
+    /// Runs one Raft loop iteration on each replica, then performs that replica's writes and
+    /// delivers its packets, subject to the injected faults.
     fn turn(&mut self) {
         self.turns += 1;
         self.now.at += TURN;
@@ -293,8 +294,8 @@ fn sole_voter_sends_no_messages_before_term_is_persisted() {
     group.run_until(|group| group.replicas[&1].members().voters.contains(&2));
 }
 
-/// Otherwise a follower that lags even further would elect this replica, and the entries that only
-/// the leader has would be lost.
+/// If the replica with the lost disk could lead, a follower that lags even further would elect it,
+/// and the entries that only the old leader has would be lost.
 #[test]
 fn replica_with_lost_disk_cannot_lead_until_caught_up() {
     let (mut group, leader) = SteppedGroup::new(5);
@@ -351,7 +352,8 @@ fn replica_that_missed_promotion_finds_newly_joined_leader() {
     assert!(group.leads(5));
 }
 
-/// The stale voter's pre-votes go only to replicas that have been replaced.
+/// The voter has an outdated membership, so it sends pre-votes only to replicas that have been
+/// replaced.
 #[test]
 fn stale_voter_finds_leader_through_former_learner() {
     let (mut group, leader) = SteppedGroup::new(10_000);

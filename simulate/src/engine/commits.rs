@@ -31,7 +31,7 @@ impl Commits {
         Ok(commits)
     }
 
-    /// Like [`Commits::new`], but at the newest feature level.
+    /// Like [`Commits::new`], but creates the cell at the newest feature level.
     pub fn founded(cell: Cell) -> Result<Commits, EngineError> {
         let mut commits = Commits { fleet: Fleet::default(), index: 0 };
         for body in cell.commands_at(FeatureLevel::NEWEST) {

@@ -62,18 +62,18 @@ pub struct CpuSpent {
     pub apply: Duration,
     /// Time spent publishing the fleet and updating the placement index.
     pub sync: Duration,
-    /// Time spent explaining refusals.
+    /// Time spent explaining why placements were refused.
     pub explain: Duration,
     /// Number of placements found and reserved.
     pub decisions: u64,
-    /// Number of items for which no placement was found.
+    /// Number of requested items for which no placement was found.
     pub refused: u64,
     /// Number of decisions that the fleet rejected on apply.
     pub conflicts: u64,
 }
 
 impl CpuSpent {
-    /// Returns the total CPU time, excluding the explanations of refusals.
+    /// Returns the total CPU time, excluding the time spent explaining refused placements.
     pub fn cpu(&self) -> Duration {
         self.decide + self.apply + self.sync
     }

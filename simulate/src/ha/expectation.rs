@@ -17,7 +17,8 @@ pub struct Expectation {
     running: BTreeMap<String, String>,
 }
 
-/// `WHAT HOST... [at FROM..TO]`, where a host may be a choice such as `h1|h2`.
+/// An expected event, written as `WHAT HOST... [at FROM..TO]`. A host may be a choice such as
+/// `h1|h2`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "String")]
 struct Pattern {
@@ -83,7 +84,7 @@ impl TryFrom<String> for Pattern {
     }
 }
 
-/// The kind of the event and its hosts, without its subject.
+/// Returns the event's kind and hosts, without the service or host that the event is about.
 fn words(event: &Event) -> impl Iterator<Item = &str> {
     std::iter::once(&event.what).chain(event.names.iter().skip(1)).map(String::as_str)
 }

@@ -38,7 +38,7 @@ pub struct Host {
     pub network: bool,
     pub reaches_datastore: bool,
     pub in_session: bool,
-    /// Facts not yet reported to the leader.
+    /// Node events (facts) not yet reported to the leader.
     pub outbox: Vec<Fact>,
     pub runs: BTreeMap<RunId, Run>,
     pub watch: LeaseWatch,
@@ -67,7 +67,7 @@ enum Stage {
     Over,
 }
 
-/// An action that an outside observer would see.
+/// A state change of a VM that an outside observer would see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ObservedAction {
     Started,
@@ -75,7 +75,7 @@ pub enum ObservedAction {
     Stopped,
 }
 
-/// The ways in which a service misbehaves.
+/// The start, migration and stop failures injected into one service.
 #[derive(Clone, Debug, Default)]
 pub struct Misbehaviour {
     /// Indexed by [`Attempt`]: the number of consecutive attempts that should fail, and the number
@@ -91,7 +91,7 @@ pub enum Attempt {
     Migration,
 }
 
-/// The misbehaviour of all services.
+/// The injected failures of all services.
 pub type Misbehaviours = BTreeMap<berth_model::ContainerId, Misbehaviour>;
 
 impl Misbehaviour {
@@ -138,8 +138,8 @@ impl Host {
         self.keeper.is_some() && self.network
     }
 
-    /// Powers the host on or off. The network link follows the power state, to match the peer's own
-    /// tests.
+    /// Powers the host on or off. The network link follows the power state, as in the reference HA
+    /// manager's own tests.
     pub fn set_power(&mut self, on: bool, now: Millis) {
         self.network = on;
         if !on {
@@ -193,7 +193,7 @@ impl Host {
         }
     }
 
-    /// Advances the VMs that are not frozen, and returns their visible state changes.
+    /// Advances the VMs that the keeper has not paused, and returns their visible state changes.
     pub fn run(
         &mut self,
         misbehaviours: &mut Misbehaviours,

@@ -1,16 +1,16 @@
 //! `berth simulate ha`: high availability scenarios, checked against an expected outcome or the
-//! behaviour of a peer.
+//! recorded behaviour of a reference HA manager (the "peer").
 //!
 //! ```text
 //!  scenario ─► operator ─► world: leader (fleet, planner, detector, mover)
 //!                 │           │    and hosts (keeper, witness)
-//!                 │           └─► events ─► verdict ◄─ expectation, or what the peer did
+//!                 │           └─► events ─► verdict ◄─ expectation, or the peer's events
 //!              translate
 //! ```
 //!
 //! Guarantees: all decisions are made by the production code with its default timers. Every service
-//! is exactly-one. Nothing depends on a scenario's name. Time, VMs (a start takes one second, a
-//! migration five), the network and one shared datastore are simulated.
+//! has the HA guarantee `exactly-one`. Nothing depends on a scenario's name. Time, VMs (a start
+//! takes one second, a migration five), the network and one shared datastore are simulated.
 //!
 //! Does not: replicate or fail schedulers; `simulation` does.
 
@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 #[doc(hidden)]
 pub use crate::compat::in_ha::*;
 
-/// Time for which a scenario keeps running after its last round.
+/// Time for which a scenario keeps running after its last round of commands.
 const SETTLE_SECONDS: u64 = 600;
 
 /// The result of one scenario.
@@ -57,13 +57,13 @@ pub struct ScenarioReport {
     /// losses, the longest time.
     pub recovery_seconds: BTreeMap<String, u64>,
     pub events: Vec<Event>,
-    /// Whether the scenario was compared with a peer (another HA implementation). If not, the
+    /// Whether the scenario was compared with a reference HA manager (the "peer"). If not, the
     /// peer's figures are empty.
     #[serde(skip)]
     pub has_peer: bool,
     #[serde(skip)]
     pub peer_moves: usize,
-    /// The peer's recovery time for each service after the same fault.
+    /// The reference HA manager's recovery time for each service after the same fault.
     #[serde(skip)]
     pub peer_recovery_seconds: BTreeMap<String, u64>,
 }

@@ -1,10 +1,10 @@
 //! The simulated operator, which executes a scenario's commands by switching hosts on and off and
 //! sending commands to the cell.
 //!
-//! Guarantees: a command that the cell refuses is skipped, as the peer would skip it. A stopped
-//! container VM has no host, so the operator starts it on the host that the scenario names. The
-//! planner chooses the host instead if rules forbid the named host or the policy rebalances on
-//! every start.
+//! Guarantees: a command that the cell refuses is skipped, as the reference HA manager would skip
+//! it. A stopped container VM has no host, so the operator starts it on the host that the scenario
+//! names. The planner chooses the host instead if rules forbid the named host or the policy
+//! rebalances on every start.
 
 use super::host::{DATASTORE, Host};
 use super::leader::Leader;
@@ -48,7 +48,8 @@ struct ManagedService {
     used: Size,
     /// Whether the service should be started as soon as the cell can start it.
     start_pending: bool,
-    /// Whether the service was already running on its node when it was added to the peer.
+    /// Whether the service was already running on its node when it was added to the reference HA
+    /// manager.
     already_running: bool,
     /// Whether a command has requested a move that has not yet appeared in the events.
     move_requested: bool,

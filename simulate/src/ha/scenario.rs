@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 const FIRST_ROUND: u64 = 20;
 const ROUND: u64 = 100;
-/// Duration of one iteration of the peer's control loop, in seconds.
+/// Duration of one iteration of the reference HA manager's control loop, in seconds.
 pub const PASS: u64 = 20;
 const MIB: f64 = 1_048_576.0;
 
@@ -24,13 +24,14 @@ pub struct Scenario {
     pub static_usage: BTreeMap<String, Size>,
     #[serde(default)]
     pub measured_usage: BTreeMap<String, Size>,
-    /// The peer's settings, by section and name.
+    /// The reference HA manager's settings, by section and name.
     #[serde(default)]
     pub policy: BTreeMap<String, BTreeMap<String, Value>>,
     #[serde(default)]
     pub rules: Vec<Rule>,
     pub rounds: Vec<Vec<Order>>,
-    /// Empty if the scenario has `expect` instead.
+    /// The recorded behaviour of the reference HA manager. Empty if the scenario has `expect`
+    /// instead.
     #[serde(default)]
     pub peer: Peer,
     #[serde(default)]
@@ -120,7 +121,7 @@ pub enum Affinity {
     Negative,
 }
 
-/// The recorded behaviour of the peer (another HA implementation) in this scenario.
+/// The recorded behaviour of the reference HA manager (the "peer") in this scenario.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Peer {
     pub events: Vec<Event>,
@@ -138,7 +139,7 @@ pub struct Event {
     pub names: Vec<String>,
 }
 
-/// One command of a round.
+/// One scenario command. A round is a list of commands that run at the same time.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum Order {
@@ -146,7 +147,8 @@ pub enum Order {
     Host(String, HostOrder),
     Service(String, ServiceOrder),
     Arm(bool),
-    /// The peer's master daemon stops or starts on a host, which is simulated as a leader election.
+    /// The reference HA manager's master daemon stops or starts on a host. This is simulated as a
+    /// leader election.
     Election,
     /// A command with no equivalent in berth. The string gives the reason.
     Foreign(String),
@@ -176,8 +178,8 @@ pub enum ServiceOrder {
 pub type Layout = BTreeMap<String, String>;
 
 impl Scenario {
-    /// Returns each round with its start time in seconds on the peer's clock. A delay counts from
-    /// the start of the loop iteration that requests it.
+    /// Returns each round of commands with its start time in seconds, on the reference HA manager's
+    /// clock. A delay counts from the start of the control loop iteration that requests it.
     pub fn timetable(&self) -> Vec<(u64, &[Order])> {
         let mut second = FIRST_ROUND;
         let mut rounds = Vec::new();
@@ -325,7 +327,7 @@ fn service_order(words: &[&str]) -> Option<ServiceOrder> {
             let service = Service { node: node.to_owned(), state, ..Service::default() };
             ServiceOrder::Add { service, runs: rest.get(1) == Some(&"1") }
         }
-        // The peer deletes only the HA record and leaves the service as it is.
+        // The reference HA manager deletes only the HA record and leaves the service unchanged.
         ["delete"] => ServiceOrder::Become(State::Ignored),
         ["stop", seconds] => ServiceOrder::Stop { grace_seconds: seconds.parse().ok()? },
         ["migrate" | "manual-migrate", to] => ServiceOrder::Move { to: to.to_owned(), cold: false },

@@ -68,8 +68,8 @@ fn report_shows_peer_figures_only_for_peer_scenarios() {
     assert!(own.contains("runs again after") && !own.contains("peer"), "{own}");
 }
 
-/// Builds a scenario with three hosts and `vm-1` on the first. The peer restarts `vm-1` on the
-/// second host at second 241.
+/// Builds a scenario with three hosts and `vm-1` on the first. The reference HA manager restarts
+/// `vm-1` on the second host at second 241.
 fn scenario(rounds: &[&str], rules: &Value) -> Scenario {
     let on = json!({"power": "on", "network": "on"});
     let rounds: Vec<Vec<&str>> =

@@ -19,14 +19,14 @@ use berth_model::{
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The label that rules select by.
+/// The label by which placement rules select a service.
 const SERVICE: &str = "service";
 const DEFAULT_HOST: Resources = Resources { cpu: MilliCpus(24_000), memory: Bytes::gib(128) };
 const DEFAULT_SERVICE: Resources = Resources { cpu: MilliCpus(1000), memory: Bytes::gib(1) };
 const PREFERRED: Strength = Strength::Preferred { weight: 100 };
 
 /// Returns a policy with enough overcommit for any one host to hold all services, up to the maximum
-/// ratios, because the peer never refuses a service for its size.
+/// ratios, because the reference HA manager never refuses a service for its size.
 pub fn cluster_policy(scenario: &Scenario) -> ClusterPolicy {
     let sizes = scenario.static_usage.values().map(|size| resources(*size, DEFAULT_SERVICE));
     let all = sizes.fold(Resources::default(), |sum, size| sum + size);
@@ -46,7 +46,7 @@ pub fn cluster_policy(scenario: &Scenario) -> ClusterPolicy {
 }
 
 /// Returns the availability policy, with default timers and limits. `move_back` is set because the
-/// peer always moves services back after maintenance.
+/// reference HA manager always moves services back after maintenance.
 pub fn availability(scenario: &Scenario) -> AvailabilityPolicy {
     let mut policy = AvailabilityPolicy { move_back: true, ..AvailabilityPolicy::DEFAULT };
     let shutdown = scenario.setting("ha", "shutdown_policy").cloned();
@@ -61,7 +61,8 @@ pub fn availability(scenario: &Scenario) -> AvailabilityPolicy {
     if scenario.setting("crs", "ha").is_some_and(|mode| mode == "dynamic") {
         balancing.goal = BalancingGoal::Use;
     }
-    // The peer's threshold is a percentage. Its default of 30 maps to berth's default level.
+    // The reference HA manager's rebalancing threshold is a percentage. Its default of 30 maps to
+    // berth's default level.
     if let Some(percent) =
         scenario.setting("crs", "ha-auto-rebalance-threshold").and_then(Value::as_f64)
     {
@@ -96,7 +97,8 @@ pub fn facts(name: &str, size: Size) -> HostFacts {
     facts
 }
 
-/// Returns the container spec of a service. The peer's defaults are one restart and one relocation.
+/// Returns the container spec of a service. The reference HA manager's defaults are one restart and
+/// one relocation.
 pub fn spec(name: &str, service: &Service, size: Size) -> ContainerSpec {
     let Resources { cpu, memory } = resources(size, DEFAULT_SERVICE);
     let demand = Demand {
@@ -140,8 +142,8 @@ pub fn resources(size: Size, default: Resources) -> Resources {
     }
 }
 
-/// Translates a peer rule. Each node priority becomes a preferred rule "on a host of at least this
-/// priority", so a host with a lower priority violates more rules.
+/// Translates a placement rule of the reference HA manager. Each node priority becomes a preferred
+/// rule "on a host of at least this priority", so a host with a lower priority violates more rules.
 pub fn rules(rule: &Rule) -> Vec<RuleSpec> {
     let selector = Selector {
         terms: vec![Term::In(SERVICE.to_owned(), rule.services.iter().cloned().collect())],

@@ -1,8 +1,8 @@
 //! Decides whether a scenario passed, using its `expect` or the rules (a) to (e) of
 //! `scenarios/README.md`.
 //!
-//! Guarantees: the verdict depends only on the scenario and on the data in the report. The peer's
-//! events and berth's events are interpreted identically.
+//! Guarantees: the verdict depends only on the scenario and on the data in the report. The events
+//! of berth and of the reference HA manager are interpreted identically.
 
 use super::scenario::{Event, HostOrder, Layout, Order, RuleKind, Scenario};
 
@@ -82,8 +82,8 @@ pub fn losses(scenario: &Scenario, events: &[Event]) -> Vec<Loss> {
     losses
 }
 
-/// Returns the peer's recovery time for the same loss. If the peer ran the service on another host,
-/// returns its longest recovery time for that fault.
+/// Returns the reference HA manager's recovery time for the same lost service. If that manager ran
+/// the service on another host, returns the manager's longest recovery time for the same fault.
 pub fn peer_time(loss: &Loss, theirs: &[Loss]) -> Option<u64> {
     let same_fault = || theirs.iter().filter(|one| one.fault == loss.fault);
     match same_fault().find(|one| one.service == loss.service) {
@@ -135,8 +135,8 @@ fn check_fenced_before_restart(events: &[Event]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the peer's final layout. If a service has no recorded final state, its last event
-/// determines whether it runs.
+/// Returns the final host of each running service under the reference HA manager. If a service has
+/// no recorded final state, its last event determines whether it runs.
 fn peer_layout(scenario: &Scenario) -> Layout {
     let peer = &scenario.peer;
     let runs = |service: &str| match peer.final_state.get(service) {
@@ -151,8 +151,9 @@ fn peer_layout(scenario: &Scenario) -> Layout {
     peer.final_node.clone().into_iter().filter(|(service, _)| runs(service)).collect()
 }
 
-/// Checks that each service that the peer runs also runs in berth, on a host of equal priority. If
-/// rules or priorities leave only one host, this check and rule (b) require exactly that host.
+/// Checks that each service that runs under the reference HA manager also runs in berth, on a host
+/// of equal priority. If rules or priorities leave only one host, this check and rule (b) of
+/// `scenarios/README.md` require exactly that host.
 fn check_same_services_run(
     scenario: &Scenario,
     ours: &Layout,

@@ -40,7 +40,7 @@ pub struct ScenarioWorld {
 }
 
 impl ScenarioWorld {
-    /// Registers the hosts with the fleet, and marks unreachable hosts as silent.
+    /// Registers the hosts with the fleet, and marks unreachable hosts as unresponsive.
     pub fn new(mut leader: Leader, hosts: Vec<Host>) -> Result<ScenarioWorld, ScenarioError> {
         for host in &hosts {
             leader.apply(CommandBody::HostSeen {
@@ -75,7 +75,7 @@ impl ScenarioWorld {
                 match action {
                     ObservedAction::Started => self.record_event("started", run.container, &[id]),
                     ObservedAction::Stopped => self.record_event("stopped", run.container, &[id]),
-                    // A failed start produces no event, which matches the peer.
+                    // A failed start produces no event, as in the reference HA manager.
                     ObservedAction::Failed => {}
                 }
             }

@@ -30,7 +30,7 @@
 
 use std::collections::BTreeSet;
 
-/// The value number of an empty key.
+/// The value number that represents a key without a value.
 pub const NOTHING: usize = 0;
 
 /// Maximum number of states visited before the search gives up. They take about 50 MB.
@@ -79,8 +79,8 @@ pub fn search(steps: &[SearchStep]) -> SearchOutcome {
         return SearchOutcome::Broken;
     }
     let mut seen = BTreeSet::new();
-    // The backtracking stack. Each entry has the trail length before a step, and the untried
-    // alternatives to that step.
+    // The backtracking stack. Each entry has the length of the undo log (`trail`) before a step,
+    // and the untried alternatives to that step.
     let mut forks: Vec<(usize, Vec<usize>)> = Vec::new();
     loop {
         let open = state.apply_reads();
@@ -289,7 +289,7 @@ impl SearchState {
         }
     }
 
-    /// Undoes steps until the trail has `length` entries.
+    /// Undoes steps until the undo log (`trail`) has `length` entries.
     fn backtrack(&mut self, length: usize) {
         while self.trail.len() > length {
             let Some(taken) = self.trail.pop() else { return };

@@ -195,7 +195,7 @@ struct Tracker {
     step: RefCell<LoadResult>,
     /// Submission times of the container VMs that have not yet reached the requested state.
     waiting: RefCell<BTreeMap<ContainerId, Instant>>,
-    /// The index of the last fleet that was examined.
+    /// The log index of the last fleet state that was examined.
     seen: Cell<u64>,
     last_reached: RefCell<Option<Instant>>,
     answered: RefCell<bool>,

@@ -53,8 +53,8 @@ pub const SESSIONS_MAX: u32 = 10_000;
 const LIFECYCLE_VMS_MAX: u32 = 5_000;
 /// Maximum number of hosts for which the lifecycle cases run.
 const LIFECYCLE_HOSTS_MAX: u32 = 2_000;
-/// Maximum number of concurrent creates or starts. A replica rejects proposals beyond 4,096,
-/// reports included.
+/// Maximum number of concurrent creates or starts. A replica accepts at most 4,096 pending
+/// proposals, including node reports.
 const LIFECYCLE_IN_FLIGHT_MAX: usize = 1000;
 /// Number of placements in flight in the batch cases.
 const BATCH_ITEMS: u32 = 16_384;
@@ -239,7 +239,7 @@ pub async fn run_restart(
 }
 
 /// Sends the same writes to berth and to the `etcd` binary for comparison. `writes` is the number
-/// of writes in each of the larger cases.
+/// of writes in each of the high-volume benchmark cases.
 pub async fn run_beside_etcd(
     writes: u32,
     program: &Path,
@@ -252,7 +252,8 @@ pub async fn run_beside_etcd(
     .await
 }
 
-/// Compares a tenant's latencies in a cell of many endpoints and clusters with a cell of one each.
+/// Compares a tenant's latencies in a cell of many endpoints and clusters with those in a cell of
+/// one endpoint and one cluster.
 pub async fn run_tenants(
     options: TenantsOptions,
     program: &Path,

@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of nodes that connect at once. Unlike real nodes, these share one machine's CPUs.
 const CONCURRENT_DIALS_MAX: usize = 64;
 
-/// The totals over all nodes.
+/// Session and VM counts, summed over all simulated nodes.
 pub struct NodeTotals {
     dials: Semaphore,
     /// Number of sessions that ended after being established.

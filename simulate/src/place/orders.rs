@@ -40,13 +40,13 @@ pub enum ReplicaCommand {
     Ready,
     /// Wait until this number of hosts is connected.
     AwaitHosts(u64),
-    /// Record the image on every cluster.
+    /// Record the benchmark's container image as present on every cluster.
     RecordImages,
     /// Register all hosts without opening sessions.
     RegisterHosts,
-    /// Request the placements of a wave.
+    /// Request the given range of placements.
     Place(Wave),
-    /// Release the reservations of a wave.
+    /// Release the reservations of the given range of placements.
     Release(Wave),
     /// Create the container VMs with these numbers, and wait until they have datastores.
     Create { from: u32, to: u32 },
@@ -54,9 +54,9 @@ pub enum ReplicaCommand {
     Start { from: u32, to: u32 },
     /// Create and start the container VMs with these numbers sequentially.
     OneAtATime { from: u32, to: u32 },
-    /// Wait until this index is applied, then report the fleet's state.
+    /// Wait until this log index is applied, then report the fleet's state.
     Check { index: u64 },
-    /// Wait until this index is applied.
+    /// Wait until this log index is applied.
     Applied { index: u64 },
     /// Create this container VM, retrying until the cell accepts it.
     Insist { number: u32 },

@@ -131,7 +131,8 @@ impl Waves<'_> {
     }
 }
 
-/// Adds the figures of one wave. `cpu` is the CPU time that the servers used.
+/// Adds the figures of one range of placement requests to the report. `cpu` is the CPU time that
+/// the servers used.
 pub fn add_wave_figures(
     report: &mut BenchReport,
     case: &str,
@@ -158,7 +159,7 @@ pub fn quantiles(report: &mut BenchReport, case: &str, names: [&'static str; 2],
     }
 }
 
-/// The results that the checks use.
+/// The benchmark results on which the validity checks run.
 struct PlaceResults {
     /// The fleet's state after all placements were made.
     full: Checked,

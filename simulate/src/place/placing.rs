@@ -34,7 +34,7 @@ pub struct Wave {
     pub in_flight: u32,
 }
 
-/// The results of a wave of placements.
+/// The results of requesting one range of placements.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct WaveResults {
     /// Latency of each request.
@@ -122,7 +122,7 @@ impl Load {
         ReservationId::of_request(&bytes, number).once()
     }
 
-    /// Releases the reservations of a wave.
+    /// Releases the reservations of a range of placements.
     pub async fn release(&self, wave: Wave) -> Result<(), String> {
         let ids: Vec<ReservationId> =
             (wave.from..wave.to).map(|number| self.reservation_id(number, wave.batch)).collect();

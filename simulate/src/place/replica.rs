@@ -57,8 +57,8 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
         let response = tokio::select! {
             response = execute(&load, order?) => response,
             reason = scheduler.stopped() => break Err(PlaceError::Stopped(format!("{reason}"))),
-            // The benchmark sends no command before it has the previous response, so this can only
-            // be the end of input.
+            // The benchmark sends no command before it has the previous response, so `recv` can
+            // return here only at the end of input.
             _ = orders.recv() => break Ok(()),
         };
         write_response(&response)?;

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The fill level at which measurements are taken.
+/// The percentage of the cell's capacity that is allocated while measurements are taken.
 const FILL_PERCENT: f64 = 85.0;
 const ROUNDS_MIN: u64 = 4;
 const ROUNDS_MAX: u64 = 400;
@@ -28,9 +28,10 @@ const ROUNDS_MAX: u64 = 400;
 /// of placements that they visit.
 const RECOUNTS: u64 = 16;
 const RECOUNTED_PLACEMENTS_MAX: u64 = 2_000_000;
-/// Maximum number of refusals that are verified with a full scan.
+/// Maximum number of refused placements that are verified with a full scan.
 const REFUSALS_CHECKED: usize = 64;
-/// How often a worker retries an item before it refuses it regardless of pending decisions.
+/// Number of times that a placement worker retries an item before it refuses the item even though
+/// other decisions are pending.
 const REFUSALS_MAX: usize = 2;
 
 /// The size, batch size and seed of the load.
@@ -47,7 +48,7 @@ pub struct Churn<W> {
     observer: W,
     engine: Engine,
     mix: Mix,
-    /// The number of the next spec.
+    /// The sequence number of the next placement spec.
     next: u64,
     placed: Vec<ReservationId>,
     rng: StdRng,
@@ -202,12 +203,12 @@ fn command_of(fleet: &Fleet, held: &HeldPlacement) -> Option<u64> {
     fleet.reservation(held.id).map(|found| found.meta.created)
 }
 
-/// Verifies refusals. A refusal is correct if a full scan also finds no host, on the fleet at the
-/// time when the worker may have made its final refusal.
+/// Verifies refused placements. A refusal is correct if a full scan also finds no host, on the
+/// fleet at the time when the worker may have made its final refusal.
 ///
 /// The worker retries items that it refused while others were pending, so reservations were not
-/// always made in request order. They are replayed here command by command, in the order recorded
-/// in `after`.
+/// always made in request order. The reservations are replayed here command by command, in the
+/// order recorded in `after`.
 fn check_refusals(
     measured: &mut ChurnResults,
     mut trial: Commits,

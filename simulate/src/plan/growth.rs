@@ -18,8 +18,8 @@ const COLUMNS: [&str; 7] = [
     "bytes_per_vm",
 ];
 
-/// Runs all sizes. `program` with `arguments` must call [`super::run`], not the growth benchmark,
-/// and print JSON.
+/// Runs the benchmark for every cell size. `program` with `arguments` must call [`super::run`], not
+/// the growth benchmark, and print JSON.
 pub fn run(
     options: &Options,
     program: &Path,

@@ -125,8 +125,8 @@ pub fn run(options: &Options) -> Result<BenchReport, PlanError> {
     Ok(report)
 }
 
-/// Measures how the cost grows with the cell. `program` with `arguments` must call [`run`] and
-/// print JSON.
+/// Measures how the cost of a placement decision grows with the cell's size. `program` with
+/// `arguments` must call [`run`] and print JSON.
 pub fn run_growth(
     options: &Options,
     program: &Path,

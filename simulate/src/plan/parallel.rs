@@ -167,7 +167,8 @@ impl Planner {
         }
     }
 
-    /// Runs one worker turn and sends its output. Returns `None` if the output channel is closed.
+    /// Runs one iteration of the placement worker and sends its output. Returns `None` if the
+    /// output channel is closed.
     fn turn(&mut self, fleet: &Arc<Fleet>) -> Option<()> {
         self.worker.turn(fleet, NOW);
         while let Some(task) = self.worker.next_explanation() {

@@ -135,7 +135,7 @@ pub fn hosts_used(fleet: &Fleet) -> f64 {
 fn lower_bound(fleet: &Fleet) -> Option<f64> {
     let mut sizes = fleet.hosts().map(|host| fleet.limit_of_host(host));
     let size = sizes.next()?;
-    // The bound applies only if all hosts have the same size.
+    // The lower bound on the host count applies only if all hosts have the same size.
     if sizes.any(|other| other != size) {
         return None;
     }

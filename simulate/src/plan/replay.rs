@@ -18,9 +18,9 @@ use berth_scheduler_solvers::packing;
 use std::time::Duration;
 
 const CASE: &str = "replay";
-/// Extra hosts above the lower bound, in thousandths.
+/// Hosts added to the lower bound on the host count, in thousandths of that bound.
 const EXTRA_HOSTS_PERMILLE: u64 = 50;
-/// Number of instants at which the linear programme is solved.
+/// Number of points in the trace at which the linear programme for the host count is solved.
 const PROGRAMMES: usize = 8;
 /// Minimum number of events between two instants at which the linear programme is solved.
 const MIN_EVENT_DISTANCE: usize = 2_000;

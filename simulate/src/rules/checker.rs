@@ -38,7 +38,8 @@ pub struct Referee {
     groups: BTreeMap<String, GroupPlacements>,
     placed: BTreeMap<ReservationId, (String, HostId, bool)>,
     pub violations: Vec<String>,
-    /// Number of pairs of VMs in one group that share a host, against the preferred rule.
+    /// Number of pairs of VMs in one group that share a host, in violation of the preferred
+    /// anti-affinity rule.
     pub unwanted: u64,
 }
 

@@ -23,7 +23,7 @@ const GROUP: &str = "group";
 const KEEP: &str = "keep";
 const DOMAIN: &str = "domain";
 
-/// The cause of a refusal.
+/// The reason why a placement was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
     /// The request would have fit without its rule.

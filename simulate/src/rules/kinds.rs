@@ -31,9 +31,9 @@ pub enum Kind {
     Together,
     /// A group's VMs are spread evenly over the racks.
     Spread,
-    /// Members are in the same rack as their group's anchor.
+    /// A group's VMs are in the same rack as the group's first VM (the anchor).
     Near,
-    /// Members never share a host with their group's anchor.
+    /// A group's VMs never share a host with the group's first VM (the anchor).
     Away,
     /// At most two VMs of a group share a host.
     AtMost,
@@ -46,7 +46,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All kinds. `Plain` is first because it is the baseline for the others.
+    /// All rule kinds. `Plain` is first because it is the baseline for the others.
     pub const ALL: [Kind; 10] = [
         Kind::Plain,
         Kind::Apart,
@@ -114,7 +114,8 @@ impl Kind {
             | Kind::Hosts
             | Kind::Datastores => Strength::Required,
         };
-        // Rules with a scope count VMs within each group. The other rules count nothing.
+        // A rule with a scope (host or rack) applies to each group of VMs separately. The other
+        // rules do not count VMs, so they need no grouping label.
         let each = kind.scope().map(|_| GROUP.to_owned());
         Some(RuleSpec { selector, each, strength, kind })
     }

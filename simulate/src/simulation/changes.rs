@@ -39,7 +39,7 @@ fn random_policy_change(rng: &mut SimRng) -> CommandBody {
         policy.cpu_overcommit = Permille(1000 * rng.within(1..3) as u32);
         policy.cpu_reserve = Permille(250 * rng.within(0..4) as u32);
         policy.memory_reserve = Permille(250 * rng.within(0..4) as u32);
-        // Each container VM uses a hundredth of the datastore, so only a large reserve has an
+        // Each container VM uses a hundredth of the datastore, so only a large disk reserve has an
         // effect.
         policy.disk_reserve = Permille(*rng.pick(&[0, 850, 900]).unwrap_or(&0));
     }
@@ -60,7 +60,8 @@ fn random_quota_change(rng: &mut SimRng) -> CommandBody {
     CommandBody::ConfigureEndpoint { id: ENDPOINT, defaults: EndpointDefaults::default(), quota }
 }
 
-/// Returns a host's facts: either the initial facts, or a random capacity and no labels.
+/// Returns a host's self-description: either the initial values, or a random capacity and no
+/// labels.
 pub fn random_host_facts(number: u32, rng: &mut SimRng) -> HostFacts {
     let mut facts = fixture::host(number);
     if rng.permille(500) {

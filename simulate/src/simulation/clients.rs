@@ -61,7 +61,7 @@ struct Client {
 /// All clients of a run.
 pub struct Clients {
     clients: Vec<Client>,
-    /// The highest index at which a command was acknowledged.
+    /// The highest log index at which a command was acknowledged.
     acknowledged: u64,
     pub answered: u64,
     pub register: Register,
@@ -192,7 +192,8 @@ impl Clients {
         true
     }
 
-    /// Collects the responses of a replica after its turn. Returns the clients that may send again.
+    /// Collects a replica's responses after an iteration of its Raft loop. Returns the clients that
+    /// may send again.
     pub fn collect_responses(
         &mut self,
         scheduler: &Scheduler,

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 /// One in this many seeds uses raft-engine, which is slightly slower.
 const RAFT_ENGINE_ONE_IN: u64 = 2;
-/// Approximate number of disk steps that one write takes.
+/// Approximate number of simulated disk operations in one log write.
 const WRITE_STEPS: u64 = 8;
 /// Free space in bytes below which a scheduler refuses non-urgent commands.
 const LOW_WATER: u64 = 256 << 10;

@@ -11,8 +11,8 @@ use berth_model::report::{Fact, FoundVm};
 use berth_model::{ContainerId, ContainerVm, Epoch, Exit, RunOrder, Timestamp, VmState};
 use berth_scheduler::Fleet;
 
-/// Returns a false or outdated fact about a current or former container VM, or `None` if there is
-/// no candidate.
+/// Returns a false or outdated report about a current or former container VM, or `None` if there is
+/// no such VM.
 pub fn false_report(host: &Host, fleet: &Fleet, rng: &mut SimRng) -> Option<Fact> {
     let sent_index = rng.within(0..host.sent_facts.len() as u64 + 1) as usize;
     match (rng.within(0..10), host.sent_facts.get(sent_index)) {
@@ -67,7 +67,8 @@ fn random_fact(container: ContainerId, epoch: Epoch, rng: &mut SimRng) -> Fact {
     }
 }
 
-/// Returns a `VmFound` fact, which a host normally sends only during a roll call.
+/// Returns a `VmFound` report, which a host normally sends only when the scheduler asks it to list
+/// its VMs (a roll call).
 fn vm_found(vm: &ContainerVm, epoch: Epoch) -> Fact {
     let datastore = vm.datastore.unwrap_or(super::fixture::DATASTORE);
     let run = RunOrder {

@@ -93,7 +93,7 @@ pub enum Fault {
     },
     /// An operator adds, replaces or removes a replica.
     ChangeGroup,
-    /// A scheduler's machine is lost for good, and its replica ID is never reused.
+    /// A scheduler's machine is lost permanently, and its replica ID is never reused.
     DiskLoss {
         replica: u64,
     },
@@ -103,7 +103,7 @@ pub enum Fault {
         replica: u64,
         away: u64,
     },
-    /// The second phase of `EmptyDisk`.
+    /// The second phase of `EmptyDisk`: the replica restarts with an empty disk.
     Emptied {
         replica: u64,
     },

@@ -149,7 +149,8 @@ pub fn commands(seed: u64) -> Vec<CommandBody> {
     ]
 }
 
-/// Returns the command that records the image. A host must have reported the datastore first.
+/// Returns the command that records the simulation's container image. A host must have reported the
+/// datastore first.
 pub fn image() -> CommandBody {
     CommandBody::RecordImage(Box::new(NewImage {
         id: IMAGE,

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Number of unanswered heartbeats after which a node tries another scheduler.
 const TIMEOUT_BEATS: u64 = 3;
-/// Number of recently sent facts that a host keeps for replay as false reports.
+/// Number of recently sent node events (facts) that a host keeps for replay as false reports.
 const SENT_FACTS_MAX: usize = 32;
 
 /// A scheduled event of a run: the VM finishes booting, or exits with the code in `ends`.
@@ -52,7 +52,8 @@ pub struct Host {
     pub next_scheduler: u64,
     floor: Option<GenerationFloor>,
     generation_check: GenerationCheck,
-    /// Sequence number of the unacknowledged fact that completes the roll call.
+    /// Sequence number of the unacknowledged report that completes the roll call, in which the host
+    /// lists its running VMs.
     roll_call_fact: Option<u64>,
     outbox: Outbox,
     assignment: Option<Assignment>,
@@ -63,7 +64,7 @@ pub struct Host {
     pub slow: Micros,
     /// Whether the host sends false reports in addition to its true reports.
     pub sends_false_reports: bool,
-    /// Recently reported facts, including facts from earlier sessions.
+    /// Recently reported node events (facts), including those of earlier sessions.
     pub sent_facts: VecDeque<Fact>,
     /// The previous session.
     pub previous_session: Option<(u64, u64)>,
@@ -198,7 +199,8 @@ impl Host {
                 self.welcomed = true;
                 self.generation_check.welcomed(cell, incarnation);
                 if self.generation_check.floor().is_none() && self.roll_call_fact.is_none() {
-                    // A node that never applied an assignment runs nothing.
+                    // A node that never applied an assignment runs no VMs, so its roll call answer
+                    // is an empty list.
                     self.roll_call_fact = Some(self.outbox.post([Fact::RollAnswered]));
                 }
             }
@@ -225,7 +227,8 @@ impl Host {
                     self.apply_assignment(assignment, env, output)
                 }
                 AssignmentVerdict::Older { .. } => self.lose_session(),
-                // The node requests the assignment again once its roll call is acknowledged.
+                // Ignore the assignment until the node's list of running VMs (the roll call) is
+                // acknowledged. The node then requests the assignment again.
                 AssignmentVerdict::Untold => {}
                 AssignmentVerdict::WholeWanted { reason } => {
                     output.messages.push(FromNode::WholeWanted { reason });
@@ -249,8 +252,8 @@ impl Host {
         }
         self.floor = floor;
         if std::mem::take(&mut self.is_first_assignment) {
-            // Report again in a new session, because a new leader may lack the reports sent to the
-            // old leader.
+            // Report ended and discarded VMs again in a new session, because a new leader may lack
+            // the reports sent to the old leader.
             for local in self.local.values_mut() {
                 match local {
                     LocalVm::Ended { told: reported, .. }

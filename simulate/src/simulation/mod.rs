@@ -62,14 +62,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use time::{Micros, SECOND};
 use world::World;
 
-/// Everything must heal within this time after the faults end.
+/// The cell must recover fully within this time after the faults end.
 const HEALED_AFTER: Micros = 90 * SECOND;
 
 /// Options for one simulation run.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub seed: u64,
-    /// Number of events until the faults end. Healing takes additional events.
+    /// Number of simulation events until the faults end. Recovery takes additional events.
     pub steps: u64,
 }
 
@@ -94,7 +94,8 @@ pub enum SimulationVerdict {
     Fail,
 }
 
-/// Runs all three simulations for one seed. Stops at the first failure, so the trace ends there.
+/// Runs the scheduler group, outage and swarm simulations for one seed. Stops at the first failure,
+/// so the trace ends there.
 pub fn run(options: Options, trace: Trace) -> Result<SimulationReport, berth_metrics::Error> {
     let outage::Outcome { report: outages, trace, .. } = outage::run(options, None, trace);
     if outages.verdict == SimulationVerdict::Fail {
@@ -149,8 +150,8 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
     message.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default()
 }
 
-/// Runs the fault phase and then the calm phase, until the cell has healed or a check fails. Counts
-/// the steps.
+/// Runs the fault phase and then the fault-free phase, until the cell has recovered or a check
+/// fails. Counts the steps.
 fn run_until_healed(world: &mut World, until_calm: u64, steps: &mut u64) {
     while *steps < until_calm && !is_broken(world) {
         world.step();

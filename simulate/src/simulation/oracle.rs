@@ -38,7 +38,8 @@ pub struct ReferenceLog {
     pub memory: invariants::Memory,
     /// The leaders and memberships that the replicas have reported.
     pub group: invariants::Group,
-    /// The names of the commands applied since the last read, and whether each had an effect.
+    /// The commands applied since this list was last drained: each command's index and name, and
+    /// whether the fleet accepted it.
     pub recent_commands: Vec<(u64, &'static str, bool)>,
     /// The first violation found.
     pub violation: Option<String>,
@@ -160,7 +161,7 @@ impl ReferenceLog {
         self.commands.last_key_value().map_or(0, |((index, _), _)| *index)
     }
 
-    /// Checks the status and membership that a replica reports after a turn.
+    /// Checks the status and membership that a replica reports after an iteration of its Raft loop.
     pub fn check_group(&mut self, status: &Status, members: &Members) {
         let violation = self.group.check(status, members);
         self.violation = self.violation.take().or(violation);

@@ -15,7 +15,8 @@ fn replica_with_stale_membership_catches_up() {
     check(279_820_944);
 }
 
-/// The keeper killed an overlapping run before its node could, so the exit had no status.
+/// The keeper killed a run that overlapped with its successor before the node could, so the exit
+/// had no status.
 #[test]
 fn overlap_of_fenced_run_is_recorded() {
     check(771_001_770);
@@ -28,15 +29,16 @@ fn re_added_learner_stays_in_group() {
     check(795_573);
 }
 
-/// The target of a migration reboots after the decision and before reporting it.
+/// The target of a migration reboots after it becomes the run's owner and before it reports that
+/// outcome.
 #[test]
 fn just_migrated_run_restarts_after_target_reboot() {
     check(795_004);
 }
 
-/// The simulator wiped a founding replica's disk while a removed founder still ran on an empty
-/// disk, and the two bootstrapped a new cell. That is a limit of the design, which docs/replicas.md
-/// states.
+/// The simulator wiped the disk of an initial group member while another, removed initial member
+/// still ran on an empty disk, and the two bootstrapped a new cell. That is a limit of the design,
+/// which docs/replicas.md states.
 #[test]
 fn two_founders_never_have_empty_disks_at_once() {
     check(618_288_896);

@@ -49,7 +49,7 @@ enum Purpose {
     Operator,
 }
 
-/// The messages that a scheduler turn produces.
+/// The messages that one iteration of the scheduler produces.
 #[derive(Default)]
 pub struct Output {
     /// Messages to nodes, each with its host and session number.
@@ -114,7 +114,8 @@ impl Scheduler {
         self.leadership.is_ours()
     }
 
-    /// Runs one turn of the replica, and then the components that react to the published state.
+    /// Runs one iteration of the replica's Raft loop, and then the components that react to the
+    /// published state.
     pub fn turn(
         &mut self,
         clock: &Clock,
@@ -157,8 +158,8 @@ impl Scheduler {
                 self.propose(principal, body, Urgency::Urgent, Purpose::Silence { host }, rng);
             }
             let due = fleet.next_expiry().is_some_and(|until| self.sessions.is_due(until, ms));
-            // At most once per tick, because the cell's time does not advance while its timestamps
-            // are ahead of the clocks.
+            // Propose a no-op to advance the cell's time at most once per tick, because that time
+            // does not advance while it is ahead of the replicas' clocks.
             if due && !self.is_advancing_time && ms >= self.next_stamp_ms {
                 self.is_advancing_time = true;
                 self.next_stamp_ms = ms + TICK_MS;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Interval of the leader's liveness tick, in milliseconds.
 pub const TICK_MS: u64 = 250;
-/// Number of ticks without a message after which a host is marked silent.
+/// Number of ticks without a message after which a host is marked unresponsive.
 const SILENT_TICKS: u64 = 20;
 pub const SILENT_AFTER_MS: u64 = SILENT_TICKS * TICK_MS;
 
@@ -166,7 +166,7 @@ impl Sessions {
     fn send_updates(&mut self, host: HostId, fleet: &Fleet, output: &mut Output) {
         let Some(session) = self.sessions.get_mut(&host).filter(|s| s.registered) else { return };
         if is_silent(fleet, host) {
-            // The host was marked silent just before this contact, so it must register again.
+            // The host was marked unresponsive just before this contact, so it must register again.
             self.sessions.remove(&host);
             return;
         }

@@ -33,7 +33,7 @@ pub const PLACEMENTS: BenchRequest = BenchRequest {
     read: |bytes, _| serde_json::from_slice(bytes).map_err(|error| error.to_string()),
 };
 
-/// The parsed part of a response.
+/// The counts of placed and refused items, parsed from a response.
 #[derive(Deserialize)]
 pub struct BenchResponse {
     pub placed: u64,
@@ -92,7 +92,7 @@ impl Client {
     }
 }
 
-/// The body of a successful response.
+/// Sends a request and returns the body of a successful response.
 pub async fn send(request: RequestBuilder) -> Result<bytes::Bytes, PlaceError> {
     let (http, request) = request.build_split();
     let request = request.map_err(|error| PlaceError::Http(error.to_string()))?;

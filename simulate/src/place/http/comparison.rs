@@ -40,7 +40,8 @@ fn cases(writes: u32) -> [(&'static str, u32, u32, u32); 5] {
     ]
 }
 
-/// Runs the comparison. `writes` is the number of writes in each of the larger cases.
+/// Runs the comparison of berth and etcd. `writes` is the number of writes in each of the
+/// high-volume benchmark cases.
 pub async fn run_bench(
     writes: u32,
     program: &Path,
@@ -52,7 +53,7 @@ pub async fn run_bench(
         vms: cases(writes).iter().map(|(.., count)| count).sum(),
         replicas: REPLICAS,
         batch: BATCH,
-        // The connections to berth and to etcd are open at the same time.
+        // Doubled, because the connections to berth and to etcd are open at the same time.
         in_flight: 2 * IN_FLIGHT_MAX,
         planners: 1,
         http: true,
@@ -135,8 +136,8 @@ fn figures(report: &mut BenchReport, case: &str, results: &WaveResults, cpu: Dur
     report.figure(case, each, cpu.as_secs_f64() * 1e6 / written.max(1.0), "us");
 }
 
-/// Returns the etcd request bodies of a wave, encoded by `body`, each with its number of writes.
-/// `protocol` is part of each key, so that the JSON and gRPC runs write different keys.
+/// Returns the etcd request bodies for a range of writes, encoded by `body`, each with its number
+/// of writes. `protocol` is part of each key, so that the JSON and gRPC runs write different keys.
 fn puts(
     wave: Wave,
     protocol: &str,

@@ -60,7 +60,7 @@ pub struct Flood<R> {
 }
 
 impl<R> Flood<R> {
-    /// Starts the clock.
+    /// Creates the request queue and records the start time of the measurement.
     pub fn begin(requests: Vec<(R, u64)>) -> Flood<R> {
         let (left, results) = (RefCell::new(requests.into_iter()), RefCell::default());
         Flood { left, results, started: clock::now() }
@@ -89,7 +89,7 @@ impl<R> Flood<R> {
         *self.results.borrow_mut().failed.entry(why).or_default() += 1;
     }
 
-    /// Stops the clock.
+    /// Ends the measurement and returns the results, including the elapsed time.
     pub fn end(self) -> WaveResults {
         let mut results = self.results.into_inner();
         results.seconds = self.started.elapsed().as_secs_f64();

@@ -120,7 +120,7 @@ fn over_capacity(options: Options, held: &[ReservationView]) -> Vec<String> {
     over.map(|(host, _)| host.to_owned()).collect()
 }
 
-/// Returns the request bodies of a wave, each with its number of placements.
+/// Returns the request bodies for a range of placements, each with its number of placements.
 fn bodies(wave: Wave) -> Result<Vec<(Vec<u8>, u64)>, PlaceError> {
     let numbers: Vec<u32> = (wave.from..wave.to).collect();
     let batches = numbers.chunks(usize::try_from(wave.batch.max(1)).unwrap_or(1));

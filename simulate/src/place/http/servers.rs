@@ -123,7 +123,8 @@ impl Servers {
         Ok(servers)
     }
 
-    /// Starts these hosts of `synthetic`, and waits for their sessions. The earlier hosts must be running.
+    /// Starts the hosts of `synthetic` with the given numbers, and waits for their sessions. All
+    /// hosts with lower numbers must already be running.
     pub async fn add_hosts(
         &self,
         synthetic: &SyntheticCell,

@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The largest ratio of the medians that passes.
+/// Maximum allowed ratio of the median latency in the large cell to that in the single-tenant cell.
 const RATIO_MAX: f64 = 1.5;
 /// Number of unmeasured warm-up requests of each kind to each cell.
 const WARM_UP: u32 = 20;
@@ -95,7 +95,8 @@ async fn start(
     directory: &Path,
 ) -> Result<Servers, PlaceError> {
     let TenantsOptions { hosts, endpoints, containers, other_containers, requests, .. } = options;
-    // The first tenant has one cluster, which must hold its containers and its share of the rest.
+    // The first tenant has one cluster, which must fit that tenant's containers and the cluster's
+    // share of all other VMs and reservations.
     let each = other_containers + (WARM_UP + requests).div_ceil(endpoints);
     let vms = (containers + each * endpoints.div_ceil(options.clusters)) * options.clusters;
     let synthetic = SyntheticCell::new(hosts, vms, Permille(500), 1).with_clusters(clusters);
@@ -155,7 +156,8 @@ async fn steps(options: TenantsOptions, servers: [&Servers; 2]) -> Result<BenchR
     Ok(report)
 }
 
-/// Reports both cells' quantiles and their ratios, and checks the ratio of the medians.
+/// Reports both cells' latency quantiles and their ratios, and checks the ratio of the median
+/// latencies.
 fn compare(report: &mut BenchReport, case: &str, samples: &[Vec<f64>; 2]) {
     let rows = CELLS.map(|cell| format!("{case} {cell}"));
     for (row, samples) in rows.iter().zip(samples) {
@@ -257,7 +259,8 @@ impl TenantCell {
     }
 }
 
-/// No larger than the smallest synthetic shape, for which the hosts are sized.
+/// Returns a resource demand no larger than the smallest synthetic VM size, for which the hosts are
+/// sized.
 fn demand() -> Value {
     json!({"cpu_millis": 250, "memory_bytes": 128 << 20, "disk_bytes": 1 << 30})
 }

@@ -19,7 +19,8 @@ pub fn check(step: &Step<'_>) -> Option<String> {
             !facts.iter().any(|fact| refers_to(fact, *id, epoch) || takes_its_address(fact))
         })
     };
-    // Fast path: changes rarely need to be explained by the passage of time.
+    // Fast path: the reports alone usually explain every change, so the fleet need not be advanced
+    // in time.
     unexplained(step.before)?;
     let id = unexplained(&aged(step))?;
     let (was, is) = (step.before.container(id), step.after.container(id));

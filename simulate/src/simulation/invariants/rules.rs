@@ -9,7 +9,7 @@ use berth_scheduler_core::fleet::rules::PlacedSubject;
 use std::collections::{BTreeMap, BTreeSet};
 
 type Labels = BTreeMap<String, String>;
-/// A placed subject with its host and labels.
+/// A placed container VM or reservation, with its host and labels.
 type RuleSubject<'a> = (PlacedSubject, HostId, &'a Labels);
 
 pub fn check(step: &Step<'_>) -> Option<String> {

@@ -31,7 +31,7 @@ pub enum Fault {
         hangs: bool,
     },
     LeaderLost,
-    /// The leader stays in office, but no node can reach it.
+    /// The leader keeps its leadership, but no node can reach it.
     LeaderBlocked,
     LeaderStalled,
 }
@@ -72,8 +72,8 @@ impl Faults {
     /// Ends expired faults, and randomly injects new faults.
     pub fn update(&mut self, hosts: &[Host], fleet: &Fleet, context: &mut OutageContext) {
         self.active.retain(|(host, fault, until)| {
-            // Power-off faults run their full time in the calm phase too, because the host may have
-            // been switched off on purpose.
+            // Power-off faults last their full duration even in the fault-free phase, because the
+            // host may have been switched off on purpose.
             let is_active = context.now < *until && (!context.is_calm || *fault == Fault::Death);
             if !is_active {
                 context.record("over", || format!("{fault:?} {host:?}"));
@@ -137,7 +137,7 @@ impl Faults {
                 }
             }
             // A fast reboot: the host is back before its lease expires, and often before it is
-            // marked silent.
+            // marked unresponsive.
             6 | 7 => self.begin(Some(hosts[first].hardware.id), Fault::Death, 500..9_000, context),
             _ => self.inject_on_host(hosts[first].hardware.id, context),
         }

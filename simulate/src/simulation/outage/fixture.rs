@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 const RACK: &str = "rack";
-/// The label that rules select by.
+/// The label by which placement rules select container VMs.
 const KIND: &str = "kind";
 /// Label of the container VMs that compete for the same volume.
 pub const SHARES: &str = "shares";

@@ -39,8 +39,8 @@ pub struct Host {
 pub struct HostHardware {
     pub id: HostId,
     pub facts: HostFacts,
-    /// The positions of the host's datastores. The keeper identifies each by its index in this
-    /// list.
+    /// The cell-wide numbers of the datastores that the host mounts. The keeper identifies each
+    /// datastore by its index in this list.
     pub mounts: Vec<usize>,
     pub clock: Millis,
     pub faults: Vec<Fault>,

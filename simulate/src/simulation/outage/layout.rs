@@ -8,10 +8,10 @@ use super::super::rng::SimRng;
 use crate::cell::host_id;
 use berth_model::{ClusterId, DatastoreId, HostId};
 
-/// The position of a datastore that all hosts mount, if there is one.
+/// The number of the datastore that all hosts mount, if there is one.
 pub const CELL_WIDE: usize = 0;
-/// The position of the first host's local datastore. The clusters' shared datastores have lower
-/// positions.
+/// The number of the first host's local datastore. The clusters' shared datastores have lower
+/// numbers.
 pub const FIRST_LOCAL: usize = 4;
 /// Number of hosts in a cell with several clusters.
 const HOSTS: usize = 6;
@@ -44,7 +44,7 @@ impl Layout {
         host * self.clusters / self.hosts
     }
 
-    /// The positions of the datastores that the host mounts.
+    /// Returns the numbers of the datastores that the host mounts.
     pub fn mounts(&self, host: HostId) -> Vec<usize> {
         let number = (0..self.hosts).find(|number| host_id(*number as u32) == host);
         let number = number.expect("all hosts come from the layout");
@@ -62,7 +62,7 @@ pub fn cluster_name(number: usize) -> String {
     format!("cluster-{number}")
 }
 
-/// The position of the datastore that only the hosts of this cluster share.
+/// Returns the number of the datastore that only the hosts of this cluster share.
 pub fn shared_in(cluster: usize) -> usize {
     cluster + 1
 }

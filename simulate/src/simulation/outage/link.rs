@@ -14,14 +14,14 @@ pub struct Link {
     pub session: u64,
     /// The time at which the node last had contact with the leader.
     pub last_contact: Millis,
-    /// Number of facts in the node's outbox that were sent on this session.
+    /// Number of reports in the node's outbox that were sent on this session.
     pub sent: usize,
     pub up: Queue<Up>,
     pub down: Queue<Down>,
 }
 
 pub enum Up {
-    /// The host's facts have changed.
+    /// The host's self-description (`HostFacts`) has changed.
     HostSeen(Box<CommandBody>),
     Facts(Vec<Fact>),
     LeaseObservations(Vec<LeaseObservation>),
@@ -30,7 +30,7 @@ pub enum Up {
 pub enum Down {
     Assignment(Assignment),
     Watch(LeaseWatch),
-    /// This many additional facts are committed.
+    /// Acknowledges that this many more of the node's reports are committed.
     Committed(usize),
 }
 

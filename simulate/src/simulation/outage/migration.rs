@@ -112,7 +112,8 @@ impl SimulatedMigration {
             }
             MigrationAction::Propose(decision) => {
                 let decided = *context.store.decisions.entry(number).or_insert(decision);
-                // The decision was written, but the response is lost.
+                // Simulate a lost response: the decision on which host owns the VM was written, but
+                // this node does not learn the result.
                 if context.fault_chance(100) {
                     MigrationInput::Undecided
                 } else {

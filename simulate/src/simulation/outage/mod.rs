@@ -53,19 +53,20 @@ const STEPS_PER_TICK: u64 = 12;
 /// A bug injected into the simulated components, to test that an invariant detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// The keeper never freezes a VM.
+    /// The keeper never pauses a VM.
     KeeperDoesNotHalt,
     /// The witness reports every lease as expired.
     WitnessLies,
-    /// A migration target resumes the VM without recording the decision on the datastore.
+    /// A migration target resumes the VM without first recording on the datastore that it owns the
+    /// VM.
     TargetRunsUndecided,
-    /// Neither the node nor the keeper stops an at-least-one run that the fleet has given up.
+    /// Neither the node nor the keeper stops an at-least-one run that the fleet has declared lost.
     StrayIsSpared,
     /// The placement rules are never created in the cell.
     RulesUntold,
-    /// The mover plans nothing, so only operator-requested migrations happen.
+    /// The migration planner (mover) plans nothing, so only operator-requested migrations happen.
     MoverSleeps,
-    /// The leader releases the brake whenever it engages.
+    /// The leader releases the HA circuit breaker whenever it engages.
     BrakeSlips,
     /// A node reports a run that it lost in a reboot as an ordinary exit.
     RebootUnreported,
@@ -76,7 +77,7 @@ pub struct Outcome {
     pub report: SimulationReport,
     /// Number of events of each kind, keyed by the first word of their trace lines.
     pub counts: BTreeMap<&'static str, u64>,
-    /// The trace, handed back for the next simulation.
+    /// The trace writer, returned so that the seed's next simulation can use it.
     pub trace: Trace,
 }
 

@@ -51,9 +51,9 @@ pub struct Node {
     ends: BTreeMap<ContainerId, Fact>,
     outcomes: BTreeMap<ContainerId, Fact>,
     pub actors: BTreeMap<ContainerId, Actor>,
-    /// Pending tasks, each waiting for the datastore at the given position.
+    /// Pending tasks, each waiting for the datastore with the given number.
     tasks: Vec<(usize, ContainerId, NodeTask)>,
-    /// Whether the state has changed since the diffs last ran.
+    /// Whether the node's state has changed since it was last compared with the assignment.
     is_unsettled: bool,
 }
 
@@ -284,7 +284,8 @@ impl Node {
         self.is_unsettled = true;
     }
 
-    /// Runs the migration diff and the assignment diff until neither returns a step.
+    /// Compares the assignment with the node's migrations and runs, and executes the resulting
+    /// steps until none is left.
     fn settle(&mut self, hardware: &mut HostHardware, context: &mut OutageContext) {
         let Some(assignment) = self.assignment.take() else { return };
         while std::mem::take(&mut self.is_unsettled) {

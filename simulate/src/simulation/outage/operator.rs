@@ -1,8 +1,8 @@
 //! Simulated clients and operators. They maintain a dozen container VMs and send random commands,
 //! regardless of any operation in progress.
 //!
-//! Guarantees: an operator declares a host dead only if it really is powered off. In the calm
-//! phase, the operators arm all clusters and leave one host drained.
+//! Guarantees: an operator declares a host dead only if it really is powered off. In the fault-free
+//! phase, the operators enable failover in all clusters and leave one host drained.
 
 use super::faults::{Fault, Faults};
 use super::fixture::{self, VMS};
@@ -22,7 +22,7 @@ const ROUND_MS: Millis = 2_000;
 
 #[derive(Default)]
 pub struct Operator {
-    /// The host that stays drained in the calm phase.
+    /// The host that stays drained in the fault-free phase.
     drained: Option<HostId>,
 }
 
@@ -108,7 +108,7 @@ fn supply(fleet: &Fleet, context: &mut OutageContext) -> Vec<CommandBody> {
         };
         let is_down = matches!(vm.state, VmState::Exited { .. }) && vm.restarts.due.is_none();
         // Restart exited VMs only rarely, so that a VM that the cell wrongly left down is detected
-        // in the calm phase.
+        // in the fault-free phase.
         let is_shared = vm.labels().contains_key(fixture::SHARES);
         let is_new = vm.state == VmState::Created && (!is_shared || context.fault_chance(300));
         (is_new || is_down && context.fault_chance(30))

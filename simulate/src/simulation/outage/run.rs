@@ -27,11 +27,11 @@ pub struct Run {
     pub id: RunId,
     pub name: String,
     pub promise: Promise,
-    /// Positions of the datastores that hold the run's disks, starting with the delta disk's.
+    /// The numbers of the datastores that hold the run's disks. The first holds the delta disk.
     pub datastores: Vec<usize>,
     pub writes: Vec<VolumeId>,
     pub machine: Machine,
-    /// Whether the keeper has frozen the VM.
+    /// Whether the keeper has paused the VM.
     pub is_frozen: bool,
     pub started_at: Option<Timestamp>,
     /// The run's role in its last migration.
@@ -67,7 +67,7 @@ enum Phase {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The exit is reported with a fact.
+    /// The node reports the exit to the leader.
     Reported,
     /// No exit is reported: the run never started, or belongs to another host.
     Unreported,
@@ -95,7 +95,7 @@ impl Run {
         }
     }
 
-    /// Returns the `VmStarted` fact, if the run started on this host.
+    /// Returns the `VmStarted` report, if the run started on this host.
     pub fn started_fact(&self) -> Option<Fact> {
         let RunId { container, epoch } = self.id;
         self.started_at.map(|started_at| Fact::VmStarted { container, epoch, started_at })
@@ -139,8 +139,8 @@ impl Actor {
         }
     }
 
-    /// Creates the actor of an adopted run. The actor first resolves the run's last migration
-    /// again.
+    /// Creates the actor of a run that an earlier node process left behind. The actor first
+    /// determines the outcome of the run's last migration again.
     pub fn adopting(run: &Run, context: &OutageContext) -> Actor {
         let adopted_phase =
             |role| Phase::Moving(Box::new(SimulatedMigration::adopt(role, context)));
@@ -223,7 +223,8 @@ impl Actor {
                 let outcome = migration.turn(run, should_continue, hardware, context)?;
                 let keeps = migration.role.side.keeps(outcome.decision);
                 facts.push(outcome.fact(run.id.container, number, MigrationCost::default()));
-                // A target that rebooted after the decision owns the run but has no VM for it.
+                // A migration target that rebooted after it became the run's owner has no VM for
+                // the run.
                 if migration.role.side == MigrationSide::Target && run.role.is_none() {
                     self.mark_lost_with_host(context);
                 }
@@ -273,7 +274,8 @@ impl Actor {
             }
             IoResult::Hangs => return None,
             IoResult::Fails => "a datastore failed",
-            // The run was launched before, so it is adopted with its VM gone.
+            // The run was launched before and its VM is gone, so treat the run as lost with the
+            // host.
             IoResult::Succeeds if !context.store.launched.insert(run.id) => {
                 context.record("lost-in-reboot", || run.name.clone());
                 self.mark_lost_with_host(context);

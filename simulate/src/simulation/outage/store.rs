@@ -19,7 +19,7 @@ const RETENTIONS: [Millis; 3] = [0, 90_000, Millis::MAX];
 
 #[derive(Default)]
 pub struct Store {
-    /// Leases, keyed by host and datastore position.
+    /// Leases, keyed by host and datastore number.
     pub leases: BTreeMap<(HostId, usize), LeaseReading>,
     pub fences: BTreeMap<(HostId, usize), Vec<Fence>>,
     pub decisions: BTreeMap<MigrationNumber, MigrationDecision>,

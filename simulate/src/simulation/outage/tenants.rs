@@ -1,8 +1,8 @@
 //! The operations of a cell with several clusters: a second tenant, quotas, cluster limits,
 //! failover policy, relocation, and migrations and drains between clusters.
 //!
-//! Guarantees: the calm phase ends cluster drains, but keeps all quotas and limits. The cell must
-//! heal within them.
+//! Guarantees: the fault-free phase ends cluster drains, but keeps all quotas and limits. The cell
+//! must recover within those limits.
 
 use super::super::fixture as first;
 use super::super::rng::SimRng;

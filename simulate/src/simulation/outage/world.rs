@@ -1,4 +1,4 @@
-//! One simulation run, tick by tick: the fault phase and the calm phase after it.
+//! One simulation run, tick by tick: the fault phase and the fault-free ("calm") phase after it.
 //!
 //! Guarantees: invariants are checked after each command and each tick. The first violation ends
 //! the run.
@@ -24,8 +24,8 @@ use berth_scheduler::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Everything must heal within this time after the faults end. A restart or a failed migration
-/// waits at most ten minutes.
+/// The cell must recover fully within this time after the faults end. A restart or a failed
+/// migration waits at most ten minutes.
 const HEALED_AFTER_MS: Millis = 900_000;
 /// The cell must stay healed for this long, which exceeds the balancer's longest pause and its hold
 /// time.
@@ -43,7 +43,7 @@ pub struct OutageWorld {
     operator: Operator,
 }
 
-/// The context that all parts share.
+/// The context that all components of the outage simulation share.
 pub struct OutageContext {
     /// The true time, which is also the cell's time.
     pub now: Millis,
@@ -93,7 +93,7 @@ impl OutageWorld {
         OutageWorld { context, committed, faults, hosts, leader: None, operator }
     }
 
-    /// Runs `ticks` ticks of faults and then the calm phase. An error describes the violated
+    /// Runs `ticks` ticks of faults and then the fault-free phase. An error describes the violated
     /// invariant.
     pub fn run(&mut self, ticks: u64) -> Result<(), String> {
         self.set_up()?;
@@ -163,7 +163,7 @@ impl OutageWorld {
             host.turn(faults, reached, &committed.fleet, context);
         }
         if let Some(leader) = leader.as_mut().filter(|_| !leader_faults.is_stalled) {
-            // A relocation must precede the start that it prepares.
+            // A VM's disks must be relocated before the command that starts the VM.
             let requests = tenants::turn(&committed.fleet, context);
             let bodies = operator.turn(hosts, &committed.fleet, faults, context);
             for request in requests.into_iter().chain(bodies.into_iter().map(operator::request)) {
@@ -177,7 +177,7 @@ impl OutageWorld {
 
 impl OutageContext {
     /// Returns true with this probability, in thousandths, during the fault phase. Always false in
-    /// the calm phase.
+    /// the fault-free phase.
     pub fn fault_chance(&mut self, permille: u32) -> bool {
         !self.is_calm && self.rng.permille(permille)
     }

@@ -27,7 +27,7 @@ const TICK_MS: u64 = 1000;
 /// the balancer's hold time, the wait for a restart's dependencies, and the back-off after a failed
 /// migration.
 const PAUSES_MS: [u64; 3] = [40_000, 40_000, 700_000];
-/// The bound on progress: a cell settles within this many ticks with activity.
+/// Maximum number of non-idle ticks that a cell may take to reach a steady state.
 const BUSY_TICKS_MAX: u32 = 250;
 
 pub struct Cell {
@@ -35,7 +35,7 @@ pub struct Cell {
     pub now: u64,
     pub rng: SimRng,
     pub features: Features,
-    /// The features that describe an earlier event in this run, such as an added host.
+    /// The `Feature` flags that record an earlier event in this run, such as an added host.
     pub history: Features,
     /// Whether reports and plans may be late, and migrations may fail.
     pub has_faults: bool,
@@ -244,7 +244,7 @@ impl Cell {
         self.fleet.placed_on(host).for_each(|vm| self.record_coverage(occasion, vm.id));
     }
 
-    /// Records that a check ran to a verdict.
+    /// Counts, for the coverage report, that a check ran to a pass or fail result.
     pub fn count(&self, check: &'static str) {
         *self.log.borrow_mut().1.checks.entry(check).or_default() += 1;
     }

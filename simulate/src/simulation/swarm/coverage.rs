@@ -22,7 +22,7 @@ const FEATURES: usize = Feature::ALL.len();
 #[derive(Clone, Debug)]
 pub struct Coverage {
     meetings: Vec<u64>,
-    /// Number of times that each check ran to a verdict.
+    /// Number of times that each check ran to a pass or fail result.
     pub checks: BTreeMap<&'static str, u64>,
 }
 
@@ -40,8 +40,8 @@ impl Coverage {
         }
     }
 
-    /// Returns the count of each possible combination of a feature pair and an occasion, rarest
-    /// first.
+    /// Returns the count of each possible combination of a feature pair with a failover, drain or
+    /// migration, rarest first.
     pub fn meetings(&self) -> Vec<(u64, String)> {
         let mut all = Vec::new();
         for occasion in OCCASIONS {

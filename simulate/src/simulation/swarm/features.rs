@@ -21,7 +21,7 @@ macro_rules! features {
 
 features! {
     Together, Apart, AtMost, Spread, Near, Away, HostRule, DatastoreRule, PreferredRule,
-    /// The scopes of rules.
+    /// The scopes of placement rules.
     HostScope, RackScope, ZoneScope, ClusterScope, DatastoreScope,
     Clusters, CommonDatastore, LocalDatastores, FailoverPolicy, EndpointClusters,
     HostPin, ClusterPin, DatastorePin, HostLabels, HaLabels,

@@ -49,7 +49,7 @@ type Violation = String;
 pub struct Outcome {
     pub report: SimulationReport,
     pub coverage: Coverage,
-    /// The trace, handed back for the seed's next simulation.
+    /// The trace writer, returned so that the seed's next simulation can use it.
     pub trace: Trace,
 }
 

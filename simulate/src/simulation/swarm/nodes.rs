@@ -45,7 +45,7 @@ pub fn power_on(cell: &mut Cell, host: HostId) -> Result<(), Violation> {
     cell.apply(CommandBody::HostSeen { host, facts }).map(drop)
 }
 
-/// Declares dead hosts unresponsive. Their VMs are fenced in a later step.
+/// Marks dead hosts as unresponsive in the fleet. Their VMs are fenced in a later step.
 pub fn detect(cell: &mut Cell) -> Result<(), Violation> {
     for host in cell.outages.dead_hosts.clone() {
         let state = cell.fleet.host(host).map(|host| &host.state);

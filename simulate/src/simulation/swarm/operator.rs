@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 const SYSTEM: EndpointId = EndpointId::SYSTEM;
-/// The level before the newest, at which seeds with [`Feature::Upgrade`] start.
+/// The older feature level at which seeds with [`Feature::Upgrade`] start.
 const OLD_LEVEL: FeatureLevel = FeatureLevel(FeatureLevel::UNPINNED_RESERVATIONS.0 - 1);
 const VMS_MAX: usize = 24;
 const HOSTS_MAX: usize = 12;
@@ -64,8 +64,8 @@ impl Operator {
         let is_old = cell.features.has(Feature::Upgrade);
         let level = if is_old { OLD_LEVEL } else { FeatureLevel::NEWEST };
         cell.require(SYSTEM, CommandBody::FoundCell { bootstrap, level })?;
-        // Advance the clock, because objects created in the first second count as older than the
-        // cell's incarnation.
+        // Advance the clock, because objects created in the first second would count as older than
+        // the cell itself.
         cell.now += 1000;
         let clusters = if cell.features.has(Feature::Clusters) { cell.rng.within(2..4) } else { 1 };
         (0..clusters).try_for_each(|_| topology::add_cluster(cell))?;
@@ -309,7 +309,7 @@ impl Operator {
     }
 }
 
-/// Arms all clusters and releases their brakes.
+/// Enables failover in all clusters and releases their HA circuit breakers.
 pub fn allow_failovers(cell: &mut Cell) -> Result<(), Violation> {
     let fleet = Arc::clone(&cell.fleet);
     for cluster in fleet.clusters().map(|cluster| cluster.id) {

@@ -52,7 +52,8 @@ pub fn placement_spec(cell: &mut Cell) -> PlacementSpec {
         disk: Bytes::gib(1),
         ..Demand::default()
     };
-    // Derive all pins of a request from one host, so that they are consistent.
+    // Derive a request's host, cluster and datastore pins from one host, so that the pins are
+    // consistent.
     if let Some(host) = cell.pick(fleet.hosts()) {
         demand.host = uses(cell, Feature::HostPin, 150).then_some(host.id);
         demand.cluster = uses(cell, Feature::ClusterPin, 250).then_some(host.cluster);

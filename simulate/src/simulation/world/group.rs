@@ -24,7 +24,7 @@ pub struct Operators {
     next_id: ReplicaId,
     /// Whether an `Event::Operators` is already scheduled.
     is_check_scheduled: bool,
-    /// Number of completed changes.
+    /// Number of completed membership changes.
     pub done: u64,
 }
 
@@ -87,11 +87,11 @@ impl World {
     /// docs/replicas.md warns against this mistake.
     pub fn empty_disk(&mut self, replica: ReplicaId) {
         let members = self.newest_members();
-        // A founder is configured with only the other founders, so it needs one of them to learn
-        // the later members.
+        // An initial member is configured with only the other initial members, so it needs one of
+        // them to learn about members that joined later.
         let is_alone = replica <= FOUNDERS && members.voters.range(..=FOUNDERS).count() < 2;
-        // Two founders with empty disks would bootstrap a new cell together, even if one of them
-        // was removed from this cell.
+        // Two initial members with empty disks would bootstrap a new cell together, even if one of
+        // them was removed from this cell.
         let is_removed_empty = |id| !members.voters.contains(&id) && self.is_emptied(id);
         let would_bootstrap = replica <= FOUNDERS && (1..=FOUNDERS).any(is_removed_empty);
         if is_alone || would_bootstrap || !self.can_lose_disk(replica, &members) {
@@ -123,8 +123,8 @@ impl World {
         }
     }
 
-    /// Marks a machine as lost for good. Its replacement starts immediately, unless another change
-    /// is in progress.
+    /// Marks a machine as permanently lost. Its replacement starts immediately, unless another
+    /// membership change is in progress.
     fn abandon(&mut self, replica: ReplicaId) {
         self.kill(replica, 0);
         if let Some(slot) = self.slots.get_mut(&replica) {

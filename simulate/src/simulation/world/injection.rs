@@ -123,8 +123,8 @@ impl World {
                 }
             }
             Fault::ClockJump { replica, off_ms } => {
-                // Allow only one clock to be far off, because a majority of wrong clocks would
-                // determine the cell's time.
+                // Allow only one clock to have a large offset, because a majority of wrong clocks
+                // would determine the cell's time.
                 let mut others = self.slots.iter().filter(|(id, _)| **id != replica);
                 let alone = others.all(|(_, slot)| slot.clock.is_trusted(now));
                 let alone = alone && !self.may_have_one_voter();
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// Ends all faults and starts the calm phase.
+    /// Ends all faults and starts the fault-free phase.
     pub fn end_faults(&mut self) {
         self.trace.line(self.now, || "fault injection ended".to_owned());
         self.calm = true;

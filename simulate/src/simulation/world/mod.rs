@@ -29,13 +29,13 @@ use std::time::Instant;
 /// Number of replicas that bootstrap the group, numbered from 1.
 pub const FOUNDERS: u64 = 3;
 const CLIENTS: usize = 8;
-/// Limit on how far the cell's time may be ahead of the correct clocks. Their drift stays below
-/// this limit.
+/// Maximum time by which the cell's time may be ahead of the correct clocks. The drift of those
+/// clocks stays below this limit.
 const STAMP_AHEAD_MS: u64 = 600_000;
 
 /// A scheduled event. `instance` identifies the process that the event is addressed to.
 pub enum Event {
-    /// A replica's turn.
+    /// A replica runs one iteration of its loop.
     Turn {
         replica: u64,
         instance: u32,
@@ -79,7 +79,8 @@ pub enum Event {
         session: (u64, u64),
         message: FromNode,
     },
-    /// See [`World::thaw`].
+    /// A suspended scheduler's session thread wakes up and receives its queued messages. See
+    /// [`World::thaw`].
     Thaw {
         session: (u64, u64),
     },
@@ -99,7 +100,7 @@ pub struct SchedulerSlot {
     pub drive: Drive,
     pub instance: u32,
     pub process: Option<Scheduler>,
-    /// Whether the machine is lost for good, so that it never starts again.
+    /// Whether the machine is lost permanently and never starts again.
     pub lost: bool,
     /// Whether the disk was replaced by an empty disk, so that the replica has only the data
     /// received since.
@@ -129,7 +130,7 @@ pub struct World {
     pub oracle: LogOracle,
     pub faults: Faults,
     pub operators: Operators,
-    /// Whether the calm phase has started, with no more faults and no new client requests.
+    /// Whether the fault-free phase has started, in which clients also send no new requests.
     pub calm: bool,
     pub trace: Trace,
     events: BTreeMap<(Micros, u64), Event>,
@@ -286,7 +287,8 @@ impl World {
             .is_some_and(|slot| slot.instance == instance && slot.process.is_some())
     }
 
-    /// Ensures that the replica gets a turn at time `at`, or when it resumes if it is suspended.
+    /// Ensures that the replica runs a loop iteration at time `at`, or when it resumes if it is
+    /// suspended.
     pub fn wake(&mut self, replica: u64, at: Micros) {
         let Some(slot) = self.slots.get_mut(&replica) else { return };
         let (at, instance) = (at.max(self.now).max(slot.paused_until), slot.instance);

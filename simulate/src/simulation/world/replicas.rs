@@ -19,7 +19,8 @@ impl World {
             instance: self.next_instance(),
             process: None,
             lost: false,
-            // The ID may still belong to an earlier machine that the group has not removed yet.
+            // The new disk counts as wiped if the ID still belongs to an earlier machine that the
+            // group has not removed yet.
             emptied: self.newest_members().contains(replica),
             paused_until: 0,
             write_time: 2 * MILLISECOND,

@@ -1,7 +1,8 @@
-//! No mass restarts. The brake engages when more than half of a cluster's hosts become unresponsive
-//! within a minute. It stays engaged until at most half are unresponsive or an operator releases it.
-//! While it is engaged, or the cluster is disarmed, nothing there is fenced or moved automatically.
-//! A host without a fault of its own loses nothing, whatever happens to the leader.
+//! No mass restarts. The HA circuit breaker (brake) engages when more than half of a cluster's
+//! hosts become unresponsive within a minute. It stays engaged until at most half are unresponsive
+//! or an operator releases it. While it is engaged, or the cluster's failover is disarmed, no VM in
+//! the cluster is fenced or moved automatically. A host without a fault of its own loses no VM,
+//! whatever happens to the leader.
 
 use super::super::world::OutageContext;
 use super::Step;
@@ -14,8 +15,8 @@ use berth_scheduler::Fleet;
 
 const WINDOW_MS: Millis = 60_000;
 
-/// The time at which an operator last released the brake, and thereby accepted any fencing that
-/// follows.
+/// The time at which an operator last released the HA circuit breaker, and thereby accepted any
+/// fencing that follows.
 pub type Memory = Option<Millis>;
 
 pub fn check(step: &Step<'_>, released: &mut Memory, context: &OutageContext) -> Option<String> {

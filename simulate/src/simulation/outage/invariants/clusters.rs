@@ -22,7 +22,7 @@ pub fn check(step: &Step<'_>) -> Option<String> {
     })
 }
 
-/// Counts the situations that only a cell with several clusters reaches.
+/// Counts, for the coverage check, the situations that occur only in a cell with several clusters.
 pub fn count_situations(step: &Step<'_>, context: &mut OutageContext) {
     let Step { before, after, .. } = *step;
     if let Err(Rejection::QuotaExceeded { what: situation, .. }) = step.answer {

@@ -4,11 +4,11 @@
 //! | file | invariant |
 //! |---|---|
 //! | `single_instance` | one run of an exactly-one VM, one writer per volume, increasing epochs |
-//! | `proof` | an exactly-one run is given up only after it ends; overlaps are recorded and ended |
+//! | `proof` | an exactly-one run is declared lost only after it ends; overlaps are recorded and ended |
 //! | `rules` | no placement violates a required rule |
 //! | `clusters` | placements respect cluster limits, pins and the failover policy |
-//! | `brake` | nothing moves when many hosts become unresponsive at once |
-//! | `healing` | after the faults, VMs run, drains finish or report why, migrations end |
+//! | `brake` | no VM moves when many hosts become unresponsive at once |
+//! | `healing` | after the faults, VMs run, drains finish or report why not, migrations end |
 
 mod brake;
 mod clusters;

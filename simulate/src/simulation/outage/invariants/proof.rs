@@ -1,10 +1,11 @@
-//! A run that the fleet has given up may be restarted elsewhere at any moment. So an exactly-one
-//! run must no longer execute once it is given up, even if a lock would keep its successor from its
-//! disks.
+//! A run that the fleet has declared lost may be restarted elsewhere at any moment. So an
+//! exactly-one run must have stopped executing by then, even if a lock would keep its successor
+//! from the disks.
 //!
-//! An at-least-one run may keep executing as a stray, but only as a casualty of an incident. It
-//! must end once its host is in contact again. If it overlapped with its successor and its node
-//! observed its exit, the incident must record when the overlap ended.
+//! An at-least-one run may keep executing after it is declared lost, but only if an incident lists
+//! its VM as affected. The run must end once its host is in contact with the leader again. If the
+//! run overlapped with its successor and its node observed the exit, the incident must record when
+//! the overlap ended.
 
 use super::super::TICK_MS;
 use super::super::host::{Host, IoResult};
@@ -18,8 +19,8 @@ use berth_node_base::clock::Millis;
 use berth_scheduler::Fleet;
 use std::collections::BTreeMap;
 
-/// Time within which a stray run must end once its host is in contact. Exceeds the message delay
-/// and a node's session timeout.
+/// Time within which a run that was declared lost must end once its host is in contact with the
+/// leader again. Exceeds the message delay and a node's session timeout.
 const CONTACT_MS: Millis = 12_000;
 /// Minimum node uptime after which the node has certainly received its keeper's stop requests.
 const SETTLED_MS: Millis = 3_000;
@@ -28,7 +29,8 @@ pub type Memory = BTreeMap<RunId, Stray>;
 
 #[derive(Default)]
 pub struct Stray {
-    /// Time for which the run's host has been continuously in contact.
+    /// Time for which the run's host has been continuously in contact with the leader and the run's
+    /// datastores.
     contact: Millis,
     has_overlapped: bool,
     /// The last time at which the run executed under the supervision of a node.
@@ -121,7 +123,7 @@ impl Stray {
     }
 }
 
-/// Returns the casualty record with which this run was given up.
+/// Returns the incident's record of the affected VM in which this run was declared lost.
 fn casualty(fleet: &Fleet, id: RunId) -> Option<&AffectedVm> {
     let mut all =
         fleet.incidents().rev().filter_map(|incident| incident.casualties.get(&id.container));

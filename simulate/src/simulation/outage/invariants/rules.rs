@@ -18,8 +18,8 @@ pub fn check(step: &Step<'_>) -> Option<String> {
         let mut rules = fixture::rules().into_iter().chain(late);
         let rule = rules.find(|rule| {
             let limit = tolerated(step, &rule.spec, vm);
-            // VMs that move together are checked in order of their tolerated violations, so VMs
-            // with a higher tolerance are ignored here.
+            // VMs that move together are checked in ascending order of their violation counts on
+            // the source host. Ignore the VMs that come later in that order.
             let is_later = |other: &ContainerVm| {
                 chosen_host(step, other).is_some() && tolerated(step, &rule.spec, other) > limit
             };

@@ -55,7 +55,7 @@ fn cell() -> Fleet {
     })
 }
 
-/// The states before and after the planner's next placement.
+/// Returns the fleet before and after the planner's next placement.
 fn placement(mut fleet: Fleet) -> (Fleet, Fleet) {
     for _ in 0..60 {
         let plan = Planner::default().plan(&Arc::new(fleet.clone()), fleet.time().0);
@@ -69,7 +69,7 @@ fn placement(mut fleet: Fleet) -> (Fleet, Fleet) {
     panic!("nothing was placed: {:?}", fleet.container(VM));
 }
 
-/// The states before and after the first start of a container VM on the cell-wide datastore.
+/// Returns the fleet before and after the first start of a container VM on the cell-wide datastore.
 fn start(pin: Option<ClusterId>) -> (Fleet, Fleet) {
     let mut new = fixture::container(VM, fixture::SECOND_TENANTS_VMS.start);
     (new.spec.demand.cluster, new.spec.demand.datastore) = (pin, Some(datastore_id(CELL_WIDE)));

@@ -27,7 +27,8 @@ struct Member<'a> {
     is_subject: bool,
     is_peer: bool,
     labels: &'a Labels,
-    /// The member's bucket, or `None` if its host lacks the rule's fault domain level.
+    /// The host, fault domain, cluster or datastore in which the rule counts this member (its
+    /// bucket). `None` if the member's host lacks the rule's fault domain level.
     bucket: Option<Bucket<'a>>,
 }
 
@@ -35,10 +36,11 @@ struct Member<'a> {
 /// worse.
 #[derive(Default)]
 struct Measure {
-    /// Size of the violation. It grows faster than linearly with a bucket's excess, so that
-    /// concentrating the excess in one bucket counts as worse.
+    /// Size of the violation. It grows faster than linearly with the excess VMs in one host or
+    /// fault domain, so that concentrating the excess counts as worse.
     amount: usize,
-    /// The members that lack a bucket, a peer or an allowed host.
+    /// The rule's members that lack the rule's fault domain level, a required nearby peer, or an
+    /// allowed host.
     misplaced: BTreeSet<(Victim, bool)>,
 }
 
@@ -214,7 +216,8 @@ impl<'a> Oracle<'a> {
         measure
     }
 
-    /// Returns the number of members in the emptiest bucket that is eligible for the request.
+    /// Returns the number of rule members in the emptiest host or fault domain that is eligible for
+    /// the request.
     fn min_bucket_size(&self, rule: &Rule, request: &Request<'a>, members: &[Member<'a>]) -> usize {
         let is_eligible = |host: &&Host| {
             let is_selected = |it: &&Rule| it.spec.selector.matches(request.labels);
@@ -303,8 +306,8 @@ fn needs_bucket(rule: &Rule, member: &Member<'_>) -> bool {
     member.is_subject || matches!(rule.spec.kind, RuleKind::Away { .. })
 }
 
-/// Counts the `apart` or `away` violations if the two members shared a bucket. `away` counts each
-/// direction separately.
+/// Counts the `apart` or `away` violations if the two members shared a host or fault domain. `away`
+/// counts each direction separately.
 fn conflicts(rule: &Rule, one: &Member<'_>, other: &Member<'_>) -> usize {
     if let RuleKind::Apart { unless_same, .. } = &rule.spec.kind {
         return usize::from(unless_same.as_ref().is_none_or(|label| {
@@ -314,8 +317,8 @@ fn conflicts(rule: &Rule, one: &Member<'_>, other: &Member<'_>) -> usize {
     usize::from(one.is_subject && other.is_peer) + usize::from(one.is_peer && other.is_subject)
 }
 
-/// Returns whether a subject of a `near` rule has no peer in its bucket. A subject that is itself
-/// the only peer needs no other peer.
+/// Returns whether a VM under a `near` rule has none of the rule's peers in its host or fault
+/// domain. A VM that is itself the only peer needs no other peer.
 fn lacks_peer(member: &Member<'_>, all: &[Member<'_>]) -> bool {
     let peers = || all.iter().filter(|it| it.id != member.id && it.is_peer && it.bucket.is_some());
     let is_only_peer = member.is_peer && peers().next().is_none();

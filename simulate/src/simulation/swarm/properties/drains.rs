@@ -1,4 +1,5 @@
-//! Progress of drains: in a settled cell, each container VM on a drained host has a real blocker.
+//! Progress of drains: once the cell is in a steady state, each container VM on a drained host must
+//! have a valid reason why it cannot move (a blocker).
 
 use crate::simulation::swarm::Violation;
 use crate::simulation::swarm::cell::Cell;
@@ -88,7 +89,8 @@ fn can_leave<'a>(
         let others = oracle.without(&[Victim::ContainerVm(vm.id)]);
         return others.moves(request, from, to) == Verdict::Yes;
     }
-    // The oracle does not choose NUMA nodes.
+    // The oracle does not choose NUMA nodes, so it cannot judge a group with several NUMA-bound
+    // VMs.
     let bound = group.iter().filter(|(request, _)| request.demand.numa.is_some()).count();
     let ids: Vec<Victim> = group.iter().map(|(it, _)| Victim::ContainerVm(it.id)).collect();
     let arrived = group.iter().fold(oracle.without(&ids), |oracle, (it, _)| oracle.with(it, to));

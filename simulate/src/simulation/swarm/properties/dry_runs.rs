@@ -13,7 +13,7 @@ const COUNTED_MAX: u64 = 6;
 
 pub fn capacity(cell: &mut Cell) -> Result<(), Violation> {
     let (endpoint, mut spec) = (workload::tenant(cell), workload::placement_spec(cell));
-    // `capacity` counts without preemption.
+    // Use the lowest priority, because a `capacity` query ignores preemption.
     spec.demand.priority = -Demand::PRIORITY_MAX;
     let query = WhatIfQuery::Capacity { endpoint, wish: Arc::new(spec.clone()), most: COUNTED_MAX };
     let WhatIfResult::Capacity(predicted) = whatif::answer(&cell.fleet, &query) else {
@@ -48,7 +48,8 @@ fn fill(
     when: &str,
 ) -> Result<(), Violation> {
     let mut request = PlacementRequest::new(cell, owner, spec, COUNTED_MAX);
-    // A restart plan depends on the first half of each ID, which `capacity` assumes to be zero.
+    // A failover restart plan depends on the first half of each reservation ID, which the
+    // `capacity` query assumes to be zero.
     let has_plan = |mode: &Admission| {
         matches!(mode, Admission::HostFailures { .. } | Admission::FailoverHosts { .. })
     };

@@ -34,7 +34,8 @@ pub fn relaxation(cell: &mut Cell) -> Result<(), Violation> {
     }
 }
 
-/// Applies a suggested relaxation. Returns false if the suggestion is not specific enough to apply.
+/// Applies the change to a request or quota that a refusal suggests. Returns false if the
+/// suggestion is not specific enough to apply.
 fn relax(
     cell: &mut Cell,
     owner: EndpointId,

@@ -41,7 +41,7 @@ const EXPERIMENTS: [(&str, Experiment); 9] = [
     ("migration", moves::complete_migration),
 ];
 
-/// Checks the properties that must hold once the cell has settled.
+/// Checks the properties that must hold once the cell has reached a steady state.
 pub fn check_settled(cell: &Cell) -> Result<(), Violation> {
     let oracle = Oracle::new(&cell.fleet);
     progress::check(cell, &oracle)?;
@@ -49,7 +49,8 @@ pub fn check_settled(cell: &Cell) -> Result<(), Violation> {
     moves::check_repairs(cell, &oracle)
 }
 
-/// Runs about half of the experiments, each on its own fork of a settled cell.
+/// Runs about half of the checks that modify the cell, each on its own copy of a cell in steady
+/// state.
 pub fn try_on_forks(cell: &mut Cell) -> Result<(), Violation> {
     for (name, experiment) in EXPERIMENTS {
         if cell.rng.permille(500) {

@@ -32,7 +32,7 @@ pub fn convert(cell: &mut Cell, held: &Reservation) -> Result<Option<ContainerId
     }
     if let Some(vm) = cell.fleet.container(id).filter(|_| is_new_level) {
         cell.count("conversions of reservations");
-        // Volumes add disks and `berth.*` host labels.
+        // Exclude the disks and `berth.*` host labels that volumes add to the demand.
         let mut own = Demand { disk: reserved.disk, disks: Vec::new(), ..vm.spec.demand.clone() };
         own.host_labels.retain(|name, _| !name.starts_with("berth."));
         if own != *reserved || !has_own_label && *vm.labels() != held.wish.labels {
