@@ -186,7 +186,8 @@ impl Renewal {
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
             broadcast: false,
             requested_ip: None,
-            // Servers identify clients by this value, so it must match the original request.
+            // Servers identify clients by this value, so it must match the request that acquired
+            // the lease.
             client_identifier: Some(EthernetAddress(self.mac)),
             server_identifier: None,
             parameter_request_list: None,
@@ -241,7 +242,8 @@ mod tests {
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 7, 0, 9);
     const MINUTE: u32 = 60;
 
-    /// Returns the renewal state at uptime 0, using the in-process `server`.
+    /// Returns the renewal state of a lease of `seconds` that starts at uptime 0. Requests go to
+    /// the test's `server` socket.
     fn renewal(seconds: u32, server: &UdpSocket) -> Renewal {
         let lease = GuestLease { server: Ipv4Addr::LOCALHOST, seconds };
         let mut renewal = Renewal::new(&nic(lease), "lo", 0).expect("the lease is finite");

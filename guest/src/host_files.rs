@@ -1,4 +1,4 @@
-//! The files that Docker mounts over a container's own: /etc/hostname, /etc/hosts,
+//! The files that Docker mounts over those of the image: /etc/hostname, /etc/hosts and
 //! /etc/resolv.conf.
 
 use crate::error::{AgentError, ErrorContext as _};
@@ -12,7 +12,8 @@ pub const NAMES: [&str; 3] = ["hostname", HOSTS, RESOLVER];
 const HOSTS: &str = "hosts";
 const RESOLVER: &str = "resolv.conf";
 
-/// The last contents written to the files that depend on the container's networks.
+/// The last contents written to /etc/hosts and /etc/resolv.conf, which depend on the container's
+/// networks.
 pub struct HostFiles {
     /// The container's own names, as listed in /etc/hosts.
     names: String,

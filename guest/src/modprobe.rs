@@ -22,13 +22,13 @@ use std::time::Duration;
 
 /// The helper that the kernel runs to load a module: a symlink to the agent's executable.
 pub const PROGRAM: &str = "/sbin/modprobe";
-/// The agent's socket.
+/// The socket on which the agent receives requests for kernel modules.
 pub const RELAY: &str = "/run/modules";
 /// The module index. Each line is `module NAME DEPENDENCY...` or `alias PATTERN NAME`. A pattern
 /// may end in `*`.
 const INDEX: &str = "/modules/index";
 const RETRY: Duration = Duration::from_secs(3);
-/// Timeout for fetching one chunk.
+/// Timeout for fetching one chunk of a module file from the host.
 const TIMEOUT_NS: u64 = 30_000_000_000;
 
 /// Creates the modprobe symlink, which lets the kernel load modules on demand.
@@ -38,7 +38,8 @@ pub fn install() -> Result<(), AgentError> {
         .during(|| format!("link {PROGRAM}"))
 }
 
-/// Returns the path of the socket on which process `pid` receives chunks.
+/// Returns the path of the socket on which the modprobe process `pid` receives chunks of a module
+/// file.
 pub fn socket_of(pid: u32) -> String {
     format!("{RELAY}.{pid}")
 }
@@ -88,7 +89,8 @@ fn insert(module: &str) -> Result<(), AgentError> {
     if state.is_ok_and(|state| state.trim() == "live") {
         return Ok(());
     }
-    // The default hash table size, and with it the connection limit, scales with the VM's memory.
+    // Set the conntrack hash table size, because the default, and with it the connection limit,
+    // scales with the VM's memory.
     let parameters = if module == "nf_conntrack" { c"hashsize=16384" } else { c"" };
     match rustix::system::init_module(&fetch(module)?, parameters) {
         // ENODEV comes from a driver for hardware that the VM lacks. Dependent modules work without

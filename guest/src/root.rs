@@ -19,7 +19,8 @@ pub const DELTA: &str = "/delta";
 pub const ROOT: &str = "/container";
 /// The overlay's upper directory, which holds the container's writes.
 pub const UPPER: &str = "/delta/upper";
-/// Directory of the files that are mounted over the container's.
+/// Directory of the `hostname`, `hosts` and `resolv.conf` files that are mounted into the
+/// container's /etc.
 pub const HOST_FILES: &str = "/delta/etc";
 /// The copies of pushed files, under their absolute paths.
 pub const COPIES: &str = "/delta/files";

@@ -1,4 +1,4 @@
-//! A descriptor with its known readiness.
+//! A file descriptor with its last known epoll readiness.
 //!
 //! All descriptors are registered edge-triggered for both directions. An event sets the readiness,
 //! and a call that would block clears it. A port whose host end is disconnected therefore costs
@@ -126,7 +126,8 @@ impl Source {
         Ok(Source { fd, readable: false, writable: true, quiet: true })
     }
 
-    /// Requests one event for when a blocked quiet source becomes writable again.
+    /// If the source was registered with [`Self::register_quiet`] and is not writable, requests one
+    /// event for when it becomes writable.
     pub fn rearm(&self, poller: &Poller, token: Token) -> Result<(), AgentError> {
         if !self.quiet || self.writable {
             return Ok(());
@@ -250,7 +251,8 @@ mod tests {
 
     #[test]
     fn fill_combines_reads_until_buffer_is_full() {
-        // Like a port, a datagram socket returns at most one write per read.
+        // Like a virtio-serial port, a datagram socket returns the data of at most one write per
+        // read.
         let (ours, theirs) = std::os::unix::net::UnixDatagram::pair().unwrap();
         ours.set_nonblocking(true).unwrap();
         let poller = Poller::new().unwrap();

@@ -29,7 +29,7 @@ const TRIGGER: &[u8] = b"full 2500000 10000000\0";
 /// Number of consecutive stalled windows after which a process is killed.
 const ROUNDS: u32 = 3;
 
-/// Counts consecutive stalled windows. Performs no I/O.
+/// Counts consecutive PSI windows in which the container stalled on memory. Performs no I/O.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Streak {
     rounds: u32,
@@ -67,7 +67,7 @@ impl StallWatch {
         Ok(StallWatch { _trigger: trigger, streak: Streak::default(), killed: false })
     }
 
-    /// Handles the kernel's notification of a stalled window.
+    /// Handles the kernel's notification that the container stalled on memory during a PSI window.
     pub fn woken(&mut self, now_ns: u64) {
         if !cgroup::memory_exhausted() {
             self.streak = Streak::default();

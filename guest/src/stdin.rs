@@ -13,7 +13,7 @@ pub struct Stdin {
     received: u64,
     /// Total bytes that were written to the process or discarded.
     consumed: u64,
-    /// The credit that was last reported to the node.
+    /// The flow-control credit that was last reported to the node.
     reported: u64,
     ended: bool,
 }
@@ -76,7 +76,8 @@ impl Stdin {
         self.consumed + STDIN_WINDOW
     }
 
-    /// The credit to report, once it exceeds the last reported credit by at least half a window.
+    /// Returns the flow-control credit to report, once it has grown by at least half of
+    /// `STDIN_WINDOW` since the last report.
     pub fn credit_to_report(&mut self) -> Option<u64> {
         let upto = self.upto();
         (upto >= self.reported + STDIN_WINDOW / 2).then(|| {

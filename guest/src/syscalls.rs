@@ -11,8 +11,8 @@ use rustix::fd::{AsFd, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::ffi::{CString, c_int, c_ulong};
 use std::io::{Error, Result};
 
-/// Makes the allocator keep the memory of one channel window. Otherwise a stream's buffers are
-/// unmapped and faulted in again for every batch.
+/// Makes the allocator keep up to 1 MiB of freed memory. Otherwise a stream's buffers are unmapped
+/// and faulted in again for every batch of data from the node's channel.
 pub fn keep_freed_memory() {
     // SAFETY: the call only sets an allocator parameter, and no other thread allocates.
     unsafe { libc::mallopt(libc::M_TRIM_THRESHOLD, 1 << 20) };

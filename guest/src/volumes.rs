@@ -108,7 +108,7 @@ impl Volumes {
     /// Grows a volume's file system to fill its disk, which has reached `size` or soon will. This
     /// can be slow, so it runs in a child process.
     pub fn grow(&mut self, volume: VolumeId, size: Bytes) -> Result<(), AgentError> {
-        // A volume is grown when it is mounted for writing, so a read-only volume can wait.
+        // Skip a read-only volume. It is grown the next time that it is mounted for writing.
         let Some(disk) = self.disks.iter().find(|disk| disk.volume == volume && disk.writes) else {
             return Ok(());
         };

@@ -57,8 +57,8 @@ pub struct RunOrder {
     /// The endpoint that owns the VM. A cell that has lost its state relearns the owner from the
     /// node.
     pub endpoint: EndpointId,
-    /// Whether the run started in an earlier incarnation of the cell. If so, and the node finds no
-    /// trace of the run, the run counts as ended and is not started again.
+    /// Whether the run started before the cell was last restored or recovered. If so, and the node
+    /// finds no trace of the run, the run counts as ended and is not started again.
     pub ran: bool,
 }
 
@@ -88,7 +88,7 @@ pub enum UpdateError {
 }
 
 impl Assignment {
-    /// SHA-256 over the encoded orders; `encode` is the wire codec.
+    /// Returns the SHA-256 of the encoded per-VM orders. `encode` is the wire codec.
     pub fn digest(&self, encode: impl Fn(&ContainerId, &VmOrder) -> Vec<u8>) -> [u8; 32] {
         use sha2::Digest as _;
         let mut hash = sha2::Sha256::new();

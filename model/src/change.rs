@@ -1,4 +1,4 @@
-//! The result that apply returns to the proposer of a command.
+//! The result of applying a command to the fleet, which is returned to the command's proposer.
 
 use crate::feature_level::FeatureLevel;
 use crate::ids::{
@@ -39,7 +39,7 @@ pub enum Change {
     Placed {
         items: Vec<Result<ContainerId, Rejection>>,
     },
-    /// The number of observed facts that changed the state.
+    /// Observations were applied. `changed` is the number of them that changed the state.
     Observed {
         changed: u32,
     },

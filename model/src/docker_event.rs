@@ -37,7 +37,7 @@ pub enum DockerEventSubject {
         name: String,
         /// The image reference that the client specified.
         image: String,
-        /// Only the kind of network mode. Network attachments have their own events.
+        /// The container's network mode, without its attachments, which have their own events.
         network: NetworkMode,
         labels: BTreeMap<String, String>,
     },
@@ -63,8 +63,8 @@ pub enum DockerEventSubject {
 /// The action of a Docker event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DockerAction {
-    // Container actions that the fleet publishes during apply. `Created` and `Removed` also apply
-    // to volumes and networks.
+    // Container actions whose events are published when a command is applied. `Created` and
+    // `Removed` are also used for volumes and networks.
     Created,
     Started,
     Died {
@@ -132,7 +132,7 @@ pub enum DockerAction {
     Pruned {
         reclaimed: Bytes,
     },
-    // Network actions that the fleet publishes during apply.
+    // Network actions whose events are published when a command is applied.
     Connected,
     Disconnected,
     /// A container's run ended before its cached writes were flushed.

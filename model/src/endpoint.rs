@@ -7,7 +7,8 @@ use crate::meta::Meta;
 use crate::units::{Bytes, MilliCpus};
 use serde::{Deserialize, Serialize};
 
-/// Label of an endpoint that has turned placement labels off.
+/// Label of an endpoint whose `docker inspect` output omits the placement labels, such as
+/// `berth.host`.
 pub const PLACEMENT_LABELS: &str = "berth.placement-labels";
 /// Label of an endpoint that allows privileged containers.
 pub const PRIVILEGED_LABEL: &str = "berth.privileged";
@@ -15,14 +16,15 @@ pub const PRIVILEGED_LABEL: &str = "berth.privileged";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
     pub id: EndpointId,
-    /// Unique in the cell.
+    /// The endpoint's name, unique in the cell.
     pub name: String,
     /// The datastore that receives new images. `None` selects the datastore that the most hosts
     /// reach.
     pub image_store: Option<DatastoreId>,
     pub defaults: EndpointDefaults,
     pub quota: Quota,
-    /// Snapshots store this field and the next separately.
+    /// The endpoint's limits beyond its quota. Raft snapshots store this field and `deleting` in a
+    /// separate section.
     #[serde(skip)]
     pub policy: EndpointPolicy,
     /// A forced deletion has started, so no new objects may be created in the endpoint.
@@ -78,7 +80,7 @@ pub struct Quota {
     pub containers: Option<u32>,
 }
 
-/// An endpoint's current allocations. Maintained by apply.
+/// An endpoint's current allocations. Updated as commands are applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     pub cpu: MilliCpus,

@@ -23,7 +23,8 @@ pub struct EndpointPolicy {
     pub max_image_bytes: Option<Bytes>,
     /// Maximum number of networks, not counting the default network.
     pub max_networks: Option<u32>,
-    /// The sustained rate of requests with the endpoint's credentials, on each replica.
+    /// Limit on the sustained rate of requests with the endpoint's credentials, applied on each
+    /// replica.
     pub requests_per_second: Option<u32>,
 }
 
@@ -42,7 +43,7 @@ impl EndpointPolicy {
         self.clusters.is_empty() || self.clusters.contains(&cluster)
     }
 
-    /// Checks everything that does not depend on other objects.
+    /// Validates the policy, except for checks that depend on other objects.
     pub fn validate(&self) -> Result<(), Rejection> {
         let invalid = |what: &str, value: String, rule: &str| {
             Err(Rejection::Invalid { what: what.to_owned(), value, rule: rule.to_owned() })

@@ -122,7 +122,7 @@ pub enum ChangedPart {
     VolumeStores,
     VolumeSchedules,
     Tags,
-    /// A rule's selector, strength or kind.
+    /// A placement rule's selector, strength (required or preferred) or kind.
     Definition,
     Expiry,
     Preemption,

@@ -13,12 +13,13 @@ pub struct FeatureLevel(pub u16);
 impl FeatureLevel {
     /// The level of the first release.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
-    /// Idempotency keys from clients are retained for the full period. Generated keys are retained
-    /// only while their command may be in flight.
+    /// Idempotency keys from clients are kept for the full retention period. Keys that berth
+    /// generates are kept only while their command may be in flight.
     pub const LASTING_KEYS: FeatureLevel = FeatureLevel(2);
     /// A retried request does not re-create reservations that have since been released.
     pub const ENDED_RESERVATIONS: FeatureLevel = FeatureLevel(2);
-    /// A roll call also waits for hosts that are missing from the backup.
+    /// The resync after a restore (roll call) also waits for hosts that are missing from the
+    /// backup.
     pub const NEW_HOSTS_AWAITED: FeatureLevel = FeatureLevel(2);
     /// A container restart is a single command.
     pub const RESTARTS: FeatureLevel = FeatureLevel(2);
@@ -30,7 +31,7 @@ impl FeatureLevel {
     pub const SIGNALS_RESUME: FeatureLevel = FeatureLevel(2);
     /// The CPU shares of a running container can be changed.
     pub const LIVE_SHARES: FeatureLevel = FeatureLevel(2);
-    /// The settings of a container update are stored together with its create request.
+    /// A container update also rewrites the stored create request, which `docker inspect` shows.
     pub const UPDATES_SHOWN: FeatureLevel = FeatureLevel(2);
     /// Adds volumes, volume stores and datastore maintenance.
     pub const VOLUMES: FeatureLevel = FeatureLevel(2);
@@ -38,13 +39,14 @@ impl FeatureLevel {
     pub const NETWORKS: FeatureLevel = FeatureLevel(2);
     /// Adds failover after a host failure, and migration of running VMs.
     pub const AVAILABILITY: FeatureLevel = FeatureLevel(2);
-    /// Snapshots use version 5, which stores the end time of the previous run.
+    /// Raft snapshots use format version 5, which stores the end time of each VM's previous run.
     pub const SNAPSHOT_5: FeatureLevel = FeatureLevel(2);
     /// `--rm` keeps a volume that the container mounted by name, even if it was created anonymous.
     pub const NAMED_MOUNTS: FeatureLevel = FeatureLevel(3);
     /// An endpoint can turn off the placement labels of `docker inspect`.
     pub const PLACEMENT_LABELS: FeatureLevel = FeatureLevel(3);
-    /// VMs that a host lost in a quick restart are recorded in an incident and started again.
+    /// VMs that were lost in a quick reboot of their host are recorded in an incident and started
+    /// again.
     pub const HOST_RESTARTS: FeatureLevel = FeatureLevel(4);
     /// A cluster has a CPU level, which all its hosts must support.
     pub const CPU_LEVELS: FeatureLevel = FeatureLevel(4);
@@ -67,17 +69,18 @@ impl FeatureLevel {
     /// Any shared volume can be inspected offline, and bind mounts store their source paths with
     /// symlinks unresolved.
     pub const OFFLINE_COPIES: FeatureLevel = FeatureLevel(9);
-    /// New clusters check CPU flags, and give guests the protections that all their hosts support.
+    /// New clusters check CPU flags, and give guests the mitigation flags that all hosts support.
     /// VMs can migrate to newer RHEL machine types.
     pub const CPU_FLAGS: FeatureLevel = FeatureLevel(9);
-    /// A reservation no longer pins the container VM that uses it, and pins can be removed.
+    /// A container VM is not pinned to the host of the reservation that it uses, and pins can be
+    /// removed.
     pub const UNPINNED_RESERVATIONS: FeatureLevel = FeatureLevel(10);
-    /// A violated rule allows moves that do not worsen the violation, and `spread` ignores buckets
-    /// that a container VM's disks rule out.
+    /// A violated placement rule allows moves that do not worsen the violation. A `spread` rule
+    /// ignores locations that a container VM cannot use because of its disks.
     pub const VIOLATED_RULES: FeatureLevel = FeatureLevel(10);
     /// The planner can choose another datastore for a delta disk that holds no data.
     pub const UNUSED_DELTAS: FeatureLevel = FeatureLevel(10);
-    /// A file server keeps running while a client is queued for its failover.
+    /// A file server keeps running while one of its client VMs is waiting to fail over.
     pub const QUEUED_CLIENTS: FeatureLevel = FeatureLevel(10);
     /// Events name the changed part of an object, incidents keep their evidence, and refusals name
     /// the state of a datastore.

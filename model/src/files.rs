@@ -22,10 +22,10 @@ pub const TREE: &str = "files";
 /// Label of hosts whose nodes support bind mounts and privileged containers. Its value is
 /// [`crate::volume::KNOWN`].
 pub const FILES_LABEL: &str = "berth.files";
-/// Label of hosts whose guests follow absolute links in the source of a mount, and route a copy into
-/// a stopped container to its mounts. Its value is [`crate::volume::KNOWN`].
+/// Label of hosts whose guests follow absolute symlinks in the source of a mount, and support
+/// `docker cp` into the mounts of a stopped container. The value is [`crate::volume::KNOWN`].
 pub const OFFLINE_COPIES_LABEL: &str = "berth.offline-copies";
-/// Files that can always be mounted. They default to UTC unless they were pushed.
+/// Time zone files, which can be bind-mounted without being pushed. They default to UTC.
 pub const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 /// Maximum number of pushed files and directories per endpoint.
 pub const FILES_MAX: usize = 100_000;
@@ -34,7 +34,7 @@ pub const PLAN_MAX: u64 = 32 << 20;
 /// Substring of every error after which a client retries its request.
 pub const INTERRUPTED: &str = "the transfer was interrupted";
 
-/// A read-only bind mount that is served from a copy.
+/// A read-only bind mount that is served from a copy on the container's delta disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileCopy {
     /// The pushed path.
@@ -75,7 +75,8 @@ impl ContainerSpec {
 }
 
 impl ContainerId {
-    /// The ID of the VM that inspects a volume while it has no file server.
+    /// Returns the ID of the temporary VM that inspects `volume` while the volume has no file
+    /// server.
     pub fn of_volume_inspection(volume: VolumeId) -> ContainerId {
         let mut bytes = [0; 32];
         bytes[..16].copy_from_slice(volume.as_bytes());
@@ -157,11 +158,11 @@ pub struct FileVersion {
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
-    /// Identifies the local directory that has this version, so that another checkout at the same
-    /// path is not mistaken for an edit. Empty if unknown.
+    /// Identifies the client directory that has this version, so that a push of the same path from
+    /// another source checkout is not mistaken for an edit. Empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub origin: String,
-    /// The other directories that pulled this version, newest first.
+    /// The other client directories that pulled this version, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also_pulled: Vec<String>,
 }
@@ -171,25 +172,25 @@ impl FileVersion {
         (self.kind, &self.digest) == (other.kind, &other.digest)
     }
 
-    /// Whether the user changed the owner since `last`. A different owner in another checkout does
-    /// not count.
+    /// Whether the user changed the file's owner since version `last`. A different owner does not
+    /// count if `last` came from another source checkout.
     pub fn edits_owner(&self, last: &FileVersion) -> bool {
         (self.uid, self.gid) != (last.uid, last.gid) && !self.is_other_checkout(last)
     }
 
-    /// Whether the user changed the mode since `last`. For another checkout, only the owner's
-    /// execute bit counts, because umasks do not affect it.
+    /// Whether the user changed the file's mode since version `last`. If `last` came from another
+    /// source checkout, only the owner's execute bit counts, because umasks do not affect that bit.
     pub fn edits_mode(&self, last: &FileVersion) -> bool {
         (self.mode ^ last.mode) & if self.is_other_checkout(last) { 0o100 } else { 0o7777 } != 0
     }
 
-    /// The directories that are known to have this version.
+    /// Returns the client directories that are known to have this version.
     pub fn origins(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.origin).chain(&self.also_pulled).filter(|it| !it.is_empty())
     }
 
-    /// Whether `last` came from another checkout. Records of earlier releases have no origin, so
-    /// their owner is compared instead.
+    /// Whether version `last` came from another source checkout. Versions stored by earlier
+    /// releases have no `origin`, so their owner is compared instead.
     fn is_other_checkout(&self, last: &FileVersion) -> bool {
         let differs =
             if last.origin.is_empty() { self.uid != last.uid } else { self.origin != last.origin };
@@ -217,7 +218,7 @@ pub struct StoredFile {
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
-    /// The client's version at its last push or pull.
+    /// The version of the file that the client last pushed or pulled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pushed: Option<FileVersion>,
     /// Whether a container wrote the file, and it has not changed since it was pulled.
@@ -234,13 +235,15 @@ pub struct PushPlan {
     pub files: BTreeMap<String, FileVersion>,
     /// Entries of earlier pushes that the client no longer has.
     pub removed: BTreeSet<String>,
-    /// The client's versions of the files that it pulled, so that it need not send them back.
+    /// The versions of the files that the client pulled, so that it need not upload those files
+    /// again.
     pub pulled: BTreeMap<String, FileVersion>,
     /// The total size of `files`.
     pub bytes: u64,
     /// Overwrite files that containers wrote.
     pub force: bool,
-    /// Whether the client has pulled the files in `removed` that containers wrote.
+    /// Whether files in `removed` may be deleted although a container wrote them, provided that
+    /// they are unchanged since they were pulled.
     pub removes_pulled: bool,
     /// The source paths of containers' mounts. These files keep their inodes, and all others are
     /// replaced atomically. `None` if the client does not know the mounts.
@@ -258,11 +261,11 @@ pub struct PushReport {
     pub kept: Vec<String>,
     /// The paths that were not changed because they are protected.
     pub withheld: Vec<String>,
-    /// The plan's roots, if anything changed.
+    /// The top-level paths of the push ([`PushPlan::roots`]), if anything changed.
     pub changed: Vec<String>,
     pub warnings: Vec<String>,
-    /// The plan's roots, even if nothing changed, because an earlier push may not have reached the
-    /// containers.
+    /// The top-level paths of the push. Listed even if nothing changed, because an earlier push may
+    /// not have reached the containers.
     pub roots: Vec<String>,
 }
 

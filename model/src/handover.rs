@@ -25,7 +25,8 @@ pub use crate::compat::in_handover::*;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Handover {
     Offer(Box<HandoverOffer>),
-    /// The target has started a VM of the offered shape, which waits for the migration stream.
+    /// The target has started a VM with the virtual hardware described in `Offer`. That VM waits
+    /// for the migration stream.
     Ready,
     /// The next chunk of the hypervisor's migration stream.
     State(#[serde(with = "bytes")] Vec<u8>),
@@ -34,18 +35,19 @@ pub enum Handover {
     /// The migration stream is complete. The source's VM stays paused until the nodes have decided
     /// which host owns the run.
     Whole {
-        /// The cost of the migration so far.
+        /// The migration's duration and transferred bytes so far.
         cost: MigrationCost,
         link: Box<AgentLink>,
     },
     /// The guest has resumed on the target.
     WentOn,
-    /// The final cost. It includes the downtime, measured by the source's clock until `WentOn`
-    /// arrived.
+    /// The migration's final statistics. They include the downtime, measured by the source's clock
+    /// until `WentOn` arrived.
     Cost(MigrationCost),
     /// The sender aborts the migration for the given reason.
     GivenUp(String),
-    /// One exec of the run. The source sends one such message per exec, just before `Whole`.
+    /// The state of one exec process of the migrating VM. The source sends one such message per
+    /// exec, just before `Whole`.
     Exec(Box<MovedExec>),
     /// The target requests files, including the base disk if `base` is set. Sent before `Ready`, if
     /// disks are copied or the target cannot reach the base disk. The source replies with `File`
@@ -64,16 +66,16 @@ pub enum Handover {
     Keep,
     /// Response to `Keep`: the files received so far are durable.
     Kept,
-    /// Data that the hypervisors exchange to copy the disk at `position`. Sent in both directions
-    /// after `Ready`. Empty `bytes` means end of stream.
+    /// Data that the hypervisors exchange to copy the disk with index `position`. Sent in both
+    /// directions after `Ready`. Empty `bytes` means end of stream.
     Disk {
         position: u8,
         #[serde(with = "bytes")]
         bytes: Vec<u8>,
     },
-    /// The target has received all data, and asks the source to decide ownership. Sent after
-    /// `Whole` if the delta disk is copied. The source answers with `Yours` once it has handed over
-    /// the run.
+    /// The target has received all data, and asks the source to decide which host owns the run.
+    /// Sent after `Whole` if the delta disk is copied. The source answers with `Yours` once it has
+    /// handed over the run.
     HasAll,
     /// Response to `HasAll`: the target owns the run.
     Yours,
@@ -104,7 +106,8 @@ impl MachineModel {
     }
 }
 
-/// The details of a run that the target needs in addition to its order.
+/// The details of a run that the migration target needs in addition to the `RunOrder` from the
+/// scheduler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandoverOffer {
     pub shape: VmShape,
@@ -113,7 +116,7 @@ pub struct HandoverOffer {
     pub log_credit: u64,
 }
 
-/// The virtual hardware that a VM was started with. The run's order may have changed since.
+/// The virtual hardware that a VM was started with. It may differ from the VM's current `RunOrder`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmShape {
     pub vcpus: u64,
@@ -135,18 +138,18 @@ pub struct AgentLink {
     /// The channel endpoint, as serialized by `berth_wire::channel`.
     #[serde(with = "bytes")]
     pub channel: Vec<u8>,
-    /// Messages that are waiting for room in the channel.
+    /// Messages that are waiting for buffer space in the guest agent channel.
     pub waiting: Vec<HostToGuest>,
-    /// The main process's status as already reported by the agent, which does not repeat these
-    /// reports.
+    /// Whether the agent has reported that the main process is running. This field, `exited` and
+    /// `health` are transferred because the agent does not repeat its reports.
     pub running: bool,
     pub exited: Option<ExitStatus>,
     pub health: Option<HealthReport>,
     /// Bytes of stdin sent to the main process. `stdin_upto` is the current credit.
     pub stdin_sent: u64,
     pub stdin_upto: u64,
-    /// Stdin data that is waiting for credit or for room in the channel. `stdin_ends` marks a
-    /// pending EOF.
+    /// Stdin data that is waiting for flow-control credit or for buffer space in the channel.
+    /// `stdin_ends` marks a pending EOF.
     #[serde(with = "bytes")]
     pub stdin_rest: Vec<u8>,
     pub stdin_ends: bool,
@@ -158,13 +161,14 @@ pub struct AgentLink {
 pub struct ExecChannelState {
     /// The exec ID in the guest agent protocol.
     pub number: u32,
-    /// `None` for a guest operation.
+    /// The exec's Docker ID, or `None` for a guest operation.
     pub exec: Option<ExecId>,
     /// Set once the process has started.
     pub pid: Option<u32>,
     pub stdin_sent: u64,
     pub stdin_upto: u64,
-    /// Output credit used so far. `output_upto` is the total credit granted.
+    /// Flow-control credit that the exec's output has used so far. `output_upto` is the total
+    /// credit granted.
     pub output_heard: u64,
     pub output_upto: u64,
 }

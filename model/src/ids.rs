@@ -241,9 +241,9 @@ impl ReservationId {
     /// The bit that marks a reservation whose request cannot be retried.
     const ONCE: u8 = 0x80;
 
-    /// Returns the ID of reservation number `position` of a request, which is identified by its
-    /// first 12 bytes. The reservations of one request are adjacent in every map keyed by ID, so a
-    /// batch touches few parts of the map.
+    /// Returns the ID of reservation number `position` of a request. The first 12 bytes of the ID
+    /// identify the request. The reservations of one request are therefore adjacent in every map
+    /// keyed by ID, so a batch touches few parts of the map.
     pub fn of_request(request: &[u8; 16], position: u32) -> Self {
         let mut bytes = *request;
         bytes[12..].copy_from_slice(&position.to_be_bytes());
@@ -251,7 +251,8 @@ impl ReservationId {
         Self(bytes)
     }
 
-    /// Returns the ID of the reservation that migration number `count` holds on its target.
+    /// Returns the ID of the reservation that holds capacity on the target host of migration number
+    /// `count`.
     pub fn of_migration(count: u64) -> Self {
         let mut bytes = [0xfe; 16];
         bytes[4..12].copy_from_slice(&count.to_be_bytes());
@@ -273,8 +274,8 @@ impl ReservationId {
         (self.0[12] & Self::ONCE == 0).then_some(IdempotencyKey(key))
     }
 
-    /// Returns the key under which the reservation is recorded after it has ended, or `None` if its
-    /// request cannot be retried.
+    /// Returns the idempotency key that records the end of this reservation, or `None` if the
+    /// reservation's request cannot be retried.
     pub fn ended(&self) -> Option<IdempotencyKey> {
         (self.0[12] & Self::ONCE == 0).then_some(IdempotencyKey(self.0))
     }

@@ -57,7 +57,8 @@ pub const MIRRORS_LABEL: &str = "berth.mirrors";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MigrationNumber {
     pub incarnation: Incarnation,
-    /// Sequence number within the incarnation, starting at 1.
+    /// The migration's sequence number since the cell was created, restored or recovered, starting
+    /// at 1.
     pub count: u64,
 }
 
@@ -89,14 +90,14 @@ pub struct Copies {
 }
 
 /// Transfer progress of memory and disks, as known to the source. Guest writes during the migration
-/// increase both values.
+/// increase both `left` and `total`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     pub left: Bytes,
     pub total: Bytes,
 }
 
-/// The cost of a migration, as known to the reporting node.
+/// The duration, downtime and transferred bytes of a migration, as known to the reporting node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationCost {
     pub total_ms: u64,
@@ -116,7 +117,7 @@ impl Copies {
     }
 }
 
-/// The format is safe to use in a file name.
+/// The displayed migration number is safe to use in a file name.
 impl fmt::Display for MigrationNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.incarnation.0, self.count)

@@ -42,14 +42,16 @@ pub struct MigrationReason {
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
     Operator,
-    /// Its host is being drained.
+    /// The container VM's host is being drained.
     Drain,
     Balance,
-    /// A required rule is violated on its current host.
+    /// The container VM violates a required placement rule on its current host.
     Rule,
-    /// It returns to a host that its rules prefer, or that it left for maintenance.
+    /// The container VM returns to a host that its placement rules prefer, or that it left because
+    /// of maintenance.
     MoveBack,
-    /// A restored cell found that it had already moved. This cause cannot be requested.
+    /// After a restore, the cell found the container VM already on another host. This cause cannot
+    /// be requested.
     Found,
 }
 
@@ -70,7 +72,8 @@ pub struct Migration {
     pub manner: Manner,
     pub reason: MigrationReason,
     pub since: Timestamp,
-    /// This field and the next two are fixed when the migration starts. See [`MigrationOrder`].
+    /// The target's stream address. This field, `bandwidth` and `seconds` are fixed when the
+    /// migration starts. See [`MigrationOrder`].
     pub address: String,
     pub bandwidth: Option<Bytes>,
     pub seconds: u32,
@@ -109,7 +112,8 @@ pub struct Drain {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shutdown {
-    /// The effective policy. `Conditional` has already been resolved, so it never appears here.
+    /// The effective shutdown policy. `Conditional` has already been resolved, so it never appears
+    /// here.
     pub policy: ShutdownPolicy,
     /// The host's boot ID before the shutdown. The host has returned once it reports a different
     /// ID, or reconnects after being unresponsive.
@@ -224,7 +228,7 @@ impl Migration {
     /// Maximum number of migrations that one command may start.
     pub const AT_ONCE_MAX: usize = 256;
 
-    /// Returns the order for the two nodes of a live migration.
+    /// Returns the instructions for the source and target nodes of a live migration.
     pub fn order(&self) -> MigrationOrder {
         MigrationOrder {
             number: self.number,

@@ -73,13 +73,13 @@ pub const POOLS: [(Subnet, u8); 3] = [
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
     pub id: NetworkId,
-    /// Unique in the endpoint.
+    /// The network's name, unique in the endpoint.
     pub name: String,
     pub subnet: Subnet,
     pub gateway: Ipv4Addr,
     /// The range from which addresses are allocated. Defaults to the whole subnet.
     pub range: Subnet,
-    /// Addresses that are never allocated, by the client's name for each.
+    /// Addresses that are never allocated, keyed by the name that the client gave each address.
     pub reserved: BTreeMap<String, Ipv4Addr>,
     /// An internal network has no traffic to or from the outside. Its gateway still resolves names.
     pub internal: bool,
@@ -137,7 +137,7 @@ pub struct ExternalNetwork {
     /// Whether addresses come from a DHCP server on the external network, instead of from the
     /// network's range.
     pub dhcp: bool,
-    /// The DNS servers for containers that are on no network with a berth gateway.
+    /// The DNS servers for containers that are not also on a network with a berth gateway.
     pub dns: Vec<IpAddr>,
 }
 
@@ -153,8 +153,8 @@ pub struct Rates {
 pub struct Attachments {
     pub nics: Vec<Nic>,
     pub ports: Vec<PublishedPort>,
-    /// The entries of [`crate::Supply::networks`] that are in the VM's demand only because of its
-    /// NICs. Computed by the fleet.
+    /// The external networks that the VM's demand requires only because of the VM's NICs, named as
+    /// in [`crate::Supply::networks`]. Computed by the fleet.
     pub uplinks: BTreeSet<String>,
 }
 
@@ -164,8 +164,8 @@ pub struct Nic {
     /// In a command, `UNSPECIFIED` requests an allocated address. On a DHCP network, the address
     /// stays `UNSPECIFIED` until the server grants a lease.
     pub address: Ipv4Addr,
-    /// Whether the client requested this static address. The address is then held only while the
-    /// container runs, so other containers may request it too, unless the network uses
+    /// Whether the client requested this static address. The address is then reserved only while
+    /// the container runs, so other containers may request it too, unless the network uses
     /// [`KeptAddresses::All`].
     pub fixed: bool,
     /// In a command, all zeros request the default MAC: `02:42` followed by the IPv4 address.
@@ -189,8 +189,8 @@ pub struct Nic {
 /// The target of a container link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkTarget {
-    /// This specific container, and no later container with its name. Used on networks without name
-    /// resolution.
+    /// A link to this specific container, and not to a later container with the same name. Used on
+    /// networks without name resolution.
     Container(ContainerId),
     /// The container that has this name on the network at the time of the lookup.
     Named(String),
@@ -271,7 +271,8 @@ impl Trust {
 }
 
 impl Nic {
-    /// Estimates the encoded size of the variable-length fields, excluding the network's.
+    /// Estimates the encoded size of the NIC's variable-length fields, excluding the network's
+    /// record.
     pub fn text_bytes(&self) -> usize {
         let aliases = self.aliases.iter().map(|alias| alias.len() + 8);
         let links = self.links.iter().map(|(alias, linked)| match linked {
@@ -283,7 +284,7 @@ impl Nic {
 }
 
 impl Attachments {
-    /// Estimates the encoded size of the variable-length fields, including the networks'.
+    /// Estimates the encoded size of the variable-length fields, including the networks' records.
     pub fn text_bytes(&self) -> usize {
         let found = self.nics.iter().filter_map(|nic| nic.found.as_deref());
         let networks: usize = found.map(Network::text_bytes).sum();

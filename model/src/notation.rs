@@ -82,7 +82,8 @@ pub fn escape_line(text: &str) -> String {
     })
 }
 
-/// Escapes control characters other than line feeds. JSON and YAML keep their meaning.
+/// Escapes control characters other than line feeds. Escaping JSON or YAML text does not change its
+/// meaning.
 pub fn escape_lines(text: &str) -> String {
     escape(text, |c| c.is_control() && c != '\n')
 }

@@ -1,5 +1,5 @@
-//! The reasons for which apply rejects a command. A rejection is the same on every replica and
-//! changes nothing.
+//! The reasons for rejecting a command when it is applied. A rejection is the same on every replica
+//! and changes nothing.
 
 use crate::feature_level::FeatureLevel;
 use crate::ids::{
@@ -112,7 +112,8 @@ pub enum Rejection {
          volume cancel {volume}`"
     )]
     VolumeBusy { volume: String, work: String },
-    // These errors begin with Docker's texts, which clients match on.
+    // The messages of the following network errors begin with Docker's texts, which clients match
+    // on.
     #[error("network {0} not found")]
     NoSuchNetwork(String),
     #[error("Pool overlaps with other one on this address space: {subnet} with network {network}")]

@@ -44,7 +44,7 @@ pub enum Fact {
     /// The migration has completed, and the target owns the run. Either node may report this. The
     /// target does so before any other fact about the run.
     VmMoved { container: ContainerId, number: MigrationNumber, cost: MigrationCost },
-    /// The migration was aborted for good, and the source still owns the run. Either node may
+    /// The migration was aborted permanently, and the source still owns the run. Either node may
     /// report this. The source does so before it reports the run's exit.
     VmStayed { container: ContainerId, number: MigrationNumber, reason: String },
     /// The source's migration progress. The fact is only informational, so it is sent once.

@@ -30,9 +30,9 @@ impl Incarnation {
 
     /// Returns the epoch for the next start of a container VM whose last known epoch is `held`.
     ///
-    /// A restored cell has forgotten later starts, whose epochs are still recorded on datastores.
-    /// No VM starts a thousand times per second, so the milliseconds since 1970 exceed all of those
-    /// epochs.
+    /// A cell that was restored from a backup has no record of later starts, but their epochs
+    /// remain on datastores. The new epoch is at least the restore time in milliseconds since 1970.
+    /// That exceeds all earlier epochs, because no VM starts a thousand times per second.
     pub fn epoch_after(self, held: Epoch) -> Epoch {
         held.next().max(self.first_epoch())
     }
@@ -108,7 +108,7 @@ impl Serialize for Revision {
 )]
 #[serde(transparent)]
 pub struct OpaqueRevision(
-    /// Empty until the cell has been created.
+    /// The revision string. Empty until the cell has been created.
     #[schemars(regex(pattern = r"^([0-9a-f]{44})?$"))]
     pub String,
 );

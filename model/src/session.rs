@@ -41,7 +41,7 @@ pub enum FromNode {
     Report(Report),
     /// Acknowledges the assignment with this generation.
     Obeyed { generation: Generation },
-    /// An assignment update did not apply, so the node requests the full assignment.
+    /// An assignment update could not be applied, so the node requests the full assignment.
     WholeWanted { reason: String },
     /// The node's observations of the leases that it watches. Sent only to a leader that has sent a
     /// `Watch`.
@@ -83,7 +83,8 @@ pub enum FromScheduler {
     /// The members of the networks of the host's container VMs. Sent before the assignment that
     /// needs them, and only to hosts with [`crate::network::NETWORKS_LABEL`].
     Directory(Box<DirectoryUpdate>),
-    /// Lease instructions. Sent only to hosts with [`crate::availability::FENCES_LABEL`].
+    /// Instructions on which datastore leases to watch and which fences to write. Sent only to
+    /// hosts with [`crate::availability::FENCES_LABEL`].
     Watch(Box<LeaseWatch>),
 }
 
@@ -106,8 +107,8 @@ impl Schedulers {
         (&self.addresses, &self.revoked) == (&sent.addresses, &sent.revoked)
     }
 
-    /// Whether this information should replace `held`. A deposed leader may still send stale
-    /// information.
+    /// Whether this scheduler list should replace `held`, the node's current list. A deposed leader
+    /// may still send a stale list.
     pub fn follows(&self, held: &Schedulers) -> bool {
         self.cell != held.cell || (self.incarnation, self.as_of) >= (held.incarnation, held.as_of)
     }

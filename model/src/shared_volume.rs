@@ -45,7 +45,7 @@ const NETWORK_SUFFIX: [u8; 16] = *b" storage network";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageLink {
     pub address: Ipv4Addr,
-    /// See [`Nic::slot`]. Never 0, so the NIC is a VLAN.
+    /// The NIC's slot; see [`Nic::slot`]. Never 0, so the NIC is a VLAN.
     pub slot: u8,
 }
 
@@ -122,7 +122,7 @@ pub fn client_place() -> VolumePlace {
 
 /// The storage NICs of the mounts in `ContainerSpec::volumes` or `GuestSpec::volumes`.
 pub fn storage_links(mounts: &[String]) -> BTreeMap<VolumeId, StorageLink> {
-    // This runs on every state change, and parsing is slower than searching.
+    // Filter by substring before parsing, which is slower, because this runs on every state change.
     let linked = mounts.iter().filter(|text| text.contains(r#""link":"#));
     let links = linked.filter_map(|text| match Mount::read(text) {
         Mount::Volume(mount) => Some((mount.volume, mount.link?)),
@@ -146,7 +146,8 @@ impl ContainerSpec {
         links.filter(|(_, link)| link.is_client()).map(|(volume, _)| volume)
     }
 
-    /// The volumes of [`Self::mounted`] and of [`Self::shared_volumes`].
+    /// Returns all volumes that the container mounts, directly ([`Self::mounted`]) or through file
+    /// servers ([`Self::shared_volumes`]).
     pub fn all_volumes(&self) -> impl Iterator<Item = VolumeId> + use<> {
         self.mounted().into_keys().chain(self.shared_volumes())
     }

@@ -1,4 +1,5 @@
-//! Quantities with their unit in the type. All are integers, because apply uses no floating point.
+//! Quantities with their unit in the type. All are integers, because the replicated state machine
+//! uses no floating point.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

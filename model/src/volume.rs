@@ -40,8 +40,8 @@ pub const DEFAULT_STORE: &str = "default";
 /// Minimum size of a volume's disk. A smaller disk cannot hold a journaling file system.
 pub const SIZE_MIN: Bytes = Bytes::mib(16);
 pub const SIZE_MAX: Bytes = Bytes::gib(16 << 10);
-/// Series name for manual snapshots and backups that were given no name. No schedule may use this
-/// name, because its retention would delete them.
+/// Series name (name prefix) for manual snapshots and backups that were given no name. No schedule
+/// may have this name, because the schedule's retention limit would delete the manual ones.
 pub const MANUAL: &str = "manual";
 /// Maximum number of snapshots per volume.
 pub const SNAPSHOTS_MAX: usize = 64;
@@ -115,8 +115,8 @@ impl Volume {
         Bytes(self.size.0.saturating_mul(disks))
     }
 
-    /// Returns the charge per datastore. A `Move` or `Clear` job charges the same amount to the
-    /// second datastore. Empty for NFS.
+    /// Returns the space that the volume is charged on each datastore. During a `Move` or `Clear`
+    /// job, the second datastore is charged the same amount. Empty for NFS.
     pub fn charges(&self) -> impl Iterator<Item = (DatastoreId, Bytes)> + use<> {
         let own = self.datastore();
         let other = own.and_then(|_| self.work()?.datastore());
@@ -145,9 +145,10 @@ pub enum JobState {
     Going {
         permille: u16,
     },
-    /// Cancellation was requested. The node that runs the job reports whether it came too late.
+    /// Cancellation was requested. The node that runs the job reports whether the request came too
+    /// late.
     Cancelled,
-    /// `note` is a human-readable remark and may be empty.
+    /// The job succeeded. `note` is a human-readable remark and may be empty.
     Done {
         note: String,
     },
@@ -361,7 +362,8 @@ impl StorePlace {
         own == class || own == Self::ANY_CLASS
     }
 
-    /// The demand for a new volume in this store. `None` for NFS, which needs no datastore.
+    /// Returns the disk requirements for placing a new volume in this store. `None` for NFS, which
+    /// needs no datastore.
     pub fn disk_demand(&self, name: &str, size: Bytes) -> Option<DiskDemand> {
         let disk = DiskDemand { name: name.to_owned(), size, ..DiskDemand::default() };
         match self {
@@ -472,12 +474,13 @@ impl Mount {
         }
     }
 
-    /// Whether the mount needs feature level 8.
+    /// Whether the mount is a copy of a pushed file or the marker of a privileged container. Both
+    /// need feature level 8.
     pub fn is_copy_or_privileged(&self) -> bool {
         matches!(self, Mount::Copy(_)) || *self == Mount::Device(Device::privileged())
     }
 
-    /// Whether the mount needs feature level 4.
+    /// Whether the mount is a device or a volume subpath. Both need feature level 4.
     pub fn is_device_or_subpath(&self) -> bool {
         match self {
             Mount::Own(_) | Mount::Copy(_) => false,

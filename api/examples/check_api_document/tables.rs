@@ -110,7 +110,7 @@ fn walk(document: &Value, schema: &Value, path: &str, seen: &[&str], found: &mut
         walk(document, &schema["items"], &format!("{path}[]"), seen, found);
     }
     // Do not descend into maps of lists, such as port bindings. `PortBinding` has named fields, but
-    // the table's rows stop at the map, since the keys are refused together with the map.
+    // berth's field table lists only the map, because refusing the map also refuses its contents.
     if schema["additionalProperties"]["$ref"].is_string() {
         walk(document, &schema["additionalProperties"], &format!("{path}{{}}"), seen, found);
     }

@@ -38,8 +38,9 @@ pub enum Claim {
 const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "via"];
 
 impl Claim {
-    /// `header` returns the value of a header. A token takes precedence over other credentials, so
-    /// a client that presents one has only the token's rights.
+    /// Derives the claimed identity of a request. `header` returns the value of a header. A token
+    /// takes precedence over other credentials, so a client that presents one has only the token's
+    /// rights.
     pub fn read<'a>(
         connection: &Connection,
         header: impl Fn(&str) -> Option<&'a str>,

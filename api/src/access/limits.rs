@@ -1,5 +1,5 @@
-//! Limits on what one endpoint's credentials can use of a replica: its request rate, and a share of
-//! the connections, event streams and placement queue.
+//! Limits on one endpoint's use of a replica: the request rate, and a share of the connections,
+//! event streams and placement queue.
 //!
 //! A request above the rate is delayed, because Docker clients do not retry. It is refused only if
 //! it would wait longer than [`DELAY_MAX`].
@@ -26,12 +26,12 @@ pub(super) enum Requests {
     Costly,
 }
 
-/// A resource of which one endpoint gets only a share.
+/// A kind of replica resource that is limited per endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Slot {
     DockerConnection,
     EventStream,
-    /// An item of a placement request that is in progress or waiting for room.
+    /// An item of a placement request that is in progress or waiting for capacity.
     PlacementItem,
 }
 
@@ -60,7 +60,8 @@ impl TenantLimits {
         Ok(delay)
     }
 
-    /// Applies the rate limit for costly requests, which holds for every endpoint.
+    /// Applies the per-endpoint rate limit for requests whose cost grows with the size of the cell.
+    /// Every endpoint has this limit.
     pub async fn pace_costly(&self, endpoint: EndpointId) -> Result<(), Denied> {
         let delay = self.delay((endpoint, Requests::Costly), COSTLY_PER_SECOND, Instant::now())?;
         if !delay.is_zero() {

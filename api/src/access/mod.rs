@@ -162,8 +162,8 @@ fn title(access: Access) -> &'static str {
     }
 }
 
-/// Authenticates a claim. `consistency` is the read consistency with which the request itself will
-/// be answered.
+/// Authenticates the identity that a request claims. `consistency` is the read consistency with
+/// which the request itself will be answered.
 pub async fn identify(
     scheduler: &Scheduler,
     claim: Claim,
@@ -176,9 +176,9 @@ pub async fn identify(
     resolve_claim(&claim, &fleet)
 }
 
-/// Applies the request rate limit of the claim's endpoint. Uses this replica's local state, so a
-/// flood of requests causes no read-index traffic. Also returns the caller as resolved from that
-/// state.
+/// Applies the request rate limit of the claimed identity's endpoint. Uses this replica's local
+/// state, so a flood of requests causes no read-index traffic. Also returns the caller as resolved
+/// from that state.
 pub async fn throttle(
     scheduler: &Scheduler,
     limits: &TenantLimits,
@@ -201,7 +201,7 @@ pub async fn throttle(
     (caller, delay.map(drop))
 }
 
-/// Looks up a claim in the fleet and returns the authenticated caller.
+/// Looks up the claimed identity in the fleet and returns the authenticated caller.
 fn resolve_claim(claim: &Claim, fleet: &Fleet) -> Result<Caller, Denied> {
     match claim {
         Claim::Local => Ok(Caller::admin(Principal::Local)),

@@ -62,7 +62,8 @@ impl AuditRecord {
         }
     }
 
-    /// A tenant's request stays under its own endpoint, so no other tenant can read the entry.
+    /// Sets the entry's endpoint, unless the caller is a tenant. A tenant's entry stays under the
+    /// tenant's own endpoint, so that no other tenant can read it.
     pub fn set_endpoint(&mut self, fleet: &Fleet, id: EndpointId) {
         if let Some(endpoint) = fleet.endpoint(id).filter(|_| !self.is_tenant) {
             self.entry.endpoint.clone_from(&endpoint.name);

@@ -11,14 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// An unused file server runs for this many periods, so that the next container finds it running.
+/// An unused file server keeps running for this many multiples of [`PERIOD`], so that the next
+/// container finds it running.
 const IDLE_PERIODS: u32 = 5;
-/// Number of periods between attempts to start a file server.
+/// Interval between attempts to start a file server, in multiples of [`PERIOD`].
 const RETRY_PERIODS: u32 = 5;
 
 /// Runs until the controllers are stopped.
 pub async fn run(controllers: Arc<Controllers>) {
-    // Each pending step, and the number of periods for which it has been pending.
+    // For each volume, the pending start or stop of its file server, and for how many loop
+    // iterations it has been pending.
     let mut pending: BTreeMap<VolumeId, (Step, u32)> = BTreeMap::new();
     loop {
         tokio::select! {

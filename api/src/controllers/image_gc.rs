@@ -71,7 +71,8 @@ pub fn is_full(reason: &str) -> bool {
     reason.starts_with(FULL)
 }
 
-/// Starts a collection if a node's error means that the datastore is full, so a retry may succeed.
+/// Starts an image garbage collection if a node's error means that the datastore is full, so that a
+/// retry may succeed.
 pub fn collect_if_full(controllers: &Controllers, reason: &str) {
     if is_full(reason) {
         controllers.unneeded.notify_one();

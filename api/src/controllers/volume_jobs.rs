@@ -30,10 +30,10 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// The interval between checks while the fleet does not change.
+/// The interval between checks for volume jobs while the fleet does not change.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Delay before each check. Batches fleet changes, which can number thousands per second, and lets
-/// a task that has reported its result finish without being aborted.
+/// Delay before each check for volume jobs. Batches fleet changes, which can number thousands per
+/// second, and lets a task that has reported its result finish without being aborted.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The delay before a job is retried. A node needs time to clean up an interrupted attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -211,7 +211,7 @@ fn order(fleet: &Fleet, volume: &Volume, previous_host: Option<HostId>) -> Optio
     })
 }
 
-/// The requirements on a host for the job of a volume that no VM is writing.
+/// The requirements that a host must meet to run a job on a volume that no VM is writing.
 struct HostRequirements<'a> {
     /// The datastores that the host must reach. If the job needs the volume's disk, that disk's
     /// datastore is first.
@@ -225,7 +225,8 @@ impl<'a> HostRequirements<'a> {
             VolumeWork::Snapshot { .. }
             | VolumeWork::DropSnapshot { .. }
             | VolumeWork::Revert { .. } => (vec![place], None),
-            // Removing a backup does not touch the disk, but is serialized on the disk's datastore.
+            // Removing a backup does not touch the disk, but still needs the disk's datastore, on
+            // which the volume's jobs are serialized.
             VolumeWork::BackUp { store, .. }
             | VolumeWork::Restore { store, .. }
             | VolumeWork::DropBackup { store, .. } => (vec![place], Some(store.as_str())),
@@ -236,8 +237,8 @@ impl<'a> HostRequirements<'a> {
         HostRequirements { datastores, store }
     }
 
-    /// The requirements of a cancelled job. Any host that reaches the disk can confirm that the
-    /// work has stopped.
+    /// Returns the host requirements for a cancelled job. Any host that reaches the disk can
+    /// confirm that the work has stopped.
     fn for_cancellation(&self) -> HostRequirements<'a> {
         HostRequirements {
             datastores: self.datastores.iter().copied().take(1).collect(),

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval between the leader's checks.
+/// The interval at which the leader checks for disks to delete.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Runs until the controllers are stopped.
@@ -85,8 +85,8 @@ async fn remove_on(
             Ok(()) => record_deletion(controllers, volume).await,
             Err(error) => {
                 tracing::warn!(%error, volume = %id, "cannot delete the disk of a removed volume");
-                // A refusal may concern only this volume. If the node does not respond, the next
-                // deletion would time out too.
+                // After a refusal, continue with the next volume. If the node did not respond,
+                // stop, because the next deletion would time out too.
                 if !matches!(error, StreamError::Refused(_) | StreamError::Failed(_)) {
                     return;
                 }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval between checks.
+/// The interval between checks for scheduled jobs that are due.
 const PERIOD: Duration = Duration::from_secs(30);
 const MINUTE_MS: u64 = 60_000;
 /// The retry delay of a schedule, counted from the start of a failed job or from a refusal.

@@ -36,7 +36,8 @@ pub fn run(terminal: bool, reports: OwnedFd) -> std::io::Result<OwnedFd> {
         }
         return Ok(reports);
     }
-    // Close this copy, so that the child's exec closes the socket.
+    // Close the parent's copy of the status socket, so that the socket closes when the child calls
+    // exec.
     drop(reports);
     loop {
         match syscalls::next_signal(&signals) {

@@ -33,7 +33,8 @@ pub struct Volumes {
     pub nfs_mounts: Vec<NfsMount>,
     /// The root of the delta disk, if the [`FILLED`] marker has yet to be written.
     delta: Option<OwnedFd>,
-    /// An offline inspection mounts no shared volumes, so it cannot populate all volumes.
+    /// Whether this is an offline inspection of a stopped container. An inspection mounts no shared
+    /// volumes, so it cannot populate all volumes.
     is_inspection: bool,
     /// Locks on NFS directories, which other containers may try to populate concurrently.
     _locks: Vec<File>,
@@ -42,7 +43,7 @@ pub struct Volumes {
 /// A volume's detached mount, ready to be attached in the container.
 pub struct DetachedVolume {
     mount: VolumeMount,
-    /// The detached mount.
+    /// Descriptor of the volume's detached mount.
     files: OwnedFd,
     /// The image's directory at the mount path, if the volume may be populated from it.
     image: Option<OwnedFd>,
@@ -140,8 +141,8 @@ impl DetachedVolume {
         if !is_directory {
             return Ok(());
         }
-        // The descriptor reaches the image's directory beneath the mount. The trailing dot resolves
-        // the /proc symlink.
+        // The descriptor still refers to the image's directory, which the volume's mount now hides.
+        // The trailing dot resolves the /proc symlink.
         let image = self.image.as_ref();
         let image = image.map(|image| format!("/proc/self/fd/{}/.", image.as_raw_fd()));
         // The mount path may be a symlink in the image.

@@ -23,7 +23,7 @@ const METRIC_ADVERTISED_MSS: u16 = 8;
 /// inherits it for configuring storage NICs.
 static LACKS_OFFLOAD: AtomicBool = AtomicBool::new(false);
 
-/// The routes that were added, as netlink messages.
+/// The large-MTU routes that were added, as netlink messages.
 #[derive(Default)]
 pub struct LargeSegments(Vec<Vec<u8>>);
 
@@ -46,7 +46,8 @@ pub fn enable_fallback() {
 }
 
 impl LargeSegments {
-    /// Adds the routes of configured NICs, by interface name. After an error, TCP uses the main table.
+    /// Adds large-MTU routes for the configured NICs, each given with its interface name. After an
+    /// error, TCP uses the main routing table.
     pub fn add(&mut self, nics: impl IntoIterator<Item = (String, GuestNic)>) {
         if LACKS_OFFLOAD.load(Relaxed)
             && let Err(error) =
@@ -83,7 +84,7 @@ impl LargeSegments {
         }
     }
 
-    /// Removes the rule, and the routes that still exist.
+    /// Removes the policy rule and any remaining large-MTU routes.
     pub fn clear(&mut self) {
         if !self.0.is_empty()
             && let Ok(netlink) = netlink()

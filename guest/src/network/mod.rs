@@ -84,8 +84,8 @@ impl Interfaces {
         self.device.as_deref()
     }
 
-    /// Call this before a process starts. If the process may change routes, disables large
-    /// segments, whose copy of the routes could become stale.
+    /// Call this before a process starts. If the process may change routes, disables large TCP
+    /// segments, because they rely on a copy of the routes that could become stale.
     pub fn before_process_start(&mut self, process: &ProcessSpec) {
         if Capabilities::named("NET_ADMIN").is_some_and(|it| process.capabilities.contains(it)) {
             self.has_net_admin = true;
@@ -137,7 +137,7 @@ impl Interfaces {
             add_routes(&socket, &device, &nic)?;
         }
         self.nics = wanted.to_vec();
-        // Skip external networks, which have a larger MTU.
+        // Use large TCP segments only if no NIC is on an external network, which has a larger MTU.
         if !self.has_net_admin && wanted.iter().all(|nic| (1..=MTU).contains(&nic.mtu)) {
             let named = |nic: &GuestNic| {
                 (name(&device, nic.slot), GuestNic { mtu: nic.mtu.min(mtu), ..*nic })
@@ -298,7 +298,8 @@ fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), AgentError>
             configure(socket, &name, nic)
         });
     if added.is_err() {
-        // The VLAN exists under only one of the two names. Remove it, so that a retry starts clean.
+        // The VLAN has either its initial or its final name. Remove it under both, so that a retry
+        // starts clean.
         let _ = [vlan_name, name].map(|name| calls::remove_vlan(socket, &name));
     }
     added

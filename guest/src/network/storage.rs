@@ -18,7 +18,7 @@ use std::fs::File;
 const NAMESPACE: &str = "/proc/self/ns/net";
 
 impl Interfaces {
-    /// Creates the NIC, without an address.
+    /// Creates a storage NIC, without an address.
     pub fn add_storage(&mut self, link: StorageLink) -> Result<(), AgentError> {
         self.has_vlans = true;
         let device =
@@ -50,7 +50,7 @@ pub fn configure(volume: VolumeId, link: StorageLink) -> Result<(), AgentError> 
     Ok(())
 }
 
-/// Runs `mount` in a new network namespace that has only this NIC.
+/// Runs `mount` in a new network namespace that has only the storage NIC `link`.
 pub fn in_namespace(
     volume: VolumeId,
     link: StorageLink,

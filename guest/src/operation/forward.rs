@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 const ADVICE: &str = "start the container, and copy again";
-/// Allowance for an entry's archive overhead, in addition to its content.
+/// Estimated bytes of tar overhead per entry, in addition to the entry's content.
 const ENTRY_BYTES: u64 = 2048;
 
 /// Mount points, with the image's symlinks resolved, and the access to each.
@@ -102,7 +102,8 @@ impl Mounts {
         Mounts(offline_mounts.iter().map(follow).collect())
     }
 
-    /// Resolves symlinks in the part of `path` that exists and is not hidden by an absent mount.
+    /// Resolves symlinks in the existing part of `path`, except below mounts that the offline
+    /// inspection lacks.
     fn follow(&self, path: &Path) -> PathBuf {
         let mut real = PathBuf::new();
         for part in path.components() {
@@ -114,8 +115,8 @@ impl Mounts {
         real
     }
 
-    /// Returns the index of the innermost mount that contains `path`, if that mount is absent from
-    /// the inspection.
+    /// Returns the index of the innermost mount that contains `path`, if the offline inspection
+    /// lacks that mount.
     fn covering(&self, path: &Path) -> Option<usize> {
         let enclosing = self.0.iter().enumerate().filter(|(_, (point, _))| path.starts_with(point));
         let (mount, (_, access)) =
@@ -123,8 +124,8 @@ impl Mounts {
         (*access != OfflineAccess::Direct).then_some(mount)
     }
 
-    /// Returns the absent mount that covers an entry's target, and the target's path within that
-    /// mount.
+    /// If the offline inspection lacks the mount that contains `target`, returns the mount's index
+    /// and the path of `target` within the mount.
     fn absent(&self, target: &Path) -> Option<(usize, Vec<u8>)> {
         let real = self.follow(target.parent()?).join(target.file_name()?);
         let mount = self.covering(&real)?;

@@ -49,7 +49,8 @@ pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], fds: Ch
     if child_report::send_ready(&fds.reports).is_err() {
         syscalls::exit_now(1);
     }
-    // An operation never calls exec, so close the socket explicitly to signal the start.
+    // An operation never calls exec, so close the status socket explicitly to signal that it has
+    // started.
     drop(fds.reports);
     let code = match work() {
         Ok(()) => 0,
@@ -86,7 +87,7 @@ fn prepare(
 ) -> Result<Work, StartFailure> {
     let enter = || syscalls::enter_namespaces(main).during(|| "enter the container's namespaces");
     match operation {
-        // These two operations run outside the container's namespaces.
+        // `Processes` and `Changes` run outside the container's namespaces.
         GuestOperation::Processes => {
             let found = processes::list(main)?;
             Ok(Box::new(move || write(&codec::encode(&found))))
@@ -118,7 +119,7 @@ fn prepare(
                 )
             }))
         }
-        // These operations also run outside the container's namespaces.
+        // `Files`, `Export` and `PackChanges` run outside the container's namespaces.
         GuestOperation::Files(operation) => Ok(Box::new(move || {
             let (input, out) =
                 (unbuffered(rustix::stdio::stdin())?, unbuffered(rustix::stdio::stdout())?);

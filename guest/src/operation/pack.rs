@@ -173,7 +173,8 @@ impl<W: Write> Packer<W> {
             field[..length].copy_from_slice(&text[..length]);
         }
         header.set_cksum();
-        // The builder would read 8 KiB at a time. This reads straight into the output buffer.
+        // Copy straight into the output buffer, because `tar::Builder` would read only 8 KiB at a
+        // time.
         let out = self.builder.get_mut();
         out.write_all(header.as_bytes())?;
         let length = io::copy(&mut data, out)?;

@@ -324,7 +324,7 @@ mod tests {
         header.set_mode(0o4750);
         builder.append_data(&mut header, "dir/file", std::io::empty()).unwrap();
         let bytes = builder.into_inner().unwrap();
-        // The second pass must replace each existing entry.
+        // Unpack twice: the second pass must replace each existing entry.
         for _ in 0..2 {
             unpack(bytes.as_slice(), &top.join("in"), &options).unwrap();
         }

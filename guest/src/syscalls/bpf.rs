@@ -61,7 +61,7 @@ pub fn attach_socket_lookup(namespace: &impl AsFd, program: &[u64]) -> Result<Ow
 pub fn socket_map(sockets: &[(u8, &dyn AsFd)]) -> Result<OwnedFd> {
     const TYPE_SOCKMAP: u32 = 15;
     let entries = sockets.iter().map(|(key, _)| u32::from(*key) + 1).max().unwrap_or(1);
-    // Type and key size; value size and number of entries.
+    // The fields are the map type, key size, value size and number of entries.
     let attributes = [pair(TYPE_SOCKMAP, 4), pair(8, entries)];
     // SAFETY: the attributes hold no pointer, and the command returns a new descriptor.
     let map = unsafe { OwnedFd::from_raw_fd(call(MAP_CREATE, &attributes)?) };

@@ -24,7 +24,7 @@ impl CertificateSubject {
         Self { role: role.into(), id: id.into() }
     }
 
-    /// Whether the role and ID are valid in a certificate.
+    /// Whether the subject's role and ID are valid for use in a certificate.
     pub fn is_well_formed(&self) -> bool {
         [&self.role, &self.id].into_iter().all(|word| {
             let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);

@@ -77,7 +77,7 @@ pub enum Joiner {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     pub id: TokenId,
-    /// Unique in the cell.
+    /// The token's name, unique in the cell.
     pub name: String,
     pub grant: Grant,
     pub digest: Digest,

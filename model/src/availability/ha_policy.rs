@@ -32,11 +32,11 @@ pub struct HaPolicy {
     pub promise: Promise,
     /// Whether the VM fails over. An auto-removed container does not: it ends when its host fails.
     pub fails_over: bool,
-    /// A delta disk that is lost with its host may be replaced by an empty one.
+    /// Whether a delta disk that is lost with its host may be replaced by an empty disk.
     pub delta_is_expendable: bool,
-    /// `None` uses the cluster's policy.
+    /// The action to take if the VM's host is isolated. `None` uses the cluster's policy.
     pub isolation: Option<IsolationResponse>,
-    /// Containers that restart first, if they were lost too.
+    /// Containers that must restart before this one, if the failure affected them too.
     pub after: Vec<Dependency>,
     pub restarts_unhealthy: bool,
     /// Number of restarts on the same host before the restart policy tries another host. `None`
@@ -45,7 +45,8 @@ pub struct HaPolicy {
     /// Number of other hosts to try before the VM stays stopped. `None` means no limit.
     pub relocations: Option<u32>,
     pub mobility: Mobility,
-    /// Whether the VM migrates back to a host that its rules prefer when that host returns.
+    /// Whether the VM migrates back to a host that its placement rules prefer, once that host is
+    /// available again.
     pub fails_back: bool,
 }
 
@@ -54,7 +55,7 @@ pub struct HaPolicy {
 pub enum Promise {
     /// Fail over only with proof that the old run has stopped.
     ExactlyOne,
-    /// Fail over even without that proof.
+    /// Fail over even without proof that the old run has stopped.
     AtLeastOne,
 }
 
@@ -65,7 +66,7 @@ pub enum Mobility {
     Live,
     /// By cold migration: a stop, then a start on another host.
     Cold,
-    /// Only when an operator explicitly moves this VM.
+    /// The VM moves only when an operator explicitly requests it.
     Never,
 }
 
@@ -78,7 +79,7 @@ pub struct Dependency {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// Ready this many seconds after the container's process has started.
+    /// The dependency is ready this many seconds after its process has started.
     Started { seconds: u32 },
     /// Ready once the container's health check passes. Without a health check, this acts like
     /// `Started`.
@@ -118,8 +119,8 @@ impl HaPolicy {
         Ok(policy)
     }
 
-    /// Whether `berth.ha.after` has a delay in a form other than plain seconds, such as `30s`.
-    /// Before feature level 4, replicas and nodes parse only that form.
+    /// Whether `berth.ha.after` has a delay that is not written in whole seconds. Before feature
+    /// level 4, replicas and nodes parse only whole seconds, such as `30s`.
     pub fn has_delay_in_other_units(spec: &ContainerSpec) -> bool {
         let is_old = |condition: &str| {
             matches!(condition, "started" | "healthy")

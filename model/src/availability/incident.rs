@@ -11,7 +11,7 @@ use std::fmt;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incident {
-    /// Sequence number within the cell, starting at 1.
+    /// The incident's sequence number within the cell, starting at 1.
     pub number: u64,
     pub host: HostId,
     /// The host's name at the time of the incident. The record outlives the host.
@@ -69,7 +69,8 @@ pub struct Evidence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FenceNumber {
     pub incarnation: Incarnation,
-    /// Sequence number within the incarnation, starting at 1.
+    /// The fence's sequence number since the cell was created, restored or recovered, starting
+    /// at 1.
     pub count: u64,
 }
 
@@ -170,11 +171,11 @@ pub enum FailoverBlocker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Milestone {
     Found(Finding),
-    /// This many additional runs were fenced.
+    /// `runs` additional runs on the host were fenced.
     Fenced {
         runs: u32,
     },
-    /// This many runs were proven to have stopped.
+    /// `runs` fenced runs were proven to have stopped.
     Proved {
         proof: Proof,
         runs: u32,
@@ -275,7 +276,7 @@ impl Incident {
     }
 }
 
-/// The format is safe to use in a file name.
+/// The displayed fence number is safe to use in a file name.
 impl fmt::Display for FenceNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.incarnation.0, self.count)

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 pub const DISK_IS_LOCKED: &str = "is in use by another process";
 
 const HOLD_LABEL: &str = "berth.locks.";
-/// Prefix of the host label that records the measured lock retention. The datastore's name follows
-/// it.
+/// Prefix of the host label that records how long a datastore kept a lost host's file lock. The
+/// datastore's name follows the prefix.
 pub const RETENTION_LABEL: &str = "berth.lock-retention.";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl Locks {
         }
     }
 
-    /// Combines the results of two hosts, keeping the worse value of each field.
+    /// Combines the lock test results of two hosts, keeping the worse value of each field.
     pub fn and(self, other: Locks) -> Locks {
         Locks {
             hold: self.hold.into_iter().chain(other.hold).min(),

@@ -8,8 +8,8 @@ use std::ops::RangeInclusive;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AvailabilityPolicy {
-    /// If false, hosts are monitored and incidents recorded, but only an operator fences or
-    /// migrates.
+    /// Whether automatic failover is on. If false, hosts are monitored and incidents recorded, but
+    /// only an operator fences or migrates.
     pub armed: bool,
     /// How long a host's lease on a datastore lasts without renewal. 5 to 600.
     pub lease_seconds: u32,
@@ -20,9 +20,9 @@ pub struct AvailabilityPolicy {
     pub isolation: IsolationResponse,
     /// A host that gets a TCP response from any of these addresses is not isolated. At most 8.
     pub isolation_addresses: Vec<SocketAddr>,
-    /// Maximum concurrent restarts per surviving host. 1 to 256.
+    /// Maximum concurrent HA restarts of VMs per surviving host. 1 to 256.
     pub restarts_per_host: u32,
-    /// Maximum concurrent restarts per datastore. 1 to 4,096.
+    /// Maximum concurrent HA restarts of VMs per datastore. 1 to 4,096.
     pub restarts_per_datastore: u32,
     pub shutdown: ShutdownPolicy,
     /// Whether VMs that left a host for its maintenance move back afterwards.
@@ -35,11 +35,11 @@ pub struct AvailabilityPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum IsolationResponse {
-    /// Leave it running.
+    /// Leave the VM running.
     Leave,
-    /// Stop it as `docker stop` would, and start it elsewhere.
+    /// Stop the VM as `docker stop` would, and start it on another host.
     ShutDown,
-    /// Power it off, and start it elsewhere.
+    /// Power the VM off, and start it on another host.
     PowerOff,
 }
 
@@ -47,13 +47,13 @@ pub enum IsolationResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ShutdownPolicy {
-    /// `freeze` for a reboot, otherwise `failover`.
+    /// Acts as `freeze` if the host is rebooting, and otherwise as `failover`.
     Conditional,
-    /// Stop them, and restart them on the host when it returns.
+    /// Stop the VMs, and restart them on the same host when it returns.
     Freeze,
-    /// Stop them, and start them elsewhere.
+    /// Stop the VMs, and start them on other hosts.
     Failover,
-    /// Migrate them live.
+    /// Live-migrate the VMs to other hosts.
     Migrate,
 }
 
@@ -76,8 +76,8 @@ pub struct MigrationLimits {
 pub struct Balancing {
     pub mode: BalancingMode,
     pub goal: BalancingGoal,
-    /// Aggressiveness from 1 to 5. At 1, VMs move only for large gains. At 5, they also move for
-    /// small gains.
+    /// How aggressively to balance, from 1 to 5. At 1, VMs move only for a large improvement in
+    /// balance. At 5, they also move for a small improvement.
     pub threshold: u8,
     /// How long an imbalance must persist before any VM is moved. 0 to 86,400.
     pub hold_seconds: u32,
@@ -97,7 +97,7 @@ pub enum BalancingMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum BalancingGoal {
-    /// Equalize the hosts' allocations.
+    /// Equalize the resources allocated on the hosts.
     Reservations,
     /// Equalize the hosts' measured load.
     Use,

@@ -27,7 +27,8 @@ pub struct LeaseWatch {
     pub landmarks: Vec<String>,
     pub watched: Vec<WatchedLease>,
     /// The VM configurations on the watched hosts, most common first. A witness can reach those
-    /// VMs' disks and may soon have to start them, so it prepares while the leases expire.
+    /// VMs' disks and may soon have to start the VMs, so it prepares for them while the leases
+    /// expire.
     pub expected: Vec<MachineKind>,
 }
 
@@ -73,7 +74,7 @@ pub struct LeaseObservation {
     pub host: HostId,
     pub datastore: DatastoreId,
     pub lease: LeaseStatus,
-    /// This fence was on the datastore before the lease was read.
+    /// The fence that was already written to the datastore when the witness read the lease.
     pub fence: Option<FenceNumber>,
     /// Whether the host's keeper has confirmed that all runs of `fence` have stopped.
     pub obeyed: bool,
@@ -87,7 +88,8 @@ pub enum LeaseStatus {
     Missing,
     /// The lease has not been renewed recently, but may not have expired yet.
     Stale,
-    /// The lease has just been renewed, and reports this connectivity for its host.
+    /// The lease has just been renewed. The value is the connectivity that the host reported in the
+    /// lease.
     Renewed(HostConnectivity),
     /// The lease has expired: it was not renewed for its full duration.
     Ended,

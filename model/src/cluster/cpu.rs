@@ -11,9 +11,9 @@ use std::fmt;
 pub const CPU_LEVEL_LABEL: &str = "berth.cpu-level";
 /// Label of a KVM host with its CPU vendor, which is visible to guests.
 pub const CPU_VENDOR_LABEL: &str = "berth.cpu-vendor";
-/// On a KVM host, this label lists the isolation and mitigation flags that the host can give a
-/// guest, separated by commas. On a cluster, it lists the flags in effect. A cluster checks CPU
-/// flags only if it has this label, even with an empty value.
+/// On a KVM host, this label lists the isolation and mitigation CPU flags that the host can give a
+/// guest, separated by commas. On a cluster, it lists the flags in effect. A cluster checks its
+/// hosts' CPU flags only if it has this label, even with an empty value.
 pub const CPU_PROTECTIONS_LABEL: &str = "berth.cpu-protections";
 /// Host label that lists the CPU flags that its QEMU recognizes but cannot give a guest.
 pub const CPU_LACKS_LABEL: &str = "berth.cpu-lacks";
@@ -106,8 +106,8 @@ impl Cluster {
         self.meta.labels.contains_key(CPU_PROTECTIONS_LABEL)
     }
 
-    /// Returns the protection flags that the cluster's guests get. A `-flag` in the CPU model
-    /// disables that protection.
+    /// Returns the isolation and mitigation CPU flags that the cluster's guests get. A `-flag` in
+    /// the CPU model disables that flag.
     pub fn cpu_protections(&self) -> BTreeSet<&str> {
         let mut all = listed(&self.meta.labels, CPU_PROTECTIONS_LABEL);
         all.retain(|flag| {
@@ -131,8 +131,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the cluster's protections and model flags, such as `,+pcid,-aes`, omitting the flags
-    /// that `host` lacks.
+    /// Returns the cluster's mitigation flags and CPU model flags, such as `,+pcid,-aes`, omitting
+    /// the flags that `host` lacks.
     pub fn cpu_flags_on(&self, host: Option<&HostFacts>) -> String {
         let missing = host.map(|host| self.cpu_flags_missing_on(host)).unwrap_or_default();
         let own: Vec<&str> = self.policy.cpu_model.split(',').skip(1).collect();
@@ -143,7 +143,8 @@ impl Cluster {
         all.flat_map(|flag| [",".to_owned(), flag]).collect()
     }
 
-    /// Returns the cluster's CPU model, with `auto` replaced by the current level and protections.
+    /// Returns the cluster's CPU model, with `auto` replaced by the current CPU level and
+    /// mitigation flags.
     pub fn cpu_model_name(&self) -> String {
         let (name, flags) = (split_flags(&self.policy.cpu_model).0, self.cpu_flags_on(None));
         format!("{}{flags}", self.cpu_level().map_or(name, |level| level.name()))

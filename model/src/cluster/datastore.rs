@@ -16,19 +16,20 @@ pub const DATASTORE_LABEL: &str = "berth.datastore.";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Datastore {
     pub id: DatastoreId,
-    /// Unique in the cell.
+    /// The datastore's name, unique in the cell.
     pub name: String,
     pub capacity: Bytes,
     /// An operator-defined name for the kind of storage. May be empty.
     pub class: String,
     /// Free space, as last reported by any host that reaches the datastore.
     pub free: Bytes,
-    /// Total provisioned size of all disks on the datastore, thin or not. Maintained by apply.
+    /// Total provisioned size of all disks on the datastore, thin or not. Updated as commands are
+    /// applied.
     pub charged: Bytes,
     /// The hosts whose nodes last reported that they can reach the datastore.
     pub hosts: Arc<BTreeSet<HostId>>,
-    /// A datastore in maintenance accepts no new placements. Existing disks stay in use. Snapshots
-    /// store this field separately.
+    /// A datastore in maintenance accepts no new placements. Existing disks stay in use. Raft
+    /// snapshots store this field in a separate section.
     #[serde(skip)]
     pub maintenance: bool,
     pub meta: Meta,

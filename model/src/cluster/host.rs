@@ -20,7 +20,7 @@ pub struct Host {
     /// The facts that the host's node last registered.
     pub facts: Arc<HostFacts>,
     /// Allocations of the container VMs and reservations on this host, other than total CPU and
-    /// memory. Maintained by apply.
+    /// memory. Updated as commands are applied.
     pub held: HostAllocations,
     /// Index of the host's row in the fleet's table of CPU and memory allocations. Meaningless
     /// outside that fleet.
@@ -81,8 +81,8 @@ impl NumaNodes {
 /// A host's topology and resources other than CPU, memory and datastores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Supply {
-    /// Number of physical cores, followed by hardware threads. Zero if the node could not detect
-    /// them.
+    /// Number of physical cores. `threads` is the number of hardware threads. Zero if the node
+    /// could not detect them.
     pub cores: u32,
     pub threads: u32,
     /// The NUMA nodes. Empty if the host does not support binding container VMs to them.
@@ -108,7 +108,7 @@ pub struct NumaNode {
 /// The description of a host that its node sends when it registers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostFacts {
-    /// Unique in the cell.
+    /// The host's name, unique in the cell.
     pub name: String,
     /// The cluster name from the host's configuration.
     pub cluster: String,

@@ -15,11 +15,11 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
     pub id: ClusterId,
-    /// Unique in the cell.
+    /// The cluster's name, unique in the cell.
     pub name: String,
     pub policy: ClusterPolicy,
     /// The other clusters to which this cluster's container VMs may fail over. `None` means any.
-    /// Snapshots store this field and the next separately.
+    /// Raft snapshots store this field and `drain` in a separate section.
     #[serde(skip)]
     pub failover_clusters: Option<BTreeSet<ClusterId>>,
     #[serde(skip)]
@@ -63,8 +63,8 @@ pub struct ClusterPolicy {
     pub memory_overcommit: Permille,
     /// Disk overcommit ratio, in permille. Delta disks are thin-provisioned. 1,000 to 20,000.
     pub disk_overcommit: Permille,
-    /// The three reserves are the shares of each host's CPU and memory, and of each datastore, that
-    /// are never allocated. 0 to 900 permille.
+    /// The share of each host's CPU that is never allocated, from 0 to 900 permille.
+    /// `memory_reserve` and `disk_reserve` are the equivalents for host memory and datastore space.
     pub cpu_reserve: Permille,
     pub memory_reserve: Permille,
     pub disk_reserve: Permille,
@@ -89,8 +89,8 @@ impl Default for ClusterPolicy {
             disk_reserve: Permille(0),
             admission: Admission::Off,
             preemption: false,
-            // `Nehalem` is valid at every feature level. The configuration and the API give new
-            // clusters `auto`.
+            // The default is `Nehalem`, because every feature level accepts that model. Clusters
+            // that are created from the configuration or through the API get `auto` instead.
             cpu_model: "Nehalem".to_owned(),
         }
     }
@@ -109,8 +109,8 @@ pub enum Admission {
     /// Keep these hosts empty until another host is lost. The VMs of any single lost host must fit
     /// on them or elsewhere.
     FailoverHosts { hosts: BTreeSet<HostId> },
-    /// Each container VM occupies one or more slots of this size. Reserve the slots of the
-    /// `failures` largest hosts (1 to 4).
+    /// Slot-based admission control: each container VM occupies one or more slots of size `cpu` and
+    /// `memory`. The slots of the `failures` largest hosts (1 to 4) are reserved for failover.
     Slots { cpu: MilliCpus, memory: Bytes, failures: u8 },
 }
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 pub struct Planned {
     /// The log index of the fleet that the planner saw.
     pub at: u64,
-    /// Random ID of the planner. In addition to the fleet at `at`, the planner knew all of its own
-    /// earlier decisions.
+    /// Random ID of the planner. Its decisions account for the fleet at log index `at` and for all
+    /// of its own earlier decisions.
     pub by: u64,
 }
 
@@ -41,7 +41,7 @@ pub struct ReserveItem {
     /// Lifetime of the reservation, from the leader's timestamp. `None` holds it until it is
     /// released.
     pub hold_ms: Option<u64>,
-    /// Lower-priority reservations to preempt. Container VMs are never victims of a reservation.
+    /// Lower-priority reservations to preempt. A reservation never preempts container VMs.
     pub victims: Vec<Victim>,
 }
 

@@ -1,5 +1,5 @@
-//! Properties of each command kind: its name, whether it can wait for disk space, and its feature
-//! level.
+//! Properties of each command kind: its name, whether it is deferrable when schedulers run out of
+//! disk space, and its feature level.
 
 use super::CommandBody;
 use crate::feature_level::FeatureLevel;
@@ -99,8 +99,8 @@ impl CommandBody {
     }
 
     /// Whether the command can wait until the schedulers have free disk space again. Commands that
-    /// request something new can wait. Commands that free resources, grant or revoke access, or
-    /// report facts cannot.
+    /// request new objects or work can wait. Commands that free resources, grant or revoke access,
+    /// or report facts cannot.
     pub const fn can_wait(&self) -> bool {
         match self {
             CommandBody::CreateCluster { .. }

@@ -111,7 +111,8 @@ impl std::fmt::Display for Principal {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandBody {
-    /// The first command of a cell that an older release created. See `FoundCell`.
+    /// The first command in the log of a cell that was created by an older release. New cells use
+    /// `FoundCell`.
     Bootstrap(Bootstrap),
     CreateCluster {
         id: ClusterId,
@@ -141,17 +142,19 @@ pub enum CommandBody {
     StartContainer {
         id: ContainerId,
     },
-    /// With `order: None`, the signal and grace period come from the container's spec.
+    /// Stops a container. With `order: None`, the signal and grace period come from the container's
+    /// spec.
     StopContainer {
         id: ContainerId,
         order: Option<StopOrder>,
     },
-    /// With `force`, a running VM is killed.
+    /// Removes a container. With `force`, a running VM is killed.
     RemoveContainer {
         id: ContainerId,
         force: bool,
     },
-    /// Placement decisions from a planner. Apply validates each item again.
+    /// Placement decisions from a planner. Each item is validated again when the command is
+    /// applied.
     Place {
         planned: Planned,
         items: Vec<PlaceItem>,
@@ -189,7 +192,7 @@ pub enum CommandBody {
     RemoveRule {
         id: RuleId,
     },
-    /// Creates reservations. Apply validates each item again.
+    /// Creates reservations. Each item is validated again when the command is applied.
     Reserve(Box<Reserve>),
     /// Releases reservations before they expire.
     Release {
@@ -200,7 +203,7 @@ pub enum CommandBody {
         id: ReservationId,
         expires_at: Option<Timestamp>,
     },
-    /// Stops the roll call from waiting for this host.
+    /// Stops waiting for this host to report its VMs after a restore or recovery (the roll call).
     GiveUpHost {
         host: HostId,
     },
@@ -235,7 +238,8 @@ pub enum CommandBody {
         id: ContainerId,
         name: String,
     },
-    /// A replica that had reported its information has left the Raft group.
+    /// A replica has left the Raft group. Sent only for a replica that had reported its feature
+    /// level and address.
     ReplicaLeft {
         replica: u64,
     },
@@ -272,9 +276,9 @@ pub enum CommandBody {
         reference: String,
     },
     RemoveImage(Box<RemovedImage>),
-    /// Creates a cell, as its first command. A repeat yields `Change::Nothing`. The cell starts at
-    /// `level`, and in a new incarnation, because hosts may still run VMs from an earlier cell with
-    /// the same ID.
+    /// Creates a cell, as its first command. Repeating the command yields `Change::Nothing`. The
+    /// cell starts at feature level `level`. It gets a new incarnation number, because hosts may
+    /// still run VMs from an earlier cell with the same ID.
     FoundCell {
         bootstrap: Bootstrap,
         level: FeatureLevel,
@@ -294,7 +298,8 @@ pub enum CommandBody {
         cold_boot: bool,
     },
     CreateVolume(Box<NewVolume>),
-    /// With `keep`, only the record is removed, and the disk remains available for adoption.
+    /// Removes a volume. With `keep`, only its record is removed, and the disk can later be adopted
+    /// as a volume again.
     RemoveVolume {
         id: VolumeId,
         keep: bool,
@@ -429,7 +434,8 @@ pub enum CommandBody {
         reboot: bool,
         policy: Option<ShutdownPolicy>,
     },
-    /// See [`crate::endpoint::Endpoint::shows_placement_labels`].
+    /// Sets whether `docker inspect` shows placement labels. See
+    /// [`crate::endpoint::Endpoint::shows_placement_labels`].
     SetPlacementLabels {
         endpoint: EndpointId,
         shown: bool,
@@ -446,7 +452,8 @@ pub enum CommandBody {
         id: EndpointId,
         remove_volumes: bool,
     },
-    /// See [`crate::Cluster::failover_clusters`].
+    /// Sets the clusters to which a cluster's VMs may fail over. See
+    /// [`crate::Cluster::failover_clusters`].
     SetFailoverClusters {
         cluster: ClusterId,
         clusters: Option<BTreeSet<ClusterId>>,
@@ -470,8 +477,8 @@ pub enum CommandBody {
     ShareVolume {
         id: VolumeId,
     },
-    /// Takes the next step towards starting a volume's file server if it is needed, or towards
-    /// removing it otherwise.
+    /// Takes the next step towards starting a volume's file server if one is needed, or towards
+    /// removing the server if not.
     ReconcileFileServer {
         volume: VolumeId,
     },

@@ -60,7 +60,7 @@ pub struct NewContainer {
     pub spec: ContainerSpec,
     /// The object's labels in `/v1`. Docker labels are also stored in the spec.
     pub labels: BTreeMap<String, String>,
-    /// A reservation to consume. The container VM gets its host, its datastore and its reserved
+    /// A reservation to consume. The container VM takes over the reservation's host, datastore and
     /// capacity.
     pub reservation: Option<ReservationId>,
 }
@@ -71,11 +71,11 @@ pub struct ContainerUpdate {
     pub cpu: Option<MilliCpus>,
     pub memory: Option<Bytes>,
     pub memory_reservation: Option<Bytes>,
-    /// See `Shares::cpu`.
+    /// The container's CPU weight relative to other VMs on its host. See `Shares::cpu`.
     pub cpu_shares: Option<u16>,
-    /// 0 for no limit.
+    /// Maximum number of processes, or 0 for no limit.
     pub pids_limit: Option<u64>,
-    /// See `Confinement::cpus`.
+    /// The vCPUs that the container may use, in cpuset format. See `Confinement::cpus`.
     pub cpus: Option<String>,
     pub restart: Option<RestartPolicy>,
 }
@@ -91,9 +91,9 @@ pub struct NewVolume {
     pub options: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
     pub anonymous: bool,
-    /// Set if an existing disk is adopted: the epoch of that disk.
+    /// If the volume is created from an existing disk, the epoch of that disk.
     pub epoch: Option<Epoch>,
-    /// The snapshots in an adopted disk.
+    /// If the volume is created from an existing disk, the snapshots in that disk.
     pub snapshots: Vec<VolumeSnapshot>,
 }
 
@@ -144,6 +144,7 @@ pub struct NewToken {
 pub struct Relocation {
     /// A container VM that has never started, and the datastore of its delta disk.
     pub container: Option<(ContainerId, DatastoreId)>,
-    /// Volumes that were never mounted, each with the label of its store and its datastore.
+    /// Volumes that were never mounted, each with the label of its volume store and its new
+    /// datastore.
     pub volumes: Vec<(VolumeId, String, DatastoreId)>,
 }

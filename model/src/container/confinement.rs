@@ -19,14 +19,14 @@ pub struct Confinement {
     pub ulimits: Vec<Ulimit>,
     /// Sysctl values by dotted name, such as `net.core.somaxconn`.
     pub sysctls: BTreeMap<String, String>,
-    /// -1,000 to 1,000.
+    /// The process's `oom_score_adj`, from -1,000 to 1,000.
     pub oom_score_adjustment: i16,
     pub pids_limit: Option<u64>,
     /// The vCPUs that the container may use, in cpuset format such as `0-2,4`. Empty means all.
     pub cpus: String,
     pub tmpfs: Vec<TmpfsMount>,
     pub read_only_root: bool,
-    /// Paths to mask, followed by paths to make read-only. `None` selects Docker's default list.
+    /// Paths to mask. For this field and `read_only_paths`, `None` selects Docker's default list.
     pub masked_paths: Option<Vec<String>>,
     pub read_only_paths: Option<Vec<String>>,
     /// Entries for the `options` line of /etc/resolv.conf.
@@ -55,7 +55,7 @@ pub const MASKED_PATHS: [&str; 12] = [
 pub const READ_ONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Docker's defaults.
+/// The settings of a Docker container without options.
 static DEFAULT: Confinement = Confinement {
     capabilities: Capabilities::DOCKER_DEFAULT,
     no_new_privileges: false,
@@ -108,7 +108,7 @@ impl Confinement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
     pub resource: UlimitResource,
-    /// `None` for no limit.
+    /// The soft limit, or `None` for no limit.
     pub soft: Option<u64>,
     pub hard: Option<u64>,
 }
@@ -134,7 +134,7 @@ pub enum UlimitResource {
 }
 
 impl UlimitResource {
-    /// All resources, with Docker's names for them.
+    /// All ulimit resources, with Docker's names for them.
     pub const ALL: [(&'static str, UlimitResource); 16] = [
         ("as", UlimitResource::AddressSpace),
         ("core", UlimitResource::Core),
@@ -162,7 +162,7 @@ pub struct Limits {
     /// In thousandths of a CPU. `None` for a whole number of vCPUs, which needs no cgroup limit.
     pub cpu: Option<crate::units::MilliCpus>,
     pub pids: Option<u64>,
-    /// See [`Confinement::cpus`].
+    /// The vCPUs that the container may use, in cpuset format. See [`Confinement::cpus`].
     pub cpus: String,
 }
 

@@ -43,7 +43,7 @@ pub enum ToExec {
         rows: u16,
         columns: u16,
     },
-    /// Raises the output credit to a cumulative cost of `upto`. See [`output_cost`].
+    /// Lets the agent send output until the total [`output_cost`] of all chunks reaches `upto`.
     OutputCredit {
         upto: u64,
     },

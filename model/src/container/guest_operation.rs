@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub enum GuestOperation {
     /// Lists the container's processes. Writes a `Vec<ProcessInfo>`.
     Processes,
-    /// Lists the changes to the image. Writes a `Vec<FileChange>`, sorted by path.
+    /// Lists the files that differ from the image. Writes a `Vec<FileChange>`, sorted by path.
     Changes,
     /// Stats `path`. Writes a [`PathInfo`].
     Look { path: String },
@@ -32,7 +32,7 @@ pub enum GuestOperation {
     /// Writes a tar archive of the container's root file system, without mounts. Entry names are
     /// relative to the root.
     Export,
-    /// Writes the changes to the image as a tar archive, in the image layer format.
+    /// Writes the files that differ from the image as a tar archive, in the image layer format.
     PackChanges,
     /// An operation on pushed files.
     Files(FilesOperation),
@@ -40,9 +40,9 @@ pub enum GuestOperation {
     /// connections. Also updates the socket's modification time, so that the server can see when it
     /// was last used.
     Connect { path: String },
-    /// Like `Unpack`, for a stopped container that lacks some of its mounts. For each forwarded
-    /// mount, in order, writes a length (32 bits, little-endian) and a tar archive of the entries
-    /// below that mount.
+    /// Like `Unpack`, for a stopped container whose mounts are not all available. Entries for a
+    /// shared volume are returned for the API to forward: for each such mount, in order, the
+    /// operation writes a length (32 bits, little-endian) and a tar archive.
     UnpackOffline {
         path: String,
         keep_kinds: bool,
@@ -65,8 +65,8 @@ impl GuestOperation {
     }
 }
 
-/// Maximum total size of the entries that one `UnpackOffline` forwards. The guest holds them in
-/// memory.
+/// Maximum total size of the archive entries that one `UnpackOffline` returns for forwarding to
+/// shared volumes. The guest holds them in memory.
 pub const FORWARDED_MAX: usize = 16 << 20;
 
 /// A mount of a stopped container.

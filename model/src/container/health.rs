@@ -23,7 +23,7 @@ pub struct HealthCheck {
 }
 
 impl HealthCheck {
-    /// Docker's defaults.
+    /// Docker's default health check settings.
     pub const INTERVAL_MS: u64 = 30_000;
     pub const TIMEOUT_MS: u64 = 30_000;
     pub const START_INTERVAL_MS: u64 = 5_000;

@@ -34,7 +34,7 @@ pub struct Syslog {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyslogServer {
-    /// `host:port`, resolved on the container's host.
+    /// A UDP syslog server at `host:port`, resolved on the container's host.
     Udp(String),
     Tcp(String),
     /// A socket on the container's host.

@@ -95,7 +95,8 @@ pub struct ContainerVm {
     pub last_host: Option<HostId>,
     /// The NUMA nodes to which the VM's CPUs and memory are bound while it is on a host.
     pub numa: NumaNodes,
-    /// The reservation that the VM was created on. It is released when the VM is placed.
+    /// The reservation whose capacity the VM was created to use. The reservation is released when
+    /// the VM is placed.
     pub reservation: Option<ReservationId>,
     /// The running VM is being preempted by a higher-priority request. Once it stops, it waits for
     /// placement again.
@@ -107,20 +108,20 @@ pub struct ContainerVm {
     pub visited: bool,
     /// Health of the latest run, if the container has a health check.
     pub health: Option<Health>,
-    /// The running VM is being stopped because a client restarts it. Snapshots store this field and
-    /// the next separately.
+    /// The running VM is being stopped because a client is restarting it. Raft snapshots store this
+    /// field and `ended_before` in a separate section.
     #[serde(skip)]
     pub comes_back: bool,
     /// End time of the run that preceded the currently placed run.
     #[serde(skip)]
     pub ended_before: Option<Timestamp>,
     /// The hosts on which the latest consecutive runs ended, each with its number of runs, oldest
-    /// first. Tracked only while the restart policy restarts the VM and its HA labels limit the
-    /// attempts. Snapshots store this field separately.
+    /// first. Tracked only while the restart policy restarts the VM and the VM's HA labels limit
+    /// the attempts. Raft snapshots store this field in a separate section.
     #[serde(skip)]
     pub failed_on: Box<[(HostId, u32)]>,
-    /// The cluster in which the VM was created, if it was relocated before its first start.
-    /// Snapshots store this field separately.
+    /// The cluster in which the VM was created, if it moved to another cluster before its first
+    /// start. Raft snapshots store this field in a separate section.
     #[serde(skip)]
     pub relocated_from: Option<ClusterId>,
     pub meta: Meta,
@@ -148,8 +149,8 @@ impl ContainerVm {
         }
     }
 
-    /// Returns the labels that rules match: the object's labels or, if there are none, the
-    /// container's.
+    /// Returns the labels that placement rules match: the VM's `/v1` labels or, if there are none,
+    /// its Docker labels.
     pub fn labels(&self) -> &BTreeMap<String, String> {
         if self.meta.labels.is_empty() { &self.spec.labels } else { &self.meta.labels }
     }
@@ -225,8 +226,8 @@ impl VmState {
         }
     }
 
-    /// Whether the VM holds its volumes in this state. No other VM may then write those volumes, or
-    /// read the volumes that this VM writes.
+    /// Whether the VM's volumes count as attached in this state. No other VM may then write those
+    /// volumes, or read the volumes that this VM writes.
     pub const fn holds_volumes(&self) -> bool {
         match self {
             VmState::Waiting { .. } | VmState::Starting { .. } | VmState::Running { .. } => true,
@@ -274,14 +275,15 @@ pub struct Exit {
     pub error: String,
 }
 
-/// The error of [`Exit::lost_with_host`]. Schedulers recognise it, so it never changes.
+/// The error text of [`Exit::lost_with_host`]. Schedulers match on this text, so it must never
+/// change.
 const LOST_WITH_HOST: &str = "the VM stopped without an exit status while its node was down";
 
-/// The error of [`Exit::lost_disk`]. Schedulers recognise it, so it never changes.
+/// The error text of [`Exit::lost_disk`]. Schedulers match on this text, so it must never change.
 const LOST_DISK: &str = "the VM was stopped because NFS no longer served its open disks";
 
-/// Part of the error of a run whose cached writes were not flushed. Schedulers match it, so it never
-/// changes.
+/// Part of the error text of a run whose cached writes were not flushed. Schedulers match on this
+/// text, so it must never change.
 const WRITES_MAY_BE_LOST: &str = "recent writes may be lost";
 
 impl Exit {
@@ -337,7 +339,7 @@ pub struct ContainerSpec {
     /// with the same name.
     pub environment: Vec<String>,
     pub working_directory: String,
-    /// `""`, `user`, `uid`, `user:group`, `uid:gid`.
+    /// The user to run as: `""`, `user`, `uid`, `user:group` or `uid:gid`.
     pub user: String,
     pub hostname: String,
     pub domain_name: String,
@@ -406,7 +408,8 @@ impl ContainerSpec {
     /// how it was mounted: a volume that the client named is kept.
     pub fn removes(&self, volume: &Volume) -> bool {
         let keeps = |mount| matches!(mount, Mount::Volume(it) if it.volume == volume.id && it.keep);
-        // Mounts that an earlier release stored have no `keep`.
+        // Mounts stored by earlier releases lack the `keep` flag, so also search the create request
+        // for the volume's name.
         let is_named = self.mounts().any(keeps) || self.docker_request.contains(&volume.name);
         volume.anonymous && !is_named
     }

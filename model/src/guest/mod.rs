@@ -84,8 +84,8 @@ pub const LOG_PORT: &str = "berth.log";
 pub const BASE_SERIAL: &str = "base";
 /// virtio-blk serial of the writable ext4 disk.
 pub const DELTA_SERIAL: &str = "delta";
-/// MAC address of the network device of an unassigned VM. The container that gets the VM sets its
-/// own.
+/// MAC address of the network device of a VM that is not yet assigned to a container. On
+/// assignment, the container's own MAC replaces it.
 pub const UNASSIGNED_MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x00, 0x00, 0x00];
 /// First argument of the agent's executable when it runs as the warm-up process.
 pub const WARM_UP_ARGUMENT: &str = "--rehearsal";
@@ -97,7 +97,8 @@ pub const STDIN_WINDOW: u64 = 256 << 10;
 pub const STDIN_DATA_MAX: usize = 32_000;
 /// Maximum payload of one [`ModuleChunk`].
 pub const MODULE_CHUNK_MAX: usize = 128 << 10;
-/// Bytes by which the log may exceed its credit, to hold the exit record.
+/// Bytes by which the log may exceed the limit set by `LogCredit`, to make space for the exit
+/// record.
 pub const LOG_RESERVE: u64 = 256;
 /// How long a container VM waits for `PowerOff` after its process has exited.
 pub const LINGER_SECONDS: u64 = 60;
@@ -115,7 +116,8 @@ pub enum HostToGuest {
     /// At least 32 random bytes for the kernel's entropy pool. A guest that was restored from a
     /// template needs them before anything else.
     Entropy { bytes: Vec<u8> },
-    /// Stdin data: at most [`STDIN_DATA_MAX`] bytes, within the credit.
+    /// Stdin data: at most [`STDIN_DATA_MAX`] bytes, and no more than the flow-control credit
+    /// allows.
     StdinData {
         #[serde(with = "bytes")]
         bytes: Vec<u8>,
@@ -147,13 +149,13 @@ pub enum HostToGuest {
     /// the real container starts with warm caches. Valid only before `Setup`. Answered with
     /// `Rehearsed`.
     Rehearse(Box<GuestSpec>),
-    /// Freezes the container's processes for at most `seconds`, or ends the halt if that is zero.
-    /// Repeating the message restarts the timer, and a `Signal` ends the halt. A container that
-    /// `Freeze` has paused stays frozen. Answered with `Frozen`.
+    /// Freezes the container's processes for at most `seconds`. A value of zero, or a `Signal`,
+    /// ends the halt early. Repeating the message restarts the timer. A container that `Freeze` has
+    /// paused stays frozen. Answered with `Frozen`.
     Halt { seconds: u16 },
     /// The volume's disk has grown to `size`. The agent grows the file system to fill it.
     GrowVolume { volume: VolumeId, size: Bytes },
-    /// Blocks writes to the volume for at most `seconds`, or thaws it if that is zero. Answered
+    /// Blocks writes to the volume for at most `seconds`. A value of zero unblocks them. Answered
     /// with `VolumeFrozen`.
     FreezeVolume { volume: VolumeId, seconds: u16 },
     /// The complete set of the container's NICs. Sent once before `Setup`, and on every change.
@@ -208,7 +210,8 @@ pub enum GuestToHost {
     Health(Box<HealthReport>),
     /// The warm-up has finished, and the agent is idle again.
     Rehearsed,
-    /// The volume has been frozen or thawed. `frozen` is also `false` if the freeze failed.
+    /// Writes to the volume have been blocked or unblocked. `frozen` is also `false` if the freeze
+    /// failed.
     VolumeFrozen {
         volume: VolumeId,
         frozen: bool,

@@ -16,9 +16,9 @@ pub struct GuestSpec {
     /// does not run.
     pub visit: bool,
     pub hostname: String,
-    /// May be empty.
+    /// The container's DNS domain name. May be empty.
     pub domain_name: String,
-    /// virtio-blk serials, at most 20 bytes each.
+    /// virtio-blk serial of the base disk. Like `delta_serial`, at most 20 bytes.
     pub base_serial: String,
     pub delta_serial: String,
     pub process: ProcessSpec,
@@ -46,7 +46,7 @@ pub struct ProcessSpec {
     pub arguments: Vec<String>,
     /// `NAME=value`; PATH, HOSTNAME, HOME and (with a terminal) TERM are added where missing.
     pub environment: Vec<String>,
-    /// Created if missing; empty means `/`.
+    /// The process's working directory, which is created if missing. Empty means `/`.
     pub working_directory: String,
     /// Docker's user string: `""`, `user`, `uid`, `user:group` or `uid:gid`.
     pub user: String,
@@ -122,7 +122,7 @@ pub struct GuestLease {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TmpfsMount {
     pub path: String,
-    /// `None`: only the container's memory limit applies.
+    /// Size limit of the tmpfs. With `None`, only the container's memory limit applies.
     pub size: Option<Bytes>,
     /// Permission bits, or [`Self::MODE_AS_THERE`].
     pub mode: u32,

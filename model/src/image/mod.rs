@@ -53,7 +53,7 @@ pub fn is_digest(reference: &str) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageLayer {
     pub id: LayerId,
-    /// Uncompressed bytes.
+    /// The layer's uncompressed size.
     pub size: Bytes,
 }
 
@@ -64,7 +64,7 @@ pub struct ImageConfig {
     pub os: String,
     pub entrypoint: Vec<String>,
     pub command: Vec<String>,
-    /// `NAME=value`.
+    /// Environment variables, as `NAME=value`.
     pub environment: Vec<String>,
     pub user: String,
     pub working_directory: String,

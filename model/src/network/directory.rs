@@ -22,11 +22,12 @@ pub struct SwitchAddress {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
     pub networks: BTreeMap<NetworkId, Network>,
-    /// The members of those networks. Includes only container VMs that are running or starting.
+    /// The members of the networks that this host's container VMs use. Includes only container VMs
+    /// that are running or starting.
     pub neighbours: BTreeMap<(NetworkId, Ipv4Addr), Neighbour>,
     pub ports: BTreeMap<HostPort, PortTarget>,
-    /// The switches of the hosts in this host's cluster, and in clusters that serve a published
-    /// port together with it.
+    /// The switch addresses of the hosts in this host's cluster, and of the hosts in other clusters
+    /// that serve a published port together with this cluster.
     pub hosts: BTreeMap<HostId, SwitchAddress>,
     /// The addresses of all hosts in the cell. Guests may reach them only on published ports.
     pub addresses: BTreeMap<HostId, HostAddresses>,

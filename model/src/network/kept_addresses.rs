@@ -15,8 +15,8 @@ pub enum KeptAddresses {
     /// Keep auto-assigned addresses. A static address may be used by another container meanwhile.
     #[default]
     Drawn,
-    /// Also keep static addresses and MACs. No other container can be created or connected with
-    /// them.
+    /// Keep static addresses and MACs as well as auto-assigned addresses. No other container can be
+    /// created or connected with them.
     All,
 }
 

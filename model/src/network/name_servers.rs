@@ -18,7 +18,8 @@ const EMBEDDED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NameServers {
     pub by_gateway: Vec<IpAddr>,
-    /// The first server that only the guest can reach, and all servers after it.
+    /// The DNS servers that the guest queries itself: the first server that only the guest can
+    /// reach, and all servers after it.
     pub by_guest: Vec<IpAddr>,
 }
 

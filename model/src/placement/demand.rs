@@ -69,7 +69,7 @@ pub struct Demand {
 /// A request for one disk in addition to the delta disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DiskDemand {
-    /// Unique in the demand.
+    /// The disk's name, unique in the demand.
     pub name: String,
     pub size: Bytes,
     /// Labels that the disk's datastore must have.

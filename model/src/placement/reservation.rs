@@ -25,7 +25,7 @@ pub struct Reservation {
     pub charge: Resources,
     /// `None` holds the reservation until it is released.
     pub expires_at: Option<Timestamp>,
-    /// The labels of the request are stored in the placement spec.
+    /// Object metadata, without the request's labels, which are stored in the placement spec.
     pub meta: Meta,
 }
 
@@ -50,8 +50,8 @@ pub struct PlacementSpec {
 }
 
 impl PlacementSpec {
-    /// Completes the demand and labels of a container VM that is created on a reservation of this
-    /// spec. The VM's own values take precedence. The caller fills in CPU, memory, disk and
+    /// Fills in defaults from this spec for the demand and labels of a container VM that uses a
+    /// reservation. The VM's own values take precedence. The caller fills in CPU, memory, disk and
     /// priority, because a `Demand` cannot leave them unset.
     pub fn apply_defaults_to(&self, demand: &mut Demand, labels: &mut BTreeMap<String, String>) {
         fn fill<T: Clone>(own: &mut BTreeMap<String, T>, reserved: &BTreeMap<String, T>) {

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
     pub id: RuleId,
-    /// Unique in the rule's endpoint.
+    /// The rule's name, unique in its endpoint.
     pub name: String,
     pub spec: RuleSpec,
     /// `meta.endpoint` is the endpoint whose container VMs the rule covers. `system` means all
@@ -26,8 +26,8 @@ pub struct Rule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleSpec {
     pub selector: Selector,
-    /// If set to a label name, the rule applies separately to each group of subjects with the same
-    /// value of that label. Subjects without the label are not covered.
+    /// If set to a label name, the rule applies separately to each group of selected VMs with the
+    /// same value of that label. VMs without the label are not covered.
     pub each: Option<String>,
     pub strength: Strength,
     pub kind: RuleKind,
@@ -43,31 +43,32 @@ pub enum Strength {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RuleKind {
-    /// Affinity: all subjects are in the same bucket. The first subject may be placed anywhere.
+    /// Affinity: all selected VMs are in the same unit of `scope`, such as one host. The first VM
+    /// may be placed anywhere.
     Together { scope: Scope },
-    /// Anti-affinity: no two subjects share a bucket, unless they have the same value for the label
-    /// `unless_same`.
+    /// Anti-affinity: no two selected VMs share a unit of `scope`, unless they have the same value
+    /// for the label `unless_same`.
     Apart { scope: Scope, unless_same: Option<String> },
-    /// At most `count` subjects per bucket. `count` is at least 1.
+    /// At most `count` selected VMs are in each unit of `scope`. `count` is at least 1.
     AtMost { scope: Scope, count: u32 },
-    /// Among the eligible buckets, the fullest has at most `max_skew` more subjects than the
-    /// emptiest. `max_skew` is at least 1.
+    /// Among the eligible units of `scope`, the fullest has at most `max_skew` more selected VMs
+    /// than the emptiest. `max_skew` is at least 1.
     Spread { scope: Scope, max_skew: u32 },
-    /// Subjects are placed in a bucket that already has a match for `with`.
+    /// Selected VMs are placed in a unit of `scope` that already has a VM matching `with`.
     Near { scope: Scope, with: Selector },
-    /// Subjects never share a bucket with a match for `from`. The constraint applies in both
-    /// directions.
+    /// Selected VMs never share a unit of `scope` with a VM matching `from`. The constraint applies
+    /// in both directions.
     Away { scope: Scope, from: Selector },
-    /// Subjects run only on hosts that match `within` or, with `not`, only on other hosts.
+    /// Selected VMs run only on hosts that match `within` or, with `not`, only on other hosts.
     Hosts { within: HostSelector, not: bool },
-    /// Subjects' disks are stored only on datastores that match `within` or, with `not`, only on
-    /// other datastores.
+    /// The disks of selected VMs are stored only on datastores that match `within` or, with `not`,
+    /// only on other datastores.
     Datastores { within: DatastoreSelector, not: bool },
 }
 
 impl RuleKind {
-    /// Returns the scope whose buckets the rule counts in. Host and datastore constraints have
-    /// none.
+    /// Returns the rule's scope: the unit, such as host or cluster, in which it counts VMs. Host
+    /// and datastore constraints have no scope.
     pub fn scope(&self) -> Option<&Scope> {
         match self {
             RuleKind::Together { scope }
@@ -80,7 +81,7 @@ impl RuleKind {
         }
     }
 
-    /// Returns the kind's name for tables, metrics and explanations.
+    /// Returns the name of the rule's kind, for tables, metrics and explanations.
     pub const fn name(&self) -> &'static str {
         match self {
             RuleKind::Together { .. } => "together",

@@ -287,9 +287,10 @@ pub struct ImageTransferOrder {
     pub endpoint: EndpointId,
     pub from: DatastoreId,
     pub to: DatastoreId,
-    /// A host that reaches `from`, for use if the host that receives the order does not.
+    /// A host that reaches the source datastore `from`. Used if the host that receives this order
+    /// cannot reach that datastore.
     pub host: HostId,
-    /// The address of that host's stream listener.
+    /// The address of the stream listener on `host`.
     pub address: String,
 }
 
@@ -335,10 +336,10 @@ pub enum ExecRequest {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutputFrom {
-    /// From the first byte of the run.
+    /// Stream the run's output from its first byte.
     Start,
-    /// From the time of the request.
+    /// Stream only the output written after the request.
     Now,
-    /// From the offset that [`super::FromNode::Moved`] reported.
+    /// Resume the output at the offset that [`super::FromNode::Moved`] reported.
     Offset(u64),
 }

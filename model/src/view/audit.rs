@@ -19,7 +19,8 @@ pub struct AuditEntry {
     /// The client's IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The endpoint of a tenant's credential, or the one that the request concerns. Otherwise `system`.
+    /// The endpoint of a tenant's credential, or else the endpoint that the request concerns, or
+    /// else `system`.
     pub endpoint: String,
     pub endpoint_id: String,
     /// `docker` or `v1`.

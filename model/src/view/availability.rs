@@ -16,8 +16,8 @@ pub struct AvailabilityView {
     #[serde(flatten)]
     pub meta: MetaView,
     pub policy: AvailabilityPolicyView,
-    /// When the brake engaged. Present while failover is paused because many hosts became
-    /// unresponsive at once.
+    /// When the HA circuit breaker (brake) tripped. Present while failover is paused because many
+    /// hosts became unresponsive at once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub braked_since_ms: Option<u64>,
     pub silent_hosts: Vec<String>,
@@ -99,7 +99,7 @@ pub struct AvailabilityPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "bounds::isolation_addresses")]
     pub isolation_addresses: Option<Vec<String>>,
-    /// Maximum concurrent restarts per surviving host.
+    /// Maximum concurrent HA restarts of container VMs per surviving host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 256))]
     pub restarts_per_host: Option<u32>,
@@ -133,7 +133,8 @@ pub struct AvailabilityPatch {
     pub balancing: Option<BalancingMode>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancing_goal: Option<BalancingGoal>,
-    /// Balancing sensitivity: 1 migrates only for large gains, 5 also for small ones.
+    /// Balancing sensitivity: 1 migrates only for a large improvement in balance, 5 also for a
+    /// small one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 5))]
     pub balancing_threshold: Option<u8>,

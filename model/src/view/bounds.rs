@@ -29,8 +29,8 @@ pub const IMAGE_MAX: u32 = 512;
 /// Pattern for a command argument: any string without a NUL, at which the kernel would truncate it.
 pub const WORD: &str = "^[^\\u0000]*$";
 pub const WORD_MAX: u32 = 8192;
-/// Maximum number of arguments, chosen so that even maximum-length arguments fit in one log
-/// command.
+/// Maximum number of a container's arguments, chosen so that even maximum-length arguments fit in
+/// one Raft log entry.
 pub const WORDS_MAX: u32 = 100;
 /// Pattern for an environment variable: `NAME=value`, or `NAME` to unset an image's variable.
 pub const VARIABLE: &str = "^[^=\\u0000][^\\u0000]*$";
@@ -94,7 +94,7 @@ pub const FOLDER_MAX: u32 = 64;
 /// Pattern for a backup: `<volume name>/<backup name>`.
 pub const BACKUP: &str = "^[A-Za-z0-9][A-Za-z0-9_.-]*/[A-Za-z0-9][A-Za-z0-9_.-]*$";
 pub const BACKUP_MAX: u32 = 2 * NAME_MAX + 1;
-/// Maximum interval of a schedule: 366 days.
+/// Maximum interval of a volume snapshot or backup schedule: 366 days.
 pub const EVERY_MINUTES_MAX: u32 = 366 * 24 * 60;
 /// Pattern for a positive integer in a URL path.
 pub const NUMBER: &str = "^[1-9][0-9]{0,17}$";
@@ -112,20 +112,20 @@ pub const SIGNING_REQUEST: &str = "^-----BEGIN CERTIFICATE REQUEST-----\\n([A-Za
 /// Maximum number of machines that may join with one token.
 pub const USES_MAX: u32 = 10_000;
 
-/// 1,024 CPUs.
+/// Maximum CPU amount, in thousandths: 1,024 CPUs.
 pub const CPU_MAX: u64 = 1_024_000;
 pub const CPU_SUM_MAX: u64 = 1 << 40;
 /// Docker's minimum memory limit for a container.
 pub const MEMORY_MIN: u64 = 6 << 20;
-/// 16 TiB.
+/// Maximum memory size: 16 TiB.
 pub const MEMORY_MAX: u64 = 1 << 44;
 /// Minimum VM memory with which a guest boots.
 pub const MACHINE_MEMORY_MIN: u64 = 64 << 20;
 /// Minimum disk size that holds a journaling file system.
 pub const DISK_MIN: u64 = 16 << 20;
-/// 1 PiB.
+/// Maximum disk size: 1 PiB.
 pub const DISK_MAX: u64 = 1 << 50;
-/// 16 TiB.
+/// Maximum volume size: 16 TiB.
 pub const VOLUME_MAX: u64 = crate::volume::SIZE_MAX.0;
 /// Upper bound for an endpoint's total allocations, such as its memory or disk quota.
 pub const SUM_MAX: u64 = 1 << 62;
@@ -134,12 +134,12 @@ pub const DISKS_MAX: u32 = 16;
 pub const NETWORKS_MAX: u32 = 16;
 pub const RESOURCES_MAX: u32 = 16;
 pub const RESOURCE_MAX: u64 = 1_000_000_000;
-/// Maximum number of items in one batch or gang.
+/// Maximum number of placement requests in one batch or all-or-nothing gang.
 pub const BATCH_MAX: u32 = 4096;
 /// Maximum lifetime of a reservation, in seconds: ten years.
 pub const HOLD_MAX: u64 = 10 * 366 * 86_400;
 pub const HOSTS_MAX: u32 = 64;
-/// Maximum number of per-host reasons in an explanation.
+/// Maximum number of per-host reasons in the explanation of a refused placement.
 pub const EXPLAIN_MAX: u32 = 1000;
 /// Maximum count that a capacity query reports.
 pub const CAPACITY_MAX: u64 = 1_000_000;

@@ -14,7 +14,7 @@ pub struct CapacityRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub endpoint: Option<String>,
-    /// Stop counting at this number. Defaults to 100,000.
+    /// Stop counting once this many requests fit. Defaults to 100,000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = bounds::CAPACITY_MAX))]
     pub most: Option<u64>,
@@ -27,9 +27,10 @@ pub struct CapacityView {
     pub revision: OpaqueRevision,
     pub most: u64,
     pub now: u64,
-    /// The count for each cluster on its own.
+    /// How many more requests fit in each cluster, considered separately.
     pub clusters: Vec<ClusterCapacityView>,
-    /// The count after the worst single host failure. Absent if no host is connected.
+    /// How many more requests fit after the worst single host failure. Absent if no host is
+    /// connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after_loss: Option<AfterLossView>,
 }

@@ -25,14 +25,14 @@ pub struct CellView {
     pub roll_call: Option<RollCallView>,
 }
 
-/// A roll call after a restore. Nothing is started, stopped or deleted until each host has
-/// responded or has been given up.
+/// A roll call: the resync after a restore. Nothing is started, stopped or deleted until each host
+/// has reported its VMs or the cell has stopped waiting for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RollCallView {
     pub since_ms: u64,
     /// Number of hosts that have not responded.
     pub awaited: u64,
-    /// Names of those hosts, at most 100.
+    /// Names of the hosts that have not responded, at most 100.
     pub hosts: Vec<String>,
 }
 

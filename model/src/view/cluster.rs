@@ -12,11 +12,12 @@ pub struct ClusterView {
     pub meta: MetaView,
     pub policy: PolicyView,
     pub hosts: u32,
-    /// Number of container VMs and reservations with allocations on its hosts.
+    /// Number of container VMs and reservations with allocations on the cluster's hosts.
     pub placed: u32,
     pub capacity: ResourcesView,
     pub charged: ResourcesView,
-    /// Names of the other clusters to which its container VMs may fail over. Absent means any.
+    /// Names of the other clusters to which this cluster's container VMs may fail over. Absent
+    /// means any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover_clusters: Option<Vec<String>>,
     /// Whether the whole cluster is being drained.
@@ -40,8 +41,8 @@ pub struct ClusterRequest {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct FailoverRequest {
-    /// Names or ids of the other clusters to which its container VMs may fail over. An empty list
-    /// keeps them in the cluster. If omitted, any cluster is allowed.
+    /// Names or ids of the other clusters to which this cluster's container VMs may fail over. An
+    /// empty list keeps the VMs in this cluster. If omitted, any cluster is allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<String>", length(max = 1024), inner(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME)))]
     pub clusters: Option<Vec<String>>,
@@ -61,15 +62,16 @@ pub struct ClusterDrainRequest {
     pub move_pinned: bool,
 }
 
-/// What is left in a cluster.
+/// The state of a cluster drain, with the container VMs that remain in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterDrainView {
     pub cell: String,
     pub cluster: String,
     pub draining: bool,
-    /// The container VMs that still run in it.
+    /// The container VMs that still run in the cluster.
     pub left: Vec<super::LeavingView>,
-    /// The number of stopped containers whose disks no other cluster reaches. A drain leaves them.
+    /// The number of stopped containers whose disks no other cluster reaches. A drain does not move
+    /// them.
     pub stopped: u32,
 }
 
@@ -77,20 +79,22 @@ pub struct ClusterDrainView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterChoiceView {
     pub cell: String,
-    /// Absent before its first start, if it could start in several.
+    /// The container VM's cluster. Absent before the first start, if the VM could start in several
+    /// clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     pub reason: String,
-    /// The clusters of its endpoint.
+    /// The clusters that the container VM's endpoint may use.
     pub clusters: Vec<ClusterFitView>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterFitView {
     pub name: String,
-    /// Whether a host there has the capacity for it, and satisfies its rules.
+    /// Whether a host in this cluster has capacity for the container VM and satisfies its placement
+    /// rules.
     pub fits: bool,
-    /// Why no host does.
+    /// Why no host in this cluster fits the container VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
 }

@@ -38,7 +38,7 @@ pub struct ContainerNetworkRequest {
     /// Uplink name, from `networks` in the host configuration.
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub uplink: String,
-    /// IPv4, such as `10.7.0.0/24`.
+    /// IPv4 subnet, such as `10.7.0.0/24`.
     #[schemars(length(max = bounds::SUBNET_MAX), regex(pattern = bounds::SUBNET))]
     pub subnet: String,
     #[schemars(length(max = bounds::IPV4_MAX), regex(pattern = bounds::IPV4))]

@@ -24,37 +24,42 @@ pub struct ContainerVmView {
     pub state: StateView,
     /// Number of the latest start, or 0 before the first.
     pub epoch: u64,
-    /// Name of its current or last host.
+    /// Name of the container VM's current or last host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// `lost` if its host is dead, and `unknown` if its host is unresponsive and may be dead.
-    /// `state` is then the last one that the host reported.
+    /// `lost` if the container VM's host is dead, and `unknown` if the host is unresponsive and may
+    /// be dead. `state` is then the last state that the host reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<String>,
-    /// Name of its cluster. Absent before its first start, if it could start in several.
+    /// Name of the container VM's cluster. Absent before the first start, if the VM could start in
+    /// several clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<String>,
-    /// Indexes of the host's NUMA nodes that it is bound to.
+    /// Indexes of the host's NUMA nodes that the container VM is bound to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub numa_nodes: Vec<u16>,
-    /// The reservation that it was created on. Absent once it is placed there.
+    /// The reservation whose capacity the container VM was created to use. Absent once the VM is
+    /// placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reservation: Option<String>,
-    /// Whether it is being preempted by a container VM with a higher priority.
+    /// Whether the container VM is being preempted by another with a higher priority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub displaced: bool,
-    /// Its addresses on its endpoint's networks, also while it is stopped.
+    /// The container VM's addresses on its endpoint's networks. Listed even while the VM is
+    /// stopped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// Published ports while it is running or about to run, such as `0.0.0.0:8080->80/tcp`.
+    /// Published ports while the container VM is running or about to run, such as
+    /// `0.0.0.0:8080->80/tcp`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<String>,
-    /// HA guarantee for a host failure. Absent if it does not fail over.
+    /// HA guarantee for a host failure. Absent if the container VM does not fail over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promise: Option<Promise>,
-    /// The last host failure that affected it. Present as long as the incident is retained.
+    /// The last host failure that affected the container VM. Present as long as the incident is
+    /// retained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_loss: Option<LossView>,
     /// The migration in progress, if any.
@@ -148,11 +153,11 @@ pub struct ContainerVmRequest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "bounds::words")]
     pub command: Vec<String>,
-    /// `NAME=value`.
+    /// Environment variables, as `NAME=value`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "bounds::variables")]
     pub environment: Vec<String>,
-    /// `user`, `uid`, `user:group` or `uid:gid`.
+    /// The user to run as: `user`, `uid`, `user:group` or `uid:gid`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::USER))]
     pub user: Option<String>,
@@ -162,7 +167,7 @@ pub struct ContainerVmRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::HOST_NAME_MAX), regex(pattern = bounds::HOST_NAME))]
     pub hostname: Option<String>,
-    /// `TERM`, `SIGTERM`, `15`, `RTMIN+3`.
+    /// The signal that stops the container, such as `TERM`, `SIGTERM`, `15` or `RTMIN+3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 16), regex(pattern = bounds::SIGNAL))]
     pub stop_signal: Option<String>,
@@ -172,8 +177,8 @@ pub struct ContainerVmRequest {
     /// Resource requirements and placement constraints.
     #[serde(default)]
     pub demand: DemandRequest,
-    /// Id of a reservation for its first start. It inherits the reservation's labels, and the
-    /// demand fields that it does not set.
+    /// Id of a reservation to use for the first start. The container VM inherits the reservation's
+    /// labels, and any demand fields that this request omits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 44, max = 44), regex(pattern = "^reservation-[0-9a-f]{32}$"))]
     pub reservation: Option<String>,
@@ -182,11 +187,12 @@ pub struct ContainerVmRequest {
     pub network: Option<NetworkKind>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub auto_remove: bool,
-    /// Labels that rules select by. The labels under `berth.ha` set its HA policy.
+    /// Labels that placement rules select by. The labels under `berth.ha` set the container VM's HA
+    /// policy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "bounds::labels")]
     pub labels: BTreeMap<String, String>,
-    /// Start it after it is created.
+    /// Start the container VM after creating it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub start: bool,
 }

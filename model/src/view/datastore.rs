@@ -16,17 +16,17 @@ pub struct DatastoreView {
     pub free_bytes: u64,
     /// Total provisioned size of the disks placed here, including thin ones.
     pub charged_bytes: u64,
-    /// Names of the hosts that reach it.
+    /// Names of the hosts that reach the datastore.
     pub hosts: Vec<String>,
-    /// Whether it is in maintenance, which blocks new placements.
+    /// Whether the datastore is in maintenance, which blocks new placements.
     #[serde(default)]
     pub maintenance: bool,
     /// Whether file locks `hold` across hosts or are `broken`. Absent until two hosts have tested
     /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locks: Option<String>,
-    /// Longest time that it has retained the locks of a lost host. Absent until a host has been
-    /// lost.
+    /// Longest time that the datastore has retained the file locks of a lost host. Absent until a
+    /// host has been lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock_retention_seconds: Option<u32>,
     /// Time from a host failure until its disks can be opened elsewhere: the lease period or the

@@ -83,12 +83,12 @@ pub struct DemandRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DiskRequest {
-    /// Unique in the request.
+    /// The disk's name, unique in the request.
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub name: String,
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::DISK_MAX))]
     pub size_bytes: u64,
-    /// Labels that its datastore must have.
+    /// Labels that the disk's datastore must have.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "bounds::label_terms")]
     pub labels: BTreeMap<String, String>,
@@ -124,7 +124,8 @@ pub struct DemandView {
     pub disks: Vec<DiskRequest>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<String>,
-    /// Name of the cluster that it is restricted to. `host` and `datastore` work the same way.
+    /// Name of the cluster to which placement is restricted. `host` and `datastore` work the same
+    /// way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

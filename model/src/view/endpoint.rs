@@ -18,13 +18,14 @@ pub struct EndpointView {
     /// Whether every container VM boots from scratch and shares nothing with other VMs.
     #[serde(default)]
     pub cold_boot: bool,
-    /// See `PATCH /v1/endpoints/{endpoint}/docker`.
+    /// Whether `docker inspect` and `docker ps` add placement labels. See `PATCH
+    /// /v1/endpoints/{endpoint}/docker`.
     #[serde(default = "placement_labels_default")]
     pub placement_labels: bool,
-    /// See `PATCH /v1/endpoints/{endpoint}/docker`.
+    /// Whether new containers may use `--privileged`. See `PATCH /v1/endpoints/{endpoint}/docker`.
     #[serde(default)]
     pub privileged: bool,
-    /// See `PATCH /v1/endpoints/{endpoint}/docker`.
+    /// The image of the builder VM. See `PATCH /v1/endpoints/{endpoint}/docker`.
     #[serde(default)]
     pub builder_image: String,
     #[serde(default)]
@@ -37,10 +38,10 @@ pub struct EndpointView {
     pub images: u32,
     #[serde(default)]
     pub image_bytes: u64,
-    /// The number of its networks that count against `policy.max_networks`.
+    /// The number of the endpoint's networks that count against `policy.max_networks`.
     #[serde(default)]
     pub networks: u32,
-    /// See `PATCH /v1/endpoints/{endpoint}/policy`.
+    /// The endpoint's limits beyond its quota. See `PATCH /v1/endpoints/{endpoint}/policy`.
     #[serde(default)]
     pub policy: EndpointPolicyView,
     /// Whether a forced deletion has begun.
@@ -117,7 +118,8 @@ pub struct EndpointSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::DISK_MAX))]
     pub default_disk_bytes: Option<u64>,
-    /// See `POST /v1/endpoints`. Applies to container VMs created afterwards. Unchanged if omitted.
+    /// Whether container VMs boot from scratch; see `POST /v1/endpoints`. Applies to container VMs
+    /// created afterwards. Unchanged if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cold_boot: Option<bool>,
     #[serde(default)]
@@ -137,7 +139,8 @@ pub struct EndpointPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::DISK_MAX))]
     pub default_disk_bytes: Option<u64>,
-    /// See `POST /v1/endpoints`. Applies to container VMs created afterwards.
+    /// Whether container VMs boot from scratch; see `POST /v1/endpoints`. Applies to container VMs
+    /// created afterwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cold_boot: Option<bool>,
     #[serde(default)]
@@ -150,7 +153,8 @@ pub struct EndpointPatch {
 #[non_exhaustive]
 pub struct DockerSettings {
     /// Whether `docker inspect` and `docker ps` add the labels `berth.host`, `berth.cluster` and
-    /// `berth.datastore`. True by default. The member `Berth` of their output has the same facts.
+    /// `berth.datastore`. True by default. The `Berth` field of their output has the same
+    /// information.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement_labels: Option<bool>,
     /// Whether new containers may use `--privileged`, which gives them full rights over their own
@@ -161,7 +165,7 @@ pub struct DockerSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::IMAGE_MAX), regex(pattern = bounds::IMAGE))]
     pub builder_image: Option<String>,
-    /// The CPUs of the builder VM. 1000 by default.
+    /// The CPU of the builder VM, in thousandths of a CPU. 1000 by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 10, max = bounds::CPU_MAX))]
     pub builder_cpu_millis: Option<u64>,

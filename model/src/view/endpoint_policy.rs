@@ -8,14 +8,16 @@ use serde::{Deserialize, Serialize};
 /// An endpoint's limits beyond its resource quota. An absent field means no limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EndpointPolicyView {
-    /// Names of the clusters that it may use. Empty means all.
+    /// Names of the clusters that the endpoint may use. Empty means all.
     pub clusters: Vec<String>,
-    /// The cluster of containers and volumes that name none.
+    /// The cluster for containers and volumes that do not specify a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_cluster: Option<String>,
-    /// Its reserved host ports, such as `8000-8099`. Empty means any port that is not reserved.
+    /// The endpoint's reserved host ports, such as `8000-8099`. Empty means any port that is not
+    /// reserved.
     pub port_ranges: Vec<String>,
-    /// The registries that it may use, or `*`. Empty means the scheduler's `docker.registries`.
+    /// The registries that the endpoint may use, or `*`. Empty means the scheduler's
+    /// `docker.registries`.
     pub registries: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_images: Option<u32>,
@@ -23,7 +25,8 @@ pub struct EndpointPolicyView {
     pub max_image_bytes: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_networks: Option<u32>,
-    /// The sustained rate of requests with its credentials, on each replica.
+    /// Limit on the sustained rate of requests with the endpoint's credentials, applied on each
+    /// replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
 }
@@ -34,14 +37,15 @@ pub struct EndpointPolicyView {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct EndpointPolicyPatch {
-    /// Names or ids of the clusters that it may use.
+    /// Names or ids of the clusters that the endpoint may use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<String>", length(max = 1024), inner(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME)))]
     pub clusters: Option<Vec<String>>,
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<String>", length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub default_cluster: Option<Option<String>>,
-    /// Host ports to reserve for it, such as `8000-8099`. It can then publish no others.
+    /// Host ports to reserve for the endpoint, such as `8000-8099`. The endpoint can then publish
+    /// no other ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         with = "Vec<String>",
@@ -57,7 +61,7 @@ pub struct EndpointPolicyPatch {
         inner(length(min = 1, max = 255), regex(pattern = r"^(\*|[a-z0-9._:\[\]-]+)$"))
     )]
     pub registries: Option<Vec<String>>,
-    /// Name or id of the datastore that receives its new images.
+    /// Name or id of the datastore that receives the endpoint's new images.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "explicit_null")]
     #[schemars(with = "Option<String>", length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub image_store: Option<Option<String>>,
@@ -78,7 +82,8 @@ pub struct EndpointPolicyPatch {
 /// Where the answering replica serves the Docker API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DockerAddressView {
-    /// Its listening address. An unspecified IP address stands for the one that `/v1` was reached at.
+    /// The Docker API's listening address. If its IP address is unspecified, use the IP address at
+    /// which `/v1` was reached.
     pub address: String,
     pub tls: bool,
 }
@@ -86,8 +91,8 @@ pub struct DockerAddressView {
 /// A forced deletion that has not finished. Repeat the request to continue it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EndpointDeletionView {
-    /// The number of container VMs that are left.
+    /// The number of container VMs that have yet to be removed.
     pub container_vms: u32,
-    /// One object that is left.
+    /// One of the endpoint's objects that has yet to be removed.
     pub waiting_for: String,
 }

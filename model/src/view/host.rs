@@ -20,21 +20,22 @@ pub struct HostView {
     /// host: `suspect`, `agent-down`, `partitioned`, `isolated`, `dead` or `unheard`.
     #[serde(default)]
     pub condition: String,
-    /// Absent for maintenance without a drain.
+    /// When the host entered its current condition. Absent for maintenance without a drain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition_since_ms: Option<u64>,
-    /// The status of its leases as read by witnesses, while it has an incident.
+    /// The status of the host's leases as read by witnesses, while the host has an incident.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub evidence: Vec<EvidenceView>,
-    /// Number of its current incident: it is unresponsive or has lost a datastore.
+    /// Number of the host's current incident, if the host is unresponsive or has lost a datastore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incident: Option<u64>,
     /// `strong` if a watchdog resets the host when its keeper fails and the host has found no
-    /// broken locks, otherwise `weak`. Absent if its node does not support fencing.
+    /// broken file locks, otherwise `weak`. Absent if the host's node does not support fencing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fences: Option<String>,
     pub maintenance: bool,
-    /// Present if its CPU is below its cluster's level, which keeps it in maintenance.
+    /// Present if the host's CPU is below its cluster's CPU level, which keeps the host in
+    /// maintenance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_mismatch: Option<String>,
     pub capacity: ResourcesView,
@@ -57,7 +58,7 @@ pub struct HostView {
     /// Total amount of each countable resource.
     pub resources: BTreeMap<String, u64>,
     pub resources_held: BTreeMap<String, u64>,
-    /// Whether its node can apply CPU and memory shares.
+    /// Whether the host's node can apply CPU and memory shares.
     pub shares: bool,
     pub kernel: String,
     pub hypervisor: String,
@@ -83,7 +84,7 @@ pub struct NumaNodeView {
     /// The NUMA node's number in the operating system.
     pub id: u16,
     pub capacity: ResourcesView,
-    /// Resources allocated to the placements that are bound to it.
+    /// Resources allocated to the placements that are bound to this NUMA node.
     pub charged: ResourcesView,
 }
 

@@ -11,7 +11,7 @@ pub struct ImageView {
     pub meta: MetaView,
     pub references: Vec<String>,
     pub size_bytes: u64,
-    /// Names of the datastores that store its base disk.
+    /// Names of the datastores that store the image's base disk.
     pub datastores: Vec<String>,
     pub architecture: String,
 }

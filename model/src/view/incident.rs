@@ -31,7 +31,8 @@ pub struct IncidentView {
     pub timeline: Vec<MilestoneView>,
     /// The affected VMs: runs that were ordered to stop.
     pub casualties: Vec<CasualtyView>,
-    /// Runs that remain on the host while it is unresponsive or they lack a datastore.
+    /// Runs that have not failed over, although the host is unresponsive or has lost their
+    /// datastore.
     pub left: Vec<LeftRunView>,
 }
 
@@ -61,18 +62,18 @@ pub struct MilestoneView {
 pub struct CasualtyView {
     /// Id of the container VM.
     pub id: String,
-    /// Its name at the time.
+    /// The container VM's name at the time of the incident.
     pub name: String,
     /// Epoch of the lost run.
     pub epoch: u64,
-    /// `fencing` while it may still be running, then `queued`, `restarting`, and finally
-    /// `restarted` or `ended`.
+    /// The VM's recovery state: `fencing` while the old run may still be running, then `queued`,
+    /// `restarting`, and finally `restarted` or `ended`.
     pub fate: String,
-    /// When its host was declared unresponsive.
+    /// When the VM's host was declared unresponsive.
     pub detected_at_ms: u64,
-    /// When it was ordered to stop.
+    /// When the VM was ordered to stop.
     pub decided_at_ms: u64,
-    /// When it was confirmed to have stopped.
+    /// When the VM was confirmed to have stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fenced_at_ms: Option<u64>,
     /// How the stop was confirmed: `lease-ended`, `obeyed`, `command`, `operator`, `timer` or
@@ -83,13 +84,13 @@ pub struct CasualtyView {
     pub restarted_at_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restarted_on: Option<String>,
-    /// Why it has not restarted yet, if known.
+    /// Why the VM has not restarted yet, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits: Option<String>,
-    /// Whether its delta disk was lost with the host and replaced by an empty one.
+    /// Whether the VM's delta disk was lost with the host and replaced by an empty disk.
     pub fresh_delta: bool,
-    /// If it failed over without proof and the old run continued: when the old run ended, by its
-    /// host's clock.
+    /// When the old run ended, by its host's clock. Present if the VM failed over without proof and
+    /// the old run continued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlapped_until_ms: Option<u64>,
 }
@@ -99,7 +100,7 @@ pub struct LeftRunView {
     /// Id of the container VM.
     pub id: String,
     pub name: String,
-    /// Why it does not fail over.
+    /// Why the container VM does not fail over.
     pub reason: String,
 }
 
@@ -110,8 +111,8 @@ pub struct LossView {
     pub host: String,
     /// When the host was declared unresponsive.
     pub at_ms: u64,
-    /// Its `fate` in the incident.
+    /// The container VM's recovery state, as in the incident's `fate` field.
     pub fate: String,
-    /// Whether its delta disk was lost and replaced by an empty one.
+    /// Whether the container VM's delta disk was lost and replaced by an empty disk.
     pub fresh_delta: bool,
 }

@@ -27,7 +27,7 @@ pub struct MigrationView {
     pub number: u64,
     /// Id of the container VM.
     pub container: String,
-    /// Its name at the time.
+    /// The container VM's name at the time of the migration.
     pub name: String,
     pub endpoint: String,
     pub from: String,
@@ -36,9 +36,10 @@ pub struct MigrationView {
     pub cause: Cause,
     /// A human-readable description of the cause.
     pub reason: String,
-    /// `going` or `cancelling` while it is open, then `moved`, `failed` or `cancelled`.
+    /// `going` or `cancelling` while the migration is in progress, then `moved`, `failed` or
+    /// `cancelled`.
     pub state: String,
-    /// Why it failed or was cancelled.
+    /// Why the migration failed or was cancelled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     pub began_at_ms: u64,
@@ -50,16 +51,17 @@ pub struct MigrationView {
     /// For a completed live migration: the amount of memory transferred.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_bytes: Option<u64>,
-    /// For an open migration, after its first seconds: memory and disk data still to transfer.
+    /// Memory and disk data still to transfer. Present for a migration in progress, after its first
+    /// seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_bytes: Option<u64>,
-    /// For an open migration: total memory and disk data. This and `left_bytes` grow as the guest
-    /// writes.
+    /// Total memory and disk data of a migration in progress. This value and `left_bytes` grow as
+    /// the guest writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub total_bytes: Option<u64>,
 }
 
-/// The migrations of one container VM and of the VMs that rules keep with it.
+/// The migrations of one container VM and of the VMs that affinity rules require to move with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MigrationsView {
     pub migrations: Vec<MigrationView>,
@@ -107,7 +109,7 @@ pub struct StrandedView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct StrandedItemView {
-    /// `volume`, `container-vm` (the delta disk of a stopped one) or `image`.
+    /// `volume`, `container-vm` (the delta disk of a stopped container VM) or `image`.
     pub kind: String,
     pub name: String,
     pub endpoint: String,
@@ -132,11 +134,11 @@ pub struct LeavingView {
 #[serde(rename_all = "kebab-case")]
 pub enum LeavingState {
     Moving,
-    /// Waiting for its turn, or for a temporary condition to clear.
+    /// The container VM is waiting for its turn to move, or for a temporary condition to clear.
     Waiting,
-    /// Its last migration failed and will be retried.
+    /// The container VM's last migration failed and will be retried.
     Failed,
-    /// Blocked until an operator changes something.
+    /// The container VM cannot move until an operator intervenes.
     Held,
 }
 
@@ -147,12 +149,12 @@ pub struct AdviceView {
     pub revision: OpaqueRevision,
     pub cluster: String,
     pub mode: BalancingMode,
-    /// The cluster's goal. `reservations` replaces `use` if the responding replica has no
-    /// measurements.
+    /// The cluster's balancing goal. `reservations` replaces `use` if the responding replica has no
+    /// usage measurements.
     pub goal: BalancingGoal,
     /// The imbalance after the migrations in progress have finished.
     pub before: ImbalanceView,
-    /// The imbalance after all proposals have also been applied.
+    /// The imbalance after the migrations in progress and all proposed migrations have finished.
     pub after: ImbalanceView,
     /// The proposals, in execution order.
     pub proposals: Vec<ProposalView>,
@@ -201,7 +203,7 @@ pub struct MigrationOptions {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub to: Option<String>,
-    /// Name or id of the target cluster. Defaults to the container VM's own.
+    /// Name or id of the target cluster. Defaults to the container VM's current cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub to_cluster: Option<String>,

@@ -7,6 +7,6 @@ use serde::{Deserialize, Serialize};
 pub struct NetworkView {
     pub cell: String,
     pub name: String,
-    /// Names of the hosts that reach it.
+    /// Names of the hosts that reach the network.
     pub hosts: Vec<String>,
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogsView {
-    /// Oldest first.
+    /// The log lines, oldest first.
     pub lines: Vec<LogLineView>,
     /// Whether a line was cut after 4,096 bytes.
     pub truncated: bool,
@@ -17,7 +17,7 @@ pub struct LogLineView {
     pub at_ms: u64,
     /// `stdout` or `stderr`.
     pub stream: String,
-    /// Without the line feed. Invalid UTF-8 is replaced.
+    /// The line's text, without the line feed. Invalid UTF-8 is replaced.
     pub text: String,
 }
 
@@ -29,7 +29,7 @@ pub struct SampleView {
     /// The run that was measured.
     pub epoch: u64,
     pub cpu_microseconds: u64,
-    /// Without inactive file cache, as in `docker stats`.
+    /// Memory in use, excluding inactive file cache, as in `docker stats`.
     pub memory_bytes: u64,
     pub memory_limit_bytes: u64,
     pub processes: u64,

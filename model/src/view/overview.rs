@@ -13,7 +13,8 @@ pub struct CallerView {
     /// The name of the token, the subject of the certificate, or `local`.
     pub name: String,
     pub role: Access,
-    /// The endpoint to which its access is limited. Absent for the whole cell.
+    /// The endpoint to which the caller's access is limited. Absent if the caller may access the
+    /// whole cell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
 }
@@ -29,9 +30,9 @@ pub struct OverviewView {
     pub container_vms: BTreeMap<String, u64>,
     /// Number of migrations in progress.
     pub migrations: u64,
-    /// In name order.
+    /// A summary of each cluster, in name order.
     pub clusters: Vec<ClusterSummaryView>,
-    /// Critical problems first. At most 10 of each kind.
+    /// Problems that need attention, critical problems first. At most 10 for each kind of object.
     pub attention: Vec<AttentionView>,
     /// Number of problems that `attention` omits.
     pub attention_omitted: u64,
@@ -42,13 +43,14 @@ pub struct ClusterSummaryView {
     pub name: String,
     /// Number of hosts by condition.
     pub hosts: BTreeMap<String, u64>,
-    /// Number of container VMs and reservations on its hosts.
+    /// Number of container VMs and reservations on the cluster's hosts.
     pub placed: u32,
     /// Allocatable capacity of the hosts that are connected and not in maintenance, after
     /// overcommit and reserves.
     pub allocatable: ResourcesView,
     pub allocated: ResourcesView,
-    /// Absent for fewer than two hosts.
+    /// The capacity that would be left after a host failure. Absent if the cluster has fewer than
+    /// two hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub headroom: Option<HeadroomView>,
 }
@@ -64,7 +66,8 @@ pub struct HeadroomView {
 /// A problem that needs attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AttentionView {
-    /// Whether container VMs are down or the cell cannot work. Otherwise it is a warning.
+    /// Whether the problem is critical: container VMs are down or the cell cannot work. Other
+    /// problems are warnings.
     pub critical: bool,
     /// `cell`, `cluster`, `host`, `datastore`, `endpoint`, `rule` or `container-vm`.
     pub kind: String,
@@ -82,7 +85,7 @@ pub struct MapHostView {
     /// Allocatable capacity, after overcommit and reserves.
     pub allocatable: ResourcesView,
     pub allocated: ResourcesView,
-    /// At most 48. Those that are migrating or recovering are included first.
+    /// At most 48 of the host's container VMs. Migrating and recovering VMs are included first.
     pub container_vms: Vec<MapVmView>,
     /// Number of container VMs that `container_vms` omits.
     pub omitted: u64,
@@ -95,7 +98,7 @@ pub struct MapVmView {
     /// `starting`, `running`, `leaving` or `arriving` in a migration, `unknown` on an unresponsive
     /// host, `lost` on a dead host, or `recovering` after a failover.
     pub state: String,
-    /// The other host of its migration.
+    /// If the container VM is migrating, the other host of the migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
 }

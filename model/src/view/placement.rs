@@ -104,7 +104,7 @@ pub struct PlaceView {
     pub datastore: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskPlaceView>,
-    /// Indexes of the host's NUMA nodes that it is bound to.
+    /// Indexes of the host's NUMA nodes that the placement is bound to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub numa_nodes: Vec<u16>,
 }
@@ -135,7 +135,7 @@ pub struct ReservationView {
     pub demand: DemandView,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gang: Option<String>,
-    /// Milliseconds since 1970 UTC. Absent if it lasts until it is released.
+    /// Milliseconds since 1970 UTC. Absent if the reservation lasts until it is released.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }

@@ -16,13 +16,13 @@ pub struct ReplicasView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MemberView {
     pub id: u64,
-    /// Address on which it listens for the other replicas.
+    /// Address on which this replica listens for the other replicas.
     pub address: String,
     pub role: MemberRole,
-    /// Whether the leader reaches it.
+    /// Whether the leader can reach this replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running: Option<bool>,
-    /// Number of committed log entries that it does not have yet.
+    /// Number of committed log entries that this replica does not have yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind: Option<u64>,
     /// The replica that is removed once this one has caught up.
@@ -35,9 +35,9 @@ pub struct MemberView {
 pub enum MemberRole {
     Leader,
     Voter,
-    /// Catching up. It becomes a voter afterwards.
+    /// The replica is catching up with the log, and then becomes a voter.
     Learner,
-    /// A voter until the membership change in progress completes.
+    /// The replica is being removed. It remains a voter until the membership change completes.
     Leaving,
 }
 
@@ -49,7 +49,7 @@ pub struct ReplicaRequest {
     /// A replica number that the cell has never used.
     #[schemars(range(min = 1, max = bounds::REPLICA_MAX))]
     pub id: u64,
-    /// Its `raft.listen`, as the other replicas reach it.
+    /// The new scheduler's `raft.listen` address, as the other replicas reach it.
     #[schemars(length(max = bounds::ADDRESS_MAX), regex(pattern = bounds::ADDRESS))]
     pub address: String,
 }

@@ -29,7 +29,7 @@ pub struct RevocationView {
 #[serde(deny_unknown_fields)]
 pub struct RevocationRequest {
     pub role: CertifiedRole,
-    /// As in `berth ca issue --id`.
+    /// The id of the certificate's subject, as in `berth ca issue --id`.
     #[schemars(length(min = 1, max = bounds::CERTIFIED_MAX), regex(pattern = bounds::CERTIFIED))]
     pub id: String,
     /// Revoke certificates issued up to this time, so that a newer one stays valid. Milliseconds

@@ -17,7 +17,8 @@ pub struct RuleView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u16>,
     pub rule: RuleKindView,
-    /// Present for a single rule, and in lists on request.
+    /// Current compliance with the rule. Always present when a single rule is fetched, and in a
+    /// list only if requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<RuleStatusView>,
 }
@@ -34,13 +35,14 @@ pub struct RuleStatusView {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BreachView {
-    /// The host, domain, cluster or datastore of the violation. Absent if the subjects are in none.
+    /// The host, domain, cluster or datastore of the violation. Absent if the violating VMs are on
+    /// hosts without such a domain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// The value of `each`.
+    /// The value of the rule's `each` label that the violating VMs share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
-    /// Ids of the first 100 subjects that violate the rule there.
+    /// Ids of the first 100 container VMs and reservations in this violation.
     pub who: Vec<String>,
 }
 
@@ -48,7 +50,7 @@ pub struct BreachView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RuleRequest {
-    /// Unique in its endpoint.
+    /// The rule's name, unique in its endpoint.
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub name: String,
     /// Endpoint whose container VMs the rule applies to. All endpoints if absent or `system`.
@@ -120,12 +122,13 @@ pub enum TermView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum RuleKindView {
-    /// All subjects are in the same unit.
+    /// All selected container VMs are in the same unit of `scope`.
     Together {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
     },
-    /// No two subjects share a unit, unless they have the same value of the label `unless_same`.
+    /// No two selected container VMs share a unit of `scope`, unless they have the same value of
+    /// the label `unless_same`.
     Apart {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
@@ -133,35 +136,38 @@ pub enum RuleKindView {
         #[schemars(length(min = 1, max = bounds::LABEL_MAX), regex(pattern = bounds::LABEL))]
         unless_same: Option<String>,
     },
-    /// At most `count` subjects are in one unit.
+    /// At most `count` selected container VMs are in one unit of `scope`.
     AtMost {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
         #[schemars(range(min = 1, max = bounds::COUNT_MAX))]
         count: u32,
     },
-    /// The fullest unit has at most `max_skew` more subjects than the emptiest.
+    /// The fullest unit of `scope` has at most `max_skew` more selected container VMs than the
+    /// emptiest.
     Spread {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
         #[schemars(range(min = 1, max = bounds::COUNT_MAX))]
         max_skew: u32,
     },
-    /// Only in a unit that has a container VM selected by `with`.
+    /// The selected container VMs run only in a unit of `scope` that has a container VM matching
+    /// `with`.
     Near {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
         #[schemars(length(max = bounds::TERMS_MAX))]
         with: Vec<TermView>,
     },
-    /// Only in a unit that has no container VM selected by `from`.
+    /// The selected container VMs run only in a unit of `scope` that has no container VM matching
+    /// `from`.
     Away {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::SCOPE))]
         scope: String,
         #[schemars(length(max = bounds::TERMS_MAX))]
         from: Vec<TermView>,
     },
-    /// Only on these hosts, or with `not` only on others.
+    /// The selected container VMs run only on these hosts or, with `not`, only on other hosts.
     Hosts {
         /// Host names. An empty list matches all.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -177,7 +183,8 @@ pub enum RuleKindView {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         not: bool,
     },
-    /// Disks only on these datastores, or with `not` only on others.
+    /// The disks of the selected container VMs are stored only on these datastores or, with `not`,
+    /// only on other datastores.
     Datastores {
         /// Datastore names or ids. An empty list matches all.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]

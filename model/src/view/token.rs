@@ -15,7 +15,7 @@ pub struct TokenView {
     #[serde(flatten)]
     pub meta: MetaView,
     pub grant: GrantView,
-    /// Milliseconds since 1970 UTC. Absent if it lasts until it is revoked.
+    /// Milliseconds since 1970 UTC. Absent if the token lasts until it is revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }
@@ -39,9 +39,9 @@ impl std::fmt::Debug for NewTokenView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum GrantView {
-    /// API requests.
+    /// Allows API requests with this role.
     Api { role: Access },
-    /// Node certificates for new hosts, or a single one for the named host.
+    /// Grants node certificates to new hosts, or one certificate to the named host.
     JoinNode {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[schemars(length(min = 37, max = 37), regex(pattern = bounds::HOST_ID))]
@@ -66,7 +66,7 @@ const fn once() -> u32 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
-    /// Unique among the tokens of its endpoint, or of the whole cell.
+    /// The token's name, unique among the tokens of its endpoint, or of the whole cell.
     #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
     pub name: String,
     pub grant: GrantView,
@@ -101,9 +101,9 @@ impl std::fmt::Debug for JoinRequest {
 /// The credentials and addresses that a machine needs to join the cell.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JoinedView {
-    /// Its new identity: `berth://<cell>/<role>/<id>`.
+    /// The joining machine's new identity: `berth://<cell>/<role>/<id>`.
     pub identity: String,
-    /// In PEM.
+    /// The issued certificate, in PEM.
     pub certificate: String,
     /// The CA certificates to trust, in PEM.
     pub authorities: String,
@@ -113,8 +113,8 @@ pub struct JoinedView {
     /// Names of the cell's clusters.
     #[serde(default)]
     pub clusters: Vec<String>,
-    /// Names of the clusters in which at most half of the hosts have the network driver `switch`.
-    /// A new host of another cluster needs that driver to take part in live migrations.
+    /// Names of the clusters in which at most half of the hosts use the network driver `switch`. In
+    /// any other cluster, a new host needs `switch` to take part in live migrations.
     #[serde(default)]
     pub kernel_driver_clusters: Vec<String>,
 }
@@ -124,7 +124,7 @@ pub struct JoinedView {
 #[serde(deny_unknown_fields)]
 pub struct CertificateRequest {
     pub role: CertifiedRole,
-    /// As in `berth ca issue --id`.
+    /// The id of the certificate's subject, as in `berth ca issue --id`.
     #[schemars(length(min = 1, max = bounds::CERTIFIED_MAX), regex(pattern = bounds::CERTIFIED))]
     pub id: String,
     /// A certificate signing request in PEM. Only its key is used.
@@ -134,6 +134,6 @@ pub struct CertificateRequest {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CertificateView {
-    /// In PEM.
+    /// The issued certificate, in PEM.
     pub certificate: String,
 }

@@ -11,25 +11,28 @@ pub struct VolumeView {
     pub name: String,
     #[serde(flatten)]
     pub meta: MetaView,
-    /// Label of the store that it was created in.
+    /// Label of the volume store in which the volume was created.
     pub store: String,
-    /// Location of its files: a folder on a datastore, or a directory of an NFS export.
+    /// Location of the volume's files: a folder on a datastore, or a directory of an NFS export.
     pub place: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<String>,
     /// Zero for an NFS directory.
     pub size_bytes: u64,
-    /// `planned` until it is first mounted, then `ready`. `removing` until its disk is deleted.
+    /// `planned` until the volume is first mounted, then `ready`. `removing` until its disk is
+    /// deleted.
     pub state: String,
-    /// Name of the container VM that its disk is attached to. With several readers, the first.
+    /// Name of the container VM that the volume's disk is attached to. If several VMs mount it
+    /// read-only, the first of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
-    /// Names of all container VMs that mount it, including stopped ones.
+    /// Names of all container VMs that mount the volume, including stopped ones.
     pub users: Vec<String>,
-    /// Snapshots in its disk, oldest first.
+    /// Snapshots in the volume's disk, oldest first.
     #[serde(default)]
     pub snapshots: Vec<VolumeSnapshotView>,
-    /// Start time of the last backup in RFC 3339, by store and series, such as `vault/nightly`.
+    /// Start time of the last backup in RFC 3339, keyed by backup store and series name, such as
+    /// `vault/nightly`.
     #[serde(default)]
     pub backups: BTreeMap<String, String>,
     /// The current or last job.
@@ -86,10 +89,10 @@ pub struct VolumeStoreView {
     pub folder: Option<String>,
     /// Default volume size. Zero on NFS.
     pub capacity_bytes: u64,
-    /// Limit on the total size of its volumes, including snapshots.
+    /// Limit on the total size of the store's volumes, including snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// Total size of its volumes.
+    /// Total size of the store's volumes.
     #[serde(default)]
     pub used_bytes: u64,
 }
@@ -135,7 +138,7 @@ pub struct VolumeStoreRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = bounds::DISK_MIN, max = bounds::VOLUME_MAX))]
     pub capacity_bytes: Option<u64>,
-    /// Limit on the total size of its volumes, including snapshots. No limit if absent.
+    /// Limit on the total size of the store's volumes, including snapshots. No limit if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = bounds::SUM_MAX))]
     pub quota_bytes: Option<u64>,

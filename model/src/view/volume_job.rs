@@ -33,7 +33,7 @@ pub enum VolumeJobRequest {
     Restore {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         store: String,
-        /// `volume/name`, of a volume of the same endpoint.
+        /// The backup, as `volume/name`. Its volume must belong to the same endpoint.
         #[schemars(length(min = 3, max = bounds::BACKUP_MAX), regex(pattern = bounds::BACKUP))]
         backup: String,
     },
@@ -41,7 +41,7 @@ pub enum VolumeJobRequest {
     Verify {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         store: String,
-        /// `volume/name`, of a volume of the same endpoint.
+        /// The backup, as `volume/name`. Its volume must belong to the same endpoint.
         #[schemars(length(min = 3, max = bounds::BACKUP_MAX), regex(pattern = bounds::BACKUP))]
         backup: String,
     },
@@ -49,7 +49,8 @@ pub enum VolumeJobRequest {
     DropBackup {
         #[schemars(length(min = 1, max = bounds::NAME_MAX), regex(pattern = bounds::NAME))]
         store: String,
-        /// `volume/name`, of a volume of the same endpoint. The volume may have been removed.
+        /// The backup, as `volume/name`. Its volume must belong to the same endpoint, and may have
+        /// been removed.
         #[schemars(length(min = 3, max = bounds::BACKUP_MAX), regex(pattern = bounds::BACKUP))]
         backup: String,
     },
@@ -65,14 +66,15 @@ pub enum VolumeJobRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeSnapshotView {
     pub name: String,
-    /// RFC 3339.
+    /// When the snapshot was taken, in RFC 3339.
     pub taken_at: String,
 }
 
 /// The current or last job of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeJobView {
-    /// The requested kind, or `clear` while the files left by a move are deleted.
+    /// The kind of job that was requested, or `clear` while the files left by a move are being
+    /// deleted.
     pub kind: String,
     /// Start time in RFC 3339. It identifies the job among the volume's jobs.
     pub since: String,
@@ -81,7 +83,7 @@ pub struct VolumeJobView {
     /// Additional information about a finished job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Why it failed.
+    /// Why the job failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -124,10 +126,10 @@ pub struct VolumeScheduleRequest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = bounds::TERMS_MAX))]
     pub select: Vec<TermView>,
-    /// Up to 366 days.
+    /// The interval between snapshots or backups, up to 366 days.
     #[schemars(range(min = 5, max = bounds::EVERY_MINUTES_MAX))]
     pub every_minutes: u32,
-    /// Number to retain per volume. For snapshots, fewer than 64.
+    /// Number of snapshots or backups to retain per volume. For snapshots, fewer than 64.
     #[schemars(range(min = 1, max = 1000))]
     pub keep: u16,
     /// Backup store. If absent, the schedule takes snapshots.
@@ -150,22 +152,22 @@ pub struct DrainRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DrainView {
     pub volumes: Vec<DrainedVolumeView>,
-    /// Container VMs whose delta disk is stored there, as `endpoint/name`.
+    /// Container VMs whose delta disk is on the datastore, as `endpoint/name`.
     pub container_vms: Vec<String>,
     /// Images that are on no other datastore.
     pub images: Vec<String>,
-    /// Folders of volumes that are unknown to the cell. They can be adopted.
+    /// Folders of volumes that are unknown to the cell. `POST /v1/volumes` can adopt those volumes.
     pub unknown: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DrainedVolumeView {
-    /// As `endpoint/name`.
+    /// The volume, as `endpoint/name`.
     pub volume: String,
-    /// The datastore that it is moving to.
+    /// The datastore that the volume is moving to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
-    /// Why it is not moving.
+    /// Why the volume is not moving.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stays: Option<String>,
 }

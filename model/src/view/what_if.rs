@@ -28,12 +28,13 @@ pub struct WhatIfRequest {
 pub struct WhatIfView {
     pub cell: String,
     pub revision: OpaqueRevision,
-    /// The container VMs and reservations on those hosts, in placement order.
+    /// The container VMs and reservations on the failed or drained hosts, in placement order.
     pub moves: Vec<MoveView>,
     pub placed: u32,
     pub refused: u32,
-    /// Names of the clusters that this failure would leave braked, or that are disarmed. Their
-    /// moves happen only after an operator releases the brake or arms the cluster.
+    /// Names of the clusters whose failover is disarmed, or whose HA circuit breaker (brake) this
+    /// failure would trip. Their moves happen only after an operator arms the cluster or releases
+    /// the brake.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suspended: Vec<String>,
 }
@@ -45,7 +46,7 @@ pub struct MoveView {
     pub id: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Name of its current host.
+    /// Name of the current host of the container VM or reservation.
     pub from: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<PlaceView>,

@@ -50,7 +50,7 @@ pub fn run(
     }
 }
 
-/// Finishes a rewrite that was interrupted on the volume at `directory`.
+/// Finishes an interrupted in-place rewrite of a file on the volume at `directory`.
 pub fn recover(directory: &Path) {
     let store = Store::at(directory);
     // Taking the lock finishes the rewrite. A failure is reported by the next operation that

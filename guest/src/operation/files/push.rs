@@ -18,11 +18,12 @@ use std::path::Path;
 /// If the client does not know which files are mounted, files up to this size are rewritten in
 /// place.
 const IN_PLACE_MAX: u64 = 32 << 20;
-/// Maximum number of earlier pulls that are recorded for one file version.
+/// Maximum number of client directories that are recorded as having pulled one file version.
 const ORIGINS_MAX: usize = 8;
-/// The space that an entry needs beyond its content: a partial block, and its records.
+/// Estimated disk space that a pushed file needs beyond its content: a partial block and its index
+/// records.
 const ENTRY_BYTES: u64 = 5 << 10;
-/// Fixed allowance for the directories and small files that every push needs.
+/// Disk space set aside for the directories and small files that every push needs.
 const SPARE_BYTES: u64 = 64 << 10;
 
 /// A push whose upload is complete.
@@ -31,7 +32,7 @@ pub(super) struct Push<'a> {
     pub plan: PushPlan,
     /// `None` if the push uploads no files.
     staging: Option<Staging>,
-    /// The roots before this push.
+    /// The top-level paths that were named in earlier pushes.
     roots: Roots,
     index: Index,
     report: PushReport,
@@ -242,7 +243,8 @@ impl<'a> Push<'a> {
                 let has_pulled = record.version.origins().any(|it| *it == version.origin);
                 record.is_intact(file, found) || has_pulled && record.is_pulled(file, found)
             }
-            // An unindexed directory outside the roots is just the parent of an earlier root.
+            // A directory that is neither indexed nor under a pushed path is only the parent of an
+            // earlier pushed path.
             None => found.is_dir() && !is_pushed(&self.roots, path),
         };
         let replaces_directory = found.is_dir() && version.kind != FileKind::Directory;

@@ -45,7 +45,7 @@ pub type Pending<'a> = BTreeMap<&'a String, Option<&'a FileVersion>>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// The client's version.
+    /// The version of the file that the client pushed or pulled.
     pub version: FileVersion,
     /// The file's change time after the push. `None` if its content came from a container.
     pub ctime: Option<(i64, i64)>,
@@ -161,7 +161,8 @@ impl Store {
         .during(|| format!("read {name}"))
     }
 
-    /// Saves the roots and the index. File data is synced before the index that describes it.
+    /// Saves the list of top-level pushed paths and the index. File data is synced before the index
+    /// that describes it.
     pub fn save(&self, roots: &Roots, index: &Index) -> Result<(), AgentError> {
         let new = |name: &str| self.directory.join(format!("{name}.new"));
         let save = || {

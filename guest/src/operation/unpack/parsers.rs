@@ -61,7 +61,7 @@ fn archives() {
         Fuzz::new([archive()]).with_words(&["../", "/", "..", "up/", "dir/link", "in", "\0"]);
     fuzz.run(|input| -> Result<(), String> {
         let bytes = with_checksums(input).ok_or("a file with holes")?;
-        // Unpack twice, so that the second pass meets the files of the first.
+        // Unpack twice, so that the second pass has to replace the files of the first.
         fs::create_dir(&into).unwrap();
         let done = rules.iter().try_for_each(|rules| unpack(bytes.as_slice(), &into, rules));
         let entry_count = fs::read_dir(&top).unwrap().count();
