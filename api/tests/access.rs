@@ -367,7 +367,7 @@ fn join_token_pins_the_ca_and_works_once() {
 }
 
 #[test]
-fn join_response_reports_majority_network_driver() {
+fn join_response_lists_clusters_where_most_hosts_use_kernel_network_driver() {
     with_cell(0, |cell| async move {
         let mut nodes = Vec::new();
         for (number, driver, clusters) in [(1, "switch", 0), (2, "kernel", 1), (3, "switch", 0)] {
@@ -394,7 +394,7 @@ fn join_response_reports_majority_network_driver() {
 }
 
 #[test]
-fn node_certificate_covers_only_own_host_until_revoked() {
+fn node_certificate_grants_access_only_to_own_host_until_revoked() {
     use berth_model::view::{CertificateRequest, ReplicaRequest, ShutdownRequest};
     with_cell(2, |cell| async move {
         let serving = serve(&cell).await;

@@ -183,7 +183,7 @@ fn each_cluster_can_have_own_default_volume_store() {
 }
 
 #[test]
-fn unused_volume_is_relocated_for_first_container_only() {
+fn unused_volume_moves_to_cluster_of_first_container_only() {
     with_cell(0, |cell| async move {
         let (_, red) = one_host(&cell, Storage::Separate).await;
         red.docker("POST /volumes/create", json!({"Name": "db"})).await.expect(201);
@@ -201,7 +201,7 @@ fn unused_volume_is_relocated_for_first_container_only() {
 }
 
 #[test]
-fn only_never_started_container_spills_over_from_full_cluster() {
+fn only_never_started_container_moves_from_full_cluster_to_another() {
     with_cell(0, |cell| async move {
         let (_, red) = one_host(&cell, Storage::Separate).await;
         red.run("stopped", with_memory(2500)).await;
@@ -371,7 +371,7 @@ fn what_if_cluster_loss_follows_failover_policy() {
 }
 
 #[test]
-fn data_reachable_from_single_cluster_or_host_is_stranded() {
+fn data_reachable_from_only_one_cluster_or_host_is_listed_as_stranded() {
     for (storage, expected) in
         [(Storage::Separate, &["berth-files", "idle"][..]), (Storage::Shared, &[])]
     {

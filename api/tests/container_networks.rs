@@ -73,7 +73,7 @@ fn docker_clients_can_join_but_not_remove_container_network() {
 }
 
 #[test]
-fn unused_container_network_survives_prune_until_operator_deletes() {
+fn unused_container_network_survives_prune_but_operator_can_delete_it() {
     with_networks(1, |cell| async move {
         assert_eq!(put(&cell, "lan", json!({})).await.status, 200);
         let pruned = cell.post("/networks/prune").await;

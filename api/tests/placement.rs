@@ -346,7 +346,7 @@ fn non_loopback_listener_requires_tls_client_certificate() {
 }
 
 #[test]
-fn new_cluster_defaults_to_auto_cpu_model_and_put_preserves_model() {
+fn new_cluster_defaults_to_auto_cpu_model_and_policy_put_keeps_omitted_model() {
     with_cell(0, |cell| async move {
         let created = http::post(cell.api, "/v1/clusters", r#"{"name": "edge"}"#).await;
         assert_eq!(created.json()["policy"]["cpu_model"], "auto");

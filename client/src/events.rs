@@ -269,7 +269,7 @@ data: "code": "gone", "request_id": "1"}
 "#;
 
     #[test]
-    fn server_sent_event_streams() {
+    fn arbitrary_server_sent_event_streams_do_not_panic() {
         let seeds = [STREAM.to_owned(), format!("{STREAM}{GONE}")].map(String::into_bytes);
         let words =
             ["\n\n", "\r", "data:", "event: gone\n", "event: revision\n", "\u{feff}", "null"];

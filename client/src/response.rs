@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn size_limit_applies_per_event() {
+    fn stream_size_limit_applies_to_each_event_separately() {
         let chunk = vec![b'x'; MAX_LENGTH / 2];
         let mut meter = EventMeter::default();
         for _ in 0..3 {

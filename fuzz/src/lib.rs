@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn correct_parser_passes() {
+    fn fuzzer_finds_no_fault_in_correct_parser() {
         assert!(!finds_fault(|_| ()));
     }
 

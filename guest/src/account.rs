@@ -152,7 +152,7 @@ mod parsers {
     /// All inputs are untrusted: the image supplies the passwd and group files, and the caller that
     /// starts a process supplies the user name.
     #[test]
-    fn passwd_and_group_files() {
+    fn arbitrary_passwd_and_group_files_do_not_panic() {
         let files = "root:x:0:0:root:/root:/bin/sh\napp:x:1000:1001::/home/app:/bin/sh\n\0\
                      root:x:0:\naudio:x:29:app\n";
         let seeds = ["", "app", "1000:29", "app:audio"].map(|user| format!("{user}\0{files}"));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_group_replaces_memberships() {
+    fn explicit_group_replaces_supplementary_groups_from_group_file() {
         check("app:www", Ok(account(1000, 33, &[33], "/home/app")));
         check("app:77", Ok(account(1000, 77, &[77], "/home/app")));
         check(":audio", Ok(account(0, 29, &[29], "/root")));

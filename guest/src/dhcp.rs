@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_or_unknown_lease_matches_running_renewal() {
+    fn unchanged_or_unknown_lease_does_not_restart_renewal() {
         let (server, of) = (Ipv4Addr::LOCALHOST, |seconds, server| GuestLease { server, seconds });
         let renewal = Renewal::new(&nic(of(MINUTE, server)), "lo", 0).unwrap();
         let none = Ipv4Addr::UNSPECIFIED;
@@ -351,7 +351,7 @@ mod tests {
         use super::*;
 
         #[test]
-        fn dhcp_server_replies() {
+        fn arbitrary_dhcp_replies_do_not_panic() {
             let renewal = renewal(MINUTE, &server());
             let reply = answer(&renewal.build_request(7), DhcpMessageType::Ack, MINUTE);
             Fuzz::new([reply]).run(|input| renewal.read(7, input).ok_or("not for it"));

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn log_stops_within_credit_at_record_boundary() {
+    fn output_stops_at_record_boundary_before_exceeding_log_credit() {
         let mut output = Output::new(100_000);
         let mut log = Vec::new();
         run(&mut output, &mut log);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn raised_credit_resumes_output() {
+    fn raising_log_credit_resumes_output() {
         let mut output = Output::new(10);
         let mut log = Vec::new();
         run(&mut output, &mut log);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_record_is_accepted_without_credit() {
+    fn exit_record_is_accepted_when_log_credit_is_exhausted() {
         let mut output = Output::new(0);
         output.accept_exit(1, b"exit");
         assert_eq!(output.waiting().len(), HEADER + 4);

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn next_server_is_queried_only_after_failure() {
+    fn next_dns_server_is_queried_only_if_previous_server_fails() {
         const NXDOMAIN: u8 = 3;
         assert_eq!(check(&[15, 2, 5, 0]), 0);
         assert_eq!(check(&[3, 0]), NXDOMAIN);

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_consecutive_stalled_windows_reach_limit() {
+    fn three_consecutive_memory_stalls_reach_kill_threshold() {
         let mut streak = Streak::default();
         assert!(!streak.extend(100 * SECOND));
         assert!(!streak.extend(110 * SECOND));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_between_stalls_resets_streak() {
+    fn gap_between_memory_stalls_resets_count() {
         let mut streak = Streak::default();
         assert!(!streak.extend(0));
         assert!(!streak.extend(10 * SECOND));

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn vectored_write_may_end_inside_later_chunk() {
+    fn partial_write_consumes_bytes_across_chunk_boundaries() {
         let mut stdin = Stdin::new();
         ["ab", "c", "def", "g"].into_iter().for_each(|piece| stdin.push(piece.into()));
         stdin.consume(4);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn credit_grows_as_input_is_consumed() {
+    fn flow_control_credit_grows_as_input_is_consumed() {
         let mut stdin = Stdin::new();
         let window = usize::try_from(STDIN_WINDOW).unwrap();
         stdin.push(vec![1; window / 2]);

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn response_is_counted_and_second_registration_fails() {
+    fn api_response_is_counted_and_registering_metrics_twice_fails() {
         let registry = Registry::new();
         let metrics = ApiMetrics::register(&registry).unwrap();
         metrics.answered(DOCKER, "GET", "/_ping", 200, 0.002);

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn boot_series_exist_before_first_use() {
+    fn vm_boot_metric_series_exist_before_first_use() {
         let registry = Registry::new();
         let metrics = CloneMetrics::register(&registry).unwrap();
         metrics.record_cold_boot("numa");

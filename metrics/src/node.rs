@@ -527,7 +527,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_series_are_prefixed_and_start_at_zero() {
+    fn node_metrics_have_name_prefix_and_start_at_zero() {
         let registry = Registry::new();
         let metrics = NodeMetrics::register(&registry).unwrap();
         metrics.session_is("registered");

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raft_metrics_are_prefixed_and_register_only_once() {
+    fn raft_metrics_have_name_prefix_and_register_only_once() {
         let registry = Registry::new();
         let metrics = RaftMetrics::register(&registry).unwrap();
         assert!(RaftMetrics::register(&registry).is_err());
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_one_role_series_is_set() {
+    fn only_current_raft_role_gauge_is_set() {
         let metrics = RaftMetrics::register(&Registry::new()).unwrap();
         metrics.set_role("leader");
         metrics.set_role("candidate");

@@ -76,7 +76,7 @@ mod tests {
     use prometheus::{Registry, TextEncoder};
 
     #[test]
-    fn released_and_current_names_report_the_same_values() {
+    fn released_and_renamed_metrics_report_the_same_values() {
         let registry = Registry::new();
         let metrics = NodeMetrics::register(&registry).unwrap();
         metrics.streams_open("errand").set(2);

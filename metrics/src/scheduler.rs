@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn low_space_placement_requests_are_counted() {
+    fn placement_requests_with_low_space_outcome_are_counted() {
         let registry = Registry::new();
         let metrics = SchedulerMetrics::register(&registry).unwrap();
         metrics.placer().answered("low_space", 0.1);

@@ -398,7 +398,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forget_removes_all_series_of_container_vm() {
+    fn forgetting_container_vm_removes_all_its_metric_series() {
         let registry = Registry::new();
         let metrics = VmMetrics::register(&registry).unwrap();
         let text = || crate::exposition::text(&registry).unwrap();

@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn target_may_have_more_cpu_features_but_not_fewer() {
+    fn migration_target_may_have_more_cpu_features_but_not_fewer() {
         let model = |bits: &[u64]| MachineModel {
             machine_type: String::new(),
             cpuid: ["a", "b"].map(str::to_owned).into_iter().zip(bits.iter().copied()).collect(),

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn id_of_another_kind_fails_to_parse() {
+    fn id_with_prefix_of_another_object_type_fails_to_parse() {
         let text = HostId::from_bytes([7; 16]).to_string();
         assert!(text.parse::<ClusterId>().is_err());
         assert!("abc".parse::<ContainerId>().is_err());

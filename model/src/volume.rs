@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn series_is_parsed_from_timestamped_name() {
+    fn series_name_is_parsed_from_timestamped_snapshot_name() {
         for (name, expected) in [
             ("nightly-20261217T084123Z", Some("nightly")),
             ("before-upgrade-20261217T084123Z", Some("before-upgrade")),
@@ -636,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn move_charges_both_datastores_until_cleanup_ends() {
+    fn moving_volume_is_charged_on_both_datastores_until_cleanup_ends() {
         let other = DatastoreId::from_bytes([0xd1; 16]);
         let going = || JobState::Going { permille: 0 };
         let done = || JobState::Done { note: String::new() };
@@ -655,7 +655,7 @@ mod tests {
     }
 
     #[test]
-    fn store_holds_only_volumes_in_its_location() {
+    fn volume_belongs_to_store_only_if_location_matches() {
         let other = DatastoreId::from_bytes([0xd1; 16]);
         let folder = || "main".to_owned();
         let one = StorePlace::Datastore { datastore: DATASTORE, folder: folder() };

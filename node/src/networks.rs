@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nic_socket_is_served_once_switch_applies_latest_config() {
+    async fn nic_socket_counts_as_ready_once_switch_applies_latest_config() {
         let run = tempfile::tempdir().unwrap();
         let networks = Networks::open(run.path(), true);
         adopt_and_get_desired(&networks, Arc::default()).await;

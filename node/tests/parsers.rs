@@ -29,7 +29,7 @@ fn fuzz_decoding<T: Serialize + DeserializeOwned>(
 }
 
 #[test]
-fn guest_to_host_messages() {
+fn arbitrary_guest_to_host_messages_do_not_panic() {
     let exited = ExitStatus {
         cause: ExitCause::Signal(9),
         oom_killed: true,
@@ -82,7 +82,7 @@ fn unpack() -> GuestOperation {
 }
 
 #[test]
-fn host_to_guest_messages() {
+fn arbitrary_host_to_guest_messages_do_not_panic() {
     let exec_message = |message| HostToGuest::Exec { exec: 1 << 30, say: message };
     let messages = [
         HostToGuest::Clock { unix_ns: 1 << 60 },
@@ -104,7 +104,7 @@ fn host_to_guest_messages() {
 }
 
 #[test]
-fn scheduler_to_node_messages() {
+fn arbitrary_scheduler_to_node_messages_do_not_panic() {
     let (cell, incarnation) = (CellId::from_bytes([1; 16]), Incarnation(0));
     let addresses = [(1, "192.0.2.1:7131"), (2, "[2001:db8::2]:7131")]
         .map(|(replica, address)| (replica, address.parse().unwrap()));
@@ -128,7 +128,7 @@ fn scheduler_to_node_messages() {
 }
 
 #[test]
-fn stream_request_messages() {
+fn arbitrary_stream_requests_do_not_panic() {
     let (container, epoch) = (ContainerId::from_bytes([1; 32]), Epoch(3));
     let datastore = DatastoreId::from_bytes([2; 16]);
     let logs = StreamRequest::Logs {

@@ -228,7 +228,7 @@ async fn snapshot_deletion_is_atomic_under_power_loss() {
 /// Simulates a power loss at each point from the first write until the last dirty bitmap is stored
 /// on close.
 #[tokio::test]
-async fn power_loss_keeps_flushed_data_and_valid_bitmap_covers_all_changes() {
+async fn power_loss_keeps_flushed_data_and_valid_dirty_bitmap_lists_all_changes() {
     let disk = Disk::new().await;
     let open = disk.hypervisor.open(&disk.disk).await.unwrap();
     for bitmap in ["vault/a", "shelf/a"] {

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn every_truncation_and_bit_flip_is_detected() {
+    fn every_truncation_and_bit_flip_of_snapshot_file_is_detected() {
         let (_directory, snapshots) = snapshots();
         snapshots.write(AT, &Members::default(), 99, b"state").unwrap();
         let path = snapshots.path(AT);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_transfers_from_other_leaders_are_removed() {
+    fn partial_snapshot_transfers_from_other_leaders_are_removed() {
         let (_directory, snapshots) = snapshots();
         snapshots.write(AT, &Members::default(), 0, b"own").unwrap();
         let paths = [2, 3].map(|from| snapshots.incoming_path(from, AT, 9));
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn clear_keeps_only_given_snapshot() {
+    fn clear_removes_all_files_except_snapshot_to_keep() {
         let (_directory, snapshots) = snapshots();
         snapshots.write(AT, &Members::default(), 0, b"old").unwrap();
         let newer = Position { index: 9, term: 2 };

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_of_reports_process_cpu_time() {
+    fn cpu_time_is_read_for_given_pid() {
         let before = process_cpu();
         while process_cpu() - before < Duration::from_millis(40) {}
         let reported = cpu_of(std::process::id()).unwrap();

@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn admission_decisions_match_plans_computed_from_scratch() {
+    fn failover_admission_decisions_match_plans_computed_from_scratch() {
         for (hosts, vms) in [(24, 240), (6, 60)] {
             let report = run(Options { hosts, vms, seed: 1 });
             assert_eq!(report.failed(), 0, "{}", report.text());

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_demands_share_one_spec_and_sequence_wraps() {
+    fn equal_demands_share_one_placement_spec_and_spec_sequence_repeats() {
         let mix = Mix::synthetic();
         assert!(Arc::ptr_eq(&mix.spec(0), &mix.spec(6)));
         assert_eq!(mix.batch(5, 2)[1], mix.spec(0));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn identical_hosts_fit_largest_vm_and_total_demand() {
+    fn generated_host_size_fits_largest_vm_and_total_demand() {
         let demand = |cpu, gib| {
             let size = Resources { cpu: MilliCpus::whole(cpu), memory: Bytes::gib(gib) };
             crate::trace::azure::demand(size)

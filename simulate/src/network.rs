@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn speeds_are_reported_as_percent_of_engine() {
+    fn speeds_are_also_reported_as_percent_of_docker_engine_speeds() {
         let mut report = BenchReport::new(BENCH, String::new());
         add_figures(&mut report, "alone", &[1.0; 4], None);
         add_figures(&mut report, "beside", &[3.0; 4], Some(&[2.0; 4]));

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn greedy_packing_opens_host_only_when_needed() {
+    fn greedy_packing_adds_host_only_when_no_used_host_fits() {
         let size = host_size(10, 10);
         let charges = [host_size(6, 6), host_size(5, 5), host_size(4, 4), host_size(5, 5)];
         assert_eq!(greedy(size, &charges, |_| 0), 2);

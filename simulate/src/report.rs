@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn appended_lines_take_given_case_name() {
+    fn lines_appended_from_json_report_are_relabelled_with_new_case() {
         let mut combined = BenchReport::new("plan", String::new());
         combined.append(&sample_report().json().unwrap(), "hosts-100").unwrap();
         assert_eq!(combined.value("hosts-100", "cpu_us_per_decision"), Some(12.5));

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_fit_their_share_and_largest_vm() {
+    fn hosts_are_sized_for_target_fill_level_and_largest_vm() {
         let cell = SyntheticCell::new(10, 600, Permille(500), 1);
         let all: Bytes = (0..600).map(|n| demand(n).charge(VM_OVERHEAD).memory).sum();
         let (_, facts) = cell.hosts().next().unwrap();

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn independently_panics_without_claims_guard() {
+    fn calling_independently_without_claims_guard_panics() {
         assert!(catch_unwind(|| independently(|| ())).is_err());
     }
 }

@@ -100,7 +100,7 @@ fn storage_bench_leaves_no_container_or_volume() {
 }
 
 #[test]
-fn network_bench_leaves_no_container_network_or_rule() {
+fn network_bench_leaves_no_containers_networks_or_placement_rules() {
     let cell = Cell::up_with("bn", 27400, &["--hosts", "2", "--replicas", "1"]);
     let docker = cell.docker(1);
     docker.ok(&["load", "-i", Cell::image_archive("qperf").to_str().expect("a text path")]);

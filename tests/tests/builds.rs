@@ -39,7 +39,7 @@ impl Client<'_> {
 }
 
 #[test]
-fn builds_use_endpoint_images_registries_and_quota() {
+fn builds_use_endpoint_images_and_respect_registry_allowlist_and_quota() {
     let _claims = Claims::begin();
     let options = ["--replicas", "1", "--hosts", "2", "--insecure-registry", "10.83.0.0/16"];
     let cell = Cell::up_with("bd", 26000, &options);

@@ -25,7 +25,7 @@ fn container_vms_get_external_addresses_with_switch_driver() {
 }
 
 #[test]
-fn external_addresses_work_without_any_process_with_kernel_driver() {
+fn external_addresses_work_with_kernel_driver_after_berth_processes_are_killed() {
     let _claims = Claims::begin();
     if !ran_as_root() {
         run_scenario("ck", 27100, "kernel", &["scheduler", "node", "keeper", "switch"]);

@@ -15,7 +15,7 @@ const HOST: &str = "host-00000000000000000000000000000001";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn revoked_key_is_refused_by_every_listener_and_holder_can_rejoin() {
+fn revoked_key_is_refused_by_every_listener_and_host_can_rejoin_with_new_key() {
     let _claims = Claims::begin();
     let mut cell = Install::new(18_600);
     let node = copy(&cell.certify("node", HOST));

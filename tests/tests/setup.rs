@@ -162,7 +162,7 @@ fn init_and_join_create_cell_that_docker_reaches_over_tls() {
 }
 
 #[test]
-fn failed_preflight_check_changes_nothing() {
+fn failed_preflight_check_makes_init_write_no_files() {
     let machine = Machine::new(30_400);
     let _taken = std::net::TcpListener::bind("127.0.0.1:30411").expect("a free port");
     refused(&machine.set_up(&["init"], &HOST), "127.0.0.1:30411 is in use");

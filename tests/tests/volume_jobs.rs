@@ -150,7 +150,7 @@ fn database_under_load_is_backed_up_and_restored() {
 }
 
 #[test]
-fn volume_moves_and_drains_lose_no_data() {
+fn volume_moves_and_datastore_drains_lose_no_data() {
     let _claims = Claims::begin();
     let cell = Cell::up_with("vm", 25700, &["--hosts", "2", "--replicas", "1"]);
     let docker = cell.docker(1);

@@ -196,7 +196,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn accepted_identity_has_canonical_spelling(text in "(berth://)?[a-z0-9/.%-]{0,40}") {
+        fn accepted_identity_string_is_always_canonical(text in "(berth://)?[a-z0-9/.%-]{0,40}") {
             if let Ok(identity) = text.parse::<Identity>() {
                 proptest::prop_assert_eq!(identity.to_string(), text);
             }

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn any_rpc_reply_succeeds_and_other_responses_fail() {
+    fn ping_accepts_any_rpc_reply_and_rejects_non_rpc_responses() {
         let accepted = b"\x80\0\0\x18\0\0\0\x01\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(check(accepted), Ok(()));
         let denied = b"\x80\0\0\x14\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x01\0\0\0\x05";

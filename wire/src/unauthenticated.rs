@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_gets_at_most_half_the_slots_until_released() {
+    fn one_address_gets_at_most_half_the_connection_slots_until_released() {
         let [one, two, three] = [1, 2, 3].map(|n| IpAddr::from([192, 0, 2, n]));
         let limit = UnauthenticatedLimit::new(8);
         let mut permits: Vec<_> = (0..9).filter_map(|_| limit.enter(one)).collect();

@@ -9,7 +9,7 @@ use berth_wire::hello::{self, Hello};
 use berth_wire::record::{RecordEncoder, RecordError, RecordReader, Stream};
 
 #[test]
-fn frames() {
+fn arbitrary_frames_never_exceed_size_limit() {
     const LIMIT: usize = 64 << 20;
     let seeds = [frame(b"payload").to_vec(), [frame(b""), frame(&[7; 1000])].concat()];
     // Allow memory for the input plus one ordinary frame, but not for the largest frame that the
@@ -28,7 +28,7 @@ fn frames() {
 }
 
 #[test]
-fn envelopes() {
+fn arbitrary_envelopes_do_not_panic() {
     let format = Format(0x0701);
     let seeds = [1, 2, 3].map(|version| envelope::seal(format, version, b"payload"));
     Fuzz::new(seeds)
@@ -46,7 +46,7 @@ fn our_hello() -> Hello {
 }
 
 #[test]
-fn hellos() {
+fn arbitrary_hello_messages_do_not_panic() {
     let ours = our_hello();
     Fuzz::new([codec::encode(&ours)]).run(|input| {
         let theirs: Hello = codec::decode(input, 16 << 10).map_err(|error| error.to_string())?;
@@ -56,7 +56,7 @@ fn hellos() {
 
 /// A higher message size limit must not let a false length prefix allocate more memory.
 #[test]
-fn long_messages() {
+fn corrupted_long_messages_do_not_cause_large_allocations() {
     let long = vec!["text".repeat(1000); 20];
     let fuzz = Fuzz::new([codec::encode(&long)]).with_memory(5 << 20, 16);
     fuzz.run(|input| codec::decode::<Vec<String>>(input, 16 << 20));
@@ -111,7 +111,7 @@ fn feed(endpoint: &mut Endpoint, input: &[u8]) -> Result<(), ChannelError> {
 
 /// Fuzzes the host's channel endpoint, whose input comes from an untrusted guest.
 #[test]
-fn host_channel_input() {
+fn arbitrary_input_does_not_panic_host_channel_endpoint() {
     let (_, from_guest) = conversation(false);
     Fuzz::new([from_guest]).with_memory(1 << 20, 4).run(|input| {
         let mut host = Endpoint::host(1..=1);
@@ -122,7 +122,7 @@ fn host_channel_input() {
 
 /// Fuzzes the restore of a saved endpoint, which a migration's source host sends.
 #[test]
-fn migrated_channel_state() {
+fn restoring_arbitrary_channel_state_does_not_panic() {
     let (_, from_guest) = conversation(false);
     let mut source = Endpoint::host(1..=1);
     source.reconnected(NONCE);
@@ -139,7 +139,7 @@ fn migrated_channel_state() {
 }
 
 #[test]
-fn guest_channel_input() {
+fn arbitrary_input_does_not_panic_guest_channel_endpoint() {
     let (from_host, _) = conversation(true);
     Fuzz::new([from_host]).with_memory(1 << 20, 4).run(|input| {
         let mut guest = Endpoint::guest(1..=1);
@@ -149,7 +149,7 @@ fn guest_channel_input() {
 
 /// Fuzzes the output log records, which the guest writes and the node reads.
 #[test]
-fn output_records() {
+fn arbitrary_output_log_records_do_not_panic() {
     let (mut encoder, mut log) = (RecordEncoder::default(), Vec::new());
     encoder.encode(Stream::Stdout, 1, b"out\n", &mut log);
     encoder.encode(Stream::Stderr, 2, &[b'e'; 300], &mut log);
@@ -185,7 +185,7 @@ mod certificates {
     }
 
     #[test]
-    fn certificates() {
+    fn arbitrary_certificates_do_not_panic() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
         let authority = Authority::create("cell", directory.path()).expect("an authority");
         let (pem, _) = authority
@@ -197,7 +197,7 @@ mod certificates {
     }
 
     #[test]
-    fn certificate_subject_names() {
+    fn arbitrary_identity_uris_parse_only_in_canonical_form() {
         let fuzz = Fuzz::new([identity().to_string().into_bytes()]).with_words(&WORDS);
         fuzz.run(|input| -> Result<(), IdentityError> {
             let text = String::from_utf8_lossy(input);
@@ -209,7 +209,7 @@ mod certificates {
 
     /// Fuzzes the CA bundle that a joining machine receives from an unverified server.
     #[test]
-    fn trusted_ca_certificates() {
+    fn arbitrary_ca_bundles_do_not_panic() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
         let authority = Authority::create("cell", directory.path()).expect("an authority");
         let pem = authority.certificate_pem();
@@ -234,7 +234,7 @@ mod certificates {
     }
 
     #[test]
-    fn certificate_signing_requests() {
+    fn arbitrary_signing_requests_cannot_choose_certificate_identity() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
         let authority = Authority::create("cell", directory.path()).expect("an authority");
         let (request, _) = pki::request().expect("a request");
@@ -246,7 +246,7 @@ mod certificates {
     /// The requester holds the private key and can validly sign any content, so sign each fuzzed
     /// input.
     #[test]
-    fn validly_signed_certificate_requests() {
+    fn validly_signed_requests_cannot_choose_certificate_identity() {
         let directory = tempfile::tempdir().expect("a directory for an authority");
         let authority = Authority::create("cell", directory.path()).expect("an authority");
         let key = KeyPair::generate().expect("a key");

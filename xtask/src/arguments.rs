@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn part_implies_long_and_rejects_other_selectors() {
+    fn part_option_implies_long_run_and_conflicts_with_quick_and_filters() {
         let options =
             TestOptions { length: Length::Long, parts: vec!["api".into()], filters: vec![] };
         assert_eq!(parse("test --part api").unwrap(), Command::Test { install: true, options });
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn share_must_be_in_range_and_rejects_other_selectors() {
+    fn share_option_must_be_in_range_and_conflicts_with_full_and_filters() {
         let options = TestOptions { length: Length::Share(4), ..TestOptions::default() };
         assert_eq!(parse("test --share 4").unwrap(), Command::Test { install: true, options });
         for invalid in ["", "0", "5", "one", "1 --share 2", "1 --full", "1 redis"] {

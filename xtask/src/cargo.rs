@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn up_and_test_share_their_dependencies() {
+    fn xtask_up_and_xtask_test_build_dependencies_with_same_features() {
         let up = packages(Profile::Minimal, &["--package=berth", "--edges=normal,build"]);
         let test = packages(Profile::Dev, &["--workspace", "--edges=normal,build,dev"]);
         let twice: Vec<&String> = up.difference(&test).collect();

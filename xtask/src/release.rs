@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn previous_release_state_is_checked_in() {
+    fn state_archive_of_previous_release_exists_in_repository() {
         let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/releases");
         let state = releases.join(&PREVIOUS[..7]).join("state.tar.gz");
         assert!(state.is_file(), "{} is missing; see CONTRIBUTING.md", state.display());

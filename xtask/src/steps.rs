@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_step_gives_advice_and_is_marked_in_table() {
+    fn failed_step_adds_advice_to_error_and_is_marked_in_summary_table() {
         let mut steps = Steps::new();
         steps.step("first", "", || Ok(())).unwrap();
         let error = steps.step("second", "try again", || anyhow::bail!("it broke") as Result<()>);

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn token_takes_precedence_even_when_invalid() {
+    fn token_overrides_other_credentials_even_when_invalid() {
         let token = Credential::random(&mut rand::rng());
         let valid = format!("bearer {}", token.reveal());
         let wrong = format!("Bearer {}0", token.reveal());
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn local_user_excludes_browser_and_proxy_requests() {
+    fn browser_and_proxy_requests_do_not_count_as_local_user() {
         let local = |headers: &[(&str, &str)]| claim(&Connection::Local, headers);
         assert_eq!(local(&[]), "Local");
         for host in ["127.0.0.1:7101", "localhost:80", "[::1]:1", "::1", "docker", "a.localhost"] {
@@ -243,7 +243,7 @@ mod parsers {
     /// The fuzz input holds one header value per line. An empty line means that the header is
     /// absent.
     #[test]
-    fn request_credential_headers() {
+    fn arbitrary_authentication_headers_do_not_panic() {
         let token = format!("Bearer {}", Credential::random(&mut rand::rng()).reveal());
         let websocket = "\nlocalhost:80\nhttp://localhost:80\nwebsocket".to_owned();
         let seeds = [token, "\n127.0.0.1:7101".to_owned(), "\n[::1]:80".to_owned(), websocket];

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn one_request_can_take_many_slots() {
+    fn each_placement_item_counts_against_concurrency_limit() {
         let limits = TenantLimits::default();
         let _held = limits.take(ONE, Slot::PlacementItem, 6, 10).unwrap();
         let refused = limits.take(ONE, Slot::PlacementItem, 5, 10).unwrap_err();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_counted_per_endpoint() {
+    fn concurrency_limit_is_counted_per_endpoint() {
         let limits = TenantLimits::default();
         let held = limits.take(ONE, Slot::EventStream, 1, 1).unwrap();
         assert!(limits.take(ONE, Slot::EventStream, 1, 1).is_err());

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_authentication_does_not_wait_for_leader() {
+    fn authentication_for_stale_read_does_not_wait_for_leader() {
         actix_rt::System::new().block_on(async {
             let directory = tempfile::tempdir().unwrap();
             let scheduler = start_isolated_replica(directory.path()).await;

@@ -39,7 +39,7 @@ const CREATE: &str = r#"{"Image": "busybox", "Cmd": ["sh", "-c", "true"], "Env":
     "VolumeOptions": {"DriverConfig": {"Options": {"Capacity": "10GB"}}}}]}}"#;
 
 #[test]
-fn container_create_bodies() {
+fn arbitrary_container_create_bodies_do_not_panic() {
     let words = ["null", "-1", "1e999", "\"\\u0000\"", "[[[[", "{\"\":", "9223372036854775807"];
     Fuzz::new([CREATE.as_bytes().to_vec()]).with_words(&words).run(|input| {
         let body = serde_json::from_slice(input).map_err(|error| error.to_string())?;
@@ -51,7 +51,7 @@ fn container_create_bodies() {
 }
 
 #[test]
-fn volume_request_bodies() {
+fn arbitrary_volume_create_bodies_do_not_panic() {
     let body = r#"{"Name": "data", "Driver": "local", "Labels": {"app": "web"},
         "DriverOpts": {"VolumeStore": "fast", "Capacity": "10GB"}}"#;
     let words = ["null", "-1", "16TB", "\"\"", "[[[[", "{\"\":", "99999999999999999999M"];
@@ -65,7 +65,7 @@ fn volume_request_bodies() {
 }
 
 #[test]
-fn exec_request_bodies() {
+fn arbitrary_exec_create_bodies_do_not_panic() {
     let body = r#"{"Cmd": ["sh"], "Env": ["A=b"], "Tty": true, "ConsoleSize": [24, 80],
         "AttachStdout": true, "User": "app", "WorkingDir": "/"}"#;
     let words = ["null", "-1", "65536", "[[[[", "{\"\":"];
@@ -77,7 +77,7 @@ fn exec_request_bodies() {
 }
 
 #[test]
-fn container_update_bodies() {
+fn arbitrary_container_update_bodies_do_not_panic() {
     let body = r#"{"Memory": 67108864, "MemorySwap": 67108864, "MemoryReservation": 0,
         "NanoCpus": 500000000, "CpusetCpus": "0", "CpuShares": 512, "PidsLimit": -1,
         "RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 3}}"#;
@@ -93,7 +93,7 @@ fn container_update_bodies() {
 /// The first line of the fuzz input is a `changes` query value, and the remaining lines are the
 /// body.
 #[test]
-fn commit_request_bodies() {
+fn arbitrary_commit_requests_do_not_panic() {
     let body = r#"{"Cmd": ["sh"], "Env": ["A=b"], "Labels": {"app": "web"}, "User": "app",
         "ExposedPorts": {"80/tcp": {}}, "Volumes": {"/data": {}}, "WorkingDir": "/"}"#;
     let changes = [
@@ -121,7 +121,7 @@ fn commit_request_bodies() {
 }
 
 #[test]
-fn targets() {
+fn arbitrary_paths_and_queries_do_not_panic() {
     let seeds = [
         "GET /v1.47/containers/json?all=1&limit=5&filters=%7B%22label%22%3A%5B%22a%22%5D%7D",
         "GET /containers/web/logs?stdout=1&follow=0&tail=10&since=1700000000.5",
@@ -145,7 +145,7 @@ fn targets() {
 
 /// Request lines must be rewritten identically however the input is split into chunks.
 #[test]
-fn request_lines() {
+fn request_line_rewriting_is_independent_of_chunk_boundaries() {
     let seeds = [
         "GET /a?filters={\"b\":[\"c\"]} HTTP/1.1\r\nIf-Match: \"d\"\r\n\r\n",
         "\r\nPOST /a?b=<c> HTTP/1.1\n\n{\"d\":\"<e>\"}",
@@ -167,7 +167,7 @@ fn request_lines() {
 
 /// Runs each value parser on the whole input, because a query parameter holds a single value.
 #[test]
-fn query_parameter_values() {
+fn arbitrary_query_parameter_values_do_not_panic() {
     let seeds = ["busybox:latest", "RTMIN+3", "ctrl-p,ctrl-q", "1700000000.5"];
     let words = ["sha256:", "@", "2023-11-14T22:13:20Z", "-", "e9", "\u{130}"];
     Fuzz::new(seeds.map(|seed| seed.as_bytes().to_vec())).with_words(&words).run(|input| {
@@ -204,7 +204,7 @@ fn process() -> ProcessInfo {
 }
 
 #[test]
-fn top_arguments() {
+fn arbitrary_ps_arguments_do_not_panic() {
     let context = top::ColumnContext { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
     let seeds = ["-ef", "auxww", "-eo pid,comm", "-o etime,%cpu stat"];
     let words = ["-", "-o", "axo", "--", ",", "pid", "\u{a0}", "\u{130}"];
@@ -216,7 +216,7 @@ fn top_arguments() {
 
 /// Fuzzes the archives that `docker cp` sends, split into chunks.
 #[test]
-fn compressed_archives() {
+fn arbitrary_compressed_archives_do_not_panic() {
     let packed = |content: &[u8]| {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         encoder.write_all(content).expect("writing to a Vec succeeds");
@@ -236,7 +236,7 @@ fn compressed_archives() {
 
 /// Nodes forward guest agent replies without validating them, so this decoder sees untrusted input.
 #[test]
-fn guest_process_lists() {
+fn arbitrary_guest_process_lists_do_not_panic() {
     let context = top::ColumnContext { now: Timestamp(1 << 40), memory: Bytes::mib(100) };
     Fuzz::new([codec::encode(&vec![process(), process()])]).run(|input| -> Result<(), String> {
         let processes = Processes::read(input).map_err(|error| error.to_string())?;
@@ -248,14 +248,14 @@ fn guest_process_lists() {
 }
 
 #[test]
-fn guest_filesystem_changes() {
+fn arbitrary_guest_filesystem_changes_do_not_panic() {
     let changes = [("/etc/passwd", ChangeKind::Modified), ("/new", ChangeKind::Added)]
         .map(|(path, kind)| FileChange { path: path.to_owned(), kind });
     Fuzz::new([codec::encode(&changes.to_vec())]).run(Changes::read);
 }
 
 #[test]
-fn guest_path_metadata() {
+fn arbitrary_guest_path_metadata_yields_valid_http_header() {
     let path = PathInfo {
         name: "hosts".into(),
         size: 300,
@@ -271,7 +271,7 @@ fn guest_path_metadata() {
 }
 
 #[test]
-fn node_stream_responses() {
+fn arbitrary_node_stream_messages_do_not_panic() {
     let process = ProcessSpec {
         arguments: vec!["sh".to_owned()],
         environment: vec!["A=b".to_owned()],

@@ -94,7 +94,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn hung_up_resolves_on_close_but_not_on_data() {
+    async fn client_hangup_is_detected_on_close_but_not_on_incoming_data() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, _) = listener.accept().await.unwrap();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn half_closed_client_is_lost_only_after_reset() {
+    async fn half_closed_client_counts_as_lost_only_after_connection_reset() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut socket, _) = listener.accept().await.unwrap();
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn authorization_releases_unauthenticated_permit() {
+    async fn authorized_request_frees_slot_in_unauthenticated_connection_limit() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (socket, from) = listener.accept().await.unwrap();

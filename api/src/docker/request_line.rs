@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_line_is_found_after_body_that_follows_response() {
+    async fn next_request_line_is_encoded_when_previous_body_arrives_after_response() {
         let (head, body) = POST.split_at(POST.len() - 2);
         let both = [body, QUOTED].concat();
         let expected = [body, ENCODED].concat();
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_after_unanswered_request_are_unchanged() {
+    async fn bytes_after_unanswered_request_are_not_percent_encoded() {
         let (mut client, server) = duplex(1 << 10);
         let (mut lenient, _answered) = lenient(server);
         let sent = ["POST /attach HTTP/1.1\r\n\r\n", QUOTED, QUOTED].concat();

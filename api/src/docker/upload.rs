@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn streamed_archive_has_longer_idle_timeout_excluding_reader_delay() {
+    async fn chunked_upload_has_longer_idle_timeout_that_ignores_slow_reader() {
         let (client, mut upload) = chunked();
         let late = async {
             sleep(IDLE * 10).await;
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dropped_body_is_drained_briefly_unless_authenticated() {
+    async fn unread_body_of_unauthenticated_client_is_drained_only_briefly() {
         for authenticated in [true, false] {
             let (client, mut upload) = chunked();
             if authenticated {

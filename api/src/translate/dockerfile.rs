@@ -186,7 +186,7 @@ COPY --from=EMPTY / /
     }
 
     #[test]
-    fn arguments_and_contexts_replace_images() {
+    fn build_args_and_named_contexts_change_required_images() {
         let map = |pairs: &[(&str, &str)]| {
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
@@ -205,7 +205,7 @@ COPY --from=EMPTY / /
     }
 
     #[test]
-    fn malformed_or_oversized_dockerfile_is_unreadable() {
+    fn malformed_or_oversized_dockerfile_yields_no_image_list() {
         for text in ["", "RUN x", "FROM a\nFROB", "FROM ${a", &"FROM a\n".repeat(COUNT_MAX + 1)] {
             assert_eq!(check(text, &buildkit()), "unreadable", "{text}");
         }
@@ -217,7 +217,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn any_dockerfile_needs_a_bounded_list_of_images() {
+    fn arbitrary_dockerfile_yields_bounded_image_list() {
         let seed =
             "# escape=`\nARG a=b\nFROM $a AS c\nRUN --mount=from=d <<E\nE\nCOPY --from=0 e f";
         let options = BuildOptions { is_buildkit: true, ..BuildOptions::default() };

@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn attached_container_gets_no_synthesized_network_events() {
+    fn start_event_implies_no_network_event_for_container_with_nics() {
         let mut started = event(DockerAction::Started);
         if let DockerEventSubject::Container { network, .. } = &mut started.told.subject {
             *network = NetworkMode::Attached(Box::default());
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn message_has_legacy_and_current_fields() {
+    fn docker_event_has_legacy_and_current_json_fields() {
         let died =
             messages(&event(DockerAction::Died { epoch: Epoch(1), code: 3, lasted_ms: 2_900 }))
                 .remove(1);

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn container_network_defaults_to_whole_subnet_and_published_trust() {
+    fn container_network_defaults_to_whole_subnet_and_inbound_on_published_ports_only() {
         let new = convert(request()).unwrap();
         assert_eq!((new.range, new.trust, new.mtu), (None, Trust::Published, 1500));
         let outer = ExternalNetwork { uplink: "lan".to_owned(), dhcp: false, dns: Vec::new() };

@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn api_guide_lists_every_code_under_matching_status() {
+    fn api_docs_list_every_problem_code_under_its_http_status() {
         let guide = include_str!("../../../docs/api.md");
         for kind in ProblemKind::ALL {
             let status = format!("| {} |", kind.status());

@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rotation_lasts_until_only_new_ca_is_trusted() {
+    fn ca_rotation_lasts_until_only_new_ca_is_trusted() {
         let [old, new] = ["old", "new"].map(|it| format!("-----BEGIN CERTIFICATE-----\n{it}\n"));
         let both = format!("{new}{old}");
         let steps = [(&old, &old), (&old, &both), (&both, &both), (&both, &new), (&new, &new)];

@@ -74,7 +74,7 @@ const READERS: [(&str, Reader); 37] = [
 ];
 
 #[test]
-fn bodies() {
+fn arbitrary_bodies_that_pass_schema_validation_deserialize() {
     let table = Table::new().expect("the operation table is consistent");
     let readers = BTreeMap::from(READERS);
     let bodies: Vec<_> =
@@ -108,7 +108,7 @@ fn bodies() {
 
 /// Each input is a line with a method and a request target, followed by one header per line.
 #[test]
-fn targets_and_headers() {
+fn arbitrary_paths_queries_and_headers_do_not_panic() {
     let table = Table::new().expect("the operation table is consistent");
     let routes: Vec<_> =
         table.routes().map(|route| (ResourceDef::new(route.operation.path), route)).collect();
@@ -150,7 +150,7 @@ fn targets_and_headers() {
 /// Fuzzes the opaque strings that clients send back: credentials, join tokens, revisions and page
 /// tokens.
 #[test]
-fn revision_and_page_tokens() {
+fn arbitrary_credentials_revisions_and_page_tokens_do_not_panic() {
     let (cell, fleet) = (CellId::from_bytes([1; 16]), Fleet::default());
     let credential = Credential::random(&mut rand::rng());
     let secret = credential.reveal();

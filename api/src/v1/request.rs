@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn derived_ids_depend_only_on_key_and_purpose() {
+    fn derived_ids_depend_only_on_idempotency_key_and_purpose() {
         let with = |key| write_request(Some(key));
         assert_eq!(with("a").derive("id"), with("a").derive("id"));
         assert_ne!(with("a").derive("id"), with("b").derive("id"));

@@ -56,7 +56,7 @@ fn live_migration_keeps_epoch_and_cold_migration_raises_it() {
 }
 
 #[test]
-fn container_vm_shows_migration_until_cancelled() {
+fn container_vm_shows_pending_migration_until_migration_is_cancelled() {
     with_cell(0, |cell| async move {
         let client = set_up(&cell).await;
         run(&cell, "db", json!({"command": ["sleep", node::NEVER_CONVERGES]})).await;
@@ -102,7 +102,7 @@ fn drain_migrates_movable_vms_and_reports_blockers() {
 }
 
 #[test]
-fn host_reboot_freezes_running_vms() {
+fn host_reboot_suspends_running_vms() {
     with_cell(0, |cell| async move {
         let client = set_up(&cell).await;
         run(&cell, "web", json!({})).await;
@@ -143,7 +143,7 @@ fn balancing_advice_migrates_nothing_until_applied() {
 }
 
 #[test]
-fn exec_follows_run_already_deleted_on_migration_source() {
+fn exec_is_retried_on_target_host_after_vm_migrates_away() {
     with_cell(0, |cell| async move {
         let source = join(&cell, 1).await;
         cell.load_busybox().await;

@@ -54,7 +54,7 @@ async fn events(cell: &Cell) -> Vec<String> {
 }
 
 #[test]
-fn policy_patch_keeps_unspecified_fields() {
+fn availability_policy_patch_keeps_unspecified_fields() {
     with_cell(0, |cell| async move {
         let client = client(&cell);
         let before = client.availability("main").await.unwrap();
@@ -90,7 +90,7 @@ fn policy_patch_keeps_unspecified_fields() {
 }
 
 #[test]
-fn operator_may_disarm_but_only_admin_may_patch_policy() {
+fn operator_may_disable_failover_but_only_admin_may_patch_ha_policy() {
     with_cell(0, |cell| async move {
         let base = "/v1/clusters/main/availability";
         for (role, statuses) in [("viewer", [200, 403, 403]), ("operator", [200, 200, 403])] {
@@ -134,7 +134,7 @@ async fn add_host_with_vms(cell: &Cell) -> node::Node {
 }
 
 #[test]
-fn incident_reports_restarted_vms_and_reasons_for_the_rest() {
+fn incident_lists_restarted_vms_and_explains_vms_not_restarted() {
     with_cell(1, |cell| async move {
         let client = client(&cell);
         let node = add_host_with_vms(&cell).await;
@@ -188,7 +188,7 @@ fn invalid_ha_label_is_refused_and_named_in_error() {
 }
 
 #[test]
-fn losing_two_of_three_hosts_engages_brake_until_released() {
+fn losing_two_of_three_hosts_trips_ha_circuit_breaker_until_released() {
     with_cell(3, |cell| async move {
         let client = client(&cell);
         cell.nodes[..2].iter().for_each(node::Node::kill);

@@ -5,7 +5,7 @@ use super::*;
 use berth_model::FeatureLevel;
 
 #[test]
-fn dead_host_vms_are_reported_as_predicted() {
+fn vms_of_dead_host_are_reported_as_what_if_query_predicted() {
     with_cell(1, |cell| async move {
         let (node, admin) = (add_host_with_vms(&cell).await, cell.admin().await);
         let predicted = admin.v1("POST /what-if", json!({"lose": ["host-2"]})).await.expect(200);
@@ -57,7 +57,7 @@ fn violated_required_rule_appears_in_overview_and_metrics() {
 }
 
 #[test]
-fn vm_inherits_reservation_demand_and_only_explicit_pin() {
+fn vm_inherits_reservation_demand_but_is_pinned_only_if_reservation_was() {
     with_cell(2, |cell| async move {
         cell.load_busybox().await;
         until(&cell, |fleet| fleet.feature_level() >= FeatureLevel::UNPINNED_RESERVATIONS).await;

@@ -4,7 +4,7 @@ use crate::cell::with_networks;
 use serde_json::json;
 
 #[test]
-fn keep_all_network_never_reassigns_stopped_container_address() {
+fn network_with_keep_addresses_all_never_reassigns_stopped_container_address() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         // A /30 subnet has an address for only one container.

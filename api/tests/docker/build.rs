@@ -33,7 +33,7 @@ fn invalid_build_is_refused_before_builder_starts() {
 }
 
 #[test]
-fn buildx_needs_builder_to_build_but_not_for_empty_cache() {
+fn buildx_needs_builder_vm_for_builds_but_not_for_prune_or_disk_usage() {
     with_cell(0, |cell| async move {
         let headers = [("connection", "Upgrade"), ("upgrade", "h2c")];
         let open = http::OpenResponse::send(cell.docker, "POST", "/grpc", &headers, "").await;
@@ -70,7 +70,7 @@ fn client_cannot_create_builder_container() {
 }
 
 #[test]
-fn empty_on_build_field_is_null_before_api_1_50() {
+fn empty_image_onbuild_field_is_null_before_api_1_50_and_omitted_later() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         for (version, expected) in [("1.49", Some(&serde_json::Value::Null)), ("1.50", None)] {

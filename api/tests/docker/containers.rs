@@ -213,7 +213,7 @@ fn rename_conflict_and_kill_of_stopped_container_use_docker_errors() {
 }
 
 #[test]
-fn stop_returns_when_run_ends_despite_concurrent_restart() {
+fn stop_request_returns_on_exit_even_if_container_is_restarted_concurrently() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         cell.created("slow", &["sleep", "ignoring-sigterm"], json!({})).await;

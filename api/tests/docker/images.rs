@@ -95,7 +95,7 @@ fn pull_streams_progress_and_records_image() {
 }
 
 #[test]
-fn search_uses_registry_named_in_term() {
+fn image_search_uses_registry_named_in_search_term() {
     with_cell(1, |cell| async move {
         // The header is the base64 encoding of `{"username":"ann"}`.
         let headers = [("x-registry-auth", "eyJ1c2VybmFtZSI6ImFubiJ9")];

@@ -173,7 +173,7 @@ fn replacement_with_same_static_ip_starts_after_original_stops() {
 }
 
 #[test]
-fn link_target_must_exist_only_on_default_bridge() {
+fn legacy_link_requires_existing_target_only_on_default_bridge() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         create_network(&cell, "back", "").await;

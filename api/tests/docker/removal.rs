@@ -48,7 +48,7 @@ fn anonymous_volume_mounted_by_name_outlives_container() {
 }
 
 #[test]
-fn prune_until_zero_removes_nothing_and_empty_until_is_refused() {
+fn prune_with_until_filter_of_zero_removes_nothing_and_empty_filter_is_refused() {
     with_networks(1, |cell| async move {
         cell.load_busybox().await;
         assert_eq!(cell.send("/networks/create", json!({"Name": "idle"})).await.status, 201);

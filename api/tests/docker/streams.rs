@@ -314,7 +314,7 @@ fn exec_starts_even_if_the_guest_takes_longer_than_the_node_response_timeout() {
 }
 
 #[test]
-fn attach_is_released_when_client_disconnects_before_start() {
+fn attach_connection_is_released_when_client_disconnects_before_container_starts() {
     /// Waits until `count` clients are attached.
     async fn wait_for_attached(cell: &Cell, count: usize) {
         let line = format!("\nberth_api_hijacked_connections {count}\n");

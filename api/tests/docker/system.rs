@@ -203,7 +203,7 @@ fn query_may_contain_unencoded_quotes() {
 }
 
 #[test]
-fn events_until_past_time_are_sent_completely() {
+fn events_request_with_past_until_time_returns_all_events() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let tag = |number| format!("/images/busybox/tag?repo=many&tag={number}");

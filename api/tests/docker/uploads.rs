@@ -5,7 +5,7 @@ use crate::cell::{http, with_cell};
 use serde_json::json;
 
 #[test]
-fn refused_upload_can_be_sent_completely() {
+fn client_can_finish_sending_body_of_refused_upload() {
     with_cell(0, |cell| async move {
         // The body is larger than the socket buffers.
         let body = "x".repeat(16 << 20);
@@ -24,7 +24,7 @@ fn refused_upload_can_be_sent_completely() {
 }
 
 #[test]
-fn large_environment_is_stored_completely_or_refused_with_limit() {
+fn large_environment_is_stored_completely_or_error_states_size_limit() {
     with_cell(1, |cell| async move {
         cell.load_busybox().await;
         let variables = |count| -> Vec<String> {

@@ -385,7 +385,7 @@ fn anonymous_volumes_and_their_disks_are_deleted_with_container() {
 }
 
 #[test]
-fn container_is_placed_with_its_volumes_or_error_lists_locations() {
+fn container_is_placed_with_its_volumes_or_error_lists_volume_locations() {
     with_cell(0, |cell| async move {
         let mut nodes = Vec::new();
         for number in 1..=2_u8 {

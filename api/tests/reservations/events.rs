@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn following_events_leaves_no_gap() {
+fn client_that_follows_event_stream_receives_every_event_in_order() {
     with_cell(1, |cell| async move {
         let client = client(&cell);
         let from = client.newest().await.unwrap();
@@ -106,7 +106,7 @@ fn filtered_stream_sends_heartbeats_with_current_revision() {
 }
 
 #[test]
-fn stream_limit_is_enforced_and_closing_frees_slot() {
+fn event_stream_limit_is_enforced_and_closing_a_stream_frees_a_slot() {
     actix_rt::System::new().block_on(async {
         let limits = Limits { streams: 1, ..Limits::default() };
         let size = Size { cpus: 4, memory: Bytes::gib(4) };

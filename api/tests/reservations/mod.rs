@@ -91,7 +91,7 @@ fn batch_may_succeed_partially_but_gang_is_atomic() {
 }
 
 #[test]
-fn placement_without_reserve_or_with_dry_run_holds_nothing() {
+fn placement_without_reserve_flag_or_with_dry_run_reserves_nothing() {
     with_cell(1, |cell| async move {
         let client = client(&cell);
         let decide = PlacementRequest { request: Some(item(500, "web")), ..Default::default() };
@@ -269,7 +269,7 @@ fn endpoint_quota_is_enforced_and_can_be_patched() {
 }
 
 #[test]
-fn capacity_what_if_and_maintenance_work_with_reservations() {
+fn capacity_query_what_if_query_and_maintenance_work_with_reservations() {
     with_cell(2, |cell| async move {
         let client = client(&cell);
         let mut pinned_item = item(1000, "x");

@@ -87,7 +87,7 @@ fn port_conflict_error_hides_other_tenants_container() {
 }
 
 #[test]
-fn port_range_is_exclusive_to_endpoint_and_limits_its_ports() {
+fn port_range_excludes_other_endpoints_and_confines_owning_endpoint() {
     with_networks(1, |cell| async move {
         let (red, blue) = (cell.tenant("red").await, cell.tenant("blue").await);
         cell.admin()

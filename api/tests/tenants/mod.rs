@@ -92,7 +92,7 @@ async fn populated(cell: &Cell, name: &str) -> Caller {
 }
 
 #[test]
-fn forced_endpoint_deletion_keeps_disks_unless_remove_volumes() {
+fn forced_endpoint_deletion_keeps_disks_unless_remove_volumes_is_set() {
     with_networks(1, |cell| async move {
         let (admin, bystander) = (cell.admin().await, populated(&cell, "blue").await);
         for (query, deletes_disks) in [("force=true", false), ("force&remove_volumes", true)] {

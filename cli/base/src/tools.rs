@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn find_locates_installed_programs_only() {
+    fn program_lookup_finds_only_installed_programs() {
         assert!(find("sh").is_some());
         assert!(find("no-such-program-of-berth").is_none());
     }

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_hypervisors_in_host_run_directory_match() {
+    fn process_scan_matches_only_qemu_using_host_run_directory() {
         let check = |line: &str, cwd: &str| {
             let line = line.replace(' ', "\0");
             is_hypervisor_in(Path::new("/s/run/h1"), line.as_bytes(), Path::new(cwd))

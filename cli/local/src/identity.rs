@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_survives_restart_and_accepts_more_hosts() {
+    fn stored_cell_identity_survives_restart_and_allows_adding_hosts() {
         let state = tempfile::tempdir().unwrap();
         let first = Identity::load_or_create(state.path(), &shape(3, 2, &["default"])).unwrap();
         first.save(state.path()).unwrap();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_replicas_clusters_or_fewer_hosts_are_refused() {
+    fn restart_with_changed_replicas_or_clusters_or_fewer_hosts_is_refused() {
         let state = tempfile::tempdir().unwrap();
         let first = Identity::load_or_create(state.path(), &shape(3, 3, &["default"])).unwrap();
         first.save(state.path()).unwrap();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_cell_shapes_are_refused() {
+    fn invalid_replica_counts_host_counts_and_cluster_names_are_refused() {
         let state = tempfile::tempdir().unwrap();
         for bad in [
             shape(2, 3, &["a"]),

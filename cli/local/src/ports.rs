@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listener_ports_are_unique_and_within_span() {
+    fn listener_ports_are_unique_and_within_cell_port_range() {
         let ports = Ports::new(7100).unwrap();
         let mut taken = BTreeSet::new();
         for member in 1..=MEMBERS_MAX {

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn default_route_and_own_bridge_are_not_counted_as_taken() {
+    fn default_route_and_own_bridge_do_not_block_a_subnet() {
         let routes = r#"[
             {"dst":"default","gateway":"192.0.2.1","dev":"eth0"},
             {"dst":"192.0.2.0/24","dev":"eth0"},

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_must_be_free_before_install_and_bound_after() {
+    fn port_check_expects_free_port_before_setup_and_listener_after_setup() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (taken, free) = (listener.local_addr().unwrap(), "127.0.0.1:0".parse().unwrap());
         let fails = |stage| [taken, free].map(|address| port(Role::Node, address, stage).is_some());

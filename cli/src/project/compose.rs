@@ -210,7 +210,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn split_finds_subcommand_after_options_and_values() {
+    fn compose_subcommand_is_found_after_global_options_and_their_values() {
         let words = "-f up --dry-run --file=b.yaml -fc.yaml -p run up -f web".split(' ');
         let words: Vec<String> = words.map(str::to_owned).collect();
         let (options, command) = split(&words);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_include_only_files_used_by_services() {
+    fn pushed_sources_include_only_files_used_by_services() {
         let project = json!({
             "services": {"web": {
                 "volumes": [

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn only_local_edits_are_sent_and_other_differences_reported() {
+    fn push_sends_only_local_edits_and_reports_remote_differences() {
         let (sent, removed, differences) = check(Request::default(), "a", 1);
         assert_eq!([sent, removed], ["/logs /p/edited /p/new", "/p/gone /p/pulled"]);
         assert_eq!(differences.changed, ["/p/deleted", "/p/written"]);
@@ -186,13 +186,13 @@ mod tests {
     }
 
     #[test]
-    fn force_overwrites_changes_by_containers() {
+    fn forced_push_overwrites_changes_by_containers() {
         let (sent, ..) = check(Request { force: true, ..Request::default() }, "a", 1);
         assert_eq!(sent, "/logs /p/deleted /p/edited /p/new /p/written");
     }
 
     #[test]
-    fn push_from_another_checkout_keeps_owners_and_pulled_files() {
+    fn push_from_second_source_checkout_keeps_remote_owners_and_container_files() {
         let (sent, removed, differences) = check(Request::default(), "b", 2);
         assert_eq!([sent, removed], ["/logs /p/edited /p/new", "/p/gone"]);
         assert_eq!(differences.foreign, ["/p/same"]);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn push_only_adds_files_below_protected_path() {
+    fn push_only_adds_files_below_writable_mount() {
         let request = Request { protected: ["/p".to_owned()].into(), ..Request::default() };
         let (sent, removed, differences) = check(request, "a", 1);
         assert_eq!([sent, removed], ["/logs /p/new", ""]);

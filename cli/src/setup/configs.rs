@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn set_accepts_toml_or_string_and_rejects_invalid_settings() {
+    fn set_flag_accepts_toml_or_string_and_rejects_invalid_settings() {
         let node = |set: &[&str]| {
             let plan = plan(set);
             anyhow::Ok(plan.parse(&plan.placeholder_host()?)?.node.unwrap())

@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_context_is_owned_by_user_and_preserves_settings() {
+    fn stored_context_is_owned_by_user_and_preserves_docker_config() {
         let home = tempfile::tempdir().unwrap();
         let (home, docker) = (home.path().to_owned(), home.path().join(".docker"));
         let uid = if geteuid().is_root() { Uid::from_raw(65_534) } else { geteuid() };

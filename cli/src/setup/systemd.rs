@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn adapt_rewrites_unit_paths_and_rejects_special_characters() {
+    fn unit_paths_are_rewritten_and_special_characters_rejected() {
         let (_, node) = UNITS.into_iter().find(|(name, _)| *name == "berth-node.service").unwrap();
         let unit = adapt(node, Path::new("/opt/bin/berth"), Path::new("/srv")).unwrap();
         assert!(unit.contains("ExecStart=/opt/bin/berth node --config /srv/etc/berth/node.toml\n"));
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn embedded_units_match_package_and_delegate_vm_cgroup() {
+    fn all_packaged_units_are_embedded_and_vm_cgroup_is_delegated() {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/systemd");
         assert_eq!(std::fs::read_dir(directory).unwrap().count(), UNITS.len());
         let group = format!("GROUP=/sys/fs/cgroup{}\n", super::super::configs::CGROUP);

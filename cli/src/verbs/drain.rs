@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn remaining_objects_are_listed_with_reasons() {
+    fn objects_left_after_datastore_drain_are_listed_with_reasons() {
         let initial = [volume("a", Some("ssd-2"), None), volume("b", None, Some("it is busy"))];
         let remaining = DrainView {
             volumes: vec![

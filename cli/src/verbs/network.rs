@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn set_flags_are_copied_into_request() {
+    fn network_set_flags_are_copied_into_request() {
         let flags = "--subnet 10.7.0.0/24 --dns 10.7.0.53 --dns 10.7.0.54 --trust open";
         let request = set(flags).unwrap();
         assert_eq!((request.subnet.as_str(), request.trust), ("10.7.0.0/24", Some(Trust::Open)));

@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_unavailability_is_retried_up_to_limit_or_deadline() {
+    async fn only_scheduler_outages_are_retried_until_retry_limit_or_deadline() {
         let outage = || ClientError::Silent("http://127.0.0.1:1".to_owned());
         assert_eq!(after_failures(3, outage, None).await, (true, 4));
         assert_eq!(after_failures(u32::MAX, outage, None).await, (false, RETRIES_MAX + 1));

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cache_root_prefers_berth_cache_then_xdg_then_home() {
+    fn cache_root_prefers_berth_cache_variable_then_xdg_then_home() {
         let set = |value: &str| Some(value.into());
         assert_eq!(root(set("/a"), set("/b"), set("/c")), Some("/a".into()));
         assert_eq!(root(None, set("/b"), set("/c")), Some("/b/berth".into()));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_fill_leaves_no_partial_entry() {
+    fn failure_while_creating_cache_entry_leaves_no_partial_entry() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::at(folder.path().to_owned()).unwrap();
         let outcome = cache.publish("images/one", |partial| {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_publishes_both_succeed_with_one_entry() {
+    fn concurrent_creations_of_same_cache_entry_both_succeed() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::at(folder.path().to_owned()).unwrap();
         let fill = |partial: &Path| Ok(fs::write(partial.join("file"), "whole")?);

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn install_tracks_agent_and_newest_kernel_and_keeps_old_modules() {
+    fn install_rebuilds_for_new_agent_or_newer_kernel_and_keeps_old_modules() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().join("guest");
         let check = |release: &str, mark: u8| {

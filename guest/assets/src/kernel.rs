@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_without_legacy_client_tracking_is_rejected() {
+    fn kernel_without_nfsd_legacy_client_tracking_is_rejected() {
         let error = package(b"nfsdcld").err().unwrap().to_string();
         assert!(error.contains("6.12.1") && error.contains("LEGACY_CLIENT_TRACKING"), "{error}");
     }

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_module_error_names_module() {
+    fn error_for_unknown_module_includes_module_name() {
         assert_eq!(
             check(&[], "", "# a comment\n\nnothing # here").unwrap_err().to_string(),
             "this kernel has no module nothing"
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_dependency_error_names_both_modules() {
+    fn error_for_missing_dependency_names_module_and_dependency() {
         let error = check(&[("fs.ko", "depends=gone")], "", "fs").unwrap_err().to_string();
         assert_eq!(error, "module fs depends on gone, which is missing");
     }

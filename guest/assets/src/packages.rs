@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn first_alternative_dependency_is_chosen() {
+    fn first_of_alternative_package_dependencies_is_chosen() {
         let output = "meta\n |Depends: linux-image-a\n  Depends: linux-image-b\n";
         assert_eq!(find_dependency(output, "linux-image-").as_deref(), Some("linux-image-a"));
     }

@@ -344,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunked_output_fills_credit_without_exceeding_it() {
+    fn chunked_output_uses_all_flow_control_credit_without_exceeding_it() {
         let cost = |length| {
             vec![(); length].chunks(CHUNK_MAX).map(|it| output_cost(it.len())).sum::<u64>()
         };
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn round_robin_is_fair_with_room_for_one_message() {
+    fn round_robin_is_fair_when_only_one_message_fits_per_pass() {
         let mut all: BTreeMap<u32, u32> = [(3, 0), (5, 0), (900, 0)].into();
         let mut turn = 0;
         for _ in 0..6 {

@@ -228,7 +228,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn freeze_discards_running_check_and_kills_its_children() {
+    fn container_freeze_discards_running_health_check_and_kills_its_children() {
         let mut child = Command::new("sh")
             .args(["-c", "(sleep 30; echo left) & echo; wait"])
             .process_group(0)

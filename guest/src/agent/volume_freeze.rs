@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_freeze_is_not_thawed() {
+    fn volume_is_not_thawed_if_freeze_failed() {
         let mut frozen = freezing(100);
         assert_eq!(frozen.child_ended(7, ExitCause::Code(1), 50), Some((DATA, false)));
         assert_eq!(frozen.pop_expired(u64::MAX), None);

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn prompt_is_flushed_at_timeout() {
+    fn incomplete_line_is_flushed_at_timeout() {
         let mut case = Case::new(&[Ok(Some("$ "))]);
         assert_eq!(case.read(7, 100), Ok(None));
         assert_eq!(case.read(FLUSH_TIMEOUT, 100), Ok(None));

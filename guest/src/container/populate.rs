@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_population_completes_on_next_start() {
+    fn interrupted_copy_of_image_files_to_volume_completes_on_next_start() {
         let steps: [fn(&Path, &Path); 6] = [
             |_, _| {},
             // The copy is partial.

@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn device_mtu_follows_first_nic_or_else_largest() {
+    fn device_mtu_is_first_nic_mtu_or_else_largest_vlan_mtu() {
         for (nics, expected) in [
             (vec![], 0),
             (vec![nic(1, 1500), nic(0, 1400)], 1400),

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_is_written_forwarded_or_refused_by_covering_mount() {
+    fn archive_entry_is_written_forwarded_or_refused_depending_on_mount() {
         for (name, size, expected) in [
             ("etc/app.ini", 1, "written"),
             ("run/app/a/b", 1, "forwarded as a/b"),

@@ -114,7 +114,7 @@ pub enum Admission {
     Slots { cpu: MilliCpus, memory: Bytes, failures: u8 },
 }
 
-/// How a host is chosen among those that fit.
+/// How a host is chosen among the hosts that fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Strategy {

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_is_stored_as_none_and_round_trips() {
+    fn default_confinement_is_stored_as_none_and_round_trips() {
         assert_eq!(Confinement::default().boxed(), None);
         assert_eq!(Confinement::of(&None), &Confinement::default());
         let own = Confinement { read_only_root: true, ..Confinement::default() };

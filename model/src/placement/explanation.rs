@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn displayed_relaxation_amounts_are_rounded_up() {
+    fn suggested_request_reductions_and_quota_increases_are_rounded_up() {
         let cut = Bytes::mib(6553);
         assert_eq!(Relaxation::LessMemory(cut).to_string(), "6.4 GiB less memory");
         assert_eq!(Relaxation::LessDisk(cut).to_string(), "6.4 GiB less disk");
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn needed_amount_displays_as_larger_than_free_amount() {
+    fn refusal_never_displays_needed_and_free_amounts_as_equal() {
         let refusal =
             PlacementRefusal::MemoryShort { needed: Bytes::mib(6553), free: Bytes::mib(6552) };
         assert_eq!(refusal.to_string(), "6.4 GiB of memory needed, 6.3 GiB free");

@@ -27,7 +27,7 @@ pub struct EventView {
     /// condition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
-    /// For `changed`, what changed: for example `labels`, `capacity` or `placement-policy`.
+    /// For `changed`, the changed part: for example `labels`, `capacity` or `placement-policy`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }

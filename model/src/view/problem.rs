@@ -9,7 +9,7 @@ pub struct ProblemView {
     /// `urn:berth:problem:` followed by the code.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The same text for every problem of this type.
+    /// A summary that is identical for every problem of this type.
     pub title: String,
     pub status: u16,
     /// Description of the error in this request.

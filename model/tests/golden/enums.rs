@@ -13,7 +13,7 @@ use berth_model::{BlobDigest, Bytes, Health, LogDriver, RestartPolicy};
 use expect_test::expect;
 
 #[test]
-fn process_enum_encodings_are_stable() {
+fn stdio_exit_cause_and_ulimit_encodings_are_stable() {
     let stdio =
         [Stdio::Pipes { stdin: true }, Stdio::Terminal { stdin: true, rows: 24, columns: 80 }];
     check(

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bind_creates_missing_run_directory() {
+    async fn bind_creates_missing_socket_directory() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("berth/node/keeper.sock");
         let _listener = bind(&path).await.unwrap();

@@ -74,7 +74,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn read_rejects_other_format_and_returns_none_if_missing() {
+    fn read_rejects_wrong_format_version_and_returns_none_for_missing_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("kept.json");
         let read = |format: u16| JsonFormat(format).read::<BTreeMap<String, u64>>(&path);

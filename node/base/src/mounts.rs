@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn path_resolves_to_deepest_and_latest_mount() {
+    fn path_resolves_to_deepest_and_most_recent_mount_point() {
         let mounts = parse(
             "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
              2 1 0:3 / /mnt/a\\040b rw shared:2 - autofs systemd-1 rw,fd=5\n\

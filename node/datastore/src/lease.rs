@@ -200,13 +200,13 @@ mod parsers {
     use berth_fuzz::Fuzz;
 
     #[test]
-    fn leases_with_valid_checksum() {
+    fn arbitrary_lease_payloads_with_valid_checksum_do_not_panic() {
         let fuzz = Fuzz::new([codec::encode(&lease())]);
         fuzz.run(|payload| parse(&sector(VERSION, payload)).ok_or("no lease"));
     }
 
     #[test]
-    fn arbitrary_lease_files() {
+    fn arbitrary_lease_files_do_not_panic() {
         let fuzz = Fuzz::new([sector(VERSION, &codec::encode(&lease()))]);
         fuzz.run(|sector| parse(sector).ok_or("no lease"));
     }

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn free_space_rounds_to_gib_or_to_64_mib_when_low() {
+    fn free_space_rounds_down_to_gib_or_to_64_mib_below_one_gib() {
         assert_eq!(rounded((5 << 30) - 1), Bytes::gib(4));
         assert_eq!(rounded(1 << 30), Bytes::gib(1));
         assert_eq!(rounded((1 << 30) - 1), Bytes::mib(960));

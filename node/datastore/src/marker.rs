@@ -73,7 +73,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn markers() {
+    fn arbitrary_marker_files_do_not_panic() {
         let id = DatastoreId::from_bytes([1; 16]);
         let marker = Marker { format: FORMAT, id, name: "shared".to_owned() };
         let seed = serde_json::to_vec_pretty(&marker).unwrap();

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn unmounted_datastore_is_reported_gone_until_remounted() {
+    fn unmounted_datastore_is_reported_unreachable_until_remounted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("mount");
         fs::create_dir(&path).unwrap();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_datastore_is_reported_slow_without_blocking_surveys() {
+    fn hung_datastore_is_reported_slow_without_blocking_later_probe_rounds() {
         let directory = tempfile::tempdir().unwrap();
         let (mut registrar, reader) = registrar(directory.path());
         assert_eq!(registrar.survey().looks[0].trouble, None);
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_datastore_with_lapsed_lease_is_reported_gone() {
+    fn hung_datastore_with_expired_lease_is_reported_unreachable() {
         let directory = tempfile::tempdir().unwrap();
         let (mut registrar, _reader) = registrar(directory.path());
         assert_eq!(registrar.survey_with(|_| true).facts.len(), 1);
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn long_unresponsive_datastore_is_gone_until_it_responds() {
+    fn long_unresponsive_datastore_is_reported_unreachable_until_probe_returns() {
         let directory = tempfile::tempdir().unwrap();
         let (mut registrar, reader) = registrar(directory.path());
         registrar.survey();

@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn running_work_repeatedly_unmarks_its_directories() {
+    async fn directories_in_use_are_repeatedly_protected_from_collection() {
         let directory = tempfile::tempdir().unwrap();
         let place = directory.path().to_owned();
         let work = async {

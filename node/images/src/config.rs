@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn runtime_settings_are_parsed_and_null_means_empty() {
+    fn image_runtime_settings_are_parsed_and_null_fields_are_empty() {
         let parsed = check(serde_json::json!({
             "architecture": "amd64", "os": "linux", "history": [{}],
             "config": {

@@ -42,7 +42,7 @@ fn archive_with_images(names: &[&str]) -> Vec<u8> {
 }
 
 #[actix_rt::test]
-async fn first_image_is_sent_before_archive_is_finished() {
+async fn first_image_is_reported_before_last_image_is_built() {
     let (store, elsewhere) = (store(), store());
     let last = elsewhere.load(&archive_with_images(&["two"])).await.unwrap().id;
     let build_key = (store.datastore.id, last, None);
@@ -114,7 +114,7 @@ fn multi_variant_archive(variants: &[&str], nested: bool) -> Vec<u8> {
 }
 
 #[actix_rt::test]
-async fn multi_variant_image_loads_variant_that_all_guests_support() {
+async fn multi_variant_archive_loads_cpu_variant_that_all_guests_support() {
     for nested in [true, false] {
         let store = store();
         let (progress, _) = tokio::sync::mpsc::channel(1);

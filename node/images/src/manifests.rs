@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_is_extracted_only_from_digest_names() {
+    fn digest_is_extracted_only_from_file_names_that_contain_one() {
         let digest = "a".repeat(64);
         assert_eq!(digest_in(&format!("{digest}.json")), Some(digest.as_str()));
         assert_eq!(digest_in("config.json"), None);

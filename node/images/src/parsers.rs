@@ -26,7 +26,7 @@ fn datastore(directory: &tempfile::TempDir) -> Arc<Datastore> {
 }
 
 #[test]
-fn archives() {
+fn arbitrary_image_archives_do_not_panic() {
     let directory = tempfile::tempdir().unwrap();
     let datastore = datastore(&directory);
     let lower = tar_of(&[file("bin/sh", b"shell"), symlink("sh", "bin/sh"), link("ash", "bin/sh")]);
@@ -43,7 +43,7 @@ fn archives() {
 /// Fuzzes the metadata files next to a layer, which any host with access to the datastore can
 /// write.
 #[test]
-fn layer_records() {
+fn arbitrary_layer_metadata_files_do_not_panic() {
     let directory = tempfile::tempdir().unwrap();
     let datastore = datastore(&directory);
     let disk = BaseDiskBuilder::create(datastore.clone(), HOST).unwrap();

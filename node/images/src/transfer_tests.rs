@@ -161,7 +161,7 @@ async fn up_to_date_image_costs_one_head_request() {
 }
 
 #[actix_rt::test]
-async fn layer_download_is_retried_after_retry_after() {
+async fn rate_limited_layer_download_is_retried_with_requested_delay() {
     let (registry, here, there) = (Played::start(), store(), store());
     let image = here.load(&docker(&[tar_of(&[file("a", b"1")])])).await.unwrap();
     here.push(&registry, image.id, "1").await;

@@ -49,7 +49,7 @@ async fn assigned_run_starts_and_its_exit_is_reported() {
 }
 
 #[actix_rt::test]
-async fn shares_update_during_prior_run_check_is_applied() {
+async fn cpu_shares_changed_while_checking_for_prior_run_are_applied() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let [first, second] = [100, 50].map(|cpu| {
@@ -80,7 +80,7 @@ async fn run_removed_from_assignment_is_killed() {
 }
 
 #[actix_rt::test]
-async fn stop_order_sends_its_signal() {
+async fn stop_order_delivers_requested_signal_to_container() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("sleep 1000");
@@ -145,7 +145,7 @@ async fn late_client_can_read_output_of_removed_container() {
 }
 
 #[actix_rt::test]
-async fn exit_is_reported_again_in_new_session_without_restart() {
+async fn exit_is_reported_again_in_new_session_without_restarting_run() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("exit 3");
@@ -191,7 +191,7 @@ async fn run_lost_with_host_is_reported_as_exited() {
 }
 
 #[actix_rt::test]
-async fn no_run_starts_without_session() {
+async fn no_run_starts_without_leader_session() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let run = node.run("sleep 1000");
@@ -272,7 +272,7 @@ async fn roll_call_answer_waits_for_unreachable_datastore() {
 }
 
 #[actix_rt::test]
-async fn previously_started_run_without_files_fails_to_start() {
+async fn previously_started_run_whose_files_are_missing_fails_to_start() {
     let machine = Machine::new();
     let mut node = machine.node().await;
     let order = berth_model::RunOrder { ran: true, ..node.order("sleep 1000") };

@@ -307,7 +307,7 @@ proptest! {
     }
 
     #[test]
-    fn no_steps_before_first_assignment_of_session(events in events()) {
+    fn diff_is_empty_until_session_receives_first_assignment(events in events()) {
         let mut host = Host::default();
         for event in events {
             host.event(event);
@@ -358,7 +358,7 @@ fn order_with_stale_epoch_is_ignored() {
 }
 
 #[test]
-fn unreported_exit_is_reported_again() {
+fn exit_unknown_to_current_session_is_reported() {
     let run = Want::Run(Box::new(run_order()));
     let unreported = LocalVm::Ended { epoch: Epoch(2), told: false };
     let report = DiffStep::ReportExit { container: container(1), epoch: Epoch(2) };
@@ -366,7 +366,7 @@ fn unreported_exit_is_reported_again() {
 }
 
 #[test]
-fn changed_stop_order_is_forwarded() {
+fn changed_stop_order_is_sent_to_stopping_run() {
     let stop = Want::Stop { run: Box::new(run_order()), order: stop_order(1) };
     let slow = LocalVm::Run { epoch: Epoch(1), ending: StopSent::Stopping(stop_order(60)) };
     let sooner = DiffStep::Stop { container: container(1), order: stop_order(1) };

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn local_copies_are_created_and_deleted_with_fences() {
+    fn local_fence_copies_are_created_and_deleted_to_match_originals() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("fences/shared");
         copy(&directory, &[fence(1, &[7]), fence(2, &[8])]).unwrap();
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn version_one_encoding_is_stable() {
+    fn version_one_fence_encoding_is_stable() {
         let bytes = seal(&fence(2, &[7]));
         assert_eq!(bytes[..4], [0x05, 0x4e, 1, 0]);
         assert_eq!(bytes[8..], [&[1, 2, 1, 32][..], &[7; 32], &[3, 4]].concat());
@@ -195,7 +195,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn fences_with_valid_checksum() {
+    fn arbitrary_fence_payloads_with_valid_checksum_do_not_panic() {
         let fuzz = berth_fuzz::Fuzz::new([codec::encode(&super::tests::fence(2, &[7, 8]))]);
         fuzz.run(|payload| parse(&envelope::seal(FORMAT, VERSION, payload)));
     }

@@ -317,7 +317,7 @@ impl Drop for FullTmpfs {
 }
 
 #[actix_rt::test]
-async fn lease_records_node_connectivity_and_duration_survives_restarts() {
+async fn lease_records_node_connectivity_and_keeps_its_duration_after_keeper_restart() {
     let mut host = Host::new();
     let (keeper, stage) = (host.keeper(), host.machine.node().await);
     let heartbeat = NodeHeartbeat { standing: HostConnectivity::Isolated, lease_seconds: Some(77) };
@@ -381,7 +381,7 @@ async fn node_stops_fenced_run_gracefully_and_refuses_fenced_launch() {
 }
 
 #[actix_rt::test]
-async fn admitted_run_counts_as_launching_and_fenced_run_is_not_admitted() {
+async fn run_with_launch_permit_counts_as_launching_and_fenced_run_gets_no_permit() {
     let host = Host::new();
     let settings = host.settings(1, "at-least-one");
     let mut surveyor = survey::Surveyor::new(&host.options);
@@ -401,7 +401,7 @@ async fn admitted_run_counts_as_launching_and_fenced_run_is_not_admitted() {
 }
 
 #[test]
-fn survey_tracks_promotion_to_exactly_one_and_moved_volumes() {
+fn run_survey_sees_change_to_exactly_one_guarantee_and_moved_volumes() {
     let mut host = Host::new();
     let mut settings = host.settings(1, "at-least-one");
     let promise = || survey::Surveyor::new(&host.options).survey().unwrap().survey.runs[0].promise;

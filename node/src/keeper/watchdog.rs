@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipmi_is_strong_only_with_reset_action_and_no_pretimeout() {
+    fn ipmi_watchdog_gives_strong_fences_only_with_reset_action_and_no_pretimeout() {
         let sys = tempfile::tempdir().unwrap();
         let set = |file: &str, value: &str| {
             let file = sys.path().join(file);

@@ -105,7 +105,7 @@ async fn exit_file_ends_reader_when_log_lacks_exit_record() {
 }
 
 #[tokio::test]
-async fn reading_from_now_starts_after_last_complete_record() {
+async fn reader_for_new_output_only_starts_after_last_complete_record() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
     for number in 0..5000 {
@@ -304,7 +304,7 @@ async fn trim_waits_for_attached_reader_unless_reader_stalls() {
 }
 
 #[tokio::test]
-async fn trimmed_output_is_skipped_by_logs_and_untracked_readers() {
+async fn trimmed_output_is_skipped_by_docker_logs_and_unattached_readers() {
     let directory = tempfile::tempdir().unwrap();
     let mut writer = Writer::new(directory.path(), 1);
     writer.write_record(Stream::Stdout, 0, "first\n");

@@ -28,7 +28,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_floor_round_trips_and_corrupt_file_is_an_error() {
+    fn stored_generation_floor_round_trips_and_corrupt_file_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(FLOOR.load(directory.path()).unwrap(), None);
         FLOOR.store(directory.path(), &floor(77)).unwrap();
@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn version_one_encoding_is_stable() {
+    fn version_one_encoding_of_session_files_is_stable() {
         let directory = tempfile::tempdir().unwrap();
         FLOOR.store(directory.path(), &floor(7)).unwrap();
         let bytes = fs::read(directory.path().join("obeyed")).unwrap();

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn first_round_has_no_delay_then_backoff_grows_to_one_second() {
+    fn first_dial_round_has_no_delay_then_backoff_grows_to_one_second() {
         let mut route = route();
         let attempts: Vec<_> = (0..12).map(|_| answer(&mut route)).collect();
         let replicas: Vec<_> = attempts.iter().map(|(replica, ..)| *replica).collect();
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn next_attempt_starts_after_replica_that_responded() {
+    fn next_dial_attempt_starts_after_replica_that_last_responded() {
         let mut route = route();
         let order = |route: &mut DialSchedule| -> Vec<u64> {
             route.next_attempt().replicas.iter().map(|(replica, _)| *replica).collect()

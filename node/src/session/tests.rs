@@ -201,7 +201,7 @@ fn update(from: Option<&Assignment>, to: &Assignment) -> FromScheduler {
 }
 
 #[actix_rt::test]
-async fn directory_update_is_applied_before_following_assignment() {
+async fn network_directory_update_is_applied_before_following_assignment() {
     let fixture = Fixture::new(1).await;
     let mut networks = None;
     let mut node = fixture.node_with(|context| networks = Some(context.networks.clone()));
@@ -315,7 +315,7 @@ async fn assignments_are_applied_and_acknowledged_unless_outdated() {
 }
 
 #[actix_rt::test]
-async fn restarted_node_refuses_assignment_below_saved_floor() {
+async fn restarted_node_refuses_assignment_older_than_saved_generation() {
     let fixture = Fixture::new(1).await;
     let node = fixture.node();
     let mut link = fixture.welcome(1).await;
@@ -481,7 +481,7 @@ async fn restored_cell_gets_roll_call_answer_before_assignments_apply() {
 }
 
 #[actix_rt::test]
-async fn lease_watch_ends_with_session_but_terms_persist() {
+async fn lease_watch_ends_with_session_but_lease_duration_persists() {
     use berth_model::availability::witness::LeaseWatch;
     let fixture = Fixture::new(1).await;
     let (contact, mut seen) = watch::channel(LeaderContact::default());

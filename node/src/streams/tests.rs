@@ -411,7 +411,7 @@ async fn only_current_replicas_are_served_despite_valid_certificate() {
 }
 
 #[actix_rt::test]
-async fn peer_with_client_certificate_is_rejected() {
+async fn peer_with_certificate_of_client_role_is_rejected() {
     let host = Host::new().await;
     let client_tls = tls(&host.authority, &host.machine, Role::Client, "someone");
     let served = match client_tls.connect(host.address, Role::Node).await {

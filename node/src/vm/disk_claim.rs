@@ -8,7 +8,7 @@
 //!
 //! Guarantees:
 //! - The inspecting host notices a claim promptly.
-//! - The waiting host can tell a live inspection from a stale marker without comparing clocks.
+//! - The waiting host can distinguish a live inspection from a stale marker without comparing clocks.
 //! - If a marker cannot be read or written, the lock alone decides.
 
 use berth_node_base::files::read_bounded;
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inspection_sees_claim_and_claimant_sees_live_inspection() {
+    fn inspecting_host_sees_disk_claim_and_claiming_host_sees_active_inspection() {
         let home = tempfile::tempdir().unwrap();
         let mut marker = InspectionMarker::begin(home.path());
         assert!(!marker.refresh());

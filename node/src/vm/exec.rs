@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_exceeding_credit_is_cut_off() {
+    fn exec_channel_closes_when_guest_agent_exceeds_output_credit() {
         let mut sinks = ExecSinks::default();
         let mut events = sink(&mut sinks);
         sinks.deliver(1, output(200_000));
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn credit_allows_more_output_and_exit_closes_channel() {
+    fn granted_credit_allows_more_exec_output_and_exit_closes_channel() {
         let mut sinks = ExecSinks::default();
         let mut events = sink(&mut sinks);
         sinks.deliver(1, output(200_000));

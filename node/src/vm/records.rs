@@ -299,7 +299,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn run_exit_records() {
+    fn arbitrary_exit_records_do_not_panic() {
         let exit = Exit { code: 137, oom_killed: true, error: "no \"room\"".to_owned() };
         let content = RecordedExit {
             container: ContainerId::from_bytes([1; 32]),

@@ -229,7 +229,7 @@ async fn health_change_is_reported_as_fact() {
 }
 
 #[actix_rt::test]
-async fn stdin_continues_beyond_initial_credit() {
+async fn stdin_continues_beyond_initial_flow_control_window() {
     let mut fixture = Fixture::new("cat; exit 0");
     let handle = fixture.start();
     fixture.started().await;
@@ -268,7 +268,7 @@ async fn slow_flush_after_sigkill_is_awaited() {
 }
 
 #[actix_rt::test]
-async fn signal_reaches_process_and_sample_is_returned() {
+async fn signal_reaches_process_and_usage_sample_is_returned() {
     let mut fixture = Fixture::new("forever");
     let handle = fixture.start();
     assert_eq!(handle.signal(9).await, Err(VmError::NotRunning));
@@ -336,7 +336,7 @@ async fn start_failures_are_reported_and_cleaned_up() {
 }
 
 #[actix_rt::test]
-async fn vanished_vm_or_unresponsive_agent_exits_with_255() {
+async fn vanished_vm_or_unresponsive_agent_gives_exit_code_255() {
     for (script, message) in [
         ("sleep 1; vanish", "without an exit status"),
         ("sleep 1; mute", "unresponsive for 120 s while the VM was running"),
@@ -473,7 +473,7 @@ fn enospc_is_reported_as_full_datastore() {
 }
 
 #[actix_rt::test]
-async fn processes_stay_frozen_until_last_reader_finishes_or_signal_arrives() {
+async fn processes_stay_frozen_until_last_file_read_finishes_or_signal_is_sent() {
     let mut fixture = Fixture::new("stubborn; sleep 100000");
     let handle = fixture.start();
     fixture.started().await;

@@ -84,7 +84,7 @@ fn read_only_claim_writes_no_owner_file() {
 }
 
 #[test]
-fn describe_creates_nothing_for_ready_volume() {
+fn describe_creates_no_directory_for_volume_in_ready_state() {
     let machine = Machine::new();
     let mut disk = machine.volume(1, 1);
     disk.volume.state = VolumeState::Ready;
@@ -93,7 +93,7 @@ fn describe_creates_nothing_for_ready_volume() {
 }
 
 #[test]
-fn find_returns_current_state_and_skips_incomplete_volumes() {
+fn volume_scan_returns_current_state_and_skips_incomplete_volumes() {
     let machine = Machine::new();
     let [complete, no_disk, overlay] = [1, 2, 3].map(|number| machine.volume(number, 1));
     let disks = [complete.clone(), no_disk, overlay.clone()];
@@ -142,7 +142,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn volume_description_and_owner_files() {
+    fn arbitrary_volume_description_and_owner_files_do_not_panic() {
         let volume = Machine::new().volume(1, 1).volume;
         let owner =
             VolumeOwnerRecord { volume_epoch: Epoch(1), container: container(1), epoch: Epoch(1) };

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_readings_never_prove_expiry() {
+    fn hung_datastore_reads_never_prove_lease_expiry() {
         assert_eq!(check(&[(0, 1, 1)], 60_000), LeaseStatus::Missing);
         assert_eq!(check(&[(0, 1, 1), (11_000, 11_001, 1)], 60_000), LeaseStatus::Missing);
         let recovered = [(0, 1, 1), (250, 60_000, 1), (60_001, 60_002, 1)];

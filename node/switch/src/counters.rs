@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_drop_reason_and_path_has_own_counter() {
+    fn every_drop_reason_and_forwarding_path_has_own_counter() {
         let counters = Counters::new();
         let losses = [
             DropReason::Unplugged,

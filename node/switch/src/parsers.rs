@@ -102,7 +102,7 @@ fn question(from: Ipv4Addr, wanted: Ipv4Addr) -> Vec<u8> {
 }
 
 #[test]
-fn frames() {
+fn arbitrary_guest_frames_do_not_panic() {
     let packet = packet(OWN, OTHER);
     let unicast = framed(&packet, mac_of(OWN), mac_of(OTHER));
     let outward = framed(&packet, mac_of(OWN), GATEWAY_MAC);
@@ -132,7 +132,7 @@ fn frames() {
 }
 
 #[test]
-fn offloaded_frames() {
+fn arbitrary_offloaded_frames_do_not_panic() {
     use crate::offload::tests::{merged, stream};
     use crate::offload::{Coalesced, segment};
     let seed = |is_ipv4| merged(&stream(is_ipv4, &[7; 50], 20)).with_vnet_header().to_vec();
@@ -148,7 +148,7 @@ fn offloaded_frames() {
 }
 
 #[test]
-fn large_segments() {
+fn arbitrary_large_tcp_segments_do_not_panic() {
     use crate::offload::tests::{stream, syn};
     let seeds = [syn([2, 4, 5, 80, 1, 1, 4, 2]), stream(true, &[7; 200], 200).remove(0)];
     Fuzz::new(seeds).run(|input| {
@@ -158,7 +158,7 @@ fn large_segments() {
 }
 
 #[test]
-fn external_network_frames() {
+fn arbitrary_external_network_frames_do_not_panic() {
     let mut state = state();
     for network in state.directory.networks.values_mut() {
         network.outer =
@@ -171,7 +171,7 @@ fn external_network_frames() {
 }
 
 #[test]
-fn dns_queries() {
+fn arbitrary_dns_queries_do_not_panic() {
     let question = |labels: &[&str], kind: u8| {
         let mut message = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         for label in labels {

@@ -178,7 +178,7 @@ async fn acknowledged_state_survives_restart_and_skipped_generations_are_refused
 }
 
 #[actix_rt::test]
-async fn client_sends_desired_state_and_reports_state_in_use() {
+async fn switch_client_sends_desired_network_state_and_reports_applied_state() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(nic_socket_directory(directory.path())).unwrap();
     let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
@@ -208,7 +208,7 @@ async fn client_sends_desired_state_and_reports_state_in_use() {
 }
 
 #[actix_rt::test]
-async fn client_polls_switch_until_lease_is_granted() {
+async fn client_polls_switch_until_dhcp_lease_is_granted() {
     let directory = tempfile::tempdir().unwrap();
     let listener = control::bind(&socket(directory.path())).await.unwrap();
     let metrics = NodeMetrics::register(&berth_metrics::Registry::new()).unwrap();
@@ -332,7 +332,7 @@ async fn rate_limited_nic_delays_frames_without_loss() {
 }
 
 #[actix_rt::test]
-async fn trust_levels_are_enforced_at_both_ends() {
+async fn trust_levels_are_enforced_at_sender_and_receiver() {
     let directory = tempfile::tempdir().unwrap();
     let running = Running::start(directory.path());
     let [one, closed, third] = [2, 3, 4].map(|number| Vm::plug_in(directory.path(), number));

@@ -35,7 +35,7 @@ fn sample() -> Vec<u8> {
 }
 
 #[test]
-fn names_owners_and_binary_attributes_survive() {
+fn names_owners_and_binary_attributes_survive_round_trip() {
     let all = read_all(&sample()).unwrap();
     let (ping, data) = &all[0];
     assert_eq!(data, b"hello");

@@ -52,7 +52,7 @@ fn path(members: &[Vec<u8>]) -> String {
 }
 
 #[test]
-fn checksum_of_signed_bytes_is_accepted() {
+fn checksum_computed_over_signed_bytes_is_accepted() {
     let mut signed = member("é".as_bytes(), b'0', &[USTAR], b"");
     set_checksum(&mut signed, |byte| byte.cast_signed().into());
     assert_eq!(path(&[signed]), "é");
@@ -76,7 +76,7 @@ fn name_prefix_depends_on_header_format() {
 }
 
 #[test]
-fn owner_ids_follow_chown_and_negative_mtime_becomes_zero() {
+fn owner_ids_are_converted_like_chown_and_negative_mtime_becomes_zero() {
     let minus_two = b"\xff\xff\xff\xff\xff\xff\xff\xfe";
     let fields = [GNU, (UID.start, &[0xff; 8]), (GID.start, minus_two), (MTIME.start, &[0xff; 12])];
     let (entry, _) = check(&[member(b"a", b'0', &fields, b"")]);

@@ -143,7 +143,7 @@ async fn clone_is_bound_to_its_numa_node() {
 }
 
 #[actix_rt::test]
-async fn burst_of_large_vms_waits_for_template() {
+async fn burst_of_large_vms_waits_for_template_instead_of_cold_booting() {
     let mut host = host().await;
     let script = "awk '/MemTotal/ { print int($2 / 1048576) }' /proc/meminfo; \
                   cat /proc/sys/kernel/random/boot_id; read line";
@@ -167,7 +167,7 @@ async fn burst_of_large_vms_waits_for_template() {
 }
 
 #[actix_rt::test]
-async fn second_template_kind_gets_clones_when_pool_is_full() {
+async fn vm_with_other_cpu_model_starts_from_template_when_spare_pool_is_full() {
     let mut host = host().await;
     for container in [1, 2] {
         let mut settings = host.settings_of(container, 1, &["true"]);

@@ -133,7 +133,7 @@ fn own_namespaces(pid: u32) -> Vec<&'static str> {
 }
 
 #[actix_rt::test]
-async fn hypervisor_has_cgroup_limits_and_network_only_if_guest_does() {
+async fn hypervisor_has_cgroup_limits_and_no_network_if_container_has_none() {
     let groups = groups();
     let mut host = Host::confined_by(Confiner::new(Ok(groups.clone()), None)).await;
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -454,7 +454,7 @@ async fn guest_sees_both_assigned_numa_nodes() {
 }
 
 #[actix_rt::test]
-async fn missing_numa_node_fails_start_with_advice() {
+async fn missing_numa_node_fails_start_and_error_suggests_retry() {
     let mut host = Host::new().await;
     let mut settings = host.settings(1, &["true"]);
     settings.order.numa = vec![64_000];
@@ -466,7 +466,7 @@ async fn missing_numa_node_fails_start_with_advice() {
 }
 
 #[actix_rt::test]
-async fn shares_set_cgroup_weight_and_cgroup_is_removed_with_vm() {
+async fn cpu_shares_set_cgroup_weight_and_cgroup_is_removed_with_vm() {
     let groups = groups();
     let mut host = Host::confined_by(Confiner::new(Ok(groups.clone()), None)).await;
     let mut settings = host.settings(1, &["sleep", "1000"]);

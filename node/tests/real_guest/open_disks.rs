@@ -285,7 +285,7 @@ async fn vm_keeps_running_after_mirror_is_completed_or_cancelled() {
 }
 
 #[actix_rt::test]
-async fn exports_and_mirrors_of_previous_node_can_be_cleaned_up() {
+async fn restarted_node_cleans_up_leftover_disk_exports_and_mirrors() {
     let mut host = Host::new().await;
     let mut writer = Writer::start(&mut host).await;
     for is_export in [true, false, true] {

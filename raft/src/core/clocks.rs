@@ -129,14 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn agreeing_clocks_override_log_timestamp() {
+    fn agreeing_replica_clocks_override_last_log_timestamp() {
         assert_eq!(time(NOON, &[NOON, NOON], NOON - 9 * HOUR_MS, 3), 0);
         assert_eq!(time(NOON, &[NOON, NOON], NOON + 9 * HOUR_MS, 3), 0);
         assert_eq!(time(NOON, &[], NOON - 9 * HOUR_MS, 1), 0);
     }
 
     #[test]
-    fn time_advances_from_log_without_majority_of_samples() {
+    fn time_advances_from_last_log_timestamp_if_too_few_voters_report_clocks() {
         assert_eq!(time(NOON + HOUR_MS, &[], NOON, 3), 5);
         assert_eq!(time(NOON + HOUR_MS, &[NOON + HOUR_MS], NOON, 5), 5);
         assert_eq!(time(NOON + 30_000, &[], NOON, 3), 30);

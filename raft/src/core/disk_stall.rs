@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stall_is_reported_only_without_progress_behind_commit_index() {
+    fn stall_is_reported_only_if_disk_lags_commit_index_and_makes_no_progress() {
         let mut stall = DiskStall::default();
         // The disk is slow but makes progress.
         assert!((1..50).all(|entry| !stall.tick(entry / 3, entry + 9, 4)));

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_compared_whichever_comes_first() {
+    fn local_and_leader_hashes_are_compared_in_either_arrival_order() {
         let mut hashes = Hashes::default();
         assert_eq!(hashes.record_own(1024, 7), HashComparison::Open);
         assert_eq!(hashes.record_leader(1024, 7), HashComparison::Same);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded() {
+    fn number_of_stored_hashes_is_bounded() {
         let mut hashes = Hashes::default();
         for index in 0..1000 {
             hashes.record_own(index, 1);

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_of_one_turn_share_one_request() {
+    fn reads_in_one_loop_iteration_share_one_read_index_request() {
         let mut reads = reads();
         reads.submit(read(1));
         reads.submit(read(2));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn contexts_from_other_replica_or_restart_are_ignored() {
+    fn read_index_responses_for_other_replica_or_earlier_process_are_ignored() {
         let mut reads = reads();
         reads.submit(read(1));
         reads.start_request().unwrap();

@@ -133,7 +133,7 @@ fn compaction_drops_prefix_and_keeps_suffix() {
 }
 
 #[test]
-fn reset_beyond_last_index_drops_all_entries() {
+fn reset_to_snapshot_beyond_last_index_drops_all_entries() {
     with_both_stores(|open| {
         let log = open();
         log.append(&entries(1..=9, 1), &state(9, (0, 0))).unwrap();
@@ -150,7 +150,7 @@ fn reset_beyond_last_index_drops_all_entries() {
 }
 
 #[test]
-fn reset_within_log_leaves_no_stale_tail() {
+fn reset_to_snapshot_within_log_leaves_no_stale_entries() {
     with_both_stores(|open| {
         let log = open();
         log.append(&entries(1..=9, 1), &state(2, (0, 0))).unwrap();
@@ -278,7 +278,7 @@ fn log_missing_committed_entries_is_rejected() {
 }
 
 #[test]
-fn logs_with_same_layout_do_not_share_cached_entries() {
+fn logs_with_same_file_offsets_do_not_share_cached_entries() {
     let directories = [1, 2].map(|term| (term, tempfile::tempdir().unwrap()));
     for (term, directory) in &directories {
         let log = open(directory.path());

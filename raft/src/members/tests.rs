@@ -37,7 +37,7 @@ const ADDRESS: std::net::SocketAddrV4 =
     std::net::SocketAddrV4::new(std::net::Ipv4Addr::LOCALHOST, 7004);
 
 #[test]
-fn version_one_encoding_is_stable() {
+fn membership_encoding_version_one_is_stable() {
     let members = Members { at: 300, ..changed(&initial_members(1), ADD) };
     let bytes = members.encode();
     assert_eq!(bytes[..4], [4, 0x52, 1, 0]);

@@ -68,7 +68,7 @@ async fn applied_command_is_immediately_visible_on_proposer() {
 }
 
 #[tokio::test]
-async fn excess_commands_are_refused_and_queued_commands_time_out() {
+async fn commands_over_in_flight_limit_are_refused_and_queued_commands_time_out() {
     let mut group = Group::new(3, |options| options.in_flight_limit = 4);
     group.start(1).await;
     let handle = group.handle(1).clone();

@@ -10,7 +10,7 @@ use crate::{MembershipChange, MembershipRefusal, ProposeError, StateMachine};
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test]
-async fn sole_survivor_rebootstraps_with_all_stored_state() {
+async fn sole_surviving_replica_bootstraps_new_group_with_all_stored_state() {
     let mut group = Group::started(3, |options| options.snapshot_every = 5).await;
     for number in 0..12 {
         group.propose(1, &number.to_string()).await;
@@ -70,7 +70,7 @@ async fn bootstrap_from_state_requires_empty_directory() {
 /// The replica that lost its disk may have acknowledged entries that only the crashed leader still
 /// has.
 #[tokio::test]
-async fn founder_with_lost_disk_does_not_vote_until_caught_up() {
+async fn initial_member_with_lost_disk_does_not_vote_until_caught_up() {
     let mut group = Group::started(3, |_| {}).await;
     let (leader, behind) = (group.leader().await, group.follower().await);
     for command in ["first", "second"] {

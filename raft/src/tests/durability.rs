@@ -97,7 +97,7 @@ async fn lagging_follower_receives_snapshot_and_restarts_from_snapshot() {
 /// Under load, the 2,000 entries that the log retains before a snapshot could take hundreds of
 /// megabytes.
 #[tokio::test]
-async fn trailing_entries_for_absent_followers_are_limited_to_memory_cache() {
+async fn log_retained_for_disconnected_followers_is_limited_to_cache_size() {
     let mut group = Group::started(1, |options| {
         options.snapshot_every = 20;
         options.log_memory_bytes = 4 << 10;
@@ -169,7 +169,7 @@ async fn leader_that_diverged_from_majority_stops() {
 
 /// If the replica did not detect its lost log, raft-rs would panic on the leader's heartbeat.
 #[tokio::test]
-async fn replica_with_deleted_directory_stops_with_lost_log() {
+async fn replica_with_deleted_directory_stops_and_reports_lost_log() {
     let mut group = Group::started(3, |_| {}).await;
     let follower = group.follower().await;
     for number in 0..10 {

@@ -191,7 +191,7 @@ async fn replacement_survives_leader_crash_at_every_step() {
 /// Regression test: a replica whose stale membership lacked the new leader rejected that leader's
 /// link.
 #[tokio::test]
-async fn restarted_replica_accepts_leader_that_joined_meanwhile() {
+async fn restarted_replica_accepts_leader_that_joined_during_its_downtime() {
     let mut group = Group::started(3, |_| {}).await;
     let offline = group.follower().await;
     group.crash(offline).await;
@@ -207,7 +207,7 @@ async fn restarted_replica_accepts_leader_that_joined_meanwhile() {
 /// Regression test: no replica had persisted that the removal was committed, so after the restart
 /// all requested the vote of the removed replica.
 #[tokio::test]
-async fn removal_survives_crash_of_all_replicas() {
+async fn replica_removal_survives_crash_of_all_replicas() {
     let mut group = Group::started(2, |_| {}).await;
     let (remaining, removed) = (group.leader().await, group.follower().await);
     group.change(remaining, MembershipChange::Remove { id: removed }).await.unwrap();
@@ -252,7 +252,7 @@ async fn absent_learner_has_no_vote_and_can_be_removed() {
 }
 
 #[tokio::test]
-async fn group_status_and_transfer_work_through_follower() {
+async fn follower_forwards_group_status_and_leadership_transfer_requests() {
     let group = Group::started(3, slow_elections).await;
     let (leader, follower) = (group.leader().await, group.follower().await);
     group.propose(leader, "something").await;

@@ -51,7 +51,7 @@ pub(super) fn message(kind: MessageType) -> RaftMessage {
 }
 
 #[test]
-fn raft_peer_messages() {
+fn arbitrary_peer_messages_do_not_panic() {
     let blob = || Blob(Bytes::from_static(b"a command"));
     let raft = [MessageType::MsgAppend, MessageType::MsgReadIndex, MessageType::MsgSnapshot];
     let mut messages: Vec<PeerMessage> = raft.map(message).map(PeerMessage::Raft).into();
@@ -91,13 +91,13 @@ fn raft_peer_messages() {
 
 /// Fuzzes `OpenLink`, the first message that a connecting replica sends.
 #[test]
-fn link_purpose_messages() {
+fn arbitrary_open_link_messages_do_not_panic() {
     let open = OpenLink { from: 300, purpose: LinkPurpose::Snapshot, address: Some(ADDRESS) };
     Fuzz::new([codec::encode(&open)]).run(|input| codec::decode::<OpenLink>(input, LIMIT));
 }
 
 #[test]
-fn snapshot_offers() {
+fn arbitrary_snapshot_offers_do_not_panic() {
     let offer = SnapshotOffer { message: message(MessageType::MsgSnapshot), length: 1 << 30 };
     Fuzz::new([codec::encode(&offer)]).run(|input| -> Result<(), CodecError> {
         let offer: SnapshotOffer = codec::decode(input, LIMIT)?;
@@ -113,7 +113,7 @@ fn seal_as(sealed: &[u8], payload: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn raft_log_entries() {
+fn arbitrary_log_entries_do_not_panic() {
     let commands = vec![Blob(Bytes::from_static(b"one")), Blob(Bytes::new())];
     let sealed = Batch { time_ms: 300, commands }.encode();
     let seed = sealed[8..].to_vec();
@@ -122,7 +122,7 @@ fn raft_log_entries() {
 
 /// Fuzzes memberships in log entries, and their conversion for raft-rs.
 #[test]
-fn logged_membership_records() {
+fn arbitrary_membership_entries_do_not_panic() {
     let (before, sealed) = (members(), members().encode());
     Fuzz::new([sealed[8..].to_vec()]).run(|input| -> Result<(), MembersError> {
         let read = Members::decode(&seal_as(&sealed, input))?;
@@ -132,7 +132,7 @@ fn logged_membership_records() {
 }
 
 #[test]
-fn raft_log_state_records() {
+fn arbitrary_log_state_records_do_not_panic() {
     let position = Position { index: 300, term: 2 };
     let state = Durable {
         cell: "cell-1".into(),
@@ -151,7 +151,7 @@ fn raft_log_state_records() {
 }
 
 #[test]
-fn snapshot_headers() {
+fn arbitrary_snapshot_headers_do_not_panic() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(directory.path().to_owned()).unwrap();
     let position = Position { index: 7, term: 2 };

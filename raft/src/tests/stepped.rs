@@ -251,7 +251,7 @@ fn compaction_retains_entries_that_connected_follower_has_not_persisted() {
 
 /// The hung replica is still connected, and under a light load it barely lags.
 #[test]
-fn replica_with_hung_disk_does_not_count_towards_removal_quorum() {
+fn replica_with_hung_disk_is_not_counted_in_quorum_check_for_removal() {
     let (mut group, leader) = SteppedGroup::new(10_000);
     let hung = follower(leader);
     let other = (1..=3).find(|id| ![leader, hung].contains(id)).unwrap();
@@ -328,7 +328,7 @@ fn replica_with_lost_disk_cannot_lead_until_caught_up() {
 
 /// The replica still considers itself a learner, so it starts no election.
 #[test]
-fn replica_that_missed_promotion_finds_newly_joined_leader() {
+fn replica_unaware_of_own_promotion_to_voter_finds_newly_joined_leader() {
     let (mut group, leader) = SteppedGroup::new(10_000);
     group.start(4, 4);
     group
@@ -355,7 +355,7 @@ fn replica_that_missed_promotion_finds_newly_joined_leader() {
 /// The voter has an outdated membership, so it sends pre-votes only to replicas that have been
 /// replaced.
 #[test]
-fn stale_voter_finds_leader_through_former_learner() {
+fn voter_with_outdated_membership_finds_leader_through_former_learner() {
     let (mut group, leader) = SteppedGroup::new(10_000);
     let stale = follower(leader);
     let other = (1..=3).find(|id| ![leader, stale].contains(id)).unwrap();

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn locally_served_ports_are_sent_to_all_cluster_hosts() {
+    fn ports_served_only_by_vm_host_are_still_sent_to_all_cluster_hosts() {
         let mut cell = Cell::with_networks(2);
         cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));
         cell.run(1, 1);
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_affect_only_hosts_sharing_the_network_or_cluster() {
+    fn directory_changes_affect_only_hosts_sharing_the_network_or_cluster() {
         let mut cell = limited_to_main(3);
         cell.host(5, switched(5, facts(5, "side", &[100])));
         let mut seen = cell.fleet.network_locations();

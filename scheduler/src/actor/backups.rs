@@ -209,7 +209,7 @@ mod tests {
     const HOUR: u64 = 3_600_000;
 
     #[test]
-    fn backups_are_written_on_schedule_readable_and_expired() {
+    fn scheduled_backups_are_written_and_readable_and_old_files_expire() {
         let directory = tempfile::tempdir().unwrap();
         let options = BackupOptions {
             directory: directory.path().join("backups"),

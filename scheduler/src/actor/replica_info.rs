@@ -89,7 +89,7 @@ mod tests {
     use berth_scheduler_core::fleet::testing::*;
 
     #[test]
-    fn api_address_needs_feature_level_and_is_dropped_on_leave() {
+    fn api_address_is_published_only_at_required_feature_level_and_by_group_members() {
         let mut cell = Cell::new();
         let address = ListenAddress { address: nodes_of(7), tls: true };
         cell.apply(speaks(1, FeatureLevel::NEWEST)).unwrap();

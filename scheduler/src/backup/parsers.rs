@@ -6,7 +6,7 @@ use super::*;
 use berth_fuzz::Fuzz;
 
 #[test]
-fn backup_records_are_rejected_or_restore_the_same_fleet() {
+fn fuzzed_backup_records_are_rejected_or_restore_original_fleet() {
     let cell = cell();
     let pieces: Vec<Vec<u8>> = write(&cell.fleet).unwrap().collect();
     let [first, middle @ .., last] = &pieces[..] else { panic!("the backup is incomplete") };

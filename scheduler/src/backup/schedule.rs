@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_directory_has_one_writer_with_failover() {
+    fn replicas_sharing_backup_directory_write_one_at_a_time_with_failover() {
         let written = simulate(6, true, |replica, minute| replica != 0 || minute < 130);
         assert_eq!(written[..3], [(0, 0), (60, 0), (120, 0)]);
         let gaps: Vec<u64> = written.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_extra_mistimed_or_misplaced_event_fails() {
+    fn expectation_fails_on_missing_extra_mistimed_or_misplaced_event() {
         let fenced = json!([29, "fenced", "h1"]);
         let started = |second: u64, host: &str| json!([second, "started", "db", host]);
         let check = |events| check(events, json!({"db": "h2"}));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn final_layout_must_match_listed_services_exactly() {
+    fn final_service_placement_must_match_expectation_exactly() {
         let check =
             |layout| check(json!([[29, "fenced", "h1"], [30, "started", "db", "h2"]]), layout);
         assert_eq!(check(json!({"db": "h3"})), Ok(()));

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 const SCENARIOS: &str = include_str!("../../scenarios/availability.json");
 
 #[test]
-fn all_availability_guide_scenarios_pass() {
+fn all_scenarios_from_availability_docs_pass() {
     let reports: Vec<ScenarioReport> = read(SCENARIOS).unwrap().iter().map(run).collect();
     let count = |verdict| reports.iter().filter(|report| report.verdict == verdict).count();
     let counts =
@@ -16,7 +16,7 @@ fn all_availability_guide_scenarios_pass() {
 
 /// Ensures that no scenario would pass on a cell that ignores all faults and commands.
 #[test]
-fn no_scenario_passes_before_first_command() {
+fn every_scenario_fails_if_judged_before_first_command() {
     for scenario in read(SCENARIOS).unwrap() {
         let mut operator = Operator::new(&scenario).unwrap();
         while operator.world.leader.now < scenario.timetable()[0].0 * 1000 {
@@ -28,7 +28,7 @@ fn no_scenario_passes_before_first_command() {
 }
 
 #[test]
-fn scenario_needs_exactly_one_of_expect_and_peer() {
+fn scenario_needs_exactly_one_of_expect_and_peer_keys() {
     let bare = json!({"name": "s", "hosts": {}, "rounds": []});
     let mut both = bare.clone();
     both["expect"] = json!({"events": {}, "running": {}});
@@ -40,7 +40,7 @@ fn scenario_needs_exactly_one_of_expect_and_peer() {
 }
 
 #[test]
-fn matching_expectation_still_fails_on_missing_fence_or_violated_rule() {
+fn missing_fence_or_violated_rule_fails_scenario_despite_matching_expectation() {
     let rule = json!({"kind": "node-affinity", "name": "r", "services": ["vm-1"], "nodes": {"a": 1}, "strict": 1});
     let mut scenario = scenario(&[], &json!([rule]));
     let events = json!({"a": ["fenced"], "vm-1": ["started a", "started b"]});
@@ -56,7 +56,7 @@ fn matching_expectation_still_fails_on_missing_fence_or_violated_rule() {
 }
 
 #[test]
-fn report_shows_peer_figures_only_for_peer_scenarios() {
+fn report_shows_other_ha_manager_figures_only_if_scenario_records_them() {
     let compared = text(&[check(&["", "power a off"])]);
     assert!(compared.contains("pass, moves 0 (peer 0)\n"), "{compared}");
     assert!(compared.contains(" s (peer 121 s)\n"), "{compared}");
@@ -105,7 +105,7 @@ fn services_of_lost_host_restart_within_fifteen_seconds() {
 }
 
 #[test]
-fn reboot_election_and_node_restart_do_not_move_services() {
+fn host_reboot_leader_election_and_node_restart_do_not_move_services() {
     let report = check(&["crm a stop", "reboot a", "restart-lrm a"]);
     let events: Vec<&str> = report.events.iter().map(|event| event.what.as_str()).collect();
     assert_eq!(events, ["started", "freeze", "stopped", "started"]);
@@ -128,7 +128,7 @@ fn unsupported_command_is_reported_and_unknown_command_is_rejected() {
 }
 
 #[test]
-fn each_verdict_rule_can_fail() {
+fn violation_of_each_scenario_pass_criterion_is_detected() {
     let rules = json!([{"kind": "node-affinity", "name": "r", "services": ["vm-1"], "nodes": {"a": 1, "b": 2}}]);
     let scenario = scenario(&["", "power a off"], &rules);
     let judge = |events: Value, host: Option<&str>| {
@@ -153,7 +153,7 @@ fn each_verdict_rule_can_fail() {
 }
 
 #[test]
-fn round_start_times_match_peer_timetable() {
+fn command_round_start_times_account_for_delay_commands() {
     let scenario = scenario(&["", "delay 0", "delay 100", "delay 200", ""], &json!([]));
     let seconds: Vec<u64> = scenario.timetable().into_iter().map(|(second, _)| second).collect();
     assert_eq!(seconds, [20, 120, 220, 400, 680]);

@@ -166,7 +166,7 @@ fn linearizable_history(
 }
 
 #[test]
-fn long_single_key_histories_are_decided() {
+fn long_single_key_histories_are_checked_within_search_limit() {
     for (clients, conditional) in [(4, false), (64, false), (16, true)] {
         let mut timed_actions = linearizable_history(4000, clients, 40, conditional);
         assert_eq!(check(&timed_actions), Ok(()), "{clients} clients, conditional: {conditional}");

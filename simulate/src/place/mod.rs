@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn large_or_multiple_cells_skip_sessions_and_lifecycle_cases() {
+    fn large_or_multi_cell_benchmark_skips_node_sessions_and_vm_lifecycle() {
         let small = Options { hosts: 100, vms: 1000, ..GOOD };
         assert!(small.has_sessions() && small.lifecycle_vms() == 1000);
         let large = Options { hosts: 20_000, ..small };

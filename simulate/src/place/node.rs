@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn started_run_is_reported_once_and_queued_until_acknowledged() {
+    fn vm_start_is_reported_once_and_report_is_kept_until_acknowledged() {
         let mut runs = Runs::default();
         let run = assignment(Want::Run);
         let report = runs.apply_assignment(&run).unwrap();

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn small_fleet_is_planned_within_capacity() {
+    fn planning_benchmark_passes_checks_on_small_fleet_with_each_strategy() {
         for strategy in [Strategy::Pack, Strategy::Spread, Strategy::Balance] {
             let report = run(&Options { strategy, ..options() }).unwrap();
             assert_eq!(report.failed(), 0, "{}", report.text());
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn all_traces_are_planned_and_azure_trace_is_replayed() {
+    fn planning_benchmark_accepts_every_trace_format_and_replays_only_azure() {
         let at = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("traces").join(name);
         let (nodes, pods) = (at("alibaba-nodes-made-up.csv"), at("alibaba-pods-made-up.csv"));
         let (azure, huawei) = (generated::azure(1), generated::huawei(1));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_case_is_rejected() {
+    fn unknown_benchmark_case_is_rejected() {
         let only = "chrun".to_owned();
         assert!(matches!(run(&Options { only, ..options() }), Err(PlanError::NoCase(_))));
     }

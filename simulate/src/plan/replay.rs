@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn peak_counts_only_concurrently_alive_vms() {
+    fn peak_load_counts_only_vms_that_exist_at_same_time() {
         let azure = azure(&[(0, 6, Some(5)), (0, 6, Some(10)), (5, 6, None), (20, 6, None)]);
         let peak = peak(&azure, &azure.events(), host_size(10, 10));
         // Two VMs are alive at a time, and no two fit on one host.

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_kind_is_checked_at_placement_time() {
+    fn checker_detects_violation_of_each_rule_kind_at_placement_time() {
         assert_eq!(check(Kind::Plain, &[0, 0, 0]), 0);
         assert_eq!(check(Kind::Apart, &[0, 1, 0]), 1);
         assert_eq!(check(Kind::Together, &[0, 15, 16]), 1);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn ended_placements_cause_no_violations() {
+    fn ended_placement_does_not_count_against_anti_affinity_rule() {
         let cell = SyntheticCell::new(2, 20, Permille(850), 1).cell(Strategy::Spread);
         let fleet = Commits::new(cell).unwrap();
         let host = fleet.fleet().hosts().next().unwrap().id;

@@ -238,7 +238,7 @@ mod tests {
     use crate::trace::generated;
 
     #[test]
-    fn each_kind_of_violation_is_detected() {
+    fn each_kind_of_rule_violation_is_detected() {
         let trace = generated::huawei(1).records;
         let replay = Replay::new(&trace, Strategy::Pack, 1).unwrap();
         let fleet = replay.engine.fleet();

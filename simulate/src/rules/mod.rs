@@ -117,7 +117,7 @@ mod tests {
     /// The racks differ in size, so not every VM fits. A request that is refused at first may be
     /// placed later.
     #[test]
-    fn unequal_racks_are_checked_against_state_at_placement_time() {
+    fn rule_checks_pass_when_unequal_racks_cause_refused_placements() {
         let report = run(&Options { hosts: 20, vms: 100, batch: 256, ..options() }).unwrap();
         assert_eq!(report.failed(), 0, "{}", report.text());
         assert!(report.value("spread", "refused").unwrap() > 0.0, "{}", report.text());

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn writer_needs_higher_epoch_and_disk_must_exist() {
+    fn volume_writer_needs_higher_epoch_and_volume_disk_must_exist() {
         let mut bench = Fixture::default();
         assert_eq!(bench.start(1, false, volume(VolumeState::Planned, 1)), "");
         bench.end(1);

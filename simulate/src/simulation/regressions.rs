@@ -18,7 +18,7 @@ fn replica_with_stale_membership_catches_up() {
 /// The keeper killed a run that overlapped with its successor before the node could, so the exit
 /// had no status.
 #[test]
-fn overlap_of_fenced_run_is_recorded() {
+fn overlap_of_fenced_run_with_its_successor_is_recorded() {
     check(771_001_770);
 }
 
@@ -40,6 +40,6 @@ fn just_migrated_run_restarts_after_target_reboot() {
 /// still ran on an empty disk, and the two bootstrapped a new cell. That is a limit of the design,
 /// which docs/replicas.md states.
 #[test]
-fn two_founders_never_have_empty_disks_at_once() {
+fn simulator_never_gives_two_initial_replicas_empty_disks_at_once() {
     check(618_288_896);
 }

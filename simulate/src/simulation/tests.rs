@@ -45,7 +45,7 @@ fn traced_run(seed: u64) -> (SimulationReport, String) {
 }
 
 #[test]
-fn same_seed_gives_identical_group_trace() {
+fn same_seed_gives_identical_scheduler_group_simulation_trace() {
     // Seed 7 keeps the Raft log in memory, and seed 8 uses raft-engine.
     for seed in [7, 8] {
         let (first, second) = (traced_run(seed), traced_run(seed));
@@ -101,7 +101,7 @@ fn cell_setup_completes_after_very_short_fault_phase() {
 }
 
 #[test]
-fn panic_is_reported_as_failed_run() {
+fn panic_is_reported_as_failed_simulation() {
     struct PanickingWriter;
     impl std::io::Write for PanickingWriter {
         fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
@@ -113,7 +113,7 @@ fn panic_is_reported_as_failed_run() {
     }
     let report = run_group(Options { seed: 1, steps: STEPS }, Trace::to(PanickingWriter)).unwrap();
     assert_eq!(report.verdict, SimulationVerdict::Fail);
-    assert_eq!(report.reason.as_deref(), Some("panicked: a rock takes no ink"));
+    assert_eq!(report.reason.as_deref(), Some("panicked: injected writer panic"));
 }
 
 /// Returns the first seed. It is fixed by default, so that results depend only on the code.

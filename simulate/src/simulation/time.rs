@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn when_returns_first_true_time_reaching_instant() {
+    fn skewed_clock_maps_local_instant_to_earliest_true_time() {
         for rate in [900, 1000, 1111] {
             let clock = Clock::new(crate::clock::now(), rate);
             for local in [1, 50_000, 1_234_567] {

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn each_request_arrives_once_and_departs_afterwards() {
+    fn each_vm_arrives_once_and_departs_only_after_arrival() {
         let azure = generated::azure(1).records;
         let events = azure.events();
         let mut here = vec![false; azure.requests.len()];
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn alive_after_excludes_ended_vms() {
+    fn list_of_alive_vms_excludes_vms_that_have_ended() {
         let one = |arrives, lives| Request {
             arrives,
             batch: 0,

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn spreadsheet_export_formats_give_same_rows() {
+    fn all_spreadsheet_export_formats_parse_to_same_rows() {
         let utf16 = "\u{feff}cpu\tram\tgroup\r\n2\t1.5\t7\r\n".encode_utf16();
         for file in [
             utf16.flat_map(u16::to_le_bytes).collect(),
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_number_is_rejected() {
+    fn number_with_ambiguous_thousands_or_decimal_separator_is_rejected() {
         for row in ["1.000;1;", "1,000;1;", "1.5;1;", "1;1,024;"] {
             let outcome = check(&format!("cpu;ram;group\n{row}\n"));
             assert!(matches!(outcome, Err(TraceError::Value { .. })), "{row}");

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn source_parses_kind_and_file_list() {
+    fn trace_argument_is_parsed_into_format_and_file_list() {
         assert_eq!("azure:a.csv".parse::<Source>().unwrap(), Source::Azure("a.csv".into()));
         let huawei = Source::Huawei { hosts: "h".into(), racks: "r".into(), requests: "q".into() };
         assert_eq!("huawei:h,r,q".parse::<Source>().unwrap(), huawei);

@@ -23,13 +23,13 @@ use berth_tests::{command_line, wait};
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
-fn images_and_containers() {
+fn images_and_containers_work_with_stock_docker_client() {
     let cell = || Cell::up_with_defaults("sc", 23000, &["--insecure-registry", "10.83.0.0/16"]);
     run(cell, &[images::story, running_container::story, engine::story]);
 }
 
 #[test]
-fn networks_volumes_migration_and_failover() {
+fn networks_volumes_migration_and_failover_work_across_hosts() {
     if ran_as_root() {
         return;
     }
@@ -46,7 +46,7 @@ fn networks_volumes_migration_and_failover() {
 }
 
 #[test]
-fn pods_builds_and_compose() {
+fn pods_builds_and_compose_work_with_real_guests() {
     run(|| Cell::up_with_defaults("sp", 25500, &[]), &[pods::story, projects::story]);
 }
 

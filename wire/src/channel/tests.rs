@@ -166,7 +166,7 @@ fn full_window_blocks_sender_until_peer_pops() {
 }
 
 #[test]
-fn unacknowledged_messages_are_resent_to_new_host() {
+fn unacknowledged_messages_are_resent_to_new_host_endpoint() {
     let mut wire = Wire::connected();
     for message in [b"one", b"two", b"six"] {
         wire.guest.send(message).unwrap();
@@ -188,7 +188,7 @@ fn unacknowledged_messages_are_resent_to_new_host() {
 }
 
 #[test]
-fn restored_host_neither_loses_nor_duplicates_messages() {
+fn restored_host_endpoint_neither_loses_nor_duplicates_messages() {
     assert_eq!(Wire::new().host.save(), None);
     let mut wire = Wire::connected();
     for message in [b"one", b"two"] {
@@ -286,7 +286,7 @@ fn duplicate_frame_is_not_delivered_twice() {
 }
 
 #[test]
-fn peer_exceeding_window_loses_sync() {
+fn channel_loses_sync_if_peer_exceeds_flow_control_window() {
     let mut host = synced_host();
     let mut refused = None;
     for sequence in 0..10_000 {
@@ -299,7 +299,7 @@ fn peer_exceeding_window_loses_sync() {
 }
 
 #[test]
-fn unterminated_message_over_size_limit_loses_sync() {
+fn channel_loses_sync_on_unterminated_message_over_size_limit() {
     let mut host = synced_host();
     let mut refused = None;
     for sequence in 0..10 {
@@ -312,7 +312,7 @@ fn unterminated_message_over_size_limit_loses_sync() {
 }
 
 #[test]
-fn acknowledgement_of_unsent_data_loses_sync() {
+fn channel_loses_sync_on_acknowledgement_of_unsent_data() {
     let mut host = synced_host();
     let mut out = Vec::new();
     frame::write_ack(1, &mut out);
@@ -320,7 +320,7 @@ fn acknowledgement_of_unsent_data_loses_sync() {
 }
 
 #[test]
-fn summed_frames_are_used_only_if_peer_supports_them() {
+fn sum_based_checksum_is_used_only_if_peer_supports_it() {
     for (newest, flags) in [(SUMS_SINCE - 1, 1), (SUMS_SINCE, 3)] {
         let mut wire = Wire::with_protocol(SUMS_SINCE);
         wire.guest = Endpoint::guest(1..=newest);
@@ -336,7 +336,7 @@ fn summed_frames_are_used_only_if_peer_supports_them() {
 }
 
 #[test]
-fn summed_frame_detects_truncation_and_reordering() {
+fn sum_based_checksum_detects_truncation_and_reordering() {
     let payload: Vec<u8> = (1..=101).collect();
     let mut intact = Vec::new();
     frame::write_summed_data(1, 2, false, &payload, &mut intact);
@@ -356,7 +356,7 @@ fn summed_frame_detects_truncation_and_reordering() {
 }
 
 #[test]
-fn summed_frame_encoding_is_stable() {
+fn frame_encoding_with_sum_based_checksum_is_stable() {
     let payload = b"a word, hi";
     let mut out = Vec::new();
     frame::write_summed_data(1, 2, true, payload, &mut out);

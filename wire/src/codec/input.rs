@@ -276,7 +276,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_bincode(value in value(), damage in vec(any::<(Index, u8)>(), 0..3)) {
+        fn deserializer_agrees_with_bincode_on_valid_and_corrupted_input(value in value(), damage in vec(any::<(Index, u8)>(), 0..3)) {
             let mut bytes = crate::codec::encode(&value);
             for (at, byte) in &damage {
                 *at.get_mut(&mut bytes) = *byte;

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn false_string_length_in_large_message_is_rejected() {
+    fn overstated_string_length_in_large_message_is_rejected() {
         let mut bytes = encode(&["a".repeat(1 << 20), String::new()].to_vec());
         // Replace the length of the last string with 100 MiB.
         bytes.pop();

@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn prepare_rejects_unusable_directory() {
+    fn prepare_rejects_unusable_credentials_directory() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("file");
         fs::write(&file, "").unwrap();
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_names_and_foreign_cell_are_rejected() {
+    fn ca_rejects_invalid_names_and_identities_of_other_cells() {
         let dir = tempfile::tempdir().unwrap();
         assert!(Authority::create("a/b", dir.path()).is_err());
         let authority = Authority::create("cell-1", dir.path()).unwrap();

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn serial_encodes_issue_time_and_foreign_serials_yield_zero() {
+    fn serial_encodes_issue_time_and_unknown_layouts_yield_zero() {
         let at = Duration::from_millis(1_797_543_227_123);
         let (one, other) = (fresh(at).unwrap(), fresh(at).unwrap());
         assert_ne!(one.to_bytes(), other.to_bytes());

@@ -29,7 +29,7 @@ fn three_records() -> Vec<(Stream, Vec<u8>)> {
 }
 
 #[test]
-fn torn_tail_yields_neither_record_nor_error() {
+fn truncated_last_record_is_neither_returned_nor_an_error() {
     let encoded = log(&three_records());
     let second = HEADER + 3;
     for end in second..encoded.len() {
@@ -112,7 +112,7 @@ fn record_encoding_is_stable() {
 
 proptest! {
     #[test]
-    fn torn_and_repeated_writes_lose_and_duplicate_nothing(
+    fn torn_then_retried_writes_neither_lose_nor_duplicate_records(
         payloads in prop::collection::vec(
             (any::<u8>(), 1..4usize, 0..9000usize, 1..300usize), 1..30),
         writes in prop::collection::vec((1..32_768usize, any::<prop::sample::Index>(), any::<bool>()), 1..20),

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notices_cover_linked_crates_and_console() {
+    fn licence_notices_cover_linked_crates_and_web_console() {
         let workspace = Workspace::find().unwrap();
         let notices = crate_notices(&metadata(&workspace).unwrap()).unwrap();
         for (name, is_shipped) in

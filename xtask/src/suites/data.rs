@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_files_are_listed_and_partial_optional_set_is_rejected() {
+    fn missing_files_are_listed_and_incomplete_optional_data_set_is_rejected() {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path();
         let error = check(&root.join("absent")).unwrap_err();
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn other_arguments_are_refused() {
+    fn arguments_other_than_data_directory_print_usage() {
         for line in ["--data", "--data a b", "podman --data a", "--data=a"] {
             let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             assert!(directory(&arguments).unwrap_err().to_string().starts_with("usage"), "{line}");
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn set_fails_if_run_fails_or_checks_nothing() {
+    fn data_set_fails_if_benchmark_fails_or_reports_no_checks() {
         let shell = |script: &str| json_lines(command("sh").args(["-c", script]));
         let passing = TRACES[0].run(|_| shell(r#"echo '{"value":1}'; echo '{"ok":true}'"#));
         assert_eq!(passing.unwrap(), "3 checks pass");
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn at_most_one_scenario_may_be_not_applicable() {
+    fn at_most_one_ha_scenario_may_be_skipped_as_not_applicable() {
         let judge = |verdicts: &[&str]| {
             let reports: Vec<Value> = verdicts.iter().map(|one| json!({"verdict": one})).collect();
             judge_scenarios(&reports).is_ok()

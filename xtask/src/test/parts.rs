@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_part_error_lists_known_parts() {
+    fn error_for_unknown_test_part_lists_valid_part_names() {
         let parts = vec!["api".to_owned(), "apl".to_owned()];
         let options = TestOptions { length: Length::Long, parts, filters: vec![] };
         let error = selected(&options).unwrap_err().to_string();

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commit_hashes_map_to_all_shares() {
+    fn every_test_shard_is_selected_by_some_commit_hash() {
         let shares = ["0000f", "0001f", "abcef", "fffff", "0004f"].map(of_commit);
         assert_eq!(shares, [1, 2, 3, 4, 1].map(Some));
         assert_eq!(of_commit("HEAD"), None);

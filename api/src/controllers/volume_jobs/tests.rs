@@ -63,7 +63,7 @@ fn idle_volume_job_runs_on_any_qualifying_host() {
 }
 
 #[test]
-fn job_runs_on_writer_host_and_yields_to_starting_vms() {
+fn job_waits_for_starting_writer_vm_then_runs_on_that_host() {
     let mut cell = Cell::new(2);
     cell.start_job(snapshot());
     cell.wait_with_volume(1, true);
@@ -128,7 +128,7 @@ fn cancelled_job_ends_without_destination_or_backup_store() {
 }
 
 #[test]
-fn move_blocked_by_reader_can_be_cancelled() {
+fn volume_move_blocked_by_read_only_mount_can_be_cancelled() {
     let mut cell = Cell::new(1);
     cell.start_job(VolumeWork::Move { to: store_id(101) });
     cell.wait_with_volume(1, false);
@@ -152,7 +152,7 @@ fn move_and_cleanup_results_have_different_idempotency_keys() {
 }
 
 #[test]
-fn progress_updates_are_limited_by_interval_and_step() {
+fn progress_is_reported_only_after_minimum_time_and_advance() {
     let mut progress = Progress::begin();
     let started = progress.at;
     let mut next = |done: u64, all: u64, seconds: u64| {

@@ -51,14 +51,14 @@ fn check_after(cell: &Cell, attempts: &LastAttempts, later: u64) -> Vec<(VolumeI
 }
 
 #[test]
-fn name_contains_series_and_timestamp() {
+fn snapshot_name_contains_schedule_name_and_timestamp() {
     let name = name_at("nightly", Timestamp(1_797_496_883_999));
     assert_eq!(name, "nightly-20261217T084123Z");
     assert_eq!(series(&name), Some("nightly"));
 }
 
 #[test]
-fn selected_idle_volume_is_due_after_interval() {
+fn scheduled_job_is_due_again_after_interval_unless_volume_is_busy() {
     let mut cell = cell();
     hourly(&mut cell, "hourly", "db", None);
     hourly(&mut cell, "others", "web", None);

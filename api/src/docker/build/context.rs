@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn context_tail_is_withheld_until_release() {
+    async fn end_of_build_context_is_withheld_from_builder_until_release() {
         let context_bytes = archive(&[("Dockerfile", b"FROM a"), ("large", &vec![7; 2 << 20])]);
         let frames =
             context_bytes.chunks(64 << 10).map(|chunk| Frame::data(Bytes::copy_from_slice(chunk)));
@@ -231,7 +231,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn any_context_gives_a_bounded_dockerfile() {
+    fn dockerfile_from_arbitrary_build_context_is_no_longer_than_input() {
         let seed = tests::archive(&[(&"d/".repeat(80), b""), ("Dockerfile", b"FROM a")]);
         berth_fuzz::Fuzz::new([seed]).run(|input| {
             let text = find(input, "").map_err(|error| error.message)?.ok_or("no Dockerfile")?;

@@ -74,7 +74,7 @@ mod parsers {
     }
 
     #[test]
-    fn any_request_that_decodes_keeps_its_other_fields_when_amended() {
+    fn amending_arbitrary_solve_request_preserves_unchanged_fields() {
         let seed = FrontendSolve { frontend: "f".into(), ..solve(&[("a", "1"), ("b", "2")]) };
         let seed = amend(&[], &seed);
 

@@ -105,7 +105,7 @@ mod tests {
     use berth_model::{Epoch, VmState};
 
     #[test]
-    fn each_wait_condition_selects_its_event() {
+    fn wait_condition_parameter_maps_to_awaited_event() {
         let first = Incarnation(0);
         let check = |condition, state| {
             awaited(condition, &vm(state, ContainerOptions::default()), first).unwrap()

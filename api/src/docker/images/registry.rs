@@ -275,7 +275,7 @@ mod parsers {
     const WORDS: [&str; 5] = ["null", "://", "/", "\\u0000", "{\"\":"];
 
     #[test]
-    fn login_request_bodies() {
+    fn arbitrary_login_body_yields_registry_host_without_path() {
         Fuzz::new([LOGIN.as_bytes().to_vec()]).with_words(&WORDS).run(|input| {
             let auth = AuthConfig::read(input).ok_or("not a JSON authentication")?;
             let registry = server(&auth.server_address);
@@ -285,7 +285,7 @@ mod parsers {
     }
 
     #[test]
-    fn registry_auth_headers() {
+    fn arbitrary_registry_auth_headers_do_not_panic() {
         let engine = base64::prelude::BASE64_URL_SAFE;
         Fuzz::new([engine.encode(LOGIN).into_bytes()])
             .with_words(&["=", "-", "+", "bnVsbA"])

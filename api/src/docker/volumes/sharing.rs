@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn services_and_replicas_of_one_project_run_together() {
+    fn distinct_compose_services_and_replicas_count_as_running_concurrently() {
         for (one, other, expected) in [
             ("shop web 1 False", "shop worker 1 False", true),
             ("shop web 1 False", "shop web 2 False", true),

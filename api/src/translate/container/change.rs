@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn instructions_change_the_config() {
+    fn dockerfile_instructions_update_image_config() {
         assert_eq!(check(json!({}), &["CMD [\"a\", \"b\"]"]), r#"{"Cmd":["a","b"]}"#);
         assert_eq!(check(json!({}), &["cmd a b"]), r#"{"Cmd":["/bin/sh","-c","a b"]}"#);
         assert_eq!(
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn one_change_may_hold_several_instructions() {
+    fn one_change_option_may_hold_several_dockerfile_instructions() {
         let both = r#"{"Cmd":["/bin/sh","-c","/bin/bar"],"ExposedPorts":{"9090/tcp":{}}}"#;
         assert_eq!(check(json!({}), &["CMD /bin/bar\nEXPOSE 9090"]), both);
         let long = "# for later\n\nENV A=1\\\n  # and\n  B=2\nUSER app";
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn entrypoint_clears_only_inherited_command() {
+    fn entrypoint_instruction_clears_only_cmd_inherited_from_image() {
         let both = r#"{"Cmd":["a"],"Entrypoint":["e"]}"#;
         let [command, entrypoint] = ["CMD [\"a\"]", "ENTRYPOINT [\"e\"]"];
         assert_eq!(check(json!({"Cmd": ["x"]}), &[command, entrypoint]), both);

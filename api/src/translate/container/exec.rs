@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn running_execs_exclude_ended_execs_and_earlier_runs() {
+    fn running_exec_list_omits_ended_execs_and_execs_of_earlier_runs() {
         let (own, exec) = (ContainerId::from_bytes([1; 32]), |n| ExecId::from_bytes([n; 32]));
         let event = |id, action| {
             let subject = DockerEventSubject::Container {

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn requested_cpu_shares_are_echoed_while_equivalent() {
+    fn requested_cpu_shares_are_echoed_if_they_map_to_stored_shares() {
         assert_eq!(cpu_shares(Some(98), Some(1000)), 1000);
         assert_eq!(cpu_shares(Some(50), Some(1000)), 512);
         assert_eq!(cpu_shares(Some(1), None), 10);

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn only_status_filter_includes_stopped_containers() {
+    fn status_is_the_only_filter_that_lists_stopped_containers() {
         for filters in [r#"{"exited":["3"]}"#, r#"{"since":["web"]}"#] {
             assert_eq!(check(false, None, filters), "", "{filters}");
         }
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn default_network_id_matches_network_list() {
+    fn container_shows_same_bridge_network_id_as_network_list() {
         let vm = vm(running(), ContainerOptions::default());
         let context = InspectContext::default();
         let id = network::predefined_id(vm.endpoint(), "bridge").to_string();

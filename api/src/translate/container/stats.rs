@@ -138,7 +138,7 @@ mod tests {
     use crate::translate::container::tests::{running, vm};
 
     #[test]
-    fn client_cpu_percentage_formula_gives_expected_result() {
+    fn docker_cli_computes_correct_cpu_percentage_from_stats() {
         let before = Sample { cpu_ns: 1000, machine_cpu_ns: 10_000, cpus: 2, ..Sample::default() };
         let now = Sample { cpu_ns: 6000, machine_cpu_ns: 30_000, ..before.clone() };
         let rendered = show(&vm(running(), ContainerOptions::default()), Some(&before), &now);

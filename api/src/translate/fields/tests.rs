@@ -18,7 +18,7 @@ const ADDED_LATER: [&str; 2] = [
 ];
 
 #[test]
-fn body_fields_and_table_rows_match_one_to_one() {
+fn every_request_body_field_has_exactly_one_rule() {
     for (path, table) in BODIES {
         let mut fields = match *path {
             "/containers/create" => field_paths::<models::ContainerCreateBody>(),
@@ -59,7 +59,7 @@ fn every_refusal_suggests_an_alternative() {
 }
 
 #[test]
-fn every_within_row_has_a_refused_parent() {
+fn fields_marked_as_part_of_refused_field_have_refused_parent() {
     for Field(path, rule) in CONTAINER_CREATE {
         if matches!(rule, Rule::Within) {
             let has_refused_parent = CONTAINER_CREATE.iter().any(|Field(parent, rule)| {
@@ -156,7 +156,7 @@ fn unsupported_network_options_are_refused_with_field_name() {
 }
 
 #[test]
-fn update_accepts_mutable_fields_and_refuses_others() {
+fn update_accepts_mutable_fields_and_refuses_immutable_fields() {
     let check = |body: Value| match check_container_update(body) {
         Ok(kept) => kept.to_string(),
         Err(refused) => refused.to_string(),
@@ -197,7 +197,7 @@ fn fields_that_docker_engine_ignores_on_linux_are_kept_for_inspect() {
 }
 
 #[test]
-fn stock_client_default_bodies_are_accepted() {
+fn default_create_bodies_of_docker_cli_are_accepted() {
     for body in crate::translate::fixtures::CLI_28_BODIES {
         let body: Value = serde_json::from_str(body).expect("a fixture is JSON");
         check_container_create(body).expect("the stock client's defaults pass");
@@ -205,7 +205,7 @@ fn stock_client_default_bodies_are_accepted() {
 }
 
 #[test]
-fn unsupported_query_parameter_is_refused_and_unknown_is_dropped() {
+fn unsupported_query_parameter_is_refused_and_unknown_parameter_dropped() {
     let query = |name: &str, value: &str| vec![(name.to_owned(), value.to_owned())];
     let refused = check_query("DELETE /containers/{id}", query("link", "1")).unwrap_err();
     assert!(refused.to_string().starts_with("link is refused"), "{refused}");

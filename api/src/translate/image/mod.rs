@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn reference_filter_hides_other_tags() {
+    fn reference_filter_hides_non_matching_tags() {
         let mut image = image(Config::default());
         image.references.insert("team/box:2".to_owned());
         let mut entry = summary(&image, None, None);
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn older_api_versions_get_virtual_size_and_none_tags() {
+    fn older_api_versions_get_virtual_size_and_placeholder_tags() {
         let mut dangling = image(Config::default());
         dangling.references.clear();
         let shown = |minor: u32| {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_size_counts_only_layers_of_other_images() {
+    fn shared_size_counts_only_layers_that_other_images_also_use() {
         let layer =
             |n: u8| ImageLayer { id: LayerId::from_bytes([n; 32]), size: Bytes(u64::from(n)) };
         let mut images = [image(Config::default()), image(Config::default())];

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn existing_layer_status_differs_between_pull_and_push() {
+    fn progress_text_for_existing_layer_differs_between_pull_and_push() {
         assert_eq!(
             layer(TransferDirection::Pull, "a", &LayerStep::Present)["status"],
             "Already exists"

@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn network_mode_is_first_and_bridge_is_only_a_fallback() {
+    fn network_mode_selects_first_network_and_bridge_is_only_a_fallback() {
         assert_eq!(check(json!({})), "bridge");
         assert_eq!(check(json!({"HostConfig": {"NetworkMode": "default"}})), "bridge");
         assert_eq!(check(json!({"HostConfig": {"NetworkMode": "web"}})), "web");

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn binding_takes_fixed_port_range_or_any_port() {
+    fn host_port_may_be_fixed_a_range_or_unspecified() {
         assert_eq!(binding("80/tcp", "", "8080"), "0.0.0.0:8080-8080->80/tcp");
         assert_eq!(binding("80", "10.0.0.5", "8000-8010"), "10.0.0.5:8000-8010->80/tcp");
         assert_eq!(binding("53/udp", "0.0.0.0", ""), "0.0.0.0:0-0->53/udp");

@@ -87,7 +87,7 @@ fn inspect_shows_ipv4_and_ipv6_subnets() {
 }
 
 #[test]
-fn default_network_is_created_with_listed_id() {
+fn bridge_network_has_same_id_before_and_after_creation() {
     let listed = all(ENDPOINT, std::iter::empty(), true)[0];
     assert_eq!(listed.id, default_network(ENDPOINT).id);
     assert_ne!(listed.id, default_network(EndpointId::SYSTEM).id);

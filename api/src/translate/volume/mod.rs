@@ -224,7 +224,7 @@ pub mod tests {
     }
 
     #[test]
-    fn repeated_create_matches_volume_even_after_resize() {
+    fn repeated_create_does_not_conflict_with_resized_volume() {
         let contradicts = |options| {
             validate(json!({"Name": "data", "DriverOpts": options}))
                 .unwrap()

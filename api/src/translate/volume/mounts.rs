@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn binds_and_mounts_syntax_parse_identically() {
+    fn volume_flag_and_mount_flag_parse_to_same_request() {
         let flags = check(json!({"Binds": ["data:/var//lib/:ro,nocopy"]})).unwrap();
         let mount = json!({
             "Type": "volume", "Source": "data", "Target": "/var/lib", "ReadOnly": true,
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_from_tmpfs_and_declared_paths_are_recorded_separately() {
+    fn volumes_from_option_tmpfs_and_declared_volumes_are_parsed_into_own_fields() {
         let requests =
             check(json!({"VolumesFrom": ["db", "web:ro,z"], "Tmpfs": {"/run/": ""}})).unwrap();
         assert_eq!(requests.from, [("db".to_owned(), false), ("web".to_owned(), true)]);

@@ -269,7 +269,7 @@ mod tests {
     use berth_scheduler::SubmitError;
 
     #[test]
-    fn refusal_with_unconfirmed_rollback_is_reported_as_unconfirmed() {
+    fn refused_request_has_unknown_outcome_if_rollback_is_unconfirmed() {
         let refusal = || Problem::new(ProblemKind::NoRoom, "no host has room");
         assert_eq!(refusal_after_rollback(refusal(), Ok(())), refusal());
         let id = ContainerId::from_bytes([1; 32]);

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn compacted_revision_returns_gone_instead_of_partial_list() {
+    fn compacted_revision_returns_410_instead_of_partial_event_list() {
         let (fleet, filter) = (compacted_fleet(), EventFeedFilter::default());
         let oldest = fleet.events_after(0).err().unwrap().oldest;
         // The error is returned even if the filter would have excluded the compacted events.

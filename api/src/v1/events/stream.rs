@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaderless_deadline_starts_at_leader_loss_and_resets_on_election() {
+    fn no_leader_timeout_starts_at_leader_loss_and_resets_on_election() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let mut leaderless = Leaderless::default();
         assert_eq!(leaderless.deadline(true, start), None);

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ambiguous_listen_address_is_replaced_by_machine_ip() {
+    fn wildcard_or_duplicate_loopback_target_is_replaced_by_machine_ip() {
         let cases = [
             ("0.0.0.0:7101", "192.0.2.1", "192.0.2.1:7101"),
             ("[::]:7101", "2001:db8::2", "[2001:db8::2]:7101"),

@@ -193,7 +193,7 @@ fn network_and_volume_requests_round_trip_through_inspect() {
 }
 
 #[test]
-fn default_limits_inspect_as_zero_until_updated() {
+fn unset_resource_limits_appear_as_zero_in_inspect_until_updated() {
     with_networks(1, |cell| async move {
         prepare(&cell).await;
         let limits = async || {
@@ -239,7 +239,7 @@ fn copy_of_running_container_gets_distinct_addresses() {
 }
 
 #[test]
-fn disabling_placement_labels_keeps_berth_field() {
+fn disabling_placement_labels_keeps_berth_section_in_inspect_and_list() {
     with_networks(1, |cell| async move {
         prepare(&cell).await;
         assert_eq!(cell.post("/containers/other/start").await.status, 204);

@@ -146,7 +146,7 @@ fn replica_without_peers_is_valid_for_joining() {
 }
 
 #[test]
-fn node_option_validation_runs_on_load() {
+fn loading_node_config_rejects_relative_run_directory() {
     let text = Role::Node.example().replace("run_directory = \"/run", "run_directory = \"run");
     assert!(read::<NodeConfig>(&text, &[], &[]).unwrap_err().contains("run_directory"));
 }

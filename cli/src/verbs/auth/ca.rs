@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn ca_issues_for_each_role_and_rejects_malformed_ids() {
+    fn ca_issues_certificates_for_each_role_and_rejects_malformed_ids() {
         let folder = tempfile::tempdir().unwrap();
         let directory = folder.path().join("pki");
         run(Verb::Init { directory: directory.clone(), cell: None }).unwrap();

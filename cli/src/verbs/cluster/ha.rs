@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn patch_contains_only_given_flags() {
+    fn ha_policy_patch_contains_only_given_flags() {
         assert_eq!(patch(""), Ok(json!({})));
         assert_eq!(
             patch("--isolation power-off --migration-bandwidth 2m"),

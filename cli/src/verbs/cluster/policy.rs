@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn admission_flags_parse_as_documented() {
+    fn admission_control_flags_parse_as_documented() {
         let parsed = |flags| admission(flags).unwrap().unwrap();
         assert_eq!(parsed("--tolerate 0"), AdmissionView::Off);
         assert_eq!(parsed("--tolerate 2"), AdmissionView::HostFailures { count: 2 });

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_is_in_progress_while_any_vm_is_not_held() {
+    fn drain_is_in_progress_until_only_blocked_vms_remain() {
         assert!(
             is_in_progress(&drained(&["held", "failed"])) && is_in_progress(&drained(&["waiting"]))
         );

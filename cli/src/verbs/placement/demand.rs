@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resource_requires_name_and_positive_count() {
+    fn resource_flag_requires_name_and_positive_count() {
         assert_eq!(parse_resource("gpu=2"), Ok(("gpu".to_owned(), 2)));
         for text in ["gpu", "gpu=", "gpu=0", "gpu=-1", "gpu=two"] {
             assert!(parse_resource(text).is_err(), "{text}");

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_accepts_optional_datastore_suffix() {
+    fn disk_flag_accepts_optional_datastore_suffix() {
         let disk = parse_disk("data=10g@fast").unwrap();
         assert_eq!((disk.size_bytes, disk.datastore.as_deref()), (10 << 30, Some("fast")));
         assert!(parse_disk("data").is_err());

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn job_commands_require_snapshot_name_store_and_backup() {
+    fn volume_job_commands_reject_missing_required_arguments() {
         assert!(parse("snapshot data").is_some());
         assert!(parse("snapshot data before --drop --detach").is_some());
         assert!(parse("snapshot data --drop").is_none());
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_fails_if_another_job_has_started() {
+    fn progress_query_fails_if_volume_has_started_another_job() {
         let job = json!({"kind": "move", "since": "then", "percent": 40, "state": "going"});
         let view = volume(job);
         assert_eq!(progress(&view, "then").unwrap(), Some(40));

@@ -184,7 +184,7 @@ fn stalled_upload_does_not_block_another_push() {
 }
 
 #[test]
-fn only_origin_that_pulled_file_may_overwrite_container_write() {
+fn push_overwrites_container_write_only_if_same_client_directory_pulled_it() {
     for (origins, expected) in
         [("here", "edited"), ("elsewhere", "container"), ("here elsewhere third", "edited")]
     {
@@ -204,7 +204,7 @@ fn only_origin_that_pulled_file_may_overwrite_container_write() {
 }
 
 #[test]
-fn protected_symlink_target_accepts_only_new_files() {
+fn push_adds_but_never_changes_files_under_protected_symlink() {
     let volume = Volume::new();
     volume.push(&[("/app/v1/a", "old"), ("/app/v1/b", "old")], PushPlan::default());
     symlink("v1", volume.file("/app/current")).unwrap();

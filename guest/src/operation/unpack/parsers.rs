@@ -49,7 +49,7 @@ fn with_checksums(input: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn archives() {
+fn arbitrary_archives_never_write_outside_target_directory() {
     let top = std::env::temp_dir().join(format!("berth-unpack-{}", std::process::id()));
     let (into, sentinel) = (top.join("in"), top.join("kept"));
     fs::create_dir_all(&top).unwrap();

@@ -106,21 +106,21 @@ mod tests {
     }
 
     #[test]
-    fn retention_spans_last_renewal_to_lock_release() {
+    fn lock_retention_is_time_from_last_lease_renewal_to_lock_release() {
         for (samples, seconds) in [("RRrsssss", 0), ("RRRssssss", 1), ("RRRSSSSSSSSsss", 9)] {
             assert_eq!(check(samples), [LockVerdict::Retained { seconds }], "{samples}");
         }
     }
 
     #[test]
-    fn no_retention_is_measured_if_host_returns_or_loss_was_unobserved() {
+    fn lock_retention_is_not_measured_if_host_returns_or_its_loss_was_unobserved() {
         for samples in ["RRRssRRR", "RRRSSSSSSRR", "SSSSSSssssss", "RRRS.....sssssss", "RRRnnnnn"] {
             assert_eq!(check(samples), [], "{samples}");
         }
     }
 
     #[test]
-    fn repeated_renewals_without_lock_mean_broken_locks() {
+    fn repeated_lease_renewals_without_lock_mean_file_locks_are_broken() {
         assert_eq!(check("RrrRrrR"), []);
         assert_eq!(check("rrsrr"), [LockVerdict::Broken]);
     }

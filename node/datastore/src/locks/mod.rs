@@ -254,7 +254,7 @@ mod tests {
     use berth_model::availability::witness::HostConnectivity;
 
     #[test]
-    fn prober_detects_working_retained_and_broken_locks() {
+    fn lock_probe_detects_working_locks_broken_locks_and_retention_time() {
         let directory = tempfile::tempdir().unwrap();
         let (name, path) = ("shared".to_owned(), directory.path().to_owned());
         let options = DatastoreOptions { name, path, ..DatastoreOptions::default() };

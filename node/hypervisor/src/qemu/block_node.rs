@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn device_identifies_active_block_node() {
+    fn active_block_node_is_found_from_guest_disk_device() {
         let response = json!([
             { "device": "", "qdev": "/machine/peripheral/v2-disk/virtio-backend", "inserted": { "node-name": "v2" } },
             { "device": "", "qdev": "/machine/peripheral/v1-disk/virtio-backend", "inserted": { "node-name": "v1.2" } },

@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrently_created_target_is_not_replaced() {
+    fn persisting_temporary_file_does_not_replace_concurrently_created_target() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("blank");
         let made = |text: &str| {
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn delta_is_small_overlay_on_empty_file_system() {
+    async fn delta_disk_is_small_overlay_on_empty_file_system() {
         let root = tempfile::tempdir().unwrap();
         let delta = check(root.path(), "a").await;
         assert!(std::fs::metadata(&delta).unwrap().len() < 1 << 20);
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn existing_delta_is_not_modified() {
+    async fn existing_delta_disk_is_not_modified() {
         let root = tempfile::tempdir().unwrap();
         let delta = check(root.path(), "a").await;
         std::fs::write(&delta, b"written by a guest").unwrap();
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn concurrent_delta_creation_shares_one_blank() {
+    async fn concurrent_delta_disk_creations_on_new_datastore_all_succeed() {
         let root = tempfile::tempdir().unwrap();
         let (a, b, c) =
             tokio::join!(check(root.path(), "a"), check(root.path(), "b"), check(root.path(), "c"));

@@ -117,14 +117,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tcg_has_v3_and_no_vendor() {
+    async fn tcg_offers_x86_64_v3_and_hides_host_cpu_vendor() {
         let cpu = probe(Path::new("qemu-system-x86_64"), Accelerator::Tcg).await.unwrap();
         assert_eq!(cpu.guest, GuestCpu { level: CpuLevel::V3, vendor: None });
         assert!(cpu.protections.is_empty() && cpu.lacks.contains("avx512f"), "{cpu:?}");
     }
 
     #[test]
-    fn protections_are_host_flags_filtered_by_vendor() {
+    fn mitigation_flags_are_host_flags_filtered_by_cpu_vendor() {
         let offered = |vendor: &str, base: &str| {
             let flags = "pcid ssbd amd-ssbd arch-capabilities mds-no";
             let mut properties: Value =

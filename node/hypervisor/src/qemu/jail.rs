@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Before the guest runs, QEMU changes its root to this directory and switches to a unique user. It
-//! drops all privileges and most system calls, including those that start programs. Files that it
+//! drops all privileges and most system calls, including `execve`. Files that it
 //! needs later are passed as open descriptors.
 //!
 //! A guest that compromises its hypervisor therefore finds its own disks and log, but no process to
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn host_network_namespace_is_shared_only_for_open_user_network() {
+    fn qemu_shares_host_network_namespace_only_for_unrestricted_user_mode_network() {
         let jail = jail(Some("/run/jail"), JailSyntax::Old);
         let has_own_network = |user_network, uplink| {
             let namespaces = jail.namespaces_to_unshare(user_network, uplink).unwrap();
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn seccomp_sandbox_blocks_spawn_without_chroot() {
+    fn seccomp_sandbox_blocks_process_spawning_even_without_chroot() {
         let mut arguments = Vec::new();
         jail(None, JailSyntax::Old).enter(&mut arguments);
         let sandbox = arguments[1].to_str().unwrap();

@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remaining_memory_does_not_reset_at_switchover() {
+    fn migration_progress_does_not_reset_remaining_memory_at_switchover() {
         let left = |migration: Value| memory_left(&migration, Bytes(100)).0;
         let sending =
             |status, remaining| json!({ "status": status, "ram": { "remaining": remaining } });

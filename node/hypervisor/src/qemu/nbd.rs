@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_pieces_are_reported_and_read() {
+    fn changed_disk_chunks_are_reported_and_read() {
         let (changed, read) = run_client(&server_bytes(b"data")).unwrap();
         assert_eq!((changed.len(), &changed[0]), (1, &(1..2)));
         let read = read.unwrap();

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sharing_keeps_disk_owner_and_leaves_local_disks_unchanged() {
+    fn granting_qemu_write_access_keeps_disk_owner_and_skips_local_disks() {
         let disk = tempfile::NamedTempFile::new().unwrap();
         let access = || {
             let metadata = disk.as_file().metadata().unwrap();

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn jailed_vm_inherits_no_directory_and_reuses_socket_id() {
+    fn jailed_vm_inherits_no_directory_fd_and_reuses_nic_socket_id() {
         let root = tempfile::tempdir().unwrap();
         let (directory, run) = (root.path().join("jail/nics"), root.path().join("x".repeat(150)));
         fs::create_dir_all(&directory).unwrap();

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_probe_result_is_valid_only_for_same_key() {
+    fn cached_kvm_probe_result_is_valid_only_for_same_cache_key() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join(FILE);
         assert_eq!(read_cached(&file), None);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn single_probe_failure_is_not_final() {
+    fn single_kvm_probe_failure_does_not_rule_out_kvm() {
         let first = KvmProbeResult::next(None, key("a"), false);
         assert_eq!((first.accelerator, first.decided(&key("a"))), (Accelerator::Tcg, None));
         let second = KvmProbeResult::next(Some(first), key("a"), false);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_failure_without_count_is_probed_again() {
+    fn cached_kvm_failure_without_failure_count_is_probed_again() {
         let result = KvmProbeResult::next(None, key("a"), false);
         let mut json = serde_json::to_value(&result).unwrap();
         json.as_object_mut().unwrap().remove("failures");

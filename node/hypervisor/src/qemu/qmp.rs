@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn command_to_frozen_qemu_times_out() {
+    async fn command_to_unresponsive_qemu_times_out() {
         let directory = tempfile::tempdir().unwrap();
         fake_monitor(directory.path(), &["{\"return\": {}}\n"]);
         let monitor = connected(directory.path()).await;
@@ -548,7 +548,7 @@ mod parsers {
 "#;
 
     #[test]
-    fn qmp_responses_and_events() {
+    fn arbitrary_qmp_output_gives_only_short_error_messages() {
         let words = ["\n", "null", "-1", "1e999", "[[[[", "{\"\":", "\"return\"", "\"event\""];
         Fuzz::new([SAMPLE_OUTPUT.into()]).with_words(&words).run(|input| {
             let (mut lines, (mut inbox, _ended, _moved)) = (QmpLines::new(input), QmpInbox::new());
@@ -577,7 +577,7 @@ mod parsers {
     }
 
     #[test]
-    fn a_full_disk_has_not_failed() {
+    fn no_space_error_does_not_mark_disk_as_failed() {
         let failed = |reason: &str| {
             let (mut inbox, ..) = QmpInbox::new();
             inbox.dispatch(

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn redirect_to_this_host_needs_listed_port_and_insecure_registry() {
+    fn redirect_to_this_host_needs_insecure_registry_and_port_listed_as_insecure() {
         let wide = ["0.0.0.0/0", "127.0.0.0/8", "127.0.0.1", "minio", "169.254.169.254:80"];
         for to in ["http://127.0.0.1:9000/x", "http://minio:9000/x"] {
             let listed = ["127.0.0.1:9000", "minio:9000"];
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn confined_lookup_allows_only_addresses_in_insecure_networks() {
+    fn restricted_dns_resolver_allows_only_addresses_in_insecure_networks() {
         let confined = Some(Arc::new(options(&["10.0.0.0/8", "127.0.0.0/8"])));
         let lookup = CheckedResolver { known: vec!["minio".to_owned()], confined };
         let allows = |name, address: &str| lookup.allows(name, address.parse().unwrap());
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[actix_rt::test]
-    async fn unlisted_name_cannot_resolve_to_this_host() {
+    async fn only_allowlisted_names_may_resolve_to_this_host() {
         let look_up = async |known: &[&str]| {
             let known = known.iter().map(|known| (*known).to_owned()).collect();
             let found = CheckedResolver { known, confined: None }

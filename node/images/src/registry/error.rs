@@ -215,7 +215,7 @@ mod parsers {
     use futures_util::FutureExt as _;
 
     #[test]
-    fn refusals() {
+    fn arbitrary_error_responses_give_short_printable_messages() {
         // Reading a response uses a timeout, which needs a runtime with timers.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _runtime_guard = runtime.enter();

@@ -231,7 +231,7 @@ mod parsers {
     const WORDS: [&str; 6] = ["null", "-1", "sha256:", "amd64", "[[[[", "{\"\":"];
 
     #[test]
-    fn manifests() {
+    fn arbitrary_manifests_do_not_panic() {
         let descriptor = |size| Descriptor::new("a/b", BlobDigest::from_bytes([1; 32]), size);
         let image = PushedManifest::new(descriptor(7), vec![descriptor(300), descriptor(0)]);
         let of = |os: &str| {
@@ -251,7 +251,7 @@ mod parsers {
     }
 
     #[test]
-    fn image_platforms() {
+    fn arbitrary_image_config_platforms_do_not_panic() {
         let config = r#"{"os": "linux", "architecture": "arm", "variant": "v7", "rootfs": {}}"#;
         Fuzz::new([config.into()]).with_words(&WORDS).run(platform_of);
     }

@@ -69,7 +69,7 @@ mod parsers {
     use berth_fuzz::Fuzz;
 
     #[test]
-    fn retry_after_header_values() {
+    fn arbitrary_retry_after_headers_do_not_panic() {
         let seeds = ["120", "Sun, 09 Sep 2001 01:47:00 GMT"].map(|seed| seed.as_bytes().to_vec());
         Fuzz::new(seeds).with_words(&["-", "+0100", "99999999999"]).run(|input| {
             parse_retry_after(&String::from_utf8_lossy(input), Timestamp(1)).ok_or("no delay")

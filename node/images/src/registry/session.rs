@@ -368,14 +368,14 @@ mod parsers {
     use berth_fuzz::Fuzz;
 
     #[test]
-    fn tag_list_pages() {
+    fn arbitrary_tag_list_pages_do_not_panic() {
         Fuzz::new([br#"{"name": "library/busybox", "tags": ["latest", "1.36"]}"#.to_vec()])
             .with_words(&["null", "[[[[", "{\"\":", "\"\","])
             .run(tags_of);
     }
 
     #[test]
-    fn registry_search_responses() {
+    fn arbitrary_search_responses_do_not_panic() {
         let answer = r#"{"num_results": 1, "results": [{"name": "busybox", "description": null,
             "star_count": 3000, "is_official": true, "is_automated": false}]}"#;
         Fuzz::new([answer.into()])
@@ -384,7 +384,7 @@ mod parsers {
     }
 
     #[test]
-    fn next_page_link_headers() {
+    fn arbitrary_link_headers_cannot_change_registry_host() {
         let seeds = [
             "</v2/busybox/tags/list?last=a&n=100>; rel=\"next\"",
             "<https://registry.example/v2/busybox/tags/list?last=b>; rel=next",

@@ -147,7 +147,7 @@ mod parsers {
     use berth_fuzz::Fuzz;
 
     #[test]
-    fn challenges() {
+    fn arbitrary_authentication_challenges_do_not_panic() {
         let registries = Registries::new(RegistryOptions::default());
         let client = registries.transport("registry.example", true).unwrap().https;
         let scopes = ["repository:library/busybox:pull".to_owned()];
@@ -181,7 +181,7 @@ mod parsers {
     }
 
     #[test]
-    fn answers_of_token_services() {
+    fn arbitrary_token_service_responses_do_not_panic() {
         let seeds = [r#"{"token": "a.b.c", "expires_in": 300}"#, r#"{"access_token": "a"}"#];
         Fuzz::new(seeds.map(|seed| seed.as_bytes().to_vec()))
             .with_words(&["null", "\\n", "\\u0000", "[[[[", "{\"\":"])

@@ -138,7 +138,7 @@ async fn blob_counts_as_absent_if_lookup_is_forbidden() {
 }
 
 #[actix_rt::test]
-async fn name_is_insecure_only_if_it_resolves_into_insecure_network() {
+async fn plain_http_is_used_only_if_registry_name_resolves_into_insecure_network() {
     let routes = |insecure: &[&str]| {
         let insecure = insecure.iter().map(|entry| (*entry).to_owned()).collect();
         let options = RegistryOptions { insecure, ..RegistryOptions::default() };

@@ -72,7 +72,7 @@ fn file_and_directory_replace_each_other_completely() {
 }
 
 #[test]
-fn whiteout_ignores_names_with_same_prefix() {
+fn whiteout_keeps_siblings_whose_names_start_with_deleted_name() {
     let lower: &[_] = &[("d", DIRECTORY), ("d/x", FILE), ("d-e", FILE), ("d0", FILE)];
     assert_eq!(check(&[lower, &[(".wh.d", FILE)]]), ["d-e@0", "d0@0"]);
 }
@@ -173,7 +173,7 @@ fn non_directory_root_entry_is_skipped() {
 }
 
 #[test]
-fn root_entry_sets_root_attributes() {
+fn tar_entry_for_root_directory_sets_root_mode() {
     let mut root = entry("./", DIRECTORY);
     root.mode = 0o700;
     let mut tree = Tree::default();

@@ -81,7 +81,7 @@ async fn exec_has_own_output_and_exit_code_and_starts_once() {
 }
 
 #[actix_rt::test]
-async fn exec_stdin_continues_beyond_initial_credit() {
+async fn exec_stdin_continues_beyond_initial_flow_control_window() {
     let mut host = Host::new().await;
     host.run("sleep 1000").await;
     host.started().await;

@@ -106,7 +106,7 @@ async fn host_with_both_datastores_copies_image_locally() {
 }
 
 #[actix_rt::test]
-async fn other_node_may_save_but_not_load_images() {
+async fn peer_node_may_request_image_export_but_not_image_load() {
     let host = Host::new().await;
     let datastore = host.machine.datastore.id;
     let load = StreamRequest::LoadImages { datastore, endpoint: EndpointId::SYSTEM };

@@ -92,7 +92,7 @@ async fn run_migrates_back_and_forth_and_exits_once() {
 }
 
 #[actix_rt::test]
-async fn migration_outcome_is_reported_per_session_and_after_reboot() {
+async fn migration_outcome_is_reported_again_in_new_session_and_after_reboot() {
     let (mut source, mut target, run) = two_hosts("cat; exit 7").await;
     migrate(1, &run, &mut source, &mut target).await;
     let order = order(1, &source, &target);
@@ -137,7 +137,7 @@ async fn cancelled_expired_or_impossible_migration_leaves_run_on_source() {
 }
 
 #[actix_rt::test]
-async fn run_exiting_during_migration_reports_vm_stayed_before_exit() {
+async fn run_exiting_during_migration_reports_aborted_migration_before_exit() {
     let (mut source, mut target, run) = two_hosts("cat; exit 7").await;
     let slow = MigrationOrder { bandwidth: SLOW, ..order(1, &source, &target) };
     target.assign_migration(false, &run, &slow).await;
@@ -150,7 +150,7 @@ async fn run_exiting_during_migration_reports_vm_stayed_before_exit() {
 }
 
 #[actix_rt::test]
-async fn target_accepts_run_only_from_ordered_source_host() {
+async fn target_accepts_run_only_from_source_host_named_in_order() {
     let (source, mut target, run) = two_hosts("cat").await;
     let order = order(1, &source, &target);
     target.assign_migration(false, &run, &order).await;
@@ -224,7 +224,7 @@ async fn follow(mut client: Client, to: &Host) -> (String, Vec<ToNode>, Client) 
 }
 
 #[actix_rt::test]
-async fn attached_exec_follows_several_migrations_leg_by_leg() {
+async fn attached_exec_client_is_redirected_through_several_migrations() {
     let (mut one, mut other, run) = two_hosts("cat").await;
     one.create_exec(1, "print first; cat", true).await;
     let mut client = one.start_exec(1, true).await;

@@ -100,7 +100,7 @@ async fn answer_with_progress<T: DeserializeOwned>(
 }
 
 #[actix_rt::test]
-async fn snapshot_retention_prunes_only_within_series() {
+async fn snapshot_retention_prunes_only_snapshots_with_same_name_prefix() {
     let host = Host::new().await;
     let disk = created_volume(&host, 1);
     let snapshot = |name: &str| VolumeWork::Snapshot { name: name.to_owned(), keep: 2 };
@@ -124,7 +124,7 @@ async fn snapshot_retention_prunes_only_within_series() {
 }
 
 #[actix_rt::test]
-async fn backup_succeeds_despite_unreadable_predecessor_and_reports_failed_retention() {
+async fn unreadable_previous_backup_causes_full_backup_and_pruning_warning() {
     let host = Host::new().await;
     let disk = created_volume(&host, 1);
     done(&host, &disk, back_up(1)).await;
@@ -137,7 +137,7 @@ async fn backup_succeeds_despite_unreadable_predecessor_and_reports_failed_reten
 }
 
 #[actix_rt::test]
-async fn backup_reports_base_and_restores_to_another_volume() {
+async fn backup_reports_whether_it_is_incremental_and_restores_to_another_volume() {
     let host = Host::new().await;
     let disk = created_volume(&host, 1);
     let first = done(&host, &disk, back_up(1)).await;
@@ -364,7 +364,7 @@ async fn move_refuses_occupied_target_and_stale_epoch() {
 }
 
 #[actix_rt::test]
-async fn cancellation_succeeds_when_target_datastore_or_store_is_missing() {
+async fn job_can_be_cancelled_when_target_datastore_or_backup_store_is_missing() {
     let host = Host::new().await;
     let disk = created_volume(&host, 1);
     let missing_store = VolumeWork::BackUp { store: "gone".to_owned(), name: nightly(1), keep: 0 };

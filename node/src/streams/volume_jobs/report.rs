@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_report_is_passed_through_unchanged() {
+    fn job_report_within_limits_is_unchanged() {
         for note in ["", "a full backup"] {
             let end = JobState::Done { note: note.to_owned() };
             let all = snapshots(["a".to_owned()]);

@@ -34,7 +34,7 @@ fn seeds() -> [Vec<GuestToHost>; 2] {
 }
 
 #[test]
-fn conversations() {
+fn arbitrary_guest_messages_keep_node_buffers_bounded() {
     // The credit granted to a guest bounds the data that it can have in flight.
     let fuzz = Fuzz::new(seeds().map(|decoded| codec::encode(&decoded)));
     fuzz.with_memory(8 << 20, 64).run(|input| -> Result<(), berth_wire::codec::CodecError> {

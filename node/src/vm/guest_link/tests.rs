@@ -54,7 +54,7 @@ fn tick_sends_time_and_sample_request_unless_request_is_outstanding() {
 }
 
 #[test]
-fn older_agent_gets_no_clock_and_freeze_instead_of_halt() {
+fn older_agent_gets_no_clock_updates_and_plain_freeze_instead_of_timed_freeze() {
     let (mut link, mut agent) = connected(PROTOCOL_MIN..=3);
     link.tick();
     assert_eq!(delivered_messages(&mut link, &mut agent), [HostToGuest::SampleStats]);
@@ -188,7 +188,7 @@ fn exit_and_health_seen_by_source_reach_target() {
 }
 
 #[test]
-fn handover_migrates_execs_detaches_operations_and_defers_late_requests() {
+fn link_handover_keeps_execs_detaches_guest_operations_and_defers_late_requests() {
     let to = |exec, message| HostToGuest::Exec { exec, say: message };
     let (mut source, mut agent) = connected(PROTOCOL_MIN..=PROTOCOL_MAX);
     let [(exec, _ends), (operation, _more)] =

@@ -247,7 +247,7 @@ fn adopted_run_reports_exit_found_in_log() {
 }
 
 #[test]
-fn unresponsive_agent_causes_power_off_only_if_vm_executes() {
+fn unresponsive_agent_causes_power_off_only_if_vm_is_not_paused() {
     let mut run = Run::running();
     assert_eq!(
         run.on(LifecycleEvent::Agent(GuestAgentEvent::Silent)),
@@ -274,7 +274,7 @@ fn adopted_run_reports_start_again() {
 }
 
 #[test]
-fn adopted_run_with_unknown_start_is_stopped_through_agent() {
+fn adopted_run_whose_process_may_have_started_is_stopped_by_signal() {
     let found = LifecycleEvent::Left(PreviousState::Machine { started_at: None });
     let stop = LifecycleEvent::Order(OrderEvent::Stop(STOP));
     for [first, second] in [[found.clone(), stop.clone()], [stop, found]] {

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn stopped_target_error_includes_any_output() {
+    fn target_vm_stopped_error_includes_vm_output_if_any() {
         let text = |output: &str| TargetVmStopped { output: output.to_owned() }.to_string();
         assert_eq!(text(""), "the target VM stopped");
         assert_eq!(text("bad state"), "the target VM stopped: bad state");

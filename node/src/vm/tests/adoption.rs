@@ -71,7 +71,7 @@ async fn volume_grow_is_ordered_on_size_change_and_after_adoption() {
 }
 
 #[actix_rt::test]
-async fn interrupted_exit_is_reported_once_and_next_run_gets_volume() {
+async fn exit_unreported_by_previous_node_is_reported_once_and_frees_volume() {
     for recorded in [false, true] {
         let (machine, mut fixture) =
             (crate::test_host::Machine::new(), Fixture::new("sleep 5; exit 9"));

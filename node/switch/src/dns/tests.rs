@@ -168,7 +168,7 @@ async fn neighbour_names_resolve_only_on_attached_networks() {
 }
 
 #[actix_rt::test]
-async fn addresses_rotate_between_queries() {
+async fn order_of_returned_addresses_rotates_between_queries() {
     let dns = server_without_upstream();
     let (_, first) = ask(&dns, "front", "web.", RecordType::A).await;
     let (_, second) = ask(&dns, "front", "web.", RecordType::A).await;
@@ -298,7 +298,7 @@ fn trust_levels_without_egress_disable_dns_forwarding() {
 }
 
 #[test]
-fn named_link_resolves_to_current_owner_of_name() {
+fn link_alias_resolves_to_container_that_currently_has_target_name() {
     let mut state = state();
     let links = vec![("store".to_owned(), LinkTarget::Named("DB".to_owned()))];
     let nics = vec![nic(FRONT, links), nic(BACK, Vec::new())];

@@ -79,7 +79,7 @@ fn network(id: u8, dhcp: bool) -> Network {
 }
 
 #[test]
-fn granted_leases_are_counted_and_unconfigured_uplinks_recorded() {
+fn granted_dhcp_leases_are_counted_and_unconfigured_uplinks_are_recorded() {
     let nic = |slot: u8, address: Ipv4Addr, network: Network| Nic {
         network: network.id,
         address,
@@ -132,7 +132,7 @@ mod parsers {
     use super::*;
 
     #[test]
-    fn dhcp_server_replies() {
+    fn arbitrary_dhcp_server_replies_do_not_panic() {
         let new_exchange = || DhcpExchange::new(mac_of(ADDRESS), 7, None);
         let offer = answer(&new_exchange().request(), DhcpMessageType::Offer, ADDRESS);
         Fuzz::new([offer]).run(|input| {

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_per_nic_and_changes_apply_immediately() {
+    fn rate_limits_are_per_nic_and_changes_apply_immediately() {
         let mut buckets = NicRateLimiters::default();
         let now = Duration::from_secs(1);
         assert_eq!(buckets.pause(0, 1000, 1000, now), Duration::from_secs(1) - BURST_TOLERANCE);

@@ -242,7 +242,7 @@ fn ipv6_is_routed_like_ipv4_when_enabled() {
 }
 
 #[test]
-fn gateway_notices_are_accepted_only_for_networks_with_members() {
+fn gateway_flow_notices_are_accepted_only_for_networks_with_members() {
     let mut notice = framed(&[7; 9], GATEWAY_MAC, GATEWAY_MAC);
     notice[12..14].copy_from_slice(&[0x88, 0xb5]);
     let fabric = fabric();
@@ -261,7 +261,7 @@ fn gateway_notices_are_accepted_only_for_networks_with_members() {
 }
 
 #[test]
-fn vm_is_found_by_home_network_slot_and_mac() {
+fn vm_is_found_by_network_number_nic_slot_and_mac() {
     let fabric = with_lan();
     for (number, slot, last, expected) in
         [(7, 0, 2, Some("a")), (7, 1, 3, Some("a")), (8, 1, 3, None), (7, 2, 5, Some("c"))]
@@ -334,7 +334,7 @@ fn switch_answers_arp_requests_locally() {
 }
 
 #[test]
-fn remote_hosts_may_send_only_for_own_vms() {
+fn remote_host_may_send_frames_only_from_its_own_vms() {
     let check = |from, on: u8, frame, expected| {
         let passed = fabric().forward_from_host(&host(from), [on; 16], frame);
         assert_eq!(passed.map(|accepted| accepted.routes), expected);

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn queued_packets_are_charged_until_released() {
+    fn queued_packets_count_against_budget_until_released() {
         let budget = Budget::with_files(1024);
         let account = budget.account(payer("a"));
         let held: Vec<BudgetPermit> = std::iter::from_fn(|| account.hold(1400)).collect();

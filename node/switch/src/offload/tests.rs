@@ -66,7 +66,7 @@ proptest! {
     }
 
     #[test]
-    fn coalesced_frame_is_valid_only_if_all_segments_were(
+    fn coalesced_frame_has_valid_checksum_only_if_all_segments_did(
         payload in prop::collection::vec(any::<u8>(), 1400..5000), size in 8_usize..1400,
     ) {
         let mut frames = stream(true, &payload, size);
@@ -97,7 +97,7 @@ fn merged_frame_stays_below_64_kib() {
 }
 
 #[test]
-fn coalescing_waits_only_for_unfinished_burst() {
+fn coalescing_waits_for_more_segments_only_during_burst() {
     let frames = stream(true, &[7; 300], 100);
     assert_eq!([2, 3].map(|count| merged(&frames[..count]).expects_more()), [true, false]);
 }
@@ -150,7 +150,7 @@ pub fn syn(options: [u8; 8]) -> Vec<u8> {
 }
 
 #[test]
-fn mss_is_raised_only_if_peer_accepts_full_unsigned_packets() {
+fn mss_is_raised_only_for_full_size_mss_without_tcp_authentication() {
     let ([a, b], [c, d]) = (1360_u16.to_be_bytes(), 14_840_u16.to_be_bytes());
     for (options, raised) in [
         ([2, 4, a, b, 1, 1, 4, 2], Some([2, 4, c, d, 1, 1, 4, 2])),

@@ -35,7 +35,7 @@ fn batched_commands_each_get_own_answer() {
 }
 
 #[test]
-fn entry_from_another_leader_yields_unknown() {
+fn proposal_overwritten_by_another_leader_has_unknown_outcome() {
     let mut proposals = proposals(10);
     proposals.submit(proposal(1));
     let pack = proposals.pack().unwrap();

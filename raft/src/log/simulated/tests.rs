@@ -280,7 +280,7 @@ fn failed_sync_closes_log_and_is_not_retried() {
 }
 
 #[test]
-fn failed_sync_loses_data_but_keeps_length_changes() {
+fn failed_sync_loses_data_but_keeps_file_length_changes() {
     let disk = SimulatedDisk::new(1);
     let mut file = disk.files().create("file").unwrap();
     file.write_all(b"whole").unwrap();

@@ -67,7 +67,7 @@ impl Leader {
 const UNTOUCHED: [&str; 2] = ["running", "running"];
 
 #[test]
-fn witness_learns_expected_vm_kinds_before_lease_expires() {
+fn witness_learns_needed_vm_templates_before_lease_expires() {
     let mut leader = Leader::new(&[]);
     let expected = |leader: &Leader| {
         let watched = leader.detector.watched_by(host_id(2));
@@ -82,7 +82,7 @@ fn witness_learns_expected_vm_kinds_before_lease_expires() {
 const LOST: [&str; 2] = ["waiting", "waiting"];
 
 #[test]
-fn quiet_host_is_watched_before_it_is_declared_silent() {
+fn host_is_watched_before_it_is_declared_unresponsive() {
     let (cell, mut detector) = (Cell::guarded(4), Detector::default());
     assert_eq!(detector.poll(&cell.fleet, 0, &[host_id(3)], |host| host != host_id(1)), []);
     assert_eq!(detector.take_changed_witnesses(), [host_id(2), host_id(4)].into());
@@ -106,7 +106,7 @@ fn host_with_expired_leases_is_dead() {
 }
 
 #[test]
-fn one_observed_renewal_outweighs_an_observed_expiry() {
+fn one_observed_lease_renewal_outweighs_an_observed_expiry() {
     for (connectivity, finding) in [
         (HostConnectivity::AgentDown, Finding::AgentDown),
         (HostConnectivity::Partitioned, Finding::Partitioned),
@@ -134,7 +134,7 @@ fn without_leases_timeout_fails_over_only_at_least_one_vms() {
 }
 
 #[test]
-fn leader_stall_restarts_timers() {
+fn leader_stall_restarts_failure_timers() {
     let (mut leader, leases) = (Leader::new(&[]), [LeaseStatus::Missing; 2]);
     leader.observe(50, leases, false);
     leader.now += 30_000;
@@ -142,7 +142,7 @@ fn leader_stall_restarts_timers() {
 }
 
 #[test]
-fn earlier_leaders_finding_alone_does_not_fence() {
+fn diagnosis_by_earlier_leader_alone_does_not_fence_host() {
     let mut leader = Leader::new(&[]);
     let (incident, finding) = (1, Finding::Isolated);
     leader.cell.apply(CommandBody::JudgeHost { incident, finding, evidence: Vec::new() }).unwrap();
@@ -163,7 +163,7 @@ fn fence_command_runs_only_for_possibly_dead_host() {
 }
 
 #[test]
-fn witnesses_keep_watching_until_silence_is_committed() {
+fn witnesses_watch_disconnected_host_before_its_incident_is_committed() {
     let (cell, mut detector) = (Cell::guarded(3), Detector::default());
     let is_present = |host| host != host_id(1);
     detector.poll(&cell.fleet, 0, &[host_id(1)], is_present);
@@ -176,7 +176,7 @@ fn witnesses_keep_watching_until_silence_is_committed() {
 }
 
 #[test]
-fn no_host_is_diagnosed_while_all_are_unresponsive_even_without_brake() {
+fn no_host_is_diagnosed_while_all_are_unresponsive_even_with_circuit_breaker_off() {
     let (mut cell, mut detector) = (Cell::guarded(3), Detector::default());
     for host in 1..=3 {
         cell.silence(host);

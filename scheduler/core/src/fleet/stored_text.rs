@@ -112,7 +112,7 @@ mod tests {
     use berth_model::{Epoch, VolumeId};
 
     #[test]
-    fn stored_texts_match_released_builds() {
+    fn stored_rejection_texts_match_released_builds() {
         let name = || "a".to_owned();
         let rejections = [
             Rejection::VolumeHeld { volume: name(), holder: name() },

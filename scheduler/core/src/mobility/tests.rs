@@ -114,7 +114,7 @@ fn blocker(leaving: &Leaving) -> &MigrationBlocker {
 }
 
 #[test]
-fn drain_respects_limits_even_if_disarmed_and_maintenance_moves_nothing() {
+fn drain_respects_migration_limits_with_ha_disarmed_and_maintenance_alone_moves_no_vm() {
     let mut world = World::new(3, &[(1, ""); 4]);
     world.cell.change_availability(|policy| policy.armed = false);
     world.apply(maintenance(1, true));
@@ -201,7 +201,7 @@ fn drained_vms_move_back_if_enabled_and_not_migrated_since() {
 }
 
 #[test]
-fn violations_of_new_rules_are_repaired_with_few_moves_once_armed() {
+fn violations_of_new_rules_are_repaired_with_few_moves_once_ha_is_armed() {
     let [a, b] = ["with=a", "with=b"];
     let vms = [(1, "with=a,far=x"), (3, a), (1, a), (1, "with=b,far=x"), (2, b), (1, b)];
     let mut world = World::new(3, &vms);
@@ -269,7 +269,7 @@ fn manual_migration_picks_best_host_and_moves_affine_vms_too() {
 }
 
 #[test]
-fn drain_moves_rack_affinity_group_together_if_rack_has_no_room() {
+fn drain_moves_rack_affinity_group_to_another_rack_if_own_rack_is_full() {
     let mut world = World::new(4, &[(1, "app=a"), (2, "app=a")]);
     for (host, rack) in [(1, "a"), (2, "a"), (3, "b"), (4, "b")] {
         let mut facts = Cell::mobile_facts(host);

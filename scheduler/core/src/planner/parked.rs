@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn class_refused_again_waits_for_newer_change() {
+    fn request_class_refused_again_is_retried_only_after_newer_change() {
         let mut parked = Parked::default();
         parked.park("same", refused(0), 1, ());
         let mut triggers = RequeueTriggers::default();

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_requeues_capacity_refusals_but_not_other_endpoints_quota_refusals() {
+    fn vm_exit_requeues_capacity_refusals_and_quota_refusals_of_same_endpoint() {
         let mut cell = Cell::shared(1);
         let epoch = cell.run(1, 1);
         let before = cell.fleet.clone();

@@ -136,7 +136,7 @@ impl Scenario {
 }
 
 #[test]
-fn starts_are_spread_counting_earlier_decisions() {
+fn vm_starts_are_spread_over_hosts_within_one_plan() {
     let mut cell = Cell::shared(3);
     for n in 1..=5 {
         wait(&mut cell, n, demand());
@@ -154,7 +154,7 @@ fn starts_are_spread_counting_earlier_decisions() {
 }
 
 #[test]
-fn creates_fill_datastores_in_sequence() {
+fn new_containers_get_datastores_until_space_runs_out() {
     let mut cell = Cell::shared(0);
     cell.host(1, facts(1, "main", &[100, 101]));
     cell.apply(new_image(&[], 100)).unwrap();
@@ -262,7 +262,7 @@ fn refused_vm_is_retried_after_stop_and_start() {
 }
 
 #[test]
-fn parked_class_is_retried_only_until_first_refusal() {
+fn retry_of_equivalent_refused_vms_stops_at_first_new_refusal() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     for n in 2..=9 {
@@ -278,7 +278,7 @@ fn parked_class_is_retried_only_until_first_refusal() {
 }
 
 #[test]
-fn capacity_freed_before_refusal_settles_goes_to_all_fitting_vms() {
+fn capacity_freed_while_refusals_are_in_flight_goes_to_all_vms_that_fit() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, cpus(4));
     let epoch = cell.start(1, 1);
@@ -318,7 +318,7 @@ fn check_swap(restrict: impl FnOnce(&mut Cell)) {
 }
 
 #[test]
-fn slot_taken_and_freed_between_two_syncs_is_reused() {
+fn capacity_used_and_freed_between_two_fleet_updates_is_reused() {
     check_swap(|cell| {
         let kind = RuleKind::AtMost { scope: Scope::Host, count: 1 };
         let selector = Selector::default();
@@ -339,7 +339,7 @@ fn slot_taken_and_freed_between_two_syncs_is_reused() {
 }
 
 #[test]
-fn removing_parked_vm_retries_next_of_class() {
+fn removing_refused_vm_retries_next_equivalent_vm() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     for n in [2, 3] {
@@ -374,7 +374,7 @@ fn plan_is_empty_if_no_vm_waits() {
 }
 
 #[test]
-fn plan_is_capped_and_reports_remaining_work() {
+fn plan_size_is_capped_and_remaining_work_is_reported() {
     let mut cell = Cell::shared(2);
     let many = u32::try_from(ITEMS_MAX).expect("small") + 10;
     for n in 0..many {
@@ -440,7 +440,7 @@ fn conflicting_decision_is_planned_again() {
 }
 
 #[test]
-fn shares_partition_container_ids() {
+fn each_container_id_belongs_to_exactly_one_planner_shard() {
     let ids: Vec<ContainerId> = (0..=255).map(vm_id).collect();
     for of in 1..5 {
         for id in &ids {

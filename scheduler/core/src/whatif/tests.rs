@@ -54,7 +54,7 @@ fn run_of(cell: &mut Cell, n: u8, host: u8, demand: Demand) {
 }
 
 #[test]
-fn capacity_is_reported_in_total_per_cluster_and_after_worst_loss() {
+fn capacity_is_reported_in_total_per_cluster_and_after_worst_host_loss() {
     let mut cell = Cell::shared(2);
     cell.host(3, facts(3, "side", &[100]));
     let mut large = facts(4, "side", &[100]);
@@ -73,7 +73,7 @@ fn capacity_is_reported_in_total_per_cluster_and_after_worst_loss() {
 }
 
 #[test]
-fn empty_cell_has_no_capacity_and_no_loss_result() {
+fn empty_cell_has_no_capacity_and_no_host_loss_estimate() {
     let found = capacity(&Cell::new(), demand(), 10);
     assert_eq!((found.now, found.after_loss), (0, None));
 }
@@ -97,7 +97,7 @@ fn host_loss_places_higher_priority_first_and_explains_refusals() {
 }
 
 #[test]
-fn failover_host_is_used_for_loss_but_not_for_drain() {
+fn dedicated_failover_host_is_used_after_host_loss_but_not_for_drain() {
     let mut cell = cell_with_failover(3);
     run_of(&mut cell, 1, 1, cpus(3));
     let policy = ClusterPolicy {
@@ -141,7 +141,7 @@ fn drain_also_finds_placements_for_reservations() {
 }
 
 #[test]
-fn lost_reservation_may_use_failover_capacity() {
+fn reservation_on_lost_host_may_use_failover_capacity() {
     let mut cell = cell_with_failover(2);
     cell.reserve(1, placement_spec(""), on(1)).unwrap();
     let most = Permille(900);

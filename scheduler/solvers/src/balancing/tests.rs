@@ -60,7 +60,7 @@ fn imbalance_within_threshold_plans_no_moves() {
 }
 
 #[test]
-fn large_vm_is_not_moved_for_small_gain() {
+fn large_vm_is_not_moved_for_small_balance_gain() {
     let hosts = [host(1_000, 1 << 40); 2];
     let vms = [VmRow { memory: Bytes::gib(500), ..vm(0, 10, 0) }];
     let settings = Settings { cost_per_gib: 100, ..EAGER };
@@ -170,7 +170,7 @@ fn plan_needs_fewer_moves_than_greedy_baseline() {
 }
 
 #[test]
-fn hundred_skewed_hosts_are_balanced_to_target() {
+fn hundred_unevenly_loaded_hosts_reach_target_imbalance() {
     let (hosts, vms) = skewed(100, 2_126);
     let settings = Settings::default();
     let plan = plan(&hosts, &vms, &settings, anywhere);

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn dedicated_host_accepts_only_restarts_and_is_tried_first() {
+    fn dedicated_host_accepts_only_failover_restarts_and_is_their_first_choice() {
         let limit = CpuMemory::new(10, 100);
         let host = Host { limit, receives: true, counted: true, standby: false };
         let mut policy = Dedicated::new(&[host; 3], BTreeSet::from([1]));

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_beyond_reserved_share_is_refused_with_amounts() {
+    fn request_needing_reserved_share_is_refused_with_capacity_figures() {
         let mut policy = Percentage::new(25, 25);
         for _ in 0..4 {
             policy.set_host(CpuMemory::NONE, CpuMemory::new(8_000, 800));

@@ -284,7 +284,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn single_failure_plans_stay_exact_after_random_operations(
+    fn cached_single_failure_plans_match_recomputed_plans_after_random_operations(
         hosts in 1u32..14,
         standby in prop_oneof![3 => Just(0u32), 1 => any::<u32>()],
         operations in prop::collection::vec(operation(14), 1..120),
@@ -293,7 +293,7 @@ proptest! {
     }
 
     #[test]
-    fn double_failure_plans_stay_exact_after_random_operations(
+    fn cached_double_failure_plans_match_recomputed_plans_after_random_operations(
         hosts in 1u32..11,
         standby in prop_oneof![3 => Just(0u32), 1 => any::<u32>()],
         operations in prop::collection::vec(operation(11), 1..80),
@@ -332,7 +332,7 @@ fn plain_hosts(count: usize, memory: u64) -> Vec<Host> {
 }
 
 #[test]
-fn placement_on_last_spare_host_is_refused_with_uncovered_failure() {
+fn placement_on_last_spare_host_is_refused_and_names_uncovered_host_failure() {
     let mut failover = Failover::new(&plain_hosts(3, 10), Tolerance::One);
     failover.place(0, plain_vm(10, 1), 0);
     failover.place(1, plain_vm(9, 2), 1);

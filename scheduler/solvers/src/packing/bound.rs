@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn complementary_pairs_need_one_host_per_pair() {
+    fn complementary_vm_sizes_need_one_host_per_pair() {
         let mut charges = vec![shape(6, 2); 100];
         charges.extend(vec![shape(4, 8); 100]);
         assert_eq!(lower_bound(shape(10, 10), &charges), 100);

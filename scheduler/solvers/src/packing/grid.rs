@@ -81,7 +81,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn common_divisor_is_chosen_as_step() {
+    fn common_divisor_of_vm_sizes_is_chosen_as_grid_step() {
         let step = GridStep::choose(112 << 10, 1024, &[(1792, 5), (3584, 3), (57_344, 1)]);
         assert_eq!(step, GridStep { size: 1792, max_steps: 64 });
     }

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_heavy_vm_is_paired_with_lean_vms() {
+    fn memory_heavy_vm_is_paired_with_low_memory_vms() {
         // One memory-heavy VM and eight low-memory VMs fill a host. Two memory-heavy VMs leave the
         // host's CPU unusable.
         let host = shape(40, 112);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_fitting_only_rare_shape_has_no_worth() {
+    fn free_capacity_that_fits_only_rare_vm_shape_has_no_value() {
         let guide = Guide::learn(&[(shape(32, 128), 10)], &[(shape(1, 1), 5), (shape(4, 8), 900)]);
         assert_eq!(guide.worth(shape(6, 6)), 0);
         assert!(guide.worth(shape(4, 8)) > 0);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_shape_prefers_host_with_least_waste() {
+    fn unlearned_vm_shape_prefers_host_with_least_waste() {
         let host = shape(40, 112);
         let guide = Guide::learn(&[(host, 10)], &[(shape(8, 56), 10), (shape(4, 7), 80)]);
         let odd = shape(3, 5);
@@ -397,7 +397,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
         #[test]
-        fn learning_is_deterministic_and_worth_is_monotonic(
+        fn learning_is_deterministic_and_value_grows_with_free_capacity(
             mix in mix(),
             hosts in prop::collection::vec((0_u64..64, 0_u64..256, 0_u32..50), 0..9),
             (cpu, memory) in (0_u64..64_000, 0_u64..(256 << 30)),

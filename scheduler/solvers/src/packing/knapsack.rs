@@ -334,7 +334,7 @@ mod tests {
         }
 
         #[test]
-        fn fill_table_matches_search(items in items()) {
+        fn precomputed_table_matches_branch_and_bound_search(items in items()) {
             let unbounded: Vec<KnapsackItem> =
                 items.iter().map(|item| KnapsackItem { max_count: u64::MAX, ..*item }).collect();
             let rows: Vec<(usize, usize, u32)> = items

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn prices_of_complementary_pair_sum_to_one_host() {
+    fn prices_of_two_shapes_that_fill_a_host_sum_to_host_value() {
         let shapes = [(shape(6, 2), 100), (shape(4, 8), 100)];
         let priced = price(&[(shape(10, 10), 100)], &shapes, EFFORT, 1_000_000);
         assert!(priced[0].price + priced[1].price >= 999_000, "{priced:?}");

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn updates_are_delayed_only_in_burst_and_released_together() {
+    fn assignment_updates_are_delayed_only_in_burst_and_released_together() {
         let mut batching = Batching::default();
         assert!((0..IMMEDIATE_MAX).all(|_| batching.admits(1)));
         assert!(!batching.admits(1));

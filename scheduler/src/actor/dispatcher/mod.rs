@@ -451,7 +451,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiry_uses_cell_time_not_local_clock() {
+    fn reservation_expiry_uses_cell_time_not_local_clock() {
         let (ago, stamp) = (clock::now() - Duration::from_millis(20), Timestamp(1_000_000));
         let check = |after_ms| is_due(Timestamp(stamp.0 + after_ms), Some((stamp, ago)));
         // The local wall clock is decades ahead of these timestamps.

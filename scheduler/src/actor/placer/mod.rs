@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn in_flight_limit_counts_items() {
+    fn in_flight_limit_counts_placement_items_not_requests() {
         let slots = InFlightLimit { taken: Arc::default(), limit: 10 };
         assert!(matches!(slots.take(11), Err(SubmitError::TooLarge)));
         let first = slots.take(6).unwrap();

@@ -93,7 +93,7 @@ async fn cell_recovers_all_state_after_all_replicas_crash() {
 }
 
 #[actix_rt::test]
-async fn host_that_does_not_reconnect_after_election_is_marked_silent() {
+async fn host_that_does_not_reconnect_after_election_is_marked_unresponsive() {
     let mut cell = TestCell::with_timer(3, Duration::from_secs(1)).await;
     let mut nodes: Vec<FakeNode> =
         (1..=2).map(|n| FakeNode::start(&cell, host_id(n), facts(n, "main", &[100]))).collect();
@@ -167,7 +167,7 @@ async fn stale_read_age_counts_from_last_freshness_confirmation() {
 /// Simulates a replica that was offline for days. The replica knows the leader again, but has not
 /// received the newer state yet.
 #[actix_rt::test]
-async fn replica_with_unconfirmed_state_writes_no_backup() {
+async fn replica_with_possibly_stale_state_writes_no_backup() {
     let mut cell = TestCell::started(1).await;
     let fleet = linearizable(cell.any()).await;
     let raft = cell.any().raft().clone();

@@ -106,7 +106,7 @@ async fn container_without_capacity_reports_reason_and_starts_later() {
 }
 
 #[actix_rt::test]
-async fn idempotency_key_has_one_effect_across_replicas() {
+async fn request_with_same_idempotency_key_on_different_replicas_is_applied_once() {
     let cell = TestCell::started(3).await;
     let _node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     with_image(cell.any()).await;
@@ -122,7 +122,7 @@ async fn idempotency_key_has_one_effect_across_replicas() {
 }
 
 #[actix_rt::test]
-async fn rejection_is_returned_to_client_unchanged() {
+async fn state_machine_rejection_is_returned_to_client_unchanged() {
     let cell = TestCell::started(1).await;
     let start = CommandBody::StartContainer { id: vm_id(1) };
     let refused = cell.any().submit(request(start)).await;
@@ -152,7 +152,7 @@ async fn linearizable_read_on_any_replica_sees_acknowledged_writes() {
 }
 
 #[actix_rt::test]
-async fn host_receives_networks_before_assignment() {
+async fn host_receives_networks_before_vm_assignment() {
     let cell = TestCell::started(1).await;
     let start = |n| FakeNode::start(&cell, host_id(n), switched(n, facts(n, "main", &[100])));
     let nodes = [start(1), start(2)];

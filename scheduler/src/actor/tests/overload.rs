@@ -24,7 +24,7 @@ fn create_endpoint_request(n: u32, deadline: Duration) -> Request {
 }
 
 #[actix_rt::test]
-async fn without_quorum_no_command_succeeds_and_excess_is_refused() {
+async fn without_quorum_no_command_succeeds_and_commands_over_limit_are_refused() {
     let mut cell = TestCell::started(3).await;
     let leader = cell.leader().await;
     for id in (1..=3).filter(|id| *id != leader) {

@@ -141,7 +141,7 @@ async fn dry_run_creates_no_reservation() {
 
 /// Without a quorum, a dry-run result or a refusal would be based on a fleet that may be hours old.
 #[actix_rt::test]
-async fn replica_without_quorum_answers_placements_with_no_leader() {
+async fn replica_without_quorum_fails_placements_with_no_leader_error() {
     let mut cell = TestCell::started(3).await;
     let _nodes = nodes(&cell, 1);
     wait_for_hosts_on_all(&cell, 1).await;
@@ -223,7 +223,7 @@ async fn timed_reservation_frees_capacity_on_expiry() {
 }
 
 #[actix_rt::test]
-async fn placement_fails_on_deadline_excess_size_or_shutdown() {
+async fn placement_fails_on_expired_deadline_oversized_request_or_shutdown() {
     let cell = TestCell::started(1).await;
     let _nodes = nodes(&cell, 1);
     wait_for_hosts(cell.any(), 1).await;

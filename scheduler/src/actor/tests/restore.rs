@@ -59,7 +59,7 @@ async fn complete_roll_call(cell: &TestCell, nodes: &[FakeNode]) {
 }
 
 #[actix_rt::test]
-async fn restored_cell_completes_roll_call_before_any_change() {
+async fn restored_cell_waits_for_hosts_to_report_vms_before_any_change() {
     let mut cell = TestCell::started(3).await;
     let (nodes, mut lost) = hosts(&cell).await;
     let fleet = linearizable(cell.follower().await).await;

@@ -123,7 +123,7 @@ async fn nodes_receive_scheduler_addresses_on_connect_and_on_change() {
 }
 
 #[actix_rt::test]
-async fn unresponsive_host_is_marked_silent_and_keeps_its_vms() {
+async fn host_without_heartbeats_is_marked_unresponsive_and_keeps_its_vms() {
     let cell = TestCell::with_timer(1, Duration::from_secs(1)).await;
     let mut node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     let scheduler = cell.any();
@@ -141,7 +141,7 @@ async fn unresponsive_host_is_marked_silent_and_keeps_its_vms() {
 }
 
 #[actix_rt::test]
-async fn node_reconnecting_in_time_is_not_marked_silent() {
+async fn node_reconnecting_before_timeout_is_not_marked_unresponsive() {
     let cell = TestCell::started(1).await;
     let mut node = FakeNode::start(&cell, host_id(1), facts(1, "main", &[100]));
     for round in 0..5 {

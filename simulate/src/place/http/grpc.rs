@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn transaction_encodes_puts_as_operations() {
+    fn etcd_transaction_encodes_each_put_as_one_operation() {
         let puts = [Put { key: "k".to_owned(), value: b"v".to_vec() }];
         assert_eq!(body(&puts, false), *b"\x0a\x01k\x12\x01v");
         assert_eq!(body(&puts, true), *b"\x12\x08\x12\x06\x0a\x01k\x12\x01v");

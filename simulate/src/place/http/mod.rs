@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_are_batched_and_lone_item_is_sent_as_single_request() {
+    fn placements_are_batched_and_last_single_placement_is_sent_unbatched() {
         let wave = Wave { from: 3, to: 8, batch: 2, in_flight: 1 };
         let bodies = bodies(wave).unwrap();
         let counts: Vec<u64> = bodies.iter().map(|(_, count)| *count).collect();

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_fails_only_when_median_ratio_exceeds_limit() {
+    fn check_fails_only_when_ratio_of_median_latencies_exceeds_limit() {
         let failed = |many: [f64; 3]| {
             let mut report = BenchReport::new("tenants", String::new());
             compare(&mut report, "case", &[vec![2.0; 3], many.to_vec()]);

@@ -44,7 +44,7 @@ fn simulated_cells_pass_every_outage() {
 }
 
 #[test]
-fn seeds_with_rare_moves_under_violated_rule_pass() {
+fn seeds_that_migrate_vms_while_rule_is_violated_pass() {
     for seed in [353_482_618, 653_684_300] {
         assert_eq!(simulate(seed, None).report.reason, None);
     }
@@ -66,7 +66,7 @@ fn same_seed_gives_identical_outage_trace() {
 }
 
 #[test]
-fn each_injected_flaw_is_detected_by_its_invariant() {
+fn each_injected_bug_is_detected_by_expected_invariant() {
     let flaws = [
         (Flaw::KeeperDoesNotHalt, "the fleet has given it up"),
         (Flaw::WitnessLies, "the fleet has given it up"),
@@ -91,7 +91,7 @@ fn each_injected_flaw_is_detected_by_its_invariant() {
 }
 
 #[test]
-fn one_seed_runs_all_three_simulations() {
+fn one_seed_runs_group_outage_and_swarm_simulations() {
     let (options, buffer) = (Options { seed: 1, steps: 600 }, TraceBuffer::default());
     let all = super::super::run(options, Trace::to(buffer.clone())).unwrap();
     let outages = run(options, None, Trace::default()).report;

@@ -18,7 +18,7 @@ const SEEDS_MAX: u64 = 3000;
 const CHECKS: usize = 18;
 
 #[test]
-fn seeds_pass_and_cover_every_feature_pair() {
+fn swarm_seeds_pass_and_cover_every_pair_of_placement_features() {
     let long = std::env::var_os("BERTH_LONG").is_some();
     let (first, count) = (first_seed(long), if long { 5000 } else { 300 });
     let (failures, coverage) = run_many(first..first + count, STEPS);

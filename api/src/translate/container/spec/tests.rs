@@ -126,7 +126,7 @@ fn delta_disk_size_defaults_to_endpoint_setting() {
 }
 
 #[test]
-fn image_volumes_at_unused_paths_become_delta_directories() {
+fn unmounted_image_volumes_become_directories_on_delta_disk() {
     let volume = r#"{"volume":"volume-07070707070707070707070707070707","path":"/a","read_only":false,"copy":true}"#;
     let config = ImageConfig {
         command: words("c"),
@@ -148,7 +148,7 @@ fn image_volumes_at_unused_paths_become_delta_directories() {
 }
 
 #[test]
-fn values_that_would_fail_in_guest_are_refused() {
+fn invalid_workdir_command_environment_and_hostname_are_refused() {
     let command = || ImageConfig { command: words("c"), ..ImageConfig::default() };
     let refused = |options: ContainerOptions| merged(options, command()).unwrap_err().to_string();
     let text =
@@ -205,7 +205,7 @@ proptest! {
     /// Compares the environment merge with inserts into a `BTreeMap`: a later entry wins, a name
     /// without `=` removes the variable, and names stay unique.
     #[test]
-    fn environment_merge_matches_map_model(
+    fn environment_merge_behaves_like_map_inserts_and_removals(
         image in proptest::collection::vec("[A-C]=[a-z]", 0..3),
         client in proptest::collection::vec("[A-E](=[a-z])?", 0..8),
     ) {

@@ -187,7 +187,7 @@ fn default_destination_is_reachable_from_all_source_hosts() {
 }
 
 #[test]
-fn unreachable_destination_or_stranded_container_refuses_move() {
+fn volume_move_is_refused_unless_one_host_reaches_all_required_datastores() {
     let mut cell = Cell::new();
     cell.volume(1, &[]);
     let apart = "no host reaches both old and far; back up volume data-1 and restore it there";

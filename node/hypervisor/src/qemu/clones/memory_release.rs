@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn all_descriptors_of_a_file_are_found() {
+    fn all_open_file_descriptors_of_a_file_are_found() {
         let file = tempfile::tempfile().unwrap();
         let duplicate = file.try_clone().unwrap();
         let mut found = descriptors_of(&file.metadata().unwrap(), std::process::id()).unwrap();

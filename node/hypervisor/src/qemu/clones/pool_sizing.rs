@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn spare_count_follows_recent_starts() {
+    fn spare_count_follows_number_of_recent_vm_starts() {
         assert_eq!(check(&[used(0, 0)]), PoolStep::Make(0));
         assert_eq!(check(&[used(2, 0)]), PoolStep::Nothing);
         assert_eq!(check(&[used(2, 5)]), PoolStep::Make(0));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn surplus_spares_are_kept_until_another_kind_needs_capacity() {
+    fn surplus_spares_are_kept_until_another_template_needs_capacity() {
         assert_eq!(check(&[used(6, 0)]), PoolStep::Nothing);
         assert_eq!(
             check(&[used(6, 0), used(2, 0)]),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_kind_keeps_no_spares() {
+    fn unused_template_keeps_no_spares() {
         let forgotten = KindUsage {
             cost: SMALL_SPARE_COST_MAX,
             ready: 1,
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn spare_creation_waits_after_start_unless_pool_is_empty() {
+    fn spare_creation_is_delayed_after_vm_start_unless_pool_is_empty() {
         let just_started = |ready| KindUsage { since: Some(Duration::ZERO), ..used(ready, 5) };
         assert_eq!(check(&[just_started(1)]), PoolStep::Wait);
         assert_eq!(check(&[just_started(0)]), PoolStep::Make(0));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn large_kind_keeps_one_spare_if_memory_allows() {
+    fn large_vm_template_keeps_one_spare_if_memory_allows() {
         let large = |ready| KindUsage { cost: Bytes::gib(1), ..used(ready, 5) };
         assert_eq!(check(&[large(0)]), PoolStep::Make(0));
         assert_eq!(check(&[large(1)]), PoolStep::Nothing);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_converge_within_limit_from_any_pool_size() {
+    fn pool_resizing_converges_within_spare_limit_from_any_size() {
         for (ready, recent) in [(0, 0), (9, 0), (0, 9), (9, 9), (3, 4)] {
             let mut usages = [used(ready, recent), used(recent, ready)];
             let mut steps = 0;

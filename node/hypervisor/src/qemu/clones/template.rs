@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn guest_visible_differences_change_the_key() {
+    fn guest_visible_differences_change_template_cache_key() {
         let same = key("a", &kind());
         assert_eq!(key("a", &kind()), same);
         assert!(same.starts_with("128m-1c-"), "{same}");
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn survey_removes_stale_templates_but_reports_their_kinds() {
+    fn template_scan_removes_stale_templates_but_reports_their_configurations() {
         let root = tempfile::tempdir().unwrap();
         for fingerprint in ["now", "before"] {
             let directory = root.path().join(key(fingerprint, &kind()));

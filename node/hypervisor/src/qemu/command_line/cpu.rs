@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_expand_to_fixed_features_and_other_models_pass_through() {
+    fn x86_64_levels_expand_to_fixed_features_and_named_cpu_models_pass_through() {
         let v3 = "Nehalem,+abm,+aes,+avx,+avx2,+bmi1,+bmi2,+f16c,+fma,+movbe,+pclmulqdq,+xsave,+xsaveopt";
         assert_eq!(option("x86-64-v3"), format!("{v3},-vme,enforce"));
         let v4 = "+avx512bw,+avx512cd,+avx512dq,+avx512f,+avx512vl";
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_enforced() {
+    fn extra_cpu_flags_enable_qemu_enforce_option() {
         assert_eq!(option("Nehalem,+ssbd"), "Nehalem,-vme,+ssbd,enforce");
         assert!(option("x86-64-v3,+ssbd,-aes").ends_with("+xsaveopt,-vme,+ssbd,-aes,enforce"));
     }

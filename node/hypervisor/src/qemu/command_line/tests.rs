@@ -237,7 +237,7 @@ fn network_mode_none_has_no_nic() {
 }
 
 #[test]
-fn switch_nic_matches_user_mode_nic_except_for_unassigned_mac() {
+fn nic_device_differs_only_in_mac_between_switch_and_user_mode_backends() {
     let attached = NetworkMode::Attached(Box::default());
     let plans = [plan(), LaunchPlan { network: attached, ..plan() }];
     let [user, switch] = plans.map(|plan| check(&machine(Accelerator::Tcg), &plan));
@@ -258,7 +258,7 @@ fn switch_nic_matches_user_mode_nic_except_for_unassigned_mac() {
 }
 
 #[test]
-fn tap_backend_uses_inherited_fd_and_same_devices() {
+fn tap_backend_uses_inherited_fd_and_same_devices_as_switch_backend() {
     let attached = LaunchPlan { network: NetworkMode::Attached(Box::default()), ..plan() };
     let machine = machine(Accelerator::Tcg);
     for (tap, vhost) in [(VmNetdev::Tap { file: 9 }, false), (VmNetdev::VhostTap { file: 9 }, true)]
@@ -290,7 +290,7 @@ fn only_tcg_guest_receives_host_tsc_frequency() {
 }
 
 #[test]
-fn probe_vm_has_agent_port_and_no_disks() {
+fn kvm_probe_vm_has_guest_agent_port_and_no_disks() {
     let args: Vec<String> = probe_arguments(&machine(Accelerator::Kvm), LISTENERS)
         .into_iter()
         .map(|word| word.into_string().unwrap())

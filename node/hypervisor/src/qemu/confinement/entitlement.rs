@@ -101,19 +101,19 @@ mod tests {
     }
 
     #[test]
-    fn unused_share_is_divided_among_other_vms() {
+    fn memory_share_unused_by_one_vm_is_divided_among_other_vms() {
         let claims = [claim(100, 10_000, 0), claim(900, 100, 0), claim(900, 100, 0)];
         assert_eq!(check(1000, &claims), [100, 450, 450]);
     }
 
     #[test]
-    fn reservation_is_honoured_regardless_of_weights() {
+    fn memory_reservation_is_honoured_regardless_of_weights() {
         assert_eq!(check(500, &[claim(500, 1, 400), claim(500, 10_000, 0)]), [400, 100]);
     }
 
     proptest! {
         #[test]
-        fn entitlements_stay_within_host_memory_and_claim_bounds(
+        fn memory_entitlements_fit_host_and_stay_between_reservation_and_vm_size(
             memory in 0_u64..10_000,
             claims in proptest::collection::vec((1_u64..4000, 1_u16..=10_000, 0_u64..4000), 0..12),
         ) {

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn cgroup_v2_settings_have_weight_reservation_and_entitlement() {
+    fn cgroup_v2_settings_include_cpu_weight_memory_min_and_memory_low() {
         let found = Hierarchy::find(UNIFIED).unwrap();
         let file = |name: &str, text: u64| (format!("/sys/fs/cgroup/{name}"), text.to_string());
         assert_eq!(

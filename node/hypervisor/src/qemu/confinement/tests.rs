@@ -157,7 +157,7 @@ fn memory_limit_includes_writable_disks_on_tmpfs() {
 }
 
 #[tokio::test]
-async fn scarce_memory_is_rebalanced_by_weight_or_memory_shares_are_refused() {
+async fn memory_weights_divide_scarce_memory_or_are_refused_if_kernel_lacks_support() {
     let fixture = Fixture::new();
     let light = fixture.plan(1, demand(Bytes::gib(1), None, None));
     let heavy = fixture.plan(2, demand(Bytes::gib(1), None, Some(300)));
@@ -213,7 +213,7 @@ async fn cgroup_is_removed_using_record_in_run_directory() {
 }
 
 #[tokio::test]
-async fn without_cgroups_only_vms_with_shares_are_refused() {
+async fn without_cgroups_only_vms_requesting_resource_weights_are_refused() {
     let fixture = Fixture::new();
     let confiner = Confiner::without_groups();
     assert!(!confiner.supports_weights() && fixture.confiner.supports_weights());

@@ -63,7 +63,7 @@ impl Host {
 }
 
 #[test]
-fn lease_state_degrades_from_kept_to_slow_to_gone() {
+fn unrenewed_lease_is_reported_as_slow_then_as_gone() {
     let host = Host::new(Promise::ExactlyOne);
     let state = |now| host.keeper.leases(now).next().unwrap();
     let states = [2_999, 3_000, 7_999, 8_000].map(state);
@@ -112,7 +112,7 @@ fn lease_is_measured_from_start_of_renewal() {
 }
 
 #[test]
-fn shorter_lease_applies_before_write_and_longer_lease_after() {
+fn lease_is_shortened_before_write_but_lengthened_only_after_write() {
     for (lease_ms, frozen_at) in [(5_000, 3_100), (600_000, 8_000)] {
         let mut host = Host::new(Promise::ExactlyOne);
         host.keeper.record_heartbeat(HostConnectivity::Connected, Some(lease_ms), 100);
@@ -138,7 +138,7 @@ fn fence_allows_grace_period_and_is_acknowledged_after_run_exits() {
 }
 
 #[test]
-fn survey_older_than_fence_does_not_acknowledge_fence() {
+fn run_survey_older_than_fence_cannot_mark_fence_as_applied() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(1_000, &[fence(0)]);
     let mut acknowledged = |started_at| {
@@ -149,7 +149,7 @@ fn survey_older_than_fence_does_not_acknowledge_fence() {
 }
 
 #[test]
-fn grace_period_ends_when_lease_expires() {
+fn fence_grace_period_ends_early_when_lease_expires() {
     let mut host = Host::new(Promise::ExactlyOne);
     host.renew(1_000, &[fence(60)]);
     host.check(8_999, None);
@@ -161,7 +161,7 @@ fn grace_period_ends_when_lease_expires() {
 }
 
 #[test]
-fn node_gets_time_to_kill_possibly_overlapping_at_least_one_run() {
+fn keeper_waits_for_node_before_killing_fenced_at_least_one_run() {
     let mut host = Host::new(Promise::AtLeastOne);
     host.renew(30_000, &[fence(60)]);
     assert_eq!(host.check(30_000, None).stops, fence(0).runs);
@@ -171,7 +171,7 @@ fn node_gets_time_to_kill_possibly_overlapping_at_least_one_run() {
 }
 
 #[test]
-fn at_least_one_kill_delay_is_equal_for_all_causes() {
+fn fenced_at_least_one_run_is_always_killed_same_delay_after_stop_is_due() {
     // Columns: case, datastore with the fence, grace period, time the fence is read, time the run
     // must stop.
     let cases = [
@@ -204,7 +204,7 @@ fn exiting_keeper_kills_fenced_run_without_waiting_for_node() {
 }
 
 #[test]
-fn run_that_survives_kill_starves_watchdog() {
+fn watchdog_resets_host_if_killed_run_does_not_exit() {
     let mut host = Host::new(Promise::AtLeastOne);
     host.renew(1_000, &[fence(0)]);
     host.check(1_000, None);

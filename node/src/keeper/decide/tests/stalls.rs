@@ -227,7 +227,7 @@ proptest! {
 }
 
 #[test]
-fn witness_gets_proof_after_datastore_loss_but_healthy_run_continues() {
+fn run_survives_full_datastore_but_is_provably_fenced_after_datastore_loss() {
     let healthy = Phase {
         ticks: 600,
         keeper_io: 3,

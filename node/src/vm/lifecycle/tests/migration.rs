@@ -16,7 +16,7 @@ fn assert_finishes_without_exit(mut run: Run) {
 }
 
 #[test]
-fn migrated_run_reports_no_exit_despite_held_events() {
+fn migrated_run_reports_no_exit_despite_exit_or_kill_during_migration() {
     let mut run = sending();
     assert_eq!(
         run.on(LifecycleEvent::Agent(GuestAgentEvent::ProcessExited(exit(3)))),
@@ -32,7 +32,7 @@ fn migrated_run_reports_no_exit_despite_held_events() {
 }
 
 #[test]
-fn aborted_incoming_run_reports_no_exit() {
+fn aborted_incoming_migration_reports_no_exit() {
     let run = Run::after([
         LifecycleEvent::Adopt,
         LifecycleEvent::Order(OrderEvent::Kill),

@@ -260,7 +260,7 @@ async fn retention_keeps_backups_of_earlier_volume_with_same_name() {
 }
 
 #[actix_rt::test]
-async fn unreferenced_chunks_newer_than_job_start_are_kept() {
+async fn unreferenced_chunks_written_after_backup_job_started_are_kept() {
     let server = MockS3::start().await;
     let store = in_bucket(&server);
     let orphan = format!("cell-1/{ENDPOINT}/volume-1/chunks/{}", "ab".repeat(32));
@@ -275,7 +275,7 @@ async fn unreferenced_chunks_newer_than_job_start_are_kept() {
 }
 
 #[actix_rt::test]
-async fn backup_interrupted_at_any_put_is_absent_and_harms_no_other_backup() {
+async fn interrupted_backup_is_not_listed_and_leaves_other_backups_intact() {
     for puts in 0..3 {
         let server = MockS3::start().await;
         let store = in_bucket(&server);

@@ -53,7 +53,7 @@ fn opening_frame(protocol: Protocol, from: End, to: End) -> Vec<u8> {
 }
 
 #[test]
-fn trust_level_table_holds_for_tcp_and_udp() {
+fn each_trust_level_allows_expected_tcp_and_udp_traffic() {
     let (own, other) = (address(2), address(3));
     for row in ROWS {
         let [mine, theirs] = [2, 3].map(|last| policy(last, row.trust, None));

@@ -34,6 +34,6 @@ const fn row(trust: Trust, passes: [bool; 5]) -> TrustLevelRow {
 }
 
 #[test]
-fn every_trust_level_has_table_row() {
+fn every_trust_level_has_row_of_expected_traffic() {
     assert_eq!(ROWS.iter().map(|row| row.trust).collect::<Vec<_>>(), Trust::ALL);
 }

@@ -109,7 +109,7 @@ pub(super) async fn published_port_on_another_host_reaches_guest() {
 }
 
 #[actix_rt::test]
-async fn occupied_port_is_served_once_released() {
+async fn occupied_host_port_is_served_once_released_by_other_listener() {
     let (occupant, address) = server().await;
     let port = address.port();
     let (gateway, packets) = gateway(published(state(), Protocol::Tcp, port), host(1));
@@ -144,7 +144,7 @@ async fn ports_reserved_for_host_are_never_bound() {
 }
 
 #[actix_rt::test]
-async fn host_local_port_is_bound_only_on_guest_host() {
+async fn host_local_port_is_bound_only_on_host_that_runs_guest() {
     let reserved = [free_port(), free_port()];
     let [alone, cluster_wide] = reserved.each_ref().map(|(_, port)| *port);
     let mut state = published(state(), Protocol::Tcp, cluster_wide);
@@ -176,7 +176,7 @@ fn has_keepalive_timer(peer: SocketAddr) -> bool {
 }
 
 #[actix_rt::test]
-async fn keepalive_is_enabled_towards_remote_ends() {
+async fn tcp_keepalive_is_enabled_on_host_sockets() {
     let (mut guest, peer) = connected().await;
     let callee = peer.local_addr().unwrap();
     guest.until(|_| has_keepalive_timer(callee).then_some(())).await;

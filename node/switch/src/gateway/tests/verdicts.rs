@@ -249,7 +249,7 @@ async fn udp_datagrams_are_relayed_in_both_directions() {
 }
 
 #[actix_rt::test]
-async fn exhausted_budget_does_not_affect_other_guests() {
+async fn guest_that_exhausts_flow_budget_does_not_affect_other_guests() {
     let (listener, address) = server().await;
     let (web, socket_id) = (Ipv4Addr::new(172, 18, 0, 4), "00000000000000bb");
     let mut state = state();

@@ -80,7 +80,7 @@ fn at(last: u8, destination: &str) -> (u8, String) {
 }
 
 #[test]
-fn bridge_has_entries_for_all_network_members() {
+fn bridge_has_forwarding_entries_for_all_network_members() {
     let plan = planned(None, &[]);
     let bridge = &plan.bridges["bn7"];
     let ports = [("bg7".to_owned(), Port::Trunk), (tap('a'), Port::Vm { floods: false })];
@@ -154,7 +154,7 @@ fn each_tap_gets_filter_spec() {
 }
 
 #[test]
-fn bridge_with_tagged_nic_leaves_arp_to_switch() {
+fn switch_answers_arp_for_bridge_with_vlan_tagged_nic() {
     let mut state = NetworkState::clone(fabric().state());
     state.cables.get_mut(&socket_id('a')).unwrap().nics[0].slot = 1;
     let fabric = Fabric::new(Arc::new(state), Some(host(1)));

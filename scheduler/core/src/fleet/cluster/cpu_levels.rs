@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_cluster_uses_highest_common_level_in_any_join_order() {
+    fn idle_cluster_uses_highest_common_cpu_level_in_any_join_order() {
         for (levels, model) in [
             (&[V4][..], "x86-64-v4"),
             (&[V4, V3, V4], "x86-64-v3"),
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_cluster_refuses_weaker_host_until_level_is_lowered() {
+    fn busy_cluster_refuses_weaker_host_until_cpu_level_is_lowered() {
         let mut cell = cell(&[V3]);
         cell.run(1, 1);
         let refused = join(&mut cell, 2, V2).unwrap_err().to_string();
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn level_rises_when_weakest_host_is_removed() {
+    fn cpu_level_rises_when_weakest_host_is_removed() {
         let mut cell = cell(&[V4, V2]);
         cell.silence(2);
         assert_eq!(level(&cell), Some(V2));
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_with_named_cpu_model_ignores_host_levels() {
+    fn cluster_with_named_cpu_model_ignores_host_cpu_levels() {
         let mut cell = Cell::mobile(1);
         join(&mut cell, 1, V4).unwrap();
         cell.run(1, 1);
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn new_cluster_checks_flags_and_needs_guests_protections() {
+    fn new_cluster_checks_cpu_flags_and_refuses_guests_needing_missing_flags() {
         let CommandBody::FoundCell { mut bootstrap, level } = found_cell() else { panic!() };
         bootstrap.clusters.iter_mut().for_each(|(_, _, policy)| policy.cpu_model = AUTO.to_owned());
         let mut cell = Cell::empty();
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn roll_call_admits_unknown_weaker_host_into_maintenance() {
+    fn roll_call_admits_new_host_with_weaker_cpu_into_maintenance() {
         let mut cell = cell(&[V3]);
         cell.run(1, 1);
         cell.fleet.start_new_incarnation(cell.fleet.index() + 1, berth_model::Incarnation(7));

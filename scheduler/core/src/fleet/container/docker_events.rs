@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn text_limit_evicts_oldest_events() {
+    fn text_size_limit_evicts_oldest_events() {
         let mut log = DockerEventLog::default();
         let mut cell = Cell::shared(1);
         cell.run(1, 1);

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn backoff_doubles_up_to_a_minute_and_resets_after_steady_run() {
+    fn backoff_doubles_up_to_a_minute_and_resets_after_long_enough_run() {
         let short = [(1, 5); 11];
         let pauses: Vec<u64> =
             restart_delays(RestartPolicy::Always, &short).into_iter().flatten().collect();

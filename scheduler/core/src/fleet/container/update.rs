@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_ends_with_the_run() {
+    fn paused_state_is_cleared_when_container_exits() {
         let mut cell = Cell::shared(1);
         let epoch = cell.run(1, 1);
         assert_eq!(epoch, Epoch(1));
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn live_shares_update_requires_host_support() {
+    fn live_cpu_shares_update_requires_host_support() {
         let shares = ContainerUpdate { cpu_shares: Some(50), ..Default::default() };
         let mut cell = Cell::shared(1);
         cell.run(1, 1);

@@ -173,7 +173,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn member_in_two_buckets_counts_once_in_total() {
+    fn member_on_two_datastores_counts_once_in_group_total() {
         let mut group = GroupCounts::default();
         let counted = Counted { subject: true, peer: false, same: Some("a") };
         let buckets = [Bucket([1; 16]), Bucket([2; 16])];

@@ -209,7 +209,7 @@ fn stop_ordered_while_starting_persists_once_running() {
 }
 
 #[test]
-fn facts_of_another_epoch_or_host_change_nothing() {
+fn node_reports_for_wrong_epoch_or_host_change_nothing() {
     let mut cell = Cell::shared(2);
     let epoch = cell.start(1, 1);
     assert_eq!(cell.started(1, 1, Epoch(9)), Change::Nothing);
@@ -311,7 +311,7 @@ fn restart_starts_new_run_even_with_auto_remove() {
 }
 
 #[test]
-fn running_vm_needs_forced_removal_and_stays_charged_until_exit() {
+fn running_vm_needs_forced_removal_and_keeps_resources_until_exit() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     assert_eq!(cell.apply(remove(1, false)), Err(Rejection::StillRunning(vm_id(1))));
@@ -325,7 +325,7 @@ fn running_vm_needs_forced_removal_and_stays_charged_until_exit() {
 }
 
 #[test]
-fn discard_without_exit_report_counts_as_killed() {
+fn vm_discarded_without_exit_report_is_recorded_as_killed() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);
     cell.apply(remove(1, true)).unwrap();
@@ -355,7 +355,7 @@ fn discards_on(cell: &Cell, n: u8) -> Option<u8> {
 }
 
 #[test]
-fn stopped_vm_is_discarded_by_last_host_or_host_sharing_datastore() {
+fn removed_vm_files_are_deleted_by_last_host_or_host_sharing_datastore() {
     let mut cell = Cell::shared(3);
     for n in [1, 2] {
         let epoch = cell.run(n, 2);
@@ -389,7 +389,7 @@ fn removal_waits_until_a_host_reaches_the_datastore() {
 }
 
 #[test]
-fn possibly_running_vm_is_discarded_only_by_own_host() {
+fn files_of_possibly_running_vm_are_deleted_only_by_its_host() {
     let mut cell = Cell::shared(2);
     cell.run(1, 1);
     cell.apply(remove(1, true)).unwrap();
@@ -400,7 +400,7 @@ fn possibly_running_vm_is_discarded_only_by_own_host() {
 }
 
 #[test]
-fn vm_on_silent_host_stays_running_and_charged() {
+fn vm_on_unresponsive_host_stays_running_and_keeps_resources() {
     let mut cell = Cell::shared(1);
     cell.run(1, 1);
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();

@@ -41,7 +41,7 @@ fn drain_cancels_incoming_migrations_and_ends_with_maintenance() {
 }
 
 #[test]
-fn frozen_vms_restart_on_same_host_after_reboot_unless_stopped() {
+fn vms_stopped_by_host_shutdown_restart_after_reboot_unless_user_stops_them() {
     let mut cell = Cell::mobile(2);
     (1..=3).for_each(|n| _ = cell.run(n, 1));
     cell.apply(shut_down(true, None)).unwrap();
@@ -61,7 +61,7 @@ fn frozen_vms_restart_on_same_host_after_reboot_unless_stopped() {
 }
 
 #[test]
-fn shutdown_fails_vms_over_unless_ha_is_off() {
+fn host_shutdown_fails_vms_over_unless_ha_is_off() {
     let mut cell = Cell::mobile(2);
     cell.run(1, 1);
     cell.run_under(2, 1, "berth.ha=off");
@@ -88,7 +88,7 @@ fn maintenance_set_before_shutdown_survives_reboot() {
 }
 
 #[test]
-fn frozen_vm_of_removed_host_starts_elsewhere() {
+fn vm_stopped_by_host_shutdown_starts_elsewhere_when_host_is_removed() {
     let mut cell = Cell::mobile(2);
     let epoch = cell.run(1, 1);
     cell.apply(shut_down(false, Some(ShutdownPolicy::Freeze))).unwrap();

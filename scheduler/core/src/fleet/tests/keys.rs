@@ -75,7 +75,7 @@ fn keys_are_capped_and_oldest_are_evicted_first() {
 }
 
 #[test]
-fn transient_key_is_retained_only_for_retry_window() {
+fn internally_generated_key_is_retained_only_for_retry_window() {
     let transient = IdempotencyKey::from_bytes([0xff; 16]);
     assert!(transient.is_fleeting() && !numbered_key(7).is_fleeting());
     let transient_ms = keys::TRANSIENT.as_millis() as u64;
@@ -94,7 +94,7 @@ fn transient_key_is_retained_only_for_retry_window() {
 
 /// The leader raises the feature level while a scheduler is retrying a client's command.
 #[test]
-fn transient_key_still_deduplicates_after_feature_level_rises() {
+fn internally_generated_key_still_deduplicates_after_feature_level_rises() {
     let mut cell = Cell::shared(1);
     let mut create = command(ENDPOINT, new_container(1, spec(demand())));
     create.key = Some(IdempotencyKey::from_bytes([0xff; 16]));

@@ -153,7 +153,7 @@ fn rules_count_migrating_vm_on_both_hosts_without_self_conflict() {
 }
 
 #[test]
-fn ending_rule_violation_does_not_justify_new_violation() {
+fn migration_cannot_trade_temporary_rule_violation_for_lasting_violation() {
     let apart = RuleKind::Apart { scope: Scope::Host, unless_same: None };
     for kind in [apart, RuleKind::AtMost { scope: Scope::Host, count: 1 }] {
         let mut cell = Cell::mobile(3);
@@ -198,7 +198,7 @@ fn colocated_vms_migrate_together_and_may_exceed_concurrency_limit() {
 }
 
 #[test]
-fn near_rule_anchor_cannot_migrate_without_its_dependents() {
+fn vm_cannot_migrate_without_vms_that_must_stay_near_it() {
     let mut cell = Cell::mobile(2);
     let near = RuleKind::Near { scope: Scope::Host, with: selector("app=db") };
     cell.apply(rule(1, "app=web", near)).unwrap();
@@ -213,7 +213,7 @@ fn near_rule_anchor_cannot_migrate_without_its_dependents() {
 }
 
 #[test]
-fn interrupting_command_cancels_migration_and_waits_for_outcome() {
+fn interrupted_migration_is_cancelled_and_other_orders_wait_for_its_outcome() {
     let id = vm_id(1);
     for (body, then) in [
         (CommandBody::StopContainer { id, order: None }, "stop"),
@@ -276,7 +276,7 @@ fn migration_and_vm_reconfiguration_exclude_each_other() {
 }
 
 #[test]
-fn target_gets_network_early_and_neighbours_and_ports_follow_migration() {
+fn target_gets_network_before_migration_and_routes_switch_afterwards() {
     let mut cell = Cell::mobile(2);
     cell.create_network(new_network(1)).unwrap();
     cell.create_spec(1, 100, attached(vec![nic(1)], vec![port(80, 80)]));

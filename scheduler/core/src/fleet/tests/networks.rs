@@ -394,7 +394,7 @@ fn host_without_switch_does_not_disable_existing_networks() {
 }
 
 #[test]
-fn endpoint_removal_deletes_default_network_and_is_blocked_by_others() {
+fn endpoint_removal_deletes_default_network_and_is_blocked_by_other_networks() {
     let mut cell = Cell::with_networks(1);
     for new in [auto_subnet_network(3, DEFAULT_NETWORK), auto_subnet_network(4, "a")] {
         let body = CommandBody::CreateNetwork(Box::new(new));

@@ -79,7 +79,7 @@ fn host_registration_needs_existing_cluster_and_unique_names() {
 }
 
 #[test]
-fn repeated_host_facts_only_reconnect_silent_host() {
+fn unchanged_host_report_has_no_effect_except_reconnecting_unresponsive_host() {
     let mut cell = Cell::shared(1);
     let again =
         || CommandBody::HostSeen { host: host_id(1), facts: Box::new(facts(1, "main", &[100])) };
@@ -116,7 +116,7 @@ fn reduced_host_capacity_does_not_stop_running_vms() {
 }
 
 #[test]
-fn reference_moves_to_most_recently_recorded_image() {
+fn image_reference_moves_to_most_recently_recorded_image() {
     let mut cell = Cell::shared(1);
     let other = ImageId::from_bytes([2; 32]);
     let newer = NewImage {

@@ -30,7 +30,7 @@ fn cell() -> Cell {
 }
 
 #[test]
-fn commands() {
+fn arbitrary_commands_decode_and_apply_without_panic() {
     let cell = cell();
     let spec = spec(demand());
     let new = NewContainer {
@@ -67,7 +67,7 @@ fn commands() {
 }
 
 #[test]
-fn snapshots() {
+fn arbitrary_snapshots_decode_without_panic() {
     let sealed = cell().fleet.encode();
     let fuzz = Fuzz::new([sealed[8..].to_vec()]).with_memory(4 << 20, 256);
     fuzz.run(|input| Fleet::decode(&seal_as(&sealed, input)));
@@ -75,7 +75,7 @@ fn snapshots() {
 
 /// A node's certificate proves only the host's identity. The content of its messages is untrusted.
 #[test]
-fn node_report_messages() {
+fn arbitrary_node_messages_decode_and_apply_without_panic() {
     let cell = cell();
     let epoch = cell.fleet.container(vm_id(1)).map_or(Epoch(0), |vm| vm.epoch);
     let (container, time) = (vm_id(1), Timestamp(1 << 40));

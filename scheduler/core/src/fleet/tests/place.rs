@@ -139,7 +139,7 @@ fn placement_refusal_is_recorded_and_cleared_by_new_start() {
 }
 
 #[test]
-fn opportunity_index_advances_only_when_capacity_becomes_available() {
+fn placement_retry_is_signalled_only_when_capacity_becomes_available() {
     let mut cell = Cell::shared(1);
     let epoch = cell.run(1, 1);
     let before = cell.fleet.opportunity();

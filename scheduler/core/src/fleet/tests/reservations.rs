@@ -94,7 +94,7 @@ fn retried_request_does_not_recreate_released_reservation() {
 
 /// Replicas of the first release do not check idempotency keys when they apply a reservation.
 #[test]
-fn used_key_does_not_block_reservation_at_first_feature_level() {
+fn used_idempotency_key_does_not_block_reservation_at_first_feature_level() {
     let mut cell = Cell::shared(1);
     cell.apply_with_key(1, CommandBody::Release { ids: Vec::new() }).unwrap();
     assert_eq!(cell.reserve(1, sized(1), on(1)), Ok(reservation_id(1)));
@@ -103,7 +103,7 @@ fn used_key_does_not_block_reservation_at_first_feature_level() {
 /// A client is still waiting for the rest of its request when an earlier reservation of the request
 /// ends and frees capacity.
 #[test]
-fn partly_released_request_can_continue_but_not_restart() {
+fn partly_released_request_can_reserve_remaining_items_but_not_be_replayed() {
     let mut cell = Cell::shared(1);
     cell.raise_level(FeatureLevel::NEWEST);
     let ids = [0, 1, 2].map(|position| ReservationId::of_request(&[7; 16], position));

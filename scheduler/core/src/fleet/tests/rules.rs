@@ -49,7 +49,7 @@ fn broken(cell: &Cell) -> Vec<usize> {
 }
 
 #[test]
-fn together_rule_confines_group_to_first_members_bucket() {
+fn together_rule_confines_group_to_rack_of_first_member() {
     let mut cell = racks();
     cell.apply(rule(1, "app=web", RuleKind::Together { scope: rack() })).unwrap();
     assert_eq!(accepting_hosts(&cell, "app=web"), [1, 2, 3, 4]);
@@ -66,7 +66,7 @@ fn together_rule_confines_group_to_first_members_bucket() {
 }
 
 #[test]
-fn apart_rule_separates_hosts_unless_label_matches() {
+fn apart_rule_requires_different_hosts_unless_exempting_label_is_equal() {
     let mut cell = racks();
     let apart = |unless_same: Option<&str>| RuleKind::Apart {
         scope: Scope::Host,
@@ -100,7 +100,7 @@ fn at_most_rule_counts_each_label_value_separately() {
 }
 
 #[test]
-fn spread_rule_balances_only_eligible_buckets() {
+fn spread_rule_balances_only_across_eligible_racks() {
     let mut cell = racks();
     cell.apply(rule(1, "app=web", RuleKind::Spread { scope: rack(), max_skew: 1 })).unwrap();
     cell.reserve(1, placement_spec("app=web"), on(1)).unwrap();
@@ -124,7 +124,7 @@ fn spread_rule_balances_only_eligible_buckets() {
 }
 
 #[test]
-fn near_rule_needs_placed_anchor_unless_subject_is_own_anchor() {
+fn near_rule_needs_placed_peer_unless_request_is_its_own_peer() {
     let mut cell = racks();
     let near = |with: &str| RuleKind::Near { scope: rack(), with: selector(with) };
     cell.apply(rule(1, "app=web", near("app=db"))).unwrap();
@@ -268,7 +268,7 @@ fn invalid_rule_is_refused() {
 /// A datastore rule must count volumes: spreading a database is useless unless its data is spread
 /// too.
 #[test]
-fn datastore_rule_counts_volumes_except_against_own_container() {
+fn datastore_apart_rule_counts_only_volumes_of_other_containers() {
     let mut cell = Cell::with_volumes(3);
     let apart = RuleKind::Apart { scope: Scope::Datastore, unless_same: None };
     cell.apply(rule(1, "app=db", apart)).unwrap();

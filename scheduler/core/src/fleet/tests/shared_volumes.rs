@@ -241,7 +241,7 @@ fn storage_network_can_be_joined_only_through_mount() {
 }
 
 #[test]
-fn sharing_needs_level_7_and_command_encoding_is_stable() {
+fn volume_sharing_needs_feature_level_7_and_its_command_encoding_is_stable() {
     let refused = Cell::with_volumes(1).create_volume(shared(1, 101));
     assert!(matches!(refused, Err(Rejection::LevelTooLow { .. })), "{refused:?}");
     for (body, variant) in [(CommandBody::ShareVolume { id: volume_id(1) }, 78), (RECONCILE, 79)] {

@@ -192,7 +192,7 @@ fn default_policy_frees_static_address_of_stopped_container() {
 }
 
 #[test]
-fn full_range_does_not_reclaim_addresses_of_stopped_containers() {
+fn exhausted_address_range_does_not_reclaim_addresses_of_stopped_containers() {
     for policy in ["drawn", "all"] {
         let mut cell = cell_with_address_policy(policy);
         for n in 1..=5 {

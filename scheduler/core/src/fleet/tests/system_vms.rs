@@ -106,7 +106,7 @@ fn forced_removal_skips_clean_stop_only_without_writable_volumes() {
 }
 
 #[test]
-fn missed_flush_and_fence_report_possible_write_loss() {
+fn unflushed_exit_and_fenced_run_both_report_possible_write_loss() {
     let (mut cell, epoch, _) = with_client(2);
     let exit = Exit::not_flushed(exit(137), "a deadline passed");
     let finished_at = Timestamp(cell.time);
@@ -142,7 +142,7 @@ fn file_server_runs_until_stopping_clients_have_exited() {
 }
 
 #[test]
-fn client_on_silent_host_does_not_delay_file_server_stop() {
+fn client_on_unresponsive_host_does_not_delay_file_server_stop() {
     let (mut cell, _, server) = with_client(2);
     for id in [vm_id(1), server] {
         cell.apply_as_system(stop(id)).unwrap();

@@ -89,7 +89,7 @@ fn level_5_commands_are_refused_at_level_4() {
 }
 
 #[test]
-fn endpoint_policy_needs_operator_and_existing_objects() {
+fn endpoint_policy_needs_operator_and_existing_clusters_and_datastores() {
     let mut cell = two_tenants(FeatureLevel::TENANTS);
     let policy = |clusters: &[ClusterId], default_cluster| {
         let clusters = clusters.iter().copied().collect();
@@ -211,7 +211,7 @@ fn image_quota_limits_count_and_total_size() {
 }
 
 #[test]
-fn network_quota_limits_count() {
+fn network_quota_limits_number_of_networks() {
     let mut cell = two_tenants(FeatureLevel::TENANTS);
     let policy = EndpointPolicy { max_networks: Some(2), ..EndpointPolicy::default() };
     cell.apply_as_system(set_policy(ENDPOINT, policy)).unwrap();
@@ -225,7 +225,7 @@ fn network_quota_limits_count() {
 }
 
 #[test]
-fn token_names_are_unique_per_endpoint_from_level_5() {
+fn token_names_are_unique_per_endpoint_from_feature_level_5() {
     let is_taken =
         |answer| matches!(answer, Err(Rejection::NameTaken { kind: NameKind::Token, .. }));
     for level in [4, 5] {

@@ -229,7 +229,7 @@ fn volume_jobs_are_refused_on_nfs_volumes() {
 }
 
 #[test]
-fn overwriting_job_and_running_container_exclude_each_other() {
+fn job_that_overwrites_volume_and_running_container_exclude_each_other() {
     let mut cell = cell(1);
     cell.create_spec(1, 100, mounting(&[(1, true)]));
     let epoch = cell.run(1, 1);

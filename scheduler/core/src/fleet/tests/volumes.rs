@@ -84,7 +84,7 @@ fn volume_is_charged_from_creation_until_disk_deletion() {
 }
 
 #[test]
-fn record_of_unused_or_kept_volume_is_dropped_immediately() {
+fn volume_record_is_dropped_at_once_if_disk_is_unused_or_kept() {
     let mut cell = Cell::with_volumes(1);
     for n in 1..=3 {
         cell.create_volume(new_volume(n, 100)).unwrap();
@@ -312,7 +312,7 @@ fn auto_remove_deletes_unshared_anonymous_volumes() {
 }
 
 #[test]
-fn anonymous_volume_mounted_by_name_survives_auto_remove_from_level_3() {
+fn anonymous_volume_mounted_by_name_survives_auto_remove_from_feature_level_3() {
     for (level, state) in [
         (FeatureLevel::VOLUMES, VolumeState::Removing),
         (FeatureLevel::NAMED_MOUNTS, VolumeState::Ready),
@@ -466,7 +466,7 @@ fn full_or_maintenance_datastore_refuses_new_disks() {
 }
 
 #[test]
-fn adopted_volume_is_ready_with_epoch_above_previous_cell() {
+fn adopted_volume_is_ready_with_higher_epoch_than_in_previous_cell() {
     let mut cell = Cell::with_volumes(1);
     let found = NewVolume { epoch: Some(Epoch(7)), ..new_volume(1, 100) };
     cell.create_volume(found).unwrap();
@@ -475,7 +475,7 @@ fn adopted_volume_is_ready_with_epoch_above_previous_cell() {
 }
 
 #[test]
-fn snapshot_preserves_volumes_stores_and_maintenance() {
+fn fleet_snapshot_preserves_volumes_stores_and_datastore_maintenance() {
     let mut cell = Cell::with_volumes(2);
     for n in 1..=3 {
         cell.create_volume(new_volume(n, 100 + n % 2)).unwrap();

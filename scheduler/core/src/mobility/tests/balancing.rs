@@ -37,7 +37,7 @@ const SKEWED: [(u8, &str); 6] = [(1, ""), (1, ""), (1, ""), (1, ""), (2, ""), (2
 const EVEN: [(u8, &str); 4] = [(1, ""), (1, ""), (2, ""), (2, "")];
 
 #[test]
-fn skewed_cluster_is_balanced_once_after_hold_time() {
+fn skewed_cluster_is_balanced_once_after_imbalance_persists() {
     let mut world = World::new(3, &SKEWED).automatic(BalancingGoal::Reservations);
     world.advance(55);
     assert_eq!(world.causes(), []);

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn lagging_reader_gets_none() {
+    fn reader_behind_trimmed_entries_must_rebuild() {
         let mut journal = Journal::new(1);
         for _ in 0..5000 {
             journal.add(0);

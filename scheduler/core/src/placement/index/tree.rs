@@ -222,7 +222,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn least_and_search_match_brute_force_after_random_updates(
+        fn minimum_and_filtered_search_match_brute_force_after_random_updates(
             keys in prop::collection::vec(0..40_u64, 1..700),
             changes in prop::collection::vec((0..700_usize, 0..45_u64), 0..60),
             added in prop::collection::vec(0..4_u32, 700),

@@ -111,7 +111,7 @@ fn datastore_reached_by_more_hosts_beats_emptier_datastore() {
 }
 
 #[test]
-fn datastore_whose_hosts_are_full_ranks_last() {
+fn datastore_with_only_full_hosts_ranks_last() {
     let mut cell = Cell::shared(0);
     cell.host(1, facts(1, "main", &[100, 101]));
     cell.host(2, facts(2, "main", &[100, 102]));
@@ -122,7 +122,7 @@ fn datastore_whose_hosts_are_full_ranks_last() {
 }
 
 #[test]
-fn create_accepts_full_host_but_not_undersized_host() {
+fn container_creation_accepts_full_host_but_not_undersized_host() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, sized(4, 1));
     cell.start(1, 1);
@@ -227,7 +227,7 @@ fn small_cpu_reduction_is_preferred_to_dropping_host_pin() {
 }
 
 #[test]
-fn reservation_takeover_gets_reserved_host_even_if_full() {
+fn vm_using_reservation_gets_reserved_host_even_if_full() {
     let mut cell = Cell::shared(2);
     let spec = PlacementSpec { demand: sized(4, 4), labels: BTreeMap::new() };
     let hold = PlacementQuery::hold(ENDPOINT, &spec);
@@ -245,7 +245,7 @@ fn reservation_takeover_gets_reserved_host_even_if_full() {
 }
 
 #[test]
-fn pending_decision_counts_until_settled_and_synced() {
+fn pending_decision_uses_capacity_until_settled_and_index_synced() {
     let cell = Cell::shared(1);
     let fleet = Arc::new(cell.fleet.clone());
     let spec = PlacementSpec { demand: sized(4, 1), labels: BTreeMap::new() };
@@ -263,7 +263,7 @@ fn pending_decision_counts_until_settled_and_synced() {
 }
 
 #[test]
-fn decisions_stay_correct_when_shape_classes_are_evicted() {
+fn index_matches_full_scan_after_cached_request_classes_are_evicted() {
     let cell = Cell::shared(3);
     let fleet = Arc::new(cell.fleet.clone());
     let mut index = PlacementIndex::new(Arc::clone(&fleet));

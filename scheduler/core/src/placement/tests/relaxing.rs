@@ -112,7 +112,7 @@ fn relaxation_names_exceeded_quota_and_missing_amount() {
 }
 
 #[test]
-fn refusal_for_failover_capacity_suggests_skipping_admission() {
+fn refusal_for_failover_capacity_suggests_skipping_admission_control() {
     let mut cell = Cell::shared(2);
     let admission = Admission::Percentage { cpu: Permille(900), memory: Permille(900) };
     cell.apply(CommandBody::SetPolicy { cluster: CLUSTER, policy: policy(admission) }).unwrap();
@@ -140,7 +140,7 @@ fn each_host_constraint_can_be_relaxed() {
 }
 
 #[test]
-fn extra_disks_can_be_shrunk_or_lose_datastore_labels() {
+fn relaxation_shrinks_extra_disks_or_drops_datastore_labels() {
     let cell = Cell::shared(1);
     let disk = |size, label: Option<&str>| DiskDemand {
         name: "data".to_owned(),

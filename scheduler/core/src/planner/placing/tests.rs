@@ -259,7 +259,7 @@ fn gang_is_reserved_atomically() {
 }
 
 #[test]
-fn gang_that_loses_race_to_other_worker_reserves_nothing() {
+fn gang_reserves_nothing_after_losing_race_to_other_worker() {
     let mut world = World::new(2, 2);
     let gang = Some(GangId::from_bytes([1; 16]));
     let team = PlaceBatch { gang, ..world.new_request(5, small()) };

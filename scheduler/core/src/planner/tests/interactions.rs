@@ -27,7 +27,7 @@ fn failover_leaves_cluster_if_spread_rule_requires() {
 }
 
 #[test]
-fn planner_verifies_and_reports_disagreement_after_two_rejections() {
+fn planner_verifies_decision_on_fleet_copy_after_two_rejections_and_reports_bug() {
     planted::plant(Some(Bug::HomeClusterPinned));
     let mut scenario = spread_failover();
     for _ in 0..2 {

@@ -35,7 +35,7 @@ type RandomVm = (u64, i16, bool, Option<u8>);
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
     #[test]
-    fn apply_accepts_every_decision_with_several_plans_in_flight(
+    fn state_machine_accepts_every_decision_with_several_plans_in_flight(
         hosts in 1..5_u8,
         vms in prop::collection::vec(
             (1..4_u64, 0..3_i16, any::<bool>(), prop::option::of(0..2_u8)), 1..24),

@@ -9,7 +9,7 @@ proptest! {
     /// covered, some hosts are short of capacity, and departures free capacity on hosts that many
     /// plans skip.
     #[test]
-    fn plans_stay_exact_under_churn_in_full_cluster(
+    fn cached_plans_match_recomputed_plans_under_churn_in_full_cluster(
         seed in any::<u64>(),
         packed in any::<bool>(),
         tolerance in prop_oneof![Just(Tolerance::One), Just(Tolerance::Two)],

@@ -30,7 +30,7 @@ fn plan(hosts: &[HostRow], vms: &[VmRow], budget: Budget) -> Plan {
 }
 
 #[test]
-fn cheapest_host_is_emptied() {
+fn host_that_is_cheapest_to_evacuate_is_emptied() {
     let hosts = [host(10, 10); 3];
     let vms = [vm(0, 5, 5), vm(1, 2, 2), vm(2, 8, 8)];
     let plan = plan(&hosts, &vms, LARGE_BUDGET);
@@ -77,7 +77,7 @@ fn one_vm_displaces_several() {
 }
 
 #[test]
-fn exchanges_combine_memory_bound_and_cpu_bound_hosts() {
+fn vm_exchanges_recover_capacity_on_memory_bound_and_cpu_bound_hosts() {
     // One memory-heavy VM and six low-memory VMs fill a host exactly. Only the last host has usable
     // capacity.
     let (hosts, heavy, lean) = ([host(32, 96); 51], (8, 48), (4, 8));

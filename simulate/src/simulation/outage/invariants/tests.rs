@@ -90,7 +90,7 @@ fn check(before: &Fleet, after: &Fleet, expected: Option<&str>) {
 }
 
 #[test]
-fn start_outside_endpoint_clusters_is_detected() {
+fn vm_start_outside_allowed_clusters_of_endpoint_is_detected() {
     let (before, after) = start(Some(cluster_id(0)));
     let only = |number| {
         let clusters = [cluster_id(number)].into();
@@ -101,7 +101,7 @@ fn start_outside_endpoint_clusters_is_detected() {
 }
 
 #[test]
-fn start_that_drops_or_changes_pin_is_detected() {
+fn vm_start_that_drops_or_changes_cluster_pin_is_detected() {
     let (before, after) = start(Some(cluster_id(0)));
     check(&before, &after, None);
     check(&before, &start(None).1, Some("changed its pin"));

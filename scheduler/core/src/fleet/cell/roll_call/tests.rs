@@ -40,7 +40,7 @@ fn awaited(cell: &Cell) -> Vec<HostId> {
 }
 
 #[test]
-fn changes_are_rejected_until_all_hosts_answer_or_are_given_up() {
+fn restored_cell_rejects_changes_until_all_hosts_report_or_are_skipped() {
     let mut cell = Cell::shared(3);
     cell.run(1, 1);
     cell.create(2, 100, demand());
@@ -93,7 +93,7 @@ fn recreated_cell_adopts_running_vms() {
 
 /// The new host may be running a VM that the backup records on another host.
 #[test]
-fn host_that_joined_after_backup_is_awaited() {
+fn roll_call_waits_for_host_that_joined_after_backup() {
     let mut cell = Cell::shared(1);
     cell.raise_level(FeatureLevel::NEWEST);
     cell.run(1, 1);
@@ -109,7 +109,7 @@ fn host_that_joined_after_backup_is_awaited() {
 }
 
 #[test]
-fn removed_host_is_not_awaited() {
+fn roll_call_does_not_wait_for_removed_host() {
     let mut cell = restored(Cell::shared(1));
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
     cell.apply(CommandBody::RemoveHost { host: host_id(1) }).unwrap();
@@ -139,7 +139,7 @@ fn vms_started_or_moved_after_backup_are_adopted_on_their_host() {
 }
 
 #[test]
-fn claim_with_unassigned_epoch_is_ignored() {
+fn vm_report_with_unassigned_epoch_is_ignored() {
     let mut cell = Cell::shared(2);
     let epoch = cell.run(1, 1);
     assert_eq!(cell.observe(2, found(1, epoch.0 + 1, ENDPOINT)), Change::Nothing);
@@ -153,7 +153,7 @@ fn claim_with_unassigned_epoch_is_ignored() {
 }
 
 #[test]
-fn forgotten_vm_is_adopted_by_owner_or_as_orphan() {
+fn vm_missing_from_backup_is_adopted_by_its_endpoint_or_as_orphan() {
     let mut cell = Cell::shared(1);
     cell.create(1, 100, demand());
     let mut cell = restored(cell);
@@ -211,7 +211,7 @@ fn volume_is_kept_if_removal_was_undone_after_backup() {
 
 /// Both the volume and the container were created after the backup.
 #[test]
-fn forgotten_vm_is_adopted_with_its_volumes() {
+fn vm_missing_from_backup_is_adopted_with_its_volumes() {
     let mut cell = Cell::with_volumes(1);
     let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
     let mut backup = Cell { fleet, index, time, log: Vec::new() };
@@ -247,7 +247,7 @@ fn forgotten_vm_is_adopted_with_its_volumes() {
 
 /// If two VMs have the same address or port, the VM in the backup keeps it.
 #[test]
-fn forgotten_vm_is_adopted_with_its_networks() {
+fn vm_missing_from_backup_is_adopted_with_its_networks() {
     let mut cell = Cell::with_networks(1);
     let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
     let mut backup = Cell { fleet, index, time, log: Vec::new() };
@@ -273,7 +273,7 @@ fn forgotten_vm_is_adopted_with_its_networks() {
 /// An orphaned VM is adopted by the system endpoint. The VM's default network must not become the
 /// default for that endpoint's other container VMs.
 #[test]
-fn orphan_default_network_does_not_become_system_default() {
+fn default_network_of_orphaned_vm_does_not_become_system_default() {
     let mut cell = Cell::with_networks(1);
     let (fleet, index, time) = (cell.fleet.clone(), cell.index, cell.time);
     let backup = Cell { fleet, index, time, log: Vec::new() };

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn reported_loss_joins_incident_only_if_it_ended_recently() {
+    fn vm_reported_lost_joins_incident_only_if_incident_ended_recently() {
         for (later_ms, expected) in [(0, vec![1]), (2 * SAME_OUTAGE_MS, vec![0, 1])] {
             let mut cell = cell(2);
             cell.run(1, 1);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn late_report_does_not_declare_silent_host_dead() {
+    fn late_report_of_lost_vm_does_not_mark_unresponsive_host_dead() {
         let mut cell = cell(3);
         cell.run(1, 1);
         cell.silence(1);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_order_applies_in_disarmed_cluster() {
+    fn restart_order_applies_even_while_ha_is_disarmed() {
         let mut cell = cell(2);
         let policy = Box::new(AvailabilityPolicy { armed: false, ..AvailabilityPolicy::DEFAULT });
         cell.apply(CommandBody::SetAvailability { cluster: CLUSTER, policy }).unwrap();
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_auto_remove_and_ha_off_vms_are_not_restarted() {
+    fn lost_vm_is_not_restarted_if_stopping_or_auto_removed_or_ha_is_off() {
         let mut cell = cell(2);
         cell.run_labelled(1, 1, 100, "berth.ha=off");
         cell.create_spec(2, 100, ContainerSpec { auto_remove: true, ..spec(demand()) });
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_start_counts_as_loss_only_if_vm_was_running() {
+    fn failed_start_counts_as_lost_run_only_if_vm_was_running() {
         let mut cell = cell(2);
         cell.create(2, 100, demand());
         for (n, epoch) in [(1, cell.run(1, 1)), (2, cell.start(2, 1))] {

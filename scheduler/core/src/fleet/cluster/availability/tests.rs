@@ -142,7 +142,7 @@ fn vms_meant_to_stop_are_not_restarted_after_host_loss() {
 }
 
 #[test]
-fn lost_delta_is_replaced_and_discarded_when_host_returns() {
+fn lost_delta_disk_is_replaced_and_old_disk_is_discarded_when_host_returns() {
     let mut cell = Cell::guarded(3);
     let old = cell.run_labelled(1, 1, 101, "");
     let incident = cell.fence(1, Finding::Unheard);
@@ -249,7 +249,7 @@ fn failed_restart_is_retried() {
 }
 
 #[test]
-fn losing_two_of_three_hosts_blocks_failover_until_brake_release() {
+fn losing_two_of_three_hosts_blocks_failover_until_circuit_breaker_is_reset() {
     let mut cell = Cell::guarded(3);
     cell.run(1, 1);
     cell.silence(2);
@@ -262,7 +262,7 @@ fn losing_two_of_three_hosts_blocks_failover_until_brake_release() {
 }
 
 #[test]
-fn brake_counts_failures_within_a_minute_and_releases_on_return() {
+fn circuit_breaker_counts_failures_within_a_minute_and_resets_when_host_returns() {
     let check = |hosts, lost, apart_ms| {
         let mut cell = Cell::guarded(hosts);
         for host in 1..=lost {
@@ -285,7 +285,7 @@ fn brake_counts_failures_within_a_minute_and_releases_on_return() {
 }
 
 #[test]
-fn disarmed_cluster_is_fenced_only_by_operator() {
+fn only_operator_can_fence_host_while_ha_is_disarmed() {
     let mut cell = Cell::guarded(3);
     set_policy(&mut cell, AvailabilityPolicy { armed: false, ..Default::default() });
     cell.run_labelled(1, 1, 100, "berth.ha=exactly-one");
@@ -321,7 +321,7 @@ fn unhealthy_vm_restarts_if_its_label_requests_it() {
 }
 
 #[test]
-fn orphaned_disk_discard_never_stops_vm_that_returned_to_host() {
+fn discarding_orphaned_disk_never_stops_vm_that_returned_to_host() {
     let mut cell = Cell::guarded(3);
     cell.run_labelled(1, 1, 101, "");
     cell.lose(1);
@@ -335,7 +335,7 @@ fn orphaned_disk_discard_never_stops_vm_that_returned_to_host() {
 }
 
 #[test]
-fn hosts_in_maintenance_do_not_count_towards_brake() {
+fn hosts_in_maintenance_do_not_count_towards_circuit_breaker() {
     let mut cell = Cell::guarded(20);
     for host in 1..=6 {
         cell.apply(CommandBody::SetMaintenance { host: host_id(host), maintenance: true }).unwrap();
@@ -351,7 +351,7 @@ fn hosts_in_maintenance_do_not_count_towards_brake() {
 }
 
 #[test]
-fn host_silent_before_upgrade_gets_incident_afterwards() {
+fn host_unresponsive_before_upgrade_gets_incident_afterwards() {
     let mut cell = Cell::shared(2);
     cell.apply(CommandBody::HostSilent { host: host_id(1) }).unwrap();
     assert_eq!(cell.fleet.incidents().count(), 0);
@@ -360,7 +360,7 @@ fn host_silent_before_upgrade_gets_incident_afterwards() {
 }
 
 #[test]
-fn migration_target_reports_overlap_of_lost_run() {
+fn overlap_is_recorded_if_run_declared_lost_survived_on_migration_target() {
     let mut cell = Cell::mobile(5);
     let old = cell.run_under(1, 1, "");
     cell.apply(migrate(&[(1, 2)], berth_model::mobility::Manner::Live)).unwrap();

@@ -89,7 +89,7 @@ fn containers_of_lost_cluster_restart_concurrently() {
 }
 
 #[test]
-fn failover_clusters_must_exist_and_cannot_be_removed() {
+fn failover_cluster_must_exist_and_cannot_be_removed_while_listed() {
     let mut cell = cell_of(&[1], Storage::Shared);
     let unknown = ClusterId::from_bytes([9; 16]);
     let of_unknown = CommandBody::SetFailoverClusters { cluster: unknown, clusters: None };
@@ -119,7 +119,7 @@ fn what_if_cluster_loss_follows_failover_policy() {
 }
 
 #[test]
-fn what_if_cluster_and_datastore_loss_restarts_only_expendable_containers() {
+fn what_if_loss_of_cluster_storage_restarts_only_vms_with_expendable_disks() {
     let mut cell = cell_of(&[1, 2, 3], Storage::PerCluster);
     cell.run_labelled(1, 1, 101, "berth.ha.delta=expendable");
     cell.run_labelled(2, 2, 101, "berth.ha.delta=kept");

@@ -104,7 +104,7 @@ fn failed_migration_keeps_old_cluster_pin() {
 }
 
 #[test]
-fn live_migration_requires_superset_cpu_model() {
+fn live_migration_requires_target_cpu_model_to_include_source_features() {
     let mut cell = cell_of(&[1, 3, 5], Storage::Shared);
     set_cpu_model(&mut cell, CLUSTER, "x86-64-v3");
     set_cpu_model(&mut cell, THIRD_CLUSTER, "x86-64-v4");
@@ -154,7 +154,7 @@ fn cross_cluster_migration_requires_operator_request() {
 }
 
 #[test]
-fn cross_cluster_migration_is_refused_below_level_5() {
+fn cross_cluster_migration_is_refused_below_feature_level_5() {
     let mut cell = Cell::new();
     cell.raise_level(FeatureLevel(4));
     [1, 3].into_iter().for_each(|n| cell.host(n, host_facts(n, Storage::Shared)));
@@ -168,7 +168,7 @@ fn cross_cluster_migration_is_refused_below_level_5() {
 }
 
 #[test]
-fn migration_counts_against_source_cluster_limit() {
+fn migration_counts_against_concurrency_limit_of_source_cluster() {
     let mut cell = cell_of(&[1, 2, 3, 5], Storage::Shared);
     cell.change_availability(|policy| policy.migration.per_cluster = 1);
     cell.run(1, 1);
@@ -227,7 +227,7 @@ fn cluster_drain_falls_back_to_cold_migration() {
 }
 
 #[test]
-fn undrain_keeps_only_preexisting_maintenance() {
+fn ending_cluster_drain_keeps_only_preexisting_host_maintenance() {
     let mut cell = cell_of(&[1, 2, 3], Storage::Shared);
     let maintenance = |cell: &Cell| cell.fleet.hosts().map(|it| it.maintenance).collect::<Vec<_>>();
     let undrain = || CommandBody::UndrainCluster { cluster: CLUSTER };

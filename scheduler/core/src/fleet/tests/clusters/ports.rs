@@ -106,7 +106,7 @@ fn vxlan_is_used_only_within_a_cluster() {
 }
 
 #[test]
-fn same_hosts_serve_port_after_cross_cluster_failover() {
+fn published_port_is_served_by_same_hosts_after_cross_cluster_failover() {
     let mut switches = Switches::new(&[CLUSTER, OTHER_CLUSTER]);
     switches.update();
     set_maintenance(&mut switches.cell, 2, true);

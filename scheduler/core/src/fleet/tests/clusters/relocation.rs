@@ -49,7 +49,7 @@ fn container_stays_in_cluster_with_free_capacity() {
 }
 
 #[test]
-fn container_leaves_full_cluster_with_unused_volumes() {
+fn container_and_its_unused_volumes_are_relocated_from_full_cluster() {
     let mut cell = main_is_full();
     cell.create_volume(new_volume(1, 101)).unwrap();
     cell.create_spec(1, 101, mounting(&[(1, true)]));
@@ -90,7 +90,7 @@ fn relocated_volume_uses_default_store_of_new_cluster() {
 }
 
 #[test]
-fn relocation_needs_no_spare_quota() {
+fn relocation_succeeds_when_disk_quota_is_exhausted() {
     let mut cell = main_is_full();
     cell.create_volume(new_volume(1, 101)).unwrap();
     cell.create_spec(1, 101, mounting(&[(1, true)]));
@@ -103,7 +103,7 @@ fn relocation_needs_no_spare_quota() {
 }
 
 #[test]
-fn pins_and_endpoint_clusters_prevent_relocation() {
+fn pins_and_endpoint_cluster_limits_prevent_relocation() {
     let mut cell = main_is_full();
     cell.create(1, 101, pinned(CLUSTER));
     cell.create(2, 101, Demand { datastore: Some(store_id(101)), ..demand() });
@@ -225,7 +225,7 @@ fn volume_mounted_by_pinned_container_is_not_relocated() {
 }
 
 #[test]
-fn any_class_volume_store_requires_tenants_feature_level() {
+fn wildcard_datastore_class_requires_tenants_feature_level() {
     use berth_model::FeatureLevel;
     for (level, is_accepted) in [(FeatureLevel(4), false), (FeatureLevel::TENANTS, true)] {
         let mut cell = cell_of(&[1, 3], Storage::PerCluster);

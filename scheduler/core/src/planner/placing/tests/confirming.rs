@@ -15,7 +15,7 @@ fn freed() -> (World, Arc<Fleet>, PlaceBatch) {
 }
 
 #[test]
-fn refusal_on_stale_fleet_waits_for_confirmation() {
+fn refusal_on_stale_fleet_waits_for_freshness_check() {
     let (mut world, old, _) = freed();
     let (one, two) = (world.new_request(1, full_host()), world.new_request(1, full_host()));
     let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.new_request(1, full_host()) };
@@ -36,7 +36,7 @@ fn refusal_on_stale_fleet_waits_for_confirmation() {
 }
 
 #[test]
-fn job_arriving_during_confirmation_needs_next_confirmation() {
+fn job_arriving_during_freshness_check_waits_for_next_check() {
     let (mut world, old, _) = freed();
     let now = world.now();
     let first = PlaceBatch { mode: PlaceMode::Decide, ..world.new_request(1, full_host()) };
@@ -62,7 +62,7 @@ fn released_reservation_is_not_reported_from_stale_fleet() {
 }
 
 #[test]
-fn failed_confirmation_fails_waiting_jobs() {
+fn failed_freshness_check_fails_waiting_jobs() {
     let (mut world, old, _) = freed();
     let dry = PlaceBatch { mode: PlaceMode::Decide, ..world.new_request(1, small()) };
     world.submit(0, "dry", dry);

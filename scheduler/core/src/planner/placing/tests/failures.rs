@@ -78,7 +78,7 @@ fn command_without_leader_is_retried_after_backoff() {
 }
 
 #[test]
-fn partly_reserved_invalid_request_is_reported_as_unknown() {
+fn partly_reserved_invalid_request_reports_unknown_outcome() {
     let mut world = World::new(1, 1);
     let mut partly_invalid = world.new_request(3, small());
     partly_invalid.items[0].endpoint = EndpointId::from_bytes([77; 16]);
@@ -97,7 +97,7 @@ fn partly_reserved_invalid_request_is_reported_as_unknown() {
 }
 
 #[test]
-fn repeated_partly_released_request_is_reported_as_unknown() {
+fn retry_of_request_with_some_reservations_released_reports_unknown_outcome() {
     let mut world = World::new(1, 1);
     let mut pair = world.new_request(2, small());
     for (position, item) in (0..).zip(&mut pair.items) {

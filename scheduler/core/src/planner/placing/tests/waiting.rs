@@ -59,7 +59,7 @@ fn waiting_gang_is_reserved_when_all_items_fit() {
 }
 
 #[test]
-fn waiting_class_is_retried_until_capacity_runs_out() {
+fn equivalent_waiting_requests_are_retried_until_capacity_runs_out() {
     let mut world = World::new(1, 1);
     let first = world.new_request(1, full_host());
     world.submit(0, "first", first.clone());

@@ -121,7 +121,7 @@ fn vms_fail_over_after_lease_on_lost_datastore_expires() {
 }
 
 #[test]
-fn local_delta_is_replaced_when_host_reports_the_exit() {
+fn local_delta_disk_is_replaced_when_host_reports_exit_of_fenced_vm() {
     let mut scenario = Scenario::new();
     scenario.cell.apply(new_image(&[], 102)).unwrap();
     scenario.cell.create_volume(new_volume(1, 100)).unwrap();
@@ -137,7 +137,7 @@ fn local_delta_is_replaced_when_host_reports_the_exit() {
 }
 
 #[test]
-fn nothing_moves_when_all_hosts_lose_the_datastore() {
+fn no_vm_fails_over_when_all_hosts_lose_the_datastore() {
     let mut scenario = Scenario::new();
     (1..=3).for_each(|host| scenario.lose_datastore(host));
     assert_eq!(scenario.observe([LeaseStatus::Ended; 2]), UNTOUCHED);
@@ -148,7 +148,7 @@ fn nothing_moves_when_all_hosts_lose_the_datastore() {
 }
 
 #[test]
-fn disarmed_cluster_moves_nothing_and_rearming_needs_fresh_evidence() {
+fn failover_waits_while_ha_is_disarmed_and_needs_fresh_evidence_afterwards() {
     let mut scenario = Scenario::new();
     scenario.arm(false);
     scenario.lose_datastore(1);
@@ -170,7 +170,7 @@ fn slow_or_unconfigured_datastore_is_not_lost() {
 }
 
 #[test]
-fn host_that_dies_after_datastore_loss_is_still_watched_on_it() {
+fn lease_on_lost_datastore_is_still_watched_after_host_dies() {
     let mut scenario = Scenario::new();
     scenario.lose_datastore(1);
     let (incident, finding) = (1, Finding::Dead);
@@ -204,7 +204,7 @@ fn restart_is_retried_without_backoff_while_disk_is_locked() {
 }
 
 #[test]
-fn worst_lock_report_determines_recovery_time_and_alarm() {
+fn worst_reported_lock_behaviour_determines_recovery_time_and_alarm() {
     let mut scenario = Scenario::new();
     let mut check = |host, hold, retention_seconds| {
         scenario.report_facts(host, |facts| {
