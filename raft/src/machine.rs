@@ -15,11 +15,11 @@ pub trait StateMachine: Send + 'static {
     /// Called when all entries up to `index` are applied. Publishes the new state to readers.
     fn applied(&mut self, index: u64);
 
-    /// Called at the end of each loop iteration, at least once per tick. May publish state that was
-    /// deferred because there were no readers.
+    /// Called at the end of each iteration of the Raft loop, at least once per tick. May publish
+    /// state changes whose publication was deferred because there were no readers.
     fn turned(&mut self) {}
 
-    /// Called when the role, term, leader or `settled` has changed.
+    /// Called when the replica's role, term, known leader or [`Status::settled`] flag has changed.
     fn role_changed(&mut self, status: &Status);
 
     /// Takes a cheap copy of the state. The returned closure encodes it on another thread.

@@ -34,11 +34,11 @@ pub struct Options {
     pub command_limit: usize,
     /// Number of applied entries between snapshots.
     pub snapshot_every: u64,
-    /// Number of entries before a snapshot that the log retains for slightly lagging followers,
-    /// provided that the entries are still in memory.
+    /// Number of log entries before a snapshot that compaction keeps for slightly lagging
+    /// followers. Only entries that are still in the in-memory cache are kept for this purpose.
     pub snapshot_trailing: u64,
-    /// Maximum number of entries before a snapshot that the log retains for connected followers
-    /// that lag further.
+    /// Maximum number of log entries before a snapshot that compaction keeps for connected
+    /// followers that lag by more than `snapshot_trailing`.
     pub snapshot_trailing_max: u64,
     /// Size in bytes of the cache of the newest entries. Older entries for followers are read from
     /// disk.
@@ -46,7 +46,8 @@ pub struct Options {
     /// Rate limit for sending a snapshot, which leaves bandwidth for other traffic. At least 64 KiB
     /// per second.
     pub snapshot_bytes_per_second: u64,
-    /// Replicas compare state hashes at every index that is a multiple of this value.
+    /// Replicas compare the hashes of their state machines at every log index that is a multiple of
+    /// this value.
     pub hash_every: u64,
     /// Size of one log file in bytes.
     pub log_file_bytes: u64,

@@ -45,7 +45,7 @@ pub(crate) struct PeerQueue {
 
 impl Outbox {
     /// Creates an outbox without peers. The returned receiver yields a [`PeerQueue`] for each peer
-    /// that is linked later.
+    /// that is added to the outbox later.
     pub(crate) fn new(metrics: RaftMetrics) -> (Self, UnboundedReceiver<PeerQueue>) {
         let (links, new_queues) = unbounded_channel();
         (Self { peers: Arc::default(), links, metrics }, new_queues)
@@ -73,7 +73,8 @@ impl Outbox {
         let connected = Arc::new(AtomicBool::new(false));
         let end = PeerQueue { peer, address, queue: end, connected: connected.clone() };
         peers.insert(peer, Peer { address, queue, connected });
-        // This fails only if the network thread has exited, and then no messages are sent anyway.
+        // Pass the queue to the network thread. Ignore a send error: that thread has exited, so no
+        // messages can be sent anyway.
         let _ = self.links.send(end);
     }
 

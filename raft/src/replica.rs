@@ -151,8 +151,9 @@ pub(crate) fn open_log(options: &Options) -> Result<EngineLog, StartError> {
         source,
     })?;
     let log = EngineLog::open(&path, options)?;
-    // raft-engine syncs its directory when it rotates files, but not for the first file. Sync the
-    // directories, or a power cut could lose that file and the vote in it.
+    // raft-engine syncs its directory when it rotates log files, but not when it creates the first
+    // log file. Sync the directories here, or a power cut could lose that file and the Raft vote
+    // stored in it.
     let replica_directory = options.directory.as_path();
     let parent = replica_directory.parent().filter(|parent| !parent.as_os_str().is_empty());
     for path in [Some(path.as_path()), Some(replica_directory), parent].into_iter().flatten() {
@@ -194,7 +195,8 @@ pub(crate) struct CoreChannels {
 pub(crate) struct CoreWorkers {
     pub(crate) background: BackgroundRunner,
     pub(crate) fatal: Fatal,
-    /// A per-start value that makes request IDs unique across restarts.
+    /// A value that differs on each start of the replica, which makes request IDs unique across
+    /// restarts.
     pub(crate) nonce: u64,
     pub(crate) now: Moment,
 }
@@ -214,7 +216,8 @@ impl<M: StateMachine> OpenedReplica<M> {
         };
         let storage =
             RaftStorage::open(files.log.clone(), &durable, last, options.log_memory_bytes)?;
-        // Entries that are not yet applied also count towards the newest timestamp.
+        // Read the timestamp of the newest log entry, even if that entry is not yet applied, so
+        // that new entries never get an earlier timestamp.
         let newest = Batch::decode(&storage.newest_at_open).map_or(0, |batch| batch.time_ms);
         let reapplied =
             u64::from(planted::is(Bug::AppliedTwice) && applied > durable.truncated.index);
@@ -304,8 +307,8 @@ impl<M: StateMachine> OpenedReplica<M> {
 /// Loads the log's state, or creates the initial state for a new log.
 ///
 /// The initial members of a group start as if the first log entry had been compacted, so no replica
-/// stores that entry. A replica that joins later starts empty and must therefore receive a
-/// snapshot, which contains the membership.
+/// stores that entry. A replica that joins later has an empty log and cannot fetch that entry. It
+/// therefore receives a snapshot, which contains the membership.
 fn load(options: &Options, files: &ReplicaFiles) -> Result<(Durable, u64), StartError> {
     let (id, cell) = (options.id, files.cell.clone());
     let Some((durable, last)) = files.log.load()? else {
@@ -336,7 +339,8 @@ fn load(options: &Options, files: &ReplicaFiles) -> Result<(Durable, u64), Start
     Ok((durable, last))
 }
 
-/// Restores the state machine from a snapshot. Returns the applied index and the newest timestamp.
+/// Restores the state machine from a snapshot. Returns the log index and the timestamp of the last
+/// entry that the snapshot includes.
 fn restore(
     machine: &mut impl StateMachine,
     snapshots: &Snapshots,
@@ -368,8 +372,8 @@ pub(crate) fn config(options: &Options, applied: u64) -> Config {
         batch_append: false,
         max_uncommitted_size: 64 << 20,
         max_committed_size_per_ready: 16 << 20,
-        // Lease-based reads are unsafe: the lease counts ticks of the leader's loop, which stop
-        // while the process is paused.
+        // Lease-based reads are unsafe: the leader's lease is measured in Raft loop ticks, so it
+        // does not expire while the process is paused.
         read_only_option: ReadOnlyOption::Safe,
         ..Config::default()
     }

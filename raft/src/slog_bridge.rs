@@ -36,8 +36,8 @@ impl slog::Drain for Bridge {
         Ok(())
     }
 
-    /// Checked before formatting a line, because raft-rs formats whole messages into its debug
-    /// lines.
+    /// Lets slog skip the formatting of disabled lines. Formatting is expensive, because raft-rs
+    /// prints whole Raft messages in its debug lines.
     fn is_enabled(&self, level: slog::Level) -> bool {
         match level {
             slog::Level::Critical | slog::Level::Error => true,

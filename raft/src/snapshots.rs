@@ -30,7 +30,8 @@ pub(crate) struct SnapshotHeader {
     pub(crate) position: Position,
     /// The membership as of `position`.
     pub(crate) members: Members,
-    /// The newest applied timestamp. Later timestamps must not be lower.
+    /// The timestamp of the newest entry that the snapshot includes. Later entries must not have an
+    /// earlier timestamp.
     pub(crate) time_ms: u64,
     pub(crate) length: u64,
     pub(crate) crc32: u32,
@@ -122,7 +123,7 @@ impl Snapshots {
         let Ok(entries) = fs::read_dir(&self.directory) else { return };
         for path in entries.flatten().map(|entry| entry.path()) {
             let is_incoming = path.extension().is_some_and(|extension| extension == "incoming");
-            // If the removal fails, the next startup removes the file.
+            // If this partial snapshot cannot be deleted, the replica's next startup deletes it.
             if is_incoming
                 && path != keep
                 && let Err(error) = fs::remove_file(&path)
@@ -174,7 +175,8 @@ impl Snapshots {
         let Ok(paths) = self.files.list(&self.directory) else { return };
         for path in paths {
             let is_snapshot = path.extension().is_some_and(|extension| extension == "snapshot");
-            // File names sort by index. If the removal fails, the next startup removes the file.
+            // Snapshot file names sort by log index, so `path < keep` selects older snapshots. The
+            // next startup deletes any file that cannot be deleted here.
             if is_snapshot
                 && path < keep
                 && let Err(error) = self.files.remove(&path)

@@ -40,11 +40,11 @@ pub struct Status {
 /// The reason why a replica stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// The stop was requested.
+    /// The replica's owner requested the stop.
     Asked,
-    /// The replica's state after `index` differs from the majority's, or from the leader's if there
-    /// is no majority. Its disk must not be used again. Remove the directory only after the other
-    /// replicas have been checked.
+    /// The replica's state after log entry `index` differs from the majority's, or from the
+    /// leader's if no state has a majority. The replica's data must not be used again, but remove
+    /// its directory only after the other replicas have been checked.
     Diverged { index: u64 },
     /// The replica acknowledged entries to the leader that are missing from its disk.
     LostLog { last: u64, acknowledged: u64 },

@@ -55,7 +55,7 @@ impl Cell {
         std::iter::once(CommandBody::Bootstrap(bootstrap)).chain(self.hosts.into_iter().map(seen))
     }
 
-    /// Like [`Cell::commands`], but creates the cell at the feature level `level`.
+    /// Like [`Cell::commands`], but creates the cell at the given feature level.
     pub fn commands_at(self, level: FeatureLevel) -> impl Iterator<Item = CommandBody> {
         self.commands().map(move |body| {
             let CommandBody::Bootstrap(bootstrap) = body else { return body };

@@ -10,7 +10,8 @@ use berth_scheduler::Fleet;
 use berth_scheduler_core::placement::{Guides, PlacementQuery, scan};
 use std::collections::BTreeMap;
 
-/// The recounted allocations of one host.
+/// The resources allocated on one host, recounted from the individual objects instead of the
+/// fleet's running totals.
 #[derive(Debug, Default)]
 struct HostAllocated {
     charge: Resources,
@@ -107,7 +108,8 @@ pub fn has_place(fleet: &Fleet, vm: &ContainerVm) -> bool {
     let query = PlacementQuery::of_container(fleet, vm);
     match vm.datastore {
         None => scan::decide_datastore(fleet, &query).is_some(),
-        // Only the existence of a suitable host matters, so the default packing heuristics suffice.
+        // Only the existence of a suitable host matters, not which host is chosen, so the default
+        // packing heuristics (`Guides`) suffice.
         Some(_) => scan::decide(fleet, &Guides::default(), &query).is_some(),
     }
 }

@@ -48,16 +48,16 @@ impl Docker {
     async fn clean(&self) -> Result<(), DockerError> {
         let containers = ["ps", "-a", "--format", "{{.Names}}"];
         let containers = self.remove(&containers, &["rm", "-f"]).await;
-        // Continue even if removing the containers failed, for example because a container was
-        // already removed after an interrupt.
+        // Remove the volumes even if removing the containers failed, for example because a
+        // container was already removed after an interrupt.
         let volumes = self.remove(&["volume", "ls", "-q"], &["volume", "rm"]).await;
         let networks = ["network", "ls", "--format", "{{.Name}}"];
         let networks = self.remove(&networks, &["network", "rm"]).await;
         containers.and(volumes).and(networks)
     }
 
-    /// Runs the `remove` command on every object from the `list` command that has this benchmark's
-    /// prefix.
+    /// Runs the Docker command `list`, then runs the command `remove` on every listed object whose
+    /// name has this benchmark's prefix.
     async fn remove(&self, list: &[&str], remove: &[&str]) -> Result<(), DockerError> {
         let listed = self.run(list).await?;
         let ours = listed.lines().filter(|name| name.starts_with(&self.prefix));

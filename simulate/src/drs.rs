@@ -24,8 +24,8 @@ const FILL: Permille = Permille(600);
 const GROUP_SIZE: u32 = 10;
 /// Minimum share of its allocation that a container VM uses, in thousandths.
 const USE_MIN: u64 = 200;
-/// Tolerance between the recomputed and the predicted imbalance, in millionths. It allows for
-/// rounded square roots.
+/// Tolerance between the recomputed cluster imbalance and the plan's prediction, in millionths. It
+/// allows for the rounding of square roots in the standard deviations.
 const TOLERANCE: f64 = 2.0;
 
 #[derive(Clone, Copy, Debug)]
@@ -145,7 +145,7 @@ impl DrsFixture {
             .all(|mate| mate == vm || self.vms.get(mate).is_none_or(|row| row.host != host))
     }
 
-    /// Replays the plan's moves and returns the violations found.
+    /// Replays the balancing plan's migrations, and returns a description of each violation found.
     fn replay(&mut self, plan: &Plan) -> Vec<String> {
         let mut violations = Vec::new();
         for (position, planned_move) in plan.moves.iter().enumerate() {

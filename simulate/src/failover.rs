@@ -26,13 +26,17 @@ use std::time::Duration;
 
 const BENCH: &str = "failover";
 pub(crate) const FILL: Permille = Permille(850);
-/// Fill level that leaves only 0.1 % of the capacity free.
+/// Fill level of the nearly full cell in the `n+1-brim` case. It leaves only 0.1 % of the capacity
+/// free.
 const BRIM: Permille = Permille(999);
-/// Maximum number of admission checks per case. The number of container VMs also limits them.
+/// Maximum number of admission checks per benchmark case. A cell with few container VMs gets fewer
+/// checks.
 const CHECKS_MAX: u32 = 2_000;
-/// Every Nth admission decision is compared with restart plans computed from scratch.
+/// One in this many admission decisions is verified by computing from scratch where VMs would
+/// restart after a host failure.
 const VERIFY_EVERY: u32 = 50;
-/// Maximum number of host pairs whose loss is replanned to verify one decision.
+/// Maximum number of two-host failures that are planned from scratch to verify one admission
+/// decision.
 const PAIRS_MAX: usize = 20_000;
 const GROUP: u32 = 10;
 const HOST_SCOPE: u32 = 0;
@@ -82,7 +86,7 @@ struct FailoverBench {
     hosts: u32,
     limit: CpuMemory,
     free: Vec<CpuMemory>,
-    /// Host and demand of each VM, indexed by handle.
+    /// The host and the resource demand of each VM, indexed by the VM's `Handle`.
     placed: Vec<(Slot, CpuMemory)>,
     /// Sequence number of the next container VM.
     next: u32,
@@ -192,8 +196,9 @@ impl FailoverBench {
             if let (Some(slot), Some(answer)) = (slot, &answer)
                 && round.is_multiple_of(VERIFY_EVERY)
             {
-                // Verification reads the cluster, which rolls back the tentative placement. The
-                // next call to `self.failover` recomputes that placement.
+                // Verifying the decision calls `Failover::cluster`, which rolls back the trial
+                // placement made by `would_hold`. The `place` call below then has to compute its
+                // placement again.
                 self.rerun(handle, &vm, slot, answer);
             }
             let started = clock::process_cpu();
@@ -203,7 +208,7 @@ impl FailoverBench {
                     self.failover.place(handle, vm, slot);
                     self.results.admitted += 1;
                 }
-                // The new VM was refused, so restore the old VM.
+                // The new VM was refused, so put the VM that this round removed back on its host.
                 _ => {
                     self.record_placement(handle, old_slot, old);
                     if let Some((vm, slot)) = removed {
@@ -218,8 +223,8 @@ impl FailoverBench {
         }
     }
 
-    /// Verifies an admission decision by planning host losses from scratch on a copy of the
-    /// cluster.
+    /// Verifies an admission decision: on a copy of the cluster, plans from scratch where VMs would
+    /// restart after each host failure.
     fn rerun(&mut self, handle: Handle, vm: &Vm, slot: Slot, answer: &Result<(), Shortfall>) {
         self.results.reruns += 1;
         let mut plain = self.failover.cluster().clone();
@@ -253,8 +258,8 @@ impl FailoverBench {
         }
     }
 
-    /// Returns the host losses to verify: every single host and, for `n+2`, all pairs or a random
-    /// sample of pairs.
+    /// Returns the sets of hosts whose failure is to be verified: every single host and, in the
+    /// `n+2` case, all pairs or a random sample of pairs.
     fn losses(&mut self) -> Vec<Vec<Slot>> {
         let hosts = self.hosts;
         let mut losses: Vec<Vec<Slot>> = (0..hosts).map(|slot| vec![slot]).collect();

@@ -47,7 +47,8 @@ pub fn run(
     }
     settle(&mut commits, &mut planner)?;
 
-    // In a small cell, fail only as many hosts as the remaining hosts can absorb.
+    // Choose the hosts to fail. In a small cell, fail less than a whole rack, so that the remaining
+    // hosts have capacity for the displaced VMs.
     let lost: Vec<HostId> = (0..RACK_HOSTS.min(hosts / 20)).map(cell::host_id).collect();
     let runs: usize = lost.iter().map(|host| commits.fleet().placed_on(*host).count()).sum();
     let started = clock::process_cpu();
@@ -89,7 +90,8 @@ pub fn run(
     Ok(())
 }
 
-/// Plans and starts VMs until the planner has nothing left to place. Returns the number of plans.
+/// Plans and starts VMs until the planner has nothing left to place. Returns the number of planning
+/// passes.
 fn settle(commits: &mut Commits, planner: &mut Planner) -> Result<u32, EngineError> {
     let mut plans = 0;
     loop {

@@ -41,12 +41,13 @@ impl Mix {
         Mix { specs: demands.into_iter().map(spec).collect(), labels: None }
     }
 
-    /// Adds labels computed from each spec's sequence number. Labelled specs are not shared.
+    /// Labels each placement spec with `labels(sequence number)`. Requests with equal demands then
+    /// stop sharing one spec.
     pub fn labelled(self, labels: fn(u64) -> BTreeMap<String, String>) -> Mix {
         Mix { labels: Some(labels), ..self }
     }
 
-    /// Returns the first `count` demands.
+    /// Returns the resource demands of the first `count` placement specs.
     pub fn demands(&self, count: usize) -> Vec<Demand> {
         (0..count as u64).map(|number| self.spec(number).demand.clone()).collect()
     }
@@ -86,7 +87,7 @@ impl Mix {
 pub struct Workload {
     pub mix: Mix,
     pub cell: Cell,
-    /// Description of the source of the hosts, for the report.
+    /// Text for the benchmark report that describes where the cell's hosts come from.
     pub about: String,
 }
 

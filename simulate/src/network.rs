@@ -28,8 +28,8 @@ const TESTS: [(&str, &str, &str, &str, f64); 4] = [
 /// One result for each of [`TESTS`], in that test's unit.
 type Speeds = [f64; TESTS.len()];
 
-/// The qperf control port. Test data uses the next port. The Docker Engine uses other ports because
-/// it may run on the same machine.
+/// The qperf control port for the tests on berth. Test data uses the next port. The comparison
+/// tests on Docker Engine use `ENGINE_PORT`, because that engine may run on the same machine.
 pub const PORT: u16 = 19765;
 const ENGINE_PORT: u16 = 19767;
 /// UDP datagram size in bytes, small enough for a single frame on every network.

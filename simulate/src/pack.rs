@@ -26,10 +26,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 const BENCH: &str = "pack";
-/// Hosts in the cell, relative to the number that best fit needs. The surplus keeps every strategy
-/// from running out of hosts.
+/// Number of hosts in the cell, in thousandths of the number that best-fit packing needs. The
+/// surplus keeps every strategy from running out of hosts.
 const HOST_SURPLUS: Permille = Permille(1250);
-/// Smaller move budgets that are reported too, in percent of the container VMs.
+/// Additional, smaller limits on the number of migrations for which results are reported, in
+/// percent of the container VM count.
 const BUDGETS: [u32; 3] = [1, 2, 5];
 
 #[derive(Clone, Debug)]
@@ -39,7 +40,8 @@ pub struct Options {
     pub first: u32,
     pub host: Resources,
     pub batch: u32,
-    /// Maximum number of moves, in thousandths of the container VM count.
+    /// Maximum number of live migrations that packing may use, in thousandths of the container VM
+    /// count.
     pub moves: Permille,
     pub seed: u64,
 }
@@ -140,7 +142,8 @@ fn demands(options: &Options) -> Result<(&'static str, Vec<Demand>), TraceError>
             let alive = azure.alive_after(count);
             ("azure", alive.iter().map(crate::trace::azure::Request::demand).collect())
         }
-        // The Huawei and Alibaba traces do not record when VMs are removed.
+        // The Huawei and Alibaba traces do not record when VMs are removed, so all of the first
+        // `count` VMs are treated as alive.
         Some(trace @ (Trace::Huawei(_) | Trace::Alibaba(_))) => {
             let plain =
                 |demand: Demand| Demand { numa: None, resources: BTreeMap::new(), ..demand };
@@ -153,8 +156,9 @@ fn fits(charge: Resources, free: Resources) -> bool {
     charge.cpu <= free.cpu && charge.memory <= free.memory
 }
 
-/// Returns the number of hosts used by a greedy packing that opens a host only when no open host
-/// fits. The host with the lowest score wins, and ties go to the earliest host.
+/// Returns the number of hosts that greedy packing needs. Each VM goes to the used host whose
+/// remaining capacity would have the lowest `score`, with ties going to the earliest host. A new
+/// host is added only if the VM fits on no used host.
 fn greedy(size: Resources, charges: &[Resources], score: impl Fn(Resources) -> u64) -> u64 {
     let mut open: Vec<Resources> = Vec::new();
     for charge in charges {

@@ -22,11 +22,11 @@ pub(crate) struct RaftStorage {
     initial: RaftState,
     truncated: Position,
     last: u64,
-    /// Run-length encoding of the entries' terms: each term applies from its index until the next
-    /// element.
+    /// Run-length encoding of the entries' Raft terms: each element's term applies from its index
+    /// up to the index of the next element.
     terms: VecDeque<Position>,
-    /// The newest entries, contiguous up to `last`, each with the number of the write that persists
-    /// it.
+    /// Cache of the newest entries, contiguous up to index `last`. Each entry is paired with the
+    /// number of the raft-rs `Ready` that writes it to disk.
     tail: VecDeque<(Entry, u64)>,
     tail_bytes: usize,
     /// Persisted entries are evicted once `tail` exceeds this many bytes.
@@ -34,7 +34,7 @@ pub(crate) struct RaftStorage {
     snapshot: Option<Snapshot>,
     /// The membership stored in the snapshot.
     members: Members,
-    /// The newest membership applied since the log was opened.
+    /// The newest Raft membership that this replica has applied since the log was opened.
     pub(crate) applied_members: Members,
     pub(crate) fetches: Fetches,
     /// Data of the newest non-empty normal entry at the time the log was opened.
@@ -138,8 +138,8 @@ impl RaftStorage {
         self.last = self.last.min(index.saturating_sub(1));
     }
 
-    /// Evicts old entries to stay within the memory limit. Only entries of writes up to number
-    /// `write`, which are on disk, are eligible.
+    /// Evicts old entries from the cache to stay within the memory limit. `write` is the number of
+    /// the newest `Ready` on disk; entries of later `Ready`s are never evicted.
     pub(crate) fn evict(&mut self, write: u64) {
         while self.tail_bytes > self.tail_bytes_max
             && self.tail.front().is_some_and(|(_, entry_write)| *entry_write <= write)
@@ -184,7 +184,7 @@ impl RaftStorage {
         self.truncated
     }
 
-    /// Returns the first index of the in-memory tail.
+    /// Returns the log index of the oldest entry in the in-memory cache.
     pub(crate) fn tail_first(&self) -> u64 {
         self.last + 1 - self.tail.len() as u64
     }
@@ -282,12 +282,12 @@ impl Storage for RaftStorage {
         Ok(self.last)
     }
 
-    /// Returns the snapshot only if its membership includes `to`, because a replica rejects a
-    /// snapshot that does not list it as a member.
+    /// Returns the snapshot only if its membership includes replica `to`, because a replica rejects
+    /// a snapshot that does not list it as a member.
     ///
     /// A learner never gets a snapshot older than the newest membership change. The learner's ID
-    /// may have been removed and added again since, and a removal notice from a lagging peer would
-    /// then stop the learner.
+    /// may have been removed and added again since that snapshot, and a lagging peer's notice of
+    /// the earlier removal would then stop the learner.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let newest = &self.applied_members;
         let is_stale = newest.learners.contains(&to) && self.members.at < newest.at;

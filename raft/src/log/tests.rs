@@ -70,7 +70,8 @@ fn state_record_encoding_is_stable() {
     let bytes = state(7, (3, 2)).encode();
     assert_eq!(bytes[..4], [1, 0x52, 2, 0]);
     assert_eq!(bytes[8..16], [6, b'c', b'e', b'l', b'l', b'-', b'1', 1]);
-    // The encoding of the membership has its own test.
+    // Locate the membership bytes instead of spelling them out: a separate test covers their
+    // encoding.
     let members = bytes.len() - 8;
     assert_eq!(bytes[16..members], codec::encode(&state(7, (3, 2)).members));
     assert_eq!(bytes[members..], [5, 2, 7, 3, 2, 1, 3, 2]);
@@ -175,7 +176,8 @@ fn purge_bounds_log_size_and_keeps_live_entries() {
     for round in 1..=40u64 {
         let mut batch = entries(next..=next + 9, 1);
         for entry in &mut batch {
-            // Use incompressible data.
+            // Fill the entry with pseudo-random bytes, so that raft-engine's compression cannot
+            // shrink it.
             let noise = |n: u64| crc32fast::hash(&(entry.index * 10_000 + n).to_le_bytes());
             entry.data = (0..4000).flat_map(|n| noise(n).to_le_bytes()).collect();
         }
@@ -253,7 +255,7 @@ fn old_entries_for_follower_are_read_in_background() {
     assert_eq!(to_send(&storage, 2, 5), Some(vec![1; 3]));
     assert_eq!(to_send(&storage, 4, 5), Some(vec![1]));
 
-    // A new leader overwrites the entries while the read is in flight.
+    // A new leader overwrites these entries while their background read is in flight.
     assert_eq!(to_send(&storage, 5, 7), None);
     let fetch = storage.fetches.take().unwrap();
     let stale = fetch.read(&*log);

@@ -17,14 +17,15 @@
 pub(super) struct WriteMarker {
     /// Number of batches written so far.
     pub(super) batches: u64,
-    /// Index of the last log entry after this batch.
+    /// Index of the last log entry after the write batch that contains this marker.
     pub(super) last: u64,
-    /// CRC-32 of the state record in the same batch. Older releases write state records without
-    /// markers.
+    /// CRC-32 of the Raft state record that was written in the same batch as this marker. Detects a
+    /// later state record from an older berth release, which writes no markers.
     pub(super) state: u32,
 }
 
-/// The number with which all markers of one log start.
+/// The secret number at the start of every write marker of one log. It distinguishes markers from
+/// client data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MarkerSecret(pub(super) u64);
 

@@ -27,21 +27,21 @@ const GROUP_BYTES: usize = 8 << 20;
 /// Callback that ends the process with a message. Tests substitute a callback that does not exit.
 pub(crate) type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Callback that notifies the loop that the `Ready` with this number, and all earlier ones, are on
-/// disk.
+/// Callback that notifies the Raft loop that the raft-rs `Ready` with the given number, and all
+/// earlier `Ready`s, are on disk.
 pub(crate) type Persisted = Box<dyn Fn(u64) + Send>;
 
 /// The entries, state and messages of one raft-rs `Ready`.
 pub(crate) struct Append {
     pub(crate) number: u64,
     pub(crate) entries: Vec<Entry>,
-    /// The state to write, or `None` if no sync is needed. The job then only delays its messages
-    /// until earlier writes have finished.
+    /// The Raft state to write, or `None` if no disk write is needed. With `None`, the job only
+    /// delays its Raft messages until earlier writes have finished.
     pub(crate) state: Option<Durable>,
     pub(crate) messages: Vec<(ReplicaId, PeerMessage)>,
 }
 
-/// A job for the writer.
+/// A job for the Raft log writer.
 enum WriteJob {
     Append(Append),
     Compact(Durable),
@@ -49,20 +49,21 @@ enum WriteJob {
     Stop,
 }
 
-/// The loop's handle to the writer.
+/// The Raft loop's handle to the log writer.
 pub(crate) struct LogWriter {
     work: Sender<WriteJob>,
     abandoned: Arc<AtomicBool>,
     mode: WriterMode,
 }
 
-/// Selects whether a thread or the caller does the writing.
+/// Selects whether the log is written by a dedicated thread or step by step by the caller, as in a
+/// simulation.
 enum WriterMode {
     Thread(Option<JoinHandle<()>>),
     Shared(Arc<Mutex<WriteWorker>>),
 }
 
-/// The log that the writer writes to, and the recipients of its results.
+/// The Raft log to write to, and the components to notify after each write.
 pub(crate) struct WriterContext {
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) snapshots: Snapshots,
@@ -130,7 +131,7 @@ impl LogWriter {
     pub(crate) fn stop(&mut self) {
         self.send(WriteJob::Stop);
         match &mut self.mode {
-            // The thread catches its own panics.
+            // Ignore the result of the join: the writer thread catches its own panics.
             WriterMode::Thread(thread) => drop(thread.take().map(JoinHandle::join)),
             WriterMode::Shared(_) => {}
         }
@@ -213,7 +214,7 @@ impl WriteWorker {
                     log.append(&entries, &state)?;
                 }
                 snapshots.remove_older(&state);
-                // The loop may have exited.
+                // Ignore a send error: the Raft loop that waits for this reset may have exited.
                 let _ = done.send(());
             }
             WriteJob::Stop => return Ok(false),
@@ -240,7 +241,8 @@ impl WriteWorker {
                     next_job = Some(other);
                     break;
                 }
-                // The queue is empty, or the loop has exited, which the next `recv` detects.
+                // No more jobs to merge: the queue is empty, or the Raft loop has exited. The next
+                // `recv` detects an exit.
                 Err(_) => break,
             }
         }
@@ -252,8 +254,8 @@ impl WriteWorker {
             metrics.write_entries.observe(entries.len() as f64);
             metrics.log_bytes.set(log.used_bytes() as i64);
         }
-        // Notify the loop before a peer can respond: raft-rs asserts that a candidate's log is on
-        // disk when its votes arrive.
+        // Report the write to the Raft loop before sending the messages to peers: raft-rs asserts
+        // that a candidate's log is on disk when the vote responses arrive.
         persisted(number);
         for (to, message) in messages {
             outbox.send(to, message);

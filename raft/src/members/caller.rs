@@ -9,10 +9,11 @@ use crate::options::ReplicaId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallerStatus {
     Member,
-    /// The local replica is waiting to join a group, and the caller is a member of a group.
+    /// The local replica is waiting to join a Raft group, and the connecting replica, which belongs
+    /// to a group, may be adding it.
     Inviter,
-    /// The caller was removed and may not know it, so it must be notified. `at` is the index of the
-    /// local membership.
+    /// The connecting replica was removed from the group and may not know it, so it must be
+    /// notified. `at` is the log index of the local replica's current membership.
     Removed {
         at: u64,
     },

@@ -29,16 +29,16 @@ pub enum MembershipChange {
         new: ReplicaId,
         address: SocketAddr,
     },
-    /// Transfers leadership.
+    /// Transfers Raft leadership to replica `to`.
     Transfer {
         to: ReplicaId,
     },
 }
 
-/// The decision on a requested change.
+/// The leader's decision on a requested membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ChangeDecision {
-    /// The change is already complete or in progress.
+    /// No action is needed: the requested membership change is already complete or in progress.
     Nothing,
     Change(Members),
     /// The change removes the leader, which must transfer leadership first.
@@ -108,8 +108,8 @@ impl MembershipChange {
 }
 
 impl Members {
-    /// Decides whether the leader `own` accepts a membership change. `is_available` returns whether
-    /// the group can rely on a replica after the change.
+    /// Decides whether the leader, whose replica ID is `own`, accepts a membership change.
+    /// `is_available` returns whether a replica can be counted on for the quorum after the change.
     pub(crate) fn decide_change(
         &self,
         change: MembershipChange,
@@ -222,7 +222,7 @@ impl Members {
         }
     }
 
-    /// Returns an ID above every ID ever used.
+    /// Returns a replica ID greater than that of every current or former member.
     fn free_id(&self) -> ReplicaId {
         self.known().max().map_or(1, |highest| highest.saturating_add(1))
     }

@@ -42,7 +42,8 @@ const LIMIT: usize = 1 << 20;
 /// The membership of a Raft group. Version 1 of the encoding must never change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// Index of the entry that established this membership, or 0 for the initial membership.
+    /// Index of the Raft log entry that established this membership, or 0 for the initial
+    /// membership.
     pub at: u64,
     /// The Raft listen address of every member.
     pub addresses: BTreeMap<ReplicaId, SocketAddr>,
@@ -90,8 +91,8 @@ impl Members {
         Self { addresses: peers.clone(), voters, ..Self::default() }
     }
 
-    /// Returns the membership after a forced recovery: `first` is the only voter, and the other
-    /// replicas in `past` count as removed.
+    /// Returns the membership after a forced recovery from the loss of a quorum: `first` is the
+    /// only voter, and the other replicas in `past` count as removed.
     pub(crate) fn initial_after_recovery(
         first: (ReplicaId, SocketAddr),
         past: &BTreeSet<ReplicaId>,
@@ -171,7 +172,8 @@ impl Members {
         change
     }
 
-    /// Returns the next step of the change in progress, or `None` if no step is possible yet.
+    /// Returns the next membership of the change in progress, or `None` if the change cannot
+    /// advance yet.
     pub(crate) fn next_step(&self, has_caught_up: impl Fn(ReplicaId) -> bool) -> Option<Members> {
         if !self.outgoing.is_empty() {
             return Some(self.leave_joint());
@@ -208,8 +210,8 @@ impl Members {
         let mut next = self.clone();
         next.learners.remove(&joining.replica);
         next.voters.insert(joining.replica);
-        // A sole voter must keep leading until a second voter exists, so it is removed in a
-        // separate step.
+        // When the group's only voter is being replaced, it must keep leading until the new replica
+        // is a voter. The old voter is therefore removed in a separate, later step.
         if replaced.is_none() || self.voters.len() > 1 {
             next.joining = None;
         }

@@ -136,7 +136,7 @@ fn pending_change_blocks_other_changes_except_learner_removal() {
     assert_eq!(decide(&learning, MembershipChange::Remove { id: 3 }, &[]), joining);
     let cancelled = changed(&learning, MembershipChange::Remove { id: 4 });
     assert_eq!((cancelled.joining, cancelled.contains(4)), (None, false));
-    // No quorum ever depended on the learner, so its ID may be reused.
+    // No quorum ever depended on the removed learner, so its replica ID may be added again.
     changed(&cancelled, ADD);
     let joint = changed(&initial_members(3), REPLACE).next_step(|_| true).unwrap();
     assert_eq!(decide(&joint, second, &[]), Err(MembershipRefusal::Underway));

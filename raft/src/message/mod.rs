@@ -24,8 +24,8 @@ pub(crate) const PROTOCOL_MAX: u16 = 2;
 pub(crate) struct OpenLink {
     pub(crate) from: ReplicaId,
     pub(crate) purpose: LinkPurpose,
-    /// The caller's listen address, needed by a replica that is waiting to join and knows no peers
-    /// yet.
+    /// The connecting replica's listen address. A receiver that is waiting to join a group knows no
+    /// peers yet, and needs this address to respond.
     pub(crate) address: Option<SocketAddr>,
 }
 
@@ -44,7 +44,7 @@ pub(crate) enum LinkPurpose {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotOffer {
     pub(crate) message: RaftMessage,
-    /// Length of the file in bytes.
+    /// Length of the snapshot file in bytes.
     pub(crate) length: u64,
 }
 
@@ -65,13 +65,15 @@ pub(crate) enum PeerMessage {
         request: u64,
         outcome: ForwardOutcome,
     },
-    /// The leader's hash of its state after `index`.
+    /// The hash of the leader's state machine after applying the entry at `index`. Followers
+    /// compare it with their own to detect divergence.
     StateHash {
         index: u64,
         hash: u64,
     },
-    /// Asks the leader for the group's status, or for a membership change. If `change` is `None`, a
-    /// replica that is not the leader also responds with `Members`.
+    /// Asks the leader for the group's status, or for a membership change. If `change` is `None`
+    /// and the receiver is not the leader, the receiver also sends back its membership in a
+    /// `Members` message.
     Group {
         request: u64,
         change: Option<MembershipChange>,
@@ -85,7 +87,8 @@ pub(crate) enum PeerMessage {
     Removed {
         at: u64,
     },
-    /// The membership, for a replica that is looking for a leader and may have a stale membership.
+    /// The sender's Raft membership. It is sent to a replica that is looking for a leader, because
+    /// that replica's own membership may be stale.
     Members(Box<Members>),
     /// The sender's host status: its time in milliseconds since the Unix epoch, and whether its
     /// log's disk is nearly full.
@@ -93,7 +96,8 @@ pub(crate) enum PeerMessage {
         wall_ms: u64,
         low_space: bool,
     },
-    /// The sender's hash of its state after `index`, for the leader.
+    /// The hash of the sender's state machine after applying the entry at `index`. It is sent to
+    /// the leader to detect divergence.
     OwnHash {
         index: u64,
         hash: u64,
@@ -112,8 +116,8 @@ pub(crate) enum Granted {
 }
 
 impl PeerMessage {
-    /// Returns the protocol version that introduced this message. It must not be sent to a peer
-    /// with an older version.
+    /// Returns the protocol version that introduced this message. The message must not be sent to a
+    /// peer with an older version.
     pub(crate) fn protocol(&self) -> u16 {
         let is_new = matches!(self, PeerMessage::Machine { .. } | PeerMessage::OwnHash { .. });
         if is_new { 2 } else { PROTOCOL_MIN }
@@ -143,7 +147,7 @@ impl PeerMessage {
     }
 }
 
-/// The outcome of a forwarded command.
+/// The outcome of a command that a follower forwarded to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ForwardOutcome {
     Applied {

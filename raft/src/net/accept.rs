@@ -30,7 +30,8 @@ pub(super) async fn run(context: NetContext, listener: TcpListener) {
     loop {
         match listener.accept().await {
             Ok((tcp, address)) => {
-                // A legitimate peer retries if its connection is dropped here.
+                // Drop the connection if too many handshakes are in progress. A legitimate peer
+                // will reconnect.
                 let Some(handshake_permit) = handshakes.enter(address.ip()) else {
                     tracing::debug!(%address, "too many handshakes in progress; connection closed");
                     continue;
@@ -106,8 +107,8 @@ async fn open(
     let status = context.members.borrow().caller_status(from);
     match status {
         CallerStatus::Member if from != context.id => {}
-        // Any peer with a certificate from the cell's CA may add this replica to a group. Responses
-        // go to the peer's listen address.
+        // This replica is waiting to join a group, so any peer with a certificate from the cell's
+        // CA may add it. Record the peer's listen address, so that responses can be sent there.
         CallerStatus::Inviter => {
             let address = address.ok_or(PeerError::NonMember(from))?;
             context

@@ -22,7 +22,7 @@ pub(super) async fn run(context: NetContext, mut queue: PeerQueue) {
     let (peer, address) = (queue.peer, queue.address);
     let mut backoff = BACKOFF_MIN;
     let mut has_warned = false;
-    // The queue is closed when the peer leaves the group.
+    // The peer's message queue is closed when the peer leaves the Raft group.
     while !queue.queue.is_closed() {
         let opened = match context.connect(peer, address, LinkPurpose::Messages).await {
             Ok((link, protocol)) => {
@@ -81,8 +81,8 @@ async fn wait_for_acceptance(
     Ok((sender, receiver))
 }
 
-/// Handles a message received on the outgoing link. Peers send only keepalives and removal notices
-/// there.
+/// Handles a message that a peer sent back on this replica's outgoing link. Only keepalives and
+/// notices of this replica's removal from the group arrive that way.
 fn handle_incoming(
     context: &NetContext,
     from: ReplicaId,

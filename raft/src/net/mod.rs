@@ -58,8 +58,8 @@ pub(crate) struct NetContext {
     pub(crate) metrics: RaftMetrics,
     /// Rate limit for sending a snapshot, in bytes per second.
     pub(crate) snapshot_rate: u64,
-    /// Notified when a peer connects. That peer is running again, so a dialler in backoff retries
-    /// at once.
+    /// Notified when a peer connects to this replica. That peer is evidently running, so outgoing
+    /// links that are in reconnect backoff retry at once.
     pub(crate) peer_connected: Arc<Notify>,
     /// Set while a snapshot is being received. Only one transfer may run at a time.
     pub(crate) receiving: Arc<AtomicBool>,
@@ -129,7 +129,8 @@ impl Net {
                         tokio::spawn(dial::run(context.clone(), queue));
                     }
                 });
-                // An error means that the Raft loop has exited, which also stops this thread.
+                // Wait for the stop request. A receive error means that the Raft loop has exited,
+                // and the network thread then stops too.
                 let _ = stopped.await;
             });
             // Cancel all tasks and close all sockets, without waiting for blocking file IO.
@@ -139,7 +140,7 @@ impl Net {
     }
 
     pub(crate) fn stop(self) {
-        // An error means that the thread has already exited.
+        // Ignore a send error: the network thread has already exited.
         let _ = self.stop.send(());
         let _ = self.thread.join();
     }

@@ -99,7 +99,8 @@ async fn send(context: &NetContext, snapshot: &SendSnapshot) -> Result<(), PeerE
         sleep_until(next_send).await;
         with_chunk_timeout(sender.send_bytes(&chunk[..CHECKSUM_BYTES + count])).await?;
         remaining = remaining.saturating_sub(count as u64);
-        // Rate limit. After a delay, do not send a burst to catch up.
+        // Schedule the next chunk according to the rate limit. If sending fell behind schedule,
+        // continue from the current time instead of catching up in a burst.
         next_send = next_send.max(Instant::now()) + duration_of(count, context.snapshot_rate);
     }
     let answer = timeout(RESTORE_TIMEOUT, receiver.receive::<bool>()).await;
@@ -152,7 +153,8 @@ async fn receive_one(
     let (header, bytes) = match read {
         Ok(read) if read.0.position == position => read,
         outcome => {
-            // The data is invalid. Delete it, so that the next transfer starts from the beginning.
+            // The received snapshot is invalid. Delete it, so that the next transfer starts from
+            // the beginning instead of resuming.
             context.snapshots.remove_incoming(Path::new(""));
             return Err(outcome.map_or_else(PeerError::from, |_| PeerError::WrongSnapshot));
         }
@@ -175,7 +177,8 @@ async fn receive_into(link: &mut Link, path: &Path, length: u64) -> Result<(), P
     let offset = file.metadata().await.map_err(PeerError::File)?.len().min(length);
     with_chunk_timeout(link.send(&offset)).await?;
     let received = receive_chunks(link, &mut file, length - offset).await;
-    // Sync even if the transfer was interrupted, because the next transfer resumes after this data.
+    // Sync the partial snapshot even if the transfer was interrupted, because the next transfer
+    // resumes at the end of this file.
     let received = file.sync_all().await.map_err(PeerError::File).and(received);
     if matches!(received, Err(PeerError::File(_))) {
         // Delete the partial snapshot. On a full disk it takes space that the log needs, and after
@@ -221,8 +224,8 @@ mod tests {
         [&crc32fast::hash(chunk).to_le_bytes(), chunk].concat()
     }
 
-    /// Sends `frames` over a link and closes it. Returns the offset that the receiver requested and
-    /// the receiver's result.
+    /// Sends `frames` of snapshot data over a link and closes the link. Returns the start offset
+    /// that the receiver requested and the receiver's result.
     async fn transfer(
         tls: &Tls,
         path: &Path,

@@ -69,7 +69,8 @@ impl Default for SteppedDisk {
 }
 
 impl SteppedDisk {
-    /// Creates the durable state. `log` may be stored on the same disk as `snapshots`.
+    /// Creates the durable state of a simulated replica. `log` may be stored on the same simulated
+    /// disk as `snapshots`.
     pub fn new(log: impl LogStore, snapshots: SimulatedDisk) -> Self {
         Self { log: Arc::new(log), snapshots }
     }
@@ -112,7 +113,8 @@ pub struct Stepped<M> {
     members: watch::Receiver<Members>,
     /// Peers whose connections were accepted. Messages from other peers are dropped.
     callers: BTreeSet<ReplicaId>,
-    /// Pending removal notices: the removed peer and the index of the membership entry.
+    /// Notices to send to peers that were removed from the group. Each holds the peer's ID and the
+    /// log index of the membership entry.
     removal_notices: Vec<(ReplicaId, u64)>,
     write_worker: Arc<Mutex<WriteWorker>>,
     background_jobs: Receiver<background::BackgroundWork>,
@@ -128,8 +130,8 @@ pub struct Stepped<M> {
 }
 
 impl<M: StateMachine> Stepped<M> {
-    /// Starts a replica from `disk`. `seed` replaces the clock-based nonce, so it must differ after
-    /// each restart.
+    /// Starts a replica from `disk`. `seed` makes request IDs unique across restarts, as the clock
+    /// does in production, so it must differ on each start.
     pub fn start(
         options: Options,
         cell: &str,
@@ -237,8 +239,8 @@ impl<M: StateMachine> Stepped<M> {
         self.links.iter().filter(|link| !connected(link)).map(|link| link.peer).collect()
     }
 
-    /// Handles a connection from `peer`. `address` is the peer's listen address, if it is in a
-    /// group. Returns `false` if the connection is rejected.
+    /// Handles an incoming connection from `peer`. `address` is the peer's listen address, which
+    /// only a member of a group provides. Returns `false` if the connection is rejected.
     pub fn accept_connection(&mut self, peer: ReplicaId, address: Option<SocketAddr>) -> bool {
         let status = self.members.borrow().caller_status(peer);
         match (status, address) {
@@ -271,8 +273,8 @@ impl<M: StateMachine> Stepped<M> {
                 letters.push((link.peer, SteppedPacket(PacketContent::Message(message))));
             }
         }
-        // The queue of a peer that left the group is closed, and its last messages were drained
-        // above.
+        // Forget the links to peers that left the group, whose queues are closed. The loop above
+        // has already drained their last messages.
         self.links.retain(|link| !link.queue.is_closed());
         self.notify_removed_peers();
         for (peer, at) in self.removal_notices.drain(..) {
@@ -280,7 +282,8 @@ impl<M: StateMachine> Stepped<M> {
                 .push((peer, SteppedPacket(PacketContent::Message(PeerMessage::Removed { at }))));
         }
         while let Ok(snapshot) = self.outgoing_snapshots.try_recv() {
-            // If the file is unreadable, dropping `snapshot` reports a failed delivery.
+            // If the snapshot file is unreadable, skip it. Dropping `snapshot` reports a failed
+            // delivery to the Raft loop.
             let Ok(bytes) = self.core.snapshots.read_raw(&snapshot.path) else { continue };
             self.last_snapshot_number += 1;
             let (number, to, message) =
@@ -305,7 +308,8 @@ impl<M: StateMachine> Stepped<M> {
     /// Delivers a packet from the peer `from`.
     pub fn deliver(&mut self, from: ReplicaId, packet: SteppedPacket) {
         match packet.0 {
-            // A removal notice arrives on the outgoing link to that peer, and closes that link.
+            // A notice of this replica's removal from the group arrives on its outgoing link to
+            // `from`, and closes that link.
             PacketContent::Message(message @ PeerMessage::Removed { .. }) => {
                 self.push(CoreInput::Peer { from, message });
                 self.link(from, false);
@@ -384,7 +388,7 @@ impl<M: StateMachine> Stepped<M> {
     /// Queues removal notices for connected peers that have left the group, and stops receiving
     /// from them.
     fn notify_removed_peers(&mut self) {
-        // This cannot fail, because `self.core` owns the sender.
+        // `has_changed` cannot fail, because `self.core` keeps the watch channel's sender alive.
         if !self.members.has_changed().unwrap_or(false) {
             return;
         }
@@ -416,7 +420,7 @@ impl<M: StateMachine> Stepped<M> {
     }
 
     fn push(&self, input: CoreInput) {
-        // This cannot fail, because `self.inbox` is the receiver.
+        // The push cannot fail, because `self.inbox` keeps the channel's receiver alive.
         let _ = self.core.inbox.push(input);
     }
 

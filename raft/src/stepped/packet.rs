@@ -12,7 +12,7 @@ pub struct SteppedPacket(pub(super) PacketContent);
 #[derive(Clone, Debug)]
 pub(super) enum PacketContent {
     Message(PeerMessage),
-    /// A whole snapshot. A real cell transfers it on a dedicated link.
+    /// A whole snapshot in one packet. Real replicas transfer a snapshot on a dedicated link.
     Snapshot {
         number: u64,
         message: RaftMessage,

@@ -29,7 +29,8 @@ async fn leader_shutdown_transfers_leadership() {
     group.propose(first, "before").await;
     group.replicas.remove(&first).unwrap().shutdown().await;
     let second = group.leader().await;
-    // The term advanced by exactly one, so this was a transfer and not an election after a timeout.
+    // A term that advanced by exactly one shows that the old leader transferred leadership on
+    // shutdown, without an election after a timeout.
     assert_eq!(group.handle(second).status().borrow().term, term + 1);
     group.propose(second, "after").await;
 }

@@ -67,8 +67,8 @@ async fn bootstrap_from_state_requires_empty_directory() {
     );
 }
 
-/// The replica that lost its disk may have acknowledged entries that only the crashed leader still
-/// has.
+/// Before it lost its disk, the replica may have acknowledged entries that only the crashed leader
+/// still has. Its vote could elect a leader without those entries.
 #[tokio::test]
 async fn initial_member_with_lost_disk_does_not_vote_until_caught_up() {
     let mut group = Group::started(3, |_| {}).await;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::group::{Group, WAIT_TIMEOUT};
 
-/// Number of commands that are continuously in flight.
+/// Number of commands that the test's load keeps in flight at all times.
 const CONCURRENT_COMMANDS: usize = 32;
 
 /// The leader takes several new snapshots while it sends one to the follower. The leader must

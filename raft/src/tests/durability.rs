@@ -94,8 +94,8 @@ async fn lagging_follower_receives_snapshot_and_restarts_from_snapshot() {
     assert!(snapshot_count() <= 2, "older snapshots are removed");
 }
 
-/// Under load, the 2,000 entries that the log retains before a snapshot could take hundreds of
-/// megabytes.
+/// The log retains 2,000 entries before a snapshot for lagging followers. Without a limit in bytes,
+/// those entries could take hundreds of megabytes under load.
 #[tokio::test]
 async fn log_retained_for_disconnected_followers_is_limited_to_cache_size() {
     let mut group = Group::started(1, |options| {
@@ -146,8 +146,9 @@ async fn follower_with_diverged_state_stops() {
     group.propose(leader, "the others go on").await;
 }
 
-/// If the leader's state hash always won, both followers would stop, and the cell with them. The
-/// leader must also stop if one follower is far behind.
+/// If the leader's state hash were always taken as correct, a corrupt leader would make both
+/// healthy followers stop, and the cell with them. The corrupt leader must stop instead, even if
+/// one follower is far behind.
 #[tokio::test]
 async fn leader_that_diverged_from_majority_stops() {
     let mut group = Group::started(3, |options| options.hash_every = 64).await;
@@ -159,7 +160,7 @@ async fn leader_that_diverged_from_majority_stops() {
     }
     group.probes[&lagging].gate.open();
     let handle = group.handle(leader).clone();
-    // Propose until the leader stops. The last proposal may be interrupted.
+    // Propose until the leader stops. The stop may interrupt the last proposal.
     while handle.propose(b"before".to_vec(), WAIT_TIMEOUT).await.is_ok() {}
     assert!(matches!(handle.stopped().await, StopReason::Diverged { index } if index % 64 == 0));
     group.replicas.remove(&leader);

@@ -38,8 +38,8 @@ fn check<T: Serialize + DeserializeOwned + Debug>(variants: &[T], expected: &Exp
         writeln!(lines, "{name} {hex}").unwrap();
     }
     expected.assert_eq(&lines);
-    // The error for an unknown variant includes the number of variants, which reveals any variant
-    // missing from this test.
+    // Decode an unknown variant on purpose. The error states how many variants the enum has, which
+    // reveals any variant missing from this test.
     let refused = codec::decode::<T>(&[250], 1).unwrap_err();
     let error_text = refused.source().unwrap().to_string();
     let count = format!("0 <= i < {}", variants.len());
@@ -231,7 +231,7 @@ fn raft_message_kind_encoding_is_stable() {
     );
 }
 
-/// Each field has a distinct value, and every entry kind occurs.
+/// The sample message gives each field a distinct value and contains every kind of log entry.
 #[test]
 fn raft_message_field_encoding_is_stable() {
     let kinds = [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2];

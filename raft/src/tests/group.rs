@@ -59,7 +59,8 @@ impl Gate {
     }
 }
 
-/// A test state machine that records all commands in order and responds with their count.
+/// A test state machine that records all commands in order. The response to each command is the
+/// number of commands recorded so far.
 pub(super) struct Journal {
     commands: Vec<Vec<u8>>,
     probe: Arc<JournalProbe>,
@@ -138,7 +139,8 @@ impl Group {
     pub(super) async fn started(size: u64, tune: fn(&mut Options)) -> Self {
         let mut group = Self::new(size, tune);
         group.start_all().await;
-        // A replica that has not received any entry could not vote if the leader failed.
+        // Wait until every replica has applied an entry. Until then, a replica with a new disk
+        // cannot vote, so the group could not replace a failed leader.
         for id in 1..=size {
             group.wait(id, |status| status.applied > FOUNDING.index).await;
         }
@@ -198,7 +200,8 @@ impl Group {
         self.replicas.remove(&id).unwrap().crash().await;
     }
 
-    /// Removes all other replicas from the peer list, as after the loss of their disks.
+    /// Removes all replicas except `id` from the configured peer list, as an operator would after
+    /// the loss of their disks.
     pub(super) fn keep_only(&mut self, id: ReplicaId) {
         self.peers.retain(|peer, _| *peer == id);
     }
@@ -271,8 +274,8 @@ async fn first_of<T>(mut futures: Vec<std::pin::Pin<Box<impl Future<Output = T>>
     .await
 }
 
-/// Returns a loopback address that is unique to this process, so that outgoing connections never
-/// take its ports.
+/// Returns a listen address on a loopback IP that is unique to this process, so that the ephemeral
+/// ports of outgoing connections never collide with it.
 fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(7001);
     let [_, high, middle, low] = std::process::id().to_be_bytes();

@@ -10,7 +10,7 @@ impl Group {
         self.handle(through).change(change, WAIT_TIMEOUT).await
     }
 
-    /// Starts a replica with an empty disk and adds it.
+    /// Starts a replica with an empty disk and adds it to the Raft group.
     async fn add(&mut self, id: ReplicaId) {
         let address = self.allocate_address(id);
         self.start(id).await;
@@ -49,7 +49,8 @@ async fn group_grows_from_one_to_three_and_survives_replica_loss() {
     assert_eq!(group.read(2).await, ["alone", "two", "without the first"]);
 }
 
-/// The configured peer list still contains only replica 1.
+/// After the restart, the configured peer list still contains only replica 1, so the added replicas
+/// can be known only from the log.
 #[tokio::test]
 async fn membership_is_restored_from_log_after_restart() {
     let tunes: [fn(&mut Options); 2] = [|_| {}, |options| options.snapshot_every = 3];
@@ -152,8 +153,8 @@ async fn sole_replica_can_be_replaced() {
     assert_eq!(group.read(2).await, ["before", "after"]);
 }
 
-/// The caller that requested the replacement crashes with the leader, so the request is not
-/// repeated.
+/// The caller that requested the replica's replacement crashes with the leader, so the new leader
+/// must finish the replacement without a repeated request.
 #[tokio::test]
 async fn replacement_survives_leader_crash_at_every_step() {
     let crash_points: [fn(&Members) -> bool; 3] = [
@@ -188,8 +189,8 @@ async fn replacement_survives_leader_crash_at_every_step() {
     }
 }
 
-/// Regression test: a replica whose stale membership lacked the new leader rejected that leader's
-/// link.
+/// Regression test: a restarted replica rejected the connection from the new leader, because its
+/// stale membership did not list that leader.
 #[tokio::test]
 async fn restarted_replica_accepts_leader_that_joined_during_its_downtime() {
     let mut group = Group::started(3, |_| {}).await;
@@ -204,8 +205,8 @@ async fn restarted_replica_accepts_leader_that_joined_during_its_downtime() {
     assert_eq!(group.read(offline).await, ["under the new one"]);
 }
 
-/// Regression test: no replica had persisted that the removal was committed, so after the restart
-/// all requested the vote of the removed replica.
+/// Regression test: no replica had persisted that a member's removal was committed. After a
+/// restart, the remaining replicas still needed the removed replica's vote to elect a leader.
 #[tokio::test]
 async fn replica_removal_survives_crash_of_all_replicas() {
     let mut group = Group::started(2, |_| {}).await;

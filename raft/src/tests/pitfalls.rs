@@ -111,7 +111,8 @@ fn joining_replica_needs_snapshot_even_if_log_is_uncompacted() {
     assert_eq!(refused, Err(Error::Store(StorageError::Compacted)));
 }
 
-/// Without a limit, the leader's memory would grow until the process is killed.
+/// Without a limit on uncommitted entries, the leader's memory would grow until the process is
+/// killed.
 #[test]
 fn leader_without_followers_limits_uncommitted_bytes() {
     let mut node = leader();
@@ -123,7 +124,8 @@ fn leader_without_followers_limits_uncommitted_bytes() {
     assert!(accepted >= 63, "refused after only {accepted} MiB");
 }
 
-/// A lease-based read would be stale here, because a paused Raft loop counts no ticks.
+/// A paused leader must not serve reads from a lease: its Raft loop counts no ticks, so the lease
+/// would outlast the election of a new leader.
 #[tokio::test]
 async fn paused_leader_serves_no_stale_reads() {
     let group = Group::started(3, |_| {}).await;
@@ -139,7 +141,7 @@ async fn paused_leader_serves_no_stale_reads() {
     group.propose(second, "meanwhile").await;
     let handle = group.handle(first).clone();
     let reading = tokio::spawn(async move { handle.read_index(WAIT_TIMEOUT).await });
-    // Let the read request reach the inbox before the loop resumes.
+    // Let the read request reach the paused leader's inbox before its Raft loop resumes.
     tokio::task::yield_now().await;
     seen.gate.open();
     reading.await.unwrap().unwrap();
@@ -209,7 +211,8 @@ async fn leader_with_hung_disk_keeps_ticking_and_transfers_leadership() {
     let waiting = tokio::spawn(async move { handle.propose(b"slow".to_vec(), WAIT_TIMEOUT).await });
     // The followers persist and apply the entry, although the leader has not persisted it.
     group.wait(2, |status| status.applied > applied).await;
-    // A successful read proves that the leader still responds.
+    // A successful read on the follower proves that the leader still responds, although the
+    // leader's disk hangs.
     group.read(2).await;
     assert_eq!(group.handle(2).status().borrow().term, term);
     group.wait(2, |status| status.leader.is_some_and(|leader| leader != 1)).await;

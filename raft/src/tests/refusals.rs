@@ -56,7 +56,8 @@ async fn raft_listener_rejects_node_certificate() {
     let node = group.tls(Peer::Node, "n1");
     let address = group.options(1).listen;
     let hello = Hello { protocol_min: 1, protocol_max: 1, build: "test".into(), features: vec![] };
-    // In TLS 1.3, the client learns of the rejection only after its own handshake has finished.
+    // In TLS 1.3, the client learns that its certificate was rejected only after its own side of
+    // the handshake has finished, so also exchange Hello.
     let handshake = async {
         let (mut link, _) = node.connect(address, Peer::Scheduler).await?;
         link.hello(&hello).await
@@ -77,7 +78,7 @@ async fn corrupt_synced_log_is_rejected_and_left_unchanged() {
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     bytes[end / 2] ^= 1;
     std::fs::write(&path, &bytes).unwrap();
-    // A second start must fail in the same way.
+    // Start the replica twice: the second start must also reject the corrupt log.
     for _ in 0..2 {
         let refused = group.try_start(1).await.unwrap_err();
         assert!(matches!(refused, StartError::Log(LogError::Damaged(_))), "{refused:?}");
@@ -117,7 +118,8 @@ async fn failed_sync_is_fatal_and_command_is_not_acknowledged() {
     );
 }
 
-/// The followers would stop once their disks are full, and the leader cannot continue alone.
+/// If the leader kept accepting these commands, the followers would stop once their disks were
+/// full, and the leader would lose its quorum.
 #[tokio::test]
 async fn deferrable_commands_are_refused_while_followers_are_low_on_space() {
     let group = Group::started(3, |_| {}).await;

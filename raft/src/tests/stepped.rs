@@ -249,7 +249,8 @@ fn compaction_retains_entries_that_connected_follower_has_not_persisted() {
     assert!(!group.has_restored_snapshot(slow));
 }
 
-/// The hung replica is still connected, and under a light load it barely lags.
+/// A replica with a hung disk looks healthy: it is still connected, and under a light load its log
+/// barely lags behind the leader's.
 #[test]
 fn replica_with_hung_disk_is_not_counted_in_quorum_check_for_removal() {
     let (mut group, leader) = SteppedGroup::new(10_000);
@@ -308,14 +309,16 @@ fn replica_with_lost_disk_cannot_lead_until_caught_up() {
     group.partition(lost);
     group.disks.insert(lost, SteppedDisk::default());
     group.start(lost, 9);
-    // Restart the leader, so that it forgets which entries the wiped replica had acknowledged.
+    // Restart the leader, so that it forgets which entries the replica with the erased disk had
+    // acknowledged.
     group.partition(leader);
     group.start(leader, 10);
     group.partitioned = None;
     group.run_until(|group| group.leads(leader));
     group.partition(behind);
     group.run_until(|group| group.has_restored_snapshot(lost));
-    // Partition the replica before the entries after the snapshot arrive.
+    // Partition the replica that lost its disk. It has restored the snapshot, but has not yet
+    // received the entries that follow the snapshot.
     group.partition(lost);
     group.start(lost, 11);
     group.partition(leader);
@@ -326,7 +329,8 @@ fn replica_with_lost_disk_cannot_lead_until_caught_up() {
     group.run_until(|group| group.applied(lost) == 70 && group.applied(behind) == 70);
 }
 
-/// The replica still considers itself a learner, so it starts no election.
+/// The promoted replica still considers itself a learner, so it starts no election and must find
+/// the leader by other means.
 #[test]
 fn replica_unaware_of_own_promotion_to_voter_finds_newly_joined_leader() {
     let (mut group, leader) = SteppedGroup::new(10_000);

@@ -59,12 +59,13 @@ impl Commits {
         self.index += 1;
         let command =
             Command::new(Principal::Scheduler(1), ENDPOINT, RequestId::from_bytes([0; 16]), body);
-        // Advance time by one millisecond per entry, so that records with a retention period
-        // eventually expire.
+        // Use the log index as the timestamp. Time then advances one millisecond per entry, so that
+        // records with a retention period eventually expire.
         self.fleet.apply(self.index, Timestamp(self.index), command)
     }
 
-    /// Applies a placement worker's proposal, encoded as in the log.
+    /// Applies a placement worker's proposed command to the fleet. `bytes` is the command in its
+    /// Raft log encoding.
     pub fn apply_bytes(&mut self, bytes: &[u8]) -> Result<(u64, Answer), FormatError> {
         let command = decode_command(bytes)?;
         self.index += 1;

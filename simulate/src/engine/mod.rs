@@ -34,7 +34,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A fixed time, so that no deadline ever passes.
+/// The constant time that benchmarks pass to the placement worker, so that no request deadline ever
+/// passes.
 pub const NOW: Now = Now { ms: 1, leader: Timestamp(0) };
 const DEADLINE: u64 = 1 << 40;
 
@@ -53,7 +54,8 @@ pub enum EngineError {
     Format(#[from] FormatError),
 }
 
-/// The CPU time of each planning phase, and the counts of outcomes.
+/// The CPU time of each planning phase, and the numbers of successful, refused and conflicting
+/// placements.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuSpent {
     /// Time spent queueing requests, choosing placements, and building and encoding commands.
@@ -68,7 +70,7 @@ pub struct CpuSpent {
     pub decisions: u64,
     /// Number of requested items for which no placement was found.
     pub refused: u64,
-    /// Number of decisions that the fleet rejected on apply.
+    /// Number of placement decisions that the fleet rejected when their command was applied.
     pub conflicts: u64,
 }
 
@@ -115,8 +117,8 @@ impl Engine {
         self.commits
     }
 
-    /// Places one batch. Items are decided in order and applied in a few commands. Returns `None`
-    /// for each refused item.
+    /// Places a batch of specs. The placements are decided in order and reserved with a few
+    /// commands. Returns one result per spec, with `None` for each spec that could not be placed.
     pub fn place(
         &mut self,
         specs: &[Arc<PlacementSpec>],

@@ -11,9 +11,11 @@ use std::ops::RangeInclusive;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Expectation {
-    /// All events of each service and host, in order.
+    /// The expected events, keyed by service or host name. Each list is complete and in
+    /// chronological order.
     events: BTreeMap<String, Vec<Pattern>>,
-    /// The services that run at the end, each with its possible hosts as `h1|h2`.
+    /// The services expected to run at the end of the scenario, each with its allowed hosts,
+    /// written as `h1|h2`.
     running: BTreeMap<String, String>,
 }
 
@@ -28,8 +30,8 @@ struct Pattern {
 }
 
 impl Expectation {
-    /// Returns an error that describes the first mismatch. `layout` lists the services that run at
-    /// the end.
+    /// Compares a scenario's actual events and final `layout` (the host of each running service)
+    /// with this expectation. The error describes the first mismatch.
     pub fn check(&self, events: &[Event], layout: &Layout) -> Result<(), String> {
         let seen = events.iter().filter_map(|event| event.names.first());
         for subject in seen.chain(self.events.keys()).collect::<BTreeSet<_>>() {

@@ -78,8 +78,8 @@ pub enum ObservedAction {
 /// The start, migration and stop failures injected into one service.
 #[derive(Clone, Debug, Default)]
 pub struct Misbehaviour {
-    /// Indexed by [`Attempt`]: the number of consecutive attempts that should fail, and the number
-    /// that have failed so far.
+    /// Injected failures, indexed by [`Attempt`] (start or migration). Each pair is the number of
+    /// consecutive attempts that should fail and the number that have failed so far.
     failures: [(u32, u32); 2],
     ignores_stop: bool,
     only_on: Option<String>,
@@ -158,7 +158,8 @@ impl Host {
         self.watch.watched.clear();
     }
 
-    /// Applies an assignment. `ScenarioWorld` handles migrations, because they involve two hosts.
+    /// Starts or stops VMs as the leader's assignment requires. `ScenarioWorld` handles migrations,
+    /// because they involve two hosts.
     pub fn apply_assignment(
         &mut self,
         assignment: &Assignment,
@@ -193,7 +194,8 @@ impl Host {
         }
     }
 
-    /// Advances the VMs that the keeper has not paused, and returns their visible state changes.
+    /// Advances the simulated lifecycle of each VM that the keeper has not paused. Returns the
+    /// state changes that an outside observer would see.
     pub fn run(
         &mut self,
         misbehaviours: &mut Misbehaviours,

@@ -18,7 +18,7 @@ use berth_scheduler_core::mobility::{Mover, Usage};
 use berth_scheduler_core::planner::{PlanOutcome, Planner};
 use std::sync::Arc;
 
-/// The dispatcher's tick interval.
+/// The tick interval of the production dispatcher, which the simulated leader uses too.
 pub const TICK_MS: Millis = 250;
 const MOVER_MS: Millis = 500;
 
@@ -83,7 +83,8 @@ impl Leader {
         for step in self.detector.poll(&self.fleet, now.0, &quiet, is_present) {
             match step {
                 DetectorAction::Propose(command) => drop(self.apply(command)?),
-                // No simulated host has a fence command, and the simulated leader never stalls.
+                // These actions never occur: no simulated host has a power-off command for fencing,
+                // and the simulated leader never stalls.
                 DetectorAction::SwitchOff { .. } | DetectorAction::Stalled { .. } => {}
             }
         }

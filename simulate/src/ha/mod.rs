@@ -50,15 +50,16 @@ pub struct ScenarioReport {
     /// The host on which each service runs at the end, if any.
     #[serde(rename = "final")]
     pub at_the_end: BTreeMap<String, Option<String>>,
-    /// Completed fences, each as the time in seconds and the host name.
+    /// The hosts that were fenced, each as the time in seconds at which fencing completed and the
+    /// host name.
     pub fences: Vec<(u64, String)>,
     pub moves: usize,
-    /// For each service, the time from the loss of its host until it ran again. After several
-    /// losses, the longest time.
+    /// For each service, the seconds from the loss of its host until the service ran again. If a
+    /// service lost a host several times, this is the longest recovery.
     pub recovery_seconds: BTreeMap<String, u64>,
     pub events: Vec<Event>,
     /// Whether the scenario was compared with a reference HA manager (the "peer"). If not, the
-    /// peer's figures are empty.
+    /// `peer_*` fields are empty.
     #[serde(skip)]
     pub has_peer: bool,
     #[serde(skip)]

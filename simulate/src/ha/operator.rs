@@ -33,11 +33,12 @@ pub struct Operator<'a> {
     scenario: &'a Scenario,
     services: BTreeMap<String, ManagedService>,
     armed: bool,
-    /// Hosts to power off once they are empty. The value is true for a reboot.
+    /// Hosts to power off once no container VM is placed on them. The value is true if the host
+    /// should then reboot.
     shutting_down: BTreeMap<HostId, bool>,
     /// Rebooting hosts, each with the time at which it powers on again.
     booting: BTreeMap<HostId, Millis>,
-    /// Number of events already processed.
+    /// Number of entries of `world.events` that the operator has already processed.
     events_processed: usize,
 }
 
@@ -51,7 +52,8 @@ struct ManagedService {
     /// Whether the service was already running on its node when it was added to the reference HA
     /// manager.
     already_running: bool,
-    /// Whether a command has requested a move that has not yet appeared in the events.
+    /// Whether a scenario command has requested a move of this service to another host, and no
+    /// migration or relocation event has followed yet.
     move_requested: bool,
 }
 
@@ -123,10 +125,12 @@ impl<'a> Operator<'a> {
         self.follow_events()
     }
 
-    /// Sets the cluster's availability policy. Failover is enabled per container VM by an immutable
-    /// label, so berth cannot ignore a single service later. If all services are ignored, the
-    /// cluster is disarmed. Otherwise the scenario is supported only while no ignored service is
-    /// moved or recovered.
+    /// Sets the cluster's availability policy.
+    ///
+    /// A scenario may exempt a service from HA (state `Ignored`), but berth sets failover per
+    /// container VM with a label that cannot change after creation. If all services are ignored, HA
+    /// is disarmed for the whole cluster. If only some are, the scenario becomes unsupported as
+    /// soon as berth moves or recovers an ignored service on its own.
     fn set_policy(&mut self) -> Result<(), ScenarioError> {
         let is_needed = self.services.values().any(|one| one.service.state != State::Ignored);
         let armed = self.armed && (is_needed || self.services.is_empty());
@@ -179,7 +183,8 @@ impl<'a> Operator<'a> {
                 leader.apply(CommandBody::SetMaintenance { host, maintenance: false })?;
             }
             HostOrder::ShutDown { reboot } => {
-                // The fleet refuses to shut down an unresponsive host.
+                // The fleet refuses to shut down an unresponsive host, and the scenario's command
+                // is then skipped.
                 if leader.apply(CommandBody::ShutDownHost { host, reboot, policy: None }).is_ok() {
                     self.shutting_down.insert(host, reboot);
                 }
@@ -361,8 +366,8 @@ impl ManagedService {
     }
 }
 
-/// Returns the services of violated required rules, and all services tied to them by affinity
-/// rules.
+/// Returns the services that belong to a required rule that `layout` violates, plus all services
+/// tied to those services by affinity rules.
 fn misplaced<'a>(scenario: &'a Scenario, layout: &Layout) -> BTreeSet<&'a String> {
     let broken = scenario.enabled_rules().filter(|rule| rule.is_required() && !rule.holds(layout));
     let mut found: BTreeSet<&String> = broken.flat_map(|rule| &rule.services).collect();

@@ -130,8 +130,8 @@ pub struct Peer {
     pub moves: usize,
 }
 
-/// An event, serialized as `[second, what, names…]`. The names are a host for `fenced`, and
-/// otherwise a service followed by the hosts involved.
+/// A scenario event, serialized as `[second, what, names…]`. For a `fenced` event, `names` holds
+/// the host. For any other event, it holds a service followed by the hosts involved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub second: u64,
@@ -179,7 +179,8 @@ pub type Layout = BTreeMap<String, String>;
 
 impl Scenario {
     /// Returns each round of commands with its start time in seconds, on the reference HA manager's
-    /// clock. A delay counts from the start of the control loop iteration that requests it.
+    /// clock. The seconds of a `Delay` command count from the start of the manager's control loop
+    /// iteration that executes the command.
     pub fn timetable(&self) -> Vec<(u64, &[Order])> {
         let mut second = FIRST_ROUND;
         let mut rounds = Vec::new();
@@ -202,7 +203,8 @@ impl Scenario {
 }
 
 impl Rule {
-    /// Returns whether the rule is satisfied by its running services. Node priorities are ignored.
+    /// Returns whether the hosts on which the rule's services run in `layout` satisfy the rule.
+    /// Node priorities are ignored.
     pub fn holds(&self, layout: &Layout) -> bool {
         let hosts: Vec<&String> =
             self.services.iter().filter_map(|name| layout.get(name)).collect();
@@ -228,7 +230,7 @@ impl Rule {
 }
 
 impl Size {
-    /// Fills unset fields from `before`.
+    /// Returns this size, with an unset CPU count or memory size taken from `before`.
     pub fn or(self, before: Size) -> Size {
         Size { cpu: self.cpu.or(before.cpu), memory: self.memory.or(before.memory) }
     }
@@ -327,7 +329,8 @@ fn service_order(words: &[&str]) -> Option<ServiceOrder> {
             let service = Service { node: node.to_owned(), state, ..Service::default() };
             ServiceOrder::Add { service, runs: rest.get(1) == Some(&"1") }
         }
-        // The reference HA manager deletes only the HA record and leaves the service unchanged.
+        // In the reference HA manager, `delete` only ends HA management of the service, which keeps
+        // its current state.
         ["delete"] => ServiceOrder::Become(State::Ignored),
         ["stop", seconds] => ServiceOrder::Stop { grace_seconds: seconds.parse().ok()? },
         ["migrate" | "manual-migrate", to] => ServiceOrder::Move { to: to.to_owned(), cold: false },

@@ -68,8 +68,8 @@ fn report_shows_other_ha_manager_figures_only_if_scenario_records_them() {
     assert!(own.contains("runs again after") && !own.contains("peer"), "{own}");
 }
 
-/// Builds a scenario with three hosts and `vm-1` on the first. The reference HA manager restarts
-/// `vm-1` on the second host at second 241.
+/// Builds a scenario with three hosts and `vm-1` on the first host. In the scenario's recorded
+/// events, the reference HA manager restarts `vm-1` on the second host after 241 seconds.
 fn scenario(rounds: &[&str], rules: &Value) -> Scenario {
     let on = json!({"power": "on", "network": "on"});
     let rounds: Vec<Vec<&str>> =

@@ -46,7 +46,8 @@ pub fn cluster_policy(scenario: &Scenario) -> ClusterPolicy {
 }
 
 /// Returns the availability policy, with default timers and limits. `move_back` is set because the
-/// reference HA manager always moves services back after maintenance.
+/// reference HA manager always returns services to their original host after that host's
+/// maintenance.
 pub fn availability(scenario: &Scenario) -> AvailabilityPolicy {
     let mut policy = AvailabilityPolicy { move_back: true, ..AvailabilityPolicy::DEFAULT };
     let shutdown = scenario.setting("ha", "shutdown_policy").cloned();
@@ -61,8 +62,8 @@ pub fn availability(scenario: &Scenario) -> AvailabilityPolicy {
     if scenario.setting("crs", "ha").is_some_and(|mode| mode == "dynamic") {
         balancing.goal = BalancingGoal::Use;
     }
-    // The reference HA manager's rebalancing threshold is a percentage. Its default of 30 maps to
-    // berth's default level.
+    // Map the reference HA manager's rebalancing threshold, a percentage, to berth's balancing
+    // threshold of 1 to 5. The manager's default of 30 % maps to berth's default.
     if let Some(percent) =
         scenario.setting("crs", "ha-auto-rebalance-threshold").and_then(Value::as_f64)
     {
@@ -97,8 +98,8 @@ pub fn facts(name: &str, size: Size) -> HostFacts {
     facts
 }
 
-/// Returns the container spec of a service. The reference HA manager's defaults are one restart and
-/// one relocation.
+/// Returns the container spec of a service. Unless the service sets its own limits, a failed start
+/// is retried once on the same host and once on another host, as in the reference HA manager.
 pub fn spec(name: &str, service: &Service, size: Size) -> ContainerSpec {
     let Resources { cpu, memory } = resources(size, DEFAULT_SERVICE);
     let demand = Demand {
@@ -120,9 +121,10 @@ pub fn spec(name: &str, service: &Service, size: Size) -> ContainerSpec {
     ContainerSpec { labels, restart: RestartPolicy::Always, ..synthetic::spec(demand) }
 }
 
-/// Decodes the faults in a service name of the form `fa-abcdef`. Digit `b` is the number of starts
-/// and `c` the number of migrations that fail before one succeeds. A nonzero `f` limits the
-/// failures to that host. A nonzero `d` makes the service ignore stop requests.
+/// Decodes the faults to inject from a service name of the form `fa-abcdef`, where each letter
+/// after the dash is a digit. `b` starts and `c` migrations fail before one succeeds. A nonzero `f`
+/// limits these failures to the host with that number. A nonzero `d` makes the service ignore stop
+/// requests.
 pub fn misbehaviour(name: &str) -> Misbehaviour {
     let number = name.strip_prefix("fa-").unwrap_or_default();
     let digit =

@@ -6,14 +6,14 @@
 
 use super::scenario::{Event, HostOrder, Layout, Order, RuleKind, Scenario};
 
-/// A service that was running on a host when the host was cut off or shut down, and was not
-/// migrated away.
+/// A service that lost its host: the host was disconnected or shut down while the service ran on
+/// it, and the service was not migrated away.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
     pub service: String,
     /// Time of the fault in seconds, and the affected host.
     fault: (u64, String),
-    /// Seconds until the service restarted, or `None` if it never did.
+    /// Seconds from the host's fault until the service restarted, or `None` if it never restarted.
     pub seconds: Option<u64>,
 }
 
@@ -82,8 +82,9 @@ pub fn losses(scenario: &Scenario, events: &[Event]) -> Vec<Loss> {
     losses
 }
 
-/// Returns the reference HA manager's recovery time for the same lost service. If that manager ran
-/// the service on another host, returns the manager's longest recovery time for the same fault.
+/// Returns the reference HA manager's recovery time for the service and fault of `loss`. If the
+/// fault did not hit that service under the reference manager, which ran it on another host,
+/// returns the manager's longest recovery time for that fault.
 pub fn peer_time(loss: &Loss, theirs: &[Loss]) -> Option<u64> {
     let same_fault = || theirs.iter().filter(|one| one.fault == loss.fault);
     match same_fault().find(|one| one.service == loss.service) {
@@ -152,8 +153,9 @@ fn peer_layout(scenario: &Scenario) -> Layout {
 }
 
 /// Checks that each service that runs under the reference HA manager also runs in berth, on a host
-/// of equal priority. If rules or priorities leave only one host, this check and rule (b) of
-/// `scenarios/README.md` require exactly that host.
+/// with the same node-affinity priority as the manager's host. Together with the check of placement
+/// rules (rule (b) of `scenarios/README.md`), this requires the exact host whenever rules or
+/// priorities leave only one.
 fn check_same_services_run(
     scenario: &Scenario,
     ours: &Layout,

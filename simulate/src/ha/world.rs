@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const MIGRATION_MS: Millis = 5000;
-/// Interval between usage reports.
+/// Interval between the hosts' reports of their VMs' resource usage.
 const USAGE_MS: Millis = 5000;
 
 /// The leader and the hosts of one running scenario.
@@ -33,9 +33,10 @@ pub struct ScenarioWorld {
     pub used: BTreeMap<ContainerId, Resources>,
     pub events: Vec<Event>,
     datastore: Datastore,
-    /// Migrations whose outcome the hosts have already decided.
+    /// Live migrations that the simulated hosts have already completed or failed, so that none is
+    /// finished twice.
     decided: BTreeSet<MigrationNumber>,
-    /// The fleet state from which events and assignments were last derived.
+    /// The fleet state from which scenario events and host assignments were last derived.
     dispatched: Arc<Fleet>,
 }
 
@@ -75,7 +76,8 @@ impl ScenarioWorld {
                 match action {
                     ObservedAction::Started => self.record_event("started", run.container, &[id]),
                     ObservedAction::Stopped => self.record_event("stopped", run.container, &[id]),
-                    // A failed start produces no event, as in the reference HA manager.
+                    // A failed VM start records no scenario event, because the reference HA manager
+                    // records none either.
                     ObservedAction::Failed => {}
                 }
             }

@@ -41,7 +41,7 @@ pub struct History<K, V> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<V> {
     pub span: Span,
-    /// The operation's action on the register.
+    /// The read or write that the operation performed on the key, which is modelled as a register.
     pub deed: RegisterAction<V>,
 }
 
@@ -50,7 +50,8 @@ pub struct Operation<V> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     pub called: u64,
-    /// `None` if no response arrived. The action may then have taken effect later, or never.
+    /// The time of the response, or `None` if no response arrived. Without a response, the
+    /// operation may have taken effect at any time after its call, or never.
     pub answered: Option<u64>,
 }
 
@@ -62,7 +63,7 @@ pub enum RegisterAction<V> {
     Read(Option<V>),
     /// A creation was refused because the key already held some value.
     Occupied,
-    /// A replacement was refused because the key did not hold this value.
+    /// A compare-and-swap was refused because the key did not hold this expected value.
     Differs(V),
     /// The key was set to this value unconditionally.
     Write(V),
@@ -79,7 +80,8 @@ pub enum RegisterAction<V> {
 pub enum HistoryError<K: std::fmt::Debug, V: std::fmt::Debug> {
     #[error(transparent)]
     Violation(Box<Violation<K, V>>),
-    /// The search exceeded its bound. Use fewer operations per key, or less concurrency.
+    /// The search for a linearization exceeded its limit on visited states. Use fewer operations
+    /// per key, or less concurrency.
     #[error(
         "the history of {key:?} has too many possible orders to check: {operations} operations"
     )]

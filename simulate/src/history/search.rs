@@ -33,7 +33,8 @@ use std::collections::BTreeSet;
 /// The value number that represents a key without a value.
 pub const NOTHING: usize = 0;
 
-/// Maximum number of states visited before the search gives up. They take about 50 MB.
+/// Maximum number of states that the linearizability search visits before it reports the history as
+/// undecided. This many cached states take about 50 MB.
 const STATES_MAX: usize = 1 << 18;
 
 /// An operation on a key whose values are numbered from 1.
@@ -79,8 +80,8 @@ pub fn search(steps: &[SearchStep]) -> SearchOutcome {
         return SearchOutcome::Broken;
     }
     let mut seen = BTreeSet::new();
-    // The backtracking stack. Each entry has the length of the undo log (`trail`) before a step,
-    // and the untried alternatives to that step.
+    // The backtracking stack, with one entry per choice point. An entry holds the length of the
+    // undo log (`trail`) at that point, and the operations not yet tried there.
     let mut forks: Vec<(usize, Vec<usize>)> = Vec::new();
     loop {
         let open = state.apply_reads();
@@ -112,21 +113,24 @@ pub fn search(steps: &[SearchStep]) -> SearchOutcome {
 
 /// A search state: the operations linearized so far and the resulting value of the key.
 struct SearchState {
-    /// Answered steps followed by unanswered steps, each sorted by call time.
+    /// The operations on the key: first the operations that got a response, then the operations
+    /// without one. Each part is sorted by call time.
     steps: Vec<SearchStep>,
-    /// Number of answered steps.
+    /// Number of operations in `steps` that got a response.
     answered: usize,
-    /// Bitmap of the steps that are linearized.
+    /// Bitmap over `steps`, with a bit set for each operation that is already linearized.
     done: Vec<u64>,
-    /// Index of the first answered step that is not yet linearized.
+    /// Index in `steps` of the first operation that got a response and is not yet linearized.
     first: usize,
-    /// Number of answered steps that are not yet linearized.
+    /// Number of operations that got a response and are not yet linearized.
     remaining: u32,
     value: usize,
-    /// Whether the last applied step was unanswered, so that the next step must observe its result.
+    /// Whether the last linearized operation got no response. If so, the next operation must
+    /// observe the value that it wrote.
     must_observe: bool,
-    /// Indexed by value. `readers` counts the remaining answered steps that must observe the value,
-    /// and `writers` the remaining steps that write it.
+    /// Both vectors are indexed by value number, and count operations that are not yet linearized.
+    /// `readers` counts the answered operations that observed the value, and `writers` the
+    /// operations that write it.
     readers: Vec<u32>,
     writers: Vec<u32>,
     /// Whether the history has only reads of an exact value and unconditional writes.
@@ -134,7 +138,7 @@ struct SearchState {
     trail: Vec<UndoStep>,
 }
 
-/// The data needed to undo one step.
+/// The search state to restore when backtracking over one linearized operation.
 struct UndoStep {
     step: usize,
     first: usize,
@@ -142,8 +146,8 @@ struct UndoStep {
     must_observe: bool,
 }
 
-/// The answered steps that may be linearized next, and the earliest response time among the
-/// remaining steps.
+/// The answered operations that may be linearized next, and the earliest response time among the
+/// operations not yet linearized.
 struct Frontier {
     steps: Vec<usize>,
     until: u64,
@@ -152,7 +156,7 @@ struct Frontier {
 impl SearchState {
     fn new(steps: &[SearchStep]) -> Self {
         let mut steps = steps.to_vec();
-        // Drop unanswered reads: their result is unknown.
+        // Drop reads that got no response: their result is unknown, so they constrain nothing.
         steps.retain(|step| step.answered.is_some() || step.writes.is_some());
         steps.sort_by_key(|step| (step.answered.is_none(), step.called));
         let answered = steps.iter().filter(|step| step.answered.is_some()).count();
@@ -195,7 +199,8 @@ impl SearchState {
         self.done[step / 64] & (1 << (step % 64)) != 0
     }
 
-    /// Applies every read that matches the current value, and returns the resulting frontier.
+    /// Linearizes every eligible read that observed the key's current value. Returns the operations
+    /// that may be linearized next.
     fn apply_reads(&mut self) -> Frontier {
         loop {
             let open = self.open();
@@ -228,7 +233,8 @@ impl SearchState {
         open
     }
 
-    /// Returns the writing steps that may come next, with the most promising step last.
+    /// Returns the indexes of the write operations that may be linearized next, with the most
+    /// promising one last.
     fn choices(&self, open: &Frontier) -> Vec<usize> {
         let mut choices: Vec<usize> = Vec::new();
         let mut answered = open.steps.clone();
@@ -260,14 +266,15 @@ impl SearchState {
             && keeps_readers
     }
 
-    /// Returns the number of steps other than `step` that must still observe the current value.
+    /// Returns how many operations, other than `step`, observed the key's current value and are not
+    /// yet linearized.
     fn readers_left(&self, step: SearchStep) -> u32 {
         let itself = step.answered.is_some() && step.observed == ObservedValue::Is(self.value);
         self.readers[self.value] - u32::from(itself)
     }
 
-    /// Returns whether the last write needs no backtracking, because all its readers have been
-    /// applied.
+    /// Returns whether the search can skip the alternatives to the last linearized write, because
+    /// all reads of the written value are already linearized.
     fn is_settled(&self) -> bool {
         self.is_plain && !self.must_observe && self.readers[self.value] == 0
     }
@@ -312,7 +319,8 @@ impl SearchState {
         }
     }
 
-    /// Returns the cache key of this state. States with equal keys have identical continuations.
+    /// Returns this state's key in the set of visited states. States with equal keys allow the same
+    /// remaining linearizations, so only one of them is searched.
     fn fingerprint(&self) -> (usize, Vec<u64>, usize, bool) {
         let word = self.first / 64;
         (word, self.done[word..].to_vec(), self.value, self.must_observe)

@@ -7,7 +7,7 @@ use super::search::{self, SearchOutcome};
 use super::{Operation, RegisterAction, steps};
 use std::fmt;
 
-/// Maximum number of preceding changes included in a violation.
+/// Maximum number of preceding write operations that a linearizability violation reports.
 const CHANGES_SHOWN_MAX: usize = 8;
 
 /// A response that no order of the preceding and concurrent operations can produce.
@@ -15,7 +15,8 @@ const CHANGES_SHOWN_MAX: usize = 8;
 pub struct Violation<K, V> {
     pub key: K,
     pub answer: Operation<V>,
-    /// The last changes requested before the offending response, in call order.
+    /// The last write operations on the key that were called before the non-linearizable response,
+    /// in call order.
     pub changes: Vec<Operation<V>>,
 }
 

@@ -155,7 +155,7 @@ impl Cell {
             drop((orders, answers));
             if tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.is_err() {
                 tracing::warn!(replica = id, "the replica did not exit in time");
-                // An error means that the process has already exited.
+                // Ignore a kill error, which means that the replica's process has already exited.
                 let _ = child.kill().await;
             }
         }

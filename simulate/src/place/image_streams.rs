@@ -14,7 +14,8 @@ use berth_wire::tls::{Role, Tls};
 use std::net::SocketAddr;
 use tokio::net::{TcpListener, TcpStream};
 
-/// The streams that simulated nodes serve. A listener costs one open file for each host.
+/// Selects whether simulated nodes serve image streams. Serving them needs a listener, which costs
+/// one open file per host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeStreams {
     None,

@@ -8,7 +8,8 @@ use super::{Options, PlaceError};
 use crate::report::BenchReport;
 use std::collections::BTreeMap;
 
-/// The container VMs that the lifecycle cases leave behind, and the failed commands.
+/// The outcome of the benchmark cases that create and start VMs: the number of container VMs left
+/// in the cell, and the counts of failed commands.
 pub struct LifecycleResults {
     pub vms: u32,
     pub failed: BTreeMap<String, u64>,

@@ -18,11 +18,12 @@ use tokio::sync::Notify;
 /// The result of one load phase.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LoadResult {
-    /// Latency from submission to response, for each accepted command.
+    /// For each accepted command, the latency from its submission to its response.
     pub commit_ms: Vec<f64>,
     /// Time from the first submission to the last response.
     pub commit_seconds: f64,
-    /// Time from submission until the fleet showed the requested state, for each container VM.
+    /// For each container VM, the time from submitting its command until the fleet showed the VM in
+    /// the requested state.
     pub reached_ms: Vec<f64>,
     /// Time from the first submission until the last container VM reached the requested state.
     pub reached_seconds: f64,
@@ -97,8 +98,8 @@ impl Load {
         Ok(())
     }
 
-    /// Creates a container VM, retrying on failure, because the command may have been lost with the
-    /// leader.
+    /// Creates a container VM. Retries on failure, because the command may have been lost when the
+    /// leader crashed.
     pub async fn create_with_retries(&self, number: u32) -> Result<(), String> {
         const PAUSE: Duration = Duration::from_millis(5);
         let started = clock::now();

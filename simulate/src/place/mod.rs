@@ -49,16 +49,17 @@ pub const ITEMS_MAX: u64 = 1 << 16;
 /// Maximum number of hosts with a node session. Each session takes one socket in this process and
 /// one in the leader.
 pub const SESSIONS_MAX: u32 = 10_000;
-/// Maximum number of container VMs in the lifecycle cases.
+/// Maximum number of container VMs in the benchmark cases that create and start VMs (the lifecycle
+/// cases).
 const LIFECYCLE_VMS_MAX: u32 = 5_000;
-/// Maximum number of hosts for which the lifecycle cases run.
+/// The benchmark cases that create and start VMs are skipped in a cell with more hosts than this.
 const LIFECYCLE_HOSTS_MAX: u32 = 2_000;
-/// Maximum number of concurrent creates or starts. A replica accepts at most 4,096 pending
-/// proposals, including node reports.
+/// Maximum number of concurrent container VM creates or starts. It stays well below a replica's
+/// limit of 4,096 pending proposals, which node reports also count against.
 const LIFECYCLE_IN_FLIGHT_MAX: usize = 1000;
 /// Number of placements in flight in the batch cases.
 const BATCH_ITEMS: u32 = 16_384;
-/// Number of placements in the sequential case.
+/// Number of placements in the benchmark case that sends one request at a time.
 const ONE_BY_ONE: u32 = 2_000;
 /// Maximum number of placements in the case with many concurrent single-placement requests.
 const SINGLES_MAX: u32 = 100_000;
@@ -177,7 +178,8 @@ impl Options {
         self.cells == 1 && self.hosts <= SESSIONS_MAX
     }
 
-    /// Returns the number of container VMs in the lifecycle cases, both concurrent and sequential.
+    /// Returns the total number of container VMs that the benchmark creates and starts, both
+    /// concurrently and one at a time.
     fn lifecycle_vms(&self) -> u32 {
         if self.has_sessions() && self.hosts <= LIFECYCLE_HOSTS_MAX {
             self.vms.min(LIFECYCLE_VMS_MAX)
@@ -283,8 +285,8 @@ async fn in_temp_dir(
         _ = interrupt.recv() => Err(PlaceError::Interrupted),
         _ = terminate.recv() => Err(PlaceError::Interrupted),
     };
-    // Dropping the work killed its child processes. Reap them before removing the directory,
-    // because they may write to it until they exit.
+    // Dropping the `work` future killed its child processes. Reap them before removing the
+    // temporary directory, because they may write to the directory until they exit.
     while rustix::io::retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
     outcome
 }

@@ -41,7 +41,8 @@ pub async fn run_bench(
     directory: &Path,
 ) -> Result<BenchReport, PlaceError> {
     let mut members = Vec::new();
-    // Start the cells sequentially, so that their elections do not disturb each other.
+    // Start the cells one after another, so that their leader elections do not compete for this
+    // machine.
     for number in 0..options.cells {
         let cell_dir = directory.join(format!("cell-{number}"));
         members.push(Member::start(share(options, number), program, &cell_dir).await?);
@@ -70,7 +71,8 @@ pub async fn run_bench(
     Ok(report)
 }
 
-/// Returns the options for cell `number`. The first cells take the remainder of the division.
+/// Returns the options for cell `number`, with its share of the hosts and placements. If these do
+/// not divide evenly, the first cells get one more each.
 fn share(options: Options, number: u32) -> Options {
     let part = |all: u32| all / options.cells + u32::from(number < all % options.cells);
     let (hosts, vms) = (part(options.hosts).max(1), part(options.vms).max(2));

@@ -30,7 +30,7 @@ const CONCURRENT_DIALS_MAX: usize = 64;
 /// Session and VM counts, summed over all simulated nodes.
 pub struct NodeTotals {
     dials: Semaphore,
-    /// Number of sessions that ended after being established.
+    /// Number of node sessions with a scheduler that were established and later ended.
     pub lost: Cell<u64>,
     /// Number of open sessions.
     pub sessions: Cell<u64>,
@@ -66,7 +66,8 @@ struct Runs {
 }
 
 impl Runs {
-    /// Applies an assignment. Returns a new report if anything changed.
+    /// Applies the leader's assignment of VMs to this node. Returns a new report for the leader if
+    /// anything changed.
     fn apply_assignment(&mut self, assignment: &Assignment) -> Option<Report> {
         let mut facts = Vec::new();
         self.running.retain(|id, _| assignment.vms.contains_key(id));
@@ -89,7 +90,8 @@ impl Runs {
                         facts.push(Fact::VmExited { container, epoch, exit, finished_at });
                     }
                 }
-                // Simulated hosts do not advertise migration support.
+                // Migration orders can be ignored, because simulated hosts do not advertise
+                // migration support.
                 Want::Send { .. } | Want::Receive { .. } => {}
                 Want::Discard => {
                     self.running.remove(&container);

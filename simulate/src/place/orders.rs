@@ -83,7 +83,7 @@ pub struct Checked {
     pub index: u64,
     pub term: u64,
     pub state_hash: u64,
-    /// The violated invariant, if any.
+    /// Description of the fleet invariant that is violated, or `None` if all invariants hold.
     pub broken: Option<String>,
     pub over_capacity: Vec<String>,
     pub silent_hosts: u64,

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub const BENCH: &str = "place";
-/// Duration of the idle measurement, which covers several heartbeats of every node.
+/// Duration for which the idle cell's CPU use is measured. It covers several heartbeats of every
+/// node.
 const IDLE: Duration = Duration::from_secs(3);
 
 pub async fn run_bench(options: Options, mut cell: Cell) -> Result<BenchReport, PlaceError> {
@@ -91,7 +92,8 @@ async fn steps(options: Options, cell: &mut Cell) -> Result<BenchReport, PlaceEr
     Ok(report)
 }
 
-/// Measures the CPU cost of idle sessions, which is included in every later figure.
+/// Measures the replicas' CPU use while the node sessions are idle. Every later CPU figure includes
+/// this baseline.
 async fn idle(cell: &Cell, report: &mut BenchReport) {
     let (started, cpu) = (clock::now(), cell.cpu());
     tokio::time::sleep(IDLE).await;
@@ -104,7 +106,7 @@ struct Waves<'a> {
     report: &'a mut BenchReport,
     leader: u64,
     failed: BTreeMap<String, u64>,
-    /// The cases in which some placements were not made.
+    /// The benchmark cases in which some requested placements were not reserved.
     incomplete: Vec<String>,
 }
 
@@ -149,8 +151,8 @@ pub fn add_wave_figures(
     report.figure(case, "seconds", results.seconds, "s");
 }
 
-/// Adds the p50 and p99 figures. Adds nothing if there are no samples; a failed check then gives
-/// the reason.
+/// Adds the p50 and p99 of `samples` to the report. Adds nothing if there are no samples; one of
+/// the report's failed checks then explains why.
 pub fn quantiles(report: &mut BenchReport, case: &str, names: [&'static str; 2], samples: &[f64]) {
     for (name, permille) in names.into_iter().zip([500, 990]) {
         if let Some(value) = quantile(samples, permille) {

@@ -40,8 +40,8 @@ pub async fn run(configuration: &Path) -> Result<(), PlaceError> {
     let mut settings = berth_scheduler::Options::new(raft, nodes_listen, bootstrap);
     settings.planners = usize::try_from(options.planners).unwrap_or(1);
     if !options.has_sessions() {
-        // Hosts without a session send no heartbeats, so they must not time out during the
-        // benchmark.
+        // Hosts that are registered without a node session send no heartbeats. Use the longest
+        // heartbeat timeout, so that they are not declared unresponsive during the benchmark.
         settings.silent_after = SILENT_AFTER_MAX;
     }
     let scheduler = berth_scheduler::start(settings, tls, &Registry::new()).await?;

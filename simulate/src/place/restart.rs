@@ -46,8 +46,9 @@ async fn steps(options: Options, rounds: u32, cell: &mut Cell) -> Result<BenchRe
         cell.kill(killed).await?;
         cell.order(other, &ReplicaCommand::Insist { number: vms + round }).await?;
         failovers.push(milliseconds(started.elapsed()));
-        // Let all nodes reconnect before timing the restart. On its own machine, the replica would
-        // not share its CPUs with them.
+        // Let all simulated nodes reconnect before timing the replica's restart. Reconnecting nodes
+        // would compete with the replica for CPU, which they could not do if it had its own
+        // machine.
         leader = leader_known_to(cell, other).await?;
         cell.order(leader, &ReplicaCommand::AwaitHosts(u64::from(hosts))).await?;
         let started = clock::now();

@@ -24,14 +24,15 @@ use std::time::Duration;
 const FILL_PERCENT: f64 = 85.0;
 const ROUNDS_MIN: u64 = 4;
 const ROUNDS_MAX: u64 = 400;
-/// Limits on recounting all hosts during the rounds: the number of recounts, and the total number
-/// of placements that they visit.
+/// The benchmark periodically recounts every host's allocations to check for overload. These
+/// constants limit the number of recounts, and the total number of placements that the recounts
+/// visit.
 const RECOUNTS: u64 = 16;
 const RECOUNTED_PLACEMENTS_MAX: u64 = 2_000_000;
-/// Maximum number of refused placements that are verified with a full scan.
+/// Maximum number of refused placements that are verified by scanning all hosts for a fit.
 const REFUSALS_CHECKED: usize = 64;
-/// Number of times that a placement worker retries an item before it refuses the item even though
-/// other decisions are pending.
+/// Copy of the placement worker's retry limit. The worker retries a request that found no host
+/// while uncommitted placements held capacity, and refuses the request after this many retries.
 const REFUSALS_MAX: usize = 2;
 
 /// The size, batch size and seed of the load.
@@ -39,7 +40,8 @@ const REFUSALS_MAX: usize = 2;
 pub struct Load {
     /// Maximum number of placements.
     pub vms: u64,
-    /// Number of requests that are decided before they are applied as one command.
+    /// Number of placement requests that are decided together and then applied to the fleet as one
+    /// command.
     pub batch: u64,
     pub seed: u64,
 }
@@ -53,7 +55,7 @@ pub struct Churn<W> {
     placed: Vec<ReservationId>,
     rng: StdRng,
     batch: u64,
-    /// Number of placements once the cell is filled.
+    /// Number of reserved placements in the cell after the initial fill.
     population: u64,
 }
 
@@ -74,7 +76,8 @@ pub struct ChurnResults {
 }
 
 impl Churn<()> {
-    /// Fills the cell, then measures.
+    /// Fills the cell with placements, then measures rounds that each release some placements and
+    /// add as many.
     pub fn run(workload: Workload, load: Load) -> Result<ChurnResults, EngineError> {
         Ok(Churn::run_observed(workload, load, &[], |_| ())?.0)
     }
@@ -176,8 +179,8 @@ impl<W: PlacementObserver> Churn<W> {
     fn record_placements(&mut self, specs: &[Arc<PlacementSpec>], held: &[Option<HeldPlacement>]) {
         let fleet = self.engine.fleet();
         let both = specs.iter().zip(held).filter_map(|(spec, held)| Some((spec, held.as_ref()?)));
-        // Notify the observer in commit order: an item that was refused at first may have been
-        // placed by a later command.
+        // Notify the observer in commit order, which may differ from request order: a request that
+        // found no host at first may have been placed by a later command.
         let mut in_order: Vec<_> = both.collect();
         in_order.sort_by_key(|(_, held)| command_of(fleet, held));
         for (spec, held) in in_order {
@@ -203,12 +206,12 @@ fn command_of(fleet: &Fleet, held: &HeldPlacement) -> Option<u64> {
     fleet.reservation(held.id).map(|found| found.meta.created)
 }
 
-/// Verifies refused placements. A refusal is correct if a full scan also finds no host, on the
-/// fleet at the time when the worker may have made its final refusal.
+/// Verifies refused placements. A refusal is correct if a scan of all hosts also finds no fit, in a
+/// fleet state in which the placement worker may have made its final refusal.
 ///
-/// The worker retries items that it refused while others were pending, so reservations were not
-/// always made in request order. The reservations are replayed here command by command, in the
-/// order recorded in `after`.
+/// The worker retries a request that found no host while other placements were uncommitted, so
+/// reservations were not always made in request order. They are therefore replayed here command by
+/// command, in the commit order recorded in the fleet `after`.
 fn check_refusals(
     measured: &mut ChurnResults,
     mut trial: Commits,
@@ -233,7 +236,8 @@ fn check_refusals(
                 trial.hold(spec, held)?;
                 alone = false;
             } else if (alone || round >= REFUSALS_MAX) && unconfirmed.contains_key(&position) {
-                // Only the existence of a host matters here, not which host is best.
+                // To verify a refusal, it only matters whether any host fits the request, not which
+                // host is best.
                 let query = PlacementQuery::hold(ENDPOINT, spec);
                 match scan::decide(trial.fleet(), &Guides::default(), &query) {
                     Some(place) => drop(unconfirmed.insert(position, Some(place.host))),

@@ -29,9 +29,10 @@ type Started = BTreeMap<HostId, Vec<(ContainerId, Epoch)>>;
 const ROUND: u32 = 64;
 const ROUNDS_MIN: u32 = 4;
 const ROUNDS_MAX: u32 = 160;
-/// Number of times that all hosts are recounted and waiting VMs are verified with a full scan.
+/// Number of times during the benchmark that every host's allocations are recounted, and that a
+/// scan of all hosts confirms that waiting VMs fit nowhere.
 const RECOUNTS: u32 = 8;
-/// Number of waiting VMs that are verified at each recount.
+/// Number of waiting VMs that each periodic check verifies by scanning all hosts for a fit.
 const WAITING_CHECKED: usize = 16;
 
 pub fn run(report: &mut BenchReport, hosts: u32, vms: u32, seed: u64) -> Result<(), EngineError> {
@@ -121,7 +122,8 @@ impl ContainerBench {
         }
         self.decide()?;
         for id in created {
-            // A VM without a datastore cannot start yet. The next plan retries it.
+            // A VM without a datastore cannot start yet. The next planning pass tries again to
+            // assign it a datastore.
             let vm = self.commits.fleet().container(id);
             if vm.is_some_and(|vm| vm.datastore.is_some()) {
                 self.commits.apply(CommandBody::StartContainer { id })?;
@@ -211,7 +213,8 @@ impl ContainerBench {
         Ok(())
     }
 
-    /// Returns the names of waiting VMs for which a full scan finds a host.
+    /// Returns the names of VMs that the planner left waiting although a scan of all hosts finds a
+    /// fit.
     fn wrongly_refused(&self) -> Vec<String> {
         let fleet = self.commits.fleet();
         let waiting = fleet.unplaced().take(WAITING_CHECKED).filter(|vm| has_place(fleet, vm));

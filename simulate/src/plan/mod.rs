@@ -39,8 +39,8 @@ pub const BENCH: &str = "plan";
 const CHURN: &str = "churn";
 const CONTAINERS: &str = "container-vms";
 const FILL: Permille = Permille(850);
-/// Maximum number of hosts in the `container-vms` case. Container VMs need more commands and use no
-/// trace, so a smaller cell is just as informative.
+/// Maximum number of hosts in the `container-vms` benchmark case. Each container VM needs several
+/// commands and the case replays no trace, so a larger cell would take longer without showing more.
 const CONTAINER_HOSTS_MAX: u32 = 10_000;
 
 #[derive(Clone, Debug)]
@@ -50,7 +50,8 @@ pub struct Options {
     pub vms: u32,
     pub seed: u64,
     pub strategy: Strategy,
-    /// Number of requests that are decided before they are applied as one command.
+    /// Number of placement requests that are decided together and then applied to the fleet as one
+    /// command.
     pub batch: u32,
     /// Maximum number of planner threads. With 1, the `planners-P` cases are skipped.
     pub planners: u32,
@@ -61,7 +62,8 @@ pub struct Options {
     pub only: String,
 }
 
-/// Number of requests that are decided before they are applied as one command.
+/// Number of placement requests that are decided together and then applied to the fleet as one
+/// command.
 #[derive(Clone, Copy, Debug)]
 struct BatchSize(u64);
 
@@ -125,8 +127,8 @@ pub fn run(options: &Options) -> Result<BenchReport, PlanError> {
     Ok(report)
 }
 
-/// Measures how the cost of a placement decision grows with the cell's size. `program` with
-/// `arguments` must call [`run`] and print JSON.
+/// Measures how the cost of a placement decision grows with the cell's size. Each size runs as a
+/// child process, `program` with `arguments`, which must call [`run`] and print the report as JSON.
 pub fn run_growth(
     options: &Options,
     program: &Path,
@@ -178,7 +180,8 @@ mod tests {
                 .iter()
                 .filter(|line| matches!(line, Line::Check(check) if !check.ok))
                 .collect();
-            // A cell this small has no spare capacity for churn, so rejections are expected.
+            // Allow the `nothing_rejected` check to fail: a cell this small has too little spare
+            // capacity to place every replacement VM.
             let rejected = |line: &&&Line| {
                 !matches!(
                     line, Line::Check(check) if check.check == "nothing_rejected"

@@ -131,7 +131,7 @@ impl SimulatedFile {
         };
         let growth = end.saturating_sub(bytes.current.len());
         if growth > 0 && capacity.is_some_and(|capacity| used + growth as u64 > capacity) {
-            // raft-engine detects a full disk by the text "nospace".
+            // raft-engine recognises a full disk by the text "nospace" in the error message.
             return content.fail(io::Error::new(io::ErrorKind::StorageFull, "nospace"));
         }
         let step = content.step();
@@ -161,8 +161,9 @@ impl Handle for SimulatedFile {
         let fails = std::mem::take(&mut content.failing_sync);
         let Some(bytes) = content.files.get_mut(&self.file) else { return Ok(()) };
         if fails {
-            // The unsynced writes stay readable, but the kernel marks them clean and never writes
-            // them. Length changes are in the journal and are still written later.
+            // After a failed sync, the written data stays readable, but the kernel marks the pages
+            // clean and never writes them to disk. File length changes are in the file system's
+            // journal and still reach the disk later.
             bytes.changes.retain(|change| matches!(change, UnsyncedChange::Length(_)));
             return content.fail(io::Error::other("input/output error"));
         }

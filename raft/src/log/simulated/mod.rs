@@ -45,7 +45,8 @@ struct SimulatedDiskContent {
     synced_names: BTreeMap<PathBuf, u64>,
     unsynced_names: Vec<DirectoryChange>,
     rng_state: u64,
-    /// Counts simulated crashes. A file opened with an older value belongs to a dead process.
+    /// Counts simulated process crashes. A file handle opened at an earlier count belongs to a
+    /// crashed process.
     generation: u32,
     capacity: Option<u64>,
     steps_until_power_cut: Option<u64>,
@@ -78,7 +79,7 @@ enum DirectoryChange {
 enum PowerCutSurvival {
     Nothing,
     All,
-    /// Only this many of the first unsynced sectors and length changes survive.
+    /// A power cut keeps only the first N unsynced sector writes and file length changes.
     First(u64),
     Any,
 }
@@ -101,7 +102,8 @@ impl SimulatedDisk {
         Self { content: Arc::new(Mutex::new(content)) }
     }
 
-    /// Returns the file system as seen by a process that starts at this point.
+    /// Returns the file system view of a newly started process. The view is valid until the next
+    /// simulated crash.
     pub fn files(&self) -> SimulatedFiles {
         SimulatedFiles { disk: self.clone(), generation: self.content().generation }
     }
@@ -182,7 +184,7 @@ impl SimulatedDiskContent {
     }
 
     fn used(&self) -> u64 {
-        // Unlinked files do not count.
+        // Unlinked files do not count towards the used space.
         let named = self.names.values().filter_map(|file| self.files.get(file));
         named.map(|bytes| bytes.current.len() as u64).sum()
     }
@@ -192,7 +194,8 @@ impl SimulatedDiskContent {
         Err(error)
     }
 
-    /// Counts one step towards the scheduled power cut. Fails once the power is off.
+    /// Counts one disk operation towards the scheduled power cut. Fails once the simulated power is
+    /// off.
     fn step(&mut self) -> io::Result<()> {
         match &mut self.steps_until_power_cut {
             Some(0) => return self.fail(io::Error::other("there is no power")),
@@ -238,8 +241,9 @@ impl SimulatedDiskContent {
         let surviving_count = self.random_below(unsynced_names.len() as u64 + 1) as usize;
         unsynced_names.truncate(surviving_count);
         unsynced_names.iter().for_each(|change| change.apply(&mut self.synced_names));
-        // Update the placeholder files in the real directory to match the surviving names. Errors
-        // are ignored here, because they make the next open of the log fail.
+        // Update the placeholder files in the real directory to match the file names that survived
+        // the power cut. Errors need no handling here: a failed update makes the next open of the
+        // log fail.
         let real = |path: &&PathBuf| has_placeholder(path);
         for path in self.names.keys().filter(real) {
             if !self.synced_names.contains_key(path) {
@@ -359,8 +363,9 @@ impl Bytes {
                 PowerCutSurvival::Any => random_bool(),
             }
         };
-        // Tracks the file's content after each change. The kernel writes whole sectors, so a sector
-        // never has a later change without the earlier changes.
+        // The file's content as the unsynced changes are replayed in order. The kernel writes whole
+        // sectors, so a sector that persists one change also persists all earlier changes to that
+        // sector.
         let mut current = self.synced.clone();
         for change in self.changes.drain(..) {
             change.apply(&mut current);

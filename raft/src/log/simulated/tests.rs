@@ -9,7 +9,7 @@ use raft_engine::env::{FileSystem, Handle};
 use std::io::{Read, Write};
 use tempfile::TempDir;
 
-/// The content of a log: its state and the entries that are not compacted.
+/// The content of a Raft log: the durable Raft state and the entries that are not compacted.
 type LogContent = Option<(Durable, Vec<Entry>)>;
 
 #[derive(Clone, Debug)]
@@ -83,7 +83,8 @@ impl Fixture {
         Ok(Some((state, entries)))
     }
 
-    /// Performs a step. Returns the content expected if the step succeeds, and the step's result.
+    /// Performs one test step on the log. Returns the log content expected if the step succeeds,
+    /// and the step's result.
     fn perform(&mut self, step: &Step) -> (LogContent, Result<(), LogError>) {
         let log = self.log.as_ref().unwrap();
         let (state, mut expected) =
@@ -96,7 +97,8 @@ impl Fixture {
                 let from = (last + 1).saturating_sub(back).max(first);
                 let mut new = entries(from..=from + count, self.term);
                 for entry in &mut new {
-                    // Use incompressible data.
+                    // Fill the entry with pseudo-random bytes, so that raft-engine's compression
+                    // cannot shrink it.
                     let noise =
                         |n: usize| crc32fast::hash(&(entry.index << 16 | n as u64).to_le_bytes());
                     entry.data = (0..bytes).map(|n| noise(n) as u8).collect();
@@ -141,8 +143,9 @@ impl Fixture {
 }
 
 proptest! {
-    /// Runs several rounds, because the log must also continue from recovered data. After a process
-    /// crash, that data may be only in the page cache when the next power cut occurs.
+    /// Crashes and reopens the log several times, because writing must also work after a recovery.
+    /// After a process crash, the recovered data may be only in the page cache when the next power
+    /// cut occurs.
     #[test]
     fn power_cut_at_any_step_preserves_synced_data(
         seed in any::<u64>(),
@@ -164,7 +167,8 @@ proptest! {
         }
     }
 
-    /// The failed sync may be for a batch or for the rotation of a full file.
+    /// The injected sync failure may hit either the write of a batch or the rotation of a full log
+    /// file.
     #[test]
     fn log_recovers_and_continues_after_failed_sync(
         seed in any::<u64>(),
@@ -203,7 +207,7 @@ proptest! {
             fixture.disk.kill();
         }
         let file = fixture.disk.flip_bit().unwrap();
-        // Open twice: a log that was rejected once must be rejected again.
+        // Open the log twice: if the first open reports corruption, the second must report it too.
         for _ in 0..2 {
             match fixture.open().and_then(|()| fixture.read()) {
                 // If the log opens, the flipped bit must have been in obsolete data.
@@ -271,7 +275,8 @@ fn failed_sync_closes_log_and_is_not_retried() {
     fixture.disk.fail_sync();
     let (_, failed) = fixture.perform(&append);
     assert!(matches!(failed, Err(LogError::Engine { verb: "written", .. })), "{failed:?}");
-    // Another sync would succeed, although the earlier data is lost.
+    // The log must refuse further writes: a second sync would succeed and hide the data that the
+    // failed sync lost.
     let (_, again) = fixture.perform(&append);
     assert!(matches!(again, Err(LogError::Ended)), "{again:?}");
     fixture.disk.lose_power();
@@ -322,7 +327,8 @@ fn reopening_after_failed_sync_makes_cached_data_durable() {
 #[test]
 fn log_with_torn_first_batch_opens_empty() {
     let mut fixture = Fixture::new(1);
-    // Allow the preallocation and the batch write, but not the sync.
+    // Cut the power after two disk operations: the file preallocation and the batch write succeed,
+    // but the sync fails.
     fixture.disk.lose_power_after(2);
     assert!(fixture.run(&[Step::Append { back: 0, count: 0, bytes: 2_000 }]).is_some());
     let path = fixture.directory.path().join("0000000000000001.raftlog");
@@ -359,7 +365,8 @@ fn disk_that_drops_synced_writes_is_detected() {
     let mut fixture = Fixture::new(2);
     let append = Step::Append { back: 0, count: 2, bytes: 9 };
     assert!(fixture.run(&[append.clone(), append.clone(), append]).is_none());
-    // Erase the end of the newest log file, but leave the `synced` file unchanged.
+    // Erase the end of the newest log file. The `synced` file, which records how far the log was
+    // written, stays unchanged.
     let name = "0000000000000001.raftlog";
     let path = fixture.directory.path().join(name);
     {
@@ -374,7 +381,8 @@ fn disk_that_drops_synced_writes_is_detected() {
     assert!(refused.contains(name) && refused.contains("docs/replicas.md"), "{refused}");
 }
 
-/// The replaced entries are in a raft-engine rewrite file, and their replacements are compacted.
+/// Overwritten Raft entries remain in a raft-engine rewrite file, while the entries that replaced
+/// them are compacted away.
 #[test]
 fn replaced_entries_do_not_reappear_after_restart() {
     for end in [Step::Compact { behind: 0 }, Step::Reset { ahead: 1 }] {

@@ -53,7 +53,8 @@ pub async fn run_bench(
         vms: cases(writes).iter().map(|(.., count)| count).sum(),
         replicas: REPLICAS,
         batch: BATCH,
-        // Doubled, because the connections to berth and to etcd are open at the same time.
+        // Twice the maximum concurrency, because the client's connections to berth and to etcd are
+        // open at the same time.
         in_flight: 2 * IN_FLIGHT_MAX,
         planners: 1,
         http: true,

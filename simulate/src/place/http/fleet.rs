@@ -25,7 +25,7 @@ pub struct FleetOptions {
     pub clusters: u32,
 }
 
-/// Returns only if the cell cannot be set up.
+/// Starts the simulated cell and runs it indefinitely. Returns only if the setup fails.
 pub async fn run(
     fleet: FleetOptions,
     program: &Path,
@@ -68,8 +68,8 @@ async fn populate(
     synthetic: &SyntheticCell,
     servers: &Servers,
 ) -> Result<SocketAddr, PlaceError> {
-    // A listener costs an open file, so only one host per cluster gets a stream listener. The other
-    // hosts join once every cluster has the image.
+    // Start one host per cluster, with a stream listener for image transfers. Each listener costs
+    // an open file, so the other hosts get none, and join only after every cluster has the image.
     servers.add_hosts(synthetic, 0..fleet.clusters, NodeStreams::Images).await?;
     let [address, docker] = servers.first()?;
     let api = Client::new(address)?;

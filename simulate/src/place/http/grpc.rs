@@ -64,8 +64,8 @@ pub async fn run(
                 shared.record(sent, count, ended.and_then(|()| (kind.read)(&reply, count)));
             }
         });
-        // Poll the connection first, so that a client whose response arrives proceeds in the same
-        // poll.
+        // Poll the HTTP/2 connection before the clients, so that a client sees a newly received
+        // response within the same poll.
         tokio::select! {
             biased;
             ended = connection => shared.fail(format!("a connection closed: {ended:?}")),
@@ -99,8 +99,8 @@ async fn call(
     Err(format!("request failed: {end:?}"))
 }
 
-/// Encodes an etcd request: one `PutRequest`, or a `TxnRequest` with one operation per put in
-/// field 2. Each operation holds its put in field 2.
+/// Encodes an etcd request as protobuf: either one `PutRequest`, or a `TxnRequest` whose repeated
+/// field 2 has one operation per put. Each operation holds its `PutRequest` in its own field 2.
 pub fn body(puts: &[Put], is_txn: bool) -> Vec<u8> {
     let request = |put: &Put| {
         let put = [field(1, put.key.as_bytes()), field(2, &put.value)].concat();
@@ -209,7 +209,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = listener.local_addr().unwrap();
         tokio::spawn(serve(listener, status));
-        // Use more concurrent requests than one connection carries.
+        // Use more concurrent requests than the `STREAMS` that one connection carries, so that a
+        // second connection is needed.
         run(server, TXN, vec![(Vec::new(), 2); 200], STREAMS + 8).await.unwrap()
     }
 

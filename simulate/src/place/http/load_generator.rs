@@ -51,8 +51,8 @@ pub async fn run(
     Ok(flood.end())
 }
 
-/// A queue of requests shared by the clients, each with its number of writes, and the collected
-/// results.
+/// The state that the load generator's clients share: a queue of requests, each paired with the
+/// number of writes that it contains, and the collected results.
 pub struct Flood<R> {
     left: RefCell<std::vec::IntoIter<(R, u64)>>,
     results: RefCell<WaveResults>,

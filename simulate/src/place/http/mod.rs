@@ -51,8 +51,8 @@ async fn steps(options: Options, servers: &Servers) -> Result<BenchReport, Place
     let mut report = BenchReport::new(BENCH, about);
     let leader = servers.leader().await?;
     let cases = [
-        // Half of the placements are sent in batches and the rest singly. No reservation is
-        // released between cases.
+        // Half of the placements are requested in batches and the rest one per request.
+        // Reservations accumulate: none is released between benchmark cases.
         ("http-batch".to_owned(), batch, options.batches(), vms / 2),
         ("http-single-1".to_owned(), 1, 1, (vms / 4).min(ONE_BY_ONE)),
         (format!("http-single-{}", options.in_flight), 1, options.in_flight, vms / 4),

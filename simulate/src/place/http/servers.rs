@@ -123,8 +123,8 @@ impl Servers {
         Ok(servers)
     }
 
-    /// Starts the hosts of `synthetic` with the given numbers, and waits for their sessions. All
-    /// hosts with lower numbers must already be running.
+    /// Starts simulated nodes for the given range of host numbers in `synthetic`, and waits for
+    /// their sessions. All hosts with lower numbers must already be running.
     pub async fn add_hosts(
         &self,
         synthetic: &SyntheticCell,
@@ -180,7 +180,7 @@ impl Servers {
 /// Sends SIGTERM to a process, and kills it if it does not exit in time.
 pub async fn terminate(mut child: Child) {
     let pid = child.id();
-    // An error means that the process has already exited.
+    // Ignore a failure to send SIGTERM, which means that the process has already exited.
     let _ = pid
         .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
         .map(|pid| kill_process(pid, Signal::TERM));

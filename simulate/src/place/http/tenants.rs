@@ -45,7 +45,7 @@ pub struct TenantsOptions {
     pub clusters: u32,
     /// Number of hosts in each cell.
     pub hosts: u32,
-    /// Number of containers of the tenant whose `docker ps` is measured.
+    /// Number of containers owned by the tenant whose `docker ps` latency is measured.
     pub containers: u32,
     /// Number of containers of each other tenant.
     pub other_containers: u32,
@@ -56,7 +56,8 @@ pub struct TenantsOptions {
 #[derive(Clone, Copy)]
 enum Case {
     DockerPs,
-    /// A placement that is decided but not reserved, so no fsync hides its cost.
+    /// A request that computes a placement without reserving it. It writes nothing to the log, so
+    /// fsync time does not mask the cost of the decision.
     Query,
     Reservation,
 }
@@ -78,7 +79,8 @@ pub async fn run_bench(
     if hosts < clusters {
         return Err(PlaceError::EmptyClusters { hosts, clusters });
     }
-    // Each host of each cell has a session and a listener.
+    // Each host in each of the two cells needs two file descriptors: one for its node session and
+    // one for its stream listener.
     raise_open_files(4 * u64::from(hosts) + 400)?;
     let one = start(options, 1, program, &directory.join(CELLS[0])).await?;
     let many = start(options, clusters, program, &directory.join(CELLS[1])).await?;
@@ -95,8 +97,9 @@ async fn start(
     directory: &Path,
 ) -> Result<Servers, PlaceError> {
     let TenantsOptions { hosts, endpoints, containers, other_containers, requests, .. } = options;
-    // The first tenant has one cluster, which must fit that tenant's containers and the cluster's
-    // share of all other VMs and reservations.
+    // Size the hosts for the fullest cluster. The first tenant is limited to one cluster, which
+    // must fit all of that tenant's containers plus an even share of all other VMs and
+    // reservations.
     let each = other_containers + (WARM_UP + requests).div_ceil(endpoints);
     let vms = (containers + each * endpoints.div_ceil(options.clusters)) * options.clusters;
     let synthetic = SyntheticCell::new(hosts, vms, Permille(500), 1).with_clusters(clusters);
@@ -132,7 +135,7 @@ async fn steps(options: TenantsOptions, servers: [&Servers; 2]) -> Result<BenchR
     for case in [Case::DockerPs, Case::Query, Case::Reservation] {
         let mut samples = [Vec::new(), Vec::new()];
         for number in 0..WARM_UP + requests {
-            // Alternate which cell is measured first.
+            // Alternate whether the single-tenant cell or the large cell is measured first.
             for which in [number % 2, 1 - number % 2].map(|which| which as usize) {
                 let ms = cells[which].measure(case, number).await?;
                 samples[which].extend((number >= WARM_UP).then_some(ms));
