@@ -18,7 +18,7 @@ const OPEN_FILES_MAX: u64 = 16 << 10;
 pub struct Machine {
     pub agent: Port,
     pub uevents: Uevents,
-    /// Readable when a child has changed state.
+    /// A signalfd that becomes readable when a child process of the agent changes state.
     pub signals: rustix::fd::OwnedFd,
 }
 
@@ -38,7 +38,7 @@ pub fn boot() -> Result<Machine, AgentError> {
     kernel_limits::lift();
     network::init()?;
     fs::create_dir_all("/run").during(|| "make /run")?;
-    // Not fatal: a container can start without the resolver.
+    // A failure to start the DNS resolver is only logged, because a container can start without it.
     resolver::start().unwrap_or_else(|error| log_to_console(&error.text()));
     let agent = devices::open_port(AGENT_PORT, &mut uevents)?;
     Ok(Machine { agent, uevents, signals })
@@ -65,7 +65,7 @@ fn mount_kernel_file_systems() -> Result<(), AgentError> {
 fn report_smaller_blocks() {
     const SMALL_VM: u64 = 128 << 20;
     const ORDER: &str = "/sys/module/page_reporting/parameters/page_reporting_order";
-    /// Blocks of 2^6 pages, 256 KiB.
+    /// Page order for free page reporting in small VMs: blocks of 2^6 pages, or 256 KiB.
     const SMALL_BLOCKS: &str = "6";
     let memory = rustix::system::sysinfo();
     if memory.totalram.saturating_mul(memory.mem_unit.into()) <= SMALL_VM

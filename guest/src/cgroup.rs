@@ -41,15 +41,16 @@ pub fn limit(limits: &Limits) -> Result<(), AgentError> {
     set(&format!("{CONTAINER}/memory.max"), &or_none(limits.memory.map(|limit| limit.0)))?;
     set(&format!("{CONTAINER}/pids.max"), &or_none(limits.pids))?;
     set(&format!("{CONTAINER}/cpu.max"), &format!("{cpu} 100000"))?;
-    // An empty line allows all CPUs again.
+    // If no CPUs are listed, this writes an empty line, which lets the container use all CPUs
+    // again.
     set(&format!("{CONTAINER}/cpuset.cpus"), &format!("{}\n", limits.cpus))
 }
 
 /// Moves the calling process into the cgroup.
 pub fn join() -> Result<(), AgentError> {
     match fs::write(format!("{CONTAINER}/cgroup.procs"), "0") {
-        // A privileged container has delegated controllers to child cgroups, so only leaf cgroups
-        // accept processes.
+        // EBUSY means that a privileged container has enabled controllers for child cgroups. Only
+        // leaf cgroups then accept processes, so join a leaf.
         Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
             let leaf = format!("{CONTAINER}/berth-exec");
             fs::create_dir_all(&leaf).during(|| format!("create {leaf}"))?;
@@ -99,8 +100,8 @@ pub fn memory_exhausted() -> bool {
     is_exhausted(&read("memory.stat"), number(&read("memory.max")))
 }
 
-/// Whether page cache and reclaimable slab make up less than 1/32 of the limit. The guest has no
-/// swap, so no other memory is reclaimable.
+/// Whether page cache and reclaimable slab make up less than 1/32 of the container's memory limit.
+/// The guest has no swap, so no other memory is reclaimable.
 fn is_exhausted(stat: &str, limit: u64) -> bool {
     let caches = ["inactive_file", "active_file", "slab_reclaimable"];
     let freeable = caches.iter().filter_map(|name| field(stat, name)).fold(0, u64::saturating_add);
@@ -140,7 +141,8 @@ pub fn sample(interface: Option<&str>) -> Sample {
         sent_packets: network("tx_packets"),
         time_ns: crate::clock::wall_ns(),
         memory: Bytes(number(&read("memory.current"))),
-        // "max" does not parse as a number and yields zero, which means no limit.
+        // The value "max" in `memory.max` does not parse as a number, so it yields zero, which
+        // means no limit.
         memory_limit: Bytes(number(&read("memory.max"))),
         processes: number(&read("pids.current")),
         disk_read: Bytes(total(&io, "rbytes=")),

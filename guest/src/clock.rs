@@ -34,7 +34,8 @@ pub fn set_wall_ns(unix_ns: u64) -> Result<(), AgentError> {
 /// ahead of it may be correct.
 #[derive(Debug, Default)]
 pub struct WallClock {
-    /// How far the clock was ahead of the previous sample, if by more than [`SLEW_MAX`].
+    /// Nanoseconds by which the guest's clock was ahead of the host's previous time sample. `None`
+    /// unless that offset exceeded [`SLEW_MAX`].
     ahead: Option<u64>,
 }
 
@@ -44,7 +45,8 @@ enum Correction {
     /// Slew the clock forward by this many nanoseconds.
     Gain(u64),
     Lose(u64),
-    /// Make no correction until the next sample confirms the offset.
+    /// Leave the guest's clock unchanged until the host's next time sample confirms that the clock
+    /// is ahead.
     Wait,
 }
 
@@ -72,8 +74,9 @@ impl WallClock {
         if ahead <= SLEW_MAX {
             return Correction::Lose(ahead);
         }
-        // Queued samples were taken at different times but arrive together, so their offsets
-        // differ. Two matching offsets mean that the clock really is ahead.
+        // A time sample that was delayed in a queue makes the guest's clock seem ahead, but by a
+        // different offset for each queued sample. If two consecutive samples show about the same
+        // offset, the clock really is ahead.
         if before.is_some_and(|before| before.abs_diff(ahead) <= SLEW_MAX) {
             return Correction::Set;
         }

@@ -62,8 +62,8 @@ impl Uevents {
         }
     }
 
-    /// Discards pending uevents. They serve only as wake-ups, and /sys is the source of truth, so
-    /// an overflow (ENOBUFS) is harmless.
+    /// Discards pending uevents. They only trigger a new search of /sys for a device, so losing
+    /// some to a socket overflow (ENOBUFS) is harmless.
     fn drain(&mut self) {
         let mut buffer = [0; 8192];
         while rustix::net::recv(&self.0, &mut buffer, RecvFlags::DONTWAIT).is_ok() {}
@@ -88,8 +88,8 @@ pub fn disk(serial: &str, uevents: &mut Uevents) -> Result<PathBuf, AgentError> 
     })
 }
 
-/// Whether the disk can be opened. The kernel lists a disk in /sys slightly earlier, and sends a
-/// uevent once the disk is usable.
+/// Whether the disk can be opened. The kernel lists a disk in /sys slightly before it can be
+/// opened, and sends a uevent once it can.
 fn has_appeared(device: &Path) -> bool {
     match fs::File::open(device) {
         Ok(_) => true,

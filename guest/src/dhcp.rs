@@ -21,11 +21,11 @@ use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 const SECOND: u64 = 1_000_000_000;
 /// How long an address is kept when its remaining lease time is unknown.
 const UNKNOWN_LEASE_TIME: u64 = 60 * SECOND;
-/// Minimum interval between requests.
+/// Minimum interval between DHCP renewal requests.
 const RETRY_MIN: u64 = 4 * SECOND;
-/// Minimum message length. Some servers and relays drop shorter messages.
+/// Minimum length of a DHCP message, in bytes. Some servers and relays drop shorter messages.
 const MESSAGE_MIN: usize = 300;
-/// How long after a request to check for the reply.
+/// Delay between sending a DHCP request and checking the socket for the server's reply.
 const REPLY_TIMEOUT: u64 = SECOND;
 
 /// Renewal state of one lease. All times are nanoseconds since the kernel started.
@@ -33,16 +33,17 @@ pub struct Renewal {
     interface: String,
     mac: [u8; 6],
     address: Ipv4Addr,
-    /// The lease as reported by the node.
+    /// The DHCP lease that the node acquired for this NIC and passed to the guest.
     lease: GuestLease,
     /// The server that last granted the lease.
     server: Ipv4Addr,
     /// The rebinding time: from then on, requests are broadcast to all servers.
     rebind_at: u64,
     request_at: u64,
-    /// When to check for a reply.
+    /// Time at which to check the socket for a reply to the last DHCP request.
     check_at: Option<u64>,
-    /// Expiry time of the lease. `None` once the address is lost.
+    /// Expiry time of the DHCP lease. `None` once the lease has expired or the server has refused
+    /// to renew it.
     end: Option<u64>,
     /// The outstanding request, if any.
     exchange: Option<Exchange>,
@@ -106,7 +107,8 @@ impl Renewal {
         (nic.mac, nic.address) == (self.mac, self.address) && nic.lease.is_some_and(is_known)
     }
 
-    /// Returns the time of the next step, or `None` once the address is lost.
+    /// Returns the time of the next DHCP request, check for a reply, or lease expiry, whichever is
+    /// first. `None` once the lease is lost.
     pub fn due(&self) -> Option<u64> {
         let next = self.request_at.min(self.end?);
         Some(self.check_at.map_or(next, |check_at| check_at.min(next)))
@@ -151,8 +153,9 @@ impl Renewal {
         };
         let request = self.build_request(xid);
         let broadcast = (now >= self.rebind_at).then_some(Ipv4Addr::BROADCAST);
-        // Also unicast while rebinding: the host's firewall may admit replies only from addresses
-        // that the guest has contacted.
+        // While rebinding, send the request to the lease's server by unicast as well as by
+        // broadcast: the host's firewall may admit replies only from addresses that the guest has
+        // contacted.
         let server = Some(self.server).filter(|server| !server.is_unspecified());
         let mut sent = broadcast.into_iter().chain(server);
         let sent =
@@ -186,8 +189,8 @@ impl Renewal {
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
             broadcast: false,
             requested_ip: None,
-            // Servers identify clients by this value, so it must match the request that acquired
-            // the lease.
+            // DHCP servers identify clients by this value, so it must equal the identifier with
+            // which the node acquired the lease.
             client_identifier: Some(EthernetAddress(self.mac)),
             server_identifier: None,
             parameter_request_list: None,
@@ -215,7 +218,8 @@ impl Renewal {
         }
     }
 
-    /// Returns `None` if the message is for another client or is not a reply to this request.
+    /// Parses a DHCP reply. Returns `None` if the message is for another client or does not answer
+    /// the request with transaction ID `xid`.
     fn read(&self, xid: u32, message: &[u8]) -> Option<DhcpReply> {
         let packet = DhcpPacket::new_checked(message).ok()?;
         let reply = DhcpRepr::parse(&packet).ok()?;

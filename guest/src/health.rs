@@ -46,7 +46,8 @@ impl HealthMonitor {
             report.health = Health::Healthy;
             return;
         }
-        // Failures during the start period do not count until the first success.
+        // A failed health check during the start period does not count towards the retry limit,
+        // unless an earlier check has passed.
         if report.health == Health::Starting && self.in_start_period(started_at) {
             return;
         }

@@ -54,7 +54,8 @@ impl HostFiles {
 /// left unchanged.
 fn rewrite(name: &str, last_written: &mut String, content: String) -> Result<(), AgentError> {
     let path = format!("{HOST_FILES}/{name}");
-    // Compare the length first: the container may have made the file too large to read into memory.
+    // Compare lengths before contents to see whether the container has modified the file: it may
+    // have made the file too large to read into memory.
     let same_length =
         fs::metadata(&path).is_ok_and(|found| found.len() == last_written.len() as u64);
     let is_unmodified = || fs::read(&path).is_ok_and(|found| found == last_written.as_bytes());

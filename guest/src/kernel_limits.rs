@@ -5,10 +5,11 @@
 use crate::power::log_to_console;
 use std::fs;
 
-/// Roughly the values of a systemd host with 64 GiB of memory. `--sysctl` overrides them.
+/// Sysctls and their raised values, roughly those of a systemd host with 64 GiB of memory.
+/// `--sysctl` overrides them.
 const LIMITS: [(&str, &str); 22] = [
-    // The default refuses a single allocation larger than the VM's memory, even if it is never
-    // touched.
+    // The kernel's default overcommit mode refuses a single allocation larger than the VM's memory,
+    // even if its pages are never touched.
     ("vm/overcommit_memory", "1"),
     ("vm/max_map_count", "1048576"),
     ("fs/file-max", "9223372036854775807"),
@@ -22,7 +23,8 @@ const LIMITS: [(&str, &str); 22] = [
     ("net/ipv4/udp_mem", "1572864 2097152 3145728"),
     ("net/ipv4/tcp_max_syn_backlog", "4096"),
     ("net/ipv4/tcp_max_orphans", "262144"),
-    // TIME_WAIT sockets are not charged to any cgroup, so this limit stays lower: 4 MiB in total.
+    // TIME_WAIT sockets are not charged to any cgroup, so their limit is raised only moderately:
+    // 16,384 of them use 4 MiB in total.
     ("net/ipv4/tcp_max_tw_buckets", "16384"),
     ("user/max_cgroup_namespaces", "262144"),
     ("user/max_ipc_namespaces", "262144"),

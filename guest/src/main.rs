@@ -49,7 +49,8 @@ fn main() {
         return;
     }
     if std::env::args_os().next().is_some_and(|program| program == modprobe::PROGRAM) {
-        // The kernel runs modprobe with the arguments `-q -- NAME` and no open files.
+        // The kernel runs modprobe with the arguments `-q -- NAME` and no open files, so open the
+        // console as stderr.
         if let Ok(console) = std::fs::File::options().write(true).open("/dev/console") {
             let _errors_are_lost = rustix::stdio::dup2_stderr(console);
         }

@@ -119,7 +119,8 @@ fn fetch_over(socket: &UnixDatagram, mut request: ModuleRequest) -> Result<Vec<u
     let mut deadline = clock::uptime_ns() + TIMEOUT_NS;
     while clock::uptime_ns() < deadline {
         socket.send_to(&codec::encode(&request), RELAY).during(|| &context)?;
-        // A response to an earlier, retried request may arrive first.
+        // Skip chunks that answer an earlier request. Requests are retried, so duplicate responses
+        // may arrive late.
         let mut answers = std::iter::from_fn(|| {
             let length = socket.recv(&mut buffer).ok()?;
             codec::decode::<ModuleChunk>(&buffer[..length], 2 * MODULE_CHUNK_MAX).ok()

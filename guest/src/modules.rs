@@ -10,8 +10,8 @@ use std::fs::{self, File};
 
 /// List of the modules that every guest loads at boot.
 pub const BOOT: &str = "/modules/order";
-/// List of the NFS client's modules. Under TCG, loading them takes a third of the boot time, so
-/// only guests with an NFS volume do so.
+/// Path of the file that lists the NFS client's modules. Under TCG, loading them takes a third of
+/// the boot time, so only guests with an NFS volume load them.
 pub const NFS: &str = "/modules/nfs";
 
 pub fn load(list: &str) -> Result<(), AgentError> {

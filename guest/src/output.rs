@@ -20,7 +20,8 @@ pub struct Output {
     encoder: RecordEncoder,
     buffer: Vec<u8>,
     start: usize,
-    /// Total bytes of records accepted since the start of the log.
+    /// Total size of the log records appended since the start of the log, in bytes. Includes
+    /// records that are still buffered.
     accepted: u64,
     credit: u64,
 }
@@ -37,12 +38,13 @@ impl Output {
         }
     }
 
-    /// Lets the log grow to `upto` bytes. The credit never decreases.
+    /// Raises the log's size limit (its credit) to `upto` bytes. The limit never decreases.
     pub fn raise_credit(&mut self, upto: u64) {
         self.credit = self.credit.max(upto);
     }
 
-    /// Returns how many bytes of the process's output can be accepted.
+    /// Returns how many bytes of the process's output fit in the next log record, given the free
+    /// buffer space and the log's size limit.
     pub fn room(&self) -> usize {
         let credit =
             usize::try_from(self.credit.saturating_sub(self.accepted)).unwrap_or(usize::MAX);
@@ -55,7 +57,8 @@ impl Output {
         self.append(stream, time_ns, payload);
     }
 
-    /// Appends the final exit record, which is small and may exceed the credit.
+    /// Appends the log's final record, which holds the exit status. This record is small and may
+    /// exceed the log's size limit.
     pub fn accept_exit(&mut self, time_ns: u64, payload: &[u8]) {
         self.append(Stream::Exit, time_ns, payload);
     }
@@ -81,7 +84,8 @@ impl Output {
         self.start += count;
     }
 
-    /// Returns the total bytes of records accepted so far.
+    /// Returns the total size of the log records appended so far, in bytes. Includes records that
+    /// are still buffered.
     pub fn accepted(&self) -> u64 {
         self.accepted
     }

@@ -25,7 +25,8 @@ const UDP: u8 = 17;
 const SERVERS: &str = "/run/name-servers";
 /// Timeout for each server's response, and for a TCP client's next query.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent queries and connections. Excess work is dropped, and clients retry.
+/// Maximum number of threads that serve DNS queries and TCP connections. Queries and connections
+/// beyond this limit are dropped, and clients retry.
 const THREADS_MAX: usize = 64;
 const STACK: usize = 64 << 10;
 const UDP_MESSAGE_MAX: usize = 4096;
@@ -64,7 +65,8 @@ pub fn forward_to(servers: &[IpAddr]) -> Result<(), AgentError> {
         .during(|| format!("write {SERVERS}"))
 }
 
-/// Assigns packets for 127.0.0.11:53 to the socket that the map has for their protocol.
+/// Builds a BPF socket lookup program that steers packets for 127.0.0.11:53 to the resolver's UDP
+/// or TCP socket in the sockmap `sockets`.
 fn lookup_program(sockets: &OwnedFd) -> Vec<u64> {
     use bpf::{ADD, CALL, COPY, EXIT, JUMP_EQUAL, JUMP_UNEQUAL, LOAD_32, SET, SET_64, STORE_32};
     // Offsets in `struct bpf_sk_lookup`, and numbers of the kernel's helper functions.

@@ -13,7 +13,8 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::fs;
 use std::io::Write as _;
 
-/// The mount points are siblings in the initramfs, so that each can be unmounted independently.
+/// Mount point of the base disk. The base disk, the delta disk and the overlay are mounted side by
+/// side in the initramfs, so that each can be unmounted independently.
 pub const BASE: &str = "/base";
 pub const DELTA: &str = "/delta";
 pub const ROOT: &str = "/container";
@@ -22,13 +23,15 @@ pub const UPPER: &str = "/delta/upper";
 /// Directory of the `hostname`, `hosts` and `resolv.conf` files that are mounted into the
 /// container's /etc.
 pub const HOST_FILES: &str = "/delta/etc";
-/// The copies of pushed files, under their absolute paths.
+/// Directory of the container's copies of uploaded (pushed) files. Each copy is stored below it
+/// under the file's absolute path.
 pub const COPIES: &str = "/delta/files";
 const EXIT: &str = "/delta/exit";
 
 /// The mounted disks.
 pub struct Root {
-    /// Empty at first: volumes are mounted after the root.
+    /// The container's mounted volumes. Empty at first, because volumes are mounted after the root
+    /// file system.
     pub volumes: Volumes,
 }
 
@@ -76,8 +79,8 @@ impl Root {
 
     /// Flushes and unmounts the disks. Only a failed flush is an error.
     pub fn unmount(self) -> Result<(), AgentError> {
-        // Flush explicitly: a process that hangs on an NFS server keeps its own mounts alive, so an
-        // unmount may not flush.
+        // Flush the disks explicitly. A process that hangs on an NFS server keeps the disks mounted
+        // in its own mount namespace, so the agent's unmount may not flush them.
         let flushed = power::sync_disks();
         let volumes = self.volumes.unmount();
         let disks = [ROOT, DELTA, BASE].map(|target| {

@@ -65,8 +65,8 @@ pub enum End {
 const ENDS: [End; 4] = [End::Status, End::Stdout, End::Stderr, End::Stdin];
 
 impl Token {
-    /// Encodes the token as epoll user data: the kind in bits 0 to 3, the [`End`] in bits 4 to 7,
-    /// and the exec ID above.
+    /// Encodes the token as epoll user data: a number for the `Token` variant in bits 0 to 3, the
+    /// [`End`] in bits 4 to 7, and the exec ID in the higher bits.
     fn number(self) -> u64 {
         match self {
             Token::Signals => 0,
@@ -100,7 +100,8 @@ pub struct Source {
     fd: OwnedFd,
     pub readable: bool,
     pub writable: bool,
-    /// Whether events are requested only after a write that would have blocked.
+    /// Whether epoll events for this descriptor are off by default, and requested only after a
+    /// write that would have blocked.
     quiet: bool,
 }
 
@@ -113,8 +114,8 @@ impl Source {
         Ok(Source { fd, readable: true, writable: true, quiet: false })
     }
 
-    /// Like [`Self::register`], but delivers no events until [`Self::rearm`]. The log port raises
-    /// an event after every write, which would wake the agent needlessly.
+    /// Like [`Self::register`], but delivers no epoll events until [`Self::rearm`]. Used for the
+    /// log port, which raises an event after every write and would wake the agent needlessly.
     pub fn register_quiet(
         poller: &Poller,
         token: Token,

@@ -22,7 +22,8 @@ use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal};
 
 const SECOND: u64 = 1_000_000_000;
-/// The PSI trigger window. The kernel's maximum is 10 s.
+/// Length of the window over which the kernel's pressure stall information (PSI) trigger measures
+/// memory stalls. The kernel's maximum is 10 s.
 const WINDOW_NS: u64 = 10 * SECOND;
 /// The PSI trigger, in microseconds: 2.5 s of full stall per 10 s window.
 const TRIGGER: &[u8] = b"full 2500000 10000000\0";
@@ -37,9 +38,10 @@ struct Streak {
 }
 
 impl Streak {
-    /// Records a stalled window. Returns whether the streak has reached [`ROUNDS`]. The kernel
-    /// notifies at most once per window, so a gap of two windows means that the container made
-    /// progress.
+    /// Records a PSI window in which the container stalled on memory. Returns whether [`ROUNDS`]
+    /// consecutive windows have stalled. The kernel notifies at most once per window, so a gap of
+    /// two windows between notifications means that the container made progress, and the count
+    /// restarts.
     fn extend(&mut self, now_ns: u64) -> bool {
         let follows = now_ns.saturating_sub(self.latest_ns) < 2 * WINDOW_NS;
         self.rounds = if self.rounds > 0 && follows { self.rounds + 1 } else { 1 };

@@ -13,7 +13,8 @@ pub struct Stdin {
     received: u64,
     /// Total bytes that were written to the process or discarded.
     consumed: u64,
-    /// The flow-control credit that was last reported to the node.
+    /// The flow-control credit last reported to the node: the total number of stdin bytes that the
+    /// node may send.
     reported: u64,
     ended: bool,
 }
@@ -55,8 +56,8 @@ impl Stdin {
         }
     }
 
-    /// Discards all queued input and counts it as consumed. Used when the process does not read
-    /// stdin.
+    /// Discards all queued input and counts it as consumed, so that the node may send more. Used
+    /// when the process does not read stdin.
     pub fn discard(&mut self) {
         self.queue.clear();
         self.start = 0;
@@ -76,8 +77,8 @@ impl Stdin {
         self.consumed + STDIN_WINDOW
     }
 
-    /// Returns the flow-control credit to report, once it has grown by at least half of
-    /// `STDIN_WINDOW` since the last report.
+    /// Returns the total number of stdin bytes that the node may send (its flow-control credit), if
+    /// that limit has grown by at least half of `STDIN_WINDOW` since it was last reported.
     pub fn credit_to_report(&mut self) -> Option<u64> {
         let upto = self.upto();
         (upto >= self.reported + STDIN_WINDOW / 2).then(|| {

@@ -11,8 +11,8 @@ use rustix::fd::{AsFd, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::ffi::{CString, c_int, c_ulong};
 use std::io::{Error, Result};
 
-/// Makes the allocator keep up to 1 MiB of freed memory. Otherwise a stream's buffers are unmapped
-/// and faulted in again for every batch of data from the node's channel.
+/// Makes the allocator keep up to 1 MiB of freed memory. Otherwise the buffers for a process's
+/// input and output are unmapped and faulted in again for every batch of data from the node.
 pub fn keep_freed_memory() {
     // SAFETY: the call only sets an allocator parameter, and no other thread allocates.
     unsafe { libc::mallopt(libc::M_TRIM_THRESHOLD, 1 << 20) };
@@ -44,7 +44,7 @@ pub fn block_signals() -> Result<OwnedFd> {
 
 /// Reads the next signal from a signalfd and returns its number.
 pub fn next_signal(signals: &OwnedFd) -> Result<c_int> {
-    // `struct signalfd_siginfo`, whose first field is the signal number.
+    // Buffer for one `struct signalfd_siginfo`, whose first field is the signal number.
     let mut info = [0; 128];
     rustix::io::read(signals, &mut info)?;
     let [a, b, c, d, ..] = info;
@@ -60,8 +60,8 @@ pub fn fork() -> Result<u32> {
 
 /// Restores the signal state that a new program expects: no signal is blocked or ignored.
 pub fn reset_signals() {
-    // SAFETY: changes only this process's dispositions. The calls for SIGKILL, SIGSTOP and unknown
-    // numbers fail harmlessly.
+    // SAFETY: changes only this process's signal dispositions. The calls for SIGKILL, SIGSTOP and
+    // unknown signal numbers fail harmlessly.
     unsafe {
         for signal in 1..=64 {
             libc::signal(signal, libc::SIG_DFL);
@@ -100,7 +100,8 @@ pub fn fork_for_exec(container: &impl AsFd) -> Result<u32> {
     if pid == 0 {
         return Ok(0);
     }
-    // Restore the PID namespace for later children, even if the fork failed.
+    // Make the agent's later children start in the agent's own PID namespace again, even if this
+    // fork failed.
     enter_for_children(&own)?;
     if pid < 0 {
         return Err(failure);
@@ -136,8 +137,8 @@ pub fn close_all_but(keep_open: &[RawFd]) -> Result<()> {
     let mut from = 3;
     for fd in keep_open.into_iter().chain([u32::MAX]) {
         if fd > from {
-            // SAFETY: the child uses only the kept descriptors afterwards, and exits without
-            // running destructors.
+            // SAFETY: the forked child uses only the descriptors in `keep_open` afterwards, and
+            // exits without running destructors.
             let closed = unsafe { libc::syscall(libc::SYS_close_range, from, fd - 1, 0) };
             if closed < 0 {
                 return Err(Error::last_os_error());
@@ -174,11 +175,12 @@ pub fn execute(path: &CString, arguments: &[CString], environment: &[CString]) -
 pub fn set_command_line(line: &'static [u8]) -> Result<()> {
     let start = line.as_ptr() as c_ulong;
     let end = start + line.len() as c_ulong;
-    // The kernel requires start <= end after each call. Set the start first, because the old
-    // command line is on the stack, above all other addresses.
+    // The kernel requires the command line's start address to be at most its end address after each
+    // `prctl`. Set the start first: the old end is on the stack, above the new line, whereas the
+    // new end would be below the old start.
     for (which, address) in [(libc::PR_SET_MM_ARG_START, start), (libc::PR_SET_MM_ARG_END, end)] {
-        // SAFETY: the kernel only stores the addresses, and the memory lives as long as the
-        // process.
+        // SAFETY: the kernel only stores the command line's start and end addresses, and `line`
+        // lives as long as the process.
         check(unsafe { libc::prctl(libc::PR_SET_MM, which as c_ulong, address, 0, 0) })?;
     }
     Ok(())
@@ -203,16 +205,17 @@ pub fn add_entropy(urandom: &impl AsFd, bytes: &[u8]) -> Result<()> {
     const RNDADDENTROPY: c_ulong = 0x4008_5203;
     const RNDRESEEDCRNG: c_ulong = 0x5207;
     let length = u32::try_from(bytes.len()).map_err(Error::other)?;
-    // struct rand_pool_info: bits of entropy, length, bytes.
+    // Build a `struct rand_pool_info`: the entropy count in bits, the length in bytes, then the
+    // random bytes.
     let mut request = Vec::with_capacity(8 + bytes.len());
     request.extend_from_slice(&length.saturating_mul(8).to_ne_bytes());
     request.extend_from_slice(&length.to_ne_bytes());
     request.extend_from_slice(bytes);
     let fd = urandom.as_fd().as_raw_fd();
-    // SAFETY: the kernel reads the two numbers and then `length` bytes, all within `request`; it
-    // copies from user memory and needs no alignment.
+    // SAFETY: the kernel reads the entropy count, the length, and then that many bytes, all within
+    // `request`. It copies from user memory and needs no alignment.
     check(unsafe { libc::ioctl(fd, RNDADDENTROPY, request.as_ptr()) })?;
-    // SAFETY: takes no argument.
+    // SAFETY: the `RNDRESEEDCRNG` ioctl takes no argument.
     check(unsafe { libc::ioctl(fd, RNDRESEEDCRNG) }).map(drop)
 }
 

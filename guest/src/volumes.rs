@@ -36,8 +36,9 @@ pub fn home(volume: VolumeId) -> PathBuf {
     Path::new(VOLUMES).join(volume.serial())
 }
 
-/// Opens `subpath` within the volume at `top`. Symlinks cannot escape the volume. Within pushed
-/// files, an absolute symlink refers to another pushed path.
+/// Opens `subpath` within the volume at `top`. Symlinks cannot escape the volume. On the volume of
+/// uploaded (pushed) files, an absolute symlink is resolved relative to the root of the pushed
+/// tree.
 pub fn open_subpath(top: &Path, subpath: &str, is_files_volume: bool) -> Result<OwnedFd, Errno> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let pushed = subpath.strip_prefix(TREE).filter(|it| is_files_volume && it.starts_with('/'));
@@ -79,7 +80,8 @@ pub fn mounted(mounts: &[(VolumeMount, Box<Volume>)]) -> BTreeMap<VolumeId, (&Vo
 #[derive(Default)]
 pub struct Volumes {
     disks: Vec<Disk>,
-    /// Pidfds of the children that grow file systems. Some may have exited.
+    /// Pidfds of the child processes that resize the volumes' file systems. Some of these processes
+    /// may have exited.
     growing: Vec<OwnedFd>,
 }
 
@@ -134,7 +136,8 @@ impl Volumes {
     /// Unmounts the volumes, which flushes their writes. Returns the first error.
     pub fn unmount(self) -> Result<(), AgentError> {
         let stopped = self.growing.iter().try_for_each(|process| {
-            // The kernel completes the current resize step, and the next start resumes the resize.
+            // Killing a child that is growing a file system is safe: the kernel completes the
+            // current resize step, and the container's next start resumes the resize.
             let _it_may_have_ended = pidfd_send_signal(process, Signal::KILL);
             wait_for_exit(process)
         });
@@ -158,7 +161,8 @@ impl Disk {
         fs::create_dir_all(&home).during(|| format!("create {}", home.display()))?;
         disk.mount_at(&home).during(|| format!("mount volume {} (ext4)", disk.name))?;
         if writes {
-            // Not fatal: the volume remains usable at its old size.
+            // A failure to grow the file system is only logged: the volume remains usable at its
+            // old size.
             disk.grow().unwrap_or_else(|error| log_to_console(&error.text()));
         }
         Ok(disk)
@@ -173,8 +177,8 @@ impl Disk {
             return attempt(MountFlags::empty(), c"discard");
         }
         match attempt(MountFlags::RDONLY, c"") {
-            // The last writer did not unmount the volume, and the journal cannot be replayed on a
-            // read-only disk.
+            // EROFS means that the last writer did not unmount the volume, and that the journal
+            // cannot be replayed on this read-only disk. `noload` mounts without replaying it.
             Err(Errno::ROFS) => attempt(MountFlags::RDONLY, c"noload"),
             outcome => outcome,
         }

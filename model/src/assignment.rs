@@ -1,5 +1,5 @@
-//! The assignment of a node: the complete, numbered set of container VMs that it should run. It is
-//! sent as a diff and a hash.
+//! The assignment of a node: the complete set of container VMs that it should run, versioned by a
+//! generation number. The leader sends it as a diff, with a hash of the result.
 
 use crate::container::{ContainerSpec, StopOrder};
 use crate::ids::{ContainerId, DatastoreId, EndpointId, Epoch, Generation};
@@ -29,14 +29,14 @@ pub struct VmOrder {
 pub enum Want {
     /// Run the VM. When it exits, report the exit and do not restart it in this epoch.
     Run(Box<RunOrder>),
-    /// Like `Run`, but stop the VM.
+    /// Stop the VM as `order` specifies. `run` describes the VM, as in `Run`.
     Stop { run: Box<RunOrder>, order: StopOrder },
     /// Kill any running VM immediately, then delete its directory on the datastore.
     Discard,
-    /// Like `Run`, but with the container's processes frozen.
+    /// Run the VM as in `Run`, but with the container's processes paused, as by `docker pause`.
     Pause(Box<RunOrder>),
-    /// Like `Run`, while the VM is live-migrated to another host. After the migration it is not
-    /// restarted on this host.
+    /// Keep running the VM while it is live-migrated to another host. After the migration, do not
+    /// restart it on this host.
     Send { run: Box<RunOrder>, order: Box<MigrationOrder> },
     /// Receive the VM by live migration from another host, then continue as for `Run`. The VM is
     /// never booted on this host.
@@ -57,8 +57,9 @@ pub struct RunOrder {
     /// The endpoint that owns the VM. A cell that has lost its state relearns the owner from the
     /// node.
     pub endpoint: EndpointId,
-    /// Whether the run started before the cell was last restored or recovered. If so, and the node
-    /// finds no trace of the run, the run counts as ended and is not started again.
+    /// Whether this run of the VM started before the cell's state was last restored or recovered.
+    /// If so, and the node finds no trace of the run, the node treats the run as ended instead of
+    /// starting it again.
     pub ran: bool,
 }
 
@@ -66,8 +67,8 @@ pub struct RunOrder {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentUpdate {
     pub generation: Generation,
-    /// The acknowledged generation to which `set` and `unset` apply. `None` means a full update:
-    /// `set` is then the complete assignment.
+    /// The generation of the assignment that the node last acknowledged, to which `set` and `unset`
+    /// apply. `None` means a full update: `set` is then the complete assignment.
     pub base: Option<Generation>,
     pub set: Vec<(ContainerId, VmOrder)>,
     pub unset: Vec<ContainerId>,
@@ -88,7 +89,8 @@ pub enum UpdateError {
 }
 
 impl Assignment {
-    /// Returns the SHA-256 of the encoded per-VM orders. `encode` is the wire codec.
+    /// Returns the SHA-256 of the assignment's entries, one `VmOrder` per container. `encode`
+    /// converts an entry to its wire format.
     pub fn digest(&self, encode: impl Fn(&ContainerId, &VmOrder) -> Vec<u8>) -> [u8; 32] {
         use sha2::Digest as _;
         let mut hash = sha2::Sha256::new();

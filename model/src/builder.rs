@@ -45,8 +45,8 @@ impl ContainerVm {
     }
 }
 
-/// Shell commands that prepare a privileged container for `dockerd`. cgroup v2 delegates
-/// controllers only from a group without processes.
+/// Shell commands that prepare a privileged container for `dockerd`. They move all processes to a
+/// child cgroup, because cgroup v2 delegates controllers only from a cgroup without processes.
 pub const PREPARE_ENGINE: &str = r#"set -e
 cd /sys/fs/cgroup
 mkdir -p init

@@ -35,11 +35,12 @@ pub enum Change {
     ContainerChanged {
         container: ContainerId,
     },
-    /// The result of each item of a `Place`, in order.
+    /// The result of each placement decision in a `Place` command, in the command's order.
     Placed {
         items: Vec<Result<ContainerId, Rejection>>,
     },
-    /// Observations were applied. `changed` is the number of them that changed the state.
+    /// A host's reported facts were applied to the fleet. `changed` is the number of facts that
+    /// changed the state.
     Observed {
         changed: u32,
     },
@@ -67,7 +68,7 @@ pub enum Change {
     RuleRemoved {
         rule: RuleId,
     },
-    /// The result of each item of a `Reserve`, in order.
+    /// The result of each requested reservation in a `Reserve` command, in the command's order.
     Reserved {
         items: Vec<Result<ReservationId, Rejection>>,
     },

@@ -23,7 +23,7 @@ pub(super) struct Frozen(BTreeMap<VolumeId, Freeze>);
 
 #[derive(Debug)]
 struct Freeze {
-    /// Time of the thaw, as guest uptime in nanoseconds.
+    /// Time at which the frozen volume is thawed, as guest uptime in nanoseconds.
     until: u64,
     /// PID of the child that is still freezing the volume.
     child: Option<i32>,
@@ -59,8 +59,8 @@ impl Frozen {
         Some(volume)
     }
 
-    /// Records the exit of a freezing child. Returns its volume, and whether the volume should stay
-    /// frozen.
+    /// Records the exit of a child process that was freezing a volume. Returns that volume, and
+    /// whether it should stay frozen.
     fn child_ended(&mut self, child: i32, cause: ExitCause, now: u64) -> Option<(VolumeId, bool)> {
         let (volume, freeze) = self.0.iter_mut().find(|(_, it)| it.child == Some(child))?;
         let volume = *volume;
@@ -115,8 +115,8 @@ impl Agent {
 
     pub(super) fn freezer_ended(&mut self, pid: i32, cause: ExitCause) {
         let failed = matches!(cause, ExitCause::Code(1..));
-        // If the freeze completed after its timeout, the volume is thawed next and the node is
-        // notified then.
+        // If the volume became frozen only after the freeze's timeout, send nothing here.
+        // `thaw_expired` thaws the volume next and notifies the node.
         match self.frozen.child_ended(pid, cause, clock::uptime_ns()) {
             Some((volume, frozen)) if frozen || failed => {
                 self.send_to_node(GuestToHost::VolumeFrozen { volume, frozen });

@@ -29,7 +29,8 @@ impl Agent {
         self.set_up(spec)
     }
 
-    /// Returns the agent to the idle state. The warm-up's disks must already be unmounted.
+    /// Returns the agent to the idle state after the warm-up container has run. That container's
+    /// disks must already be unmounted.
     pub(super) fn finish_warm_up(&mut self) {
         self.warming_up = false;
         self.phase = Phase::Idle;

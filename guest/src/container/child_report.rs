@@ -17,9 +17,9 @@ use std::mem::MaybeUninit;
 pub enum ChildReport {
     /// The master of the process's terminal.
     Terminal(OwnedFd),
-    /// A writable NFS mount, which the agent flushes after the exit.
+    /// A writable NFS mount, which the agent flushes after the container has exited.
     NfsMount(NfsMount),
-    /// The child's next step is exec, which closes the socket.
+    /// Setup is complete. The child's next step is `execve`, which closes the report socket.
     Ready,
     Failed(StartFailure),
     /// The child has closed the socket. After [`ChildReport::Ready`], this means that it has

@@ -1,4 +1,4 @@
-//! Mounts the container's copies of pushed files, read-only.
+//! Mounts the container's copies of pushed files (files uploaded to the endpoint), read-only.
 
 use super::mounts::{attach, make_directory, make_file};
 use crate::error::{AgentError, ErrorContext as _};
@@ -32,8 +32,8 @@ pub fn take(spec: &GuestSpec) -> Result<Vec<DetachedCopy>, AgentError> {
     for copy in of(spec) {
         let mut source = format!("{COPIES}{}", copy.source);
         let is_missing = fs::symlink_metadata(&source).is_err();
-        // When the VM runs only to access a stopped container's files, the copy may not exist yet,
-        // because that access may be about to create it.
+        // Skip a missing copy if the VM runs only to access a stopped container's files: that
+        // access may be the upload that creates the copy.
         if is_missing && spec.visit {
             continue;
         } else if is_missing {

@@ -1,8 +1,8 @@
-//! The child of an exec, from fork to exec.
+//! The child process that runs a `docker exec` command, from fork to `execve`.
 //!
-//! The container's processes can see the child as soon as it exists. It therefore first closes
-//! everything that it inherited from the agent, and cannot be inspected until it has dropped to
-//! their privileges.
+//! The container's processes can see the child as soon as it exists. The child therefore first
+//! closes everything that it inherited from the agent, and cannot be inspected by those processes
+//! until it has dropped to their privileges.
 
 use super::{ChildFds, init};
 use crate::error::ErrorContext as _;

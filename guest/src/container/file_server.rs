@@ -18,9 +18,10 @@ use std::io::Write as _;
 use std::net::Ipv4Addr;
 
 const CONTROL: &str = "/proc/fs/nfsd";
-/// The locks of a dead client are released after this time.
+/// The NFS lease time. The server releases the locks of a dead client after this time.
 const LEASE_SECONDS: &str = "20";
-/// Grace period after a restart, during which only previous clients may open and lock files.
+/// NFS grace period after a server restart, during which only clients from before the restart may
+/// open and lock files.
 const GRACE_SECONDS: &str = "30";
 const THREADS: &str = "8";
 /// The expiry time of entries in the kernel's RPC caches, in Unix seconds: effectively never.
@@ -48,7 +49,7 @@ pub fn run(spec: &GuestSpec, volume: VolumeId, link: StorageLink, fds: ChildFds)
 
 fn start(spec: &GuestSpec, volume: VolumeId, link: StorageLink) -> Result<OwnedFd, AgentError> {
     let signals = syscalls::block_signals().during(|| "block signals")?;
-    // Clients identify the server by its host name.
+    // NFS clients identify this file server by its host name.
     rustix::system::sethostname(spec.hostname.as_bytes()).during(|| "set the host name")?;
     if !modprobe::load("nfsd") {
         return Err(AgentError::new("cannot load the guest kernel's nfsd module"));
@@ -58,7 +59,8 @@ fn start(spec: &GuestSpec, volume: VolumeId, link: StorageLink) -> Result<OwnedF
     for directory in [&exported, &clients] {
         fs::create_dir_all(directory).during(|| format!("create {directory}"))?;
     }
-    // Recover files that an interrupted push left half written, before any client can read them.
+    // Recover files that an interrupted upload to the volume left half written, before any NFS
+    // client can read them.
     crate::operation::recover_files(&volumes::home(volume));
     mount_bind(volumes::home(volume), &exported).during(|| format!("mount {exported}"))?;
     mount("nfsd", CONTROL, "nfsd", MountFlags::empty(), c"").during(|| "mount nfsd")?;
@@ -67,7 +69,8 @@ fn start(spec: &GuestSpec, volume: VolumeId, link: StorageLink) -> Result<OwnedF
             "the guest kernel lacks CONFIG_NFSD_LEGACY_CLIENT_TRACKING; install another with berth assets",
         ));
     }
-    // Without delegations, a dead client cannot delay another client's open.
+    // Disabling leases disables NFS delegations, so a dead client's delegation cannot delay another
+    // client's open.
     fs::write("/proc/sys/fs/leases-enable", "0").during(|| "disable file leases")?;
     export(&[&root, &exported])?;
     for (name, value) in [

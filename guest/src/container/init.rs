@@ -79,7 +79,8 @@ pub(super) fn launch(prepared: Result<Program, StartFailure>, fds: ChildFds, wit
     if child_report::send_ready(&fds.reports).is_err() {
         syscalls::exit_now(1);
     }
-    // Keep the report socket open until exec, or until this process exits.
+    // Keep the socket for setup reports to the agent open until `execve` succeeds or this process
+    // exits.
     let _reports = if with_init {
         reaper::run(fds.stdio.is_none(), fds.reports)
             .unwrap_or_else(|_| syscalls::exit_now(EXEC_FAILED))
@@ -88,7 +89,8 @@ pub(super) fn launch(prepared: Result<Program, StartFailure>, fds: ChildFds, wit
     };
     syscalls::reset_signals();
     let error = syscalls::execute(&path, &program.arguments, &program.environment);
-    // The container counts as started, so, as in Docker, the error goes to its own stderr.
+    // The program could not be executed, but the container has already been reported as started. As
+    // in Docker, the error goes to the container's stderr.
     let text = program::exec_failure(&program.path, &error);
     let _best_effort = rustix::io::write(rustix::stdio::stderr(), text.as_bytes());
     syscalls::exit_now(EXEC_FAILED)
@@ -135,8 +137,8 @@ fn prepare(spec: &GuestSpec, fds: &ChildFds) -> Result<Program, StartFailure> {
     mounts::protect(spec)?;
     std::env::set_current_dir(directory).during(|| format!("chdir to cwd ({directory:?})"))?;
     let program = become_program(&spec.process, &account, &spec.hostname)?;
-    // Send the NFS mounts to the agent last, so that after a failed start this process unmounts
-    // them. An unmount could block the agent.
+    // Send the NFS mounts to the agent last, so that after a failed start this process holds the
+    // last reference and unmounts them. An NFS unmount can block, so the agent must not perform it.
     child_report::send_nfs_mounts(&fds.reports, &nfs_mounts)?;
     Ok(program)
 }
@@ -188,7 +190,8 @@ pub(super) fn connect_stdio(
     if let Some(terminal) = &terminal {
         rustix::process::ioctl_tiocsctty(terminal).during(|| "set the controlling terminal")?;
     }
-    // The user must be able to reopen /dev/stdin, /dev/stdout and /dev/stderr.
+    // Make the container's user the owner of stdio, so that it can reopen /dev/stdin, /dev/stdout
+    // and /dev/stderr.
     let (uid, gid) = (Uid::from_raw(account.uid), Gid::from_raw(account.gid));
     let group = if terminal.is_some() { None } else { Some(gid) };
     for end in ends {

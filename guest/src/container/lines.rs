@@ -12,7 +12,8 @@ use rustix::io::Errno;
 /// How long an incomplete line is buffered, in nanoseconds. Imperceptible when typing, but much
 /// longer than the kernel's gap between a line's text and its ending.
 const FLUSH_TIMEOUT: u64 = 5_000_000;
-/// The maximum length to buffer. Longer lines are not interactive text.
+/// Maximum length of an incomplete line that is buffered, in bytes. Longer lines are not
+/// interactive text, so they are not delayed.
 const LINE_MAX: usize = 4096;
 
 /// The buffered part of an incomplete line.
@@ -21,7 +22,8 @@ pub struct LineBuffer {
     partial: Vec<u8>,
     /// Time at which `partial` is returned even if incomplete, on the same clock as `now`.
     flush_at: u64,
-    /// A reader is waiting for the rest of the line.
+    /// Whether the last read returned no data because it is waiting for the rest of the buffered
+    /// line.
     awaited: bool,
 }
 
@@ -54,7 +56,8 @@ impl LineBuffer {
                     self.awaited = true;
                     return Ok(None);
                 }
-                // Return the buffered data first. The next read reports the EOF or error again.
+                // Return the bytes read so far first. If this read hit EOF or an error, the next
+                // read reports that again.
                 Ok(Some(_) | None) | Err(_) if length > 0 => break,
                 nothing @ (Ok(Some(_) | None) | Err(_)) => return nothing,
             }
@@ -86,8 +89,8 @@ mod tests {
             Case { lines: LineBuffer::default(), results: results.iter().copied().collect() }
         }
 
-        /// Reads with a buffer of `room` bytes. Once the scripted results are used up, the source
-        /// has no data.
+        /// Reads from the line buffer into `room` bytes. Once the test's scripted read results are
+        /// used up, the simulated terminal has no data.
         fn read(&mut self, now: u64, room: usize) -> Result<Option<String>, Errno> {
             let mut buffer = vec![0; room];
             let results = &mut self.results;
@@ -124,7 +127,8 @@ mod tests {
         let mut case = Case::new(&[Ok(Some("$ "))]);
         assert_eq!(case.read(7, 100), Ok(None));
         assert_eq!(case.read(FLUSH_TIMEOUT, 100), Ok(None));
-        // The reader has no buffer space, so no wake-up is needed.
+        // A read into an empty buffer returns nothing and clears the flush deadline, because the
+        // reader could not accept the line anyway.
         assert_eq!(case.read(7 + FLUSH_TIMEOUT, 0), Ok(None));
         assert_eq!(case.lines.deadline(), None);
         assert_eq!(case.read(7 + FLUSH_TIMEOUT, 1), Ok(Some("$".to_owned())));

@@ -49,7 +49,8 @@ pub const PIPE: usize = 256 << 10;
 /// The descriptors that the child receives in addition to the spec.
 pub struct ChildFds {
     pub reports: OwnedFd,
-    /// stdin, stdout and stderr. `None` with a terminal, which the child allocates itself.
+    /// The child's stdin, stdout and stderr. `None` if the process uses a terminal, which the child
+    /// allocates itself.
     pub stdio: Option<[OwnedFd; 3]>,
 }
 
@@ -67,10 +68,12 @@ pub struct Process {
     /// The PID in the container's namespace. Set once the child has reported that it is about to
     /// exec.
     ready: Option<u32>,
-    /// With a terminal, this is the master side and carries all output.
+    /// The process's stdout. If the process has a terminal, this is the terminal's master side and
+    /// carries all output.
     pub stdout: Option<Source>,
     pub stderr: Option<Source>,
-    /// `None` if stdin is closed, or if the terminal has not been received yet.
+    /// The agent's end of the process's stdin. `None` if stdin is closed, or if the child has not
+    /// yet sent its terminal's master to the agent.
     pub stdin: Option<Source>,
     /// The main process's writable NFS mounts.
     pub nfs_mounts: Vec<NfsMount>,
@@ -79,7 +82,7 @@ pub struct Process {
     copies: Vec<String>,
     terminal: bool,
     lines: LineBuffer,
-    /// Whether the node may send stdin at all.
+    /// Whether the process was configured to accept stdin from the node.
     wants_stdin: bool,
 }
 
@@ -114,8 +117,8 @@ impl Process {
         })
     }
 
-    /// Starts a child that performs a guest operation with the agent's own code, without executing
-    /// a program.
+    /// Starts a child that performs `operation` on this process's container. The child runs the
+    /// agent's own code and executes no program.
     pub fn start_operation(
         &self,
         number: u32,
@@ -183,7 +186,8 @@ impl Process {
         })
     }
 
-    /// Processes the child's pending reports. Returns the start result once it is known.
+    /// Handles the setup reports that the forked child has sent. Returns whether the process
+    /// started or failed, once that is known.
     pub fn poll_start(&mut self, poller: &Poller) -> Result<Option<StartResult>, AgentError> {
         while let Some(reports) = &mut self.reports {
             let Some(report) = child_report::receive(reports)? else { return Ok(None) };
@@ -249,7 +253,8 @@ impl Process {
         self.terminal
     }
 
-    /// Whether stdin is open, or will be once the terminal arrives.
+    /// Whether the process's stdin is open, or will be once the child has sent its terminal's
+    /// master to the agent.
     pub fn takes_stdin(&self) -> bool {
         self.stdin.is_some() || (self.wants_stdin && self.terminal && self.reports.is_some())
     }
@@ -309,7 +314,7 @@ impl Process {
         Ok(())
     }
 
-    /// Whether no output stream is marked as readable.
+    /// Whether neither stdout nor stderr is currently marked as having data to read.
     pub fn nothing_to_read(&self) -> bool {
         [&self.stdout, &self.stderr].into_iter().flatten().all(|source| !source.readable)
     }

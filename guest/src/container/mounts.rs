@@ -32,8 +32,9 @@ use std::path::Path;
 const NO_SUID_DEV_EXEC: MountFlags =
     MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
-/// Default inode limit of a tmpfs. The kernel's defaults for size and inodes scale with the VM's
-/// memory. With this limit and a size of 100%, the container reaches its memory limit first.
+/// Default inode limit of a tmpfs. The kernel's own defaults for size and inodes scale with the
+/// VM's memory. With this inode limit and `size=100%`, the container reaches its memory limit
+/// before the tmpfs is full.
 const TMPFS_INODES: u64 = 8 << 20;
 const MOUNT_TABLE: &str = "/etc/mtab";
 
@@ -80,7 +81,8 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
         all_devices()?;
     }
     devices()?;
-    // Not fatal: a full disk must not prevent a container from starting.
+    // A failure to create /.dockerenv or /etc/mtab is only logged: a full disk must not prevent a
+    // container from starting.
     docker_files(has_own_mtab).unwrap_or_else(|error| log_to_console(&error.text()));
     for (path, source) in outer_first(mount_points(spec, &volumes, &copies)) {
         match source {
@@ -93,7 +95,8 @@ pub fn enter(spec: &GuestSpec) -> Result<Vec<NfsMount>, AgentError> {
     device_rules::requested(spec).iter().try_for_each(make_device)?;
     for (name, file) in host_files::NAMES.iter().zip(&files) {
         let path = format!("/etc/{name}");
-        // A user's mount at this path takes precedence.
+        // A user's mount at this path takes precedence over the generated hostname, hosts or
+        // resolv.conf file.
         if spec.volumes.iter().any(|text| Mount::read(text).path() == path) {
             continue;
         }
@@ -143,8 +146,8 @@ fn mount_tmpfs(tmpfs: &TmpfsMount) -> Result<(), AgentError> {
     let mode = tmpfs_mode(tmpfs, existing_mode);
     if existing_mode.is_none() {
         make_directory(path)?;
-        // Give the new mount point the tmpfs's mode, because at the next start the tmpfs inherits
-        // its mode from the mount point.
+        // Give the new mount point the tmpfs's mode. At the container's next start the directory
+        // exists, and the tmpfs then inherits its mode.
         chmod(path, Mode::from_raw_mode(mode)).during(|| format!("set the mode of {path}"))?;
     }
     let (uid, gid) = tmpfs.owner;
@@ -209,8 +212,8 @@ pub fn protect(spec: &GuestSpec) -> Result<(), AgentError> {
         let flags = MountFlags::BIND | MountFlags::RDONLY;
         for name in host_files::NAMES {
             let path = format!("/etc/{name}");
-            // The file is missing if a tmpfs covers /etc. The bind mount is then unreachable
-            // anyway.
+            // The path is missing if a tmpfs covers /etc. The file's bind mount is then hidden, so
+            // it need not be made read-only.
             if Path::new(&path).exists() {
                 mount_remount(path.as_str(), flags, c"")
                     .during(|| format!("make {path} read-only"))?;
@@ -259,7 +262,7 @@ fn kernel_file_systems(spec: &GuestSpec, is_privileged: bool) -> Result<(), Agen
 /// Creates nodes for all of the guest kernel's devices, except the agent's devices and the standard
 /// set that [`devices`] creates.
 fn all_devices() -> Result<(), AgentError> {
-    // Opening any of these devices loads its module.
+    // Opening any of these device nodes makes the kernel load the device's module.
     let on_demand = [("fuse", 229), ("net/tun", 200), ("loop-control", 237)];
     let mut all =
         on_demand.map(|(name, minor)| (DeviceKind::Character, name.to_owned(), 10, minor)).to_vec();
@@ -287,7 +290,8 @@ fn all_devices() -> Result<(), AgentError> {
         |(kind, name, major, minor)| {
             let (major, minor, path) = (Some(major), Some(minor), format!("/dev/{name}"));
             make_device(&Device { kind, major, minor, access: Device::FULL_ACCESS, path })?;
-            // As on a host, disks and kernel memory are for root only.
+            // As on a host, only /dev/fuse and /dev/net/tun are open to all users. The other nodes,
+            // such as disks and kernel memory, are for root only.
             let is_public = on_demand[..2].iter().any(|(public, _)| *public == name);
             let mode = Mode::from_raw_mode(if is_public { 0o666 } else { 0o600 });
             chmod(format!("/dev/{name}"), mode).during(|| format!("set the mode of /dev/{name}"))
@@ -315,7 +319,8 @@ fn make_device(device: &Device) -> Result<(), AgentError> {
     let path = Path::new(&device.path);
     let (Some(parent), Some(major), Some(minor)) = (path.parent(), device.major, device.minor)
     else {
-        // The entry is only a device cgroup rule, without a node.
+        // `device` has no path or no exact device number, so it is only a device cgroup rule and
+        // needs no node.
         return Ok(());
     };
     let kind = match device.kind {
@@ -330,8 +335,9 @@ fn make_device(device: &Device) -> Result<(), AgentError> {
     }
 }
 
-/// Creates the files that Docker's init layer adds to every image, apart from the host files.
-/// Replaces the image's `/etc/mtab`, unless the container has written or removed that file.
+/// Creates the files that Docker's init layer adds to every image, apart from hostname, hosts and
+/// resolv.conf. Replaces the image's `/etc/mtab`, unless the container has written or removed that
+/// file.
 fn docker_files(has_own_mtab: bool) -> Result<(), AgentError> {
     const MARKER: &str = "/.dockerenv";
     if fs::symlink_metadata(MARKER).is_err() {
@@ -349,7 +355,8 @@ fn docker_files(has_own_mtab: bool) -> Result<(), AgentError> {
     symlink("/proc/mounts", MOUNT_TABLE).during(|| format!("link {MOUNT_TABLE}"))
 }
 
-/// Clones a detached mount of each host file.
+/// Clones a detached mount of each generated file for the container's /etc: hostname, hosts and
+/// resolv.conf.
 fn detached_host_files() -> Result<Vec<OwnedFd>, AgentError> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     host_files::NAMES

@@ -17,7 +17,8 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 use std::time::Duration;
 
-/// Timeout for the probe of the NFS server. The mount call itself would wait forever.
+/// Timeout for the connection attempt that checks the NFS server before a mount. The mount call
+/// itself would wait forever.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Module parameter that, together with the host name, identifies this client to NFS servers. Host
 /// names are chosen by the user and may collide. A server treats two clients with the same identity
@@ -54,11 +55,13 @@ pub fn mount_shared(
                 let text = format!("the file server of volume {name} does not respond: {error}");
                 return Err(AgentError::new(text));
             }
-            // The probe may fail immediately, so sleep to avoid a busy loop.
+            // The attempt to connect to the server may fail immediately, so sleep to avoid a busy
+            // loop.
             let _interrupted = nanosleep(&Timespec { tv_sec: 0, tv_nsec: 100_000_000 });
         }
         mount_with(export, home, container, format!("{},{SHARED_OPTIONS}", options(export)))?;
-        // The volume is a submount, which the first access creates.
+        // The volume's directory is a submount of the server's NFS root. Read it now, because the
+        // client creates the submount on first access.
         fs::read_dir(home.join(DIRECTORY)).map(drop).during(|| format!("open volume {name}"))
     })
 }
@@ -95,7 +98,8 @@ pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), Agen
         }
         let result = as_owner_or_root(export, || {
             fs::create_dir(&path)?;
-            // Best effort: a server that squashes all users to one UID keeps that UID as the owner.
+            // Ignore a failed chown: an NFS server that squashes all users to one UID keeps that
+            // UID as the directory's owner.
             let _best_effort = chown(&path, Some(export.uid), Some(export.gid));
             Ok(())
         });
@@ -108,8 +112,8 @@ pub fn make(export: &NfsExport, home: &Path, directory: &str) -> Result<(), Agen
     Ok(())
 }
 
-/// Locks the directory against other containers that want to populate it. The lock is held until
-/// the returned file is closed.
+/// Locks an NFS volume's directory, so that no other container populates it from an image at the
+/// same time. The lock is held until the returned file is closed.
 pub fn lock(export: &NfsExport, directory: &Path) -> Result<File, AgentError> {
     let locking = || format!("lock {} on {}", name(directory), export.server);
     let file = open_lock_file(export, directory).during(locking)?;
@@ -117,8 +121,8 @@ pub fn lock(export: &NfsExport, directory: &Path) -> Result<File, AgentError> {
     Ok(file)
 }
 
-/// Opens a file on the directory's file system: the directory itself or, if only the container's
-/// user may read it, its lock file.
+/// Opens a file on the NFS mount that contains `directory`. This is the directory itself or, if
+/// only the container's user may read the directory, its lock file.
 pub fn open(export: &NfsExport, directory: &Path) -> Result<File, AgentError> {
     let opened = File::open(directory).or_else(|_| open_lock_file(export, directory));
     opened.during(|| format!("open {} on {}", name(directory), export.server))
@@ -149,7 +153,8 @@ fn as_owner_or_root<T>(export: &NfsExport, make: impl Fn() -> io::Result<T>) -> 
     }
 }
 
-/// Sets the effective IDs. The real IDs stay root, so that the process can switch back.
+/// Sets the thread's effective user and group IDs. The real IDs stay root, so that the thread can
+/// switch back to root.
 fn act_as(user: Uid, group: Gid) -> io::Result<()> {
     set_thread_res_gid(Gid::ROOT, group, Gid::ROOT)?;
     set_thread_res_uid(Uid::ROOT, user, Uid::ROOT)?;

@@ -20,8 +20,9 @@ const COPYING: &str = ".berth-fill";
 const COPIED: &str = ".berth-filled";
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Populates `volume` from `image` if the volume is empty. Completes an interrupted run that had
-/// finished copying, even without an `image`.
+/// Populates `volume` from `image` if the volume is empty. If an earlier attempt was interrupted
+/// after it had copied all files to the staging directory, moves them into place, even without an
+/// `image`.
 pub fn fill(image: Option<&Path>, volume: &Path) -> Result<(), AgentError> {
     let (copying, copied) = (volume.join(COPYING), volume.join(COPIED));
     if is_directory(&copied) {
@@ -156,14 +157,17 @@ mod tests {
     fn interrupted_copy_of_image_files_to_volume_completes_on_next_start() {
         let steps: [fn(&Path, &Path); 6] = [
             |_, _| {},
-            // The copy is partial.
+            // The start was interrupted while the image's files were being copied to the staging
+            // directory.
             |_, volume| {
                 fs::create_dir(volume.join(COPYING)).unwrap();
                 fs::write(volume.join(COPYING).join("file"), "te").unwrap();
             },
-            // The copy is complete, but not yet renamed.
+            // The start was interrupted after the staging directory was filled, but before its
+            // rename to `COPIED`.
             |image, volume| copy(image, &volume.join(COPYING), &mut BTreeMap::new()).unwrap(),
-            // The copy is committed by the rename.
+            // The start was interrupted just after the staging directory's rename to `COPIED`,
+            // which commits the copy.
             |image, volume| copy(image, &volume.join(COPIED), &mut BTreeMap::new()).unwrap(),
             // Some entries have been moved from the staging directory to the volume's root.
             |image, volume| {

@@ -17,7 +17,8 @@ const NAME: &str = "/sbin/docker-init";
 pub fn set_process_name(program: &[String]) {
     let words = [NAME, "--"].into_iter().chain(program.iter().map(String::as_str));
     let line: String = words.flat_map(|word| [word, "\0"]).collect();
-    // Leaked, because the kernel refers to this memory for the lifetime of the process.
+    // The command line's string is leaked, because the kernel refers to its memory for the lifetime
+    // of the process.
     if let Err(error) = syscalls::set_command_line(String::leak(line).as_bytes()) {
         log_to_console(&format!("set the name of the container's init process: {error}"));
     }
@@ -46,7 +47,8 @@ pub fn run(terminal: bool, reports: OwnedFd) -> std::io::Result<OwnedFd> {
                     syscalls::exit_now(code);
                 }
             }
-            // The program may already have exited. SIGCHLD then follows.
+            // Forward the signal to the container's program. An error is ignored: the program may
+            // already have exited, and SIGCHLD then follows.
             Ok(signal) => drop(u8::try_from(signal).map(|signal| syscalls::kill(program, signal))),
             Err(_) => {}
         }

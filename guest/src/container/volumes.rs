@@ -31,10 +31,11 @@ const FILLED: &str = "filled";
 pub struct Volumes {
     pub mounts: Vec<DetachedVolume>,
     pub nfs_mounts: Vec<NfsMount>,
-    /// The root of the delta disk, if the [`FILLED`] marker has yet to be written.
+    /// The root directory of the delta disk, where the [`FILLED`] marker is to be written once the
+    /// volumes are populated. `None` if no marker is needed.
     delta: Option<OwnedFd>,
-    /// Whether this is an offline inspection of a stopped container. An inspection mounts no shared
-    /// volumes, so it cannot populate all volumes.
+    /// Whether the VM runs only to access a stopped container's files. Such a VM mounts no shared
+    /// volumes, so it cannot populate all volumes from the image.
     is_inspection: bool,
     /// Locks on NFS directories, which other containers may try to populate concurrently.
     _locks: Vec<File>,
@@ -60,7 +61,8 @@ impl Volumes {
         let volumes = mounted(&requested);
         let (mut locks, links) = (Vec::new(), storage_links(&spec.volumes));
         let mut nfs_mounts = Vec::new();
-        // Lock in volume ID order, so that two containers cannot deadlock.
+        // This loop locks the directories of NFS volumes in volume ID order, so that two containers
+        // cannot deadlock.
         for (volume, writes) in volumes.values() {
             if let VolumePlace::Nfs { export, directory } = &volume.place {
                 let (home, container) = (home(volume.id), &spec.container);
@@ -141,8 +143,9 @@ impl DetachedVolume {
         if !is_directory {
             return Ok(());
         }
-        // The descriptor still refers to the image's directory, which the volume's mount now hides.
-        // The trailing dot resolves the /proc symlink.
+        // The `image` descriptor still refers to the image's directory, although the volume is now
+        // mounted over it. The trailing dot in the path makes the /proc/self/fd symlink resolve to
+        // that directory.
         let image = self.image.as_ref();
         let image = image.map(|image| format!("/proc/self/fd/{}/.", image.as_raw_fd()));
         // The mount path may be a symlink in the image.

@@ -1,8 +1,9 @@
 //! Lets TCP send large segments on a device without segmentation offload.
 //!
-//! A policy rule sends IPv4 TCP to a copy of the routes that has a large MTU. A connection uses it
-//! only if the switch raises the peer's maximum segment size, and the switch then splits the
-//! segments. Other protocols, and the size that this guest advertises, keep the interface's MTU.
+//! A policy rule routes IPv4 TCP through a copy of the routing table that has a large MTU. A
+//! connection sends large segments only if the host's switch raises the maximum segment size (MSS)
+//! that the peer advertises, and the switch then splits those segments. Other protocols, and the
+//! MSS that this guest advertises, still follow the interface's MTU.
 
 use super::{mask, write_sysctl};
 use crate::syscalls::interfaces::{attribute, netlink, request};
@@ -13,14 +14,15 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 const TABLE: u8 = 200;
 const ROUTE_MTU: u32 = 16_000;
 const CREATE: i32 = libc::NLM_F_CREATE | libc::NLM_F_EXCL;
-/// `FRA_PRIORITY`, `FRA_IP_PROTO`, `RTAX_MTU` and `RTAX_ADVMSS`.
+/// This constant and the next three are the kernel's `FRA_PRIORITY`, `FRA_IP_PROTO`, `RTAX_MTU` and
+/// `RTAX_ADVMSS`.
 const RULE_PRIORITY: u16 = 6;
 const RULE_PROTOCOL: u16 = 22;
 const METRIC_MTU: u16 = 2;
 const METRIC_ADVERTISED_MSS: u16 = 8;
 
-/// Whether the device lacks segmentation offload. A static, so that the container's init process
-/// inherits it for configuring storage NICs.
+/// Whether the VM's network device lacks TCP segmentation offload. A static, so that the
+/// container's init process, which configures storage NICs, inherits the value across the fork.
 static LACKS_OFFLOAD: AtomicBool = AtomicBool::new(false);
 
 /// The large-MTU routes that were added, as netlink messages.
@@ -36,8 +38,9 @@ pub fn detect(device: &str) {
     enable_fallback();
 }
 
-/// Makes connections of this network namespace use small segments if large ones are lost. That
-/// happens after a migration to a host with an earlier release.
+/// Enables TCP MTU probing in this network namespace, so that connections fall back to small
+/// segments if large ones are dropped. They are dropped after a migration to a host that runs an
+/// earlier berth release.
 pub fn enable_fallback() {
     if LACKS_OFFLOAD.load(Relaxed) {
         write_sysctl("/proc/sys/net/ipv4/tcp_mtu_probing", "1");
@@ -97,7 +100,8 @@ impl LargeSegments {
     }
 }
 
-/// Builds the policy rule. Its priority places it just before the main table's rule.
+/// Builds the policy routing rule that sends TCP to the large-MTU table. The rule's priority places
+/// it just before the main table's rule.
 fn rule() -> Vec<u8> {
     let priority = attribute(RULE_PRIORITY, &32_765_u32.to_ne_bytes());
     [header(0, 0, 0), priority, attribute(RULE_PROTOCOL, &[libc::IPPROTO_TCP as u8])].concat()

@@ -39,11 +39,13 @@ pub struct Interfaces {
     /// Name of the VM's network device, once it has been looked up.
     device: Option<String>,
     nics: Vec<GuestNic>,
-    /// The renewal state of leased addresses, by slot.
+    /// The DHCP renewal state of each NIC that has a leased address, keyed by the NIC's slot
+    /// number.
     renewals: BTreeMap<u8, Renewal>,
     /// Whether a VLAN was ever added.
     has_vlans: bool,
-    /// Whether the container may change the routes.
+    /// Whether a process of the container was started with `CAP_NET_ADMIN`, and so may change the
+    /// guest's routes.
     has_net_admin: bool,
     large_segments: LargeSegments,
 }
@@ -84,8 +86,9 @@ impl Interfaces {
         self.device.as_deref()
     }
 
-    /// Call this before a process starts. If the process may change routes, disables large TCP
-    /// segments, because they rely on a copy of the routes that could become stale.
+    /// Call this before a container process starts. If the process has `CAP_NET_ADMIN`, disables
+    /// large TCP segments: they use a copy of the routing table, which would become stale if the
+    /// process changed a route.
     pub fn before_process_start(&mut self, process: &ProcessSpec) {
         if Capabilities::named("NET_ADMIN").is_some_and(|it| process.capabilities.contains(it)) {
             self.has_net_admin = true;
@@ -137,7 +140,8 @@ impl Interfaces {
             add_routes(&socket, &device, &nic)?;
         }
         self.nics = wanted.to_vec();
-        // Use large TCP segments only if no NIC is on an external network, which has a larger MTU.
+        // Use large TCP segments only if the container cannot change routes and no NIC is on an
+        // external network. Such a NIC is recognized by its larger MTU.
         if !self.has_net_admin && wanted.iter().all(|nic| (1..=MTU).contains(&nic.mtu)) {
             let named = |nic: &GuestNic| {
                 (name(&device, nic.slot), GuestNic { mtu: nic.mtu.min(mtu), ..*nic })
@@ -149,8 +153,9 @@ impl Interfaces {
         self.bypass_vlan_filter(&socket, &device)
     }
 
-    /// QEMU clears the device's VLAN filter in a live migration, and then drops all tagged frames
-    /// unless the device is promiscuous. The switch still delivers only this VM's frames.
+    /// Makes the device promiscuous if it carries VLANs. QEMU clears the device's VLAN filter in a
+    /// live migration, and would otherwise drop all tagged frames. The host's switch still delivers
+    /// only this VM's frames.
     fn bypass_vlan_filter(&self, socket: &OwnedFd, device: &str) -> Result<(), AgentError> {
         if !self.has_vlans {
             return Ok(());
@@ -182,8 +187,8 @@ impl Interfaces {
         self.renewals.values().filter_map(Renewal::due).min()
     }
 
-    /// Processes the leases that are due, and returns whether there were any. An address whose
-    /// lease has ended is removed from its interface.
+    /// Advances the renewal of each DHCP lease that is due, and returns whether any was due. An
+    /// address whose lease has ended is removed from its interface.
     pub fn renew(&mut self) -> bool {
         let now = clock::uptime_ns();
         let is_due = |renewal: &Renewal| renewal.due().is_some_and(|due| now >= due);
@@ -246,9 +251,9 @@ fn is_same(one: &GuestNic, other: &GuestNic) -> bool {
     one == other
 }
 
-/// Returns the MTU for the device. The device carries the first NIC and all VLANs, and a VLAN's MTU
-/// cannot exceed the device's, so the first NIC's MTU caps all others. 0 keeps the driver's
-/// default.
+/// Returns the MTU for the VM's network device: that of the NIC in slot 0, or else the largest MTU
+/// of any NIC. The other NICs are VLANs on the device, so their MTUs cannot exceed this value. 0
+/// keeps the driver's default.
 fn device_mtu(nics: &[GuestNic]) -> u16 {
     let first = nics.iter().find(|nic| nic.slot == 0);
     first.or_else(|| nics.iter().max_by_key(|nic| nic.mtu)).map_or(0, |nic| nic.mtu)
@@ -298,8 +303,8 @@ fn add(socket: &OwnedFd, device: &str, nic: &GuestNic) -> Result<(), AgentError>
             configure(socket, &name, nic)
         });
     if added.is_err() {
-        // The VLAN has either its initial or its final name. Remove it under both, so that a retry
-        // starts clean.
+        // Setup failed either before or after the VLAN interface was renamed. Remove the interface
+        // under both names, so that a retry starts clean.
         let _ = [vlan_name, name].map(|name| calls::remove_vlan(socket, &name));
     }
     added
@@ -320,16 +325,17 @@ fn configure(socket: &OwnedFd, interface: &str, nic: &GuestNic) -> Result<(), Ag
         calls::add_address6(&socket6()?, number, address)
             .during(|| format!("set IPv6 address of interface {interface}"))?;
     }
-    // Not fatal: a failure affects only the switches and neighbours on an external network.
+    // A failure to send this ARP announcement is only logged: it affects only the switches and
+    // neighbours on an external network.
     if let Err(error) = calls::send_frame(number, &announcement(nic)) {
         log_to_console(&format!("announce {}: {error}", nic.address));
     }
     Ok(())
 }
 
-/// An ARP request for the gateway, or for the subnet's first address. It announces the MAC's new
-/// location on an external network. Without it, frames would go to the VM's previous host for
-/// minutes.
+/// Builds an ARP request for the gateway, or for the subnet's first address. Switches on an
+/// external network learn the MAC's new location from it. Without it, they would send frames to the
+/// VM's previous host for minutes.
 fn announcement(nic: &GuestNic) -> Vec<u8> {
     let first = Ipv4Addr::from_bits((nic.address & mask(nic.prefix)).to_bits() | 1);
     let request = ArpRepr::EthernetIpv4 {

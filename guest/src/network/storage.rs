@@ -25,7 +25,8 @@ impl Interfaces {
             self.device().ok_or_else(|| AgentError::new("the VM has no network device"))?;
         let socket = socket()?;
         calls::add_vlan(&socket, device, link.slot).during(|| "create a storage NIC")?;
-        // This fails if the device's MTU is smaller. The NIC then keeps the device's MTU.
+        // Setting the storage NIC's MTU fails if the underlying network device has a smaller MTU.
+        // The NIC then keeps the device's MTU.
         let _ = set_mtu(&socket, &name(link), MTU);
         self.bypass_vlan_filter(&socket, device)
     }

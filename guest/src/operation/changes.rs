@@ -54,7 +54,8 @@ fn compare(upper: &Path, base: &Path) -> Result<Vec<FileChange>, AgentError> {
             }
         }
     }
-    // Do not report /etc as changed if it contains only runtime files.
+    // Do not report /etc as changed if its only changes are files that the runtime creates in every
+    // container, such as /etc/hosts.
     let empty = |change: &FileChange, all: &[FileChange]| {
         change.path == "/etc"
             && change.kind != ChangeKind::Deleted

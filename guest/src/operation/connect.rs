@@ -36,7 +36,8 @@ pub fn relay(
 ) -> Result<(), AgentError> {
     let to_server = socket.try_clone().during(|| "duplicate the socket")?;
     let sending = move || {
-        // If the server has closed the connection, the other direction reports it.
+        // Ignore errors in sending to the server. If it has closed the connection, the loop that
+        // reads its response detects that.
         let _ = copy(input, &to_server);
         let _ = to_server.shutdown(Shutdown::Write);
     };

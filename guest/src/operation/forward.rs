@@ -1,8 +1,9 @@
-//! Extracts an archive into a stopped container. The offline inspection that does this lacks some
-//! of the container's mounts.
+//! Extracts an archive into a stopped container. This runs in an offline inspection: a VM that is
+//! started only to access the container's files, and that lacks some of the container's mounts.
 //!
 //! Guarantees: no entry is written where a mount will hide it. An entry for a shared volume is
-//! collected for the API to forward. An entry for a read-only mount or a tmpfs is refused.
+//! returned to the API server, which forwards it to that volume. An entry for a read-only mount or
+//! a tmpfs is refused.
 
 use super::unpack::{UnpackOptions, join_within, unpack_except};
 use crate::error::{AgentError, ErrorContext as _};
@@ -19,7 +20,8 @@ const ADVICE: &str = "start the container, and copy again";
 /// Estimated bytes of tar overhead per entry, in addition to the entry's content.
 const ENTRY_BYTES: u64 = 2048;
 
-/// Mount points, with the image's symlinks resolved, and the access to each.
+/// The container's mount points, with the image's symlinks resolved. Each is paired with how it can
+/// be accessed while the container is stopped.
 struct Mounts(Vec<(PathBuf, OfflineAccess)>);
 
 /// Extracts the archive and returns the reply to `GuestOperation::UnpackOffline`.
@@ -88,7 +90,8 @@ pub fn unpack(
     Ok(reply)
 }
 
-/// Whether the image would give an empty volume any files, or an owner other than root.
+/// Whether populating an empty volume from the image's `directory` would add any files, or set an
+/// owner other than root.
 fn would_populate(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
         || fs::metadata(directory).is_ok_and(|found| (found.uid(), found.gid()) != (0, 0))
@@ -102,8 +105,8 @@ impl Mounts {
         Mounts(offline_mounts.iter().map(follow).collect())
     }
 
-    /// Resolves symlinks in the existing part of `path`, except below mounts that the offline
-    /// inspection lacks.
+    /// Resolves symlinks in the existing part of `path`, except below those of the stopped
+    /// container's mounts that are not mounted in this VM.
     fn follow(&self, path: &Path) -> PathBuf {
         let mut real = PathBuf::new();
         for part in path.components() {
@@ -115,8 +118,8 @@ impl Mounts {
         real
     }
 
-    /// Returns the index of the innermost mount that contains `path`, if the offline inspection
-    /// lacks that mount.
+    /// Returns the index of the stopped container's innermost mount that contains `path`, if that
+    /// mount is not mounted in this VM.
     fn covering(&self, path: &Path) -> Option<usize> {
         let enclosing = self.0.iter().enumerate().filter(|(_, (point, _))| path.starts_with(point));
         let (mount, (_, access)) =
@@ -124,8 +127,8 @@ impl Mounts {
         (*access != OfflineAccess::Direct).then_some(mount)
     }
 
-    /// If the offline inspection lacks the mount that contains `target`, returns the mount's index
-    /// and the path of `target` within the mount.
+    /// If `target` is in one of the stopped container's mounts that is not mounted in this VM,
+    /// returns the mount's index and the path of `target` within the mount.
     fn absent(&self, target: &Path) -> Option<(usize, Vec<u8>)> {
         let real = self.follow(target.parent()?).join(target.file_name()?);
         let mount = self.covering(&real)?;

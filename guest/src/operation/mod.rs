@@ -33,7 +33,8 @@ pub use unpack::Properties;
 const MISSING: u8 = 127;
 const FAILED: u8 = 126;
 
-/// Performs the operation and exits. `copies` are the pushed paths that the container has mounted.
+/// Performs the operation and exits the process. `copies` are the paths of the uploaded (pushed)
+/// files that the container has mounted as read-only copies.
 pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], fds: ChildFds) -> ! {
     let prepared = connect(main, &fds).map_err(StartFailure::from).and_then(|()| {
         syscalls::reset_signals();
@@ -49,13 +50,14 @@ pub fn run(operation: GuestOperation, main: &OwnedFd, copies: &[String], fds: Ch
     if child_report::send_ready(&fds.reports).is_err() {
         syscalls::exit_now(1);
     }
-    // An operation never calls exec, so close the status socket explicitly to signal that it has
-    // started.
+    // A guest operation never calls `execve`, which would close the report socket. Close the socket
+    // explicitly, so that the agent sees that the operation has started.
     drop(fds.reports);
     let code = match work() {
         Ok(()) => 0,
         Err(error) => {
-            // Best effort: the reader may have disconnected.
+            // A failure to write the error message is ignored: the reader of stderr may have
+            // disconnected.
             let _ = std::io::stderr().write_all(error.text().as_bytes());
             1
         }

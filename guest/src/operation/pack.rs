@@ -34,8 +34,9 @@ pub fn pack_all(mut stack: Vec<(PathBuf, Vec<u8>)>, out: impl Write) -> Result<(
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error).during(|| format!("lstat {}", path.display())),
         };
-        // Descend only into volumes and the file system of the first directory. With a trailing
-        // slash, that directory may be the target of a symlink.
+        // Descend only into directories that are on a volume, or on the same file system as the
+        // first directory visited. If the archived path ends in a slash, that first directory may
+        // be the target of a symlink.
         let descend = found.is_dir()
             && (found.dev() == *device.get_or_insert(found.dev()) || is_volume(&path));
         let entries = descend.then(|| fs::read_dir(&path));
@@ -137,7 +138,8 @@ impl<W: Write> Packer<W> {
             }
             self.seen.insert(file, name.to_vec());
         }
-        // The file may have been replaced by a symlink or FIFO since it was examined.
+        // The file may have been replaced by a symlink or FIFO since its metadata was read, so the
+        // open must neither follow links nor block.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
         // The file may grow or shrink while it is read, so pad or truncate the data to the size in

@@ -14,8 +14,8 @@ use std::fs;
 
 /// Maximum number of command line bytes that are reported.
 const COMMAND_MAX: usize = 4096;
-/// How long to wait for a process to finish its exec. After that, an empty command line is reported
-/// as such.
+/// Maximum time to wait for a process in the middle of `execve` to show its command line, in
+/// nanoseconds. After that, the command line is taken to be empty.
 const EXEC_TIMEOUT: u64 = 1_000_000_000;
 /// Interval between reads of the command line of a process that is in the middle of an exec.
 const RETRY_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 1_000_000 };
@@ -54,8 +54,9 @@ fn read_process(pid: u32, uptime: u64) -> Option<ProcessInfo> {
     Some(process)
 }
 
-/// Reads a process's command line. It is empty during an exec, and the kernel does not signal when
-/// the exec completes, so this function polls. Only the process's exit can be waited for.
+/// Reads a process's command line. The command line is empty during `execve`, and the kernel does
+/// not signal when that call completes, so this function polls. Between reads it waits on a pidfd,
+/// which signals only the process's exit.
 fn command_line(pid: u32) -> Option<Vec<u8>> {
     let deadline = crate::clock::uptime_ns() + EXEC_TIMEOUT;
     loop {

@@ -21,7 +21,8 @@ const WRITE_CHUNK: usize = 256 << 10;
 
 /// Options for extracting an archive.
 pub struct UnpackOptions {
-    /// Refuse to replace a directory with a non-directory, or the reverse.
+    /// Whether an archive entry is refused if it would replace a directory with a non-directory, or
+    /// a non-directory with a directory.
     pub keep_kinds: bool,
     pub owner: Option<(u32, u32)>,
 }
@@ -41,8 +42,8 @@ pub fn unpack_except(
     let top = into.canonicalize().during(|| format!("find {}", into.display()))?;
     let locate = |name: &[u8]| {
         let name = Path::new(OsStr::from_bytes(name));
-        // A symlink in the path may lead outside the directory. Check before anything is written or
-        // removed.
+        // A symlink in an entry's path may lead outside the directory that the archive is extracted
+        // into. Check for that before anything is written or removed.
         let is_inside =
             |path: &PathBuf| path == into || resolves_inside(&top, path.parent().unwrap_or(into));
         join_within(into, name).filter(is_inside).ok_or_else(|| {
@@ -72,7 +73,8 @@ pub fn unpack_except(
         let writing = || format!("write {}", target.display());
         fs::create_dir_all(target.parent().unwrap_or(into)).during(writing)?;
         if let Some(linked) = linked {
-            // A hard link shares the metadata of its target.
+            // A hard link shares the metadata of its target, so the entry's owner, mode and time
+            // are not applied.
             fs::hard_link(linked, &target).during(writing)?;
             continue;
         }
@@ -88,8 +90,8 @@ pub fn unpack_except(
     archive.drain().map(drop).map_err(unreadable)
 }
 
-/// Creates the file for an entry. Device nodes are created freely, because [`crate::device_rules`]
-/// controls access to devices.
+/// Creates the file for a tar entry. Any device node may be created, because the BPF filter in
+/// [`crate::device_rules`] controls which devices the container can open.
 fn create(target: &Path, entry: &TarEntry, data: impl Read) -> io::Result<()> {
     let node = |kind, major, minor| {
         mknodat(CWD, target, kind, Mode::RUSR | Mode::WUSR, makedev(major, minor))
@@ -115,8 +117,8 @@ fn write_file(mut file: &File, size: u64, data: impl Read) -> io::Result<()> {
     let (mut data, mut length) = (BufReader::with_capacity(piece, data), 0);
     while let bytes @ [_, ..] = data.fill_buf()? {
         let count = bytes.len();
-        // Extend the file first: ext4 journals the inode for every page write that extends the
-        // file.
+        // Set the file's new length before writing a large chunk. Otherwise ext4 would journal the
+        // inode for every page that extends the file.
         if count >= WRITE_CHUNK / 4 {
             file.set_len(length + count as u64)?;
         }
@@ -130,7 +132,7 @@ fn write_file(mut file: &File, size: u64, data: impl Read) -> io::Result<()> {
 /// Restores the times of directories, which changed when entries were created in them.
 fn set_times(directories: &[(PathBuf, Properties)], top: &Path) -> Result<(), AgentError> {
     for (directory, properties) in directories {
-        // A later entry may have replaced the directory.
+        // A later archive entry may have replaced the directory with a file or a symlink.
         let still_directory = fs::symlink_metadata(directory).is_ok_and(|found| found.is_dir());
         if still_directory && resolves_inside(top, directory) {
             properties
@@ -333,7 +335,8 @@ mod tests {
             (found.file_type().is_fifo(), found.mode() & 0o7777, found.mtime())
         };
         let found = ["dir", "dir/pipe", "new/pipe", "dir/file"].map(of);
-        // Not every file system supports extended attributes, so compare with a control file.
+        // The test's file system may not support extended attributes, so compare the extracted
+        // file's attribute with the same attribute set directly on another file.
         let note = |name: &str| {
             let mut value = [0u8; 10];
             let length = rustix::fs::lgetxattr(top.join(name), "user.note", &mut value[..]);

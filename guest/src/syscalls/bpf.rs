@@ -1,4 +1,5 @@
-//! The `bpf` system call, and the instructions of the agent's two small programs.
+//! The `bpf` system call, and the instruction encoding for the agent's two BPF programs: the device
+//! filter and the DNS resolver's socket lookup.
 
 use rustix::fd::{AsFd, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::ffi::c_int;
@@ -37,7 +38,8 @@ pub fn instruction(code: u8, target: u8, source: u8, offset: i16, value: u32) ->
 pub fn attach_device_filter(cgroup: &impl AsFd, program: &[u64]) -> Result<()> {
     const TYPE_CGROUP_DEVICE: u32 = 15;
     const ATTACH_CGROUP_DEVICE: u32 = 6;
-    /// Lets a nested container engine attach more filters. An access must then pass all of them.
+    /// `BPF_F_ALLOW_MULTI`, which lets a nested container engine attach more device filters. A
+    /// device access must then pass all of them.
     const ALLOW_MULTI: u32 = 2;
     let loaded = load(TYPE_CGROUP_DEVICE, 0, program)?;
     let attributes =
@@ -46,8 +48,8 @@ pub fn attach_device_filter(cgroup: &impl AsFd, program: &[u64]) -> Result<()> {
     unsafe { call(PROGRAM_ATTACH, &attributes) }.map(drop)
 }
 
-/// Loads a program that chooses the socket for incoming packets. It applies in the network namespace until the
-/// returned link is closed.
+/// Loads a BPF program that chooses the socket for incoming packets, and attaches it to the network
+/// namespace. It stays attached until the returned descriptor is closed.
 pub fn attach_socket_lookup(namespace: &impl AsFd, program: &[u64]) -> Result<OwnedFd> {
     const TYPE_SK_LOOKUP: u32 = 30;
     const ATTACH_SK_LOOKUP: u32 = 36;
@@ -61,7 +63,8 @@ pub fn attach_socket_lookup(namespace: &impl AsFd, program: &[u64]) -> Result<Ow
 pub fn socket_map(sockets: &[(u8, &dyn AsFd)]) -> Result<OwnedFd> {
     const TYPE_SOCKMAP: u32 = 15;
     let entries = sockets.iter().map(|(key, _)| u32::from(*key) + 1).max().unwrap_or(1);
-    // The fields are the map type, key size, value size and number of entries.
+    // The `bpf_attr` fields for creating a map: map type, key size, value size and number of
+    // entries.
     let attributes = [pair(TYPE_SOCKMAP, 4), pair(8, entries)];
     // SAFETY: the attributes hold no pointer, and the command returns a new descriptor.
     let map = unsafe { OwnedFd::from_raw_fd(call(MAP_CREATE, &attributes)?) };
@@ -96,9 +99,11 @@ fn pair(first: u32, second: u32) -> u64 {
     u64::from(first) | u64::from(second) << 32
 }
 
+/// Issues the `bpf` system call. `attributes` holds the leading fields of a `union bpf_attr`.
+///
 /// # Safety
 ///
-/// Each pointer in `attributes`, the start of a `union bpf_attr`, must be valid for the command.
+/// Each pointer in `attributes` must be valid for `command`.
 unsafe fn call(command: c_int, attributes: &[u64]) -> Result<RawFd> {
     // SAFETY: the kernel reads only the given size of `attributes`, and the caller guarantees that
     // the pointers in it are valid.

@@ -20,8 +20,8 @@ pub struct InterfaceRequest {
 }
 
 impl InterfaceRequest {
-    /// Creates a request for `interface` with a zeroed union. Returns `None` if the name is too
-    /// long.
+    /// Creates a `struct ifreq` for `interface`, with all other fields zeroed. Returns `None` if
+    /// the name is too long.
     pub fn new(interface: &str) -> Option<InterfaceRequest> {
         let mut request = InterfaceRequest { name: [0; 16], value: [0; 24] };
         let name = interface.as_bytes();
@@ -32,27 +32,27 @@ impl InterfaceRequest {
         Some(request)
     }
 
-    /// Stores an IPv4 socket address in the union.
+    /// Stores an IPv4 socket address in the union of this `struct ifreq`.
     pub fn address(mut self, address: Ipv4Addr) -> InterfaceRequest {
         self.value[..16].copy_from_slice(&socket_address(address));
         self
     }
 
-    /// Stores an Ethernet address in the union.
+    /// Stores an Ethernet address in the union of this `struct ifreq`.
     pub fn hardware_address(mut self, address: [u8; 6]) -> InterfaceRequest {
         self.value[..2].copy_from_slice(&libc::ARPHRD_ETHER.to_ne_bytes());
         self.value[2..8].copy_from_slice(&address);
         self
     }
 
-    /// Stores a new interface name in the union, truncated to 15 bytes.
+    /// Stores a new interface name, truncated to 15 bytes, in the union of this `struct ifreq`.
     pub fn name(mut self, name: &str) -> InterfaceRequest {
         let length = name.len().min(15);
         self.value[..length].copy_from_slice(&name.as_bytes()[..length]);
         self
     }
 
-    /// Stores an integer in the union: the flags or the MTU.
+    /// Stores the interface's flags or its MTU in the union of this `struct ifreq`.
     pub fn number(mut self, number: u32) -> InterfaceRequest {
         self.value[..4].copy_from_slice(&number.to_ne_bytes());
         self
@@ -69,9 +69,11 @@ pub fn set_interface(socket: &impl AsFd, call: c_ulong, request: &InterfaceReque
 pub fn add_vlan(socket: &impl AsFd, device: &str, tag: u8) -> Result<()> {
     const ADD: c_int = 0;
     const SET_NAME_TYPE: c_int = 6;
-    /// Name type that yields `vlan5`, regardless of the device's name.
+    /// The kernel's VLAN naming scheme that names an interface after its tag only, such as `vlan5`,
+    /// and not after the parent device.
     const BY_TAG: c_int = 2;
-    // Set the name type every time, because a container with `CAP_NET_ADMIN` may have changed it.
+    // Set the kernel's VLAN naming scheme before adding each VLAN, because a container with
+    // `CAP_NET_ADMIN` may have changed the scheme.
     change_vlan(socket, SET_NAME_TYPE, device, BY_TAG)?;
     change_vlan(socket, ADD, device, tag.into())
 }
@@ -118,7 +120,7 @@ pub fn netlink() -> Result<OwnedFd> {
 /// Moves an interface from the namespace of `netlink` to `namespace`.
 pub fn move_interface(netlink: &OwnedFd, interface: &str, namespace: &impl AsFd) -> Result<()> {
     let name = InterfaceRequest::new(interface).ok_or(std::io::ErrorKind::InvalidInput)?.name;
-    // An empty `struct ifinfomsg` comes first.
+    // The `RTM_SETLINK` message body is a zeroed `struct ifinfomsg`, followed by the attributes.
     let body = [
         vec![0; 16],
         attribute(libc::IFLA_IFNAME, &name),

@@ -52,7 +52,8 @@ pub struct Certificate {
 pub struct Revocation {
     /// Certificates issued up to this time are revoked.
     pub at: Timestamp,
-    /// The time by which all revoked certificates have expired. The revocation is then deleted.
+    /// The time by which all certificates that this revocation covers have expired. The revocation
+    /// is deleted at that time.
     pub ends: Timestamp,
 }
 

@@ -67,9 +67,9 @@ pub enum Grant {
 pub enum Joiner {
     /// The node of a host that is new to the cell.
     NewHost,
-    /// The node of this existing host, which has lost its certificate.
+    /// A join token for the node of this already registered host, which has lost its certificate.
     Host(HostId),
-    /// The replica with this ID.
+    /// A join token for the scheduler replica with this ID.
     Replica(u64),
 }
 

@@ -25,10 +25,11 @@ const DEPENDENCIES_MAX: usize = 16;
 const DELAY_SECONDS_MAX: u32 = 300;
 const TRIES_MAX: u32 = 100;
 
-/// The HA policy of one container VM. `promise` is its HA guarantee.
+/// The high availability (HA) policy of one container VM, parsed from its `berth.ha` labels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaPolicy {
-    /// The HA guarantee: exactly-one or at-least-one.
+    /// The HA guarantee: whether a failover must leave exactly one running instance of the
+    /// container, or at least one.
     pub promise: Promise,
     /// Whether the VM fails over. An auto-removed container does not: it ends when its host fails.
     pub fails_over: bool,
@@ -39,10 +40,12 @@ pub struct HaPolicy {
     /// Containers that must restart before this one, if the failure affected them too.
     pub after: Vec<Dependency>,
     pub restarts_unhealthy: bool,
-    /// Number of restarts on the same host before the restart policy tries another host. `None`
-    /// means 0. If `relocations` is also `None`, placement chooses the host each time.
+    /// Number of times that the restart policy restarts the container on the same host before it
+    /// tries another host. `None` means 0. If both this field and `relocations` are `None`, the
+    /// scheduler chooses a host for each restart.
     pub restarts: Option<u32>,
-    /// Number of other hosts to try before the VM stays stopped. `None` means no limit.
+    /// Number of other hosts on which the restart policy tries to restart the container before
+    /// leaving it stopped. `None` means no limit.
     pub relocations: Option<u32>,
     pub mobility: Mobility,
     /// Whether the VM migrates back to a host that its placement rules prefer, once that host is
@@ -87,8 +90,9 @@ pub enum Readiness {
 }
 
 impl HaPolicy {
-    /// Returns the container's HA policy, or the defaults if a label is invalid. A container can
-    /// have invalid labels if it was created before they had a meaning.
+    /// Returns the container's HA policy, or the defaults if a `berth.ha` label is invalid. A
+    /// container can have invalid labels if it was created by a berth release that did not
+    /// interpret them.
     pub fn of(spec: &ContainerSpec) -> HaPolicy {
         HaPolicy::read(spec).unwrap_or_else(|_| HaPolicy::with_defaults(default_guarantee(spec)))
     }
@@ -180,8 +184,9 @@ impl HaPolicy {
     }
 }
 
-/// Returns exactly-one if a second instance would do harm, because the container has a volume or an
-/// address that others rely on.
+/// Returns the HA guarantee for a container whose labels set none. It is exactly-one if the
+/// container has a volume or an address that others rely on, because a second instance would then
+/// do harm. Otherwise it is at-least-one.
 fn default_guarantee(spec: &ContainerSpec) -> Promise {
     let has_address = spec.network.attachments().is_some_and(|attachments| {
         !attachments.uplinks.is_empty() || attachments.nics.iter().any(|nic| nic.fixed)

@@ -19,18 +19,19 @@ pub struct Incident {
     pub cluster: ClusterId,
     /// When the host was declared unresponsive, or reported a lost datastore.
     pub began: Timestamp,
-    /// The diagnosis of the incident.
+    /// The diagnosis of the host's failure, such as dead, isolated or partitioned.
     pub finding: Finding,
     pub found_at: Timestamp,
     pub evidence: Vec<Evidence>,
     /// Set if a fence command or an operator has confirmed that the host is powered off.
     pub off: Option<Proof>,
-    /// The latest fence. It covers all runs in the state [`RecoveryState::Fenced`].
+    /// The number of the latest fence issued against the host. That fence covers all of the
+    /// incident's runs in the state [`RecoveryState::Fenced`].
     pub fence: Option<FenceNumber>,
     /// The VMs affected by the incident.
     pub casualties: BTreeMap<ContainerId, AffectedVm>,
-    /// When the host reconnected or was removed. For a lost datastore, when no run on the host
-    /// depended on that datastore any longer.
+    /// When the incident ended because the host reconnected or was removed. An incident about a
+    /// lost datastore ends when no run on the host depends on that datastore any longer.
     pub ended: Option<Timestamp>,
     /// The last 64 milestones of the incident, oldest first.
     pub timeline: Vec<(Timestamp, Milestone)>,
@@ -57,7 +58,8 @@ pub enum Finding {
     DatastoreLost,
 }
 
-/// The status of the affected host's lease, as read by a witness.
+/// The status of the unresponsive host's lease on one datastore, as read by another host (the
+/// witness).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence {
     pub witness: HostId,
@@ -65,7 +67,7 @@ pub struct Evidence {
     pub lease: super::witness::LeaseStatus,
 }
 
-/// Uniquely identifies a fence across all incarnations of a cell.
+/// Identifies a fence uniquely, even across restores and recoveries of the cell's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FenceNumber {
     pub incarnation: Incarnation,
@@ -82,11 +84,12 @@ pub enum Proof {
     LeaseEnded(DatastoreId),
     /// The host's keeper has confirmed that it stopped the fenced runs.
     Obeyed,
-    /// The host's fence command succeeded.
+    /// The fence command that is configured to power the host off has succeeded.
     Command,
     /// An operator has confirmed that the host is powered off.
     Operator,
-    /// No evidence except the elapsed time. Valid only for at-least-one runs.
+    /// A timeout has passed, but there is no evidence that the runs have stopped. Accepted only for
+    /// runs with the at-least-one HA guarantee.
     Timer,
     /// The host reconnected and reported that the run had ended.
     Reported,
@@ -108,8 +111,9 @@ pub struct AffectedVm {
     pub proof: Option<(Proof, Timestamp)>,
     /// Whether the delta disk was lost with the host and replaced by an empty disk.
     pub fresh_delta: bool,
-    /// Set if the run was failed over without proof but kept running. This is the time at which it
-    /// stopped, by its host's clock.
+    /// Set if the VM was restarted on another host without proof that its old run had stopped, and
+    /// the old run had in fact continued. The value is the time at which the old run stopped, by
+    /// the old host's clock.
     pub overlapped_until: Option<Timestamp>,
     /// When the run was ordered to stop.
     pub decided: Timestamp,
@@ -187,7 +191,8 @@ pub enum Milestone {
     DatastoreLost(DatastoreId),
     /// No remaining run on the host has a disk on a lost datastore.
     Cleared,
-    /// The host that had lost a datastore became unresponsive, which starts a new incident.
+    /// The host became unresponsive during this incident about a lost datastore. A new incident is
+    /// opened for the unresponsive host.
     FellSilent,
 }
 
@@ -259,9 +264,10 @@ impl Evidence {
 }
 
 impl Incident {
-    /// Returns the most severe diagnosis so far that can lead to a failover, and its time. A closed
-    /// incident keeps this diagnosis instead of the latest, because a rebooting host is seen as
-    /// `AgentDown` before it reconnects.
+    /// Returns the incident's most severe diagnosis so far among `Dead`, `Isolated` and `Unheard`,
+    /// which can lead to a failover, and the time of that diagnosis. A closed incident keeps this
+    /// diagnosis instead of the latest, because a dead host that reboots is diagnosed as
+    /// `AgentDown` just before it reconnects.
     pub fn worst_finding(&self) -> Option<(Finding, Timestamp)> {
         [Finding::Dead, Finding::Isolated, Finding::Unheard].into_iter().find_map(|finding| {
             let mut milestones = self.timeline.iter().rev();

@@ -19,11 +19,11 @@ pub const RETENTION_LABEL: &str = "berth.lock-retention.";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Locks {
-    /// Whether a lock taken by one host excludes another host. `None` until two live hosts have
-    /// tested it.
+    /// Whether a file lock that one host takes on the datastore excludes other hosts. `None` until
+    /// two live hosts have tested this.
     pub hold: Option<bool>,
-    /// The longest time that the datastore kept a lost host's lock. `None` until a host has been
-    /// lost.
+    /// The longest time for which the datastore kept a file locked after the host that held the
+    /// lock had failed. `None` until a host has failed.
     pub retention_seconds: Option<u32>,
 }
 
@@ -58,7 +58,8 @@ impl Locks {
         self.hold == Some(false)
     }
 
-    /// Returns `hold` or `broken`, as used in labels and the API.
+    /// Returns the lock test's result as labels and the API spell it: `hold` if the datastore's
+    /// file locks exclude other hosts, and `broken` if not. `None` if untested.
     pub fn name(self) -> Option<&'static str> {
         self.hold.map(hold_name)
     }

@@ -29,11 +29,11 @@ pub use policy::{
 #[doc(hidden)]
 pub use crate::compat::in_availability::*;
 
-/// The label of hosts whose node reads other hosts' leases and whose keeper enforces fences. Its
-/// value is [`FENCES_STRONG`] or [`FENCES_WEAK`].
+/// Host label which shows that the host supports fencing: its node can read other hosts' leases,
+/// and its keeper stops fenced VMs. The value is [`FENCES_STRONG`] or [`FENCES_WEAK`].
 pub const FENCES_LABEL: &str = "berth.fences";
 /// A watchdog resets the host if its keeper fails.
 pub const FENCES_STRONG: &str = "strong";
 /// The host has no watchdog. If its keeper fails while container VMs keep running, only the disk
-/// locks prevent a second run.
+/// locks prevent a second instance of a VM from starting on another host.
 pub const FENCES_WEAK: &str = "weak";

@@ -8,24 +8,27 @@ use std::ops::RangeInclusive;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AvailabilityPolicy {
-    /// Whether automatic failover is on. If false, hosts are monitored and incidents recorded, but
-    /// only an operator fences or migrates.
+    /// Whether automatic failover is on. If false, hosts are still monitored and incidents
+    /// recorded, but hosts are fenced and VMs migrated only at an operator's request.
     pub armed: bool,
     /// How long a host's lease on a datastore lasts without renewal. 5 to 600.
     pub lease_seconds: u32,
-    /// Seconds before at-least-one VMs fail over from an unresponsive host whose leases are
-    /// unreadable. `lease_seconds` to 86,400.
+    /// Seconds before VMs with the at-least-one HA guarantee fail over from an unresponsive host
+    /// whose leases no other host can read. Ranges from `lease_seconds` to 86,400.
     pub unheard_seconds: u32,
-    /// The default isolation response, for container VMs without a `berth.ha.isolation` label.
+    /// The action for container VMs on a host that is alive but isolated from the network. A
+    /// container's `berth.ha.isolation` label overrides it.
     pub isolation: IsolationResponse,
-    /// A host that gets a TCP response from any of these addresses is not isolated. At most 8.
+    /// Addresses that a host probes to decide whether it is isolated from the network. A TCP
+    /// response from any of them means that it is not. At most 8.
     pub isolation_addresses: Vec<SocketAddr>,
     /// Maximum concurrent HA restarts of VMs per surviving host. 1 to 256.
     pub restarts_per_host: u32,
     /// Maximum concurrent HA restarts of VMs per datastore. 1 to 4,096.
     pub restarts_per_datastore: u32,
     pub shutdown: ShutdownPolicy,
-    /// Whether VMs that left a host for its maintenance move back afterwards.
+    /// Whether VMs that were moved off a host for its maintenance return to that host when the
+    /// maintenance ends.
     pub move_back: bool,
     pub migration: MigrationLimits,
     pub balancing: Balancing,
@@ -79,7 +82,8 @@ pub struct Balancing {
     /// How aggressively to balance, from 1 to 5. At 1, VMs move only for a large improvement in
     /// balance. At 5, they also move for a small improvement.
     pub threshold: u8,
-    /// How long an imbalance must persist before any VM is moved. 0 to 86,400.
+    /// How long the load on the cluster's hosts must stay unbalanced before any VM is migrated to
+    /// balance it. 0 to 86,400.
     pub hold_seconds: u32,
     /// Maximum number of balancing moves of one container VM per hour. 1 to 60.
     pub moves_per_hour: u32,

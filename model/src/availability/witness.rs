@@ -1,10 +1,11 @@
-//! The leader's requests to watch leases on datastores, and the witnesses' observations. Neither is
-//! in the log, so a new leader sends its requests again.
+//! The leader's requests that hosts watch the leases of other hosts on datastores, and the reports
+//! of the watching hosts (witnesses). Neither is in the Raft log, so a new leader sends its
+//! requests again.
 //!
-//! A host's keeper renews a lease on each datastore and then checks there for fences. Before a
-//! lease expires, the keeper halts the exactly-one VMs with a disk on that datastore. A witness
-//! writes a fence and then reads the lease. So if a keeper renews while a witness fences, at least
-//! one of them sees the other's write.
+//! A host's keeper renews a lease on each datastore and then checks that datastore for fences.
+//! Before an unrenewed lease expires, the keeper halts the exactly-one VMs with a disk on that
+//! datastore. A witness writes a fence and then reads the lease. So if a keeper renews while a
+//! witness fences, at least one of them sees the other's write.
 
 use super::FenceNumber;
 use crate::Bytes;
@@ -15,31 +16,34 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::compat::in_availability_witness::*;
 
-/// The complete lease instructions for one host. They replace any earlier instructions and expire
-/// with the session.
+/// The leader's instructions to one host on how long its own leases last, and which other hosts'
+/// leases to watch. They replace any earlier instructions, and expire when the host's session with
+/// the leader ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseWatch {
-    /// Duration of the host's own leases. The value stays in effect after the session ends.
+    /// Duration of the host's own leases on datastores. The value stays in effect after the host's
+    /// session with the leader ends.
     pub lease_seconds: u32,
-    /// Isolation probe targets, as `address:port`: a few other hosts and the cluster's isolation
-    /// addresses. A host without a leader is isolated if it gets no TCP response from any of them
-    /// or from a scheduler. The list stays in effect after the session ends.
+    /// Addresses that the host probes to detect that it is isolated, as `address:port`: a few other
+    /// hosts and the cluster's isolation addresses. A host that has lost the leader is isolated if
+    /// it gets no TCP response from any of them or from a scheduler. The list stays in effect after
+    /// the session with the leader ends.
     pub landmarks: Vec<String>,
     pub watched: Vec<WatchedLease>,
-    /// The VM configurations on the watched hosts, most common first. A witness can reach those
-    /// VMs' disks and may soon have to start the VMs, so it prepares for them while the leases
-    /// expire.
+    /// The configurations of the VMs on the hosts whose leases are watched, most common first. The
+    /// watching host can reach those VMs' disks and may have to restart the VMs, so it prepares
+    /// matching spare VMs while it waits for the leases to expire.
     pub expected: Vec<MachineKind>,
 }
 
-/// The configuration of a VM that is prepared before it is assigned to a container.
+/// The configuration of a spare VM, which is prepared before it is assigned to a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineKind {
     pub vcpus: u64,
     pub memory: Bytes,
     /// QEMU's name for the CPU model.
     pub cpu_model: String,
-    /// The network mode, without any attachments.
+    /// The spare VM's network mode, without attachments to any particular network.
     pub network: NetworkMode,
 }
 
@@ -48,11 +52,13 @@ pub struct MachineKind {
 pub struct WatchedLease {
     pub host: HostId,
     pub datastore: DatastoreId,
-    /// A fence that the witness must write to the datastore.
+    /// A fence against the watched host, which the watching host (the witness) must write to the
+    /// datastore.
     pub fence: Option<Fence>,
 }
 
-/// Runs that a host must stop, and must never start.
+/// An order that a host stop the listed runs of container VMs and never start them, so that they
+/// can restart on other hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     pub number: FenceNumber,
@@ -63,12 +69,13 @@ pub struct Fence {
 pub struct FencedRun {
     pub container: ContainerId,
     pub epoch: Epoch,
-    /// Grace period for a clean stop, unless the VM is already frozen. 0 powers the VM off
-    /// immediately.
+    /// Grace period for a clean stop of the fenced VM. The VM is powered off immediately if this is
+    /// 0, or if the keeper has already frozen the VM.
     pub grace_seconds: u32,
 }
 
-/// A witness's latest reading of a lease. Sent on every change and once per second.
+/// The latest reading of another host's lease by a watching host (a witness). Sent to the leader on
+/// every change and once per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseObservation {
     pub host: HostId,

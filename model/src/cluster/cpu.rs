@@ -6,18 +6,21 @@ use crate::cluster::host::{Accelerator, HostFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// On a host, this label is the highest level that the host can give a guest. On a cluster with the
-/// model [`AUTO`], it is the level in effect. A missing label means [`CpuLevel::V2`].
+/// Label that holds an x86-64 microarchitecture level. On a host, it is the highest level that the
+/// host can give a guest. On a cluster with the CPU model [`AUTO`], it is the level that guests
+/// currently get. A missing label means [`CpuLevel::V2`].
 pub const CPU_LEVEL_LABEL: &str = "berth.cpu-level";
 /// Label of a KVM host with its CPU vendor, which is visible to guests.
 pub const CPU_VENDOR_LABEL: &str = "berth.cpu-vendor";
-/// On a KVM host, this label lists the isolation and mitigation CPU flags that the host can give a
-/// guest, separated by commas. On a cluster, it lists the flags in effect. A cluster checks its
-/// hosts' CPU flags only if it has this label, even with an empty value.
+/// Label that lists CPU flags for isolation and vulnerability mitigation, separated by commas. On a
+/// KVM host, these are the flags that the host can give a guest. On a cluster, they are the flags
+/// that guests currently get. A cluster checks its hosts' CPU flags only if it has this label, even
+/// with an empty value.
 pub const CPU_PROTECTIONS_LABEL: &str = "berth.cpu-protections";
 /// Host label that lists the CPU flags that its QEMU recognizes but cannot give a guest.
 pub const CPU_LACKS_LABEL: &str = "berth.cpu-lacks";
-/// The CPU model that gives guests the highest level supported by all hosts of the cluster.
+/// The CPU model setting that gives guests the highest x86-64 microarchitecture level that all
+/// hosts of the cluster support.
 pub const AUTO: &str = "auto";
 
 /// Splits a CPU model such as `auto,+ssbd` into its name and its flags, `,+ssbd`.
@@ -52,8 +55,8 @@ impl CpuLevel {
         Self::ALL.into_iter().find(|level| level.name() == name)
     }
 
-    /// Returns the CPU model name that is sent to nodes. The lowest level uses a name that nodes of
-    /// every release understand.
+    /// Returns the CPU model name that is sent to nodes for this x86-64 level. `V2` is sent as
+    /// `Nehalem`, which nodes of every berth release understand.
     pub const fn model(self) -> &'static str {
         match self {
             CpuLevel::V2 => "Nehalem",
@@ -81,8 +84,8 @@ impl HostFacts {
         listed(&self.labels, CPU_PROTECTIONS_LABEL)
     }
 
-    /// Returns the host's CPU level. A simulated host executes no guest code and fits every
-    /// cluster, so it has none.
+    /// Returns the highest x86-64 level that the host can give a guest. `None` for a simulated
+    /// host, which executes no guest code and so fits every cluster.
     pub fn cpu_level(&self) -> Option<CpuLevel> {
         (self.accelerator != Accelerator::Simulated).then(|| CpuLevel::in_labels(&self.labels))
     }
@@ -167,8 +170,9 @@ impl Cluster {
         }
     }
 
-    /// The CPU model of a VM that starts on `host`. A host below the cluster's level is in maintenance, but may
-    /// still boot a VM to copy files from a stopped container.
+    /// Returns the CPU model of a VM that starts on `host`: the cluster's model, lowered to the
+    /// host's x86-64 level if necessary. A host below the cluster's level is in maintenance, but
+    /// may still boot a VM to copy files from a stopped container.
     pub fn cpu_model_on(&self, host: &HostFacts) -> String {
         let (name, flags) = (split_flags(&self.policy.cpu_model).0, self.cpu_flags_on(Some(host)));
         let level =

@@ -28,8 +28,8 @@ pub struct Datastore {
     pub charged: Bytes,
     /// The hosts whose nodes last reported that they can reach the datastore.
     pub hosts: Arc<BTreeSet<HostId>>,
-    /// A datastore in maintenance accepts no new placements. Existing disks stay in use. Raft
-    /// snapshots store this field in a separate section.
+    /// Whether the datastore is in maintenance, in which it accepts no new disks. Existing disks
+    /// stay in use. Serde skips this field, because Raft snapshots store it in a separate section.
     #[serde(skip)]
     pub maintenance: bool,
     pub meta: Meta,
@@ -43,7 +43,8 @@ pub enum DatastoreFault {
     ReadOnly,
     /// The datastore is unusable for another reason, which the node's log records.
     Unusable,
-    /// The datastore works but is slow, so it gets no new placements from this host.
+    /// The datastore works, but responds slowly to the reporting host. New placements on that host
+    /// do not use it.
     Slow,
 }
 

@@ -17,13 +17,13 @@ pub struct Host {
     pub state: HostState,
     /// A host in maintenance accepts no new placements.
     pub maintenance: bool,
-    /// The facts that the host's node last registered.
+    /// The description of the host that its node sent at its latest registration.
     pub facts: Arc<HostFacts>,
-    /// Allocations of the container VMs and reservations on this host, other than total CPU and
-    /// memory. Updated as commands are applied.
+    /// The named resources and per-NUMA-node capacity that container VMs and reservations use on
+    /// this host. Total CPU and memory are tracked separately. Updated as commands are applied.
     pub held: HostAllocations,
-    /// Index of the host's row in the fleet's table of CPU and memory allocations. Meaningless
-    /// outside that fleet.
+    /// Index of the host's row in the table of CPU and memory allocations that its `Fleet` value
+    /// keeps. The index is not valid for any other `Fleet` value.
     #[serde(skip)]
     pub row: u32,
     pub meta: Meta,
@@ -33,8 +33,8 @@ pub struct Host {
 pub enum HostState {
     /// The host's node has a session with the leader.
     Connected { since: Timestamp },
-    /// The node has sent no heartbeat within the timeout. The host's incident records the
-    /// diagnosis.
+    /// The node has sent no heartbeat to the leader within the timeout. The diagnosis of the cause
+    /// is in the host's `Incident`.
     Silent { since: Timestamp },
 }
 
@@ -81,8 +81,8 @@ impl NumaNodes {
 /// A host's topology and resources other than CPU, memory and datastores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Supply {
-    /// Number of physical cores. `threads` is the number of hardware threads. Zero if the node
-    /// could not detect them.
+    /// Number of physical CPU cores, or zero if the node could not detect it. `threads` is the
+    /// corresponding number of hardware threads.
     pub cores: u32,
     pub threads: u32,
     /// The NUMA nodes. Empty if the host does not support binding container VMs to them.
@@ -112,7 +112,8 @@ pub struct HostFacts {
     pub name: String,
     /// The cluster name from the host's configuration.
     pub cluster: String,
-    /// Capacity available to container VMs, after subtracting the host's own reserve.
+    /// CPU and memory available to container VMs, after subtracting the amount that the host
+    /// reserves for itself.
     pub capacity: Resources,
     pub accelerator: Accelerator,
     /// Measured memory overhead of one hypervisor process, in addition to its guest's memory.

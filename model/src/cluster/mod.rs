@@ -19,7 +19,7 @@ pub struct Cluster {
     pub name: String,
     pub policy: ClusterPolicy,
     /// The other clusters to which this cluster's container VMs may fail over. `None` means any.
-    /// Raft snapshots store this field and `drain` in a separate section.
+    /// Serde skips this field and `drain`, because Raft snapshots store them in a separate section.
     #[serde(skip)]
     pub failover_clusters: Option<BTreeSet<ClusterId>>,
     #[serde(skip)]
@@ -30,11 +30,13 @@ pub struct Cluster {
 /// The drain of a whole cluster. The container VMs of its drained hosts move to other clusters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterDrain {
-    /// The only allowed target cluster. `None` means the best host of any cluster.
+    /// The only cluster to which the drained VMs may move. With `None`, each VM moves to the best
+    /// host of any other cluster.
     pub to: Option<ClusterId>,
-    /// Whether container VMs that are pinned to the cluster move too.
+    /// Whether the drain also moves container VMs that are pinned to the drained cluster.
     pub move_pinned: bool,
-    /// Hosts that were already in maintenance, and stay in it after the drain.
+    /// Hosts that were in maintenance before the cluster's drain began, and that stay in
+    /// maintenance when the drain ends.
     pub keep_maintenance: BTreeSet<HostId>,
 }
 
@@ -89,8 +91,9 @@ impl Default for ClusterPolicy {
             disk_reserve: Permille(0),
             admission: Admission::Off,
             preemption: false,
-            // The default is `Nehalem`, because every feature level accepts that model. Clusters
-            // that are created from the configuration or through the API get `auto` instead.
+            // The default CPU model is `Nehalem`, because a cell accepts that model at every
+            // feature level. Clusters that are created from the configuration or through the API
+            // get `auto` instead.
             cpu_model: "Nehalem".to_owned(),
         }
     }
@@ -106,8 +109,8 @@ pub enum Admission {
     HostFailures { count: u8 },
     /// Reserve these shares of the cluster's CPU and memory, each 1 to 900 permille.
     Percentage { cpu: Permille, memory: Permille },
-    /// Keep these hosts empty until another host is lost. The VMs of any single lost host must fit
-    /// on them or elsewhere.
+    /// Keep these hosts empty as failover capacity until another host fails. The VMs of any single
+    /// failed host must fit on these hosts or on the cluster's other hosts.
     FailoverHosts { hosts: BTreeSet<HostId> },
     /// Slot-based admission control: each container VM occupies one or more slots of size `cpu` and
     /// `memory`. The slots of the `failures` largest hosts (1 to 4) are reserved for failover.

@@ -10,10 +10,11 @@ use std::sync::Arc;
 /// Identifies the state on which a planner based its decisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planned {
-    /// The log index of the fleet that the planner saw.
+    /// The log index up to which the fleet state had been applied when the planner made its
+    /// decisions.
     pub at: u64,
-    /// Random ID of the planner. Its decisions account for the fleet at log index `at` and for all
-    /// of its own earlier decisions.
+    /// Random ID of the planner that made the decisions. They account for the fleet state at log
+    /// index `at`, and for all earlier decisions of the same planner.
     pub by: u64,
 }
 
@@ -24,7 +25,8 @@ pub struct Reserve {
     /// The distinct placement specs. `ReserveItem::wish` is an index into this list.
     pub wishes: Vec<Arc<PlacementSpec>>,
     pub items: Vec<ReserveItem>,
-    /// If set, the items are accepted together or not at all.
+    /// If set, the reservations in `items` form a gang with this ID: all of them are created, or
+    /// none.
     pub gang: Option<GangId>,
 }
 
@@ -38,8 +40,8 @@ pub struct ReserveItem {
     pub endpoint: EndpointId,
     /// The host and datastores to reserve.
     pub place: Placement,
-    /// Lifetime of the reservation, from the leader's timestamp. `None` holds it until it is
-    /// released.
+    /// Lifetime of the reservation, counted from the leader's timestamp on this command. With
+    /// `None`, the reservation lasts until it is released.
     pub hold_ms: Option<u64>,
     /// Lower-priority reservations to preempt. A reservation never preempts container VMs.
     pub victims: Vec<Victim>,
@@ -59,8 +61,8 @@ pub enum Decision {
     Host { host: HostId, epoch: Epoch },
     /// Like `Host`, and also binds the VM to NUMA nodes.
     Bound { host: HostId, epoch: Epoch, numa: NumaNodes },
-    /// Preempts `victims` on the host for a waiting container VM, which keeps waiting until they
-    /// are gone.
+    /// Preempts `victims` on `host` to free capacity for a waiting container VM. That VM keeps
+    /// waiting until the victims have left the host.
     Displace { host: HostId, victims: Vec<Victim> },
     /// No placement was found for a pending or waiting container VM, for this reason.
     Nowhere(Explanation),

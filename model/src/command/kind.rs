@@ -191,9 +191,9 @@ impl CommandBody {
         }
     }
 
-    /// Returns the minimum feature level at which the cell accepts this command. A new command adds
-    /// its case here, before the final default. Commands that create the cell need no level,
-    /// because the cell has none yet.
+    /// Returns the minimum feature level at which the cell accepts this command. For a new command
+    /// kind, add a case before this function's final default. Commands that create the cell require
+    /// no feature level, because the cell has none yet.
     pub fn level(&self) -> FeatureLevel {
         if matches!(self, CommandBody::UnpinContainer { .. }) {
             return FeatureLevel::UNPINNED_RESERVATIONS;

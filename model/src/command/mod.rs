@@ -43,8 +43,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// One log entry, expressing an intent or an observation. It has no timestamp, because the leader
-/// stamps each batch.
+/// One entry of the replicated log, expressing a request or an observation. It has no timestamp of
+/// its own, because the leader puts one timestamp on each batch of commands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
     pub principal: Principal,
@@ -53,10 +53,11 @@ pub struct Command {
     /// The client's W3C trace context, if any.
     pub traceparent: Option<String>,
     pub key: Option<IdempotencyKey>,
-    /// If the leader's timestamp is later than this deadline, the command is rejected and changes
-    /// nothing.
+    /// If the timestamp that the leader gives the command's batch is later than this deadline, the
+    /// command is rejected and changes nothing.
     pub deadline: Option<Timestamp>,
-    /// If set, the command applies only if the object was last modified at the given index.
+    /// If set, the command applies only if the object that the condition names was last modified at
+    /// the log index that the condition gives.
     pub condition: Option<Condition>,
     pub body: CommandBody,
 }
@@ -74,7 +75,8 @@ impl Command {
     }
 }
 
-/// A precondition for optimistic concurrency: the subject must be unmodified.
+/// A precondition for optimistic concurrency: the object `subject` must not have been modified
+/// since the log index `modified`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
     pub subject: Subject,
@@ -124,7 +126,8 @@ pub enum CommandBody {
         name: String,
         defaults: EndpointDefaults,
     },
-    /// A node has registered, or its facts have changed.
+    /// A host's node has registered with the leader, or has reported a change to the host's
+    /// description (`HostFacts`).
     HostSeen {
         host: HostId,
         facts: Box<HostFacts>,
@@ -203,7 +206,8 @@ pub enum CommandBody {
         id: ReservationId,
         expires_at: Option<Timestamp>,
     },
-    /// Stops waiting for this host to report its VMs after a restore or recovery (the roll call).
+    /// Stops waiting for this host to report its VMs. After the cell's state is restored or
+    /// recovered, the cell waits for that report from each host (the roll call).
     GiveUpHost {
         host: HostId,
     },
@@ -262,7 +266,8 @@ pub enum CommandBody {
         id: ContainerId,
         signal: u8,
     },
-    /// An offline inspection of a container VM's files is about to start.
+    /// Records that a stopped container's VM is about to be booted only to access the container's
+    /// files (an offline inspection).
     VisitContainer {
         id: ContainerId,
     },
@@ -270,7 +275,8 @@ pub enum CommandBody {
     Tell {
         told: Vec<DockerEventBody>,
     },
-    /// Adds a reference to an image, and removes it from any image that had it before.
+    /// Adds a reference (`name:tag`) to an image, and removes that reference from any image that
+    /// had it before.
     TagImage {
         id: ImageId,
         reference: String,
@@ -391,19 +397,20 @@ pub enum CommandBody {
         finding: Finding,
         evidence: Vec<Evidence>,
     },
-    /// Fences the runs on the incident's host that the diagnosis allows to fail over.
+    /// Issues a fence for the runs on the incident's host that may fail over, given the host's
+    /// diagnosis. A fence orders the host to stop those runs.
     FenceHost {
         incident: u64,
     },
-    /// Confirms that the runs of this fence have stopped. Applies only to the runs for which
-    /// `proof` is valid.
+    /// Confirms that the runs covered by this fence have stopped. Applies only to the runs for
+    /// which `proof` is a sufficient kind of evidence.
     ConfirmFence {
         incident: u64,
         fence: FenceNumber,
         proof: Proof,
     },
-    /// Declares that the incident's host is powered off, which both fences it and provides the
-    /// proof. `proof` is `Command` or `Operator`.
+    /// Declares that the incident's host is powered off. This both fences the host's runs and
+    /// proves that they have stopped. `proof` is `Command` or `Operator`.
     DeclareDead {
         incident: u64,
         proof: Proof,
@@ -411,14 +418,14 @@ pub enum CommandBody {
     ReleaseBrake {
         cluster: ClusterId,
     },
-    /// Starts all of the migrations or none. Each is validated again, against the state after all
-    /// moves.
+    /// Starts all of the migrations in `moves`, or none. Each is validated again when the command
+    /// is applied, against the fleet as it would be after all of them.
     Migrate {
         moves: Vec<Move>,
         reason: MigrationReason,
     },
-    /// Cancels a migration. A live migration whose handover the nodes have already committed still
-    /// completes.
+    /// Cancels a migration. A live migration still completes if its nodes have already committed to
+    /// handing the VM over to the destination host.
     CancelMigration {
         container: ContainerId,
     },
@@ -427,8 +434,8 @@ pub enum CommandBody {
     DrainHost {
         host: HostId,
     },
-    /// Prepares a host for power-off. The host stays in maintenance until it returns. With `policy:
-    /// None`, the cluster's shutdown policy applies.
+    /// Prepares a host for power-off. The host stays in maintenance until it reconnects after the
+    /// shutdown. If `policy` is `None`, the cluster's shutdown policy applies.
     ShutDownHost {
         host: HostId,
         reboot: bool,
@@ -482,12 +489,13 @@ pub enum CommandBody {
     ReconcileFileServer {
         volume: VolumeId,
     },
-    /// Advances the epoch of a shared volume that has no running file server, for an offline
-    /// inspection.
+    /// Advances the epoch of a shared volume that has no running file server, before a temporary VM
+    /// opens the volume to access its files (an offline inspection).
     InspectVolume {
         id: VolumeId,
     },
-    /// Turns a stopped container's copies of these pushed paths into live mounts.
+    /// Changes a stopped container's bind mounts of the uploaded (pushed) paths in `sources` from
+    /// private copies to live mounts, which a file server serves.
     MountFilesLive {
         id: ContainerId,
         sources: Vec<String>,
@@ -497,7 +505,8 @@ pub enum CommandBody {
         endpoint: EndpointId,
         labels: Vec<(String, Option<String>)>,
     },
-    /// Renews the lease of a running system VM; see [`crate::system_vm`].
+    /// Extends the time until which a running system VM (a file server or a builder) counts as in
+    /// use. See [`crate::system_vm`].
     KeepInUse {
         id: ContainerId,
     },

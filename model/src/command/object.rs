@@ -29,7 +29,8 @@ pub struct Bootstrap {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewImage {
     pub id: ImageId,
-    /// The image's references. Each is removed from any image that had it before.
+    /// The image's references (`name:tag`). Each reference is removed from any image that had it
+    /// before.
     pub references: Vec<String>,
     pub config: ImageConfig,
     pub document: String,
@@ -46,10 +47,11 @@ pub struct RemovedImage {
     pub id: ImageId,
     /// References to remove. A reference that the image does not have is ignored.
     pub references: Vec<String>,
-    /// Whether to remove the image too, unless it still has other references.
+    /// Whether to remove the image itself as well as `references`. An image that still has other
+    /// references is kept.
     pub whole: bool,
-    /// Remove the image even if container VMs use it. They keep the data that they need. Without
-    /// `force`, such VMs block the removal.
+    /// Remove the image even if container VMs use it. The image data that those VMs need stays on
+    /// the datastores. Without `force`, such VMs block the removal.
     pub force: bool,
 }
 
@@ -58,7 +60,8 @@ pub struct NewContainer {
     pub id: ContainerId,
     pub name: String,
     pub spec: ContainerSpec,
-    /// The object's labels in `/v1`. Docker labels are also stored in the spec.
+    /// The container's labels in berth's own `/v1` API. A container's Docker labels are also stored
+    /// in `spec`.
     pub labels: BTreeMap<String, String>,
     /// A reservation to consume. The container VM takes over the reservation's host, datastore and
     /// capacity.
@@ -102,9 +105,10 @@ pub struct NewVolume {
 pub struct NewNetwork {
     pub id: NetworkId,
     pub name: String,
-    /// `None` selects the first subnet of [`crate::network::POOLS`] that is free in the endpoint.
+    /// The network's IPv4 subnet. `None` selects the first subnet of [`crate::network::POOLS`] that
+    /// is free in the endpoint.
     pub subnet: Option<Subnet>,
-    /// `None` selects the subnet's first address.
+    /// The network's gateway address. `None` selects the subnet's first address.
     pub gateway: Option<Ipv4Addr>,
     pub range: Option<Subnet>,
     pub reserved: BTreeMap<String, Ipv4Addr>,
@@ -142,7 +146,7 @@ pub struct NewToken {
 /// New datastores for disks that are allocated but not yet created. No data is copied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relocation {
-    /// A container VM that has never started, and the datastore of its delta disk.
+    /// A container VM that has never started, and the new datastore for its delta disk.
     pub container: Option<(ContainerId, DatastoreId)>,
     /// Volumes that were never mounted, each with the label of its volume store and its new
     /// datastore.

@@ -79,8 +79,9 @@ impl Copies<'_> {
         set_owner_and_mode(copy, (wanted.uid(), wanted.gid()), wanted.mode())
     }
 
-    /// Rewrites a mounted file in place. Returns false if the file is not itself a mount source, or
-    /// is a running executable.
+    /// Rewrites the container's copy of `path` in place with the content of `new`. Returns false
+    /// without writing if the container does not mount that single file, or if the file is a
+    /// running executable.
     fn try_overwrite(&self, new: &Path, path: &str) -> io::Result<bool> {
         if !self.mounted.iter().any(|source| source == path) {
             return Ok(false);

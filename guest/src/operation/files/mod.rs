@@ -53,8 +53,8 @@ pub fn run(
 /// Finishes an interrupted in-place rewrite of a file on the volume at `directory`.
 pub fn recover(directory: &Path) {
     let store = Store::at(directory);
-    // Taking the lock finishes the rewrite. A failure is reported by the next operation that
-    // changes files.
+    // Acquiring the store's lock also completes an interrupted in-place rewrite. An error is
+    // ignored here, because the next operation that changes files reports it.
     if overwrite::is_unfinished(&store) {
         drop(store.lock());
     }

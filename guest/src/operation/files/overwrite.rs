@@ -13,7 +13,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, symlink};
 use std::path::Path;
 
 pub(super) const DATA: &str = "overwrite.data";
-/// A symlink whose target is the pushed path being rewritten.
+/// Name of a symlink that records which pushed file is being rewritten in place, so that an
+/// interrupted rewrite can be finished.
 pub(super) const TARGET: &str = "overwrite.target";
 
 /// Overwrites the pushed file `path` with the content and modification time of `new`. Consumes
@@ -25,7 +26,7 @@ pub fn overwrite(store: &Store, new: &Path, path: &str) -> io::Result<()> {
         Err(error) => return Err(error.into()),
     }
     let target = store.directory.join(TARGET);
-    // An interrupted rewrite may have left the link behind.
+    // An interrupted rewrite may have left its `overwrite.target` symlink behind.
     let _ = fs::remove_file(&target);
     symlink(path, target)?;
     File::open(new)?.sync_all()?;
@@ -50,7 +51,8 @@ pub fn finish(store: &Store) -> io::Result<()> {
         file.sync_all()?;
     }
     fs::remove_file(data)?;
-    // Best effort: the link is ignored without the data file.
+    // A leftover `overwrite.target` symlink is harmless: recovery ignores it once `overwrite.data`
+    // is deleted.
     let _ = fs::remove_file(target);
     Ok(())
 }

@@ -15,10 +15,11 @@ use std::io::{self, BufRead as _, BufReader, Read};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// If the client does not know which files are mounted, files up to this size are rewritten in
-/// place.
+/// Maximum size of a file that a push rewrites in place, in case a container has bind-mounted it.
+/// Applies only if the push does not list the mounted files.
 const IN_PLACE_MAX: u64 = 32 << 20;
-/// Maximum number of client directories that are recorded as having pulled one file version.
+/// Maximum number of other client directories that the index remembers as having downloaded the
+/// same version of a file with `berth files pull`.
 const ORIGINS_MAX: usize = 8;
 /// Estimated disk space that a pushed file needs beyond its content: a partial block and its index
 /// records.
@@ -30,7 +31,7 @@ const SPARE_BYTES: u64 = 64 << 10;
 pub(super) struct Push<'a> {
     store: &'a Store,
     pub plan: PushPlan,
-    /// `None` if the push uploads no files.
+    /// The staging directory that holds the uploaded files. `None` if the push uploads no files.
     staging: Option<Staging>,
     /// The top-level paths that were named in earlier pushes.
     roots: Roots,
@@ -136,8 +137,8 @@ impl<'a> Push<'a> {
         if staging.is_some() {
             store.record_pending(&roots, &index, &pending)?;
         } else if !plan.removed.is_empty() {
-            // Best effort: this fails on a full volume, where the removals must still be able to
-            // free space.
+            // Ignore a failure to write the intent record. The write fails on a full volume, where
+            // a push that only removes files must still be able to free space.
             let _ = store.record_pending(&roots, &index, &pending);
         }
         Ok(Push { store, plan, staging, roots, index, report, _lock })
@@ -155,7 +156,8 @@ impl<'a> Push<'a> {
             let Some((file, found)) = self.store.find(&path) else { continue };
             let record = self.index.get(&path);
             let intact = record.filter(|record| record.is_intact(&file, &found));
-            // A push may have replaced the file since it was pulled.
+            // Record the version that the client pulled in the index, unless another push has
+            // replaced the file's content since the pull.
             if intact.is_none_or(|record| record.version.has_content_of(&version))
                 && (record.is_some() || self.index.len() < FILES_MAX)
             {
@@ -172,8 +174,8 @@ impl<'a> Push<'a> {
         Ok(())
     }
 
-    /// Drops changes to existing files under protected paths from the plan. This happens here
-    /// because the client cannot resolve symlinks on the endpoint.
+    /// Removes from the push's plan all changes to existing files under `plan.protected`. The guest
+    /// does this, because the client cannot resolve symlinks on the endpoint's volume.
     fn withhold(&mut self) {
         let (store, PushPlan { protected, files, removed, .. }) = (self.store, &mut self.plan);
         let mounts: Vec<String> =
@@ -199,7 +201,7 @@ impl<'a> Push<'a> {
                 return Ok(());
             }
             match if found.is_dir() { fs::remove_dir(&file) } else { fs::remove_file(&file) } {
-                // The directory contains files that containers wrote.
+                // Keep a directory that is not empty: it contains files that containers wrote.
                 Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
                 removed => removed.map(|()| self.report.removed += 1)?,
             }
@@ -231,7 +233,8 @@ impl<'a> Push<'a> {
         Ok(())
     }
 
-    /// Whether the file can be replaced without losing data that exists only on the endpoint.
+    /// Whether the push may overwrite the file without losing data that a container wrote and that
+    /// the pushing client has not pulled.
     fn may_replace(
         &self,
         path: &str,
@@ -243,8 +246,8 @@ impl<'a> Push<'a> {
                 let has_pulled = record.version.origins().any(|it| *it == version.origin);
                 record.is_intact(file, found) || has_pulled && record.is_pulled(file, found)
             }
-            // A directory that is neither indexed nor under a pushed path is only the parent of an
-            // earlier pushed path.
+            // A directory that is neither in the index nor under a pushed path was created only as
+            // the parent of a pushed path, so no container wrote it.
             None => found.is_dir() && !is_pushed(&self.roots, path),
         };
         let replaces_directory = found.is_dir() && version.kind != FileKind::Directory;
@@ -261,8 +264,8 @@ impl<'a> Push<'a> {
         let (mut owner, mut mode) = ((version.uid, version.gid), version.mode);
         let same_kind = found.as_ref().filter(|found| kind(found) == version.kind);
         let last = self.index.get(path).filter(|_| !self.plan.force);
-        // Keep the current owner and mode unless the client changed them. Container entrypoints
-        // often chown their files and rely on the result.
+        // Keep the file's current owner and mode, unless the client has changed them since its last
+        // push. Container entrypoints often chown their files and rely on the result.
         if let Some((found, Record { version: last, .. })) = same_kind.zip(last) {
             owner = if version.edits_owner(last) { owner } else { (found.uid(), found.gid()) };
             mode = if version.edits_mode(last) { mode } else { found.mode() };

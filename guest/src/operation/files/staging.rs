@@ -1,4 +1,5 @@
-//! A directory for one upload. Uploads are slow, so each has its own and holds no lock on the store.
+//! A staging directory for one upload of files. Uploads are slow, so each has its own directory and
+//! does not hold the lock on the store of pushed files.
 
 use super::store::Store;
 use crate::error::{AgentError, ErrorContext as _};
@@ -14,7 +15,8 @@ const STAGING: &str = "staging";
 /// A staging directory, laid out like a [`Store`]. It is deleted on drop.
 pub struct Staging {
     pub directory: PathBuf,
-    /// Held locked to show that the upload is still in progress.
+    /// An open file whose lock shows that the upload is still in progress, so that
+    /// [`Staging::sweep`] keeps its directory.
     _claim: File,
 }
 
@@ -24,7 +26,7 @@ impl Staging {
         for entry in fs::read_dir(store.directory.join(STAGING)).into_iter().flatten().flatten() {
             let claim = File::open(entry.path());
             if claim.is_ok_and(|it| flock(it, FlockOperation::NonBlockingLockExclusive).is_ok()) {
-                // If this fails, the next sweep tries again.
+                // If the deletion fails, the next call of this function tries again.
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
@@ -51,7 +53,7 @@ impl Staging {
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        // If this fails, the next sweep deletes it.
+        // If the deletion fails, the next `Staging::sweep` deletes the staging directory.
         let _ = fs::remove_dir_all(&self.directory);
     }
 }

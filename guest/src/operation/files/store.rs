@@ -22,7 +22,8 @@ const INDEX: &str = "index.json";
 const PENDING: &str = "pending.json";
 /// Format version of the JSON files.
 const VERSION: u32 = 1;
-/// Maximum size of a bind source that is copied into each container.
+/// Maximum total size of a bind mount's source file or directory that still counts as small enough
+/// to be copied into each container.
 const SMALL_BYTES: u64 = 32 << 20;
 const SMALL_FILES: u64 = 2000;
 const LINKS_MAX: usize = 40;
@@ -40,14 +41,16 @@ struct Stored<T> {
 
 pub type Roots = BTreeSet<String>;
 pub type Index = BTreeMap<String, Record>;
-/// The versions that an operation is about to write. `None` for a removal.
+/// The file versions that an operation is about to write, by path. `None` marks a file that is
+/// about to be removed.
 pub type Pending<'a> = BTreeMap<&'a String, Option<&'a FileVersion>>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Record {
     /// The version of the file that the client pushed or pulled.
     pub version: FileVersion,
-    /// The file's change time after the push. `None` if its content came from a container.
+    /// The file's ctime just after it was pushed, used to detect later writes. `None` if a
+    /// container wrote the file's content.
     pub ctime: Option<(i64, i64)>,
 }
 
@@ -59,8 +62,9 @@ impl Record {
     /// Whether the file still has the content of its last push.
     pub fn is_intact(&self, file: &Path, found: &Metadata) -> bool {
         self.ctime.is_some_and(|ctime| {
-            // A write in the same clock tick as the push leaves ctime unchanged, but makes mtime
-            // equal to ctime.
+            // An unchanged ctime alone does not prove that the file is unmodified: a write in the
+            // same clock tick as the push leaves ctime unchanged. Such a write is detected because
+            // it makes mtime equal to ctime.
             let is_untouched = ctime == (found.ctime(), found.ctime_nsec())
                 && ctime != (found.mtime(), found.mtime_nsec());
             is_untouched && kind(found) == self.version.kind
@@ -68,7 +72,8 @@ impl Record {
         })
     }
 
-    /// Whether the file was written by a container and is unchanged since it was pulled.
+    /// Whether a container wrote the file, and the file is unchanged since a client downloaded it
+    /// with `berth files pull`.
     pub fn is_pulled(&self, file: &Path, found: &Metadata) -> bool {
         self.ctime.is_none() && has_content(file, found, &self.version)
     }
@@ -95,11 +100,12 @@ impl Store {
         self.read(ROOTS)
     }
 
-    /// Reads the index, including pending changes that have already been applied to their files.
-    /// Otherwise an interrupted operation's writes would be mistaken for a container's.
+    /// Reads the index of pushed files, and adds the changes from `pending.json` that have already
+    /// been applied on disk. Otherwise, files that an interrupted operation wrote would be mistaken
+    /// for files that a container wrote.
     pub fn index(&self) -> Result<Index, AgentError> {
-        // Read the pending file first, because a save replaces the index before it deletes that
-        // file.
+        // Read `pending.json` before `index.json`. A concurrent save replaces the index and then
+        // deletes the pending file, so the opposite order could miss the saved changes.
         let pending: BTreeMap<String, Option<FileVersion>> = self.read(PENDING)?;
         let mut index: Index = self.read(INDEX)?;
         for (path, version) in pending {
@@ -306,8 +312,8 @@ impl Store {
             })?;
         }
         let removed = index.keys().filter(|path| paths.iter().any(|top| is_within(path, top)));
-        // Best effort: this fails on a full volume, where the removal must still be able to free
-        // space.
+        // Ignore a failure to write the intent record. The write fails on a full volume, where
+        // removing files must still be able to free space.
         let _ = self.record_pending(&roots, &index, &removed.map(|path| (path, None)).collect());
         for top in paths {
             if let Some((file, found)) = self.find(top) {

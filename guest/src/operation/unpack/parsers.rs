@@ -21,7 +21,8 @@ fn archive() -> Vec<u8> {
         header.set_entry_type(kind);
         header.set_size(text.len() as u64);
         header.set_mode(0o755);
-        // Set the link target directly, so that it can point anywhere.
+        // Write the link target straight into the tar header's bytes, so that the link can point
+        // anywhere.
         header.as_old_mut().linkname[..target.len()].copy_from_slice(target.as_bytes());
         builder.append_data(&mut header, name, text.as_bytes()).unwrap();
     }
@@ -38,8 +39,8 @@ fn with_checksums(input: &[u8]) -> Option<Vec<u8>> {
         if header.entry_type().is_gnu_sparse() {
             return None;
         }
-        // Treat the block as a header unless it is nearly empty, like short file data and the end
-        // marker.
+        // Treat a tar block as a header, and fix its checksum, if more than 8 of its bytes are
+        // non-zero. Blocks of short file data and the end marker have fewer.
         if block.iter().filter(|byte| **byte != 0).count() > 8 {
             header.set_cksum();
             block.copy_from_slice(header.as_bytes());

@@ -22,15 +22,16 @@ const PAX_XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 pub struct Properties {
     owner: (u32, u32),
     attributes: Vec<(Vec<u8>, Vec<u8>)>,
-    /// `None` for a symlink, which has no mode.
+    /// The file's mode bits. `None` for a symlink, which has no mode.
     mode: Option<u32>,
-    /// Seconds since 1970 UTC.
+    /// The file's modification time, in seconds since 1970 UTC.
     modified: Option<i64>,
 }
 
 impl Properties {
     pub fn of(entry: TarEntry, options: &UnpackOptions) -> Properties {
-        // The tar reader truncates IDs to 32 bits.
+        // The fallback to 0 is not reached, because the tar reader already truncates user and group
+        // IDs to 32 bits.
         let id = |id: u64| u32::try_from(id).unwrap_or(0);
         Properties {
             owner: options.owner.unwrap_or((id(entry.uid), id(entry.gid))),
@@ -75,7 +76,8 @@ impl Properties {
             let path = format!("/proc/self/fd/{}", file.as_raw_fd());
             let mode = Mode::from_raw_mode(mode & 0o7777);
             match rustix::fs::chmod(path, mode) {
-                // A process that is chrooted into a volume has no /proc.
+                // Fall back to chmod by path if /proc is missing, as it is in a process that is
+                // chrooted into a volume.
                 Err(Errno::NOENT) => rustix::fs::chmod(target, mode)?,
                 changed => changed?,
             }
