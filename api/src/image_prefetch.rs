@@ -62,7 +62,7 @@ impl ImagePrefetcher<'_> {
     }
 
     /// Prefetches the image for a container VM that is about to start and whose delta disk is on
-    /// `datastore`. Also copies the image to the failover clusters.
+    /// `datastore`. Also copies the image to the clusters to which HA may fail the VM over.
     pub async fn before_start(&self, fleet: &Fleet, image: &Image, datastore: DatastoreId) {
         if is_everywhere(fleet, image) {
             return;
@@ -113,8 +113,8 @@ impl ImagePrefetcher<'_> {
         self.record(image, to).await
     }
 
-    /// Records that the image is on datastore `to`. Skips an image that was removed meanwhile,
-    /// because recording would restore it.
+    /// Records in the fleet that the image is also on datastore `to`. Skips an image that was
+    /// removed during the copy, because recording it would undo the removal.
     async fn record(&self, image: &Image, to: DatastoreId) -> Result<(), PrefetchError> {
         let (id, owner) = (image.id, image.meta.endpoint);
         for _ in 0..TRIES {
@@ -174,9 +174,9 @@ impl ImagePrefetcher<'_> {
     }
 }
 
-/// Returns one datastore for each failover cluster of the clusters that reach `datastore`, choosing
-/// the datastore that the most hosts reach. Skips clusters in which a host can already read the
-/// image.
+/// Returns the datastores to which the image must be copied for failover. The clusters that reach
+/// `datastore` each name their failover clusters. For each failover cluster in which no host can
+/// read the image yet, picks the datastore that the most hosts reach.
 fn failover_datastores(
     fleet: &Fleet,
     image: &Image,
@@ -203,7 +203,7 @@ fn is_everywhere(fleet: &Fleet, image: &Image) -> bool {
     stores.any(|store| store.hosts.len() == hosts)
 }
 
-/// Whether a host that reaches `datastore` could not read the image.
+/// Whether some host reaches `datastore` but no datastore that holds the image.
 fn is_missing(fleet: &Fleet, image: &Image, datastore: DatastoreId) -> bool {
     let Some(store) = fleet.datastore(datastore) else { return false };
     let mut hosts = store.hosts.iter().filter_map(|id| fleet.host(*id));

@@ -14,13 +14,14 @@ use berth_scheduler::Fleet;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The scheduler is shutting down, so no further fleet will be published.
+/// Error: the scheduler is shutting down, so it will publish no further fleet states to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this scheduler is shutting down; retry on another scheduler")]
 pub struct SchedulerStopping;
 
-/// Evaluates `check` on the current fleet and on each new fleet until it returns `Some`. Skips
-/// fleets older than `index`, because a lagging replica would report the state before the request.
+/// Evaluates `check` on the current fleet state and on each new state until it returns `Some`.
+/// Skips states older than Raft log index `index`, at which a lagging replica has not yet applied
+/// the request's command.
 pub async fn settled<T>(
     fleets: &mut watch::Receiver<Arc<Fleet>>,
     index: u64,
@@ -123,7 +124,8 @@ pub fn started(
         let exit = fleet.departed(id).and_then(|departed| departed.exit.as_ref());
         return Some(exit.map_or(StartOutcome::Removed, by_exit));
     };
-    // The container has run, and its restart policy has restarted it since.
+    // A nonzero restart count means that the start succeeded, and the restart policy has since
+    // restarted the container.
     if vm.restarts.count > 0 {
         return Some(StartOutcome::Ran);
     }
@@ -157,7 +159,8 @@ fn refused_file_server(fleet: &Fleet, vm: &ContainerVm) -> Option<StartOutcome> 
     })
 }
 
-/// Whether the retained events show that the container's process started running after `index`.
+/// Whether the fleet's recent events show that the container's process started running after Raft
+/// log index `index`.
 fn has_run_since(fleet: &Fleet, id: ContainerId, index: u64) -> bool {
     let is_running = |state: u8| VmState::NAMES.get(usize::from(state)) == Some(&"running");
     let is_start_event = |event: &Event| {
@@ -180,21 +183,22 @@ pub fn is_up(state: &VmState) -> bool {
 }
 
 /// Returns the additional time that a run with a writable volume may take to end: time for the
-/// process to exit, plus time for the flush.
+/// process to exit, plus time for the guest to flush its writes to the volume.
 pub fn flush_time(vm: &ContainerVm) -> std::time::Duration {
     let seconds = if vm.spec.writes_volume() { 2 * berth_model::guest::FLUSH_SECONDS } else { 0 };
     std::time::Duration::from_secs(seconds)
 }
 
-/// Returns `Some` once the run targeted by a stop has ended. If the container is running but not
-/// stopping, that is already a later run.
+/// Returns `Some` once the run that a stop command targeted has ended. A container that is running
+/// but not stopping also yields `Some`, because it must be in a later run.
 pub fn stopped(fleet: &Fleet, id: ContainerId) -> Option<()> {
     let is_stopping = fleet.container(id).is_some_and(|vm| vm.state.is_stopping());
     (!is_stopping).then_some(())
 }
 
-/// Returns the host's name once the container VM is on a dead or unreachable host and will not fail
-/// over. With `with_file_servers`, also checks the file servers that the VM needs.
+/// Returns the name of the container VM's host if that host is dead or unreachable and the VM will
+/// not fail over. With `with_file_servers`, also checks the hosts of the file servers that the VM
+/// needs.
 pub fn stranded(fleet: &Fleet, id: ContainerId, with_file_servers: bool) -> Option<String> {
     let vm = fleet.container(id)?;
     let servers = fleet.file_servers_of(vm).filter(|_| with_file_servers);
@@ -225,13 +229,13 @@ pub fn released(fleet: &Fleet, id: ContainerId) -> Option<()> {
 pub enum WaitCondition {
     /// The end of the run with this epoch.
     Run(Epoch),
-    /// The end of the run with this epoch, which the restart policy has not started yet. Cancelling
-    /// the restart also ends the wait.
+    /// `docker wait` waits for the end of the run with this epoch, which the restart policy has not
+    /// started yet. Cancelling the restart also ends the wait.
     Restart(Epoch),
     Removal,
 }
 
-/// The result of a wait.
+/// The result of `docker wait`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitResult {
     Exit(Exit),

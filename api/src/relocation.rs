@@ -20,9 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
-/// Maximum number of relocations that one start attempts after placement refusals.
+/// Maximum number of times that one container start relocates the VM to another cluster after a
+/// refused placement.
 const RETRIES_MAX: usize = 8;
-/// Maximum time for which a start holds its [`StartTurn`] while the planner decides.
+/// Maximum time for which a container start holds the endpoint's [`StartTurn`] lock while the
+/// planner chooses a host.
 const TURN_MAX: Duration = Duration::from_secs(10);
 
 /// A per-endpoint lock that serializes the starts of container VMs with a cluster-scoped placement
@@ -31,7 +33,8 @@ const TURN_MAX: Duration = Duration::from_secs(10);
 pub struct StartTurn(Option<OwnedMutexGuard<()>>);
 
 impl ImagePrefetcher<'_> {
-    /// Prepares a start: relocates the container VM if that helps, and copies its image.
+    /// Prepares a container start: relocates the VM to another cluster if that is necessary or
+    /// gives a better placement, and copies the image to the VM's datastore.
     pub async fn prepare_start(
         &self,
         shared: &SharedState,
@@ -60,8 +63,8 @@ impl ImagePrefetcher<'_> {
         StartTurn(turn)
     }
 
-    /// Waits for the outcome of the start command at `index`. After a refusal, tries other
-    /// clusters.
+    /// Waits for the outcome of the container start command at Raft log index `index`. If the
+    /// placement is refused, relocates the VM to another cluster and waits again.
     pub async fn await_start(
         &self,
         id: ContainerId,
@@ -85,14 +88,16 @@ impl ImagePrefetcher<'_> {
             }
             match self.relocate(id, true).await {
                 Some(relocated) => index = relocated,
-                // No relocation was made, but the planner may have found capacity meanwhile.
+                // The VM was not relocated to another cluster. Check the outcome once more, because
+                // the planner may have found capacity meanwhile.
                 None => break,
             }
         }
         outcome::settled(&mut fleets, index, check).await
     }
 
-    /// Relocates the container VM if that helps. Returns the log index of the relocation, if any.
+    /// Relocates the container VM to another cluster if that is necessary or gives a better
+    /// placement. Returns the Raft log index of the relocation command, if any.
     async fn relocate(&self, id: ContainerId, was_refused: bool) -> Option<u64> {
         let fleet = self.newest();
         let vm = fleet.container(id)?;

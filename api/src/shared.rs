@@ -1,4 +1,4 @@
-//! The state of one replica that both APIs use. None of it is replicated.
+//! The state of one replica that the Docker API and the `/v1` API share. None of it is replicated.
 
 use crate::Listener;
 use crate::access::TenantLimits;
@@ -42,7 +42,8 @@ impl SharedState {
         Self { audit: Some(Arc::new(audit)), ..Self::default() }
     }
 
-    /// Serializes the starts of one endpoint that depend on each other's placement.
+    /// Takes the endpoint's start lock, which serializes container starts whose placements depend
+    /// on each other through a placement rule.
     pub(crate) async fn start_turn(&self, endpoint: EndpointId) -> OwnedMutexGuard<()> {
         let turn = self.start_turns.entry(endpoint).or_default().clone();
         turn.lock_owned().await

@@ -19,12 +19,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The interval between the leader's collections.
+/// The interval between the leader's periodic image garbage collections.
 const PERIOD: Duration = Duration::from_secs(300);
-/// The message prefix with which nodes of every release report that an image did not fit.
+/// Prefix of the error message with which a node reports that an image did not fit on a datastore.
+/// The prefix is identical in every berth release.
 const FULL: &str = "no space left on datastore";
 
-/// Runs until the controllers are stopped.
+/// Collects unused images on every datastore, periodically and on request, until the controllers
+/// are stopped.
 pub async fn run(controllers: Arc<Controllers>) {
     let mut collectors = BTreeMap::new();
     loop {
@@ -45,9 +47,9 @@ pub async fn run(controllers: Arc<Controllers>) {
     }
 }
 
-/// Spawns the collector task for one datastore, which runs once per notification. Notifications
-/// during a collection trigger one more collection. Collections never overlap, because each would
-/// block another thread of the node if the storage hangs.
+/// Spawns the image garbage collector of one datastore, and returns the `Notify` that triggers a
+/// collection. Notifications during a collection trigger one more collection. Collections never
+/// overlap, because each would block another thread of the node if the storage hangs.
 fn start_collector(controllers: Arc<Controllers>, datastore: DatastoreId) -> Arc<Notify> {
     let trigger = Arc::new(Notify::new());
     let wakeup = trigger.clone();
@@ -72,14 +74,14 @@ pub fn is_full(reason: &str) -> bool {
 }
 
 /// Starts an image garbage collection if a node's error means that the datastore is full, so that a
-/// retry may succeed.
+/// retry of the failed operation may succeed.
 pub fn collect_if_full(controllers: &Controllers, reason: &str) {
     if is_full(reason) {
         controllers.unneeded.notify_one();
     }
 }
 
-/// Frees as much space on a datastore as possible, and returns when that is done.
+/// Asks a node to delete the unused images on a datastore, and waits until the node has finished.
 pub async fn free_space(controllers: &Controllers, datastore: DatastoreId) {
     let reading = match controllers.scheduler.read(Consistency::Linearizable).await {
         Ok(reading) => reading,

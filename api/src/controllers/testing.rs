@@ -42,8 +42,8 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// Host n reaches the shared datastore 100 and its own datastore 100 + n. The last host has the
-    /// backup store `vault`. Volume 1 is on datastore 100.
+    /// Creates a test cell with `hosts` hosts. Host n reaches the shared datastore 100 and its own
+    /// datastore 100 + n. The last host has the backup store `vault`. Volume 1 is on datastore 100.
     pub fn new(hosts: u8) -> Cell {
         let mut cell = Cell { fleet: Fleet::default(), time: 0 };
         let bootstrap = Bootstrap {
@@ -92,7 +92,8 @@ impl Cell {
         })));
     }
 
-    /// Applies a command for the test endpoint, or for the system if it is an operator's command.
+    /// Applies a command to the fleet on behalf of the test endpoint, or of the system endpoint if
+    /// only operators may send the command.
     pub fn apply(&mut self, body: CommandBody) -> Change {
         let for_operators = matches!(
             body,

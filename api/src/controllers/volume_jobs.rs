@@ -32,24 +32,26 @@ use tokio::time::Instant;
 
 /// The interval between checks for volume jobs while the fleet does not change.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Delay before each check for volume jobs. Batches fleet changes, which can number thousands per
-/// second, and lets a task that has reported its result finish without being aborted.
+/// Delay before each check for volume jobs. The delay batches fleet changes, which can number
+/// thousands per second. It also lets a job's task exit after recording the result, before the
+/// check aborts the tasks of completed jobs.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The delay before a job is retried. A node needs time to clean up an interrupted attempt.
+/// The delay before a volume job is retried. A node needs time to clean up an interrupted attempt.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The retry delay of clean-up jobs, which only free space.
+/// The retry delay of jobs that clean up after a volume move. These jobs only free space, so they
+/// are not urgent.
 const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of concurrent jobs per host that read or write whole disks.
 const JOBS_PER_HOST_MAX: usize = 2;
-/// Minimum interval between progress updates. Progress must also have advanced by
-/// [`PROGRESS_STEP_PERMILLE`].
+/// Minimum interval between progress updates of a volume job. An update also requires the progress
+/// to have advanced by [`PROGRESS_STEP_PERMILLE`].
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const PROGRESS_STEP_PERMILLE: u16 = 50;
 /// The maximum size of a job report, in bytes.
 const REPORT_MAX: usize = 1 << 20;
 
-/// The parameters with which a job must currently run. When they change, the job's stream is closed
-/// and the job restarts 10 s later.
+/// The parameters of a volume job, such as its host, as derived from the current fleet. When they
+/// change, the job's stream to the node is closed and the job restarts 10 s later.
 #[derive(Clone, Debug, PartialEq)]
 struct JobOrder {
     since: Timestamp,
@@ -81,7 +83,7 @@ struct JobRunner {
     slots: BTreeMap<HostId, Arc<Semaphore>>,
 }
 
-/// Runs until the controllers are stopped.
+/// Runs volume jobs whenever this replica is the leader, until the controllers are stopped.
 pub async fn run(controllers: Arc<Controllers>) {
     tokio::select! {
         () = stopped(controllers.stop.clone()) => {}
@@ -98,14 +100,15 @@ async fn run_when_leader(controllers: &Arc<Controllers>) {
     }
 }
 
-/// Runs jobs while this replica is the leader, and then aborts their tasks.
+/// Runs volume jobs until this replica loses leadership, and then aborts the jobs' tasks.
 async fn lead(controllers: &Arc<Controllers>) {
     let mut fleets = controllers.scheduler.watch();
     let mut runner = JobRunner::default();
     while is_leader(controllers) {
         let fleet = fleets.borrow_and_update().clone();
         runner.reconcile(controllers, &fleet);
-        // A retry delay can expire without a change to the fleet.
+        // Also wake up periodically, because a job's retry delay can expire without a change to the
+        // fleet.
         let _ = tokio::time::timeout(PERIOD, fleets.changed()).await;
         tokio::time::sleep(PAUSE).await;
     }
@@ -182,7 +185,8 @@ fn order(fleet: &Fleet, volume: &Volume, previous_host: Option<HostId>) -> Optio
         || cancelled && matches!(job.work, VolumeWork::Move { .. });
     let mut writer = None;
     for (vm, writes) in fleet.volume_holders(volume.id).filter(|_| !skips_attached_disk) {
-        // A job must not delay a container VM that is waiting or starting with this volume.
+        // Postpone the job while a container VM with this volume is waiting or starting, so that
+        // the job does not delay the VM's start.
         let VmState::Running { host, .. } = &vm.state else { return None };
         if writes {
             writer = Some((*host, (vm.id, vm.epoch)));
@@ -196,7 +200,8 @@ fn order(fleet: &Fleet, volume: &Volume, previous_host: Option<HostId>) -> Optio
         }
         None => {
             let host = requirements.host(fleet, volume.id, previous_host);
-            // A cancelled job must finish even if its destination or backup store is lost.
+            // A cancelled job must finish even if no host reaches its destination datastore or
+            // backup store, so fall back to any host that reaches the volume's disk.
             let any = || requirements.for_cancellation().host(fleet, volume.id, previous_host);
             (host.or_else(|| cancelled.then(any).flatten())?, None)
         }
@@ -246,8 +251,8 @@ impl<'a> HostRequirements<'a> {
         }
     }
 
-    /// Keeps the previous host if it qualifies. Otherwise spreads volumes over the qualifying
-    /// hosts.
+    /// Chooses the host for a volume's job: `previous_host` if it meets these requirements, and
+    /// otherwise a qualifying host selected by a hash of the volume ID, which spreads the load.
     fn host(
         &self,
         fleet: &Fleet,
@@ -347,7 +352,8 @@ async fn run_on_node(
                 let report = Box::new(JobReport { state, snapshots: None });
                 let command = CommandBody::TellVolumeJob { id, since: order.since, report };
                 if let Err(error) = submit_own(controllers, command).await {
-                    // A failed progress update must not abort hours of work.
+                    // Only log the failure to record progress: returning an error would abort a job
+                    // that may have run for hours.
                     tracing::debug!(%error, volume = %id, "cannot record the progress of a volume \
                          job");
                 }
@@ -372,9 +378,10 @@ async fn run_on_node(
     Ok(())
 }
 
-/// Returns the idempotency key for a job's result. A move and its clean-up are one job in the
-/// fleet, so the key includes the kind of work. Otherwise a move's result that is reported by two
-/// leaders could be mistaken for the clean-up's result.
+/// Returns the idempotency key of the command that records a job's result. A volume move and the
+/// subsequent clean-up are one job in the fleet, so the key includes the type of work. Otherwise,
+/// if two leaders reported the move's result, the second report could be mistaken for the
+/// clean-up's result.
 fn result_key(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
     let digest = Sha256::new()
         .chain_update(id.as_bytes())
@@ -388,14 +395,15 @@ fn result_key(id: VolumeId, order: &JobOrder) -> IdempotencyKey {
 
 fn request(volume: &Volume, order: &JobOrder) -> Option<StreamRequest> {
     let VolumePlace::Disk { datastore: place, folder } = &volume.place else { return None };
-    // For a clean-up, the host needs to reach only the datastore that is cleared.
+    // A clean-up after a move addresses the datastore whose leftover files it deletes, because the
+    // host may not reach the volume's current datastore.
     let datastore =
         if let VolumeWork::Clear { datastore, .. } = order.work { datastore } else { *place };
     let ask = VolumeStreamRequest::Work { volume: Box::new(volume.clone()), holder: order.holder };
     Some(StreamRequest::Volumes { datastore, folder: folder.clone(), ask })
 }
 
-/// Limits the rate of a job's progress commands.
+/// Limits the rate at which a volume job's progress is written to the Raft log.
 struct Progress {
     reported_permille: u16,
     at: Instant,

@@ -21,7 +21,7 @@ use std::time::Duration;
 /// The interval at which the leader checks for disks to delete.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Runs until the controllers are stopped.
+/// Deletes the disks of removed volumes until the controllers are stopped.
 pub async fn run(controllers: Arc<Controllers>) {
     loop {
         let round = async {
@@ -85,8 +85,9 @@ async fn remove_on(
             Ok(()) => record_deletion(controllers, volume).await,
             Err(error) => {
                 tracing::warn!(%error, volume = %id, "cannot delete the disk of a removed volume");
-                // After a refusal, continue with the next volume. If the node did not respond,
-                // stop, because the next deletion would time out too.
+                // If the node returned an error, continue with the next volume. If the node did not
+                // respond, skip the datastore's remaining volumes, because their deletions would
+                // time out too.
                 if !matches!(error, StreamError::Refused(_) | StreamError::Failed(_)) {
                     return;
                 }
@@ -97,7 +98,7 @@ async fn remove_on(
 
 async fn record_deletion(controllers: &Controllers, volume: &Volume) {
     if let Err(error) = submit_own(controllers, CommandBody::VolumeGone { id: volume.id }).await {
-        // The next round finds the disk already deleted and retries this command.
+        // The next periodic check finds the disk already deleted and resubmits `VolumeGone`.
         tracing::debug!(%error, volume = %volume.id, "cannot record the deletion of a volume's \
              disk");
     }

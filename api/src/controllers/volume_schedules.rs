@@ -24,13 +24,14 @@ use std::time::Duration;
 /// The interval between checks for scheduled jobs that are due.
 const PERIOD: Duration = Duration::from_secs(30);
 const MINUTE_MS: u64 = 60_000;
-/// The retry delay of a schedule, counted from the start of a failed job or from a refusal.
+/// The retry delay of a scheduled volume job, counted from the start of the failed job or from the
+/// rejection of the command to start it.
 const AFTER_FAILURE_MS: u64 = 15 * MINUTE_MS;
 
 /// When this replica last tried to start each schedule's job on each volume.
 type LastAttempts = BTreeMap<(VolumeId, String), Timestamp>;
 
-/// Runs until the controllers are stopped.
+/// Periodically starts the scheduled volume jobs that are due, until the controllers are stopped.
 pub(super) async fn run(controllers: Arc<Controllers>) {
     let mut attempts = LastAttempts::new();
     loop {
@@ -74,7 +75,8 @@ async fn start_due(controllers: &Controllers, attempts: &mut LastAttempts) {
             Err(SubmitError::Rejected(refusal)) => {
                 tracing::warn!(%refusal, volume = %id, schedule, "scheduled {name} was refused");
             }
-            // This error affects the whole cell, so the next command would fail too.
+            // An error other than a rejection affects the whole cell, so starting the remaining
+            // jobs would fail too.
             Err(error) => {
                 tracing::debug!(%error, "volume schedules are waiting for the cell to accept \
                      commands");
@@ -112,8 +114,8 @@ fn due(
     due.into_iter().map(|(id, (_, name, work))| ((id, name.to_owned()), work)).collect()
 }
 
-/// Returns the earliest time to request a schedule's job. An unsuccessful attempt postpones the
-/// job, so other schedules go first.
+/// Returns the earliest time to start a schedule's job on `volume`. An unsuccessful attempt
+/// postpones the job by [`AFTER_FAILURE_MS`], so the volume's other schedules run first.
 fn next_attempt(
     volume: &Volume,
     name: &str,

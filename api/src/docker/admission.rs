@@ -41,7 +41,7 @@ pub(super) async fn identify(
     Ok(caller)
 }
 
-/// Authorizes the request, and returns the name of its endpoint.
+/// Authorizes the request, and returns the name of the endpoint (tenant) that it addresses.
 pub(super) fn admit(
     docker: &Docker,
     peer: &Peer,
@@ -92,7 +92,8 @@ fn header<'a>(request: &'a Request<Upload>, name: &str) -> Option<&'a str> {
 #[derive(Clone)]
 pub(super) struct Created(pub String);
 
-/// Response extension for streamed progress. Reports whether the operation eventually succeeded.
+/// Response extension for operations that stream progress, whose HTTP status is sent before the
+/// result is known. Reports the eventual success or failure for the audit entry.
 #[derive(Clone)]
 pub(super) struct LateOutcome(pub watch::Receiver<Option<bool>>);
 
@@ -109,7 +110,8 @@ pub(super) fn finish(mut record: AuditRecord, answer: &Answer) {
         match outcome.wait_for(Option::is_some).await.map(|succeeded| *succeeded) {
             Ok(Some(true)) => record.finish(status),
             Ok(_) => record.fail(status),
-            // The client has disconnected, which cancels the operation.
+            // The client disconnected before the operation had a result, which cancels the
+            // operation.
             Err(_) => drop(record),
         }
     });

@@ -240,7 +240,7 @@ async fn dispatch(endpoint: Endpoint, call: Call) -> Result<Answer, DockerError>
 }
 
 impl Call {
-    /// Returns an empty internal request with the same caller and endpoint.
+    /// Returns an empty server-internal request with this request's caller and endpoint.
     pub fn internal(&self) -> Call {
         Call {
             docker: self.docker.clone(),
@@ -287,8 +287,8 @@ impl Call {
                 "the cell has no endpoint {name:?}; see `berth get endpoints`"
             )),
         })?;
-        // Since the caller was authorized, this name may have been reassigned to a different
-        // endpoint.
+        // Check access again: since the caller was authorized, the endpoint name may have been
+        // reassigned to a different endpoint.
         if !self.caller.reaches(endpoint) {
             return Err(Denied::UnknownEndpoint.into());
         }
@@ -341,8 +341,8 @@ impl Call {
         self.request.body_mut().read(limit).await
     }
 
-    /// Like [`Self::body`], but the size error names the environment and arguments as the likely
-    /// cause.
+    /// Like [`Self::body`], but the error for an oversized body names the container's environment
+    /// variables and arguments as the likely cause.
     pub async fn body_with_environment(&mut self, limit: usize) -> Result<Bytes, DockerError> {
         self.body(limit).await.map_err(|mut error| {
             if error.status == hyper::StatusCode::PAYLOAD_TOO_LARGE {
@@ -361,7 +361,7 @@ impl Call {
     }
 }
 
-/// Commits a command for a client.
+/// Submits a command to the scheduler on behalf of `caller`, and waits until it is committed.
 pub(super) async fn submit(
     docker: &Docker,
     caller: &Caller,

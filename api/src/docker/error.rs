@@ -126,8 +126,8 @@ impl From<SubmitError> for DockerError {
             SubmitError::TooLarge => Self::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string()),
             SubmitError::Full => Self::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()),
             SubmitError::LowSpace => Self::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
-            // Docker clients have no idempotency keys, so the message must not suggest retrying
-            // with a key.
+            // Replace this error's usual message, which suggests retrying with an idempotency key:
+            // Docker clients have no such keys.
             SubmitError::Unknown => Self::unavailable(
                 "the cell lost its leader during the request, so the outcome is unknown; check \
                  whether it took effect before you retry",
@@ -162,8 +162,8 @@ impl From<Rejection> for DockerError {
                 Self::new(StatusCode::UNAUTHORIZED, text)
             }
             Rejection::Invalid { .. } => Self::bad(text),
-            // Use 409 even for a missing volume: clients would interpret 404 as a missing
-            // container, or pull the image.
+            // Use status 409 even for a missing volume: Docker clients would take a 404 to mean a
+            // missing container or image, and might pull the image.
             Rejection::NoSuchVolume(_)
             | Rejection::NameTaken { holder: None, .. }
             | Rejection::AlreadyRunning(_)

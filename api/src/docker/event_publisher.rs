@@ -27,12 +27,13 @@ const QUEUE_MAX: usize = 4096;
 const BATCH_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 64 << 10;
 
-/// An event that waits to be committed.
+/// A Docker event that is queued for the Raft log.
 struct QueuedEvent {
     caller: Caller,
     endpoint: EndpointId,
     event: DockerEventBody,
-    /// Signalled or dropped once the event has been committed or lost.
+    /// Notifies the waiting publisher. Signalled or dropped once the event has been committed or
+    /// lost.
     ack: Option<oneshot::Sender<()>>,
 }
 
@@ -61,7 +62,7 @@ impl EventPublisher {
     ) {
         let (ack, acked) = oneshot::channel();
         self.queue(QueuedEvent { caller: caller.clone(), endpoint, event, ack: Some(ack) }).await;
-        // A dropped sender also ends the wait.
+        // Ignore the error: if the event is lost, `ack` is dropped, which also ends the wait.
         let _ = acked.await;
     }
 
@@ -120,7 +121,8 @@ async fn publish_batches(scheduler: Scheduler, mut waiting: mpsc::Receiver<Queue
                 tracing::warn!(%error, "cannot record Docker events of client actions");
             }
             for ack in acks.into_iter().flatten() {
-                // The waiting client may have disconnected.
+                // Ignore the error: the request that waited for this event is gone if its client
+                // disconnected.
                 let _ = ack.send(());
             }
         }

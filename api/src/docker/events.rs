@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 /// Interval between checks for whether the cell has a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of consecutive leaderless checks after which a stream is aborted. A normal election
-/// finishes sooner.
+/// Number of consecutive checks that find no Raft leader after which an event stream is aborted. A
+/// normal election finishes sooner.
 const LEADERLESS_CHECKS_MAX: u32 = 5;
 
 /// The events that a client requested. Times are in nanoseconds since 1970.
@@ -106,9 +106,9 @@ impl EventQuery {
         Ok(())
     }
 
-    /// Sends past events if a time was given, then live events. `until` only ends the wait for live
-    /// events: all earlier events are sent, however slowly the client reads. Returns the reason if
-    /// the stream must be aborted.
+    /// Sends past events if `since` or `until` was given, then live events. `until` only ends the
+    /// wait for live events: all events before that time are sent, however slowly the client reads.
+    /// Returns the reason if the stream must be aborted.
     async fn send_events(
         &self,
         call: &Call,

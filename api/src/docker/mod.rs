@@ -90,7 +90,7 @@ pub async fn serve(
     serve_with(options, Arc::default(), scheduler, tls, metrics).await
 }
 
-/// Like [`serve`], but with state that is shared with `/v1`.
+/// Like [`serve`], but takes the state that the Docker API shares with berth's `/v1` HTTP API.
 pub async fn serve_with(
     options: Options,
     shared: Arc<SharedState>,

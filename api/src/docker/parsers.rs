@@ -143,7 +143,8 @@ fn arbitrary_paths_and_queries_do_not_panic() {
     });
 }
 
-/// Request lines must be rewritten identically however the input is split into chunks.
+/// The percent-encoding of HTTP request lines must give the same result however the input is split
+/// into chunks.
 #[test]
 fn request_line_rewriting_is_independent_of_chunk_boundaries() {
     let seeds = [
@@ -165,7 +166,8 @@ fn request_line_rewriting_is_independent_of_chunk_boundaries() {
     });
 }
 
-/// Runs each value parser on the whole input, because a query parameter holds a single value.
+/// Passes the whole fuzz input to each parser of a query parameter value: image reference, signal,
+/// detach keys and time.
 #[test]
 fn arbitrary_query_parameter_values_do_not_panic() {
     let seeds = ["busybox:latest", "RTMIN+3", "ctrl-p,ctrl-q", "1700000000.5"];
@@ -224,7 +226,8 @@ fn arbitrary_compressed_archives_do_not_panic() {
     };
     let (text, zeros) = (packed(b"hosts of a tar archive"), packed(&[0; 100_000]));
     let seeds = [[&text[..], &zeros].concat(), text, b"hosts as they are".to_vec()];
-    // Deflate can expand one input byte to as many as 1032 bytes.
+    // The fuzzer's memory limit allows 1100 bytes per input byte, because Deflate can expand one
+    // byte to as many as 1032.
     Fuzz::new(seeds).with_memory(4 << 20, 1100).run(|input| -> Result<(), String> {
         let mut compression = ArchiveCompression::default();
         for chunk in input.chunks(1 + input.len() / 3) {

@@ -71,9 +71,10 @@ impl Peer {
         self.unauthenticated_permit.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Resolves when the client closes its sending side. A client that waits for a response of
-    /// unknown length closes that side only when it disconnects. Only potentially endless responses
-    /// call this method, so HTTP half-close still works on other routes.
+    /// Resolves when the client closes its sending side of the connection. While a client waits for
+    /// a response of unknown length, such a close means that it has disconnected. Only handlers of
+    /// potentially endless responses call this method, so clients of other routes may still
+    /// half-close.
     pub async fn hung_up(&self) {
         self.presence.hung_up().await;
     }

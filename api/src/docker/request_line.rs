@@ -34,21 +34,23 @@ pub struct Lenient<S> {
     pending: Bytes,
 }
 
-/// Notifies [`Lenient`] whenever a request has been answered and the connection remains available
-/// for further requests.
+/// Notifies the request-line rewriter [`Lenient`] whenever a request has been answered and the
+/// connection stays in HTTP mode, so that it can locate the next request line.
 #[derive(Clone)]
 pub struct Answered(mpsc::Sender<Option<u64>>);
 
 /// The part of a request that the connection's next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParseState {
-    /// This many body bytes remain before the next request, which may be preceded by empty lines.
+    /// Before the next request line. Holds the number of bytes that remain of the previous
+    /// request's body; empty lines may follow them.
     Before(u64),
     RequestLine,
     Header,
     /// At the start of a header line, or of the empty line that ends the request head.
     NextHeader,
-    /// This many bytes have been read past the head of a request that is not yet answered.
+    /// After the headers of a request that has no response yet. Holds the number of bytes read
+    /// since the end of those headers.
     Behind(u64),
     Unknown,
 }
@@ -63,8 +65,8 @@ impl Answered {
     /// Reports an answered request. `length` is the request's body length, if it was known in
     /// advance.
     pub fn notify(&self, length: Option<u64>) {
-        // The channel is full only if the client pipelines requests, and then the parser has lost
-        // its position anyway.
+        // Ignore a full channel: it fills only if the client pipelines requests, and then the
+        // parser can no longer locate request lines anyway.
         let _sent = self.0.try_send(length);
     }
 }
@@ -106,7 +108,8 @@ impl ParseState {
         if refused.is_empty() { None } else { Some(encode(bytes, &refused)) }
     }
 
-    /// Records that the current request, whose body had `length` bytes, was answered.
+    /// Records that the current request was answered. `length`, the size of that request's body,
+    /// locates the start of the next request line.
     fn answered(&mut self, length: Option<u64>) {
         let left = match *self {
             ParseState::Behind(count) => length.and_then(|length| length.checked_sub(count)),
@@ -197,8 +200,9 @@ mod tests {
     const ENCODED: &str = "GET /a?b=%22%3Cc%3E%22 HTTP/1.1\r\nIf-Match: \"d\"\r\n\r\n";
     const POST: &str = "POST /a HTTP/1.1\r\nContent-Length: 3\r\n\r\n\"\n\"";
 
-    /// Asserts that hyper reads `expected` when the client sends `chunks`. Each chunk is followed
-    /// by a response notification with the paired body length.
+    /// Sends each of `chunks` through `Lenient` and asserts that the output is the matching entry
+    /// of `expected`. After each chunk, reports the request as answered, with the body length that
+    /// is paired with the chunk.
     async fn check(chunks: &[(&str, Option<u64>)], expected: &[&str]) {
         let (mut client, server) = duplex(1 << 10);
         let (mut lenient, answered) = lenient(server);

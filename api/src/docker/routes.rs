@@ -16,9 +16,9 @@ pub enum Served {
     NotYet(&'static str),
     /// Deliberately unsupported.
     Never(&'static str),
-    /// The route acts on something that berth never has, such as a swarm. Returns Docker Engine's
-    /// error for that case, because clients call the route during clean-up and treat that error as
-    /// success.
+    /// The route acts on something that berth never has, such as a swarm. The response is the error
+    /// that Docker Engine returns when that thing is absent, because clients call the route during
+    /// clean-up and treat that error as success.
     Absent(&'static str),
 }
 
@@ -301,7 +301,8 @@ pub const ROUTES: &[(&str, &str, Served)] = &[
     ("GET", "/berth/files/archive", By(Endpoint::FilePull)),
 ];
 
-/// Path prefixes whose placeholder may span several segments, because image names contain slashes.
+/// First path segments of the routes whose `{name}` placeholder may span several segments, because
+/// image names contain slashes.
 const LONG_NAMES: [&str; 3] = ["images", "distribution", "plugins"];
 
 /// The route that a request matched, and the value of its placeholder.

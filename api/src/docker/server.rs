@@ -75,7 +75,8 @@ async fn accept(
         let (tcp, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // The usual cause is too many open files, so give open connections time to close.
+                // `accept` usually fails because of too many open files, so pause to give open
+                // connections time to close.
                 tracing::warn!(%error, "the Docker endpoint cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
@@ -152,7 +153,8 @@ where
                 answered.notify(length);
             }
             if response.status() == StatusCode::UNAUTHORIZED || peer.is_unauthenticated() {
-                // Close unauthenticated connections so that they do not occupy a connection slot.
+                // Close an unauthenticated connection after this response, so that it stops
+                // counting against the connection limit.
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, std::convert::Infallible>(response)
@@ -163,7 +165,8 @@ where
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_MAX)
         .half_close(true)
-        // Match Docker Engine's header case, because scripts search for `Content-Type`.
+        // Capitalize header names as Docker Engine does, because scripts search responses for the
+        // exact text `Content-Type`.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service);
     let first_request_timeout = async {
@@ -180,7 +183,7 @@ where
             let parts = http.into_parts();
             return waiter.hand_over(parts.io.into_inner(), parts.read_buf);
         }
-        // No handler requested a takeover, so shut the connection down cleanly.
+        // No handler asked to hijack the connection, so let hyper shut it down cleanly.
         (Ok(()), Err(_)) => http.await,
         (Err(error), _) => Err(error),
     };

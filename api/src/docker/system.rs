@@ -25,7 +25,7 @@ const ARCHITECTURE: &str = if cfg!(target_arch = "x86_64") { "amd64" } else { "a
 pub(super) fn ping(call: &Call) -> Answer {
     let mut answer = answer::text(StatusCode::OK, if call.is_head() { "" } else { "OK" });
     let headers = answer.headers_mut();
-    // Builder version 2 selects BuildKit.
+    // `Builder-Version: 2` makes Docker clients use BuildKit for builds.
     headers.insert(HeaderName::from_static("builder-version"), HeaderValue::from_static("2"));
     headers.insert(HeaderName::from_static("swarm"), HeaderValue::from_static("inactive"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, no-store, must-revalidate"));
@@ -71,7 +71,8 @@ pub(super) async fn version(call: &Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &json!(version)))
 }
 
-/// Returns the distinct non-empty values of one field of the hosts' facts.
+/// Returns the distinct non-empty values that the hosts report for one field of `HostFacts`, such
+/// as the kernel version.
 fn distinct_facts(fleet: &Fleet, field: fn(&HostFacts) -> &str) -> BTreeSet<&str> {
     fleet.hosts().map(|host| field(&host.facts)).filter(|field| !field.is_empty()).collect()
 }

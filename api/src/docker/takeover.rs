@@ -14,14 +14,17 @@ use std::io::Cursor;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, Chain, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
-/// Attached to each request, so that its handler can take over the connection.
+/// Attached to each HTTP request, so that the request's handler can take the raw connection over
+/// from the HTTP server.
 #[derive(Clone)]
 pub struct Takeover(mpsc::Sender<TakeoverWaiter>);
 
-/// The handler that waits for the connection.
+/// The channel through which the HTTP server passes the raw connection to the handler that
+/// requested a takeover.
 pub struct TakeoverWaiter(oneshot::Sender<RawConnection>);
 
-/// A takeover that was requested and has not completed.
+/// A handler's request to take the connection over from the HTTP server, until the connection has
+/// been handed over.
 pub struct PendingTakeover(oneshot::Receiver<RawConnection>);
 
 /// A connection that was taken over from HTTP.
@@ -73,8 +76,8 @@ impl TakeoverWaiter {
 }
 
 impl PendingTakeover {
-    /// Waits for the connection. Returns `None` if the client disconnected before it received the
-    /// response.
+    /// Waits until the HTTP server hands over the raw connection. Returns `None` if the client
+    /// disconnected before it received the response.
     pub async fn done(self) -> Option<RawConnection> {
         self.0.await.ok()
     }

@@ -16,20 +16,21 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 
-/// Idle timeout for a body that the client already has in full: JSON, or any body with a
-/// `Content-Length`.
+/// Idle timeout for a request body that the client can send without delay, because it already has
+/// all of it: JSON, or any body with a `Content-Length`.
 pub const IDLE: Duration = Duration::from_secs(30);
 /// Idle timeout for a chunked archive, which may be piped from a slow program.
 const IDLE_STREAMED: Duration = Duration::from_secs(600);
-/// Total time spent discarding the unread body of an unauthenticated client.
+/// Maximum time spent reading and discarding the rest of a request body from an unauthenticated
+/// client.
 const LINGER: Duration = Duration::from_secs(2);
 
 pub struct Upload {
     /// The unread part of the body. `None` after the body ends or fails.
     rest: Option<BoxBody<Bytes, io::Error>>,
     idle: Duration,
-    /// Idle timer. Runs only while a frame is awaited, so that a slow reader does not count against
-    /// the client.
+    /// Idle timer of the request body. Runs only while waiting for data from the client, so that a
+    /// handler that consumes the body slowly does not cause a timeout.
     timer: Option<Pin<Box<Sleep>>>,
     authenticated: bool,
 }
@@ -48,8 +49,8 @@ impl Upload {
         Upload { rest: None, idle: IDLE, timer: None, authenticated: false }
     }
 
-    /// Marks the client as authenticated. If the body is dropped, the remainder is then discarded
-    /// for as long as the client keeps sending.
+    /// Marks the client as authenticated. If this body is dropped before its end, the rest is then
+    /// read and discarded for as long as the client keeps sending, instead of only for [`LINGER`].
     pub fn authenticate(&mut self) {
         self.authenticated = true;
     }

@@ -26,11 +26,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// Timeout for a node's response to a request. Generous, because the node may have to access a
 /// disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A node accepts an exec's start only when the process runs. The guest agent starts processes one
-/// at a time, so a burst of execs in a busy guest takes longer than [`RESPONSE_TIMEOUT`].
+/// Timeout for a node's response to an exec start. The node responds only once the process runs,
+/// and the guest agent starts processes one at a time, so a burst of execs in a busy guest can take
+/// longer than [`RESPONSE_TIMEOUT`].
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum number of unconsumed stdin bytes that a node may return after a migration. Exceeds what
-/// connections can buffer in flight.
+/// Maximum number of unconsumed stdin bytes that the source node may send back to this scheduler
+/// after a migration. Larger than the amount of stdin that the connections can buffer.
 const UNTAKEN_MAX: usize = 128 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -365,7 +366,8 @@ impl StreamReceiver {
             }
             Ok(Some(FromNode::Failed(reason))) => Err(StreamError::Failed(reason)),
             Ok(Some(FromNode::Refused(refusal))) => Err(StreamError::Refused(refusal)),
-            // A migration is not counted as a stream failure.
+            // `Moved` means that the run migrated, which the metrics do not count as a stream
+            // failure.
             Ok(Some(FromNode::Moved { to, offset })) => {
                 return Err(StreamError::Moved { to, offset });
             }
@@ -378,8 +380,9 @@ impl StreamReceiver {
         next
     }
 
-    /// After [`StreamError::Moved`] on an attach or exec, returns the messages that were sent but
-    /// not delivered to the run. Completes only after the sending half is closed.
+    /// After [`StreamError::Moved`] on an attach or exec, returns the input messages that were sent
+    /// to the source node but not delivered to the container. Completes only after the stream's
+    /// sending half is closed.
     pub async fn untaken(&mut self) -> Result<Vec<ToNode>, StreamError> {
         let (mut all, mut bytes) = (Vec::new(), 0);
         loop {

@@ -5,8 +5,8 @@ use berth_model::mobility::MigrationOutcome;
 use berth_model::{ClusterId, ContainerVm, HostId};
 use berth_scheduler_core::fleet::Fleet;
 
-/// Explains why a container VM is in its cluster. Mentions a migration or failover as long as the
-/// cell retains the record.
+/// Explains why a container VM is in its cluster. Mentions a migration or failover into that
+/// cluster for as long as the fleet retains a record of the move.
 pub fn cluster_reason(fleet: &Fleet, vm: &ContainerVm) -> String {
     let Some(cluster) = fleet.cluster_of(vm) else {
         return "the scheduler chooses a cluster at its first start".to_owned();

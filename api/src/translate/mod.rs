@@ -60,7 +60,8 @@ mod tests {
     use proptest::prelude::*;
     use serde_json::{Map, Value};
 
-    /// Field names from real requests, so that generated JSON reaches the nested validation code.
+    /// Field names from real Docker requests. The property tests use them as keys, so that their
+    /// random JSON reaches the code that validates nested fields.
     const NAMES: [&str; 16] = [
         "Env",
         "Cmd",

@@ -61,12 +61,13 @@ exec dockerd --host=unix://$socket --config-file=/run/engine.json --storage-driv
 /// Starts the builder if necessary, and waits until its Docker Engine responds.
 pub async fn start(call: &Call) -> Result<Engine, DockerError> {
     let call = call.internal();
-    // Run in a separate task, so that a client disconnect cannot leave a builder created but never
-    // started.
+    // Start the builder VM in a separate task, so that a client disconnect cannot leave the VM
+    // created but never started.
     let started = tokio::spawn(async move { bring_up(&call).await }).await;
     let started = started.map_err(|error| DockerError::internal(error.to_string()))?;
     started.map_err(|error| {
-        // Report 404 as 500, because clients interpret 404 as an unsupported route.
+        // Report a 404 from starting the builder as 500, because Docker clients would take a 404 to
+        // mean that the build route is unsupported.
         let is_missing = error.status == StatusCode::NOT_FOUND;
         let status = if is_missing { StatusCode::INTERNAL_SERVER_ERROR } else { error.status };
         DockerError::new(status, format!("cannot start the builder: {error}"))
@@ -145,7 +146,8 @@ async fn create(call: &Call, view: &View) -> Result<(), DockerError> {
 async fn boot(call: &Call, id: ContainerId) -> Result<Engine, DockerError> {
     let name = id.to_string();
     run::start(call.request_to("POST /containers/{id}/start", &name, "")?).await?;
-    // Open the log now, because a builder that fails is removed together with its log.
+    // Open the builder's log before the ping, because a builder that fails is removed together with
+    // its log.
     let log = call.request_to("GET /containers/{id}/logs", &name, "follow=1&stderr=1")?;
     let log = logs::logs(log).await;
     let reserved = match call.newest().container(id) {

@@ -34,14 +34,14 @@ use std::io;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// gRPC's `FAILED_PRECONDITION`. Clients would retry on `UNAVAILABLE`, and would interpret
-/// `UNIMPLEMENTED` as an older BuildKit.
+/// The gRPC status of calls that the proxy fails: `FAILED_PRECONDITION`. Clients would retry on
+/// `UNAVAILABLE`, and would take `UNIMPLEMENTED` to mean an older BuildKit.
 const REFUSED: &str = "9";
 const OK: &str = "0";
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const STREAMS_MAX: u32 = 128;
-/// Maximum size of a call's header list in bytes. Large, because error details quote the
-/// Dockerfile.
+/// Maximum size of a gRPC call's headers in bytes. Large, because BuildKit's error details quote
+/// the Dockerfile.
 const HEADERS_MAX: u32 = 1 << 20;
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
@@ -156,8 +156,8 @@ impl Upstream {
         if request.frontend.is_empty() {
             return Ok(self.unary(head, body.to_vec()).await?.into());
         }
-        // The `cmdline` option stops BuildKit from fetching a custom frontend that the Dockerfile
-        // names.
+        // Build a probe request that makes BuildKit return the Dockerfile. The `cmdline` option
+        // stops BuildKit from fetching a custom frontend that the Dockerfile names.
         let probe = FrontendSolve {
             frontend: "dockerfile.v0".to_owned(),
             options: pairs([("requestid", "frontend.targets"), ("cmdline", "berth")]),
@@ -168,7 +168,8 @@ impl Upstream {
         let needed =
             dockerfile_in(&probed.body).and_then(|it| dockerfile::needed_images(&it, &options));
         if probed.body.is_empty() && images::check_unrestricted(&self.engine.call).await.is_err() {
-            // Forward BuildKit's response, which explains the error in the Dockerfile.
+            // The probe for the Dockerfile failed. Forward BuildKit's error response to the client,
+            // because it explains the problem in the Dockerfile.
             return Ok(probed.into());
         }
         let pinned = images::provide(&self.engine, needed, sourcing(&request.options)).await?;
@@ -184,8 +185,9 @@ impl Upstream {
     async fn solve(&self, head: &request::Parts, body: &[u8]) -> Result<Answer, DockerError> {
         let request: ControlSolve = messages::decode(body).ok_or_else(malformed)?;
         self.check(&request.definition, &request.options).await?;
-        // If this request names no frontend, the client sends a separate `FRONTEND_SOLVE` call, and
-        // the images are copied to the builder during that call.
+        // If this request names no BuildKit frontend, the client sends a separate `FRONTEND_SOLVE`
+        // call, and the images that the build needs are copied to the builder during that call
+        // instead.
         if !request.frontend.is_empty() {
             images::provide(&self.engine, None, sourcing(&request.options)).await?;
         }
@@ -201,8 +203,9 @@ impl Upstream {
         Ok(reply.into())
     }
 
-    /// Validates the requested platforms and image sources. `definition` is a build graph that the
-    /// client created without a Dockerfile.
+    /// Validates the platforms that a build requests, and refuses a `definition` that names images
+    /// if the endpoint restricts registries. `definition` is a build graph that the client created
+    /// without a Dockerfile.
     async fn check(&self, definition: &[u8], options: &Options) -> Result<(), DockerError> {
         const IMAGE: &[u8] = b"docker-image://";
         let platforms = options.get("platform").into_iter().flat_map(|list| list.split(','));
@@ -277,7 +280,7 @@ fn build_options(options: &Options) -> BuildOptions {
     }
 }
 
-/// Extracts the Dockerfile from the response to `frontend.targets`.
+/// Extracts the Dockerfile from BuildKit's response to a `frontend.targets` request.
 fn dockerfile_in(body: &[u8]) -> Option<String> {
     let result = messages::decode::<FrontendSolved>(body)?.result?;
     let targets: serde_json::Value =

@@ -50,7 +50,7 @@ pub async fn build(mut call: Call) -> Result<Answer, DockerError> {
         outcome.send_replace(Some(built == Ok(true)));
         if let Err(error) = built {
             let line = format!("{}\r\n", transfer::error_line(&error.message));
-            // The client may have disconnected.
+            // Ignore a failure to send the error line: the client may have disconnected.
             let _ = client.send(Ok(line.into())).await;
         }
     });
@@ -141,7 +141,8 @@ async fn relay(
         if client.send(Ok(line.into())).await.is_err() || images::error_in(&message).is_some() {
             return Ok(false);
         }
-        // Each stage reports its image ID. A quiet build prints only the final ID.
+        // Each build stage reports its image ID in `aux`, so keep the last ID. A quiet build (`q`)
+        // instead prints only the final ID, in `stream`.
         let printed = message["stream"].as_str().filter(|_| call.query.truth("q"));
         if let Some(id) = message["aux"]["ID"].as_str().or(printed) {
             built = Some(id.trim().to_owned());
@@ -158,8 +159,8 @@ async fn relay(
 /// NAME`.
 struct Attachment {
     engine: Arc<Engine>,
-    /// The network to disconnect from. `None` if another build connected the builder, or after
-    /// disconnecting.
+    /// The network from which to disconnect the builder when the build ends. `None` if another
+    /// build had already connected the builder to that network, or after disconnecting.
     network: Option<String>,
 }
 

@@ -16,10 +16,10 @@ use std::io::{self, Cursor, Read};
 use std::path::{Component, Path, PathBuf};
 use tokio::runtime::Handle;
 
-/// Minimum number of bytes at the end of the build context that are withheld from the builder.
-/// Exceeds the gzip decoder's read-ahead.
+/// Minimum number of bytes at the end of the build context that are withheld from the builder, so
+/// that the build cannot begin before its images are there. Exceeds the gzip decoder's read-ahead.
 const HELD_MIN: usize = 256 << 10;
-/// Size limit for an entry's extended headers, which the tar reader keeps in memory.
+/// Size limit for the extended headers of a tar entry, which the tar reader keeps in memory.
 const HEADERS_MAX: u64 = 1 << 20;
 
 /// A build context that is being streamed from the client to the builder.
@@ -47,7 +47,8 @@ impl Context {
             let found = find(&mut self, &name);
             let _ = done.send(self.failure.take().map_or(found, Err).map(|text| (self, text)));
         };
-        // Use a dedicated thread, because slow uploads would exhaust the runtime's blocking pool.
+        // Scan on a dedicated thread: the scan blocks until the upload ends, so slow uploads would
+        // exhaust Tokio's blocking pool.
         let spawned = std::thread::Builder::new().name("build-context".into()).spawn(scan);
         spawned
             .map_err(|error| DockerError::unavailable(format!("cannot start a thread: {error}")))?;
@@ -59,7 +60,8 @@ impl Context {
         loop {
             for chunk in std::mem::take(&mut self.held) {
                 if self.builder.send(Ok(chunk)).await.is_err() {
-                    // The builder stopped reading, and its response will report the reason.
+                    // The builder stopped reading the build context. The builder's response to the
+                    // build request reports the reason.
                     return Ok(());
                 }
             }

@@ -30,7 +30,8 @@ const BUFFER: usize = 256 << 10;
 pub const RESPONSE_MAX: usize = 16 << 20;
 
 pub struct Engine {
-    /// A server-internal Docker request with the caller and endpoint of the build's client.
+    /// A server-internal Docker request, used to act on behalf of the caller that started the
+    /// build, on that caller's endpoint.
     pub call: Call,
     pub id: ContainerId,
     _lease: Lease,
@@ -52,7 +53,8 @@ impl Engine {
         lease.run(async move {
             loop {
                 tokio::time::sleep(PING_INTERVAL).await;
-                // Ignore ping failures: the build itself reports a lost builder.
+                // Ignore failed keep-alive pings: if the builder is lost, the build's own requests
+                // report the error.
                 let _ = pinger.json(Method::HEAD, "/_ping").await;
             }
         });
@@ -142,16 +144,17 @@ impl Engine {
     }
 }
 
-/// Relays bytes in both directions until either side closes. Docker Engine treats a half-closed
-/// connection as closed.
+/// Relays bytes between the stream to the builder's Docker Engine and `io`, until either side
+/// closes. A half-close is not forwarded, because Docker Engine treats a half-closed connection as
+/// closed.
 async fn relay(stream: NodeStream, io: DuplexStream) {
     let (mut sender, mut receiver) = stream.split();
     let (mut reader, mut writer) = tokio::io::split(io);
     let up = async {
         let mut buffer = vec![0; BUFFER];
         while let Ok(length @ 1..) = reader.read(&mut buffer).await {
-            // Ignore send errors: the engine may respond before it has read the whole request, and
-            // the response direction then ends the relay.
+            // Ignore send errors: the builder's Docker Engine may respond before it has read the
+            // whole request. The relay then ends when the response has been forwarded.
             let _ = sender.data(&buffer[..length]).await;
         }
     };

@@ -45,7 +45,8 @@ pub async fn provide(
         return Ok(pinned);
     };
     for name in needed {
-        // Skip invalid references: the builder reports them with a line number.
+        // Skip invalid image references: the builder reports them with their line number in the
+        // Dockerfile.
         let Ok(reference) = reference::parse(&name) else { continue };
         let Some((id, has_name)) = find_or_pull(&engine.call, &name, &reference, sourcing).await?
         else {
@@ -71,8 +72,8 @@ pub async fn provide(
     Ok(pinned)
 }
 
-/// Fails if the endpoint restricts registries. Required for a build whose images are unknown,
-/// because the builder then pulls them itself.
+/// Fails if the endpoint has a registry allow-list. Call this when the images that a build needs
+/// are unknown, because the builder then pulls them itself and would bypass the allow-list.
 pub async fn check_unrestricted(call: &Call) -> Result<(), DockerError> {
     if call.registries().await?.is_empty() {
         return Ok(());
@@ -83,9 +84,9 @@ pub async fn check_unrestricted(call: &Call) -> Result<(), DockerError> {
     ))
 }
 
-/// Finds or pulls an image. Returns the image's ID and whether `reference` is one of its tags or
-/// digests. Returns `None` if the registry needs client credentials, which only the builder can
-/// request.
+/// Finds an image on the endpoint, or pulls it. Returns the image's ID and whether `reference` is
+/// one of its tags or digests. Returns `None` if the registry needs credentials, which only
+/// BuildKit in the builder can request from the client.
 async fn find_or_pull(
     call: &Call,
     name: &str,
@@ -142,7 +143,7 @@ pub async fn copy_to_builder(engine: &Engine, id: ImageId) -> Result<(), DockerE
     finish(engine.send(load, HeaderMap::new(), archive.into_body()).await?.into_body()).await
 }
 
-/// Loads a built image on the endpoint, and tags it there.
+/// Copies a built image from the builder to the endpoint, and applies `tags` on the endpoint.
 pub async fn publish(engine: &Engine, id: &str, tags: &[String]) -> Result<(), DockerError> {
     let call = &engine.call;
     let Ok(Reference::Id(digits)) = reference::parse(id) else {
@@ -173,7 +174,8 @@ async fn export(engine: &Engine, id: &str) -> Result<Upload, DockerError> {
         let archive = engine.send(save, HeaderMap::new(), Default::default()).await?;
         return Ok(Upload::new(archive.into_body()));
     }
-    // Docker Engine cannot save an image without layers, so its config is read from the disk.
+    // Docker Engine cannot save an image without layers, so assemble the archive here from the
+    // image's config file on the builder's disk.
     let manifest = json!([{"Config": id, "Layers": []}]).to_string();
     let mut header = tar::Header::new_ustar();
     header.set_size(manifest.len() as u64);
@@ -207,7 +209,8 @@ async fn untag(engine: &Engine, tag: &str) -> Result<(), DockerError> {
     }
 }
 
-/// Removes the builder's images, which are also the classic builder's cache. Returns the bytes freed.
+/// Removes the builder VM's images, which also serve as the cache of classic (non-BuildKit) builds.
+/// Returns the bytes freed.
 pub async fn prune(engine: &Engine) -> Result<u64, DockerError> {
     prune_matching(engine, r#"{"dangling": ["false"]}"#).await
 }

@@ -59,7 +59,8 @@ pub(super) async fn session(call: Call) -> Result<Answer, DockerError> {
         let mut client = tokio::io::join(reader, writer);
         tokio::select! {
             () = cut_off(&call) => {}
-            // BuildKit reports a broken session in the build that used it.
+            // Ignore the copy's result: if the session connection breaks, BuildKit reports the
+            // error in the build that used the session.
             _ = tokio::io::copy_bidirectional(&mut client, &mut builder) => {}
         }
     });
@@ -106,8 +107,8 @@ pub(super) async fn prune(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::OK, &report))
 }
 
-/// Returns the build cache records for `docker system df`, or an empty list if the builder is not
-/// running. `df` lists the cache volume in both cases.
+/// Returns the build cache records for `docker system df`, or an empty list if the builder VM is
+/// not running. In both cases, `df` lists the volume that stores the build cache.
 pub(super) async fn cache_records(call: &Call, view: &super::call::View) -> Value {
     let Some(engine) = Engine::running(call, view) else { return json!([]) };
     let usage = engine.json(Method::GET, "/v1.44/system/df?type=build-cache");
@@ -116,8 +117,8 @@ pub(super) async fn cache_records(call: &Call, view: &super::call::View) -> Valu
     records.filter(Value::is_array).unwrap_or_else(|| json!([]))
 }
 
-/// Whether the endpoint has a build cache volume. Without that volume, listing and pruning do not
-/// need to start a builder.
+/// Whether the endpoint has a build cache volume. Without that volume the cache is empty, so
+/// requests to list or prune the cache need not start a builder VM.
 async fn has_cache(call: &Call) -> Result<bool, DockerError> {
     let view = call.view().await?;
     Ok(view.fleet.volume_named(view.endpoint, CACHE_VOLUME).is_some())

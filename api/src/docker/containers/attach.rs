@@ -209,8 +209,9 @@ async fn forward(
     Ok(Ok(()))
 }
 
-/// Forwards earlier output from the log. With `stream`, only earlier runs are included, because the
-/// current run is then streamed from its first byte.
+/// Forwards the container's earlier output from its log to the client. If the attach request has
+/// `stream` set, only earlier runs are included, because the current run is then streamed from its
+/// first byte.
 async fn forward_history(call: &Call, attach: &Attach, output: &mut Output) -> Forwarded {
     let fleet = call.docker.scheduler.watch().borrow().clone();
     let Some(vm) = fleet.container(attach.run.container) else { return Ok(Ok(())) };

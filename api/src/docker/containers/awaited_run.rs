@@ -18,10 +18,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use std::time::Duration;
 
-/// Delay before retrying a node that has not yet received its assignment. A fleet change triggers
-/// the retry earlier.
+/// Delay before retrying the attach stream to a node that has not yet been assigned the run. A
+/// fleet change triggers the retry earlier.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of hosts queried in parallel for a run that this replica never observed.
+/// Maximum number of hosts that are asked in parallel for the output of a run that started and
+/// ended before this replica observed it.
 const QUERIED_HOSTS_MAX: usize = 64;
 
 /// The state of a container's run at the time a client attached.
@@ -65,14 +66,15 @@ impl AwaitedRun {
 enum RunLocation {
     /// The run was placed on `host`.
     On { host: HostId, epoch: Epoch, up: bool, started_at: Option<Timestamp> },
-    /// The run has ended, and its container was removed before this replica saw it running.
+    /// The awaited run has ended, and its container was removed before this replica saw the
+    /// container running. Holds the run's epoch.
     Missed(Epoch),
-    /// No run exists, and none will start.
+    /// The container has no run to attach to, and none will start.
     Nothing,
 }
 
-/// Locates the awaited run, or returns `None` to keep waiting. The run is known not to have ended
-/// up to log index `seen`.
+/// Locates the run that a client attaches to, or returns `None` if the caller must keep waiting.
+/// The run is known not to have ended up to Raft log index `seen`.
 fn locate_run(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation> {
     let awaited_epoch = match run.phase {
         RunPhase::Running | RunPhase::Starting => run.epoch,
@@ -81,8 +83,8 @@ fn locate_run(fleet: &Fleet, run: &AwaitedRun, seen: u64) -> Option<RunLocation>
     let Some(vm) = fleet.container(run.container) else {
         let missed = match fleet.all_docker_events_after(seen) {
             Ok(events) => first_end(events, run.container, awaited_epoch),
-            // The event history no longer reaches back to `seen`, so assume that the run was
-            // missed.
+            // The Docker event history no longer reaches back to log index `seen`, so assume that
+            // the awaited run started and ended unobserved.
             Err(_) => Some(awaited_epoch),
         };
         return Some(missed.map_or(RunLocation::Nothing, RunLocation::Missed));
@@ -178,7 +180,8 @@ async fn from_log(
     started_at: Option<Timestamp>,
 ) -> Result<NodeStream, StreamError> {
     let vm = fleet.container(run.container);
-    // While a container is being removed, its log may be deleted before its record.
+    // Treat a container that is being removed as gone, because its log may be deleted before its
+    // record in the fleet.
     let vm = vm.filter(|vm| !matches!(vm.state, VmState::Removing { .. })).ok_or_else(removed)?;
     let source = logs::source(fleet, vm);
     let (host, datastore) = source.map_err(|error| StreamError::Failed(error.message))?;

@@ -11,7 +11,8 @@ use berth_model::stream::StreamRequest;
 use berth_scheduler::SubmitError;
 use hyper::StatusCode;
 
-/// Pauses or unpauses a container. Responds once its processes are frozen or thawed.
+/// Pauses or unpauses a container. Responds once the pause or unpause has taken effect on the
+/// container's processes.
 pub async fn pause(call: &Call, paused: bool) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;

@@ -25,10 +25,10 @@ use std::time::Duration;
 
 /// Maximum request body size. The data parsed from the body must fit in one Raft log command.
 const BODY_MAX: usize = 768 << 10;
-/// Size above which a create request is stored without its environment and arguments. The
-/// container's spec contains those anyway.
+/// Body size above which the copy of a create request that is kept for `docker inspect` omits the
+/// environment and arguments. The container's spec already contains both.
 const STORED_BODY_MAX: usize = 384 << 10;
-/// How long the planner may take to choose a datastore.
+/// How long `docker create` waits for the placement planner to choose the container's datastore.
 const PLACE_DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum number of retries when a generated container name is already taken.
 const NAMES_MAX: u32 = 5;
@@ -92,8 +92,8 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
         mount_plan.roll_back(&call, &view).await;
         return Err(error);
     }
-    // Look for other writers of the container's volumes after the commit, so that the later of two
-    // concurrent creates sees the earlier container.
+    // Warn about other containers that write to this container's volumes. The check follows the
+    // commit, so that the later of two concurrent creates sees the earlier container.
     let fleet = call.newest();
     let warnings = fleet.container(id).map(|vm| sharing::second_writer_warnings(&fleet, vm));
     merged.warnings.extend(warnings.into_iter().flatten());
@@ -162,8 +162,8 @@ fn not_found_as_bad_request(error: DockerError) -> DockerError {
     }
 }
 
-/// Commits the container under the requested name, or under the first generated name that is free.
-/// Returns the log index.
+/// Commits the creation of the container under the requested name, or under the first generated
+/// name that is free. Returns the command's Raft log index.
 async fn commit(
     call: &Call,
     view: &View,

@@ -27,8 +27,8 @@ const TAR: &str = "application/x-tar";
 #[derive(Default)]
 struct Sent {
     all: ArchivePrefix,
-    /// Prefix of the archive being regenerated after a migration. `Some` until that prefix is as
-    /// long as the part already sent.
+    /// After a migration, the target host sends the archive again from its start. This field tracks
+    /// the repeated bytes, and is `Some` until they cover the part that the client already has.
     replayed: Option<ArchivePrefix>,
 }
 
@@ -47,8 +47,8 @@ pub fn send_archive(stream: NodeStream) -> Answer {
     send_until(stream, std::future::pending())
 }
 
-/// Sends the archive from `stream` to the client. Aborts as soon as `revoked` resolves, even if the
-/// client is not reading.
+/// Sends the archive from `stream` to the client. Aborts the download as soon as the future
+/// `revoked` resolves, even if the client is not reading.
 pub fn send_until(
     stream: NodeStream,
     revoked: impl Future<Output = DockerError> + Send + 'static,
@@ -108,7 +108,8 @@ async fn send_while_connected(
     };
     if let Err(error) = sent {
         tracing::warn!(%error, "archive download aborted");
-        // Abort the response so that the client, if still connected, detects the truncation.
+        // The download failed. Abort the response so that the client, if still connected, detects
+        // that the archive is truncated.
         let _ = sender.send(Err(io::Error::other(error))).await;
     }
 }

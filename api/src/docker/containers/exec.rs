@@ -53,7 +53,8 @@ pub async fn create(mut call: Call) -> Result<Answer, DockerError> {
             call.publish_event(vm, DockerAction::ExecCreated { exec, command }).await;
             Ok(created(exec.to_string(), &json!({"Id": exec.to_string()})))
         }
-        // The container stopped after the state check and before the node received the request.
+        // The container stopped between the check that it is running and the arrival of the exec
+        // request at the node.
         Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Err(DockerError::not_running(&call.name))
         }
@@ -84,8 +85,8 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
     let subject = subject(&view, &call.name)?;
     host_for_exec(&view, subject.vm, &subject.vm.id.to_string())?;
     let ExecState { spec, standing: status } = state(&call, &subject).await?;
-    // The start request decides whether output is multiplexed, regardless of whether the process
-    // has a terminal.
+    // The `Tty` field of the exec's start request decides whether stdout and stderr are sent raw or
+    // multiplexed, regardless of whether the process has a terminal.
     let raw = start.tty.unwrap_or(false);
     let attach = !start.detach.unwrap_or(false);
     let size = start.console_size.map(|[rows, columns]| (rows, columns));
@@ -110,7 +111,7 @@ pub async fn start(mut call: Call) -> Result<Answer, DockerError> {
         let (call, view) = (&call, &view);
         let session =
             |output, stdin| serve(call, view, request, &spec, raw, at_eof, (output, stdin));
-        // The client's connection slot is held until the session ends.
+        // The connection counts against the server's connection limit until the exec session ends.
         hijack(call, connection, keys, session).await;
     });
     Ok(answer)
@@ -121,8 +122,8 @@ async fn publish_started(call: &Call, subject: &ExecTarget<'_>, spec: &ExecSpec)
     call.publish_event(subject.vm, DockerAction::ExecStarted { exec: subject.exec, command }).await;
 }
 
-/// Starts the process and relays its streams. Called only after the HTTP response was sent, because
-/// some clients lose output that arrives together with the response.
+/// Starts the exec's process and relays its stdin and output. Called only after the HTTP response
+/// was sent, because some clients lose output that arrives together with the response.
 async fn serve(
     call: &Call,
     view: &View,
@@ -132,7 +133,7 @@ async fn serve(
     at_eof: AtEof,
     (output, mut stdin): (BodySender, mpsc::Receiver<Stdin>),
 ) {
-    // This lookup has already succeeded in `start`.
+    // This lookup of the exec cannot fail: it has already succeeded in `start`.
     let Ok(subject) = subject(view, &call.name) else { return };
     let (container, exec) = (subject.vm.id, subject.exec);
     let output_options =
@@ -164,8 +165,8 @@ async fn serve(
     }
 }
 
-/// Responds to a detached start once the process is running, or with the reason that it failed to
-/// start.
+/// Responds to the start of a detached exec (`docker exec -d`) once the process is running, or with
+/// the reason that the process failed to start.
 async fn detached(stream: NodeStream) -> Result<Answer, DockerError> {
     let (_sender, mut receiver) = stream.split();
     while let Some(chunk) = receiver.next().await? {

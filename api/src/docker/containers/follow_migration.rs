@@ -63,8 +63,8 @@ pub async fn exec(
 ) -> Result<NodeStream, StreamError> {
     let request = StreamRequest::Exec { container, exec, ask };
     let mut opened = call.docker.streams.open(host, request.clone()).await;
-    // After a storage migration the source host deletes its record of the run and cannot redirect,
-    // so ask the leader for the new host.
+    // After a migration that also moves the VM's disks, the source host deletes its record of the
+    // run and cannot redirect the request, so ask the leader for the VM's new host.
     if let Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::NoSuchExec(_))) =
         opened
         && let Some(to) = current_host(call, container).await
@@ -133,15 +133,15 @@ pub async fn attached(
 ) -> Forwarded {
     let mut pending_stdin: Option<(tokio::sync::MutexGuard<'_, StreamSender>, Vec<ToNode>)> = None;
     loop {
-        // Resend stdin concurrently with forwarding output: the process may block on writing output
-        // before it reads more input.
+        // Resend the stdin that the migration's source host did not consume. Do so while forwarding
+        // output, because the process may block on writing output before it reads more input.
         let to_resend = pending_stdin.take();
         let resend = async move {
             if let Some((mut sender, untaken)) = to_resend {
                 for message in &untaken {
                     if sender.send(message).await.is_err() {
-                        // Stop resending. The receiving half of the node stream reports the send
-                        // error.
+                        // Stop resending stdin. The receiving half of the node stream reports the
+                        // send error.
                         break;
                     }
                 }

@@ -27,8 +27,8 @@ use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 
-/// Number of archive bytes sent to the node at once. A multiple of the guest's message size, so
-/// messages are full regardless of the client's chunking.
+/// Number of archive bytes sent to the node at once. A multiple of the payload size of a message to
+/// the guest agent, so that those messages are full however the client splits its upload.
 const UPLOAD_BATCH: usize = 4 * STDIN_DATA_MAX;
 /// Failure code with which the guest agent reports a nonexistent path.
 const MISSING: u8 = 127;
@@ -116,13 +116,15 @@ pub async fn write_archive(mut call: Call) -> Result<Answer, DockerError> {
             for chunk in compression.unpack(data)? {
                 buffer.extend_from_slice(&chunk);
                 let batch_end = buffer.len() - buffer.len() % UPLOAD_BATCH;
-                // Ignore send errors: the receiving half of the stream reports the cause.
+                // Ignore send errors: if the stream to the node breaks, its receiving half reports
+                // the cause.
                 let _ = sender.data(&buffer[..batch_end]).await;
                 buffer.drain(..batch_end);
             }
         }
         buffer.extend(compression.finish()?);
-        // Send errors are reported by the receiving half of the stream.
+        // Ignore send errors: if the stream to the node breaks, its receiving half reports the
+        // cause.
         let _ = sender.data(&buffer).await;
         let _ = sender.eof().await;
         std::future::pending::<Result<(), DockerError>>().await
@@ -185,7 +187,7 @@ pub async fn open(
     open_on_host(call, host, request).await
 }
 
-/// Runs a guest operation in a running container, with the container's processes frozen until the
+/// Runs a guest operation in a running container, and suspends the container's processes until the
 /// operation ends.
 pub async fn open_halted(
     call: &Call,
@@ -206,7 +208,8 @@ async fn open_on_host(
 ) -> Result<NodeStream, DockerError> {
     match call.docker.streams.open(host, request).await {
         Ok(stream) => Ok(stream),
-        // The container stopped after the state check and before the node received the request.
+        // The container stopped between the check that it is running and the arrival of the guest
+        // operation at the node.
         Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Err(DockerError::not_running(&call.name))
         }

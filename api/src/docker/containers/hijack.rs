@@ -34,8 +34,8 @@ pub enum Stdin {
 /// The action to take when the client closes its sending side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtEof {
-    /// Continue the session. The stock client closes its sending side immediately when it has no
-    /// stdin.
+    /// Continue the session after the client's EOF. The Docker CLI closes its sending side
+    /// immediately when it has no stdin.
     GoOn,
     /// Close the process's stdin too.
     CloseStdin,
@@ -115,9 +115,9 @@ pub async fn client_gone(stdin: &mut mpsc::Receiver<Stdin>, at_eof: AtEof) {
     std::future::pending().await
 }
 
-/// Forwards stdin to the node if `forward_stdin` is set. Resolves only when the client disconnects
-/// or detaches. A lost client ends the session even while a send is blocked by a process that does
-/// not read stdin.
+/// Forwards the client's stdin to the node if `forward_stdin` is set. Resolves only when the client
+/// disconnects or detaches. A disconnect is detected even while forwarding is blocked because the
+/// container's process does not read stdin.
 pub async fn feed(
     sender: &Mutex<StreamSender>,
     stdin: &mut mpsc::Receiver<Stdin>,
@@ -138,8 +138,9 @@ pub async fn feed(
                     unless_gone(async { sender.lock().await.eof().await }, peer.lost()).await
                 }
                 AtEof::Leave => {
-                    // Wait for the sender's lock: after a migration, the client's earlier stdin is
-                    // resent under that lock.
+                    // Before ending the session, wait for the sender's lock. After a migration, the
+                    // lock is held until the client's earlier stdin has been resent to the target
+                    // host.
                     drop(unless_gone(sender.lock(), peer.lost()).await);
                     return SessionEnd::Over;
                 }
@@ -157,8 +158,8 @@ pub async fn feed(
     std::future::pending().await
 }
 
-/// Reads from the client until EOF, because closing a socket with unread data would reset the
-/// connection.
+/// Reads the client's input and sends it to `stdin`. Keeps reading until EOF even if the input is
+/// discarded, because closing a socket with unread data would reset the connection.
 async fn read_client(
     mut reader: Reader,
     mut keys: Option<DetachKeys>,
@@ -176,7 +177,8 @@ async fn read_client(
             }
             // A half-closed client can still receive output, so wait until the connection is lost.
             peer.lost().await;
-            // If the receiver was dropped, the session has already ended.
+            // Ignore the send error: if the receiver of `stdin` was dropped, the session has
+            // already ended.
             let _ = stdin.send(Stdin::Gone).await;
             return;
         }
@@ -201,7 +203,8 @@ async fn write_client(
     mut chunks: mpsc::Receiver<Result<Bytes, io::Error>>,
 ) -> io::Result<()> {
     while let Some(chunk) = chunks.recv().await {
-        // The error was already reported to the client in the stream, so just close the connection.
+        // If the chunk is an error, its message was already sent to the client as output, so just
+        // close the connection.
         let Ok(chunk) = chunk else { break };
         writer.write_all(&chunk).await?;
         if chunks.is_empty() {
@@ -247,7 +250,7 @@ mod tests {
         let (client, mut stdin) = mpsc::channel(1);
         // Send more data than the socket buffers can hold, so that the write blocks.
         client.send(Stdin::Data(vec![0; 64 << 20].into())).await.unwrap();
-        // With the clock paused, tokio advances time to the next timer.
+        // Pause Tokio's clock, so that timers fire without a real wait.
         tokio::time::pause();
         let sender = Mutex::new(StreamSender::to("host-2", sender));
         let feeding = feed(&sender, &mut stdin, true, AtEof::CloseStdin, &peer);

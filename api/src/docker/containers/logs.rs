@@ -51,8 +51,8 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     let millis = |ns: Option<u64>| ns.map(|ns| Timestamp(ns / 1_000_000));
     let (host, datastore) = source(&view.fleet, vm)?;
     let (container, epoch) = (vm.id, vm.epoch);
-    // The node filters in milliseconds, so round up. `Output` then applies the exact nanosecond
-    // bound.
+    // The node filters log entries in milliseconds, so round `until` up. `Output` then applies the
+    // exact nanosecond bound.
     let until = millis(until_ns).map(|until| Timestamp(until.0.saturating_add(1)));
     let request = StreamRequest::Logs {
         container,
@@ -86,9 +86,9 @@ pub async fn logs(call: Call) -> Result<Answer, DockerError> {
     Ok(answer)
 }
 
-/// Waits for a recently started container to exit, until `SHORT_RUN` after its start. Under Docker
-/// Engine a short command ends before its client can request the log, and scripts rely on that.
-/// Returns true if there was a wait.
+/// Waits for a recently started container to exit, at most until `SHORT_RUN` after its start. Under
+/// Docker Engine a short command ends before its client can request the log, so scripts expect
+/// `docker logs` to show the complete output. Returns true if this function waited.
 async fn await_short_run(call: &Call, vm: &ContainerVm) -> bool {
     const SHORT_RUN: Duration = Duration::from_secs(1);
     let VmState::Running { started_at, .. } = vm.state else { return false };

@@ -48,8 +48,9 @@ impl Copy {
         guest_operations::open(call, view, vm, operation).await
     }
 
-    /// Extracts the archives in the guest's reply into the shared volumes. The guest is not
-    /// trusted, so the destinations come from the container's spec.
+    /// Extracts into the container's shared volumes the archive entries that the guest agent
+    /// returned in `reply`. The guest is not trusted, so the destination volumes come from the
+    /// container's spec.
     pub async fn forward(
         &self,
         call: &Call,

@@ -69,7 +69,8 @@ impl Output {
         receiver: &mut StreamReceiver,
     ) -> Result<Result<(), StreamError>, ClientGone> {
         let forwarded = self.forward_chunks(receiver).await?;
-        // After a migration, do not flush: a partial line continues on the target host.
+        // If the stream ended because the container migrated, keep a partial output line buffered:
+        // the rest of that line comes from the target host.
         if !matches!(forwarded, Err(StreamError::Moved { .. })) {
             self.flush().await?;
         }
@@ -176,8 +177,8 @@ impl Output {
         if self.send(notice.into()).await.is_err() {
             return;
         }
-        // The HTTP server discards unwritten data when a body fails, so wait for the channel to
-        // drain first.
+        // The HTTP server discards unwritten data when a response body fails, so wait until the
+        // queued output has left the channel before aborting the response.
         match self.sender.reserve_many(self.sender.max_capacity()).await {
             Ok(permits) => drop(permits),
             Err(_) => return,

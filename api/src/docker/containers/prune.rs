@@ -33,7 +33,7 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
                 removed.push(vm.id.to_string());
                 reclaimed += sizes.get(&vm.id).map_or(0, |size| size.0);
             }
-            // The container was started or removed concurrently.
+            // Skip this container: another request started or removed it during the prune.
             Err(SubmitError::Rejected(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -21,7 +21,7 @@ use std::time::Duration;
 /// Timeout for a container start. Long, because booting under TCG is slow when many VMs boot at
 /// once.
 const START_DEADLINE: Duration = Duration::from_secs(300);
-/// Extra time after the grace period for a container VM to stop.
+/// Time to wait for a container VM to stop, in addition to the stop's grace period.
 const STOP_SLACK: Duration = Duration::from_secs(60);
 /// How long `docker rm` waits for the host to release the container VM.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(10);
@@ -88,8 +88,8 @@ async fn start_and_wait(
         Err(SubmitError::Rejected(Rejection::BeingRemoved(_) | Rejection::NoSuchContainer(_))) => {
             return Err(DockerError::no_such_container(&subject.name));
         }
-        // As in Docker Engine, remove an auto-remove container whose start is refused. The client
-        // waits for that removal.
+        // As in Docker Engine, remove an auto-remove (`--rm`) container whose start is refused,
+        // because `docker run` waits for that removal.
         Err(SubmitError::Rejected(
             rejection @ (Rejection::VolumeHeld { .. }
             | Rejection::VolumeBusy { .. }
@@ -143,8 +143,8 @@ async fn start_and_wait(
     }
 }
 
-/// Waits for the outcome of the command at `index`, but fails early if the container depends on a
-/// host that is down.
+/// Waits for the outcome of the command at Raft log index `index`, but fails early if the container
+/// depends on a host that is down.
 async fn unless_host_is_down<T>(
     call: &Call,
     (id, index): (ContainerId, u64),
@@ -177,8 +177,9 @@ fn refusal_error(error: SubmitError, name: &str) -> DockerError {
     refusal
 }
 
-/// Cancels a refused start, so that the container does not start after its client saw a failure. An
-/// auto-remove container is removed, because the client waits for that removal.
+/// Cancels a container start that is being reported to the client as failed, so that the container
+/// does not start later. An auto-remove container is also removed, because the client waits for
+/// that removal.
 async fn cancel_start(call: &Call, view: &View, subject: &StartTarget) -> Result<(), SubmitError> {
     if !subject.auto_remove {
         let body = CommandBody::StopContainer { id: subject.id, order: None };
@@ -192,8 +193,8 @@ async fn cancel_start(call: &Call, view: &View, subject: &StartTarget) -> Result
     Ok(())
 }
 
-/// Returns the client's error for a refused start. If the cancellation is unconfirmed, the error
-/// warns that the container may still start.
+/// Returns the client's error for a refused container start. If the command that cancels the start
+/// is not confirmed, the error warns that the container may still start.
 fn start_error(refusal: DockerError, cancelled: Result<(), SubmitError>) -> DockerError {
     match cancelled {
         Ok(())
@@ -368,8 +369,9 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
         }
         Err(error) => return Err(error.into()),
     };
-    // The container's name is already free. Also wait for the run to end, so that the next
-    // container can use the freed capacity and sees this container's writes.
+    // The committed removal has already freed the container's name. Also wait for the run to end,
+    // so that the client's next container can use the freed capacity and sees the removed
+    // container's writes.
     let released = outcome::settled(&mut fleets, index, |fleet| outcome::released(fleet, id));
     if let Ok(Err(stopping)) =
         tokio::time::timeout(RELEASE_DEADLINE + outcome::flush_time(vm), released).await

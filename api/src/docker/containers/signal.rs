@@ -28,8 +28,8 @@ async fn send_signal(call: &Call) -> Result<Answer, DockerError> {
     let view = call.view().await?;
     let vm = view.container(&call.name)?;
     let id = vm.id.to_string();
-    // A restarting container has no process to signal. Stopping the container prevents its next
-    // run, which suffices.
+    // A container that is waiting to restart has no process to signal, so stop it whatever the
+    // signal, which prevents its next run.
     if number == signal::SIGKILL || vm.is_restarting() {
         if !vm.is_restarting() {
             running_on(&view, vm, &id)?;
@@ -71,7 +71,8 @@ pub async fn send_to_host(
 ) -> Result<(), DockerError> {
     match call.docker.streams.execute(host, request).await {
         Ok(()) => Ok(()),
-        // The container stopped after the state check and before the node received the request.
+        // The container stopped between the check that it is running and the arrival of the request
+        // at the node.
         Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Err(DockerError::not_running(&call.name))
         }

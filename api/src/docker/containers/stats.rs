@@ -18,11 +18,11 @@ use serde_json::Value;
 use std::io;
 use std::time::Duration;
 
-/// Interval between empty samples while the container is not running.
+/// Interval at which `docker stats` sends an empty sample while the container is not running.
 const PAUSE: Duration = Duration::from_secs(1);
 
 pub async fn stats(call: Call) -> Result<Answer, DockerError> {
-    // Docker Engine streams by default.
+    // As in Docker Engine, stream samples if the `stream` parameter is absent.
     let follow = call.query.text("stream").is_empty() || call.query.truth("stream");
     let once = call.query.truth("one-shot");
     if follow && once {
@@ -111,8 +111,8 @@ async fn stream_samples(call: &Call, mut vm: ContainerVm, sender: &BodySender) {
             let _ = sender.send(Err(io::Error::other(error))).await;
             return;
         }
-        // The node ended the stream because the run has ended. Wait until the fleet records that
-        // too.
+        // The node ended the stats stream because the run has ended. Wait until the fleet also
+        // records the end of the run.
         let (id, epoch) = (vm.id, vm.epoch);
         let over = |fleet: &Fleet| {
             let running = fleet.container(id).filter(|vm| vm.epoch == epoch);

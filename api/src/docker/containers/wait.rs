@@ -49,7 +49,8 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
         };
         let chunk = match end {
             Ok(end) => Ok(Bytes::from(format!("{}\n", exit_body(&end)))),
-            // Abort the response so that the client does not read an empty body as an exit code.
+            // The scheduler is stopping. Abort the response so that the client does not read an
+            // empty body as an exit code.
             Err(stopping) => Err(io::Error::other(stopping)),
         };
         if sender.send(chunk).await.is_err() {
@@ -60,7 +61,8 @@ pub async fn wait(call: Call) -> Result<Answer, DockerError> {
     Ok(answer)
 }
 
-/// Returns the event to wait for, or `None` if the condition already holds.
+/// Returns the container event that `docker wait` must wait for, or `None` if the client's
+/// `condition` already holds.
 fn awaited(
     condition: &str,
     vm: &ContainerVm,

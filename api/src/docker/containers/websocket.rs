@@ -61,8 +61,8 @@ pub async fn serve<S: Future<Output = ()>>(
     let inside = RawConnection { early: Bytes::new(), io: Box::new(inside) };
     let relaying = async {
         tokio::select! {
-            // Check `cut_off` first: it also ends the session, and the client must not see that as
-            // a clean close.
+            // Poll `cut_off` (server shutdown or invalid credential) first. A cut-off also ends the
+            // session, and `relay` would report that end to the client as a clean websocket close.
             biased;
             () = cut_off(call) => {}
             () = relay(socket, outside) => {}
@@ -82,8 +82,8 @@ where
         // The websocket library answers pings automatically.
         while let Some(Ok(message)) = messages.next().await {
             if message.is_binary() || message.is_text() {
-                // Keep reading even if the session accepts no more stdin, because output may still
-                // be pending.
+                // Ignore write errors and keep reading the websocket: a session that accepts no
+                // more stdin may still have output for the client.
                 let _ = stdin.write_all(&message.into_data()).await;
             }
         }

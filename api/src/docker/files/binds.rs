@@ -33,7 +33,8 @@ pub fn of(spec: &ContainerSpec, volume: Option<VolumeId>) -> Vec<Bind> {
     binds.collect()
 }
 
-/// Resolves the symlinks in each source path. Containers and pushes can change links at any time.
+/// Resolves the symlinks in each bind source path, within the volume of pushed files. The result
+/// can become stale, because containers and pushes can change symlinks at any time.
 pub async fn follow(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
@@ -59,8 +60,9 @@ pub fn names<'a>(
     std::iter::once(source).chain(target)
 }
 
-/// Returns the mounts, keyed by container path. Read-only mounts are copies, unless a later start
-/// converts them to live mounts.
+/// Converts a new container's bind requests into mounts of pushed files, keyed by path in the
+/// container. A read-only mount is served from a copy on the delta disk, unless a later start
+/// converts it to a live mount from the file server.
 pub(in crate::docker) async fn resolve(
     call: &Call,
     view: &View,
@@ -79,8 +81,9 @@ pub(in crate::docker) async fn resolve(
         let reply =
             store::ask(&call.image_prefetcher(), volume, StoreRequest::Resolve { paths }).await?;
         let mut sources = store::decode::<Vec<BindSource>>(&reply)?.into_iter();
-        // The guest resolves symlinks at each start. A guest agent from an earlier release resolves
-        // only relative symlinks.
+        // The guest agent resolves symlinks in a bind source at each container start. Agents of
+        // earlier releases resolve only relative symlinks, so store the resolved path until the
+        // cell is upgraded.
         let follows_links = super::is_upgraded(&view.fleet);
         for (path, bind) in pushed {
             let source = match sources.next() {

@@ -26,11 +26,13 @@ struct Sources {
     copied: BTreeSet<String>,
 }
 
-/// Prepares a container's read-only bind mounts for a start: converts them to live mounts where
-/// necessary, and updates the container's copies of the remaining sources.
+/// Prepares a container's read-only bind mounts for a start. Converts them to live mounts from the
+/// file server where necessary, and refreshes the copies on the delta disk that serve the other
+/// mounts.
 pub async fn prepare_start(cell: &ImagePrefetcher<'_>, id: ContainerId) -> Result<(), DockerError> {
     let fleet = cell.scheduler.watch().borrow().clone();
-    // Skip running containers that are being restarted: they have already received every push.
+    // Skip running containers that are being restarted: their copies of pushed files were already
+    // updated after each push.
     let is_stopped =
         |vm: &&ContainerVm| matches!(vm.state, VmState::Created | VmState::Exited { .. });
     let Some(vm) = fleet.container(id).filter(is_stopped) else { return Ok(()) };
@@ -46,7 +48,8 @@ pub async fn prepare_start(cell: &ImagePrefetcher<'_>, id: ContainerId) -> Resul
     }
 }
 
-/// Whether the next start would convert a copy to a live mount. Returns false if the check fails.
+/// Whether the container's next start would convert a bind mount from a copy on the delta disk to a
+/// live mount from the file server. Returns false if the check fails.
 pub async fn needs_live_mounts(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,
@@ -56,9 +59,9 @@ pub async fn needs_live_mounts(
     classify(cell, fleet, volume.id, vm).await.is_ok_and(|sources| !sources.live.is_empty())
 }
 
-/// Splits a container's sources into live mounts and copies. A source must be live if it is large,
-/// if a container writes to it, or if its path contains a symlink, which the guest then resolves at
-/// every start.
+/// Decides which of a container's read-only bind sources are mounted live from the file server, and
+/// which are copied to the delta disk. A source must be live if it is large, if a container writes
+/// to it, or if its path contains a symlink, which the guest then resolves at every start.
 async fn classify(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,
@@ -85,7 +88,8 @@ async fn classify(
                     sources.live.push(source);
                 }
             }
-            // An earlier run may hold a copy of a time zone file that has since been removed.
+            // The time zone file is not among the pushed files. Still update it if the container
+            // has run before, because the delta disk may hold a stale copy.
             _ if is_time_zone => sources.copied.extend((vm.epoch.0 > 0).then_some(source)),
             Some(BindSource::NotPushed | BindSource::Missing) | None => {
                 return Err(binds::not_pushed(&source));
@@ -95,8 +99,8 @@ async fn classify(
     Ok(sources)
 }
 
-/// Updates the running containers that have copies of the changed paths. Returns a warning for each
-/// container that keeps its old copy.
+/// Refreshes the copies of the `changed` pushed paths in running containers. Returns a warning for
+/// each container whose copy could not be refreshed.
 pub async fn refresh(
     cell: &ImagePrefetcher<'_>,
     endpoint: EndpointId,
@@ -129,8 +133,8 @@ pub async fn refresh(
     warnings.into_iter().flatten().collect()
 }
 
-/// Updates a container's copies. Retries once, because the file server or the container may be
-/// stopping.
+/// Refreshes a container's copies of the pushed paths `sources`. Retries once, because the first
+/// attempt fails if the file server or the container is stopping.
 async fn update(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
@@ -145,8 +149,8 @@ async fn update(
         let Some(vm) = fleet.container(id) else { return Ok(()) };
         let operation =
             GuestOperation::Files(FilesOperation::UpdateCopies { paths: paths.clone() });
-        // Read the small archive into memory first, so that the volume of pushed files is not kept
-        // in use while a VM boots.
+        // Read the small archive of pushed files into memory first, so that their volume is not
+        // kept in use while a temporary VM boots to update a stopped container.
         let archive = store::ask(cell, volume, StoreRequest::Pack { paths: paths.clone() }).await?;
         let target = if let VmState::Running { host, .. } = vm.state {
             let host = fleet.host(host).ok_or(StreamError::HostUnknown(host))?;

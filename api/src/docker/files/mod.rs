@@ -30,8 +30,8 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use serde_json::json;
 
-/// Size of a newly created volume for pushed files, if the quota allows. Applications also store
-/// their data there.
+/// Size of a newly created volume for pushed files, if the endpoint's disk quota allows. Containers
+/// also write their own data to that volume through bind mounts.
 const CAPACITY: Bytes = Bytes::gib(8);
 
 /// Lists pushed files as newline-delimited JSON.
@@ -67,8 +67,8 @@ pub(super) async fn push(mut call: Call) -> Result<Answer, DockerError> {
         error = claim.revoked() => return Err(error),
     };
     let mut report: PushReport = store::decode(&reply)?;
-    // Include `changed`, because a guest agent of an earlier release leaves `roots` (the paths that
-    // the user pushed) empty.
+    // Refresh containers' copies of both the pushed paths (`roots`) and the changed paths, because
+    // a guest agent of an earlier release leaves `roots` empty.
     let paths = [&report.roots[..], &report.changed].concat();
     report.warnings = copies::refresh(&call.image_prefetcher(), view.endpoint, &paths).await;
     Ok(answer::json(StatusCode::OK, &json!(report)))
@@ -96,8 +96,8 @@ pub(super) async fn remove(call: Call) -> Result<Answer, DockerError> {
     Ok(answer::empty(StatusCode::NO_CONTENT))
 }
 
-/// Refuses to remove the volume of pushed files while it contains files. On Docker Engine, commands
-/// that remove all volumes do not delete the sources of bind mounts.
+/// Refuses to remove the volume of pushed files while it contains files. These files are the
+/// sources of bind mounts, which would survive the removal of all volumes on Docker Engine.
 pub(super) async fn check_empty(
     call: &Call,
     view: &View,
@@ -120,8 +120,8 @@ pub(super) async fn check_empty(
     Err(DockerError::conflict(format!("remove {FILES_VOLUME}: {reason}")))
 }
 
-/// Whether the cell's feature level and all connected hosts support offline copies; see
-/// [`OFFLINE_COPIES_LABEL`].
+/// Whether the cell's feature level and all connected hosts support `docker cp` into the mounts of
+/// a stopped container, and absolute symlinks in bind sources; see [`OFFLINE_COPIES_LABEL`].
 pub(super) fn is_upgraded(fleet: &Fleet) -> bool {
     let mut connected = fleet.hosts().filter(|it| matches!(it.state, HostState::Connected { .. }));
     fleet.feature_level() >= FeatureLevel::OFFLINE_COPIES
@@ -180,8 +180,8 @@ async fn ensure_volume(call: &Call, view: &View) -> Result<VolumeId, DockerError
         let default = create::any_default_store(view)
             .and_then(|label| view.fleet.volume_store(view.endpoint, label));
         large.capacity = default.map(|store| store.capacity.max(CAPACITY));
-        // Create the volume with the large capacity only if most of the endpoint's disk quota
-        // remains for containers.
+        // Create the volume of pushed files with at least `CAPACITY` only if that leaves most of
+        // the endpoint's disk quota for containers.
         let quota = view.fleet.endpoint(view.endpoint).and_then(|endpoint| endpoint.quota.disk);
         let fits = quota.is_none_or(|quota| quota.0 / 8 >= CAPACITY.0)
             && default.is_some_and(|store| store.quota.is_none());

@@ -24,12 +24,15 @@ use std::time::Duration;
 
 /// How long a request waits for a file server that is starting, stopping or moving.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum size of a reply. Also limits the total size of one container's copies.
+/// Maximum size of the guest agent's reply to a request on a shared volume. This also limits the
+/// total size of the pushed files that are copied into one container.
 const REPLY_MAX: usize = 256 << 20;
-/// Input batch size: a multiple of the guest channel's frame size, so that frames are full.
+/// Number of input bytes sent to the node at once. A multiple of the frame size of the channel to
+/// the guest agent, so that its frames are full.
 const BATCH: usize = 4 * STDIN_DATA_MAX;
 
-/// How long a transfer may keep a disk that a file server needs. Most requests finish in this time.
+/// How long a file transfer through an inspection VM may continue once a file server needs the
+/// volume's disk. Most transfers finish in this time.
 const YIELD_AFTER: Duration = Duration::from_secs(2);
 
 /// How a request keeps access to the volume's disk: by a lease on the file server, or through an
@@ -40,12 +43,14 @@ pub enum Claim {
 }
 
 impl Claim {
-    /// Resolves when the transfer must end because a file server needs the disk.
+    /// Resolves when a file transfer through an inspection VM must end, because a file server needs
+    /// the volume's disk.
     pub async fn revoked(self) -> DockerError {
         match self {
             Claim::Server(_lease) => std::future::pending().await,
             Claim::Inspection(mut fleets, volume) => {
-                // If the scheduler stops, the transfer ends too.
+                // Wait until a file server holds the volume. The wait fails only if the scheduler
+                // stops, which also ends the transfer.
                 drop(fleets.wait_for(|it| it.volume_holders(volume).next().is_some()).await);
                 tokio::time::sleep(YIELD_AFTER).await;
             }
@@ -89,8 +94,8 @@ async fn open_with(
     })
 }
 
-/// Tries to open a stream for `operation`. Returns `None` if the file server's state has to change
-/// first.
+/// Tries to open a stream that runs `operation` on the shared volume `id`. Returns `None` if the
+/// caller must wait for the volume's file server to change state, for example to finish starting.
 async fn try_open(
     cell: &ImagePrefetcher<'_>,
     fleet: &Fleet,
@@ -136,7 +141,8 @@ async fn inspect(
         host.facts.datastores.contains_key(&datastore)
             && host.facts.labels.contains_key(FILES_LABEL)
     };
-    // Concurrent requests choose the same host, and share one VM.
+    // Choose the host by volume ID, so that concurrent requests for the volume share one inspection
+    // VM.
     let host = host_matching(&fleet, &id.to_string(), fits);
     let order = host.and_then(|host| fleet.volume_inspection(volume, host));
     let (host, order) = host.zip(order).ok_or_else(|| {
@@ -150,8 +156,8 @@ async fn inspect(
     Ok(Some(cell.streams.open(host, request).await?))
 }
 
-/// Runs a short, idempotent request and returns its reply. Retries once, because the VM may have
-/// been stopping.
+/// Runs a short, idempotent request on a shared volume and returns the reply. Retries once, because
+/// the file server or inspection VM may have been stopping.
 pub async fn ask(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
@@ -166,7 +172,7 @@ pub async fn ask(
     }
 }
 
-/// Runs a modifying request whose input is already in memory.
+/// Runs a request that modifies a shared volume, with input that is already in memory.
 pub async fn change(
     cell: &ImagePrefetcher<'_>,
     volume: VolumeId,
@@ -183,7 +189,7 @@ pub fn decode<T: DeserializeOwned>(reply: &[u8]) -> Result<T, DockerError> {
     })
 }
 
-/// Sends `input` to an operation, and returns all its output.
+/// Sends `input` to the guest operation on `stream`, and returns the operation's complete output.
 pub async fn exchange(
     stream: NodeStream,
     input: impl Stream<Item = Result<Bytes, DockerError>>,
@@ -191,7 +197,8 @@ pub async fn exchange(
     let (mut sender, mut receiver) = stream.split();
     let sending = async {
         let (mut input, mut batch) = (std::pin::pin!(input), Vec::new());
-        // Ignore send errors: the receiving half of the stream reports the cause.
+        // Ignore send errors: if the stream to the node breaks, its receiving half reports the
+        // cause.
         while let Some(chunk) = input.try_next().await? {
             batch.extend_from_slice(&chunk);
             let batch_end = batch.len() - batch.len() % BATCH;

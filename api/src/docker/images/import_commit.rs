@@ -73,7 +73,8 @@ pub async fn commit(mut call: Call) -> Result<Answer, DockerError> {
         fields::check_commit(requested_config)?
     };
     if !requested_config.is_null() {
-        // Validate the field types: wrong types would produce an image that no node can read.
+        // Validate the JSON types of the client's image config: a field of the wrong type would
+        // produce an image that no node can read.
         CreateRequest::read(requested_config.clone())?;
     }
     let references = image_references(call.query.text("repo"), call.query.text("tag"))?;
@@ -97,7 +98,8 @@ pub async fn commit(mut call: Call) -> Result<Answer, DockerError> {
     let datastore = datastore_of(&view.fleet, image)?;
     let host = host_on(&view.fleet, &[datastore], &call.name)?.clone();
     let recipe = ImageRecipe { datastore, endpoint: view.endpoint, document, references };
-    // Freeze the container unless the client opts out, so that no file is captured half-written.
+    // Pause the container during `docker commit` unless the client sets `pause=false`, so that no
+    // file is captured half-written.
     let freeze = !matches!(call.query.text("pause"), "0" | "false" | "False");
     let freeze = freeze && matches!(vm.state, VmState::Running { .. }) && !vm.is_paused();
     let committer = Committer::new(&call, view.endpoint);
@@ -125,8 +127,8 @@ pub async fn commit(mut call: Call) -> Result<Answer, DockerError> {
     Ok(answer::json(StatusCode::CREATED, &commit_response(id)))
 }
 
-/// Returns the next chunk of the guest's layer archive. The sender is passed along to keep the
-/// stream open.
+/// Returns the next chunk of the layer archive that the guest agent produces. The stream's sender
+/// is passed in and returned, because dropping it would close the stream.
 async fn next_chunk(
     (open, mut receiver): (StreamSender, StreamReceiver),
 ) -> Result<Option<(Bytes, (StreamSender, StreamReceiver))>, DockerError> {
@@ -175,7 +177,8 @@ async fn build_image(
                 break;
             }
         }
-        // Send errors are reported by the receiving half of the stream.
+        // Ignore send errors: if the stream to the node breaks, its receiving half reports the
+        // cause.
         let _ = sender.eof().await;
         std::future::pending::<Result<LoadedImage, DockerError>>().await
     };

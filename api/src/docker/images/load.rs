@@ -31,7 +31,8 @@ async fn open(call: &Call) -> Result<(NodeStream, Committer, DatastoreId), Docke
     platform::check_incoming(call.query.all("platform"))?;
     let view = call.view().await?;
     let datastore = image_store(&view)?;
-    // The archive's contents are not known yet, so pick a random host.
+    // The archive's image names are not known yet and cannot determine the host, so pick a random
+    // host that reaches the datastore.
     let host = host_on(&view.fleet, &[datastore], &rand::rng().random::<u64>().to_string())?;
     let request = StreamRequest::LoadImages { datastore, endpoint: view.endpoint };
     let stream = call.docker.streams.open(host, request).await?;
@@ -91,13 +92,14 @@ impl Load {
                 fed = fed => {
                     self.feeding = None;
                     match fed {
-                        // Keep the sender until the node is done, because dropping it would close
-                        // the stream.
+                        // The upload is complete. Keep the stream's sender until the node has
+                        // stored the images, because dropping the sender would close the stream.
                         Ok(Ok(sender)) => self.sent = Some(sender),
                         // The upload failed. Return now, or the node would wait for the rest of the
                         // archive.
                         Ok(Err(error @ StreamError::Failed(_))) => return Err(error.into()),
-                        // The node stopped reading, and its response will report the reason.
+                        // The node stopped reading the archive. The node's response reports the
+                        // reason.
                         Ok(Err(_)) | Err(_) => {}
                     }
                     continue;

@@ -54,9 +54,9 @@ pub async fn list(call: &Call) -> Result<Answer, DockerError> {
         .query
         .truth("shared-size")
         .then(|| image::layer_counts(view.fleet.images_of(view.endpoint)));
-    // Docker reports the number of containers per image only from API 1.51. CLI 29, which requests
-    // manifests, needs that count to mark an image as in use. As with the classic image store, no
-    // manifests are listed.
+    // Count the containers per image if the client sets `manifests`, as Docker CLI 29 does. That
+    // CLI needs the count to mark an image as in use, but Docker's API otherwise reports it only
+    // from version 1.51. As with Docker's classic image store, no manifests are listed.
     let users = call.query.truth("manifests").then(|| {
         let mut users: BTreeMap<ImageId, usize> = BTreeMap::new();
         for vm in view.containers() {
@@ -160,7 +160,8 @@ fn datastore_of(fleet: &Fleet, image: &berth_model::Image) -> Result<DatastoreId
     })
 }
 
-/// The request context that is kept while a node works on an image, used to commit the result.
+/// The caller and endpoint of an image request, kept while a node works on the image so that the
+/// result can be recorded in the fleet.
 pub(super) struct Committer {
     pub docker: Arc<super::Docker>,
     pub caller: Caller,

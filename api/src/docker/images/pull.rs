@@ -35,11 +35,13 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
     let (name, selector) = parse_target(call.query.text("fromImage"), call.query.text("tag"))?;
     let repository = reference::repository(&name);
     registry::check_allowed(&call.registries().await?, &repository.registry)?;
-    // As in Docker Engine, ignore malformed credentials: most images need none.
+    // As in Docker Engine, ignore malformed registry credentials: most images can be pulled without
+    // credentials.
     let credentials = registry::credentials(&call).unwrap_or_default();
     let view = call.view().await?;
     let datastore = image_store(&view)?;
-    // Skip the quota check for a known image name: the image may be up to date and need no space.
+    // Skip the image quota check if the endpoint already has an image with this name: that image
+    // may be up to date, so the pull may need no space.
     let references = view.fleet.images_of(view.endpoint).flat_map(|image| &image.references);
     if !references.map(|it| crate::translate::container::removal::name_of(it)).any(|it| it == name)
     {
@@ -47,7 +49,8 @@ async fn pull(call: Call) -> Result<Answer, DockerError> {
             .check_image_quota(view.endpoint, berth_model::Bytes(1))
             .map_err(DockerError::from)?;
     }
-    // Pulls of the same name go to the same host, which deduplicates the work.
+    // Pulls of the same image name go to the same host, so that its node can deduplicate concurrent
+    // downloads.
     let host = host_on(&view.fleet, &[datastore], &name)?;
     let existing = view
         .fleet
@@ -121,7 +124,8 @@ struct Pull {
     path: String,
     name: String,
     display_name: String,
-    /// The endpoint's existing references with this image name, and their image IDs.
+    /// The references (tags and digests) that the endpoint had for this image name before the pull,
+    /// and their image IDs.
     existing: BTreeMap<String, ImageId>,
     newer: bool,
 }
@@ -176,7 +180,7 @@ impl Pull {
         let digest = loaded.references.iter().find(|reference| image::is_digest(reference));
         let digest = digest.and_then(|reference| reference.split_once('@'));
         let digest_line = format!("Digest: {}", digest.map_or("", |(_, digest)| digest));
-        // The event names the tag, or the digest if the pull was by digest.
+        // The Docker `pull` event names the image's tag, or its digest if the pull was by digest.
         let reference = loaded.references.first().cloned().unwrap_or_default();
         self.committer.record(self.datastore, loaded).await?;
         self.committer.publish_event(reference, self.name.clone(), DockerAction::Pulled).await;

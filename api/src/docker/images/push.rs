@@ -1,4 +1,4 @@
-//! `docker push`: a node that has the image's layers sends what the registry lacks.
+//! `docker push`: a node that has the image's layers uploads the layers that the registry lacks.
 
 use super::progress::{self, ProgressLines, ProgressSource};
 use super::{Committer, datastore_of, host_on, registry};
@@ -75,8 +75,8 @@ fn order(
     Ok((host, order))
 }
 
-/// Returns the other repository in the same registry that is known to share the most layers with
-/// the image.
+/// Returns at most one repository path: the repository in the destination registry, other than
+/// `repository`, that is known to share the most layers with `image`.
 fn related(view: &View, repository: &Repository, image: &Image) -> Vec<String> {
     let shared =
         |other: &Image| image.layers.iter().filter(|layer| other.layers.contains(layer)).count();

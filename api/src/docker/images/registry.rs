@@ -174,7 +174,7 @@ pub async fn search(call: &Call) -> Result<Answer, DockerError> {
     let limit = search::limit(call.query.number("limit")?)?;
     let (registry, term) = search::split_term(call.query.text("term"))?;
     check_allowed(&call.registries().await?, &registry)?;
-    // As for a pull, ignore malformed credentials.
+    // Ignore malformed registry credentials, as `docker pull` does.
     let credentials = credentials(call).unwrap_or_default();
     let order = SearchOrder { registry: registry.clone(), term, limit, credentials };
     let request = StreamRequest::SearchRegistry(order);

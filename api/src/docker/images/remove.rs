@@ -53,8 +53,9 @@ pub async fn delete(call: &Call) -> Result<Answer, DockerError> {
     let reference = reference.filter(|reference| image.references.contains(reference));
     let force = call.query.truth("force");
     let removal = plan(&view, image, &call.name, reference.as_deref(), force)?;
-    // Protect the builder image from bulk clean-up commands, which either name images by ID or do
-    // not use `--force`.
+    // Remove the builder VM's image only if the client names it by reference and uses `--force`.
+    // This protects the image from bulk clean-up commands, which either name images by ID or omit
+    // `--force`.
     if let Some((name, _)) = builder_image(&view).filter(|(_, id)| *id == image.id)
         && (removal.whole || removal.references.iter().any(|it| is_same_name(it, &name)))
         && !(force && reference.is_some())
@@ -83,10 +84,11 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         view.fleet.images_of(view.endpoint).filter(is_prunable).map(|image| image.id).collect();
     let (mut deleted, mut freed) = (Vec::new(), 0);
     for id in ids {
-        // Read a fresh view for each image: a shared layer is freed only with the last image that
-        // uses it.
+        // Re-read the fleet for each image, to count the freed bytes correctly: a shared layer is
+        // freed only with the last image that uses it.
         let view = call.view().await?;
-        // The image may have been tagged since the list was built.
+        // Check again that the image is prunable: it may have been tagged since the prune listed
+        // its candidates.
         let image = view.fleet.image(view.endpoint, id).filter(|image| !image.removed);
         let Some(image) = image.filter(is_prunable) else { continue };
         let is_builder = builder_image(&view).is_some_and(|(_, builder)| builder == id);

@@ -51,8 +51,8 @@ pub fn plan(
     Ok(NetworkMode::Attached(Box::new(attachments)))
 }
 
-/// Rejects a host address on a published port if the container is on a container network, where
-/// ports are published at the container's own address.
+/// Rejects a published port that specifies a host IP address if the container is on a "container
+/// network" (an external network), where ports are published at the container's own address.
 fn check_ports(view: &View, attachments: &Attachments) -> Result<(), DockerError> {
     let mut ports = attachments.ports.iter();
     let Some(port) = ports.find(|port| !port.address.is_unspecified()) else { return Ok(()) };
@@ -103,8 +103,9 @@ fn plan_without_network_support(
 pub fn nic(view: &View, name: &str, options: NicOptions) -> Result<Nic, DockerError> {
     let network = view.network(name)?;
     let NicOptions { address, mac, aliases, links, priority, rates, copied } = options;
-    // On a container network, MAC addresses that begin with 0x06 are reserved for generated
-    // addresses. Ignore such a MAC if the client copied it from another container's inspect output.
+    // On external networks, MAC addresses that begin with 0x06 are reserved for the addresses that
+    // berth generates. Ignore such a requested MAC if the client copied it from another container's
+    // inspect output.
     let is_external = network.kept.is_some_and(|network| network.outer.is_some());
     let mac = mac.filter(|mac| !(copied && is_external && mac[0] == 0x06));
     if network.name == DEFAULT_NETWORK {
@@ -150,8 +151,9 @@ pub fn nic(view: &View, name: &str, options: NicOptions) -> Result<Nic, DockerEr
     })
 }
 
-/// Resolves the target of a link to `other`. On a network with name resolution, the target is the
-/// container with that name, even if none exists yet. A full id is not treated as a name.
+/// Resolves the target of `--link other`. On a network with DNS for container names, the link
+/// stores the name, even if no container has that name yet. On other networks, or if `other` is a
+/// full container ID, the container must exist.
 fn linked(view: &View, network: Option<&Network>, other: &str) -> Result<LinkTarget, DockerError> {
     let has_names = network.is_some_and(|network| !network.is_default() && network.outer.is_none());
     if has_names && other.parse::<ContainerId>().is_err() {

@@ -119,8 +119,9 @@ pub async fn disconnect(mut call: Call) -> Result<Answer, DockerError> {
     Ok(answer::empty(StatusCode::OK))
 }
 
-/// Resolves a network to its ID and name. A removed network can still be named by ID, because the
-/// container cannot start until it is disconnected from that network.
+/// Resolves the network from which to disconnect `vm` to its ID and name. The ID of a removed
+/// network is accepted if `vm` is still attached to that network, because `vm` cannot start until
+/// it is disconnected.
 fn of_container<'a>(
     view: &'a View,
     vm: &ContainerVm,
@@ -152,7 +153,7 @@ async fn read(
 /// configures the others meanwhile.
 async fn await_nics(call: &Call, id: ContainerId) -> Result<Vec<NetworkId>, DockerError> {
     let fleet = call.newest();
-    // A paused container applies the change when it is unpaused.
+    // Do not wait for a paused container: its guest applies the network change when it is unpaused.
     let Some(vm) = fleet.container(id).filter(|vm| !vm.is_paused()) else {
         return Ok(Vec::new());
     };
@@ -163,7 +164,8 @@ async fn await_nics(call: &Call, id: ContainerId) -> Result<Vec<NetworkId>, Dock
     let networks = attached.nics.iter().map(|nic| nic.network).collect();
     let request = StreamRequest::AwaitNics { container: id, epoch: vm.epoch, networks };
     match call.docker.streams.execute(host, request).await {
-        // If the run has ended meanwhile, the next run starts with the new networks.
+        // A refusal because the container's run has ended counts as success: the next run starts
+        // with the new networks.
         Ok(())
         | Err(StreamError::Refused(StreamRefusal::NotHere(_) | StreamRefusal::OtherEpoch(_))) => {
             Ok(Vec::new())

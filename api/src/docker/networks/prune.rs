@@ -79,14 +79,14 @@ pub async fn prune(call: &Call) -> Result<Answer, DockerError> {
         let remove = CommandBody::RemoveNetwork { id: network.id };
         match call.submit(view.endpoint, remove).await {
             Ok(_) => removed.push(&network.name),
-            // During the prune, a container attached to the network or another request removed the
-            // network.
+            // Skip this network: during the prune, a container attached to it or another request
+            // removed it.
             Err(SubmitError::Rejected(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    // Publish no event if nothing was removed: a cell without network support could not decode a
-    // network event.
+    // Publish no prune event if no network was removed. The cell may not support networks yet, and
+    // its older replicas could not decode a network event.
     if removed.is_empty() {
         return Ok(answer::json(StatusCode::OK, &json!({"NetworksDeleted": null})));
     }

@@ -30,7 +30,8 @@ const BODY_MAX: usize = 64 << 10;
 pub struct PlannedVolume {
     pub id: VolumeId,
     pub name: String,
-    /// The label that identifies the volume store in `store`.
+    /// The name of the volume store (the configured location for new volumes) that the `store`
+    /// field holds.
     pub label: String,
     pub store: VolumeStore,
     /// The cluster named by the volume's `berth.cluster` label.
@@ -93,7 +94,8 @@ fn place_standalone(
     view: &View,
     new: &mut PlannedVolume,
 ) -> Result<VolumePlace, DockerError> {
-    // An explicit store overrides the endpoint's default cluster.
+    // Ignore the endpoint's default cluster if the client named a volume store that this cluster
+    // cannot reach.
     let default = cluster::default_of(&view.fleet, view.endpoint);
     let default = default.filter(|id| {
         new.settings.store() == DEFAULT_STORE || place::serves(&view.fleet, &new.store, *id)
@@ -142,7 +144,8 @@ impl PlannedVolume {
         for_container: bool,
     ) -> Result<PlannedVolume, DockerError> {
         let cluster = cluster::of_labels(&view.fleet, view.endpoint, &settings.labels)?;
-        // This volume store is provisional: the final store is chosen once the cluster is known.
+        // If the client named no volume store, use any default store for now. The final store is
+        // chosen once the volume's cluster is known.
         let label = match settings.store() {
             DEFAULT_STORE => any_default_store(view).unwrap_or(DEFAULT_STORE),
             label => label,
@@ -155,7 +158,8 @@ impl PlannedVolume {
         Ok(PlannedVolume { id, name, label, store, cluster, size, own: for_container, settings })
     }
 
-    /// Whether the choice of the volume's store depends on the cluster.
+    /// Whether the volume's store depends on its cluster: the volume uses the default store, and
+    /// the endpoint has per-cluster default stores.
     pub fn needs_cluster(&self, view: &View) -> bool {
         let is_of_cluster = |label| label != DEFAULT_STORE && view.fleet.is_default_store(label);
         self.settings.store() == DEFAULT_STORE
@@ -191,8 +195,8 @@ impl PlannedVolume {
         Ok(())
     }
 
-    /// Commits the volume. If a concurrent request created a volume with the same name, reuses that
-    /// volume.
+    /// Commits the creation of the volume. If a concurrent request created a volume with the same
+    /// name, reuses that volume.
     pub async fn commit(
         self,
         call: &Call,
@@ -243,8 +247,8 @@ fn size_in(
     }
 }
 
-/// Returns the label of the endpoint's default store, or else of the default store of one of its
-/// clusters.
+/// Returns the label of the endpoint's default volume store. If the endpoint has none, returns the
+/// label of any cluster's default store.
 pub fn any_default_store(view: &View) -> Option<&str> {
     let mut labels = view.fleet.volume_stores(view.endpoint).map(|(label, _)| label);
     labels.find(|label| view.fleet.is_default_store(label))

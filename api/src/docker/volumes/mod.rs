@@ -136,14 +136,14 @@ pub(super) async fn prune(call: &Call) -> Result<Answer, DockerError> {
                 removed.push(&volume.name);
                 reclaimed += sizes.get(&volume.id).copied().unwrap_or_default();
             }
-            // During the prune, a container started to use the volume or another request removed
-            // the volume.
+            // Skip this volume: during the prune, a container started to use it or another request
+            // removed it.
             Err(SubmitError::Rejected(_)) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    // Publish no event if nothing was removed: a cell without volume support could not decode a
-    // volume event.
+    // Publish no prune event if no volume was removed. The cell may not support volumes yet, and
+    // its older replicas could not decode a volume event.
     if !removed.is_empty() {
         let subject = DockerEventSubject::Volume { name: String::new() };
         let event = DockerEventBody { subject, deed: DockerAction::Pruned { reclaimed } };
@@ -211,8 +211,9 @@ pub(super) async fn sizes<'a>(
     sizes
 }
 
-/// Checks whether an NFS server responds to a host. Containers reach the server from their host's
-/// address, so the result applies to them too. Returns `None` if no host can run the check.
+/// Asks one host to check whether the NFS server at `server` responds. Containers connect from
+/// their host's address, so the result also shows whether they can reach the server. Returns `None`
+/// if no host can run the check.
 async fn nfs_server(call: &Call, fleet: &Fleet, server: Ipv4Addr) -> Option<&'static str> {
     let host = fleet.hosts().find(|host| can_serve_volumes(host))?;
     match call.docker.streams.execute(host, StreamRequest::NfsServer(server)).await {

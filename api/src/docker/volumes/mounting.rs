@@ -116,7 +116,8 @@ impl MountPlan {
         {
             self.growing.push((found.clone(), volume.clone()));
         }
-        // A new volume may be mounted at two paths.
+        // If the container mounts the same new volume at two paths, reuse the volume that was
+        // planned for the first path.
         let same = self.new.iter().find(|new| Some(&new.name) == volume.name.as_ref());
         let differs = |mount_request: &VolumeSettings| {
             mount_request.options != volume.options || mount_request.capacity != volume.capacity
@@ -209,7 +210,8 @@ impl MountPlan {
         }
         let Some(default) = cluster::default_of(fleet, view.endpoint) else { return Ok(None) };
         let existing = self.mounts.values().filter_map(|mount| match mount {
-            // A shared volume is reachable from every cluster.
+            // Ignore shared volumes: they are reachable from every cluster, so they do not tie the
+            // container to a cluster.
             Mount::Volume(mount) => fleet.volume(mount.volume).filter(|it| !it.is_shared()),
             Mount::Own(_) | Mount::Device(_) | Mount::Copy(_) => None,
         });
@@ -282,8 +284,8 @@ impl MountPlan {
         )
     }
 
-    /// Rejects too many disk volumes, and NFS volumes in a container without external network
-    /// access.
+    /// Rejects a container that mounts more disk volumes than a VM supports, or that mounts an NFS
+    /// volume but has no external network access.
     fn check(&self, existing: &[&Volume], reaches_out: bool) -> Result<(), DockerError> {
         let found = existing.iter().map(|volume| (&volume.name, volume.datastore().is_some()));
         let new = self.new.iter().map(|new| {
@@ -306,8 +308,8 @@ impl MountPlan {
         }
     }
 
-    /// Replaces a planned volume's ID in the mounts, in case a concurrent request created the
-    /// volume first.
+    /// Replaces the ID `planned` with `created_id` in the container's mounts. The IDs differ if a
+    /// concurrent request created a volume with the same name first.
     fn replace_volume(&mut self, planned: VolumeId, created_id: VolumeId) {
         for mount in self.mounts.values_mut() {
             if let Mount::Volume(mount) = mount

@@ -4,7 +4,8 @@
 //! Guarantees: a container and all its new volumes are placed in one decision, so some host can
 //! access all of them.
 //!
-//! Does not: reserve the placement. Apply checks it again, and the planner chooses the host.
+//! Does not: reserve the placement. The fleet checks the placement again when it applies the
+//! command, and the planner chooses the host.
 
 use super::create::PlannedVolume;
 use crate::docker::call::View;
@@ -19,12 +20,14 @@ use berth_scheduler::{Fleet, Scheduler};
 use berth_scheduler_core::placement::{Guides, PlacementQuery, scan};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of hosts that a refusal message lists per datastore.
+/// Maximum number of hosts per datastore that are named in the error message for a refused
+/// placement.
 const NAMED_MAX: usize = 4;
 
 /// Chooses a location for each of `new_volumes`, given as (name, store, size), such that some host
-/// can reach all of them and `existing`, and can satisfy `demand`. An NFS volume is the directory
-/// `<endpoint>/<name>`, even if that directory already contains files.
+/// can satisfy `demand` and can reach both the new and the `existing` volumes. An NFS volume is
+/// placed in the export's directory `<endpoint>/<name>`, even if that directory already contains
+/// files.
 pub fn choose(
     scheduler: &Scheduler,
     fleet: &Fleet,
@@ -64,8 +67,9 @@ pub fn choose(
     Ok(places.collect())
 }
 
-/// Selects the stores of new volumes for the demand's cluster. If the demand names no cluster and a
-/// store depends on the cluster, first chooses the best cluster and sets it in the demand.
+/// Selects a volume store for each new volume, according to `demand.cluster`. If that is unset and
+/// a volume's store depends on the cluster, first chooses the best cluster and writes it to
+/// `demand`.
 pub fn choose_stores(
     view: &View,
     demand: &mut Demand,
@@ -163,7 +167,8 @@ fn list_hosts(hosts: Vec<&str>) -> String {
 /// Returns the placement constraint of an existing volume: the volume's datastore must be
 /// reachable, but no additional space is needed.
 fn existing_disk(volume: &Volume) -> Option<DiskDemand> {
-    // Only the file server needs to reach a shared volume's datastore.
+    // A shared volume does not constrain the container's placement: only the volume's file server
+    // needs to reach the datastore.
     let datastore = Some(volume.datastore().filter(|_| !volume.is_shared())?);
     Some(DiskDemand { name: volume.name.clone(), datastore, ..DiskDemand::default() })
 }

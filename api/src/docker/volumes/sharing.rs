@@ -29,8 +29,8 @@ pub async fn share_within_project(
     vm: &ContainerVm,
 ) -> Result<(), DockerError> {
     let fleet = &view.fleet;
-    // Require all hosts to support shared volumes. During an upgrade, sharing a volume could leave
-    // no host able to run the containers.
+    // Convert a volume to a shared volume only if all hosts support shared volumes. During an
+    // upgrade, the conversion could otherwise leave no host able to run the volume's containers.
     let is_supported = || {
         fleet.feature_level() >= FeatureLevel::SHARED_VOLUMES
             && fleet.knows_networks()
@@ -44,8 +44,9 @@ pub async fn share_within_project(
         let is_disk = fleet.volume(id).is_some_and(|volume| volume.datastore().is_some());
         if is_disk && fleet.volume_users(id).any(conflicts) && is_supported() {
             match call.submit(view.endpoint, CommandBody::ShareVolume { id }).await {
-                // `InUse` means that a running container has the disk attached. If that is a
-                // conflict, the start reports it.
+                // `InUse` means that a running container has the disk attached, so the volume stays
+                // unshared. If that prevents `vm` from mounting the volume, the start of `vm`
+                // reports the error.
                 Ok(_) | Err(SubmitError::Rejected(Rejection::InUse { .. })) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -95,8 +96,9 @@ fn written(vm: &ContainerVm) -> impl Iterator<Item = VolumeMount> {
     })
 }
 
-/// Whether two containers are different services or different replicas of one Compose project.
-/// False for a container and its replacement, and for a service and its own one-off container.
+/// Whether two containers, given by their labels, belong to one Compose project and are different
+/// services or different replicas of a service. False for a container and the container that
+/// Compose creates to replace it, and for a service and its own one-off (`compose run`) container.
 fn run_together(one: &BTreeMap<String, String>, other: &BTreeMap<String, String>) -> bool {
     let differs = |label| one.get(label) != other.get(label);
     let is_one_off = [one, other].iter().any(|it| it.get(ONE_OFF).is_some_and(|it| it == "True"));
@@ -105,8 +107,9 @@ fn run_together(one: &BTreeMap<String, String>, other: &BTreeMap<String, String>
         && (differs(SERVICE) || differs(NUMBER) && !is_one_off)
 }
 
-/// Rejects a copy to or from a shared volume of a stopped container, which is not connected to the
-/// storage networks.
+/// Rejects `docker cp` to or from a shared volume of a stopped container. The temporary VM that
+/// serves the copy is not connected to the storage networks, through which shared volumes are
+/// mounted.
 pub fn check_offline_access(
     fleet: &Fleet,
     vm: &ContainerVm,

@@ -40,11 +40,12 @@ pub fn mountpoint(fleet: &Fleet, volume: &Volume) -> String {
     }
 }
 
-/// Returns the berth-specific status of a volume. If `hosts` is empty, no container that mounts the
-/// volume can start.
+/// Returns the berth-specific `Status` field of a volume. The status lists in `hosts` the connected
+/// hosts that reach the volume's datastore; without such a host, no container that mounts the disk
+/// can start.
 ///
-/// Only inspect includes this status, as with a driver's status in Docker Engine, because some
-/// clients cannot parse a volume list that contains it.
+/// Only `docker volume inspect` includes this status, as with a driver's status in Docker Engine,
+/// because some clients cannot parse a volume list that contains it.
 pub fn status(fleet: &Fleet, volume: &Volume) -> Value {
     let datastore = volume.datastore().and_then(|id| fleet.datastore(id));
     let hosts = datastore.iter().flat_map(|found| found.hosts.iter());

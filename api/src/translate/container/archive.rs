@@ -1,4 +1,4 @@
-//! `docker cp`: the description of a path in the response header.
+//! `docker cp`: renders a path's metadata for the `X-Docker-Container-Path-Stat` response header.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

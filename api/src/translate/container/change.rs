@@ -50,8 +50,8 @@ fn apply_one(
     if rest.is_empty() {
         return Err(Invalid::bad(format!("{word} requires at least one argument: {text:?}")));
     }
-    // Expansion uses the environment from before the instruction, even if the instruction sets
-    // several variables.
+    // Variable expansion uses the environment from before this Dockerfile instruction, so one `ENV`
+    // that sets several variables does not see its own new values.
     let environment = config.get("Env").and_then(Value::as_array).cloned().unwrap_or_default();
     let expand = |text: &str| expand(text, &environment);
     match word.as_str() {
@@ -64,7 +64,8 @@ fn apply_one(
             let command = command(config, rest);
             set(config, "Entrypoint", command);
             if !*has_cmd {
-                // Drop the inherited command, which was meant for the previous entrypoint.
+                // `ENTRYPOINT` without an earlier `CMD` drops the base image's command, which was
+                // meant for the base image's entrypoint.
                 config.remove("Cmd");
             }
         }
@@ -184,7 +185,8 @@ fn health_check(text: &str) -> Result<Value, Invalid> {
 
 /// Parses a duration into nanoseconds. `0s` means unset.
 fn duration(flag: &str, text: &str) -> Result<u64, Invalid> {
-    // Image configs store durations as signed 64-bit integers.
+    // Reject a duration that exceeds `i64` nanoseconds, because image configs store durations as
+    // signed 64-bit integers.
     match time::duration_ns(text).filter(|span| i64::try_from(*span).is_ok()) {
         Some(span) if span == 0 || span >= HEALTH_MIN => Ok(span),
         Some(_) => Err(Invalid::bad(format!("HEALTHCHECK --{flag}: cannot be less than 1ms"))),

@@ -68,8 +68,9 @@ pub fn pids_limit(limit: Option<i64>) -> Option<u64> {
     limit.and_then(|limit| u64::try_from(limit).ok()).filter(|limit| *limit > 0)
 }
 
-/// Computes the capability set as Docker Engine does. If one list contains `ALL`, the other list
-/// holds the exceptions. Otherwise a capability that is both dropped and added is granted.
+/// Computes the container's capabilities from `--cap-add` and `--cap-drop`, as Docker Engine does.
+/// If one list contains `ALL`, the other list holds the exceptions. Otherwise a capability that is
+/// both dropped and added is granted.
 fn capabilities(adds: &[String], drops: &[String]) -> Result<Capabilities, Invalid> {
     let read = |list: &str, names: &[String]| -> Result<(bool, Capabilities), Invalid> {
         let (mut all, mut set) = (false, Capabilities::NONE);
@@ -133,8 +134,8 @@ fn ulimit(request: &UlimitRequest) -> Result<Ulimit, Invalid> {
     Ok(Ulimit { resource: *resource, soft, hard })
 }
 
-/// Sysctl that implements `--memory-swappiness`, which works because the container has its own
-/// kernel.
+/// The guest sysctl that implements `--memory-swappiness`. A kernel-wide setting is suitable
+/// because each container has its own kernel.
 const SWAPPINESS: &str = "vm.swappiness";
 
 fn sysctls(host: &HostConfig) -> Result<BTreeMap<String, String>, Invalid> {

@@ -42,8 +42,9 @@ impl DetachKeys {
         }
     }
 
-    /// Returns the bytes of `input` to pass to the process, and whether the client detached. A
-    /// partial match of the sequence is withheld until it completes or fails.
+    /// Returns the bytes of `input` to pass to the container's process, and whether the client
+    /// typed the detach key sequence. Bytes that match the start of that sequence are withheld
+    /// until later input completes or breaks the match.
     pub fn filter(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
         let mut out = Vec::with_capacity(input.len());
         for byte in input {

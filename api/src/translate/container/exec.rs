@@ -39,7 +39,8 @@ pub struct ExecStart {
     pub console_size: Option<[u16; 2]>,
 }
 
-/// Deserializes a body that passed the field checks. Fails if a field has the wrong type.
+/// Deserializes an exec request body that `translate::fields` has already checked for unsupported
+/// fields. Fails if a field has the wrong type.
 pub fn read<T: serde::de::DeserializeOwned>(checked: Value) -> Result<T, Invalid> {
     serde_json::from_value(checked).map_err(|error| Invalid::bad(format!("invalid JSON: {error}")))
 }
@@ -139,8 +140,8 @@ pub fn inspect(container: ContainerId, exec: ExecId, state: &ExecState, old: boo
     })
 }
 
-/// Returns the IDs of a container's running execs according to the retained events, or `null` if
-/// there are none.
+/// Returns the IDs of a container's running execs, derived from the recent Docker events in the
+/// fleet, or `null` if no exec is running.
 pub fn running<'a>(container: ContainerId, events: impl Iterator<Item = &'a DockerEvent>) -> Value {
     let (mut started, mut ended) = (Vec::new(), BTreeSet::new());
     for DockerEvent { told: body, .. } in events {
@@ -150,7 +151,8 @@ pub fn running<'a>(container: ContainerId, events: impl Iterator<Item = &'a Dock
         if let DockerAction::ExecStarted { exec, .. } = &body.deed {
             started.push(*exec);
         } else if let DockerAction::ExecEnded { exec, .. } = &body.deed {
-            // An exec's end event may be recorded before its start event.
+            // Collect ended execs separately and subtract them after the loop, because an exec's
+            // end event may be recorded before its start event.
             ended.insert(*exec);
         } else if body.deed == DockerAction::Started {
             // A container start means that all execs of the previous run have ended.

@@ -8,8 +8,8 @@ use serde_json::Value;
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// Maximum size of an expanded word in bytes. The kernel passes no longer environment variable to a
-/// program.
+/// Maximum size of an expanded Dockerfile word in bytes. This is the kernel's limit on one
+/// environment variable of a program.
 const WORD_MAX: usize = 128 << 10;
 /// Maximum nesting depth of `${NAME:-default}` substitutions.
 const DEPTH_MAX: usize = 8;
@@ -130,7 +130,7 @@ fn variable(
     if inside.is_empty() {
         return Ok(value.unwrap_or_default().to_owned());
     }
-    // With a colon, an empty variable counts as unset.
+    // In the forms with a colon, `${NAME:-x}` and `${NAME:+x}`, an empty variable counts as unset.
     let (value, operation) = match inside.strip_prefix(':') {
         Some(operation) => (value.filter(|value| !value.is_empty()), operation),
         None => (value, inside.as_str()),

@@ -11,7 +11,8 @@ pub const PAYLOAD_MAX: usize = 1 << 20;
 pub enum Channel {
     Stdout,
     Stderr,
-    /// An error of berth itself. Clients show it as a daemon error.
+    /// The stream for errors of berth itself, as opposed to container output. Docker clients show
+    /// such a frame as a daemon error.
     System,
 }
 
@@ -45,7 +46,8 @@ fn append(out: &mut Vec<u8>, channel: Channel, payload: &[u8]) {
     }
 }
 
-/// Maximum length of a buffered incomplete line, as in Docker Engine.
+/// Maximum number of bytes of an unterminated log line that are buffered before they are sent as a
+/// frame, as in Docker Engine.
 const LINE_MAX: usize = 16 << 10;
 
 /// Reassembles chunks of output into one frame per line. Docker Engine sends logs this way, and
@@ -53,7 +55,7 @@ const LINE_MAX: usize = 16 << 10;
 #[derive(Clone, Debug)]
 pub struct LineFrames {
     channel: Channel,
-    /// The incomplete last line.
+    /// Buffered output after the last newline, which has not been sent in a frame yet.
     partial_line: Vec<u8>,
 }
 

@@ -8,7 +8,8 @@ use berth_model::container::confinement::{MASKED_PATHS, READ_ONLY_PATHS};
 use berth_model::{ContainerVm, MilliCpus};
 use serde_json::{Value, json};
 
-/// Fields that are echoed from the create request. They never change after creation.
+/// `HostConfig` fields that `docker inspect` copies from the create request. They never change
+/// after the container is created.
 const ECHOED: [&str; 33] = [
     "Annotations",
     "Binds",
@@ -49,7 +50,8 @@ const ECHOED: [&str; 33] = [
 /// requested.
 const RUNTIME: &str = "vm";
 
-/// Renders `HostConfig`. `request` is the checked create request, or null.
+/// Renders `HostConfig` for `docker inspect`. `request` is the container's stored create request,
+/// or null if it has none.
 pub fn show(vm: &ContainerVm, request: &Value, context: &InspectContext<'_>) -> Value {
     let requested = &request["HostConfig"];
     let mut config = defaults();
@@ -76,8 +78,9 @@ pub fn show(vm: &ContainerVm, request: &Value, context: &InspectContext<'_>) -> 
     if let Some(links) = legacy_links(vm, context) {
         config["Links"] = json!(links);
     }
-    // Limits that come from the endpoint's defaults are shown as 0. A container VM created through
-    // `/v1` has no Docker request, so all of its limits are shown.
+    // As in Docker Engine, show a CPU or memory limit as 0 if the client did not set it, even
+    // though the endpoint's default applies. A container VM created through `/v1` has no Docker
+    // request, so all of its limits are shown.
     let is_set = |name: &str| request["Image"].is_null() || requested[name].as_i64() > Some(0);
     let (nano, quota, period) = if is_set("NanoCpus") || is_set("CpuQuota") {
         cpu(spec.demand.cpu, requested)
@@ -114,8 +117,9 @@ pub fn show(vm: &ContainerVm, request: &Value, context: &InspectContext<'_>) -> 
     config
 }
 
-/// Returns the `MemorySwap` to show: the requested value, unless an update has raised the memory
-/// limit above it. Docker Engine's default is twice the memory limit.
+/// Returns the `MemorySwap` for `docker inspect`: the requested value, or Docker Engine's default
+/// of twice the memory limit. The default also applies if `docker update` has raised the memory
+/// limit above the requested value.
 fn memory_swap(memory: u64, requested: Option<i64>) -> i64 {
     let memory = i64::try_from(memory).unwrap_or(i64::MAX);
     let requested = requested.filter(|swap| *swap == -1 || memory > 0 && *swap >= memory);
@@ -146,8 +150,9 @@ fn has_value(name: &str, value: &Value) -> bool {
     !value.is_null() && (name != "MemorySwappiness" || *value != -1)
 }
 
-/// Returns (`NanoCpus`, `CpuQuota`, `CpuPeriod`). Echoes the requested quota and period if they
-/// still equal the effective limit, and otherwise reports the limit in `NanoCpus`.
+/// Returns (`NanoCpus`, `CpuQuota`, `CpuPeriod`) for `docker inspect`. Echoes the requested quota
+/// and period if their ratio still equals the container's CPU limit, and otherwise reports that
+/// limit in `NanoCpus`.
 fn cpu(effective: MilliCpus, requested: &Value) -> (u64, i64, i64) {
     let number = |name: &str| requested[name].as_i64();
     let (quota, period) = (number("CpuQuota"), number("CpuPeriod"));
@@ -159,8 +164,9 @@ fn cpu(effective: MilliCpus, requested: &Value) -> (u64, i64, i64) {
     }
 }
 
-/// Returns the `CpuShares` to show: the requested value if it maps to the stored shares, and
-/// otherwise the stored shares converted to Docker's scale.
+/// Returns the `CpuShares` for `docker inspect`: the requested value if it converts to the
+/// container's current CPU weight (`effective`), and otherwise that weight converted to Docker's
+/// scale.
 pub fn cpu_shares(effective: Option<u16>, requested: Option<u64>) -> u64 {
     let own =
         requested.filter(|requested| request::our_shares(*requested) == effective.map(u64::from));

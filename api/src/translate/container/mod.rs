@@ -47,7 +47,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The storage driver name reported to Docker clients.
 pub const DRIVER: &str = "berth";
 
-/// The related objects of the fleet that inspect shows with a container VM.
+/// The objects related to a container VM, such as its host and image, that `docker inspect` shows
+/// along with the VM.
 #[derive(Clone, Debug, Default)]
 pub struct InspectContext<'a> {
     pub host: Option<&'a Host>,
@@ -103,8 +104,9 @@ pub fn last_end(state: &VmState) -> Option<(&Exit, Option<Timestamp>, Timestamp)
     }
 }
 
-/// Whether the container's process has ever run, as far as its state records. A container whose
-/// starts all failed is shown as `created`, but with an exit code.
+/// Whether the container's process has ever run, according to the VM's recorded state. Docker
+/// clients see a container whose starts all failed with the status `created`, but with an exit
+/// code.
 pub fn has_run(vm: &ContainerVm) -> bool {
     vm.ended_before.is_some()
         || last_end(&vm.state).is_some_and(|(_, started, _)| started.is_some())
@@ -188,7 +190,7 @@ pub fn inspect(vm: &ContainerVm, context: &InspectContext<'_>) -> Value {
             config[name] = Value::Null;
         }
     }
-    // The following fields are omitted when empty.
+    // The `Config` fields below are omitted from the inspect output when empty.
     if let Some(check) = health_check(&request, context) {
         config["Healthcheck"] = json!(check);
     }
@@ -231,7 +233,8 @@ pub fn read_request(vm: &ContainerVm) -> CreateRequest {
     CreateRequest::read(checked_request(vm)).unwrap_or_default()
 }
 
-/// Returns the stored create request as JSON after field checks, or null if there is none.
+/// Returns the container's stored Docker create request as JSON, after
+/// `fields::check_container_create`. Returns null if the container has no valid stored request.
 pub fn checked_request(vm: &ContainerVm) -> Value {
     serde_json::from_str(&vm.spec.docker_request)
         .ok()
@@ -292,8 +295,9 @@ pub fn volumes(vm: &ContainerVm, context: &InspectContext<'_>) -> Vec<Value> {
     entries.collect()
 }
 
-/// Returns the paths for `Config.Volumes`: all paths that the client or the image declares,
-/// whatever is mounted there, and the mounts on the container's delta disk.
+/// Returns the paths for `Config.Volumes` in `docker inspect`: every path that the client or the
+/// image declares as a volume, regardless of the mount at that path, plus the paths of mounts
+/// backed by the container's delta disk.
 fn declared(
     vm: &ContainerVm,
     request: &CreateRequest,
@@ -353,7 +357,8 @@ fn state(vm: &ContainerVm) -> ContainerState {
         restarting: Some(restarting),
         oom_killed: Some(exit.is_some_and(|exit| exit.oom_killed)),
         dead: Some(false),
-        // Docker reports a host PID, but this process has a PID only inside the guest.
+        // Docker Engine reports the container's PID on the host. Report 0, because the container's
+        // process has a PID only inside the guest.
         pid: Some(0),
         exit_code: Some(exit.map_or(0, |exit| i64::from(exit.code))),
         error: Some(error.unwrap_or_default()),
@@ -386,8 +391,8 @@ fn config(
         image: Some(spec.image_reference.clone()),
         volumes: some(&declared(vm, request, context)),
         working_dir: Some(spec.working_directory.clone()),
-        // Keep a requested empty entrypoint distinct from null: only the empty list overrides the
-        // image's entrypoint.
+        // If the client requested an empty entrypoint, show `[]` instead of null: in a create
+        // request, `[]` clears the image's entrypoint, whereas null inherits it.
         entrypoint: some(&spec.entrypoint).or(request
             .entrypoint
             .clone()
@@ -422,8 +427,8 @@ fn stop_timeout(vm: &ContainerVm) -> Option<i64> {
     Some(if seconds == FOR_EVER { -1 } else { i64::from(seconds) })
 }
 
-/// Returns the client's environment variables followed by the image's remaining variables, which is
-/// Docker Engine's order.
+/// Returns the container's environment in Docker Engine's order: the client's variables first, then
+/// the image's variables that the client did not override.
 fn environment(vm: &ContainerVm, request: &CreateRequest) -> Vec<String> {
     fn name(entry: &str) -> &str {
         entry.split_once('=').map_or(entry, |(name, _)| name)
