@@ -23,8 +23,9 @@ pub fn assignment_for(fleet: &Fleet, host: HostId) -> Assignment {
         fleet.containers_on(host).filter_map(|vm| order(fleet, host, vm)).collect();
     let incoming = fleet.migrations_to(host).filter_map(|one| fleet.container(one.container));
     vms.extend(incoming.filter_map(|vm| migration_order(fleet, host, vm)));
-    // If the container has returned to this host, the orphaned disk is discarded only after the
-    // container leaves the host again.
+    // An assignment has one order per container. If the container has returned to this host, its
+    // own order takes precedence, so its old delta disk is discarded only after the container
+    // leaves again.
     for (id, order) in orphaned_disks(fleet, host) {
         vms.entry(id).or_insert(order);
     }
@@ -37,7 +38,8 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
     let reaches = move |datastore| {
         fleet.host(host).is_some_and(|host| host.facts.datastores.contains_key(&datastore))
     };
-    // After a restore, a disk recorded as orphaned may turn out to be the VM's current delta disk.
+    // After a restore of the cell, a delta disk that is recorded as orphaned may be the VM's
+    // current delta disk, which must not be discarded.
     let is_in_use =
         |id, datastore| fleet.container(id).and_then(|vm| vm.datastore) == Some(datastore);
     let reachable =
@@ -46,8 +48,9 @@ fn orphaned_disks(fleet: &Fleet, host: HostId) -> impl Iterator<Item = (Containe
         .map(|(id, datastore)| (id, VmOrder { epoch: Epoch(0), datastore, want: Want::Discard }))
 }
 
-/// Returns the order for the source or target host of a live migration. It overrides any other
-/// order for the run, which must wait until the migration has determined the run's host.
+/// Returns the assignment entry of `vm` for the source or target host of its live migration. Any
+/// other order for the run, such as a stop, waits until the migration has determined which host has
+/// the run.
 fn migration_order(
     fleet: &Fleet,
     host: HostId,
@@ -90,8 +93,8 @@ fn order(fleet: &Fleet, host: HostId, vm: &ContainerVm) -> Option<(ContainerId, 
         VmState::Removing { charge: Some(_), .. } if fleet.has_stopping_clients(vm) => {
             Want::Run(Box::new(run_order(fleet, host, vm)?))
         }
-        // A discard order powers the VM off. A run that writes to a volume gets SIGKILL first, so
-        // that the guest can flush its writes.
+        // `Want::Discard` would power the VM off at once. If the container writes to a volume, stop
+        // it with SIGKILL first, so that the guest can flush the volume's writes.
         VmState::Removing { charge: Some(_), .. } if vm.spec.writes_volume() => {
             let order = StopOrder { signal: SIGKILL, grace_seconds: Some(0) };
             Want::Stop { run: Box::new(run_order(fleet, host, vm)?), order }

@@ -17,7 +17,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// The network directory that was last sent to a host.
+/// The network directory that was last sent to a host's switch. The next update contains only the
+/// differences from it.
 #[derive(Clone, Debug)]
 pub struct SentDirectory {
     locations: NetworkLocations,
@@ -84,8 +85,9 @@ pub fn directory_for(
     (is_full || update != nothing_new).then_some(update)
 }
 
-/// Returns the hosts whose directory may have changed since `seen`, and updates `seen`. Hosts that
-/// joined or left a network are detected through their changed assignments instead.
+/// Returns the hosts whose network directory may have changed since the state `seen`, and updates
+/// `seen`. Does not cover hosts that joined or left a network: their changed assignments reveal
+/// those.
 pub fn hosts_concerned(fleet: &Fleet, seen: &mut NetworkLocations) -> BTreeSet<HostId> {
     let now = fleet.network_locations();
     let before = std::mem::replace(seen, now.clone());
@@ -227,8 +229,9 @@ fn hosts(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<Swi
     updates.filter(|(host, new)| switch(before, *host) != *new).collect()
 }
 
-/// Returns the changed host addresses. A switch needs them only to block traffic from guests to
-/// hosts, so a host without guests on a network receives none.
+/// Returns the host addresses that changed between two directories. A switch needs these addresses
+/// only to block traffic from guests to hosts, so a host with no guest on any network receives
+/// none.
 fn addresses(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option<HostAddresses>)> {
     let needed = |sent: &SentDirectory| {
         if sent.networks.is_empty() { OrdMap::new() } else { sent.locations.addresses.clone() }
@@ -237,7 +240,8 @@ fn addresses(before: &SentDirectory, now: &SentDirectory) -> Vec<(HostId, Option
     let moved = changes(&before.locations.switches, &now.locations.switches).map(|(host, _)| host);
     let changed = changes(&old, &new).map(|(host, _)| host);
     let hosts: BTreeSet<HostId> = changed.chain(moved.filter(|it| new.contains_key(it))).collect();
-    // VXLAN is not encrypted, so traffic between clusters always takes the tunnel.
+    // Omit the VXLAN address of a host in another cluster. VXLAN is not encrypted, so traffic
+    // between clusters always takes the encrypted tunnel between the switches.
     let visible = |host: HostId, addresses: &HostAddresses| {
         let in_same_cluster =
             now.locations.switches.get(&host).is_some_and(|it| it.0 == now.scope.cluster);
@@ -320,7 +324,8 @@ mod tests {
         assert_eq!(sync(&cell), [Some([1, 2, 1, 2, 3]), Some([2, 3, 1, 2, 3]), None]);
         cell.exited(2, 2, epoch, 0);
         assert_eq!(sync(&cell), [Some([1, 1, 1, 2, 3]), Some([0, 0, 1, 2, 0]), None]);
-        // A host that moves to another cluster receives that cluster's ports instead.
+        // A host that moves to another cluster is sent the published ports of its new cluster
+        // instead of those of the old cluster.
         cell.host(2, switched(2, facts(2, "side", &[100])));
         let other = Some([0, 0, 0, 2, 0]);
         assert_eq!(sync(&cell), [Some([1, 1, 1, 1, 3]), other, other]);

@@ -8,10 +8,12 @@ use berth_model::availability::witness::{MachineKind, WatchedLease};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// A host cannot prepare more templates than this within one lease period.
+/// Maximum number of VM templates that a witness host is asked to prepare. A host cannot boot more
+/// within one lease period.
 const KINDS_MAX: usize = 3;
 
-/// Returns the most common template kinds among the VMs on the watched hosts, most frequent first.
+/// Returns the most common template kinds (vCPUs, memory class, CPU model and network type) among
+/// the VMs on the hosts in `watched`, most frequent first.
 pub fn kinds(fleet: &Fleet, watched: &[WatchedLease]) -> Vec<MachineKind> {
     let hosts: BTreeSet<HostId> = watched.iter().map(|one| one.host).collect();
     let mut counts: Vec<(MachineKind, usize)> = Vec::new();

@@ -57,10 +57,10 @@ pub enum DetectorAction {
 
 #[derive(Clone, Debug, Default)]
 pub struct Detector {
-    /// Names of hosts that have a fence command.
+    /// Names of the hosts for which an external power-off command (fence command) is configured.
     fence_command_hosts: BTreeSet<String>,
     suspects: BTreeMap<HostId, Suspect>,
-    /// The leases that each witness must watch. No list is empty.
+    /// The leases of suspected hosts that each witness host must watch. No list is empty.
     watched: BTreeMap<HostId, Vec<WatchedLease>>,
     /// Witnesses whose list of watched leases has changed and must be resent.
     changed_witnesses: BTreeSet<HostId>,
@@ -68,7 +68,8 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// `fence_command_hosts` are the names of hosts that have a fence command.
+    /// Creates a detector. `fence_command_hosts` names the hosts for which an external power-off
+    /// command is configured.
     pub fn new(fence_command_hosts: BTreeSet<String>) -> Detector {
         Detector { fence_command_hosts, ..Detector::default() }
     }
@@ -97,7 +98,8 @@ impl Detector {
             actions.push(DetectorAction::Stalled { ms: gap });
         }
         let mut hosts = suspects(fleet, quiet);
-        // A host that has only lost a datastore can still be a witness on its other datastores.
+        // A suspected host that still responds and has only lost a datastore can still watch other
+        // hosts' leases on its remaining datastores.
         let only_lost_datastore =
             |host: &HostId| fleet.datastore_loss_of(*host).is_some() && !quiet.contains(host);
         // Until its incident is committed, a disconnected host is neither in `quiet` nor marked
@@ -107,8 +109,8 @@ impl Detector {
             self.suspects.keys().filter(|host| !is_present(**host) && fleet.host(**host).is_some()),
         );
         self.suspects.retain(|host, _| hosts.contains(host));
-        // Keep resetting the failure timers while no host responds. Otherwise the first host to
-        // reconnect would receive the VMs of all the others.
+        // While no host of the cell responds, keep resetting every host's failure timers. Otherwise
+        // the first host to reconnect would receive the failed-over VMs of all the others.
         let no_host_responds = hosts.len() > 1 && !fleet.hosts().any(|host| is_present(host.id));
         for host in hosts.iter().filter_map(|id| fleet.host(*id)) {
             let suspect = self.suspects.entry(host.id).or_insert_with(|| Suspect::new(now));
@@ -116,8 +118,8 @@ impl Detector {
                 is_present(other) && (!hosts.contains(&other) || only_lost_datastore(&other))
             });
             if let Some(incident) = fleet.datastore_loss_of(host.id) {
-                // The host still responds. If it becomes unresponsive later, the failure timers
-                // must start at that moment.
+                // A host that has only lost a datastore still responds, so keep resetting its
+                // failure timers. They must start only when the host becomes unresponsive.
                 if only_lost_datastore(&host.id) {
                     suspect.since = now;
                 }
@@ -227,8 +229,9 @@ fn next_command(
     let judge = || {
         let (finding, evidence) =
             (found.filter(|_| incident.off.is_none())?, suspect.evidence(now));
-        // Also record a lease that expires later than the host's other leases. The failover of a VM
-        // with the exactly-one guarantee may depend on that lease.
+        // Update the incident when the diagnosis changes, and also when another of the host's
+        // leases has expired. The failover of a VM with the exactly-one guarantee may need that
+        // expiry as proof.
         let has_changed = finding != incident.finding
             || suspect::has_newly_expired_lease(&evidence, &incident.evidence);
         has_changed.then_some(CommandBody::JudgeHost { incident: number, finding, evidence })
@@ -262,8 +265,8 @@ fn next_command_for_lost_datastore(
     suspect.may_propose(&command, now, RETRY_MS).then_some(command)
 }
 
-/// Builds a `ConfirmFence` command with the strongest proof that suffices for any fenced run. The
-/// timeout proof `timer` is the last resort.
+/// Builds a `ConfirmFence` command with the strongest available proof that at least one fenced run
+/// has stopped. The timeout proof `timer` is the last resort.
 fn confirmation(
     fleet: &Fleet,
     incident: &Incident,
@@ -289,8 +292,8 @@ fn fencing(
     any.then_some(CommandBody::FenceHost { incident: incident.number })
 }
 
-/// Requests the fence command for a host that may be dead, if a failover is waiting for proof or
-/// the host may still hold disk locks.
+/// Returns the action that powers off a host that may be dead, if a failover is waiting for proof
+/// that the host's runs have stopped, or if the host may still hold disk locks.
 fn switch_off(
     fleet: &Fleet,
     incident: &Incident,

@@ -19,14 +19,15 @@ const FRESH_MS: u64 = 3000;
 pub(super) struct Suspect {
     /// Start of the timeouts after which the host is diagnosed as `Isolated` or `Unheard`.
     pub since: u64,
-    /// When the host's fence command was last run.
+    /// When the external command that powers this host off was last run.
     pub fence_command_run_at: Option<u64>,
     /// The latest lease observation and its arrival time, by datastore and witness.
     observations: BTreeMap<(DatastoreId, HostId), Option<(LeaseObservation, u64)>>,
     /// When a witness last saw the host renew a lease.
     renewed: Option<u64>,
     proposed: Option<(CommandBody, u64)>,
-    /// The value of `Fleet::availability_changed` and the time at the last scan for runs to fence.
+    /// The value of `Fleet::availability_changed`, and the time, when this host's runs were last
+    /// scanned for runs that need a fence.
     last_scan: Option<(u64, u64)>,
 }
 
@@ -62,8 +63,8 @@ impl Suspect {
             };
             is_responsive(other) && fleet.host(other).is_some_and(reaches)
         };
-        // Also watch the host's leases on datastores that it cannot reach. Their expiry is valid
-        // proof for a fence too.
+        // Also watch the suspected host's leases on datastores that the host has lost. The expiry
+        // of such a lease also proves that a fenced run has stopped.
         let mut datastores = fleet.lost_by(host.id);
         if !is_responsive(host.id) {
             datastores.extend(host.facts.datastores.keys());
@@ -110,7 +111,8 @@ impl Suspect {
         } else if is_renewed_as(HostConnectivity::Partitioned) {
             Some(Finding::Partitioned)
         } else if is_renewed_as(HostConnectivity::Isolated) {
-            // Tolerate a link outage that is shorter than one lease period.
+            // Diagnose the host as isolated only after a full lease period, so that a shorter link
+            // outage causes no failover.
             has_lasted(self.since, policy.lease_seconds).then_some(Finding::Isolated)
         } else if has_status(LeaseStatus::Stale) {
             None
@@ -142,7 +144,8 @@ impl Suspect {
         evidence
     }
 
-    /// Returns the proofs that witnesses have observed since they wrote `fence`, strongest first.
+    /// Returns the proofs that the fenced runs have stopped, strongest first. Uses only
+    /// observations that witnesses made after they wrote `fence` to the datastore.
     pub fn proofs(&self, fence: FenceNumber, now: u64) -> Vec<Proof> {
         let leases = self.leases(now);
         let after =
@@ -158,8 +161,8 @@ impl Suspect {
             .collect()
     }
 
-    /// Rate-limits the scan for runs to fence: true once per change to the incidents, and every
-    /// `again_ms` to catch other changes.
+    /// Returns whether to scan the host's runs again for runs that need a fence. True once per
+    /// change to the incidents (`changed`), and every `again_ms` to catch other changes.
     pub fn is_due_to_fence(&mut self, changed: u64, now: u64, again_ms: u64) -> bool {
         let is_due =
             self.last_scan.is_none_or(|(at, then)| at != changed || now >= then + again_ms);
@@ -187,8 +190,9 @@ impl Suspect {
         })
     }
 
-    /// Returns each lease's status according to the best-informed witness. A renewal is visible at
-    /// once, but only a witness that has watched long enough can report an expiry.
+    /// Returns the status of the host's lease on each datastore. If witnesses disagree, a renewal
+    /// outranks an expiry, which outranks any other status: a renewal is visible at once, but only
+    /// a witness that has watched long enough can report an expiry.
     fn leases(&self, now: u64) -> BTreeMap<DatastoreId, LeaseStatus> {
         let weight = |lease: &LeaseStatus| match lease {
             LeaseStatus::Missing => 0,

@@ -49,8 +49,9 @@ impl<'a> HostAllocation<'a> {
         }
     }
 
-    /// Compares two allocations of the same container VM. The only demand field compared is
-    /// `memory_reservation`, because an update can change no other field.
+    /// Returns whether two host allocations of the same container VM are equal. Within the demand,
+    /// only `memory_reservation` is compared, because a container update can change no other
+    /// relevant field.
     fn same(&self, other: &HostAllocation<'_>) -> bool {
         self.host == other.host
             && self.charge == other.charge
@@ -122,8 +123,9 @@ impl Fleet {
         self.change_container(at, id, |vm| vm.state = state);
     }
 
-    /// Adds a reservation and charges its resources. The caller computes `matched` and `spec_hash`
-    /// from the spec, once for many reservations.
+    /// Adds a reservation and charges its resources to its host, datastores and endpoint. The
+    /// caller computes the matching rules (`matched`) and `spec_hash`, so that many reservations
+    /// with one spec can share that work.
     pub(super) fn hold(
         &mut self,
         reservation: Reservation,
@@ -198,8 +200,8 @@ impl Fleet {
         self.account_container(vm, after, Way::Out);
     }
 
-    /// Adds or subtracts the allocations of `vm`. Skips any allocation that is identical in
-    /// `other`.
+    /// Adds the allocations of `vm` to the fleet's totals, or subtracts them. `other` is the same
+    /// VM on the other side of a change; allocations that are identical in both are skipped.
     fn account_container(&mut self, vm: &ContainerVm, other: Option<&ContainerVm>, way: Way) {
         let allocation = HostAllocation::of(vm).filter(|allocation| {
             !other.and_then(HostAllocation::of).is_some_and(|other| allocation.same(&other))
@@ -248,9 +250,9 @@ impl Fleet {
         }
     }
 
-    /// Records or removes a container VM's claim on a reservation. While claimed, the VM replaces
-    /// the reservation in the endpoint's disk and container usage. The reservation still holds CPU
-    /// and memory until the VM is placed.
+    /// Records or removes a container VM's claim on a reservation. While the claim exists, the
+    /// endpoint's disk and container quotas count the VM instead of the reservation. The
+    /// reservation still holds its CPU and memory until the VM is placed.
     fn claim(&mut self, id: ReservationId, by: ContainerId, way: Way) {
         let Some(reservation) = self.reservations.get(&id).cloned() else { return };
         let disk = reservation.wish.demand.disk_total();
@@ -300,8 +302,8 @@ impl Fleet {
                 load.placed -= 1;
             }
         });
-        // Few demands have countable resources or NUMA binding, so the host record is copied only
-        // for those.
+        // Changing the shared host record copies it, so do that only for the rare demands that have
+        // countable resources or a NUMA binding.
         if !allocation.demand.resources.is_empty() || !allocation.numa.is_empty() {
             let Some(host) = self.hosts.get_mut(&allocation.host) else { return };
             let host = Arc::make_mut(host);
@@ -398,7 +400,8 @@ fn hold_nodes(host: &mut Host, allocation: &HostAllocation<'_>, way: Way) {
             Way::Out => held[position] - share,
         };
     }
-    // Trim trailing empty entries, so that equal allocations compare equal.
+    // Trim unused NUMA nodes from the end of the list, so that equal per-node allocations compare
+    // equal.
     while held.last() == Some(&Resources::default()) {
         held.pop();
     }

@@ -22,7 +22,7 @@ pub struct Diff {
     /// Changes of host loads, ordered by row in the host load table.
     pub loads: Vec<LoadChange>,
     pub datastores: Vec<DatastoreId>,
-    /// Rule groups whose counts changed.
+    /// The placement rule groups in which the number of placed members changed.
     pub groups: Vec<GroupKey>,
     /// Endpoints whose usage or quota changed.
     pub endpoints: Vec<EndpointId>,
@@ -78,8 +78,8 @@ impl Fleet {
 }
 
 impl Fleet {
-    /// Ignores changes that affect only a host's list of VMs or the index of its last assignment
-    /// change.
+    /// Returns the hosts whose record differs from `older`. Ignores changes that affect only a
+    /// host's list of VMs or the log index of its last assignment change.
     fn changed_hosts(&self, older: &Fleet) -> Vec<HostId> {
         if older.hosts.ptr_eq(&self.hosts) {
             return Vec::new();

@@ -9,7 +9,7 @@ use berth_model::availability::{Finding, Incident, RecoveryState};
 use berth_model::{ContainerId, ContainerVm, EndpointId, VmState};
 use std::collections::BTreeMap;
 
-/// Number of consecutive restarts from which a container VM counts as being in a restart loop.
+/// A container VM counts as being in a restart loop after this many consecutive restarts.
 const RESTART_LOOP_MIN: u32 = 3;
 
 /// The reason why a container VM that should be running is down, or may be down.
@@ -42,7 +42,8 @@ impl Downtime {
         }
     }
 
-    /// Returns `None` if the host's lease shows that its container VMs are still running.
+    /// Returns the downtime reason for the container VMs on the incident's host, or `None` if the
+    /// diagnosis shows that they are still running.
     const fn during(incident: &Incident) -> Option<Downtime> {
         match incident.finding {
             Finding::Dead => Some(Downtime::Lost),

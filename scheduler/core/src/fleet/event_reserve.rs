@@ -70,14 +70,14 @@ impl<T: Clone> Default for EventReserve<T> {
 }
 
 impl<T: Retained> EventReserve<T> {
-    /// Creates empty per-endpoint buffers for a shared history that has dropped the events up to
-    /// index `floor`.
+    /// Creates empty per-endpoint event buffers. `floor` is the log index up to which the event
+    /// history that all endpoints share has already dropped events.
     pub fn empty(floor: u64) -> Self {
         Self { floor, ..Self::default() }
     }
 
-    /// Records that the shared history dropped an event, at a feature level without per-endpoint
-    /// buffers.
+    /// Records that `event` was evicted from the cell-wide event history and is lost. Used at
+    /// feature levels that have no per-endpoint buffers to move it to.
     pub fn skip(&mut self, event: &T) {
         self.floor = event.index();
     }
@@ -102,7 +102,7 @@ impl<T: Retained> EventReserve<T> {
         }
     }
 
-    /// The index after which none of the endpoint's events is missing.
+    /// Returns the log index after which all of the endpoint's events are still retained.
     pub fn dropped(&self, owner: EndpointId) -> u64 {
         self.floor.max(self.shares.get(&owner).map_or(0, |share| share.dropped))
     }
@@ -112,8 +112,8 @@ impl<T: Retained> EventReserve<T> {
         self.shares.get(&owner).into_iter().flat_map(|share| share.events.iter())
     }
 
-    /// Returns zero if the buffers are empty, so that the state hash of a cell at an older feature
-    /// level does not change.
+    /// Returns the event buffers' part of the state hash. It is zero if the buffers are empty, so
+    /// that the state hash of a cell at an older feature level does not change.
     pub fn hash(&self) -> HashSum {
         self.hash
     }

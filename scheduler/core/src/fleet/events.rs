@@ -75,8 +75,8 @@ impl EventLog {
     }
 
     fn retained_after(&self, index: u64) -> impl Iterator<Item = &Event> {
-        // Several events can share a log index. Never return `Equal`, so that the search ends after
-        // the last of them.
+        // Several events can share a log index. The comparator never returns `Equal`, so that the
+        // binary search ends after the last event with `index`.
         let before = |event: &Event| match event.index <= index {
             true => std::cmp::Ordering::Less,
             false => std::cmp::Ordering::Greater,
@@ -134,8 +134,8 @@ impl Fleet {
         self.events.after(index)
     }
 
-    /// Returns one endpoint's events after `index`, in order, including events that the shared
-    /// history has dropped.
+    /// Returns one endpoint's events after log index `index`, in order. Includes events that were
+    /// evicted from the cell-wide history but remain in the endpoint's own buffer.
     pub fn endpoint_events_after(
         &self,
         owner: EndpointId,
@@ -192,8 +192,9 @@ impl Fleet {
         self.emit_change(at, EndpointId::SYSTEM, subject, part);
     }
 
-    /// Returns the event for a node's report on a known object. `part` is `None` if only
-    /// measurements changed, which emits no event.
+    /// Returns the event to emit when a node's report updates an existing host or datastore. `part`
+    /// is the changed property, or `None` if only measurements such as free space changed, which
+    /// emits an event only at older feature levels.
     pub(super) fn event_of_report(&self, part: Option<ChangedPart>) -> Option<FleetEventKind> {
         let is_old = self.feature_level < FeatureLevel::STATUS_DETAILS;
         part.map(FleetEventKind::Updated).or(is_old.then_some(FleetEventKind::Changed))

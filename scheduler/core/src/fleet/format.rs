@@ -16,7 +16,7 @@ const COMMAND_VERSION: u16 = 4;
 /// frame between replicas.
 pub const COMMAND_MAX: usize = 4 << 20;
 
-/// Stored bytes that this build cannot use.
+/// The reason why this build cannot decode or use a stored command or snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
     #[error(transparent)]

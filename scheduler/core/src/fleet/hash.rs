@@ -37,7 +37,8 @@ impl HashSum {
     }
 }
 
-/// Distinguishes objects of different kinds that have the same encoding.
+/// A tag that is hashed with each object, so that objects of different types with the same encoding
+/// get different hashes.
 #[derive(Clone, Copy)]
 enum HashedKind {
     Cluster = 1,
@@ -191,7 +192,8 @@ pub(super) fn image(image: &Image) -> u64 {
     encoded(HashedKind::Image, image)
 }
 
-/// The hash of a container VM's creation data. Code that changes the data must replace the hash.
+/// Hashes the fields of a container VM that are set at creation: id, name, spec and metadata. Code
+/// that changes one of them must replace this value in the fleet's hash sum.
 pub(super) fn container_creation(vm: &ContainerVm) -> u64 {
     let meta = &vm.meta;
     encoded(
@@ -231,7 +233,8 @@ pub(super) fn placement_spec(spec: &PlacementSpec) -> u64 {
     encoded(HashedKind::Spec, spec)
 }
 
-/// `spec_hash` is the hash of the reservation's spec, which many reservations share.
+/// Hashes a reservation. The caller passes the hash of the reservation's spec as `spec_hash`,
+/// because many reservations share one spec.
 pub(super) fn reservation(held: &Reservation, spec_hash: u64) -> u64 {
     let place = &held.place;
     let zero = [0; 16];

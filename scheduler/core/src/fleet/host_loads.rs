@@ -23,8 +23,8 @@ pub struct HostLoad {
     pub placed: u32,
 }
 
-/// A host whose load differs between two states, or on which one placement replaced an equal
-/// placement.
+/// A host whose load differs between two states of the fleet, or on which a placement was replaced
+/// by another of the same size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadChange {
     pub row: u32,
@@ -40,8 +40,8 @@ struct HostLoadRow {
     charged: Resources,
     reserved: Bytes,
     placed: u32,
-    /// Incremented on every change, so that replacing a placement with an equal placement is also
-    /// detected.
+    /// Incremented on every change to the row, so that a diff also detects a placement that was
+    /// replaced by another of the same size.
     version: u32,
 }
 
@@ -55,7 +55,7 @@ impl HostLoadRow {
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostLoadTable {
     rows: Vector<HostLoadRow>,
-    /// The current or last host of each row.
+    /// The host that each row belongs to. A vacant row keeps the id of its previous host.
     hosts: Arc<Vec<HostId>>,
     vacant: Vector<u32>,
 }
@@ -70,7 +70,8 @@ impl HostLoadTable {
             return u32::try_from(hosts.len() - 1).unwrap_or(u32::MAX);
         };
         hosts[number as usize] = host;
-        // Bump the version, so that a host that is added again in its old row shows up as changed.
+        // Bump the row's version, so that a diff reports a host that was removed and then added
+        // again in the same row.
         self.change(number, |load| *load = HostLoad::default());
         number
     }
@@ -156,7 +157,8 @@ mod tests {
         Enter,
         Leave(usize),
         Hold(usize),
-        /// Adds a placement and removes an equal placement.
+        /// Replaces a placement with another of the same size, which leaves the host's load
+        /// unchanged.
         Swap(usize),
         /// Saves the current state as the baseline for later comparisons.
         Publish,
@@ -178,7 +180,8 @@ mod tests {
             steps in prop::collection::vec(step(), 1..600),
         ) {
             let mut table = HostLoadTable::default();
-            // The model, by row: the host, its number of placements, and its number of changes.
+            // The reference model of the table. Maps each row to its host, its number of
+            // placements, and its number of changes.
             let mut model: BTreeMap<u32, (HostId, u32, u32)> = BTreeMap::new();
             let mut published = (table.clone(), model.clone());
             for (number, step) in (0..).zip(steps) {

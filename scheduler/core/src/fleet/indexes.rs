@@ -53,12 +53,13 @@ pub(super) struct Indexes {
     pub endpoint_scopes: OrdMap<EndpointId, RuleMatch>,
     /// Host ports that endpoints have reserved.
     pub port_ranges: OrdMap<PortRange, EndpointId>,
-    /// The number of published ports that each set of clusters serves.
+    /// The number of published ports, keyed by the set of clusters that serves them.
     pub port_scopes: OrdMap<ServingClusters, u32>,
     pub networks: OrdSet<(EndpointId, NetworkId)>,
     /// Networks by network number.
     pub numbers: OrdMap<u32, NetworkId>,
-    /// The volumes that have a storage network.
+    /// The shared volumes, each of which has a storage network between its file server and the
+    /// containers that mount it.
     pub shared_volumes: OrdSet<VolumeId>,
     /// Addresses and MACs on networks, with the container VMs that hold or request them; see
     /// `leases`.
@@ -68,8 +69,8 @@ pub(super) struct Indexes {
     pub free: OrdMap<NetworkId, u32>,
     /// Host ports that container VMs hold; see `ports`.
     pub published: OrdMap<HostPort, Arc<PublishedPorts>>,
-    /// A lower bound on the first free port, for ports that are allocated on all addresses. Only a
-    /// search hint, like `free`.
+    /// For each protocol, a lower bound on the first host port that is free on all addresses. Only
+    /// a search hint: replicas allocate the same port whatever its value is.
     pub free_ports: OrdMap<Protocol, u16>,
     /// The container VMs that are running or starting on each network, by address.
     pub neighbours: OrdMap<(NetworkId, Ipv4Addr), Arc<Neighbour>>,
@@ -77,7 +78,7 @@ pub(super) struct Indexes {
     pub switches: OrdMap<HostId, (ClusterId, SwitchAddress)>,
     pub switch_keys: OrdSet<([u8; 32], HostId)>,
     pub host_addresses: OrdMap<HostId, Arc<HostAddresses>>,
-    /// The contents of `host_addresses`, ordered by address.
+    /// The IP addresses of all hosts: a reverse index of `host_addresses`, ordered by address.
     pub addresses: OrdSet<(IpAddr, HostId)>,
     /// Ports that hosts use for their own services.
     pub own_ports: OrdSet<(u16, HostId)>,
@@ -90,7 +91,8 @@ pub(super) struct Indexes {
     /// Hosts, ordered by the last log index at which their assignment may have changed.
     pub host_changes: OrdSet<(u64, HostId)>,
     pub opportunity: u64,
-    /// Log index and sequence number of the last change of hosts, policies or rules.
+    /// The log index of the last change to hosts, policies or rules, and a counter of such changes,
+    /// which distinguishes several changes at one log index.
     pub topology: (u64, u64),
 }
 
@@ -125,7 +127,8 @@ impl DerefMut for HostRecord {
     }
 }
 
-/// A reservation with its part of the state hash, which is needed again when it ends.
+/// A reservation with its cached hash, which is subtracted from the state hash when the reservation
+/// ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReservationRecord {
     held: Reservation,
@@ -135,7 +138,8 @@ pub(super) struct ReservationRecord {
 }
 
 impl ReservationRecord {
-    /// `spec_hash` is the hash of the reservation's spec.
+    /// Wraps a reservation and computes its hash. `spec_hash` is the precomputed hash of the
+    /// reservation's spec.
     pub fn new(held: Reservation, spec_hash: u64) -> Self {
         let hash = hash::reservation(&held, spec_hash);
         Self { held, hash, row: u32::MAX }
@@ -351,8 +355,8 @@ impl Fleet {
     }
 
     /// Rebuilds names, indexes, counts and the hash from the objects of a snapshot. Marks every
-    /// host as changed and every refused placement for a retry, because a new reader has no earlier
-    /// state.
+    /// host as changed and every refused placement for a retry, because a replica that loads a
+    /// snapshot does not know which of them changed recently.
     pub(super) fn rebuild(&mut self) {
         self.indexes =
             Indexes { opportunity: self.index, topology: (self.index, 0), ..Indexes::default() };
@@ -431,8 +435,9 @@ fn usage_of(vm: &ContainerVm) -> Usage {
     Usage { cpu: charge.cpu, memory: charge.memory, disk, containers: 1 }
 }
 
-/// A claimed reservation adds only CPU and memory, because the claiming container VM already counts
-/// for disk space and as a container.
+/// Returns a reservation's contribution to its endpoint's quota usage. A claimed reservation adds
+/// only CPU and memory, because the claiming container VM already counts for disk space and as a
+/// container.
 fn usage_of_reservation(held: &Reservation, claimed: bool) -> Usage {
     if held.is_for_migration() {
         return Usage::default();

@@ -96,8 +96,8 @@ impl Fleet {
         }
         for vm in self.containers() {
             let placed = assigned_host(&vm.state).is_some();
-            // Epoch 0 is valid on a host only after an offline inspection, which creates files for
-            // a container VM that never ran.
+            // A container VM that never ran (epoch 0) may be assigned to a host only if an
+            // inspection of the stopped container has created files for it (`visited`).
             if placed && (vm.datastore.is_none() || vm.epoch.0 == 0 && !vm.visited) {
                 return Err(format!("{} is on a host without datastore or epoch", vm.id));
             }
@@ -135,8 +135,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Checks that no address, host port or network number is allocated twice. A duplicate port or
-    /// number has only one index entry, so comparing counts detects it.
+    /// Checks that no address, host port or network number is allocated twice. Two owners of one
+    /// port or number would share a single index entry, so the index would have fewer entries than
+    /// there are allocations.
     fn check_leases(&self) -> Result<(), String> {
         let mut held = BTreeSet::new();
         if !self.containers().flat_map(leases::held).all(|lease| held.insert(lease)) {

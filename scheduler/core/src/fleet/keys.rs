@@ -26,7 +26,8 @@ pub(super) const KEYS_MAX: usize = 524_288;
 const LEGACY_KEYS_MAX: usize = 65_536;
 pub(super) const RETENTION_MS: u64 = 10 * 60 * 1000;
 
-/// How long a command without a client-supplied key may be retried.
+/// How long the cell remembers an idempotency key that berth generated itself because the client
+/// supplied none. The command may be retried only within this time.
 pub const TRANSIENT: Duration = Duration::from_secs(30);
 const TRANSIENT_MS: u64 = TRANSIENT.as_millis() as u64;
 
@@ -37,8 +38,8 @@ pub(super) type Fingerprint = [u8; 32];
 pub(super) struct KeyRecord {
     pub fingerprint: Fingerprint,
     pub change: Change,
-    /// The record expires [`RETENTION_MS`] after this time. Backdated for transient keys, so that
-    /// they expire sooner.
+    /// The record expires [`RETENTION_MS`] after this time. The time is backdated for keys that
+    /// berth generated itself, so that they expire sooner.
     pub used_at: Timestamp,
 }
 
@@ -51,8 +52,9 @@ pub(super) struct IdempotencyKeys {
     hash: HashSum,
 }
 
-/// Hashes the fields that identify a request: principal, endpoint and body. Transient keys need no
-/// fingerprint, because no client can reuse them for another command.
+/// Hashes the fields that identify a request (principal, endpoint and body), to detect an
+/// idempotency key that is reused for a different request. Keys that berth generated itself need no
+/// fingerprint, because no client can reuse them.
 pub(super) fn fingerprint(
     level: FeatureLevel,
     key: &IdempotencyKey,
@@ -75,7 +77,8 @@ impl IdempotencyKeys {
         self.records.contains_key(key)
     }
 
-    /// Returns the stored answer if the key has been used before.
+    /// Returns the stored result of the earlier command with this idempotency key, if there is one,
+    /// or `KeyReused` if that was a different request.
     pub fn answer(
         &self,
         level: FeatureLevel,
@@ -83,8 +86,9 @@ impl IdempotencyKeys {
         fingerprint: &Fingerprint,
     ) -> Option<Answer> {
         let record = self.records.get(key)?;
-        // A transient key may have been stored with a fingerprint, before the feature level was
-        // raised.
+        // Skip the fingerprint comparison for a key that berth generated itself. Such keys have no
+        // fingerprint at the current feature level, but the record may date from an older level
+        // that stored one.
         Some(if record.fingerprint == *fingerprint || is_transient(level, key) {
             Ok(record.change.clone())
         } else {

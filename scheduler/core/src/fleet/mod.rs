@@ -99,7 +99,8 @@ pub struct Fleet {
     endpoints: OrdMap<EndpointId, Arc<Endpoint>>,
     hosts: OrdMap<HostId, Arc<HostRecord>>,
     datastores: OrdMap<DatastoreId, Arc<Datastore>>,
-    /// One record for each endpoint that can see the image. The files on datastores are shared.
+    /// Image records, one per image and endpoint that can see it. Endpoints share the image's files
+    /// on the datastores.
     images: OrdMap<(ImageId, EndpointId), Arc<Image>>,
     containers: OrdMap<ContainerId, Arc<ContainerVm>>,
     reservations: OrdMap<ReservationId, Arc<ReservationRecord>>,
@@ -116,16 +117,17 @@ pub struct Fleet {
     events: EventLog,
     /// Events for the `docker events` stream of each endpoint.
     docker_events: DockerEventLog,
-    /// The last placement in each cluster that reserves failover capacity. Detects concurrent
-    /// placements.
+    /// The latest placement in each cluster that has failover capacity configured. Used to detect
+    /// placements that were decided concurrently.
     last_placements: OrdMap<ClusterId, cluster::placement_conflicts::LastPlacement>,
     availability: cluster::availability::Availability,
     migrations: container::migrations::Migrations,
-    /// Set after a restore, until every host has reported its running VMs.
+    /// Tracks the resync after a restore of the cell. Set until every host has reported its running
+    /// VMs.
     roll_call: Option<RollCall>,
     feature_level: FeatureLevel,
-    /// The feature level, address and certificate time that each replica has published, by replica
-    /// id.
+    /// The highest supported feature level, the listen address for nodes and the certificate's
+    /// issue time that each replica has published, by replica id.
     replica_infos: OrdMap<u64, ReplicaInfo>,
     api_addresses: OrdMap<u64, ListenAddress>,
     tokens: Tokens,
@@ -136,9 +138,11 @@ pub struct Fleet {
     levels: Levels,
     /// The resources allocated on each host.
     host_loads: HostLoadTable,
-    /// The number of placements in each placement rule's groups.
+    /// For each group of container VMs that a placement rule counts together, the numbers of placed
+    /// members.
     groups: OrdMap<GroupKey, Arc<GroupCounts>>,
-    /// Hash sum of all objects above, except the collections that maintain their own sum.
+    /// Sum of the hashes of all objects in the fleet, except for the collections that maintain
+    /// their own sum.
     hash: hash::HashSum,
 }
 
@@ -219,7 +223,7 @@ impl Fleet {
         self.restart_due();
     }
 
-    /// Undoes all changes of `step` if it is rejected.
+    /// Runs `step`, and undoes all its changes to the fleet if it returns a rejection.
     fn atomically<T>(
         &mut self,
         step: impl FnOnce(&mut Fleet) -> Result<T, Rejection>,

@@ -12,8 +12,8 @@ use berth_model::placement::explanation::PlacementRefusal;
 use berth_model::{Bytes, Datastore, DatastoreId, Host};
 use std::collections::BTreeMap;
 
-/// Maximum number of steps in one search. Sixteen disks on a dozen datastores seldom need a
-/// hundred.
+/// Maximum number of steps in one backtracking search for datastores. Assigning sixteen disks to a
+/// dozen datastores seldom takes a hundred steps.
 const STEPS_MAX: u32 = 50_000;
 
 /// The datastores chosen for the disks other than the delta disk.
@@ -24,7 +24,7 @@ pub enum Disks<'a> {
     At(&'a [DatastoreId]),
 }
 
-/// A disk to create, and the datastores that could hold it by itself.
+/// A disk to create, and the datastores that could hold it if no other disk were created.
 struct NewDisk {
     /// Index in the demand's disks; `None` for the delta disk.
     position: Option<usize>,
@@ -77,8 +77,8 @@ impl Fleet {
         Ok(assign_disks(&parts, &taken, request.demand.disks.len()))
     }
 
-    /// Returns the space on `datastore` that `host` may use for new disks. This is zero if the host
-    /// finds the datastore slow. Existing disks are not affected.
+    /// Returns the space on `datastore` that `host` may use for new disks. This is zero if the
+    /// host's node reports the datastore as slow. Existing disks are not affected.
     pub fn free_for_host(&self, host: &Host, datastore: &Datastore) -> Bytes {
         if self.makes_disks(host, datastore.id) {
             self.free_on_datastore(datastore)
@@ -87,8 +87,8 @@ impl Fleet {
         }
     }
 
-    /// Whether a datastore meets the constraints of any requested disk, ignoring free capacity and
-    /// host.
+    /// Returns whether a datastore meets the constraints of at least one requested disk. Ignores
+    /// the datastore's free space and which hosts reach it.
     pub(in super::super) fn suits_any_disk(
         &self,
         store: &Datastore,
@@ -250,7 +250,8 @@ impl DiskSearch<'_> {
             if self.steps > STEPS_MAX {
                 return false;
             }
-            // Two datastores with equal free space that suit the same disks are interchangeable.
+            // Two datastores that have equal free space and are candidates for the same disks are
+            // interchangeable, so the search tries only one of them.
             let shape = (free, self.candidate_mask(id));
             if tried.contains(&shape) {
                 continue;
@@ -286,8 +287,8 @@ impl DiskSearch<'_> {
     }
 
     fn refusal(&self) -> PlacementRefusal {
-        // Report the largest disk that fits nowhere by itself. If there is none, report the total
-        // size.
+        // The refusal names the size of the largest disk that fits on no datastore even by itself.
+        // If each disk fits by itself, the refusal names the total size of all disks.
         let max_free = |part: &NewDisk| {
             part.candidates.iter().filter_map(|id| self.free.get(id)).max().copied()
         };

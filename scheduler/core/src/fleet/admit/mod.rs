@@ -29,42 +29,46 @@ use berth_model::{
 };
 use std::collections::BTreeSet;
 
-/// The request that the filters check against a host.
+/// A placement request, in the form that the placement filters check against a host.
 #[derive(Clone, Copy, Debug)]
 pub struct AdmissionRequest<'a> {
     /// The endpoint whose quota is checked.
     pub endpoint: EndpointId,
     pub demand: &'a Demand,
-    /// The rules that select this request; see [`Fleet::matched`].
+    /// The placement rules that apply to this request; see [`Fleet::matched`].
     pub matched: &'a MatchedRules,
     /// Datastores that hold the image's base disk. `None` skips the image check.
     pub image: Option<&'a BTreeSet<DatastoreId>>,
     pub delta: Delta,
     pub disks: Disks<'a>,
-    /// The chosen NUMA nodes. `None` accepts any nodes that fit.
+    /// The NUMA nodes already chosen for the VM. `None` accepts any NUMA nodes with enough
+    /// capacity.
     pub numa: Option<NumaNodes>,
     pub load: LoadBasis,
     /// The VM is restarting after a host failure, so it may use the cluster's failover capacity.
     pub recovers: bool,
-    /// The VM's current location, if this is a migration. If the VM already violates a rule there,
-    /// the rule allows any target that does not make the violation worse.
+    /// The VM's current host, if this is a migration. A placement rule that the VM already violates
+    /// on that host allows any target host that does not make the violation worse.
     pub origin: Option<Origin>,
     pub anchor: Anchor,
 }
 
-/// The source of a migration, as the placement rules see it.
+/// The source host of a migration, and the facts that placement rules need about VMs that migrate
+/// as a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub host: HostId,
-    /// False if other VMs of the same move have different target hosts. The rule counts omit all
-    /// moving VMs, so they cannot show whether such a move breaks `together` or `near`.
+    /// False if the VMs that migrate as a group have different target hosts. This may break a
+    /// `together` or `near` rule, and the rules' member counts cannot show that because they omit
+    /// migrating VMs.
     pub stays_together: bool,
-    /// Each of the VM's `near` rules has a peer that moves to the same host.
+    /// Whether, for each `near` rule of the VM, a VM that it must be near migrates to the same
+    /// target host.
     pub brings_peers: bool,
 }
 
-/// Selects which disks of a request already hold data. A `spread` rule ignores hosts that cannot
-/// reach these disks.
+/// Selects which disks of a request already hold data and so tie the VM to their datastores. A
+/// `spread` rule ignores hosts that cannot reach those datastores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Anchor {
     #[default]
@@ -90,8 +94,8 @@ pub enum Delta {
 pub enum LoadBasis {
     /// Only the capacity that is not currently allocated.
     Now,
-    /// The full capacity. Creating a container VM requires only that some host could run it when
-    /// empty.
+    /// The host's full capacity, ignoring current allocations. Creating a container VM requires
+    /// only that some host could run the VM if that host were empty.
     Ever,
 }
 
@@ -174,7 +178,8 @@ impl<'a> AdmissionRequest<'a> {
         Self { endpoint: EndpointId::SYSTEM, recovers: true, ..self }
     }
 
-    /// Returns whether the request restricts the set of eligible hosts.
+    /// Returns whether the request limits the eligible hosts by a host, cluster, label, network or
+    /// placement rule.
     pub fn picks_hosts(&self) -> bool {
         let demand = self.demand;
         demand.host.is_some()
@@ -237,7 +242,7 @@ impl Fleet {
     }
 
     /// Returns whether the cluster keeps `host` free as a dedicated failover host. All failover
-    /// hosts are released once any other host of the cluster is unresponsive.
+    /// hosts accept placements once an ordinary host of the cluster is unresponsive.
     pub fn is_reserved_for_failover(&self, host: &Host) -> bool {
         let Some(cluster) = self.cluster(host.cluster) else { return false };
         let Admission::FailoverHosts { hosts } = &cluster.policy.admission else { return false };
@@ -377,15 +382,15 @@ fn admission(
     }
 }
 
-/// Returns whether the request is a move that does not change the total load on the cluster's
-/// available hosts.
+/// Returns whether the request is a migration from an available host of `host`'s own cluster. Such
+/// a migration does not change the total load on the cluster's available hosts.
 fn stays_in_cluster(fleet: &Fleet, host: &Host, request: &AdmissionRequest<'_>) -> bool {
     let source = request.origin.and_then(|origin| fleet.host(origin.host));
     source.is_some_and(|it| it.cluster == host.cluster && !is_silent(it) && !it.maintenance)
 }
 
 /// Returns the dedicated failover hosts that an admission policy lists, even if a host failure has
-/// released them.
+/// opened them to placements.
 pub fn failover_hosts(admission: &Admission) -> Option<&BTreeSet<HostId>> {
     match admission {
         Admission::FailoverHosts { hosts } => Some(hosts),

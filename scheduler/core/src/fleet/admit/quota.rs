@@ -11,7 +11,8 @@ use berth_model::rejection::QuotaKind;
 use berth_model::{Bytes, EndpointId, Host, Rejection, Usage};
 
 impl Fleet {
-    /// Returns the first quota that `more` would exceed, or `None` if it fits.
+    /// Returns the first of the endpoint's quotas that the additional usage `more` would exceed, or
+    /// `None` if all quotas allow it.
     pub fn quota_short(&self, endpoint: EndpointId, more: Usage) -> Option<PlacementRefusal> {
         let quota = &self.endpoint(endpoint)?.quota;
         let used = self.usage(endpoint);

@@ -14,7 +14,8 @@ use berth_model::change::{Answer, Change};
 use berth_model::{FeatureLevel, Rejection, Timestamp};
 use std::sync::Arc;
 
-/// The list is capped because every node receives all of it.
+/// Maximum number of certificate revocations. The limit exists because every node receives the
+/// whole list.
 pub(in crate::fleet) const REVOCATIONS_MAX: usize = 1000;
 /// Role names in the certificates of replicas and of tenants.
 const SCHEDULER: &str = "scheduler";
@@ -23,12 +24,12 @@ const ENDPOINT: &str = "endpoint";
 /// it requires a new feature level.
 pub(in crate::fleet) const ENDPOINT_CERTIFIED_MS: u64 = 826 * 24 * 60 * 60 * 1000;
 
-/// The cell's revocations. They are read far more often than changed, so the list is shared as a
-/// whole.
+/// The cell's certificate revocations. They are read far more often than changed, so one `Arc`
+/// holds the whole list and a change copies it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::fleet) struct RevocationList {
     entries: Arc<Revocations>,
-    /// The earliest expiry of any entry.
+    /// The earliest time at which a revocation expires and can be dropped.
     next_expiry: Option<Timestamp>,
     /// Hash of the entries, or 0 if there are none.
     hash: u64,
@@ -109,7 +110,8 @@ impl Fleet {
     /// Revokes all certificates issued so far for a removed endpoint.
     pub(in crate::fleet) fn revoke_endpoint(&mut self, at: ApplyContext, name: &str) {
         let holder = CertificateSubject::new(ENDPOINT, name);
-        // Not every endpoint name is a valid certificate subject.
+        // Record no revocation if the cell's feature level is too low, or if the endpoint's name is
+        // not a valid certificate subject.
         if self.feature_level < FeatureLevel::ENDPOINTS_REVOKED || !holder.is_well_formed() {
             return;
         }
@@ -120,8 +122,9 @@ impl Fleet {
         self.revoked = RevocationList::new(entries);
     }
 
-    /// Enforces the cap by evicting the oldest revocations of removed endpoints. Endpoints are
-    /// removed often, and their names are rarely reused.
+    /// Enforces `REVOCATIONS_MAX` by evicting the oldest revocations of removed endpoints.
+    /// Endpoints are removed often, and such a revocation matters only in the rare case that the
+    /// name is reused.
     fn evict_old_revocations(&self, entries: &mut Revocations) {
         while entries.len() > REVOCATIONS_MAX {
             let removed = entries.iter().filter(|(holder, _)| {

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(in crate::fleet) const TOKENS_MAX: usize = 10_000;
-/// The number of tokens beyond which a tenant cannot create more itself.
+/// A tenant that has this many API tokens cannot create more with its own credentials.
 const TENANT_TOKENS_MAX: usize = 100;
 
 #[derive(Clone, Debug, Default, PartialEq)]

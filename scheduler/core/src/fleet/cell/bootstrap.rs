@@ -13,9 +13,9 @@ use berth_model::{
 use std::collections::BTreeSet;
 
 impl Fleet {
-    /// Like `bootstrap`, but also assigns an incarnation that no cell with this id has had. If all
-    /// replicas lost their disks and started again, hosts still run the old cell's VMs. The hosts
-    /// report those VMs before they apply an assignment.
+    /// Like `bootstrap`, but also assigns an incarnation that no earlier cell with this id has had.
+    /// If all replicas lost their disks and bootstrapped again, hosts still run the old cell's VMs.
+    /// The new incarnation makes each host report those VMs before it applies an assignment.
     pub(in crate::fleet) fn create_cell(
         &mut self,
         at: ApplyContext,

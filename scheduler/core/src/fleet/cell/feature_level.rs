@@ -26,7 +26,8 @@ impl Fleet {
         Err(FormatError::FeatureLevel { found, newest })
     }
 
-    /// Returns the highest level that all `replicas` support, if it is higher than the cell's.
+    /// Returns the highest feature level that all `replicas` support, if it is higher than the
+    /// cell's current level.
     pub fn next_level(&self, replicas: &[u64]) -> Option<FeatureLevel> {
         let supported = replicas.iter().map(|replica| Some(self.replica_info(*replica)?.newest));
         let lowest = supported.min().flatten()?;
@@ -51,7 +52,8 @@ impl Fleet {
         if to <= self.feature_level {
             return Ok(Change::Nothing);
         }
-        // A replica may have been downgraded since the leader proposed this command.
+        // Check the replicas' feature levels again: a replica may have been downgraded since the
+        // leader proposed to raise the cell's level.
         if self.next_level(replicas).is_none_or(|highest| highest < to) {
             return Err(Rejection::LevelTooLow { needed: to, level: self.feature_level });
         }

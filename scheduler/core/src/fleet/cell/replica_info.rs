@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The feature level, address and certificate time that one replica has published.
+/// The details that a replica publishes about itself: its highest supported feature level, its
+/// listen address for nodes, and its certificate's issue time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaInfo {
     /// The highest feature level that the replica supports.
@@ -30,7 +31,8 @@ impl Fleet {
         self.replica_infos.get(&replica).copied()
     }
 
-    /// Returns the ids of the replicas that have published their info and have not left.
+    /// Returns the ids of the replicas that have published a [`ReplicaInfo`] and have not left the
+    /// Raft group.
     pub fn published_replicas(&self) -> impl Iterator<Item = u64> {
         self.replica_infos.keys().copied()
     }
@@ -64,7 +66,8 @@ impl Fleet {
         Ok(if before == Some(info) { Change::Nothing } else { Change::ReplicaSpoken { replica } })
     }
 
-    /// Ignores a replica that has left, because nothing would remove its address again.
+    /// Records the address of a replica's API. Ignores a replica that has left the Raft group,
+    /// because no later command would remove that address.
     pub(in crate::fleet) fn advertise_api(
         &mut self,
         replica: u64,

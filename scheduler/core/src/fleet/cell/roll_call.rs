@@ -37,8 +37,8 @@ use std::sync::Arc;
 /// cell does not know.
 pub const ORPHAN_OF: &str = "berth.orphan-of";
 
-/// A roll call in progress. `awaited` is the non-empty set of hosts that have not yet reported
-/// their running VMs.
+/// The resync with all hosts after a restore, while it is in progress. `awaited` is the non-empty
+/// set of hosts that have not yet reported their running VMs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RollCall {
     pub since: Timestamp,
@@ -52,12 +52,14 @@ impl Fleet {
         self.roll_call.as_ref()
     }
 
-    /// Turns a restored state into the initial state of a new incarnation at `index`, and starts
-    /// the roll call.
+    /// Turns a fleet restored from a backup into the initial state of a new incarnation of the
+    /// cell, at log index `index`. Starts the roll call, in which every host reports its running
+    /// VMs.
     pub fn start_new_incarnation(&mut self, index: u64, incarnation: Incarnation) {
         self.index = self.index.max(index);
         self.incarnation = incarnation;
-        // The new incarnation has different replicas, which publish their own info.
+        // The restored cell runs on new replicas, so drop the old replicas' published feature
+        // levels and addresses.
         self.replica_infos = OrdMap::new();
         self.api_addresses = OrdMap::new();
         self.fail_overwriting_jobs();
@@ -66,7 +68,8 @@ impl Fleet {
         self.roll_call = (!awaited.is_empty()).then_some(RollCall { since: self.time, awaited });
     }
 
-    /// Rejects commands that must wait for the end of the roll call.
+    /// Rejects commands that must wait until every host has reported its running VMs after a
+    /// restore (the roll call).
     pub(in crate::fleet) fn check_roll_call(&self, body: &CommandBody) -> Result<(), Rejection> {
         let Some(roll_call) = &self.roll_call else { return Ok(()) };
         match body {
@@ -169,8 +172,8 @@ impl Fleet {
         Ok(if changed { Change::HostChanged { host } } else { Change::Nothing })
     }
 
-    /// Adds a newly joined host to the roll call. It may be running VMs that the backup records on
-    /// other hosts.
+    /// Makes the resync after a restore (the roll call) also wait for a newly joined host. That
+    /// host may be running VMs that the backup records on other hosts.
     pub(in crate::fleet) fn await_new_host(&mut self, host: HostId) {
         if self.feature_level >= FeatureLevel::NEW_HOSTS_AWAITED
             && let Some(call) = &mut self.roll_call
@@ -179,8 +182,8 @@ impl Fleet {
         }
     }
 
-    /// Removes `host` from the roll call, because it has reported all its VMs or `GiveUpHost` ended
-    /// the wait for it. Returns whether the roll call was waiting for the host.
+    /// Stops waiting for `host` in the resync after a restore, because the host has reported all
+    /// its VMs or a `GiveUpHost` command was applied. Returns whether the host was still awaited.
     pub(in crate::fleet) fn roll_answered(&mut self, at: ApplyContext, host: HostId) -> bool {
         let Some(call) = &mut self.roll_call else { return false };
         if call.awaited.remove(&host).is_none() {
@@ -189,7 +192,8 @@ impl Fleet {
         if call.awaited.is_empty() {
             self.roll_call = None;
             self.wake_frozen(None);
-            // The roll call is over: send every node its assignment and retry waiting placements.
+            // The resync after the restore is complete: send every node its assignment and retry
+            // waiting placements.
             let hosts: Vec<HostId> = self.hosts.keys().copied().collect();
             hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
             self.note_opportunity(at.index);
@@ -207,8 +211,8 @@ impl Fleet {
     ) -> bool {
         let id = found.container;
         let Some(vm) = self.container(id) else {
-            // A VM that was removed after the restore must stop. A VM that is missing from the
-            // backup is adopted.
+            // The fleet has no record of the reported VM. Adopt the VM if it is only missing from
+            // the backup. If it was removed after the restore, it must stop instead.
             let forgotten = found.epoch > Epoch(0)
                 && self.departed(id).is_none()
                 && self.datastore(found.datastore).is_some();
@@ -229,7 +233,8 @@ impl Fleet {
             let started = found.started_at;
             return started.is_some_and(|ms| self.vm_started(at, host, id, found.epoch, ms));
         }
-        // This incarnation records every epoch that it assigns, so the reported epoch is bogus.
+        // The fleet records every epoch assigned since the restore. The reported epoch is in that
+        // range but does not match the record, so ignore the report.
         if found.epoch >= self.incarnation.first_epoch() {
             return false;
         }
@@ -246,7 +251,8 @@ impl Fleet {
         let numa = self.reported_numa_nodes(host, &found);
         self.recover_volumes(at, &found.run.spec, found.started_at.is_some());
         self.recall_nics(at, id, &found.run.spec);
-        // The VM's delta disk may have been replaced since the backup.
+        // Prefer the datastore that the host reports, because the VM's delta disk may have been
+        // replaced since the backup.
         let trusts_report = self.feature_level >= FeatureLevel::AVAILABILITY
             && self.datastore(found.datastore).is_some();
         self.change_container(at, id, |vm| {
@@ -282,7 +288,8 @@ impl Fleet {
         if let Some(reported) = run.spec.network.attachments() {
             let attachments = self.recall_attachments(at, id, endpoint, reported);
             let is_storage = |nic: &Nic| nic.network.shared_volume().is_some();
-            // The node's spec includes storage NICs even for a container VM without a network.
+            // The spec that the node reports includes the NICs for shared volumes, even for a
+            // container VM without a network. A VM with only such NICs has `NetworkMode::None`.
             let network = match !reported.nics.is_empty() && reported.nics.iter().all(is_storage) {
                 true => NetworkMode::None,
                 false => NetworkMode::Attached(Box::new(attachments)),

@@ -21,9 +21,9 @@ impl Fleet {
         mismatch(self.cluster_with_level(host.cluster)?, &host.facts)
     }
 
-    /// Refuses a joining host whose CPU is below a cluster level that cannot be lowered. During a
-    /// roll call the host is admitted into maintenance instead, because the cell needs its report
-    /// of running VMs.
+    /// Refuses a joining host whose CPU is below the cluster's CPU level, if that level cannot be
+    /// lowered. During the resync after a restore, the host is admitted into maintenance instead,
+    /// because the cell needs its report of running VMs.
     pub(in crate::fleet) fn check_joining_cpu(
         &self,
         id: HostId,
@@ -60,8 +60,9 @@ impl Fleet {
         }
     }
 
-    /// Raises the level and protection flags of a cluster with the model `auto` to the best that
-    /// all its hosts support. Never lowers them, even if a host in maintenance lacks them.
+    /// For a cluster with the CPU model `auto`, raises the CPU level and the CPU protection flags
+    /// to the best that all its hosts support. Never lowers them, even if a host in maintenance
+    /// lacks them.
     pub(in crate::fleet) fn raise_cpu_level(&mut self, at: ApplyContext, id: ClusterId) {
         let cluster = self.cluster_with_level(id).filter(|one| one.has_auto_cpu());
         let Some((before, level)) = cluster.and_then(|it| Some((it, it.cpu_level()?))) else {
@@ -79,8 +80,9 @@ impl Fleet {
         }
     }
 
-    /// Enables CPU flag checks for a cluster that is new or has a new CPU model. QEMU's named
-    /// models are not checked.
+    /// Recomputes the CPU protection flags that a cluster requires of its hosts, when the cluster
+    /// is new or has a new CPU model. A cluster that uses one of QEMU's named CPU models gets no
+    /// flag checks.
     pub(in crate::fleet) fn reset_protections(&self, cluster: &mut Cluster) {
         if self.feature_level < FeatureLevel::CPU_FLAGS || cluster.cpu_level().is_none() {
             cluster.meta.labels.remove(CPU_PROTECTIONS_LABEL);
@@ -91,8 +93,8 @@ impl Fleet {
         }
     }
 
-    /// Recomputes the level and flags of a cluster whose CPU model changed. Rejects a model that a
-    /// host in service does not support.
+    /// Recomputes the CPU level and CPU flags of a cluster whose CPU model changed. Rejects the
+    /// model if a host that is not in maintenance does not support it.
     pub(in crate::fleet) fn adopt_cpu_model(&self, cluster: &mut Cluster) -> Result<(), Rejection> {
         if self.feature_level < FeatureLevel::CPU_LEVELS {
             return Ok(());
@@ -138,8 +140,9 @@ impl Fleet {
         self.emit_cell_change(at, Subject::Cluster(id), ChangedPart::CpuModel);
     }
 
-    /// Returns whether the cluster's level may fall to match the host `weak`. A flag that the CPU
-    /// model names explicitly is never dropped.
+    /// Returns whether the cluster's CPU level may be lowered to match the less capable host
+    /// `weak`. Returns false if that would drop a CPU flag that the cluster's CPU model names
+    /// explicitly.
     fn may_lower(&self, cluster: &Cluster, weak: HostId, facts: &HostFacts) -> bool {
         let is_busy = |host: &Host| host.id != weak && self.placed_on(host.id).next().is_some();
         let is_named =

@@ -26,7 +26,7 @@ use berth_model::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Maximum number of hosts that an alarm names for each fault.
+/// Maximum number of host names that a datastore's alarm message lists for each fault.
 const NAMED_MAX: usize = 4;
 
 /// The problems that connected hosts report, by datastore name, with the names of the hosts.
@@ -65,7 +65,8 @@ impl Fleet {
         (!alarms.is_empty()).then(|| alarms.join("; "))
     }
 
-    /// Returns the worst lock behaviour that any connected host has reported for the datastore.
+    /// Returns the least reliable file locking behaviour that any connected host has reported for
+    /// the datastore.
     pub fn locks_of(&self, datastore: &Datastore) -> Locks {
         let hosts = datastore.hosts.iter().filter_map(|id| self.host(*id));
         let connected = hosts.filter(|host| is_connected(&host.state));
@@ -91,8 +92,8 @@ impl Fleet {
         (*charged > limit).then(|| format!("{charged} is allocated, above the limit of {limit}"))
     }
 
-    /// Returns whether `host` may create disks on a datastore that it reaches. It may not if it
-    /// finds the datastore slow.
+    /// Returns whether `host` may create disks on a datastore that it reaches. It may not if its
+    /// node reports the datastore as slow.
     pub fn makes_disks(&self, host: &Host, datastore: DatastoreId) -> bool {
         self.feature_level < FeatureLevel::VOLUMES || !host.facts.finds_slow(datastore)
     }
@@ -132,7 +133,7 @@ impl Fleet {
         Ok(Change::DatastoreChanged { datastore: id })
     }
 
-    /// Rejects a new disk on a datastore that all its hosts find slow.
+    /// Rejects a new disk on a datastore that is reported as slow by every host that reaches it.
     pub(in crate::fleet) fn check_takes_disks(
         &self,
         id: DatastoreId,
@@ -182,7 +183,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Like [`Self::check_free`], but for a snapshot, which is allowed during maintenance.
+    /// Like [`Self::check_free`], but for a volume snapshot, which is allowed even while the
+    /// datastore is in maintenance.
     pub(in crate::fleet) fn check_free_for_snapshot(
         &self,
         datastore: &Datastore,
@@ -360,7 +362,8 @@ fn facts_unchanged(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> b
     known.free == facts.free && changed_part(known, host, facts).is_none()
 }
 
-/// Returns the first property that a report changes, ignoring free space.
+/// Returns the first property of the datastore that differs between its record `known` and the
+/// `facts` that `host` reports. Ignores free space.
 fn changed_part(known: &Datastore, host: HostId, facts: &DatastoreFacts) -> Option<ChangedPart> {
     let parts = [
         (known.name != facts.name, ChangedPart::Name),

@@ -10,7 +10,8 @@ use berth_model::cluster::ClusterDrain;
 use berth_model::{Change, ChangedPart, ClusterId, HostId, Rejection};
 
 impl Fleet {
-    /// A repeated drain replaces the options, and includes hosts that have joined since.
+    /// Starts draining all hosts of a cluster. A repeated call replaces the drain's options, and
+    /// also drains the hosts that have joined the cluster since the previous call.
     pub(in crate::fleet) fn drain_cluster(
         &mut self,
         at: ApplyContext,
@@ -31,8 +32,8 @@ impl Fleet {
         self.change_cluster(at, id, ChangedPart::Drain, |cluster| cluster.drain = Some(drain))?;
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
         for host in hosts {
-            // Skip a host that is already draining, so that a shutdown keeps its policy.
-            // `drain_host` cannot fail, because the host exists.
+            // Skip a host that is already draining, so that a drain for a host shutdown keeps its
+            // shutdown policy. `drain_host` cannot fail, because the host exists.
             if self.drain_of(host).is_none() {
                 let _ = self.drain_host(at, host);
             }
@@ -46,8 +47,8 @@ impl Fleet {
         let hosts: Vec<HostId> = self.levels.hosts_of(id).collect();
         for host in hosts {
             if !drain.keep_maintenance.contains(&host) {
-                // This fails for a host below the cluster's CPU level, which then stays in
-                // maintenance.
+                // Leaving maintenance fails for a host below the cluster's CPU level. Ignore the
+                // error, so that the host stays in maintenance.
                 let _ = self.set_maintenance(at, host, false);
             } else if self.drain_of(host).is_some_and(|drain| drain.shutdown.is_none()) {
                 self.end_drain(host);

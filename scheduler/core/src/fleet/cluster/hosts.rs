@@ -214,7 +214,8 @@ impl Fleet {
         })
     }
 
-    /// A host loss releases the dedicated failover hosts, so refused placements may now fit.
+    /// Retries refused placements if the cluster of the host `lost` has dedicated failover hosts.
+    /// Those hosts accept placements once another host has failed.
     fn note_opportunity_of_failover(&mut self, at: ApplyContext, lost: HostId) {
         let cluster = self.host(lost).and_then(|host| self.cluster(host.cluster));
         if cluster.is_some_and(|cluster| failover_hosts(&cluster.policy.admission).is_some()) {
@@ -223,8 +224,8 @@ impl Fleet {
     }
 }
 
-/// Returns the most significant change to a host's facts. Ignores free space and lock retention,
-/// which are measurements, and datastore properties, which have their own events.
+/// Returns the most significant change to a host's facts. Ignores measurements (free disk space,
+/// and how long datastores retain locks) and datastore properties, which have their own events.
 fn changed_part(old: &HostFacts, new: &HostFacts) -> Option<ChangedPart> {
     fn labels(facts: &HostFacts) -> impl Iterator<Item = (&String, &String)> {
         facts.labels.iter().filter(|(name, _)| !name.starts_with(RETENTION_LABEL))

@@ -64,8 +64,8 @@ impl Fleet {
         self.topology_changed();
     }
 
-    /// Reindexes the cluster's dedicated failover hosts. Whether they are reserved depends on the
-    /// state of the other hosts.
+    /// Reindexes the cluster's dedicated failover hosts. They accept placements only while another
+    /// host of the cluster is unresponsive, so their index entries depend on the other hosts.
     fn refresh_failover_hosts(&mut self, cluster: ClusterId) {
         let Some(cluster) = self.clusters.get(&cluster) else { return };
         let reserved = crate::fleet::admit::failover_hosts(&cluster.policy.admission).cloned();
@@ -74,7 +74,8 @@ impl Fleet {
         }
     }
 
-    /// Adds or subtracts the host's share of its cluster's totals, under the current policy.
+    /// Adds the host's capacity and allocations to its cluster's totals, or subtracts them, under
+    /// the cluster's current policy.
     fn load_host(&mut self, host: &Host, way: Way) {
         if !is_available(host) {
             return;

@@ -24,8 +24,9 @@ pub(in crate::fleet) struct LastPlacement {
 }
 
 impl Fleet {
-    /// Records a placement on `host`. Rejects it if another planner has placed in that cluster
-    /// since the plan was made.
+    /// Records a placement on `host` as the latest in its cluster. Rejects the placement if another
+    /// planner has placed a VM in that cluster since the log index on which this decision was
+    /// based.
     pub(in crate::fleet) fn record_placement(
         &mut self,
         planned: Planned,
@@ -61,8 +62,8 @@ impl Fleet {
         }
     }
 
-    /// Returns the host's cluster if its failover capacity depends on all placements in the
-    /// cluster.
+    /// Returns the host's cluster if its admission policy is `HostFailures` or `Slots`. The check
+    /// of those policies depends on every placement in the cluster.
     fn cluster_with_failover_capacity(&self, host: HostId) -> Option<ClusterId> {
         let cluster = self.cluster(self.host(host)?.cluster)?;
         match cluster.policy.admission {

@@ -17,14 +17,16 @@ use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Returns whether the rule is a derived cluster scope. Only those have no name.
+/// Returns whether the rule was derived internally to limit a VM to certain clusters. Only such
+/// rules have an empty name.
 pub(crate) fn is_scope(rule: &Rule) -> bool {
     rule.name.is_empty()
 }
 
 impl Fleet {
-    /// Builds a rule that allows only the given clusters. The rule's id is a hash of the cluster
-    /// names, so requests with equal scopes share a class in the placement index.
+    /// Builds a placement rule that allows only the given clusters. The rule's id is a hash of the
+    /// cluster names, so the placement index can group requests that are limited to the same
+    /// clusters.
     pub(in crate::fleet) fn cluster_scope(&self, ids: &BTreeSet<ClusterId>) -> RuleMatch {
         let names = ids.iter().filter_map(|id| self.cluster(*id)).map(|it| it.name.clone());
         let within = HostSelector { clusters: names.collect(), ..HostSelector::default() };
@@ -56,7 +58,9 @@ impl Fleet {
         }
     }
 
-    /// Adds the failover scope of a container VM that was lost in the cluster `lost_in`.
+    /// For a container VM whose host failed in the cluster `lost_in`, adds a rule to `matched` that
+    /// allows only that cluster and its failover clusters. Adds nothing if the cluster does not
+    /// list failover clusters.
     pub fn with_failover_scope(
         &self,
         mut matched: MatchedRules,
@@ -70,7 +74,7 @@ impl Fleet {
         matched
     }
 
-    /// Returns the cluster in which the container VM was lost, while the VM is failing over.
+    /// While the container VM is failing over, returns the cluster of its failed host.
     pub fn lost_in(&self, id: ContainerId) -> Option<ClusterId> {
         self.casualty(id).map(|(incident, _)| incident.cluster)
     }
@@ -173,8 +177,8 @@ impl Fleet {
         })
     }
 
-    /// Moves a container VM's cluster pin to `to`, the cluster of its migration target. Does
-    /// nothing if the VM is not pinned.
+    /// If a container VM is pinned to a cluster, pins it to `to` instead, the cluster of its
+    /// migration's target host.
     pub(in crate::fleet) fn repin(&mut self, at: ApplyContext, id: ContainerId, to: ClusterId) {
         let is_elsewhere = |vm: &&ContainerVm| vm.spec.demand.cluster.is_some_and(|own| own != to);
         let vm = self.container(id).filter(|_| self.feature_level >= FeatureLevel::TENANTS);

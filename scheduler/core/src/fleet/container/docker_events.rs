@@ -20,7 +20,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub(in crate::fleet) const DOCKER_EVENTS_MAX: usize = 8192;
-/// Maximum total bytes of names, labels and commands in the log. Clients can make these long.
+/// Maximum total bytes of names, labels and commands in the Docker event log. Limiting the number
+/// of events is not enough, because clients can make these strings long.
 const TEXT_MAX: usize = 16 << 20;
 pub(in crate::fleet) const SIGKILL: u8 = 9;
 
@@ -30,7 +31,7 @@ pub(in crate::fleet) struct DockerEventLog {
     /// Events in log index order. Each is in an `Arc`, because modifying a cloned fleet copies
     /// whole chunks of the vector.
     ring: Vector<Arc<DockerEvent>>,
-    /// Log index of the newest dropped event.
+    /// Raft log index of the newest event that was evicted to keep the event log within its limits.
     dropped: u64,
     /// Total bytes of client-supplied text, limited by [`TEXT_MAX`].
     text: usize,
@@ -115,7 +116,8 @@ impl Fleet {
         Ok(self.docker_events_of(owner).filter(|event| event.index > index).collect())
     }
 
-    /// Returns the exit code of an earlier run, if its `Died` event is still in the log.
+    /// Returns the exit code of the container's run with the epoch `run`, if that run's `Died`
+    /// event is still in the Docker event log.
     pub fn end_of_run(&self, id: ContainerId, run: Epoch) -> Option<i32> {
         self.docker_events.ring.iter().rev().find_map(|event| {
             let DockerAction::Died { epoch, code, .. } = event.told.deed else { return None };
@@ -125,7 +127,7 @@ impl Fleet {
         })
     }
 
-    /// Returns all Docker events in the shared log, oldest first.
+    /// Returns the events in the Docker event log that all endpoints share, oldest first.
     pub fn all_docker_events(&self) -> impl Iterator<Item = &DockerEvent> {
         self.docker_events.iter()
     }
@@ -186,8 +188,9 @@ impl Fleet {
                 DockerEventSubject::Network { id: network, name, container, outer: is_external };
             self.emit_docker_event(at, after.endpoint(), DockerEventBody { subject, deed: action });
         }
-        // Lost writes do not matter if they only affect the delta disk of a removed container,
-        // which is deleted anyway.
+        // Warn that guest writes may be lost only if the data outlives the run. A container that is
+        // being removed and writes to no volume affects only its delta disk, which is deleted
+        // anyway.
         let keeps_data =
             !matches!(after.state, VmState::Removing { .. }) || after.spec.writes_volume();
         if exit_between(&before.state, &after.state).is_some_and(Exit::may_have_lost_writes)
@@ -226,8 +229,8 @@ fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) ->
     if before.name != after.name {
         actions.push(DockerAction::Renamed { before: before.name.clone() });
     }
-    // Moving a volume or changing the cluster pin is not a container update, and network changes
-    // have their own events.
+    // Emit no `Updated` event if the spec changed because a volume moved, the VM was pinned to
+    // another cluster, or the networks changed. Network changes have their own events.
     let is_moved = before.spec.demand.disks != after.spec.demand.disks
         || before.spec.demand.cluster != after.spec.demand.cluster
         || before.spec.network != after.spec.network;
@@ -245,7 +248,7 @@ fn actions_between(before: &ContainerVm, after: &ContainerVm, now: Timestamp) ->
         match &after.state {
             VmState::Running { .. } if after.is_paused() => actions.push(DockerAction::Paused),
             VmState::Running { .. } => actions.push(DockerAction::Unpaused),
-            // The pause ended with the run, so no `Unpaused` event is emitted.
+            // The paused VM has stopped running, which emits no `Unpaused` event.
             VmState::Pending { .. }
             | VmState::Created
             | VmState::Waiting { .. }
@@ -424,8 +427,8 @@ mod tests {
         assert_eq!(event_summary(&cell, since), "paused unpaused renamed:vm-1 unhealthy");
     }
 
-    /// Adds an event and discards any evicted events, as at a feature level without per-endpoint
-    /// event buffers.
+    /// Adds an event to the log and discards the events that this evicts. This matches a feature
+    /// level at which endpoints have no buffers for evicted events.
     fn record(log: &mut DockerEventLog, event: DockerEvent) {
         log.push(event);
         while let Some(oldest) = log.pop_excess() {

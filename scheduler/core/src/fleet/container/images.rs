@@ -194,8 +194,8 @@ impl Fleet {
         image.map(|image| Image::clone(image)).ok_or(Rejection::NoSuchImage(id))
     }
 
-    /// The container VMs that use one endpoint's record of an image. Container VMs of the system
-    /// endpoint use the record of any endpoint.
+    /// Returns the container VMs that depend on `endpoint`'s record of the image: VMs of that
+    /// endpoint or of the system endpoint that were created from the image.
     fn users_of_image(
         &self,
         id: ImageId,

@@ -40,7 +40,8 @@ const STOP_GRACE_SECONDS: u32 = 10;
 
 impl Fleet {
     pub(super) fn create_container(&mut self, at: ApplyContext, new: NewContainer) -> Answer {
-        // Only the fleet creates file servers and storage NICs.
+        // Reject a client's request for a file server VM, or for a NIC on a shared volume's
+        // network. Only the fleet itself creates those.
         if self.feature_level >= FeatureLevel::SHARED_VOLUMES {
             if new.spec.is_file_server() {
                 return Err(Rejection::NoSuchImage(new.spec.image));
@@ -85,8 +86,8 @@ impl Fleet {
             None if planted::is(Bug::QuotaUnchecked) => {}
             None => self.check_quota(endpoint, more)?,
             Some(id) => {
-                // The VM replaces the reservation in the quota usage, and may not demand more than
-                // was reserved.
+                // The endpoint's quota already counts the reservation, and will count the VM in its
+                // place. The VM may not demand more than was reserved.
                 let reservation = self.claimable(endpoint, id, &spec.demand)?;
                 if reservation.place.delta.is_none()
                     && self.feature_level >= FeatureLevel::UNPINNED_RESERVATIONS
@@ -206,7 +207,8 @@ impl Fleet {
         let will_restart = vm.displaced || vm.comes_back;
         let mut state = vm.state.clone();
         match &mut state {
-            // A VM with a scheduled restart stays stopped: the restart is cancelled below.
+            // The VM has already exited, but a restart is scheduled. Continue, so that the code
+            // below cancels that restart.
             VmState::Exited { .. } if vm.restarts.due.is_some() => {}
             VmState::Pending { .. } | VmState::Created | VmState::Exited { .. } => {
                 return Ok(Change::Nothing);
@@ -228,7 +230,8 @@ impl Fleet {
                 *stop = Some(joined);
             }
         }
-        // A stop cancels the pending start of a preempted or restarted container VM.
+        // A stop also cancels any later start that a preemption, a restart command or the restart
+        // policy has scheduled for the container VM.
         self.change_container(at, id, |vm| {
             vm.state = state;
             vm.displaced = false;
@@ -299,7 +302,8 @@ fn check_signal(signal: u8) -> Result<(), Rejection> {
     })
 }
 
-/// Merges two concurrent stop orders: the later signal and the shorter grace period win.
+/// Merges two stop orders for the same run. The result has the signal of the later order and the
+/// shorter of the two grace periods.
 fn join_orders(earlier: StopOrder, later: StopOrder) -> StopOrder {
     let grace_seconds = match (earlier.grace_seconds, later.grace_seconds) {
         (Some(a), Some(b)) => Some(a.min(b)),

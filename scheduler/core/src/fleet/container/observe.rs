@@ -135,7 +135,8 @@ impl Fleet {
             }
         });
         if is_to_restart {
-            // Cannot fail: the VM is running, and its own stop order is valid.
+            // The restart cannot fail: the VM is running, and the default stop signal from its spec
+            // is valid.
             let _ = self.restart_container(
                 ApplyContext { endpoint: EndpointId::SYSTEM, ..at },
                 id,

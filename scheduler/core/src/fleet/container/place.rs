@@ -24,13 +24,13 @@ struct RunPlacement {
     host: HostId,
     epoch: Epoch,
     numa: Option<NumaNodes>,
-    /// Whether this start completes a cold migration, which was admitted to this host before the
-    /// container VM stopped.
+    /// Whether this start completes a cold migration. In that case the host already passed the
+    /// placement filters before the container VM stopped.
     is_arrival: bool,
 }
 
 impl Fleet {
-    /// Applies one decision, or returns the reason why it is outdated.
+    /// Applies one placement decision, or returns the reason why the current fleet rejects it.
     pub(crate) fn place_at(
         &mut self,
         index: u64,
@@ -92,8 +92,8 @@ impl Fleet {
         self.on_reservation(id, |fleet| fleet.place_run(at, planned, id, run)).map(drop)
     }
 
-    /// Runs `step`, atomically if the VM claims a reservation, so that a refusal also undoes the
-    /// release of the reservation.
+    /// Runs `step`. If the VM claims a reservation, runs `step` atomically, so that a rejection
+    /// also restores the reservation that `step` released.
     fn on_reservation(
         &mut self,
         id: ContainerId,
@@ -139,8 +139,8 @@ impl Fleet {
             vm.state = VmState::Created;
         });
         if self.container(id).is_some_and(|vm| vm.spec.is_file_server()) {
-            // If a volume job blocks the start, the leader's controller starts the file server
-            // later.
+            // Start the file server at once. If a job on its volume blocks the start, the leader's
+            // controller starts the file server later.
             let _ = self.start_container(at, id);
         }
         Ok(id)
@@ -264,7 +264,8 @@ impl Fleet {
         let order = own_stop(vm);
         let mut state = vm.state.clone();
         match &mut state {
-            // A VM that is already stopping frees its capacity without preemption.
+            // A VM that is already stopping cannot be preempted, because it frees its capacity
+            // anyway.
             VmState::Starting { host: on, stop, .. } | VmState::Running { host: on, stop, .. }
                 if may_preempt && *on == host && stop.is_none() =>
             {
@@ -311,7 +312,8 @@ impl Fleet {
         }
     }
 
-    /// Datastores with the image's base disk; `None` only if the record is gone.
+    /// Returns the datastores that hold the base disk of the VM's image. Returns `None` only if the
+    /// image's record is gone.
     pub(crate) fn image_datastores(&self, vm: &ContainerVm) -> Option<&BTreeSet<DatastoreId>> {
         self.image(vm.endpoint(), vm.spec.image).map(|image| &image.datastores)
     }

@@ -42,8 +42,9 @@ impl Fleet {
     /// Whether the VM's delta disk is new or replaces a lost one, and has never been written to.
     fn has_empty_delta(&self, vm: &ContainerVm) -> bool {
         let is_new = vm.epoch == Epoch(0) && self.is_newer_than_restore(&vm.meta);
-        // Ignore host failures from before the last restore: a run that is missing from the backup
-        // may have written to the replacement delta disk.
+        // A replacement delta disk counts as empty only if the failover that created it happened
+        // after the last restore. For an earlier failover, a run that is missing from the backup
+        // may have written to the disk.
         let restored_at = self.incarnation.first_epoch().0;
         let loss = self
             .casualty(vm.id)
@@ -65,9 +66,9 @@ impl Fleet {
         }
     }
 
-    /// Returns a copy of the fleet in which the container VM's delta disk is not allocated.
-    /// Datastores on which an earlier delta disk of the VM awaits deletion are put into
-    /// maintenance.
+    /// Returns a copy of the fleet in which the container VM's delta disk is not allocated. In the
+    /// copy, datastores on which an earlier delta disk of the VM awaits deletion are marked as in
+    /// maintenance, so that placement does not choose them.
     pub(crate) fn without_delta(&self, vm: &ContainerVm) -> Fleet {
         let mut fleet = self.without_disk_quota(vm.endpoint());
         fleet.change_container(self.at_present(), vm.id, |vm| vm.datastore = None);
@@ -79,8 +80,8 @@ impl Fleet {
         fleet
     }
 
-    /// Whether the VM may have been relocated after log index `index`. If so, a refusal planned at
-    /// that index is outdated.
+    /// Whether the VM's disks may have been reallocated to other datastores after log index
+    /// `index`. If so, a placement refusal that was decided at that index is outdated.
     pub(super) fn may_have_relocated(&self, id: ContainerId, index: u64) -> bool {
         self.feature_level >= FeatureLevel::TENANTS
             && (self.clusters.len() > 1 || self.feature_level >= FeatureLevel::UNUSED_DELTAS)
@@ -97,8 +98,8 @@ impl Fleet {
             && self.is_newer_than_restore(&volume.meta)
     }
 
-    /// Returns a copy of the fleet in which the endpoint has no disk or container quota, for
-    /// queries about disks that are already charged.
+    /// Returns a copy of the fleet in which the endpoint's disk and container quotas are unlimited,
+    /// so that a query does not count already charged disks against the quota again.
     pub(crate) fn without_disk_quota(&self, id: EndpointId) -> Fleet {
         let mut fleet = self.clone();
         if let Some(endpoint) = fleet.endpoints.get_mut(&id) {
@@ -108,8 +109,8 @@ impl Fleet {
         fleet
     }
 
-    /// Whether the object was created after the last restore. A restore may have lost the record of
-    /// an older object's first use.
+    /// Whether the object was created after the last restore of the cell. An older object may have
+    /// been used after the backup without the fleet having any record of that use.
     fn is_newer_than_restore(&self, meta: &Meta) -> bool {
         meta.created_at.0 >= self.incarnation.first_epoch().0
     }
@@ -176,7 +177,7 @@ impl Fleet {
         self.move_delta(at, id, datastore)
     }
 
-    /// Allocates a delta disk that holds no data on another datastore.
+    /// Reassigns a delta disk that holds no data yet to a different datastore.
     pub(super) fn move_delta(
         &mut self,
         at: ApplyContext,

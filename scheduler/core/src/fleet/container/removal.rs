@@ -36,7 +36,8 @@ impl Fleet {
                 let exit = ended.as_ref().map(|ended| ended.exit.clone());
                 self.remove_stored(at, id, exit);
             }
-            // Clients see a VM with a pending restart as running.
+            // Clients see an exited VM with a scheduled restart as running, so removing it requires
+            // `force`.
             VmState::Exited { .. } if vm.restarts.due.is_some() && !force => {
                 return Err(Rejection::StillRunning(id));
             }
@@ -88,7 +89,8 @@ impl Fleet {
     ) -> bool {
         let Some(vm) = self.container(id) else { return false };
         let VmState::Removing { host: chosen, charge, exit } = &vm.state else { return false };
-        // While the VM may still run on a host, only that host can report it as discarded.
+        // While the VM may still be running on a host, accept the report that its files were
+        // deleted only from that host.
         if charge.is_some() && *chosen != Some(host) {
             return false;
         }
@@ -98,7 +100,8 @@ impl Fleet {
         true
     }
 
-    /// Assigns a connected host to each removal that has no host.
+    /// For each container VM that is being removed and has no host to delete its files, assigns a
+    /// connected host.
     pub(in crate::fleet) fn assign_removals(&mut self, at: ApplyContext) {
         let unassigned = self.indexes.unassigned_removals.clone();
         for id in unassigned {
@@ -106,7 +109,8 @@ impl Fleet {
         }
     }
 
-    /// Completes the removals on a permanently lost datastore, where no files can be discarded.
+    /// Completes the removal of container VMs whose files were on a permanently lost datastore,
+    /// where no host can delete them.
     pub(in crate::fleet) fn complete_removals_on(
         &mut self,
         at: ApplyContext,
@@ -120,8 +124,8 @@ impl Fleet {
         left.into_iter().for_each(|(id, exit)| self.finish_removal(at, id, exit));
     }
 
-    /// Reassigns an unresponsive host's removals to other hosts, except for VMs that may still be
-    /// running.
+    /// Reassigns to other hosts the deletion of removed VMs' files that an unresponsive host was to
+    /// perform. Skips VMs that may still be running on that host.
     pub(in crate::fleet) fn evict_removals(&mut self, at: ApplyContext, host: HostId) {
         let stored: Vec<ContainerId> = self
             .containers_on(host)
@@ -151,8 +155,8 @@ impl Fleet {
         if stored.is_some() {
             self.set_state(at, id, VmState::Removing { host, charge: None, exit });
         } else {
-            // A node creates the VM's directory at the first start, so there is nothing to discard
-            // yet.
+            // The VM has no files to delete, because a node creates the VM's directory only at the
+            // first start.
             self.finish_removal(at, id, exit);
         }
     }
@@ -164,8 +168,8 @@ impl Fleet {
             let reaches = self.host(*id).is_some_and(|host| {
                 is_connected(&host.state) && host.facts.datastores.contains_key(&datastore)
             });
-            // If the host also has an orphaned disk of this VM, its `Discarded` report would be
-            // ambiguous.
+            // Skip a host that must also delete an orphaned delta disk of this VM. Its `Discarded`
+            // report could refer to either disk.
             reaches && !self.has_leftover(*id, vm.id)
         };
         vm.last_host

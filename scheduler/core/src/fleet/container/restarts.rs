@@ -22,9 +22,10 @@ use berth_model::{
 
 const PAUSE_MIN_MS: u32 = 100;
 const PAUSE_MAX_MS: u32 = 60_000;
-/// Sentinel restart delay for a VM that the cell, rather than a client, is restarting. It stays set
-/// until the VM runs again. No client would see that start fail, so the restart policy handles a
-/// failure. Doubling this value gives the first regular delay.
+/// A sentinel value of the restart delay, which marks a VM that berth itself is restarting without
+/// a client's request. The mark stays until the VM runs again. If such a start fails, no client
+/// receives the error, so the restart policy retries it. Doubling this value gives the first
+/// regular delay.
 pub(in crate::fleet) const PAUSE_UNASKED_MS: u32 = PAUSE_MIN_MS / 2;
 /// A run that lasts at least this long counts as a successful start.
 const STEADY_MS: u64 = 10_000;
@@ -86,8 +87,9 @@ pub(in crate::fleet) fn after_planned_stop(before: Restarts) -> Restarts {
 }
 
 impl Fleet {
-    /// Returns the new `ContainerVm::failed_on` after a run has ended on `host`. If that was the
-    /// last attempt allowed, clears `restarts.due` and adds the reason to `exit`.
+    /// Returns the VM's updated failure counts per host (`ContainerVm::failed_on`) after a run has
+    /// ended on `host`. If the VM's `berth.ha` labels allow no further attempt, cancels the restart
+    /// (`restarts.due`) and adds the reason to `exit`.
     pub(in crate::fleet) fn count_failure(
         &self,
         vm: &ContainerVm,
@@ -96,8 +98,8 @@ impl Fleet {
         restarts: &mut Restarts,
         exit: &mut Exit,
     ) -> Box<[(HostId, u32)]> {
-        // HA restarts after a host failure are counted separately, because they fail as long as the
-        // failed host's disk locks are held.
+        // Do not count failed starts during a failover. They have a separate limit, because they
+        // keep failing until the failed host's disk locks are released.
         let counts = self.feature_level >= FeatureLevel::AVAILABILITY && !self.is_recovering(vm.id);
         let policy = restarts.due.filter(|_| counts).map(|_| HaPolicy::of(&vm.spec));
         let Some(policy) = policy.filter(|policy| policy.restarts.or(policy.relocations).is_some())
@@ -244,8 +246,8 @@ mod tests {
         cell.apply(CommandBody::SignalContainer { id: vm_id(1), signal: 15 }).unwrap();
         cell.exited(1, 1, epoch, 143);
         assert_eq!(cell.fleet.next_expiry(), None);
-        // A signal other than the stop signal does not count as a manual stop. A stop also cancels
-        // a pending restart.
+        // A signal other than the stop signal does not count as a manual stop, so a restart is
+        // scheduled. A stop command then cancels that restart.
         let epoch = cell.run(1, 1);
         cell.apply(CommandBody::SignalContainer { id: vm_id(1), signal: 1 }).unwrap();
         cell.exited(1, 1, epoch, 129);

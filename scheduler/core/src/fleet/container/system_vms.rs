@@ -35,22 +35,23 @@ impl Fleet {
         volumes.into_iter().flatten().flat_map(|volume| self.volume_users(volume))
     }
 
-    /// Whether `vm` is a system VM that is in use or has a client placed on a host. Such a VM is
-    /// not preempted.
+    /// Whether `vm` is a file server or builder that is marked as in use, or a file server whose
+    /// volume is mounted by a container VM that is placed on a host. Such a VM is not preempted.
     pub fn is_needed(&self, vm: &ContainerVm) -> bool {
         vm.is_in_use(self.time) || self.clients_of(vm).any(|it| it.state.charged().is_some())
     }
 
-    /// Whether a file server's stop must wait for a stopping client, which may still write. A
-    /// client on an unresponsive host does not count, because that client's stop has no deadline.
+    /// Whether a file server's stop must wait for a container that mounts its volume and is still
+    /// stopping, and so may still write. A container on an unresponsive host does not count,
+    /// because its stop has no deadline.
     pub fn has_stopping_clients(&self, server: &ContainerVm) -> bool {
         let stopping = self.clients_of(server).filter(|client| client.state.is_stopping());
         let mut hosts = stopping.filter_map(|client| self.host(client.state.charged()?.0));
         hosts.any(|host| matches!(host.state, HostState::Connected { .. }))
     }
 
-    /// Calls [`Self::follow_client`] for the stopping VMs of a host that became unresponsive or
-    /// reconnected.
+    /// After a host became unresponsive or reconnected, re-evaluates the file servers that wait for
+    /// the host's stopping VMs. See [`Self::follow_client`].
     pub(in crate::fleet) fn follow_clients_on(&mut self, at: ApplyContext, host: HostId) {
         let stopping = self.placed_on(host).filter(|vm| vm.state.is_stopping());
         for client in stopping.cloned().collect::<Vec<_>>() {
@@ -58,8 +59,9 @@ impl Fleet {
         }
     }
 
-    /// Marks the assignments of a client's file servers for recomputation if the client started or
-    /// finished stopping.
+    /// If a container VM has begun or finished stopping, marks the hosts of its stopping file
+    /// servers for a new assignment. A file server's stop waits for the containers that mount its
+    /// volume.
     pub(in crate::fleet) fn follow_client(
         &mut self,
         at: ApplyContext,
@@ -74,8 +76,8 @@ impl Fleet {
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
     }
 
-    /// Raises a file server to the highest priority of its clients, so that it is placed, preempted
-    /// and failed over like them.
+    /// Raises a file server's priority to the highest priority among the containers that mount its
+    /// volume, so that it is placed, preempted and failed over like them.
     pub(in crate::fleet) fn inherit_priority(&mut self, at: ApplyContext, id: ContainerId) {
         let server = self.container(id).filter(|_| self.feature_level >= FeatureLevel::SYSTEM_VMS);
         let Some(server) = server else { return };

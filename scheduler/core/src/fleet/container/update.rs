@@ -170,8 +170,8 @@ impl Fleet {
         if spec == *vm.spec {
             return Ok(Change::Nothing);
         }
-        // Omit the disks: volumes appear as disks of size zero, which are invalid in a client's
-        // demand.
+        // Validate the demand without its disks. The stored demand lists volumes as disks of size
+        // zero, which `check_demand` rejects.
         self.check_demand(&Demand { disks: Vec::new(), ..spec.demand.clone() })?;
         let mut state = vm.state.clone();
         match &mut state {
@@ -187,7 +187,8 @@ impl Fleet {
                         return Err(Rejection::HostRefuses { host: host.id, refusal });
                     }
                 }
-                // The VM keeps its memory size, whatever the container's limit is.
+                // Only the CPU charge changes. A running VM keeps its memory size, whatever the
+                // container's new memory limit is.
                 let needed = Resources { cpu: spec.demand.cpu, memory: charge.memory };
                 let more = needed.cpu.saturating_sub(charge.cpu);
                 let free = self.free_on_host(host).cpu;
@@ -326,12 +327,13 @@ mod tests {
         update(&mut cell, cpu(400)).unwrap();
         let host = cell.fleet.host(host_id(1)).unwrap().clone();
         assert_eq!(cell.fleet.load_of_host(&host).charged.cpu, MilliCpus(400));
-        // Lower the limit and raise it again: the VM's size does not change.
+        // Lower the container's memory limit and raise it again. Both updates succeed, because the
+        // running VM keeps its memory size.
         update(&mut cell, memory(20)).unwrap();
         update(&mut cell, memory(600)).unwrap();
         assert!(update(&mut cell, memory(2000)).unwrap_err().to_string().contains("stop it first"));
         assert!(update(&mut cell, cpu(1400)).unwrap_err().to_string().contains("stop it first"));
-        // The maximum is the VM's 1 GiB minus the guest kernel's overhead.
+        // The highest valid memory limit is the VM's 1 GiB minus the guest kernel's overhead.
         let refused = update(&mut cell, memory(1000)).unwrap_err().to_string();
         assert!(refused.contains("at most 968 MiB, because the VM has 1 GiB"), "{refused}");
         update(&mut cell, memory(968)).unwrap();
@@ -342,7 +344,8 @@ mod tests {
         for n in 2..=3 {
             cell.run(n, 1);
         }
-        // Other VMs take the CPU that the update released.
+        // Other VMs take the CPU that lowering VM 1's limit freed, so raising the limit again is
+        // refused.
         cell.create(5, 100, Demand { cpu: MilliCpus(1600), memory: Bytes::mib(16), ..demand() });
         cell.start(5, 1);
         assert!(matches!(update(&mut cell, cpu(500)), Err(Rejection::HostRefuses { .. })));

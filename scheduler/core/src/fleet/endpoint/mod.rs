@@ -40,9 +40,9 @@ impl Fleet {
         Ok(Change::EndpointCreated { endpoint: id })
     }
 
-    /// Lowering a quota below the current usage removes nothing, but blocks new allocations.
-    /// `cold_boot` applies only to container VMs that are created later, and `None` keeps its
-    /// current value.
+    /// Changes an endpoint's settings. Lowering a quota below the current usage removes nothing,
+    /// but blocks new allocations. `cold_boot` applies only to container VMs that are created
+    /// later; `None` leaves that setting unchanged.
     pub(super) fn set_up_endpoint(
         &mut self,
         at: ApplyContext,

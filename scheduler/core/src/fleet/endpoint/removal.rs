@@ -63,7 +63,8 @@ impl Fleet {
     /// later step.
     fn remove_some(&mut self, at: ApplyContext, remove_volumes: bool) {
         let owner = at.endpoint;
-        // Remove file servers last, so that they outlive clients that fall into later batches.
+        // Remove file server VMs last, so that they outlive the containers that mount their
+        // volumes, even if those containers are removed in a later batch.
         let is_ordered = self.feature_level >= FeatureLevel::SYSTEM_VMS;
         let part = |is_last: bool| {
             let all = self.containers_of(owner);
@@ -136,7 +137,8 @@ impl Fleet {
                 volume.map(|volume| format!("volume {}", volume.name))
             })
             .or_else(|| {
-                // The default network is created implicitly, and removed with the endpoint.
+                // The endpoint's default network does not block the endpoint's removal, because
+                // that network is created implicitly and removed with the endpoint.
                 let network = self.networks_of(id).find(|network| !network.is_default());
                 network.map(|network| format!("network {}", network.name))
             })

@@ -204,9 +204,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Stopped container VMs keep their NICs on a removed network, and cannot start with them. An
-    /// external network cannot be removed while any NIC is on it, because it determines the
-    /// eligible hosts.
+    /// Removes a network. Stopped container VMs keep their NICs on it, and cannot start while they
+    /// have them. An external network cannot be removed while any VM has a NIC on it, because that
+    /// network determines which hosts may run the VM.
     pub(super) fn remove_network(&mut self, at: ApplyContext, id: NetworkId) -> Answer {
         let network = self
             .network(id)
@@ -244,8 +244,8 @@ impl Fleet {
         if owner != endpoint {
             labels.insert(ORPHAN_OF.to_owned(), owner.to_string());
         }
-        // An orphaned default network must be renamed, because the system endpoint has its own
-        // default network with a different id.
+        // If the system endpoint adopts the default network of an unknown endpoint, rename that
+        // network. The system endpoint has its own default network with a different id.
         let is_free = check_name(NameKind::Network, &found.name).is_ok()
             && (owner == endpoint || !found.is_default())
             && !self.names.networks.contains_key(&(endpoint, found.name.clone()));
@@ -290,8 +290,9 @@ impl Fleet {
         wanted.filter(is_free).unwrap_or_else(|| self.free_number(index))
     }
 
-    /// Returns the first unused network number from `index` on. Starting at the log index makes
-    /// early reuse of a number unlikely.
+    /// Returns the first unused network number, searching from the Raft log index `index` and
+    /// wrapping around. That starting point makes it unlikely that a recently freed number is
+    /// reused.
     fn free_number(&self, index: u64) -> u32 {
         let taken = &self.indexes.numbers;
         let first = u32::try_from(index % u64::from(NUMBERS)).unwrap_or(0).max(1);
@@ -346,7 +347,8 @@ fn bounds(subnet: &Subnet) -> (u32, u32) {
 fn check_network(network: &Network) -> Result<(), Rejection> {
     let Network { subnet, range, .. } = network;
     check_subnet("subnet", subnet)?;
-    // Checking the first byte is enough, because no prefix is shorter than 8 bits.
+    // The address's first byte is enough to detect an overlap with a reserved range, because no
+    // subnet has a prefix shorter than 8 bits.
     if matches!(subnet.address.octets(), [0 | 127 | 224..=255, ..]) {
         let rule = "must be outside 0.0.0.0/8, 127.0.0.0/8 and 224.0.0.0/3";
         return Err(invalid("subnet", &subnet.to_string(), rule));

@@ -69,7 +69,8 @@ fn restored_cell_rejects_changes_until_all_hosts_report_or_are_skipped() {
     cell.apply(CommandBody::StartContainer { id: vm_id(2) }).unwrap();
 }
 
-/// All replicas lost their disks and created a new cell with the same id.
+/// Scenario: all replicas lost their disks and created a new cell with the same id, while the hosts
+/// kept running the old cell's VMs.
 #[test]
 fn recreated_cell_adopts_running_vms() {
     let mut cell = Cell::empty();
@@ -235,17 +236,20 @@ fn vm_missing_from_backup_is_adopted_with_its_volumes() {
         "the mounts keep the names that the client specified"
     );
 
-    // Removing the volume also deletes the data written since the backup.
+    // The volume's removal gets an epoch of the restored cell, so that it also deletes the data
+    // written since the backup.
     cell.apply(CommandBody::RemoveContainer { id: vm_id(7), force: true }).unwrap();
     cell.exited(7, 1, epoch, 137);
     cell.apply(CommandBody::RemoveVolume { id: volume_id(7), keep: false }).unwrap();
     assert_eq!(cell.fleet.volume(volume_id(7)).unwrap().epoch, NEW_INCARNATION.first_epoch());
-    // A volume that the backup records as never used may have been used since.
+    // A volume that the backup records as never used may have been written since, so its removal
+    // must wait for a host to delete its files.
     cell.apply(CommandBody::RemoveVolume { id: volume_id(8), keep: false }).unwrap();
     assert_eq!(cell.fleet.volume(volume_id(8)).unwrap().state, VolumeState::Removing);
 }
 
-/// If two VMs have the same address or port, the VM in the backup keeps it.
+/// If an adopted VM has the same address or published port as a VM in the backup, the VM in the
+/// backup keeps the address or port.
 #[test]
 fn vm_missing_from_backup_is_adopted_with_its_networks() {
     let mut cell = Cell::with_networks(1);
@@ -291,7 +295,7 @@ fn default_network_of_orphaned_vm_does_not_become_system_default() {
     assert_eq!(cell.attachments(7).nics.len(), 1);
 }
 
-/// The backup records the run, but not the network that it joined later.
+/// The backup records the VM as running, but lacks a network that the VM joined after the backup.
 #[test]
 fn running_vm_keeps_networks_joined_after_backup() {
     let mut cell = Cell::with_networks(1);

@@ -84,8 +84,8 @@ impl Fleet {
         }
     }
 
-    /// Returns whether the incident counts towards the HA circuit breaker. Hosts in maintenance do
-    /// not count, because they are switched off on purpose.
+    /// Returns whether the incident's host counts as unresponsive for the HA circuit breaker. Hosts
+    /// in maintenance do not count, because they are switched off on purpose.
     fn is_lost(&self, incident: &Incident) -> bool {
         let is_silent = incident.ended.is_none() && incident.finding != Finding::DatastoreLost;
         is_silent && self.host(incident.host).is_some_and(|host| !host.maintenance)

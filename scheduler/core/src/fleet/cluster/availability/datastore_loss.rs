@@ -50,7 +50,7 @@ impl Fleet {
         failing.filter(|id| !facts.datastores.contains_key(id)).collect()
     }
 
-    /// Returns the datastores that hold disks of `vm` and that `host` has lost.
+    /// Returns the datastores that hold disks of `vm` and that `host` can no longer reach.
     pub(super) fn lost_datastores_of(&self, host: HostId, vm: &ContainerVm) -> Vec<DatastoreId> {
         let (mut lost, needed) = (self.lost_by(host), datastores_of_vm(vm));
         lost.retain(|id| needed.contains(id));
@@ -109,7 +109,8 @@ impl Fleet {
         });
     }
 
-    /// Returns the datastores that `host` has lost and that hold a disk of one of its runs.
+    /// Returns the datastores that are unreachable from `host` and hold a disk of a VM that runs on
+    /// that host.
     fn lost_datastores_in_use(&self, host: HostId) -> impl Iterator<Item = DatastoreId> {
         let is_in_use = move |id: &DatastoreId| {
             self.placed_on(host).any(|vm| datastores_of_vm(vm).contains(id))

@@ -7,8 +7,9 @@ use berth_model::volume::KNOWN;
 use berth_model::{ContainerSpec, FeatureLevel, Rejection};
 
 impl Fleet {
-    /// Restricts a container whose `berth.ha.after` delays are not in seconds to upgraded hosts. An
-    /// older keeper would ignore all of its `berth.ha` labels.
+    /// If the label `berth.ha.after` gives a delay in a unit other than seconds, restricts the
+    /// container to hosts whose release can parse such units. An older keeper would ignore all of
+    /// the container's `berth.ha` labels.
     pub(in crate::fleet) fn require_delay_unit_support(
         &self,
         spec: &mut ContainerSpec,

@@ -15,7 +15,8 @@ use berth_model::{
 };
 use std::cmp::Reverse;
 
-/// Upper bound on the grace period of a fenced run. Also used if its stop timeout is unlimited.
+/// Maximum time in seconds that a fenced run gets to stop before it is killed. Also used if the
+/// container's stop timeout is unlimited.
 const GRACE_SECONDS_MAX: u32 = 300;
 
 impl Fleet {
@@ -24,8 +25,9 @@ impl Fleet {
     pub fn rescue(&self, incident: &Incident, vm: &ContainerVm) -> Result<u32, FailoverBlocker> {
         let ha_policy = HaPolicy::of(&vm.spec);
         let ends = self.fence_grace_period(incident, vm, &ha_policy);
-        // Check for a restart target before returning `NoProof`. `NoProof` triggers the fence
-        // command, which is pointless for a VM that cannot restart anywhere.
+        // Check that the VM could restart on another host before returning `NoProof`. `NoProof`
+        // makes the leader power off the failed host, which is pointless for a VM that cannot
+        // restart anywhere.
         let may_be_fenced =
             matches!(ends, Ok(_) | Err(FailoverBlocker::NoProof | FailoverBlocker::LeaseLasts));
         if may_be_fenced && wants_to_run(vm) {
@@ -128,7 +130,8 @@ impl Fleet {
         // Skip a datastore with an orphaned delta disk of this VM. The old disk would be mistaken
         // for the new one and then discarded.
         let has_leftover = |one: &Datastore| self.has_leftover_on(one.id, vm.id);
-        // Placement rules must not count the delta disk that is being replaced.
+        // Check the placement rules against a fleet without the VM's old delta disk, so that
+        // per-datastore rules do not count the disk that is being replaced.
         let counts_disks =
             matched.required.iter().any(|rule| rule.scope() == Some(&Scope::Datastore));
         let freed = (counts_disks && self.feature_level >= FeatureLevel::UNUSED_DELTAS)

@@ -43,8 +43,8 @@ impl Fleet {
             .filter_map(|vm| Some((vm, self.rescue(incident, vm).ok()?)))
     }
 
-    /// Returns the fence that witnesses must write, or `None` if no fenced run can still be
-    /// running.
+    /// Returns the fence that witness hosts must write to the datastores for this incident, or
+    /// `None` if no fenced run can still be running.
     pub fn fence_of(&self, incident: &Incident) -> Option<Fence> {
         let fenced =
             incident.casualties.iter().filter(|(_, one)| one.fate == RecoveryState::Fenced);
@@ -57,7 +57,8 @@ impl Fleet {
         incident.fence.filter(|_| !runs.is_empty()).map(|number| Fence { number, runs })
     }
 
-    /// Returns the fenced runs whose HA guarantee is satisfied by `proof`.
+    /// Returns the incident's fenced runs that may count as stopped on the strength of `proof`,
+    /// given each run's HA guarantee.
     pub fn proved_by<'a>(
         &'a self,
         incident: &'a Incident,
@@ -74,14 +75,14 @@ impl Fleet {
             Proof::LeaseEnded(_) | Proof::Timer => {
                 HaPolicy::of(&vm.spec).promise == Promise::AtLeastOne
             }
-            // A `Reported` proof comes from the VM's own node for a single run, so it never covers
-            // a whole fence.
+            // A `Reported` proof is a node's report that one particular run has ended, so it never
+            // applies to all runs of a fence.
             Proof::Reported => false,
         })
     }
 
-    /// Returns the stop order for a fenced run, in case the node learns of the fence before its
-    /// keeper does.
+    /// Returns the stop order that a fenced run gets in its node's assignment. The node may receive
+    /// the assignment before the host's keeper reads the fence from a datastore.
     pub fn fence_order(&self, vm: &ContainerVm) -> Option<StopOrder> {
         let (_, casualty) = self.casualty(vm.id).filter(|_| self.is_fenced(vm))?;
         let signal = if casualty.grace_seconds == 0 { SIGKILL } else { vm.spec.stop_signal };
@@ -106,7 +107,8 @@ impl Fleet {
             return Ok(Change::Nothing);
         }
         for (id, _) in &newly_fenced {
-            // If the VM is still recovering from an earlier incident, this incident takes it over.
+            // If the VM is still recovering from an earlier incident, end that recovery. The
+            // current incident tracks the VM from here on.
             self.set_fate(at, *id, RecoveryState::Ended);
             self.cancel_migration_of(at, *id);
         }
@@ -135,8 +137,8 @@ impl Fleet {
     ) -> Answer {
         let incident = self.active_incident(number)?;
         let host = incident.host;
-        // A proof applies only to its own fence. A newer fence may list runs that the proof does
-        // not cover.
+        // Accept the proof only if it is for the incident's current fence. A newer fence may list
+        // runs that the proof does not show to be stopped.
         let proved = incident.fence == Some(fence) && self.prove(at, number, proof);
         Ok(if proved { Change::HostChanged { host } } else { Change::Nothing })
     }
@@ -169,7 +171,8 @@ impl Fleet {
         Ok(Change::HostChanged { host })
     }
 
-    /// Ends the fenced runs for which `proof` suffices. Returns whether there were any.
+    /// Marks as ended each fenced run of the incident whose HA guarantee `proof` satisfies. Returns
+    /// whether there was such a run.
     fn prove(&mut self, at: ApplyContext, number: u64, proof: Proof) -> bool {
         let Some(incident) = self.incident(number) else { return false };
         let (host, name) = (incident.host, incident.host_name.clone());
@@ -201,7 +204,8 @@ impl Fleet {
         self.abandon_migration_of(at, id);
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         let restarts = wants_to_run(&vm);
-        // A node reports a VM that a fence powered off as if it had received SIGKILL.
+        // When a fence powers a VM off, the node reports the exit code of SIGKILL. Such an exit
+        // gets a note that the guest did not flush its writes.
         let is_killed = exit.code == 128 + i32::from(SIGKILL) && exit.error.is_empty();
         let exit = match is_killed && self.feature_level >= FeatureLevel::FLUSH_EVENTS {
             true => exit.not_flushed("the VM was fenced"),
@@ -237,8 +241,8 @@ impl Fleet {
         });
     }
 
-    /// Assigns a new, empty delta disk if no failover target reaches the old disk. Returns whether
-    /// the disk was replaced.
+    /// Assigns the VM a new, empty delta disk if no host that could restart the VM reaches the old
+    /// disk. Returns whether the disk was replaced.
     fn replace_delta(&mut self, at: ApplyContext, host: HostId, vm: &ContainerVm) -> bool {
         let next = self.next_datastore(vm, &HaPolicy::of(&vm.spec), host).ok();
         let (Some(lost), Some(next)) = (vm.datastore, next) else { return false };
@@ -248,7 +252,8 @@ impl Fleet {
         let tracks_use = self.feature_level >= FeatureLevel::UNUSED_DELTAS;
         self.change_container(at, vm.id, |vm| {
             vm.datastore = Some(next);
-            // Files from an earlier offline inspection are not on the new delta disk.
+            // Clear `visited`: the files that an inspection of the stopped container created are on
+            // the old datastore, not on the new one.
             vm.visited &= !tracks_use;
         });
         self.put_leftover(at, host, vm.id, Some(lost));
@@ -277,7 +282,8 @@ impl Fleet {
         all.filter(move |((_, of), _)| *of == id).map(|(_, datastore)| *datastore)
     }
 
-    /// Whether the delta disks that await deletion may differ from those of `older`.
+    /// Returns whether the set of orphaned delta disks that await deletion may differ between this
+    /// fleet and `older`.
     pub(crate) fn has_other_leftovers(&self, older: &Fleet) -> bool {
         !self.availability.stored.leftovers.ptr_eq(&older.availability.stored.leftovers)
     }
@@ -317,8 +323,9 @@ impl Fleet {
         self.mark_host(host, at.index);
     }
 
-    /// Processes the exit of a superseded run. If the run was still running after it was declared
-    /// ended, records the overlap in its incident and returns true.
+    /// Processes the exit of a run that a failover has replaced. If the old run outlived the proof
+    /// that it had stopped, records in its incident that the two runs may have overlapped, and
+    /// returns true.
     pub(in crate::fleet) fn note_overlap(
         &mut self,
         at: ApplyContext,
@@ -327,7 +334,8 @@ impl Fleet {
         exit: &Exit,
         finished_at: Timestamp,
     ) -> bool {
-        // A run that was declared lost during a migration may have reached the target host.
+        // Also accept the exit report from the target host of a migration: a run that was declared
+        // lost while migrating may have continued there.
         let was_migration_target = || {
             self.ended_migrations()
                 .any(|one| (one.container, one.epoch, one.to) == (id, epoch, host))
@@ -350,7 +358,8 @@ impl Fleet {
         {
             return false;
         }
-        // If the VM was already dead when its node restarted, the real exit time is unknown.
+        // Record no overlap for an unknown exit code. In that case the node found the VM already
+        // dead when it restarted, so `finished_at` is not the real exit time.
         let found =
             self.incidents().rev().find(overlaps).filter(|_| exit.code != UNKNOWN_EXIT_CODE);
         let Some(number) = found.map(|incident| incident.number) else { return false };
@@ -363,7 +372,7 @@ impl Fleet {
     }
 }
 
-/// Creates the incident record for a newly fenced run.
+/// Creates the entry for a newly fenced run in its incident's list of affected VMs.
 pub(super) fn fenced(vm: &ContainerVm, grace_seconds: u32, time: Timestamp) -> AffectedVm {
     AffectedVm {
         name: vm.name.clone(),

@@ -44,7 +44,8 @@ impl Fleet {
         self.availability.derived.open.len()
     }
 
-    /// Returns the incident and the record of a container VM whose recovery is unfinished.
+    /// For a container VM whose failover is unfinished, returns the incident that affected it and
+    /// the VM's entry in that incident.
     pub fn casualty(&self, id: ContainerId) -> Option<(&Incident, &AffectedVm)> {
         let incident = self.incident(*self.availability.derived.open.get(&id)?)?;
         Some((incident, incident.casualties.get(&id)?))
@@ -146,8 +147,8 @@ impl Fleet {
             return Err(invalid("finding", finding.name(), rule));
         }
         evidence.truncate(EVIDENCE_MAX);
-        // Keep the evidence for the worst diagnosis so far, because a closed incident shows that
-        // diagnosis.
+        // Keep the lease observations that support the host's worst diagnosis so far, because that
+        // diagnosis is shown after the incident has closed.
         if let Some((worst, _)) = incident.worst_finding()
             && ![worst, Finding::Dead].contains(&finding)
             && self.feature_level >= FeatureLevel::STATUS_DETAILS
@@ -199,8 +200,8 @@ impl Fleet {
         self.availability.put_incident(at.index, incident);
     }
 
-    /// Changes the record of a VM whose recovery is unfinished. Adds the `Recovered` milestone
-    /// after the incident's last such VM.
+    /// Changes a VM's entry in its incident while the VM's failover is unfinished. Adds `Recovered`
+    /// to the incident's timeline once no affected VM has an unfinished failover.
     pub(super) fn change_affected_vm(
         &mut self,
         at: ApplyContext,

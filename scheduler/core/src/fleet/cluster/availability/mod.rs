@@ -63,7 +63,8 @@ pub(in crate::fleet) struct StoredAvailability {
     incidents: OrdMap<u64, Arc<Incident>>,
     /// The time at which each cluster's HA circuit breaker tripped, while it remains tripped.
     brakes: OrdMap<ClusterId, Timestamp>,
-    /// Delta disks that were replaced. The old host discards the disk when it reconnects.
+    /// The datastore of each delta disk that a VM abandoned for a new one, by former host and
+    /// container. The former host discards the disk when it reconnects.
     leftovers: OrdMap<(HostId, ContainerId), DatastoreId>,
     incidents_opened: u64,
     fences_ordered: u64,
@@ -77,10 +78,11 @@ struct AvailabilityIndexes {
     silent_in: OrdMap<ClusterId, u32>,
     /// The incident number of each connected host that has lost a datastore.
     datastore_losses: OrdMap<HostId, u64>,
-    /// The incident number of each affected VM whose recovery is unfinished.
+    /// For each VM whose failover is unfinished, the number of the incident that affected it.
     open: OrdMap<ContainerId, u64>,
     closed: OrdSet<u64>,
-    /// Hash sum of the stored state, excluding `incidents_opened` and `fences_ordered`.
+    /// Sum of the hashes of the entries in `StoredAvailability`, excluding the counters
+    /// `incidents_opened` and `fences_ordered`.
     hash: hash::HashSum,
 }
 
@@ -98,8 +100,8 @@ impl Availability {
         self.stored.clone()
     }
 
-    /// Returns 0 for a fleet that has no HA state, so that the fleet's hash matches the first
-    /// release's.
+    /// Returns the HA state's contribution to the fleet hash. This is 0 if there is no HA state, so
+    /// that such a fleet has the same hash as in berth's first release.
     pub fn hash(&self) -> u64 {
         let mut sum = self.derived.hash;
         if self.stored.incidents_opened > 0 {
@@ -253,7 +255,8 @@ impl Fleet {
         self.hash.take(hash::cluster(&before));
         self.hash.add(hash::cluster(&after));
         self.clusters.insert(cluster, Arc::new(after));
-        // Resend the lease period and the isolation addresses to the cluster's hosts.
+        // Resend the HA settings to the cluster's hosts: the lease period, and the addresses that a
+        // host probes to detect its own isolation.
         let hosts: Vec<HostId> = self.hosts_of(cluster).map(|host| host.id).collect();
         hosts.into_iter().for_each(|host| self.mark_host(host, at.index));
         self.emit_cell_change(at, Subject::Cluster(cluster), ChangedPart::AvailabilityPolicy);

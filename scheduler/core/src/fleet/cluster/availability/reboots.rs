@@ -10,14 +10,15 @@ use crate::fleet::{ApplyContext, Fleet};
 use berth_model::availability::{Finding, HaPolicy, Incident, Milestone, Proof, RecoveryState};
 use berth_model::{ContainerId, Epoch, FeatureLevel, HostId, VmState};
 
-/// Lost runs that a host reports within this time after the end of an incident belong to that
-/// incident.
+/// If a host reports lost runs within this time after its incident has ended, the runs are added to
+/// that incident instead of a new one.
 const SAME_OUTAGE_MS: u64 = 60_000;
 
 impl Fleet {
-    /// Returns whether the VM's current run is known to have started. If a node then fails to start
-    /// that run, the run was lost: the host has rebooted and a datastore is not mounted yet. Runs
-    /// from before a restore are excluded, because they are never started again.
+    /// Returns whether the VM's current run is known to have started. A later report that such a
+    /// run failed to start means that the run was lost: its host rebooted, and the node could not
+    /// start the run again because a datastore was not yet mounted. Returns false for runs from
+    /// before a restore, which nodes never start again.
     pub(in crate::fleet) fn has_started(&self, id: ContainerId) -> bool {
         self.container(id).is_some_and(|vm| {
             matches!(vm.state, VmState::Running { .. })
@@ -25,9 +26,10 @@ impl Fleet {
         })
     }
 
-    /// Recovers a run that was missing when the node of `host` started (`Dead`) or had lost its
-    /// disks (`DatastoreLost`). Returns false if the caller must treat the report as an ordinary
-    /// exit: the run is stale or fenced, or has `berth.ha=off`.
+    /// Starts the failover of a run that the node of `host` reports as lost: the run was missing
+    /// when the node started (`Dead`), or had lost its disks (`DatastoreLost`). Returns false if
+    /// the caller must treat the report as an ordinary exit: the run is stale or fenced, or has
+    /// `berth.ha=off`.
     pub(in crate::fleet) fn lose_as_reported(
         &mut self,
         at: ApplyContext,
@@ -46,7 +48,8 @@ impl Fleet {
         if !HaPolicy::of(&vm.spec).fails_over {
             return false;
         }
-        // The VM may still be recovering from an earlier incident.
+        // End any unfinished recovery of the VM from an earlier incident, before adding the VM to
+        // this incident.
         self.set_fate(at, id, RecoveryState::Ended);
         self.change_incident(at, number, |incident| {
             incident.casualties.insert(id, fenced(&vm, 0, at.time));
@@ -60,8 +63,9 @@ impl Fleet {
         true
     }
 
-    /// Returns the incident that has just ended with the host's return, or creates a closed
-    /// incident if the outage was not detected.
+    /// Returns the number of the incident to which a lost run reported by `host` belongs. This is
+    /// the incident that just ended when the host reconnected, or a new, closed incident if the
+    /// outage went undetected.
     fn incident_of_report(
         &mut self,
         at: ApplyContext,
@@ -94,8 +98,8 @@ impl Fleet {
     }
 }
 
-/// Removes a trailing `Reported` milestone and returns its run count, so that consecutive reports
-/// merge into one milestone.
+/// If the incident's timeline ends with a `Proof::Reported` entry, removes the entry and returns
+/// its number of runs. Consecutive reports of lost runs can then share one entry.
 fn take_reported(incident: &mut Incident) -> u32 {
     match incident.timeline[..] {
         [.., (_, Milestone::Proved { proof: Proof::Reported, runs })] => {

@@ -20,22 +20,24 @@ use berth_model::{
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Maximum wait in the restart queue. The limit is needed because `berth.ha.after` dependencies can
-/// form a cycle.
+/// Maximum time that a VM waits in the HA restart queue. The limit is needed because
+/// `berth.ha.after` dependencies can form a cycle.
 pub(super) const RESTART_WAIT_MS: u64 = 600_000;
-/// Maximum number of failed starts. Starts that fail on a disk lock are retried beyond this limit.
+/// Maximum number of failed starts of one VM during a failover. Starts that fail because a disk is
+/// locked are retried beyond this limit.
 const FAILURES_MAX: u32 = 120;
 const RETRY_MS: u64 = 1000;
 const RETRY_MS_MAX: u64 = 5000;
-/// Retry delay after a start found a disk locked, as happens while a file server keeps the locks of
-/// a dead host. It is short because the node has already retried for seconds and the lock may be
-/// released at any moment.
+/// Delay before retrying a start that found a disk locked, as happens while a file server keeps the
+/// locks of a dead host. The delay is short because the node has already retried for seconds and
+/// the lock may be released at any moment.
 const RETRY_LOCKED_MS: u64 = 250;
 
 /// Counts the restarts in progress.
 #[derive(Default)]
 struct RestartsInFlight {
-    /// By cluster: the number of restarts in progress and their highest priority.
+    /// For each cluster, the number of HA restarts in progress and the highest restart priority
+    /// among those VMs.
     in_clusters: BTreeMap<ClusterId, (u32, i16)>,
     on_datastores: BTreeMap<DatastoreId, u32>,
 }
@@ -124,7 +126,8 @@ impl Fleet {
         }
     }
 
-    /// Returns the queued VMs that may restart next, each with its start time.
+    /// Returns the VMs in the HA restart queue that may restart next, each with the time at which
+    /// to start it.
     fn next_restarts(&self) -> Vec<(ContainerId, Timestamp)> {
         let (mut starts, mut queued) = (RestartsInFlight::default(), Vec::new());
         for id in self.availability.derived.open.keys() {
@@ -216,7 +219,8 @@ impl Fleet {
         }
         // Do not wait for a dependency that was stopped on purpose.
         let VmState::Running { host, started_at, .. } = other.state else { return Some(self.time) };
-        // The dependency's host is unresponsive, so the dependency may be fenced next.
+        // Keep waiting if the dependency's host is unresponsive, because the dependency may soon be
+        // fenced and restarted too.
         if self.incident_of(host).is_some() {
             return None;
         }
@@ -224,7 +228,8 @@ impl Fleet {
             Readiness::Healthy => {
                 other.health.is_none_or(|health| health == Health::Healthy).then_some(self.time)
             }
-            // `started_at` is from the host's clock, which may be ahead of the fleet's.
+            // Cap `started_at` at the fleet's time, because it comes from the host's clock, which
+            // may be ahead.
             Readiness::Started { seconds } => {
                 Some(Timestamp(started_at.min(self.time).0 + u64::from(seconds) * 1000))
             }

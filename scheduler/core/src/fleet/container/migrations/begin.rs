@@ -26,7 +26,7 @@ use berth_model::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// An admitted move and the capacity that it needs.
+/// A validated migration, with the reservation and the disk copies that it needs on the target.
 pub(super) struct AdmittedMove {
     pub candidate: MigrationCandidate,
     pub mode: Manner,
@@ -132,8 +132,9 @@ impl Fleet {
         let mut after = self.without_candidates(waiting.iter().map(|(candidate, ..)| candidate));
         let mut admitted = Vec::new();
         while let Some((first, target, mode)) = waiting.first() {
-            // A VM with a `near` rule can be admitted only after its peer, so search for an
-            // admissible move.
+            // A VM with a `near` rule is admissible on its target host only after the VM that it
+            // must be near. So take the first move that is admissible now, instead of following the
+            // request's order.
             let is_admissible = |(one, target, mode): &(MigrationCandidate, HostId, Manner)| {
                 after.build_target_reservation(at, one, (*target, *mode), admitted.len()).is_ok()
             };
@@ -174,7 +175,8 @@ impl Fleet {
         }
         if target.cluster != candidate.cluster && self.feature_level >= FeatureLevel::TENANTS {
             self.check_target_cluster(vm, target.cluster).map_err(refuse)?;
-            // The VM is pinned to the target's cluster on arrival.
+            // Ignore the VM's current cluster pin. A pinned VM is re-pinned to the target host's
+            // cluster when the migration completes.
             candidate.demand.cluster = None;
         }
         if one.manner == Manner::Live {
@@ -184,9 +186,9 @@ impl Fleet {
         Ok((candidate, one.to, one.manner))
     }
 
-    /// Builds the target reservation for a candidate. `self` must be a copy of the fleet that does
-    /// not count the candidate at its source. `others` is the number of moves already admitted in
-    /// this command.
+    /// Builds the reservation that holds capacity for a migrating VM on its target host. `self`
+    /// must be a copy of the fleet that does not count the VM on its source host. `others` is the
+    /// number of moves already admitted in this command.
     pub(super) fn build_target_reservation(
         &self,
         at: ApplyContext,
@@ -201,9 +203,10 @@ impl Fleet {
         if self.reservation(id).is_some() {
             return Err(Rejection::OtherReservation(id));
         }
-        // Reserve disk space only for copies, because the VM's disks are already charged. The host
-        // pin keeps restart plans from moving the reservation, and the top priority prevents its
-        // preemption.
+        // Reserve disk space only for the disks that the migration copies, because the VM's
+        // existing disks are already charged. Pin the reservation to the target host so that
+        // failover planning does not move it, and give it the top priority so that it is not
+        // preempted.
         let demand = Demand {
             disk,
             disks,
@@ -402,8 +405,9 @@ impl Fleet {
         let migration = Migration { copies, ..self.new_record(at, &vm, [from, to], mode, reason) };
         let (number, spec_hash) = (migration.number, hash::placement_spec(&reservation.wish));
         self.hold(reservation, &matched, spec_hash);
-        // Record the reservation as a placement, so that concurrent plans that have not seen it are
-        // rejected. This cannot fail, because no placement is newer than this index.
+        // Record the reservation as the cluster's latest placement, so that placements decided
+        // concurrently without seeing it are rejected. This cannot fail, because no placement is
+        // newer than the current log index.
         let _ = self.record_placement(Planned { at: at.index, by: 0 }, to);
         if mode == Manner::Cold {
             self.order_stop(at, vm.id, true);

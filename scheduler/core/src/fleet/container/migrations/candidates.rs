@@ -33,11 +33,12 @@ pub(crate) struct MigrationCandidate {
     /// Resources charged to the VM on its source host.
     pub charge: Resources,
     pub matched: MatchedRules,
-    /// The demand, with the VM's actual memory size, which later changes of its limits do not
-    /// affect.
+    /// The VM's demand, with the memory size that the running VM actually has. A later update of
+    /// the container's memory limit does not change that size.
     pub demand: Demand,
     pub(super) delta: DatastoreId,
-    /// See [`Origin`] for the meaning of `stays_together` and `brings_peers`.
+    /// Whether all VMs that migrate together with this VM have the same target host. [`Origin`]
+    /// describes this field and `brings_peers` in full.
     stays_together: bool,
     brings_peers: bool,
 }
@@ -140,7 +141,8 @@ impl Fleet {
         };
         let vendors_differ = self.feature_level >= FeatureLevel::CPU_LEVELS
             && labels(CPU_VENDOR_LABEL).is_some_and(|(own, other)| own != other);
-        // Older nodes do not send the QEMU machine type to the target.
+        // Migrating to a newer QEMU requires the source node to send its QEMU machine type to the
+        // target, which older nodes do not do.
         let sends_machine_type =
             self.feature_level >= FeatureLevel::CPU_LEVELS && labels(DEVICES_LABEL).is_some();
         let fits = |(own, other): (&String, &String)| {
@@ -154,7 +156,8 @@ impl Fleet {
         Err(MigrationBlocker::Unlike { host: target.facts.name.clone() })
     }
 
-    /// Removes a candidate from the rule counts and its cluster's load, or adds it back.
+    /// Removes a migrating VM from the placement rules' member counts and from its cluster's load,
+    /// or adds the VM back.
     pub(super) fn count_at_source(&mut self, candidate: &MigrationCandidate, way: Way) {
         self.count_on_host(&candidate.matched, candidate.from, way);
         if self.host(candidate.from).is_some_and(is_available) {
@@ -162,8 +165,8 @@ impl Fleet {
         }
     }
 
-    /// Returns a copy of the fleet that does not count the candidates at their source, for use with
-    /// [`Self::admit_candidate`] and [`Self::check_stable_target`].
+    /// Returns a copy of the fleet that does not count the given migration candidates on their
+    /// source hosts, for use with [`Self::admit_candidate`] and [`Self::check_stable_target`].
     pub(crate) fn without_candidates<'a>(
         &self,
         candidates: impl IntoIterator<Item = &'a MigrationCandidate>,
@@ -204,7 +207,8 @@ both clusters; share a datastore between them, or recreate the container there a
         }
     }
 
-    /// A guest keeps its CPU model, so every host of the target's cluster must support it.
+    /// A migrated guest keeps its CPU model, so every host of the target's cluster must support
+    /// that model.
     fn check_cpu_models(&self, source: HostId, target: &Host) -> Result<(), MigrationBlocker> {
         let source = self.host(source).filter(|_| self.feature_level >= FeatureLevel::TENANTS);
         let from = source.and_then(|host| self.cluster(host.cluster));
@@ -216,7 +220,8 @@ both clusters; share a datastore between them, or recreate the container there a
         Err(MigrationBlocker::OtherCpuModel { to: to.name.clone(), own, theirs })
     }
 
-    /// Runs the placement filters for a candidate. The candidate must not be counted at its source.
+    /// Runs the placement filters on a target host for a VM that is to migrate. `self` must not
+    /// count the VM on its source host; see [`Self::without_candidates`].
     pub(crate) fn admit_candidate(
         &self,
         host: &Host,
@@ -229,9 +234,9 @@ both clusters; share a datastore between them, or recreate the container there a
         self.admit(host, &AdmissionRequest { load, ..self.admission_request(one) })
     }
 
-    /// Refuses a host on which a required rule would force the candidate to move again, unless the
-    /// rule is violated no more there than at the source. The candidate must not be counted at its
-    /// source.
+    /// Refuses a target host on which the migrating VM would violate a required rule and so have to
+    /// move again, unless the violation is no worse than on the source host. `self` must not count
+    /// the VM on its source host.
     pub(crate) fn check_stable_target(
         &self,
         host: &Host,
@@ -254,8 +259,9 @@ both clusters; share a datastore between them, or recreate the container there a
         })
     }
 
-    /// Returns the stored required rules that the candidate would violate on the host. The
-    /// candidate must not be counted at its source.
+    /// Returns the required rules that the migrating VM would violate on `host`, excluding the
+    /// internal rules that limit it to certain clusters. `self` must not count the VM on its source
+    /// host.
     pub(crate) fn violated_on<'a>(
         &self,
         host: &Host,
@@ -268,9 +274,9 @@ both clusters; share a datastore between them, or recreate the container there a
         one.matched.required.iter().filter(|it| !is_scope(&it.rule)).filter(is_violated).collect()
     }
 
-    /// For a `together` rule, returns how many fewer of the group's VMs are in the host's bucket
-    /// (such as its fault domain) than in the fullest bucket. The filters admit any bucket with a
-    /// member, but a VM outside the fullest bucket would have to move again.
+    /// For a `together` rule, returns how many more of the group's VMs are in the fullest bucket
+    /// (host, fault domain or cluster) than in the bucket of `host`. The placement filters admit
+    /// any bucket that has a member, but a VM outside the fullest bucket would have to move again.
     fn behind_majority(&self, host: &Host, rule: &RuleMatch) -> u32 {
         let RuleKind::Together { scope } = rule.kind() else { return 0 };
         let place = self.group_of(rule).zip(self.bucket(host, scope));
@@ -286,8 +292,8 @@ both clusters; share a datastore between them, or recreate the container there a
         (self.feature_level >= FeatureLevel::VIOLATED_RULES).then_some(origin)
     }
 
-    /// Builds the request as the system endpoint, because the VM already counts against its own
-    /// endpoint's quota.
+    /// Builds the admission request for a migrating VM. The request names the system endpoint, so
+    /// that the VM is not counted twice against its own endpoint's quota.
     pub(super) fn admission_request<'a>(
         &'a self,
         one: &'a MigrationCandidate,

@@ -21,7 +21,8 @@ use std::collections::BTreeMap;
 /// The disks of one container VM that must be copied for one target host.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskTransfer {
-    /// The VM's demand, in which each volume to copy has its full size and no datastore.
+    /// The VM's demand for placing the disk copies. Each volume that must be copied appears with
+    /// its full size and without a fixed datastore.
     demand: Demand,
     delta: bool,
     /// The volumes to copy, each with its index in `demand.disks`.
@@ -62,7 +63,8 @@ impl Fleet {
         if delta && self.awaits_clearing(host, one.vm.id) {
             return Err(MigrationBlocker::Clearing { host: host.facts.name.clone() });
         }
-        // The mounted volumes have the same order as the demand's disks.
+        // `mounted()` lists the volumes in the same order as `demand.disks`, so the two can be
+        // zipped.
         let mounted = one.vm.spec.mounted().into_iter().filter_map(|(id, writes)| {
             let volume = self.volume(id)?;
             Some((volume, volume.datastore()?, writes))
@@ -106,7 +108,8 @@ impl Fleet {
         self.admit(host, &AdmissionRequest { load, ..self.request_with_copies(one, transfer) })
     }
 
-    /// Chooses datastores for the disk copies. The host must already have admitted the candidate.
+    /// Chooses datastores for the disks that a migration copies to the target host. That host must
+    /// already have passed the placement filters for the migrating VM.
     pub(super) fn place_copies(
         &self,
         host: &Host,
@@ -124,7 +127,8 @@ impl Fleet {
         })
     }
 
-    /// Switches the container VM to the copied disks, and schedules the originals for deletion.
+    /// After a successful migration, switches the container VM to the copies of its disks, and
+    /// schedules the original disks for deletion.
     pub(super) fn switch_to_copies(&mut self, at: ApplyContext, id: ContainerId, copies: &Copies) {
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         if let (Some(new), Some(old), Some((source, _))) =
@@ -148,7 +152,8 @@ impl Fleet {
         }
     }
 
-    /// Schedules the target's disk copies for deletion, after the run has stayed on the source.
+    /// Schedules the target's disk copies for deletion, after a migration has failed and the VM has
+    /// stayed on the source host.
     pub(super) fn drop_copies(&mut self, at: ApplyContext, migration: &Migration) {
         let Migration { container, to, copies, .. } = migration;
         if copies.delta.is_some() {
@@ -225,8 +230,8 @@ impl Fleet {
     }
 }
 
-/// Starts a job that deletes the volume's copy on `datastore`, like the cleanup after a volume move
-/// with the result `end`.
+/// Starts a job that deletes the volume's unused copy on `datastore`. The same kind of job cleans
+/// up after a volume move; `end` is the result to record for the move.
 fn start_cleanup_job(at: ApplyContext, volume: &mut Volume, datastore: DatastoreId, end: JobState) {
     let last = volume.job.as_ref().map_or(0, |job| job.since.0);
     let since = Timestamp(at.time.0.max(last.saturating_add(1)));

@@ -23,8 +23,8 @@ use berth_model::mobility::{Cause, Drain, Migration, Shutdown};
 use berth_model::{ContainerId, FeatureLevel, HostId, Rejection, VmState};
 
 impl Fleet {
-    /// Starts a drain. If the drain replaces a shutdown, the VMs that were stopped for the shutdown
-    /// start on other hosts.
+    /// Starts draining the host. If the host was being shut down, the drain replaces the shutdown,
+    /// and the VMs that were stopped for it start on other hosts.
     pub(in crate::fleet) fn drain_host(&mut self, at: ApplyContext, host: HostId) -> Answer {
         self.begin_drain(at, host, None)
     }
@@ -99,8 +99,8 @@ impl Fleet {
         }
     }
 
-    /// Ends the shutdown if the host has rebooted or reconnected. Called when a node registers or
-    /// reports changed facts.
+    /// Ends a host's planned shutdown if the host has rebooted or reconnected. Called when a node
+    /// registers or reports changed facts.
     pub(in crate::fleet) fn end_shutdown(
         &mut self,
         at: ApplyContext,
@@ -155,8 +155,9 @@ impl Fleet {
             return;
         }
         self.unfreeze(id);
-        // The VM stays down if its volume or port was taken meanwhile. If the original host does
-        // not admit the VM, the VM waits for another host.
+        // The start fails, and the VM stays stopped, if another container took its volume or port
+        // during the host's shutdown. If only the original host refuses the VM, the VM waits for
+        // another host.
         if self.start_container(at, id).is_ok() {
             self.change_container(at, id, |vm| vm.restarts.pause_ms = PAUSE_UNASKED_MS);
             let _ = self.start_on(at, id, host, false);
@@ -196,8 +197,9 @@ impl Fleet {
         }
     }
 
-    /// Records the host to which a migrated VM should move back. After several drains, that is the
-    /// first drained host. A migration for any other cause clears the record.
+    /// Records the host to which a VM should move back after a drain has migrated it away. If
+    /// several drains moved the VM in turn, keeps the first drained host. A migration for any other
+    /// cause clears the record.
     pub(super) fn note_home(&mut self, migration: &Migration) {
         let Migration { container, cluster, from, .. } = *migration;
         let runs = self.container(container).is_some_and(|vm| {

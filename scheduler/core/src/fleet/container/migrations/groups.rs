@@ -29,9 +29,9 @@ impl Fleet {
         })
     }
 
-    /// Returns the VM and all VMs of its cluster that share a bucket with it under `together` or
-    /// `near`, directly or transitively. With a `target`, only the buckets that a move to that host
-    /// would leave are considered.
+    /// Returns the VM and all VMs of its cluster that `together` or `near` rules keep in the same
+    /// bucket (such as a host or fault domain), directly or transitively. With a `target`, ignores
+    /// rules under which that host is in the VM's current bucket.
     pub(crate) fn bound_to(&self, id: ContainerId, target: Option<&Host>) -> BTreeSet<ContainerId> {
         self.affinity_closure(id, |fleet, rule, from| {
             let scope = rule.scope().filter(|_| rule.attracts());
@@ -77,7 +77,8 @@ impl Fleet {
         found
     }
 
-    /// Returns the hosts of the VMs that the rule requires on the same host as a VM on `from`.
+    /// For a VM on `from`, returns the current hosts of the other VMs that the affinity rule
+    /// requires to share a host with that VM.
     fn hosts_of_affinity_group(&self, rule: &RuleMatch, from: HostId) -> Vec<HostId> {
         let Some(group) = self.group_of(rule) else { return Vec::new() };
         let cluster_of = |id| self.host(id).map(|host| host.cluster);

@@ -1,5 +1,5 @@
-//! Applies moves to copies of a fleet, for the migration planner. As in `project_tickets`, such a
-//! copy is only queried.
+//! Simulates migrations on copies of a fleet, for the migration planner. Such a copy is used only
+//! to answer queries.
 
 use super::candidates::MigrationCandidate;
 use crate::fleet::rules::Way;
@@ -10,7 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 impl Fleet {
-    /// Applies the effect of a `Migrate` command.
+    /// Applies the effect of a `Migrate` command to the planner's copy of the fleet.
     pub(crate) fn project_migrations(
         &mut self,
         moves: &[Move],
@@ -46,9 +46,9 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Reserves capacity for a candidate if the host admits it. `others` is the number of preceding
-    /// moves, which keeps reservation ids distinct. The candidate must not be counted at its
-    /// source.
+    /// Reserves capacity for a migrating VM on its target host, if that host admits the VM.
+    /// `others` is the number of moves planned before this one, which keeps reservation ids
+    /// distinct. `self` must not count the VM on its source host.
     pub(crate) fn project_capacity(
         &mut self,
         one: &MigrationCandidate,

@@ -44,18 +44,21 @@ pub(in crate::fleet) struct Migrations {
     /// The most recently ended migrations, oldest first.
     ended: Vector<Arc<Migration>>,
     drains: OrdMap<HostId, Drain>,
-    /// Runs that were stopped for a shutdown of their host.
+    /// The host and epoch of each container VM that was stopped because its host is shutting down.
+    /// The VM restarts when the host returns.
     frozen: OrdMap<ContainerId, (HostId, Epoch)>,
     /// For each container VM that left a host for maintenance, the host to which it should return.
     homes: OrdMap<ContainerId, HostId>,
-    /// Container VMs that were stopped for a host shutdown and may restart after the current
-    /// command. Empty between commands.
+    /// Container VMs that were stopped for a cold migration or a host shutdown, and may be started
+    /// again at the end of the current command. Empty between commands.
     due: OrdSet<ContainerId>,
-    /// Hash sum of the entries; zero if there are none.
+    /// Sum of the hashes of the stored migrations, drains and other entries of this struct; zero if
+    /// there are none.
     hash: HashSum,
 }
 
-/// The snapshot form of [`Migrations`]. Each list keeps the order of its collection.
+/// The form in which snapshots store [`Migrations`]. Each list is in the iteration order of the
+/// corresponding field of `Migrations`.
 #[derive(Serialize, Deserialize)]
 pub(in crate::fleet) struct StoredMigrations {
     begun: u64,
@@ -98,8 +101,8 @@ impl Fleet {
         self.migrations.started_count.saturating_sub(self.migrations.open.len() as u64)
     }
 
-    /// Returns the retained migrations that ended after [`Self::ended_migration_count`] was
-    /// `count`.
+    /// Returns the migrations that have ended since [`Self::ended_migration_count`] returned
+    /// `count`, as far as their records are still kept.
     pub fn migrations_ended_after(&self, count: u64) -> impl Iterator<Item = &Migration> {
         let ended = &self.migrations.ended;
         let more = usize::try_from(self.ended_migration_count().saturating_sub(count));

@@ -18,8 +18,8 @@ use berth_model::{
 use std::sync::Arc;
 
 impl Fleet {
-    /// Cancelling a cold migration does not undo the stop. The container VM is then placed like any
-    /// other start.
+    /// Cancels a migration. If a cold migration has already stopped the container VM, the stop is
+    /// not undone: the VM starts again on a host chosen by ordinary placement.
     pub(in crate::fleet) fn cancel_migration(
         &mut self,
         at: ApplyContext,
@@ -38,7 +38,8 @@ impl Fleet {
         self.mark_migration_cancelled(at, id, "its run is fenced");
     }
 
-    /// Fails the VM's migration because its run is considered ended, whichever host it was on.
+    /// Marks the VM's migration as failed because failover has declared the run ended, whether the
+    /// run was on the source or on the target host.
     pub(in crate::fleet) fn abandon_migration_of(&mut self, at: ApplyContext, id: ContainerId) {
         if let Some((migration, _)) = self.take_open(at, id) {
             self.record_outcome(
@@ -145,8 +146,8 @@ impl Fleet {
         })
     }
 
-    /// Moves the run to the reserved host without changing its state. Pending orders, such as a
-    /// stop, then apply on that host.
+    /// Records that the run is now on the migration's target host, without otherwise changing the
+    /// VM's state. Pending orders, such as a stop, then apply on that host.
     pub(super) fn move_run_to(
         &mut self,
         at: ApplyContext,
@@ -209,8 +210,8 @@ impl Fleet {
         }
     }
 
-    /// Completes a cold migration. If the target refuses the VM, the VM is placed like any other
-    /// start.
+    /// Completes a cold migration by starting the stopped VM on the target host. If that host
+    /// refuses the VM, ordinary placement chooses another.
     fn arrive_cold(&mut self, at: ApplyContext, id: ContainerId) {
         if !self.container(id).is_some_and(|vm| matches!(vm.state, VmState::Waiting { .. })) {
             return;
@@ -289,23 +290,24 @@ impl Fleet {
         self.migrations.push_ended(Arc::new(Migration { ended, ..migration }));
     }
 
-    /// Closes the migrations that are open in a restored backup. They ended long ago, and the roll
-    /// call reveals their outcome.
+    /// Closes the migrations that a restored backup records as in progress. They ended long ago,
+    /// and the hosts' reports of their running VMs reveal each outcome.
     pub(in crate::fleet) fn forget_migrations(&mut self) {
         let at = ApplyContext { index: self.index, time: self.time, endpoint: EndpointId::SYSTEM };
         let open: Vec<ContainerId> = self.migrations.open.keys().copied().collect();
         open.into_iter().for_each(|id| self.end_on_source(at, id, "the cell was restored"));
     }
 
-    /// Whether a run that a host reports arrived there by a migration whose record was lost in a
-    /// restore.
+    /// Whether the run that `host` reports migrated there after the restored backup was taken, so
+    /// that the fleet has no record of the migration.
     pub(in crate::fleet) fn has_moved(
         &self,
         vm: &ContainerVm,
         host: HostId,
         found: &FoundVm,
     ) -> bool {
-        // A report that the source sent before the handover may arrive after the target's report.
+        // Ignore a report from a host that the run is known to have migrated away from. The source
+        // host may have sent it before the handover, and it may arrive after the target's report.
         let has_left = |one: &Migration| {
             (one.container, one.epoch, one.from) == (vm.id, vm.epoch, host)
                 && one.number.incarnation == self.incarnation
@@ -320,7 +322,8 @@ impl Fleet {
             && !self.ended_migrations().any(has_left)
     }
 
-    /// Records a migration that was lost in a restore. Called before the run is adopted.
+    /// Records a migration to the host `to` that happened after the restored backup was taken.
+    /// Called before the VM's record is updated to that host.
     pub(in crate::fleet) fn note_moved(&mut self, at: ApplyContext, id: ContainerId, to: HostId) {
         let Some(vm) = self.containers.get(&id).cloned() else { return };
         let Some(from) = vm.last_host else { return };
